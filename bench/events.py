@@ -71,7 +71,9 @@ class Spans:
 
         async def client() -> None:
             while not self.stopped:
-                await self.put(kv, b"%s%d" % (load.prefix, rng.randrange(load.keys)), values.draw())
+                await self.put(
+                    kv, b"%s%d" % (load.prefix, rng.randrange(load.keys)), values.next_value()
+                )
 
         await asyncio.gather(*(client() for _ in range(load.clients)))
 
@@ -82,7 +84,7 @@ class Spans:
         while (passed := time.perf_counter() - begun) < load.seconds:
             for _ in range(int(passed * rate) - sent):
                 key = b"%s%d" % (load.prefix, rng.randrange(load.keys))
-                task = asyncio.ensure_future(self.put(kv, key, values.draw()))
+                task = asyncio.ensure_future(self.put(kv, key, values.next_value()))
                 tasks.add(task)
                 task.add_done_callback(tasks.discard)
                 sent += 1

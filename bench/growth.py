@@ -67,7 +67,7 @@ async def fill(kv: Clerk, first: int, end: int, value_bytes: int, prefix: bytes)
 
     async def some() -> None:
         for number in numbers:
-            await kv.put(b"%s%d" % (prefix, number), values.draw())
+            await kv.put(b"%s%d" % (prefix, number), values.next_value())
 
     await asyncio.gather(*(some() for _ in range(IN_FLIGHT)))
     return time.monotonic() - begun

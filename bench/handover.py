@@ -40,7 +40,7 @@ from bench.measuring import cpu_seconds, save
 from labrpc.errors import RpcError
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
-from raft.disk.delete_runs import RUN_PAUSE_SECONDS
+from raft.disk.delete_runs import RUN_IDLE_SECONDS
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
@@ -273,11 +273,11 @@ async def run(
 async def until_idle(running: Running) -> None:
     """Wait until the nodes have deleted the previous copy and compacted its key range.
 
-    The compaction starts `RUN_PAUSE_SECONDS` after the last delete, so a brief lull is not enough.
+    The compaction starts `RUN_IDLE_SECONDS` after the last delete, so a brief lull is not enough.
     """
     quiet_seconds = 0
     async with asyncio.timeout(SETTLE_SECONDS):
-        while quiet_seconds <= RUN_PAUSE_SECONDS:
+        while quiet_seconds <= RUN_IDLE_SECONDS:
             before = sum(map(cpu_seconds, running.pids))
             await asyncio.sleep(1.0)
             used = sum(map(cpu_seconds, running.pids)) - before

@@ -80,7 +80,7 @@ async def measured(
 async def loads(kv: Clerk, load: Workload) -> dict[str, Act]:
     """Write the initial keys, and return the operation of each load by name."""
     await fill(kv, load, Random(0))
-    draw = ValueGenerator(Random(1), load.value_bytes).draw
+    draw = ValueGenerator(Random(1), load.value_bytes).next_value
     assert kv.config is not None
     config, routing = kv.config, SlotRouting(len(kv.config.shards))
     by_group: dict[GroupId, list[bytes]] = {}

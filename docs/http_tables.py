@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from shardkv.http import limits
-from shardkv.http.openapi import WHY, document_of
+from shardkv.http.openapi import STATUS_DESCRIPTIONS, build_document
 from shardkv.http.routes import ROUTES
 
 PAGE: Final = Path(__file__).with_name("http.md")
@@ -32,7 +32,7 @@ def with_current_tables(page: str) -> str:
     Raises:
         ValueError: A table's markers are missing, repeated or in the wrong order.
     """
-    document = document_of(ROUTES)
+    document = build_document(ROUTES)
     tables = {
         "routes": _routes(document),
         "parameters": _parameters(document),
@@ -91,7 +91,7 @@ def _where(routes: list[tuple[str, str]], all_routes: Iterable[list[tuple[str, s
 
 
 def _statuses() -> list[str]:
-    rows = (f"| {status} | {WHY[status]} |" for status in UNUSUAL)
+    rows = (f"| {status} | {STATUS_DESCRIPTIONS[status]} |" for status in UNUSUAL)
     return ["| Status | Meaning |", "|---|---|", *rows]
 
 

@@ -28,7 +28,7 @@ class AddressBook:
 
     def __init__(self) -> None:
         self.fallback: Callable[[str], Collection[str]] = lambda _: ()
-        """Returns the nodes expected at an address that `learn` has not listed."""
+        """Returns the nodes expected at an address that `update` has not listed."""
         self._version = -1
         self._nodes: Mapping[str, Collection[str]] = {}
         self._listeners: list[Callable[[], None]] = []
@@ -37,7 +37,7 @@ class AddressBook:
         """Return whether a list with this version would replace the current one."""
         return self._version < version
 
-    def learn(self, version: int, nodes: Mapping[str, Collection[str]]) -> None:
+    def update(self, version: int, nodes: Mapping[str, Collection[str]]) -> None:
         """Replace the list of nodes by address, unless the current list is at least as new."""
         if not self.is_older_than(version):
             return
@@ -47,11 +47,11 @@ class AddressBook:
             for listener in list(self._listeners):
                 listener()
 
-    def listen(self, listener: Callable[[], None]) -> None:
+    def subscribe(self, listener: Callable[[], None]) -> None:
         """Call `listener` whenever the list changes."""
         self._listeners.append(listener)
 
-    def unlisten(self, listener: Callable[[], None]) -> None:
+    def unsubscribe(self, listener: Callable[[], None]) -> None:
         self._listeners.remove(listener)
 
     def mismatch(self, address: str, peer: Peer) -> str:
@@ -70,7 +70,7 @@ class AddressBook:
             f"{peer.name[:_SHOWN_CHARACTERS_MAX]!r} answered"
         )
 
-    def is_in_doubt(self, address: str, peer: Peer) -> bool:
+    def is_unverified(self, address: str, peer: Peer) -> bool:
         """Return whether stale DNS may have led to `peer` without the book being able to tell.
 
         That is the case for a seed until the first list arrives, and for a load balancer's name.

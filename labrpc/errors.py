@@ -59,7 +59,7 @@ class CannotListen(OSError):
         self.address, self.reason = address, reason
 
 
-LENT_PORTS_FROM: Final = 32768
+EPHEMERAL_PORT_MIN: Final = 32768
 """The start of the default ephemeral port range, which Linux uses for outgoing connections."""
 
 
@@ -72,10 +72,10 @@ class AddressInUse(CannotListen):
     def __init__(self, address: str) -> None:
         reason = "address already in use"
         port = address.rpartition(":")[2]
-        if port.isascii() and port.isdigit() and int(port) >= LENT_PORTS_FROM:
+        if port.isascii() and port.isdigit() and int(port) >= EPHEMERAL_PORT_MIN:
             reason += (
                 "; if no process listens there, an outgoing connection holds the port, "
-                f"because ports from {LENT_PORTS_FROM} up are ephemeral. Retry, or choose a "
+                f"because ports from {EPHEMERAL_PORT_MIN} up are ephemeral. Retry, or choose a "
                 "lower port"
             )
         super().__init__(address, reason)

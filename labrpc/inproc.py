@@ -37,7 +37,7 @@ class InprocTransport:
             raise Unreachable("deadline exceeded before the call was made")
         task = self._loop.create_task(self._handle(method, handler(body)))
         self._running[task] = None
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         caller = asyncio.current_task()
         cancelled = 0 if caller is None else caller.cancelling()
         try:
@@ -56,16 +56,16 @@ class InprocTransport:
                 ) from None
             raise
 
-    async def _handle(self, method: str, answer: Awaitable[bytes]) -> bytes:
+    async def _handle(self, method: str, response: Awaitable[bytes]) -> bytes:
         try:
-            return await answer
+            return await response
         except Refused:
             raise
         except Exception:
             log.exception("method %s failed", method)
             raise Refused("INTERNAL", "internal error; see the server's log for details") from None
 
-    def _ended(self, task: "asyncio.Task[bytes]") -> None:
+    def _on_task_done(self, task: "asyncio.Task[bytes]") -> None:
         del self._running[task]
         if not task.cancelled():
             task.exception()  # retrieve it, so that asyncio does not log it if the caller has left
@@ -88,7 +88,7 @@ class InprocTransport:
     def on_peer_down(self, handler: PeerDownHandler) -> None:
         """Never call `handler`, because this transport has no peers."""
 
-    def take_frame(self, to: Address, frame: bytes) -> bool:
+    def deliver_frame(self, to: Address, frame: bytes) -> bool:
         """Deliver a frame to this process's listener. Return False if it is for another address."""
         if self._closed or to != self.address or self._listener is None:
             return False
@@ -114,7 +114,7 @@ class InprocChannel:
     queued_bytes = 0  # frames are never queued
 
     def send(self, frame: bytes) -> bool:
-        return self._transport.take_frame(self._to, frame)
+        return self._transport.deliver_frame(self._to, frame)
 
     async def drained(self) -> None:
         return

@@ -15,10 +15,10 @@ BODY_BYTES_MAX: Final = 4 * MIB
 MESSAGE_BYTES_MAX: Final = BODY_BYTES_MAX + 64 * 1024
 """Maximum size of a gRPC message: the largest body plus its envelope."""
 
-PACK_BYTES_MAX: Final = MIB
+BATCH_BYTES_MAX: Final = MIB
 """Maximum size of a batch of requests, responses or frames. A larger item is sent alone."""
 
-PACK_ITEMS_MAX: Final = 1024
+BATCH_ITEMS_MAX: Final = 1024
 """Maximum number of requests, responses or frames in one message.
 
 Empty items take almost no space, so a size limit alone would allow a million in a small message.
@@ -42,7 +42,7 @@ CLIENT: Final = "clerk"
 There can be any number of clients, so only they are rejected at the connection limit.
 """
 
-STREAMS_A_CONNECTION_MAX: Final = 128
+STREAMS_PER_CONNECTION_MAX: Final = 128
 """Maximum number of concurrent gRPC streams per connection. This transport needs two."""
 
 CONNECTION_OPERATIONS_MAX: Final = 1024
@@ -60,7 +60,7 @@ NODE_BYTES_MAX: Final = 512 * MIB
 Requests count until they finish, and responses until they are written to the caller.
 """
 
-ANSWER_SECONDS_MAX: Final = 30.0
+RESPONSE_READ_SECONDS_MAX: Final = 30.0
 """Time that a caller has to read one batch of responses before it is disconnected."""
 
 RECONNECT_INITIAL_MILLISECONDS: Final = 100
@@ -73,7 +73,7 @@ high-latency links, each further attempt gets more time, up to `RECONNECT_MAX_MI
 RECONNECT_MAX_MILLISECONDS: Final = 1000
 """Maximum backoff between connection attempts, and maximum timeout of one attempt."""
 
-STREAM_PAUSE_SECONDS: Final = 30.0
+STREAM_IDLE_SECONDS: Final = 30.0
 """Idle timeout for a streaming call of the typed service.
 
 A client that reads or sends nothing for this long is disconnected to free its slot for others.
@@ -88,7 +88,7 @@ gRPC reports only complete messages, so the idle timeout is extended for larger 
 KEEPALIVE_SECONDS: Final = 10.0
 """Idle time after which a connection sends a keepalive ping."""
 
-KEEPALIVE_ANSWER_SECONDS: Final = 3.0
+KEEPALIVE_TIMEOUT_SECONDS: Final = 3.0
 """Time to wait for a response to a keepalive before closing the connection."""
 
 HANDSHAKE_SECONDS: Final = 5.0

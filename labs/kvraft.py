@@ -132,7 +132,7 @@ class KVServer(Measured):
         feed = ConfigFeed(FixedController(names), rng)
         server = GroupServer(replica, rsm, machine, feed, one_shard)
         service = StoreService(transport)
-        migration = MigrationDriver(server, feed, transport, rng, service.pace)
+        migration = MigrationDriver(server, feed, transport, rng, service.throttle)
         service.groups[GID] = server
         feed.start()
         return cls(node, replica, feed, migration, transport)
@@ -144,7 +144,7 @@ class KVServer(Measured):
 
     def get_state(self) -> tuple[int, bool]:
         """Return the current term and whether this server believes it is the leader."""
-        return self.replica.core.term, self.replica.leads
+        return self.replica.core.term, self.replica.is_leader
 
     def kill(self) -> None:
         if not self.node.dead:

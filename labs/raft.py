@@ -138,12 +138,12 @@ class Raft:
 
     def snapshot(self, index: int, data: bytes) -> None:
         """Accept the service's snapshot up to and including `index`, and compact the log."""
-        if self._node.dead or self.replica.stopped_because is not None:
+        if self._node.dead or self.replica.stop_reason is not None:
             return
         self._machine.snapshot = (index, data)
         self.replica.collect_garbage(ROWS_MAX)
         if self._machine.is_asked:
-            return  # a received snapshot is being installed, and the driver calls `garbage` later
+            return  # a snapshot is being installed; the driver calls `find_garbage` later
         task = self._loop.create_task(self._compact(Index(index)))
         self._compactions[task] = None
         task.add_done_callback(self._compacted)
@@ -189,11 +189,11 @@ class _ServiceMachine:
         self._told: int | None = None
         self._pump: asyncio.Task[None] | None = None
         self.snapshot: tuple[int, bytes] | None = None
-        """The service's pending snapshot as (index, data), stored by the next call to `garbage`."""
+        """The service's pending snapshot as (index, data), stored by the next `find_garbage`."""
 
     @property
     def is_asked(self) -> bool:
-        """Whether a snapshot is waiting for `garbage` to store it."""
+        """Whether a snapshot is waiting for `find_garbage` to store it."""
         return self.snapshot is not None
 
     def begin(self) -> None:
@@ -233,16 +233,16 @@ class _ServiceMachine:
         for key, value in behind:
             self._tell_command(int.from_bytes(key[1:], "big"), value[8:])
 
-    def leadership_changed(self, leads: bool) -> None:
+    def on_leadership_change(self, is_leader: bool) -> None:
         """Do nothing, because the lab's service polls `get_state`."""
 
-    def snapshot_installed(self, index: Index) -> None:
+    def on_snapshot_installed(self, index: Index) -> None:
         """Do nothing, because `reload` has already delivered the snapshot."""
 
-    def stopped(self) -> None:
+    def on_stop(self) -> None:
         """Do nothing, because `Raft.kill` ends the queue."""
 
-    def garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
+    def find_garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
         """Return the writes that replace stored commands with the service's new snapshot."""
         if self.snapshot is None:
             return ()

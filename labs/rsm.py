@@ -118,7 +118,7 @@ class RSM(Measured):
 
     def get_state(self) -> tuple[int, bool]:
         """Return the current term and whether this server believes it is the leader."""
-        return self.replica.core.term, self.replica.leads
+        return self.replica.core.term, self.replica.is_leader
 
     def kill(self) -> None:
         """Stop the server. Pending calls to `submit` return `WRONG_LEADER`."""
@@ -157,7 +157,7 @@ class _ServiceMachine:
             self._do(command)
             self._behind += 1
 
-    def garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
+    def find_garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
         """Replace all stored commands with a snapshot, in one batch regardless of `rows_max`."""
         if not self._folds or not self._behind:
             return ()

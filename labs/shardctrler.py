@@ -94,7 +94,7 @@ class ShardCtrler:
 
     def leads(self) -> bool:
         """Return whether this server believes it is the leader (the lab's `Raft().GetState()`)."""
-        return self.rsm.leads and not self.node.dead
+        return self.rsm.is_leader and not self.node.dead
 
     def kill(self) -> None:
         """Stop sending, storing and responding."""

@@ -59,13 +59,13 @@ from shardctrler.types import (
     View,
 )
 from shardkv.protocol.command_codec import decode, encode
-from shardkv.protocol.commands import Chunk, Configure, Drop, Freeze, Install, counter_at
+from shardkv.protocol.commands import Chunk, Configure, Drop, Freeze, Install, cursor_counter
 from shardkv.protocol.migration import PullRequest
 from shardkv.server.config_feed import ConfigFeed
 from shardkv.server.group import GroupServer
 from shardkv.server.group_machine import GroupStateMachine
 from shardkv.server.service import StoreService
-from shardkv.statemachine.phases import SETTLED, Phase
+from shardkv.statemachine.phases import SETTLED_PHASES, Phase
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer, Code, CopyId
 
@@ -182,7 +182,7 @@ class ShardGrp(Measured):
 
     def leads(self) -> bool:
         """Return whether this server believes it is the leader of its group."""
-        return self.group.rsm.leads and not self.node.dead
+        return self.group.rsm.is_leader and not self.node.dead
 
     def kill(self) -> None:
         """Stop sending, storing and responding."""
@@ -208,17 +208,20 @@ class ShardGrp(Measured):
 
     async def _take(self, configs: Sequence[bytes], number: ConfigNumber) -> Reply | None:
         """Advance the group to configuration `number`. Return None, or the reply for a failure."""
-        if not self.group.rsm.leads:
+        if not self.group.rsm.is_leader:
             return Reply(Status.ELSEWHERE)
         machine = self.group.machine
         first = number - len(configs) + 1
-        if machine.number + 1 < first:
-            return Reply(Status.BEHIND, machine.number)
-        for config in configs[max(0, machine.number + 1 - first) :]:
+        if machine.config_number + 1 < first:
+            return Reply(Status.BEHIND, machine.config_number)
+        for config in configs[max(0, machine.config_number + 1 - first) :]:
             await self._submit(encode(Configure(config)))
-        if machine.number == number:
+        if machine.config_number == number:
             return None
-        return Reply(Status.OLD if machine.number > number else Status.ELSEWHERE, machine.number)
+        return Reply(
+            Status.OLD if machine.config_number > number else Status.ELSEWHERE,
+            machine.config_number,
+        )
 
     async def _freeze(self, request: Request, number: ConfigNumber) -> Reply:
         """Freeze the shard and return its data, which is then identical on every replica."""
@@ -242,7 +245,7 @@ class ShardGrp(Measured):
 
     def _why_not(self, shard: ShardId, number: ConfigNumber, refusal: Answer) -> Reply:
         record = self.group.machine.record(shard)
-        if record.number == number and record.phase in SETTLED:
+        if record.number == number and record.phase in SETTLED_PHASES:
             # The shard either migrated and was deleted, or stays here (served or parked) and has no
             # data to transfer.
             absent = record.phase is Phase.ABSENT
@@ -255,11 +258,11 @@ class ShardGrp(Measured):
         for data in request.chunks:
             chunk = decode(data)
             assert isinstance(chunk, Chunk) and (chunk.shard, chunk.number) == (shard, number)
-            copy_id, end = chunk.copy_id, counter_at(chunk.next_cursor) or 0
+            copy_id, end = chunk.copy_id, cursor_counter(chunk.next_cursor) or 0
             commands.append(data)
         commands.append(encode(Install(shard, number, copy_id, end)))
         answers = [await self._submit(command) for command in commands]
-        if self.group.machine.is_in(shard, number):
+        if self.group.machine.has_taken_over(shard, number):
             return Reply(Status.OK, number)
         return _said(answers[-1], number)
 
@@ -274,7 +277,7 @@ class ShardGrp(Measured):
 
 def _begin(group: GroupServer, config: ShardConfig) -> None:
     """Propose the first configuration if the group has none. Duplicates have no effect."""
-    if group.rsm.leads and group.machine.number == 0:
+    if group.rsm.is_leader and group.machine.config_number == 0:
         proposed = group.rsm.submit(encode(Configure(encode_config(config))))
         # If leadership is lost first, the next leader proposes it again.
         proposed.add_done_callback(lambda done: done.cancelled() or done.exception())
@@ -291,7 +294,7 @@ class _PushedConfigFeed(ConfigFeed):
     def __init__(self, rng: Random) -> None:
         super().__init__(_NullController(), rng)
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Do nothing, because the controller pushes configurations."""
 
 

@@ -99,7 +99,7 @@ class ShardKV(Measured):
         feed = ConfigFeed(ControllerClient(transport, controllers, rng), rng)
         server = GroupServer(replica, rsm, machine, feed, key2shard)
         service = StoreService(transport)
-        migration = MigrationDriver(server, feed, transport, rng, service.pace)
+        migration = MigrationDriver(server, feed, transport, rng, service.throttle)
         service.groups[gid] = server
         feed.start()
         return cls(node, transport, server, feed, migration)
@@ -111,7 +111,7 @@ class ShardKV(Measured):
 
     def leads(self) -> bool:
         """Return whether this server believes it is the leader of its group."""
-        return self.group.rsm.leads and not self.node.dead
+        return self.group.rsm.is_leader and not self.node.dead
 
     def kill(self) -> None:
         """Stop sending, storing and responding, and stop all requests to other groups."""

@@ -38,7 +38,7 @@ from shardctrler.types import (
     ShardId,
     View,
     first_config,
-    successor,
+    next_config,
 )
 from shardctrler.types import ShardConfig as GroupsConfig
 from shardkv.client.clerk import TIMEOUT_SECONDS_MAX
@@ -75,7 +75,7 @@ class ShardCtrler:
         """Store the first configuration. Its group already exists and owns every shard."""
         assert config.num == FIRST_NUMBER, config
         nobody = first_config(len(config.shards))
-        first = successor(nobody, config.shards, _infos(config), {})
+        first = next_config(nobody, config.shards, _infos(config), {})
         await self._post(first)
         await self._publish(first)
 
@@ -193,7 +193,7 @@ def change_to(current: GroupsConfig, new: ShardConfig) -> Change:
     """Return the change from the current configuration to `new`, in the groups' format."""
     groups = _infos(new)
     known = {**current.departed, **current.groups, **groups}
-    return Change(current, successor(current, new.shards, groups, known))
+    return Change(current, next_config(current, new.shards, groups, known))
 
 
 def _infos(config: ShardConfig) -> dict[GroupId, GroupInfo]:

@@ -18,27 +18,27 @@ _ABSENT: Final = (FileNotFoundError, NotADirectoryError)
 
 def exists(path: str | os.PathLike[str]) -> bool:
     """Return whether `path` exists. A dangling symbolic link does not."""
-    return _mode(path, follow=True) is not None
+    return _stat_mode(path, follow=True) is not None
 
 
 def lexists(path: str | os.PathLike[str]) -> bool:
     """Return whether `path` exists, even as a dangling symbolic link."""
-    return _mode(path, follow=False) is not None
+    return _stat_mode(path, follow=False) is not None
 
 
 def is_file(path: str | os.PathLike[str]) -> bool:
     """Return whether `path` is a regular file or a symbolic link to one."""
-    return stat.S_ISREG(_mode(path, follow=True) or 0)
+    return stat.S_ISREG(_stat_mode(path, follow=True) or 0)
 
 
 def is_dir(path: str | os.PathLike[str]) -> bool:
     """Return whether `path` is a directory or a symbolic link to one."""
-    return stat.S_ISDIR(_mode(path, follow=True) or 0)
+    return stat.S_ISDIR(_stat_mode(path, follow=True) or 0)
 
 
 def is_symlink(path: str | os.PathLike[str]) -> bool:
     """Return whether `path` is a symbolic link."""
-    return stat.S_ISLNK(_mode(path, follow=False) or 0)
+    return stat.S_ISLNK(_stat_mode(path, follow=False) or 0)
 
 
 def entries(directory: Path, suffix: str = "") -> list[Path]:
@@ -60,7 +60,7 @@ def files_under(directory: Path) -> list[Path]:
     return found
 
 
-def _mode(path: str | os.PathLike[str], *, follow: bool) -> int | None:
+def _stat_mode(path: str | os.PathLike[str], *, follow: bool) -> int | None:
     """Return the file's type and permission bits, or None if it is absent."""
     try:
         return os.stat(path, follow_symlinks=follow).st_mode  # noqa: PTH116 - Path("") means "."

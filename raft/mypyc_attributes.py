@@ -11,4 +11,4 @@ if TYPE_CHECKING:  # mypyc recognizes the decorator by its origin
 else:
 
     def mypyc_attr(**_: Any) -> Any:
-        return lambda described: described
+        return lambda cls: cls

@@ -43,7 +43,7 @@ class DiskSnapshot(Reader, Protocol):
     def close(self) -> None: ...
 
 
-class LateRow(Protocol):
+class LazyRow(Protocol):
     """A value that is encoded lazily, when a reader or the database needs its bytes.
 
     This saves work for rows that change with every command and are rarely read. The object must be
@@ -54,15 +54,15 @@ class LateRow(Protocol):
     def encode(self) -> bytes: ...
 
 
-LateWrite = tuple[bytes, bytes | LateRow | None]
-"""Like `Write`, but the value may be a `LateRow`."""
+LazyWrite = tuple[bytes, bytes | LazyRow | None]
+"""Like `Write`, but the value may be a `LazyRow`."""
 
 
 @runtime_checkable
-class TakesLateRows(Protocol):
-    """A disk whose `write` also accepts `LateRow` values and encodes them on demand."""
+class SupportsLazyRows(Protocol):
+    """A disk whose `write` also accepts `LazyRow` values and encodes them on demand."""
 
-    takes_late_rows: bool
+    supports_lazy_rows: bool
 
 
 class Disk(Reader, Protocol):
@@ -131,13 +131,13 @@ class Rows(Reader, Protocol):
 
     def put(self, key: bytes, value: bytes) -> None: ...
 
-    def put_late(self, key: bytes, row: LateRow) -> None:
+    def put_lazy(self, key: bytes, row: LazyRow) -> None:
         """Like `put`, with a value that is encoded lazily."""
         ...
 
     def delete(self, key: bytes) -> None: ...
 
-    def writes(self) -> Sequence[LateWrite]:
+    def writes(self) -> Sequence[LazyWrite]:
         """Return the puts and deletes, to be stored as one atomic batch."""
         ...
 
@@ -162,24 +162,24 @@ class StateMachine(Protocol):
         """Rebuild the in-memory state from `rows`, at startup and after a snapshot install."""
         ...
 
-    def leadership_changed(self, leads: bool) -> None:
+    def on_leadership_change(self, is_leader: bool) -> None:
         """Handle this replica gaining or losing leadership."""
         ...
 
-    def snapshot_installed(self, index: Index) -> None:
+    def on_snapshot_installed(self, index: Index) -> None:
         """Handle a snapshot that advanced the state to `index` without applying the entries."""
         ...
 
-    def stopped(self) -> None:
+    def on_stop(self) -> None:
         """Handle the replica stopping. No more entries will be applied."""
         ...
 
-    def garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
+    def find_garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
         """Return deletes for up to `rows_max` rows that no command will read again."""
         ...
 
 
-class Staging(Protocol):
+class StagedSnapshot(Protocol):
     """An incoming snapshot that is being received."""
 
     def add(self, chunk: bytes) -> None:
@@ -226,7 +226,7 @@ class StateStore(Protocol):
     def overlay(self) -> Rows: ...
 
     def commit(
-        self, rows: Sequence[LateWrite], applied: EntryId, membership: Membership | None
+        self, rows: Sequence[LazyWrite], applied: EntryId, membership: Membership | None
     ) -> None:
         """Store all three in one atomic batch, visible now and durable after a flush."""
         ...
@@ -237,4 +237,4 @@ class StateStore(Protocol):
 
     def capture(self) -> Capture: ...
 
-    def stage(self, meta: SnapshotMeta) -> Staging: ...
+    def stage(self, meta: SnapshotMeta) -> StagedSnapshot: ...

@@ -19,4 +19,4 @@ def record_addresses(book: AddressBook, directory: Directory) -> None:
     for gid in directory.groups:
         for member in directory.members(gid):
             nodes.setdefault(member.address, []).append(member.node)
-    book.learn(directory.version, {at: frozenset(found) for at, found in nodes.items() if at})
+    book.update(directory.version, {at: frozenset(found) for at, found in nodes.items() if at})

@@ -12,7 +12,7 @@ from dataclasses import replace
 from raft.types import GroupId
 from shardctrler.commands import Adopt, Join
 from shardctrler.machine import dry_run
-from shardctrler.types import NO_GROUP, Directory, GroupInfo, View, successor
+from shardctrler.types import NO_GROUP, Directory, GroupInfo, View, next_config
 
 
 def move_shards_command(view: View, moves: Mapping[int, int]) -> Adopt:
@@ -24,7 +24,7 @@ def move_shards_command(view: View, moves: Mapping[int, int]) -> Adopt:
     }
     owners = [GroupId(moves.get(shard, gid)) for shard, gid in enumerate(config.shards)]
     groups = {gid: known[gid] for gid in config.groups}
-    return Adopt(View(successor(config, owners, groups, known), directory))
+    return Adopt(View(next_config(config, owners, groups, known), directory))
 
 
 def join_command(view: View, join: Join) -> Join | Adopt:
@@ -42,8 +42,8 @@ def join_command(view: View, join: Join) -> Join | Adopt:
         return join
     counts = Counter(owners)
     for gid in new * (len(owners) // len(after.config.groups)):
-        fullest = min(counts, key=lambda old: (-counts[old], old))
-        counts[fullest] -= 1
-        owners[owners.index(fullest)] = gid
+        largest = min(counts, key=lambda old: (-counts[old], old))
+        counts[largest] -= 1
+        owners[owners.index(largest)] = gid
     directory = Directory(view.directory.version, after.directory.groups, view.directory.nodes)
     return Adopt(View(replace(after.config, shards=tuple(owners)), directory))

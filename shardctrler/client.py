@@ -21,10 +21,10 @@ from shardctrler.codec import BadConfig, decode_access, decode_view
 from shardctrler.commands import (
     NO_UUID,
     Adopt,
-    Answer,
     Change,
     CloseSession,
     Code,
+    CommandResult,
     ForgetNode,
     Join,
     JoiningGroup,
@@ -35,7 +35,7 @@ from shardctrler.commands import (
     Request,
     SetAccess,
     UpdateMembers,
-    decode_answer,
+    decode_result,
     encode_command,
 )
 from shardctrler.errors import (
@@ -64,11 +64,11 @@ from shardctrler.protocol import (
     Status,
     Watch,
     decode_reply,
-    encode_known,
+    encode_access_version,
     encode_query,
     encode_watch,
 )
-from shardctrler.rejections import Rejections
+from shardctrler.rejections import RejectionTracker
 from shardctrler.replication_factor import (
     ReplicationFactors,
     replication_factors_in,
@@ -94,8 +94,8 @@ ATTEMPT_SECONDS: Final = 1.0
 """Time to wait for one replica before trying another."""
 WATCH_SECONDS: Final = 10.0
 CLOSE_SECONDS: Final = 1.0
-PAUSE_SECONDS_MIN: Final = 0.02
-PAUSE_SECONDS_MAX: Final = 1.0
+BACKOFF_SECONDS_MIN: Final = 0.02
+BACKOFF_SECONDS_MAX: Final = 1.0
 
 
 class ControllerClient:
@@ -125,9 +125,9 @@ class ControllerClient:
             raise ValueError("at least one controller endpoint is required")
         self._transport = transport
         self._book = book_of(transport)
-        self.turned_away = ""
+        self.last_overload = ""
         """The last rejection by a node that was at capacity, or "" after a later reply."""
-        self._rejections = Rejections()
+        self._rejections = RejectionTracker()
         self._seeds = tuple(endpoints)
         self._endpoints = list(endpoints)
         self._rng = rng
@@ -135,10 +135,10 @@ class ControllerClient:
         self._loop = asyncio.get_running_loop()
         self._next = rng.randrange(len(self._endpoints))
         self._leader: Address | None = None  # see `leader`
-        self._watched: tuple[bytes, View] | None = None  # the last watch response
+        self._last_watch: tuple[bytes, View] | None = None  # the last watch response
         self._session = 0  # 0 if no session is open
         self._seq = 0
-        self._one_change_at_a_time = asyncio.Lock()
+        self._change_lock = asyncio.Lock()
 
     @property
     def leader(self) -> Address | None:
@@ -159,9 +159,8 @@ class ControllerClient:
         if not session:
             return
         try:
-            await self._ask(
-                CHANGE, encode_command(CloseSession(session)), self._deadline(CLOSE_SECONDS)
-            )
+            body = encode_command(CloseSession(session))
+            await self._call_with_retries(CHANGE, body, self._deadline(CLOSE_SECONDS))
         except ShardCtrlerError as error:
             log.debug("could not close session %d, leaving it to expire: %s", session, error)
 
@@ -169,7 +168,7 @@ class ControllerClient:
 
     async def newest(self, *, timeout: float | None = None) -> View:
         """Return the newest configuration and the current directory. The read is linearizable."""
-        return await self._view(NEWEST, timeout)
+        return await self._fetch_view(NEWEST, timeout)
 
     async def query(
         self, number: int | None = None, *, timeout: float | None = None
@@ -179,7 +178,7 @@ class ControllerClient:
         If `number` is None, negative or beyond the newest configuration, return the newest.
         """
         requested_number = NEWEST if number is None or number < 0 else number
-        return (await self._view(requested_number, timeout)).config
+        return (await self._fetch_view(requested_number, timeout)).config
 
     async def config(self, number: ConfigNumber, *, timeout: float | None = None) -> ShardConfig:
         """Return exactly the configuration with this number.
@@ -187,7 +186,7 @@ class ControllerClient:
         Raises:
             NoSuchConfig: The configuration does not exist yet.
         """
-        config = (await self._view(number, timeout)).config
+        config = (await self._fetch_view(number, timeout)).config
         if config.number != number:
             raise NoSuchConfig(number, config.number)
         return config
@@ -200,13 +199,14 @@ class ControllerClient:
         watch = Watch(seen.config.number, seen.directory.version, int(seconds * 1000))
         deadline = self._deadline(seconds + self._timeout_seconds)
         attempt = seconds + ATTEMPT_SECONDS
-        payload = await self._ask(WATCH_CHANGES, encode_watch(watch), deadline, attempt)
+        body = encode_watch(watch)
+        payload = await self._call_with_retries(WATCH_CHANGES, body, deadline, attempt)
         if not payload:
             return seen
-        if self._watched is not None and payload == self._watched[0]:
-            return self._watched[1]  # older servers resend an unchanged view
-        view = self._learnt(_decoded_view(payload))
-        self._watched = (payload, view)
+        if self._last_watch is not None and payload == self._last_watch[0]:
+            return self._last_watch[1]  # older servers resend an unchanged view
+        view = self._record_view(_parse_view(payload))
+        self._last_watch = (payload, view)
         return view
 
     async def access(self, known: Access = NO_ACCESS, *, timeout: float | None = None) -> Access:
@@ -215,7 +215,8 @@ class ControllerClient:
         Args:
             known: The caller's current table, which is not sent again if it is up to date.
         """
-        payload = await self._ask(ACCESS, encode_known(known.version), self._deadline(timeout))
+        body = encode_access_version(known.version)
+        payload = await self._call_with_retries(ACCESS, body, self._deadline(timeout))
         if not payload:
             return known
         try:
@@ -326,10 +327,10 @@ class ControllerClient:
             migrated: Also record that the migration is complete; see `node_states.py`.
         """
 
-        def differs(view: View) -> Adopt | None:
+        def make_change(view: View) -> Adopt | None:
             return set_states_command(view, decide(view.directory), migrated=migrated)
 
-        return (await self.update_metadata(differs, timeout)).directory
+        return (await self.update_metadata(make_change, timeout)).directory
 
     async def set_replication_factor(
         self,
@@ -344,25 +345,25 @@ class ControllerClient:
                 once.
         """
 
-        def differs(view: View) -> Adopt | None:
+        def make_change(view: View) -> Adopt | None:
             before = replication_factors_in(view.directory)
             after = decide(before)
             return None if after == before else set_replication_factors_command(view, after)
 
-        return replication_factors_in((await self.update_metadata(differs, timeout)).directory)
+        return replication_factors_in((await self.update_metadata(make_change, timeout)).directory)
 
-    async def let_grow(self, by_itself: bool, *, timeout: float | None = None) -> None:
+    async def set_auto_grow(self, enabled: bool, *, timeout: float | None = None) -> None:
         """Enable or disable automatic scale-out to new nodes. See `growth.py`."""
-        await self.update_metadata(lambda view: set_auto_grow_command(view, by_itself), timeout)
+        await self.update_metadata(lambda view: set_auto_grow_command(view, enabled), timeout)
 
     async def update_metadata(
-        self, differs: Callable[[View], Adopt | None], timeout: float | None
+        self, make_change: Callable[[View], Adopt | None], timeout: float | None
     ) -> View:
-        """Read the view and apply `differs` until it returns None, retrying after conflicts."""
+        """Read the view and apply `make_change` until it returns None, retrying after conflicts."""
         deadline = self._deadline(timeout)
         while (left := deadline - self._loop.time()) > 0:
             view = await self.newest(timeout=left)
-            if (change := differs(view)) is None:
+            if (change := make_change(view)) is None:
                 return view
             try:
                 await self.change(change, timeout=deadline - self._loop.time())
@@ -388,13 +389,13 @@ class ControllerClient:
         deadline = self._deadline(timeout)
         try:
             async with asyncio.timeout_at(deadline):
-                await self._one_change_at_a_time.acquire()
+                await self._change_lock.acquire()
         except TimeoutError:
             raise Unavailable("timed out waiting for this client's previous change") from None
         try:
             return await self._change_once(change, expect, deadline)
         finally:
-            self._one_change_at_a_time.release()
+            self._change_lock.release()
 
     async def _change_once(
         self, change: Change, expect: ConfigNumber | None, deadline: float
@@ -405,19 +406,20 @@ class ControllerClient:
             self._seq += 1
             request = Request(self._session, self._seq, self._seq, change, expect)
             attempts = _Attempts()
-            payload = await self._ask(CHANGE, encode_command(request), deadline, attempts=attempts)
-            answer = _decoded_answer(payload)
-            error = error_of(answer)
+            body = encode_command(request)
+            payload = await self._call_with_retries(CHANGE, body, deadline, attempts=attempts)
+            result = _parse_result(payload)
+            error = error_of(result)
             if error is None:
-                return ConfigNumber(answer.facts[0])
+                return ConfigNumber(result.details[0])
             if not isinstance(error, SessionRefused):
                 raise error
             self._session = 0
-            if attempts.may_be_done:
+            if attempts.maybe_applied:
                 raise OutcomeUnknown(
                     f"an earlier attempt got no response, and the retry failed: {error}"
                 ) from error
-            if answer.code is not Code.SESSION_EXPIRED:
+            if result.code is not Code.SESSION_EXPIRED:
                 raise error
 
     async def _open_session(self, deadline: float) -> int:
@@ -426,22 +428,23 @@ class ControllerClient:
         If the reply is lost, the session expires unused.
         """
         try:
-            payload = await self._ask(CHANGE, encode_command(OpenSession()), deadline)
-            answer = _decoded_answer(payload)
+            payload = await self._call_with_retries(CHANGE, encode_command(OpenSession()), deadline)
+            result = _parse_result(payload)
         except OutcomeUnknown as unknown:  # a session may exist, but the change was not sent
             raise Unavailable(f"cannot open a controller session: {unknown}") from unknown
-        error = error_of(answer)
+        error = error_of(result)
         if error is not None:
             raise Unavailable(str(error)) from error
-        return answer.facts[0]
+        return result.details[0]
 
     # Requests and retries
 
-    async def _view(self, number: int, timeout: float | None) -> View:
-        payload = await self._ask(QUERY, encode_query(Query(number)), self._deadline(timeout))
-        return self._learnt(_decoded_view(payload))
+    async def _fetch_view(self, number: int, timeout: float | None) -> View:
+        body = encode_query(Query(number))
+        payload = await self._call_with_retries(QUERY, body, self._deadline(timeout))
+        return self._record_view(_parse_view(payload))
 
-    def _learnt(self, view: View) -> View:
+    def _record_view(self, view: View) -> View:
         """Add the view's nodes to the endpoints and to the address book, and return the view."""
         if self._book is not None:
             record_addresses(self._book, view.directory)
@@ -453,7 +456,7 @@ class ControllerClient:
             self._next %= len(endpoints)
         return view
 
-    async def _ask(
+    async def _call_with_retries(
         self,
         method: str,
         body: bytes,
@@ -467,7 +470,7 @@ class ControllerClient:
         while True:
             left = deadline - self._loop.time()
             if left <= 0:
-                if attempts.may_be_done and method == CHANGE:
+                if attempts.maybe_applied and method == CHANGE:
                     raise OutcomeUnknown(
                         f"timed out waiting for the controller; last attempt: {attempts.last}"
                     )
@@ -478,13 +481,13 @@ class ControllerClient:
                 self._leader = to
                 return reply.payload
             self._choose_next_endpoint(to, reply, attempts)
-            reason = self._rejections.permanent(self._endpoints, self._loop.time())
-            if reason and not (attempts.may_be_done and method == CHANGE):
+            reason = self._rejections.permanent_reason(self._endpoints, self._loop.time())
+            if reason and not (attempts.maybe_applied and method == CHANGE):
                 raise Rejected(reason)
             if attempts.failures >= len(self._endpoints):
-                if attempts.denied and not attempts.may_be_done:
+                if attempts.denied and not attempts.maybe_applied:
                     raise NotAllowed(attempts.denied)
-                await asyncio.sleep(min(attempts.pause(self._rng), max(left, 0)))
+                await asyncio.sleep(min(attempts.backoff(self._rng), max(left, 0)))
 
     async def _attempt(
         self, to: Address, method: str, body: bytes, seconds: float, attempts: "_Attempts"
@@ -495,43 +498,43 @@ class ControllerClient:
             reply = decode_reply(await self._transport.call(to, method, body, timeout=seconds))
         except Unreachable as unreachable:
             attempts.last = with_address(to, unreachable)
-            self._rejections.silent(to, self._loop.time())
+            self._rejections.record_no_response(to, self._loop.time())
             return None
         except Unknown as unknown:
-            attempts.may_be_done = True
+            attempts.maybe_applied = True
             attempts.last = with_address(to, unknown)
-            self._rejections.silent(to, self._loop.time())
+            self._rejections.record_no_response(to, self._loop.time())
             return None
         except Refused as refused:
-            self._rejections.refused(to, refused, self._loop.time())
+            self._rejections.record_refusal(to, refused, self._loop.time())
             older = method == WATCH_CHANGES and refused.code == "UNIMPLEMENTED"
             if method == ACCESS and refused.code == "UNIMPLEMENTED":
                 return Reply(Status.OK)  # no user table can exist while an older node is present
             if refused.code == "INVALID_ARGUMENT":
                 # A replica that received an earlier attempt may have supported and applied it.
-                if attempts.may_be_done and method == CHANGE:
+                if attempts.maybe_applied and method == CHANGE:
                     raise OutcomeUnknown(
                         f"an earlier attempt got no response, and the retry failed: {refused}"
                     ) from refused
                 raise ChangeRefused(Code.BAD_COMMAND) from refused
             # An internal server error may have occurred after the proposal.
-            attempts.may_be_done |= refused.code == "INTERNAL"
+            attempts.maybe_applied |= refused.code == "INTERNAL"
             attempts.last = f"{to}: {refused}"
             if refused.code in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
                 attempts.denied = refused.message
             if refused.code == "RESOURCE_EXHAUSTED":
-                self.turned_away = attempts.last
+                self.last_overload = attempts.last
             if not older:
                 return None
         except BadConfig as bad:
-            attempts.may_be_done = True
+            attempts.maybe_applied = True
             attempts.last = f"{to}: invalid reply: {bad}"
             return None
         if reply is None:  # an older server does not support `WATCH_CHANGES`
             return await self._attempt(to, WATCH, body, seconds, attempts)
-        self._rejections.responded()
-        self.turned_away = ""
-        attempts.may_be_done |= reply.status is Status.UNKNOWN
+        self._rejections.record_response()
+        self.last_overload = ""
+        attempts.maybe_applied |= reply.status is Status.UNKNOWN
         attempts.last = f"{to}: {reply.status.name}"
         return reply
 
@@ -563,30 +566,30 @@ class _Attempts:
     """The retry state of one request."""
 
     def __init__(self) -> None:
-        self.may_be_done = False  # whether an attempt was sent but got no definite response
+        self.maybe_applied = False  # whether an attempt was sent but got no definite response
         self.failures = 0  # the number of failed attempts
         self.hints: list[Address] = []  # the current chain of leader hints
         self.last = "none"
         self.denied = ""  # the reason, if a replica denied permission
 
-    def pause(self, rng: Random) -> float:
+    def backoff(self, rng: Random) -> float:
         """Return the delay before the next attempt, using exponential backoff with full jitter.
 
         The jitter keeps clients that failed together from retrying together.
         """
         doublings = min(self.failures, 16)
-        return rng.uniform(0, min(PAUSE_SECONDS_MAX, PAUSE_SECONDS_MIN * 2**doublings))
+        return rng.uniform(0, min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_MIN * 2**doublings))
 
 
-def _decoded_view(payload: bytes) -> View:
+def _parse_view(payload: bytes) -> View:
     try:
         return decode_view(payload)
     except BadConfig as error:
         raise Unavailable(f"cannot decode the controller's response: {error}") from error
 
 
-def _decoded_answer(payload: bytes) -> Answer:
+def _parse_result(payload: bytes) -> CommandResult:
     try:
-        return decode_answer(payload)
+        return decode_result(payload)
     except BadConfig as error:
         raise OutcomeUnknown(f"cannot decode the controller's response: {error}") from error

@@ -35,42 +35,42 @@ class BadConfig(Exception):
 
 
 def encode_config(config: ShardConfig) -> bytes:
-    return _packed(_config_fields(config))
+    return _pack(_config_fields(config))
 
 
 def decode_config(data: bytes) -> ShardConfig:
     """Decode a configuration, or raise `BadConfig`."""
-    return _config(fields(data))
+    return _parse_config(unpack_fields(data))
 
 
 def encode_group(record: GroupRecord) -> bytes:
-    return _packed([record.uuid, record.version, members_fields(record.members)])
+    return _pack([record.uuid, record.version, members_fields(record.members)])
 
 
 def decode_group(data: bytes) -> GroupRecord:
     """Decode a group record, or raise `BadConfig`."""
-    return _group(fields(data, 3))
+    return _parse_group(unpack_fields(data, 3))
 
 
 def encode_addresses(addresses: NodeAddresses) -> bytes:
-    return _packed(list(addresses))
+    return _pack(list(addresses))
 
 
 def decode_addresses(data: bytes) -> NodeAddresses:
     """Decode a node's addresses, or raise `BadConfig`."""
-    return _addresses(fields(data, 3))
+    return _parse_addresses(unpack_fields(data, 3))
 
 
 def encode_access(access: Access) -> bytes:
-    return _packed([access.version, access.table])
+    return _pack([access.version, access.table])
 
 
 def decode_access(data: bytes) -> Access:
     """Decode the user table and its version, or raise `BadConfig`."""
-    version, table = fields(data, 2)
+    version, table = unpack_fields(data, 2)
     if type(table) is not bytes:
         raise BadConfig("the user table must be bytes")
-    return Access(integer(version), table)
+    return Access(parse_int(version), table)
 
 
 def encode_view(view: View) -> bytes:
@@ -80,24 +80,24 @@ def encode_view(view: View) -> bytes:
         for gid, record in directory.groups.items()
     ]
     nodes = [[node, *addresses] for node, addresses in directory.nodes.items()]
-    return _packed([_config_fields(view.config), directory.version, groups, nodes])
+    return _pack([_config_fields(view.config), directory.version, groups, nodes])
 
 
 def decode_view(data: bytes) -> View:
     """Decode a view, or raise `BadConfig`."""
-    config, version, groups, nodes = fields(data, 4)
+    config, version, groups, nodes = unpack_fields(data, 4)
     directory = Directory(
-        integer(version),
-        mapping(groups, 4, lambda f: (group_id(f[0]), _group(f[1:]))),
-        mapping(nodes, 4, lambda f: (node_id(f[0]), _addresses(f[1:]))),
+        parse_int(version),
+        parse_mapping(groups, 4, lambda f: (parse_group_id(f[0]), _parse_group(f[1:]))),
+        parse_mapping(nodes, 4, lambda f: (parse_node_id(f[0]), _parse_addresses(f[1:]))),
     )
-    return View(_config(sequence(config)), directory)
+    return View(_parse_config(parse_list(config)), directory)
 
 
 # Field decoders, also used by `commands.py`
 
 
-def fields(data: bytes, count: int | None = None) -> list[Any]:
+def unpack_fields(data: bytes, count: int | None = None) -> list[Any]:
     """Return the fields after the format byte. If `count` is given, require exactly that many.
 
     Raises:
@@ -113,10 +113,10 @@ def fields(data: bytes, count: int | None = None) -> list[Any]:
         raise BadConfig(
             f"unsupported format {unpacked[0]!r:.32}; this version reads format {FORMAT}"
         )
-    return sequence(unpacked[1:], count)
+    return parse_list(unpacked[1:], count)
 
 
-def sequence(value: object, count: int | None = None) -> list[Any]:
+def parse_list(value: object, count: int | None = None) -> list[Any]:
     if not isinstance(value, list) or (count is not None and len(value) != count):
         raise BadConfig(
             f"expected an array of {count if count is not None else 'any number of'} fields"
@@ -124,53 +124,53 @@ def sequence(value: object, count: int | None = None) -> list[Any]:
     return value
 
 
-def mapping(
+def parse_mapping(
     value: object, count: int, entry: Callable[[list[Any]], tuple[Any, _Value]]
 ) -> dict[Any, _Value]:
     """Decode rows of `count` fields each into a dict, rejecting duplicate keys."""
-    rows = [entry(sequence(row, count)) for row in sequence(value)]
+    rows = [entry(parse_list(row, count)) for row in parse_list(value)]
     result = dict(rows)
     if len(result) != len(rows):
         raise BadConfig("duplicate key")
     return result
 
 
-def integer(value: object, lo: int = 0, hi: int = INTEGER_MAX) -> int:
+def parse_int(value: object, lo: int = 0, hi: int = INTEGER_MAX) -> int:
     if type(value) is not int or not lo <= value <= hi:
         raise BadConfig(f"expected an integer in [{lo}, {hi}], got {value!r:.32}")
     return value
 
 
-def text(value: object) -> str:
+def parse_str(value: object) -> str:
     if not isinstance(value, str) or len(value.encode()) > TEXT_BYTES_MAX:
         raise BadConfig(f"expected a string of at most {TEXT_BYTES_MAX} bytes")
     return value
 
 
-def uuid(value: object) -> GroupUuid:
+def parse_uuid(value: object) -> GroupUuid:
     if not isinstance(value, bytes) or len(value) != UUID_BYTES:
         raise BadConfig(f"expected a UUID of {UUID_BYTES} bytes")
     return GroupUuid(value)
 
 
-def node_id(value: object) -> NodeId:
-    return NodeId(text(value))
+def parse_node_id(value: object) -> NodeId:
+    return NodeId(parse_str(value))
 
 
-def group_id(value: object) -> GroupId:
-    return GroupId(integer(value))
+def parse_group_id(value: object) -> GroupId:
+    return GroupId(parse_int(value))
 
 
 def members_fields(members: tuple[GroupMember, ...]) -> list[list[str]]:
     return [[member.node, member.address] for member in members]
 
 
-def members(value: object) -> tuple[GroupMember, ...]:
-    pairs = (sequence(pair, 2) for pair in sequence(value))
-    return tuple(GroupMember(node_id(node), text(address)) for node, address in pairs)
+def parse_members(value: object) -> tuple[GroupMember, ...]:
+    pairs = (parse_list(pair, 2) for pair in parse_list(value))
+    return tuple(GroupMember(parse_node_id(node), parse_str(address)) for node, address in pairs)
 
 
-def _packed(values: list[Any]) -> bytes:
+def _pack(values: list[Any]) -> bytes:
     packed = msgpack.packb([FORMAT, *values])
     assert isinstance(packed, bytes)
     return packed
@@ -193,37 +193,39 @@ def _infos_fields(infos: Mapping[GroupId, GroupInfo]) -> list[list[Any]]:
     return [[gid, info.uuid, members_fields(info.members)] for gid, info in infos.items()]
 
 
-def _config(values: list[Any]) -> ShardConfig:
+def _parse_config(values: list[Any]) -> ShardConfig:
     if len(values) not in (5, 7):
         raise BadConfig("wrong number of fields in a configuration")
     fields: list[Any] = [*values, [], []]
     number, shards, groups, previous, departed, abandoned, lost = fields[:7]
-    owners = tuple(group_id(gid) for gid in sequence(shards))
-    holders = tuple(group_id(gid) for gid in sequence(previous, len(owners)))
-    taking_part, gone = _infos(groups), _infos(departed)
-    if not owners or any(gid and gid not in taking_part for gid in owners):
+    owners = tuple(parse_group_id(gid) for gid in parse_list(shards))
+    holders = tuple(parse_group_id(gid) for gid in parse_list(previous, len(owners)))
+    active, gone = _parse_group_infos(groups), _parse_group_infos(departed)
+    if not owners or any(gid and gid not in active for gid in owners):
         raise BadConfig("a shard's owner is not among the groups")
-    if any(gid in taking_part for gid in gone):
+    if any(gid in active for gid in gone):
         raise BadConfig("a group is listed as both departed and active")
     return ShardConfig(
-        ConfigNumber(integer(number)),
+        ConfigNumber(parse_int(number)),
         owners,
-        taking_part,
+        active,
         holders,
         gone,
-        tuple(group_id(gid) for gid in sequence(abandoned)),
-        tuple(ShardId(integer(shard, 0, len(owners) - 1)) for shard in sequence(lost)),
+        tuple(parse_group_id(gid) for gid in parse_list(abandoned)),
+        tuple(ShardId(parse_int(shard, 0, len(owners) - 1)) for shard in parse_list(lost)),
     )
 
 
-def _infos(value: object) -> dict[GroupId, GroupInfo]:
-    return mapping(value, 3, lambda f: (group_id(f[0]), GroupInfo(uuid(f[1]), members(f[2]))))
+def _parse_group_infos(value: object) -> dict[GroupId, GroupInfo]:
+    return parse_mapping(
+        value, 3, lambda f: (parse_group_id(f[0]), GroupInfo(parse_uuid(f[1]), parse_members(f[2])))
+    )
 
 
-def _group(values: list[Any]) -> GroupRecord:
-    return GroupRecord(uuid(values[0]), integer(values[1]), members(values[2]))
+def _parse_group(values: list[Any]) -> GroupRecord:
+    return GroupRecord(parse_uuid(values[0]), parse_int(values[1]), parse_members(values[2]))
 
 
-def _addresses(values: list[Any]) -> NodeAddresses:
-    client, peer, http = (text(value) for value in values)
+def _parse_addresses(values: list[Any]) -> NodeAddresses:
+    client, peer, http = (parse_str(value) for value in values)
     return NodeAddresses(client, peer, http)

@@ -18,14 +18,14 @@ from shardctrler.codec import (
     BadConfig,
     decode_view,
     encode_view,
-    fields,
-    integer,
-    members,
     members_fields,
-    node_id,
-    sequence,
-    text,
-    uuid,
+    parse_int,
+    parse_list,
+    parse_members,
+    parse_node_id,
+    parse_str,
+    parse_uuid,
+    unpack_fields,
 )
 from shardctrler.types import ConfigNumber, GroupMember, NodeAddresses, ShardId, View
 
@@ -33,7 +33,7 @@ FORMAT: Final = 1
 COMMAND_BYTES_MAX: Final = 256 * 1024
 ACCESS_BYTES_MAX: Final = 192 * 1024
 """Maximum size of the user table."""
-_LOWEST: Final = -(2**63)
+_INTEGER_MIN: Final = -(2**63)
 NO_UUID: Final = GroupUuid(b"")
 NO_NUMBER: Final = -1  # encodes `expect=None`
 
@@ -181,7 +181,7 @@ class Request(NamedTuple):
     @property
     def digest(self) -> bytes:
         """An 8-byte digest that detects a different change with the same session and `seq`."""
-        return digest(_packed([_change_fields(self.change), _expect_field(self.expect)]))
+        return digest(_pack([_change_fields(self.change), _expect_field(self.expect)]))
 
 
 class OpenSession(NamedTuple):
@@ -210,7 +210,7 @@ Command = Request | OpenSession | CloseSession | ExpireSessions
 class Code(IntEnum):
     """Result codes. They are stored in sessions and sent to clients, so values must not change.
 
-    The comments describe the contents of `Answer.facts`.
+    The comments describe the contents of `CommandResult.details`.
     """
 
     # Success, now or on an earlier attempt: (newest configuration number), (new session number) or
@@ -241,26 +241,26 @@ class Code(IntEnum):
     SESSIONS_FULL = 24  # (limit)
 
 
-class Answer(NamedTuple):
+class CommandResult(NamedTuple):
     """The result of one command: a code and a few integers."""
 
     code: Code
-    facts: tuple[int, ...] = ()
+    details: tuple[int, ...] = ()
 
 
-def encode_answer(answer: Answer) -> bytes:
+def encode_result(result: CommandResult) -> bytes:
     """Encode a result. It must fit in 64 bytes, because sessions store it."""
-    return _packed([int(answer.code), list(answer.facts)])
+    return _pack([int(result.code), list(result.details)])
 
 
-def decode_answer(data: bytes) -> Answer:
+def decode_result(data: bytes) -> CommandResult:
     """Decode a result, or raise `BadConfig`."""
-    code, facts = fields(data, 2)
+    code, details = unpack_fields(data, 2)
     try:
-        known = Code(integer(code))
+        known = Code(parse_int(code))
     except ValueError as error:
         raise BadConfig(f"unknown result code {code!r:.32}") from error
-    return Answer(known, tuple(integer(fact, _LOWEST) for fact in sequence(facts)))
+    return CommandResult(known, tuple(parse_int(n, _INTEGER_MIN) for n in parse_list(details)))
 
 
 class _Kind(IntEnum):
@@ -286,13 +286,13 @@ def encode_command(command: Command) -> bytes:
     match command:
         case Request(session, seq, floor, change, expect):
             body = [session, seq, floor, _change_fields(change), _expect_field(expect)]
-            return _packed([_Kind.REQUEST, body])
+            return _pack([_Kind.REQUEST, body])
         case OpenSession():
-            return _packed([_Kind.OPEN_SESSION, []])
+            return _pack([_Kind.OPEN_SESSION, []])
         case CloseSession(session):
-            return _packed([_Kind.CLOSE_SESSION, [session]])
+            return _pack([_Kind.CLOSE_SESSION, [session]])
         case ExpireSessions(idle):
-            return _packed([_Kind.EXPIRE_SESSIONS, [list(pair) for pair in idle]])
+            return _pack([_Kind.EXPIRE_SESSIONS, [list(pair) for pair in idle]])
 
 
 def decode_command(data: bytes) -> Command:
@@ -305,25 +305,26 @@ def decode_command(data: bytes) -> Command:
     """
     if len(data) > 1 and data[0] == 0x93 and FORMAT < data[1] < 0x80:
         raise StopReplica(f"command has format {data[1]}, but this version reads format {FORMAT}")
-    kind, body = fields(data, 2)
+    kind, body = unpack_fields(data, 2)
     match kind:
         case _Kind.REQUEST:
-            session, seq, floor, change, expect = sequence(body, 5)
-            number = integer(expect, NO_NUMBER)
+            session, seq, floor, change, expect = parse_list(body, 5)
+            number = parse_int(expect, NO_NUMBER)
             return Request(
-                integer(session),
-                integer(seq),
-                integer(floor),
-                _change(sequence(change, 2)),
+                parse_int(session),
+                parse_int(seq),
+                parse_int(floor),
+                _parse_change(parse_list(change, 2)),
                 None if number == NO_NUMBER else ConfigNumber(number),
             )
         case _Kind.OPEN_SESSION:
             return OpenSession()
         case _Kind.CLOSE_SESSION:
-            return CloseSession(integer(sequence(body, 1)[0]))
+            return CloseSession(parse_int(parse_list(body, 1)[0]))
         case _Kind.EXPIRE_SESSIONS:
-            pairs = (sequence(pair, 2) for pair in sequence(body))
-            return ExpireSessions(tuple((integer(session), integer(seq)) for session, seq in pairs))
+            pairs = (parse_list(pair, 2) for pair in parse_list(body))
+            sessions = tuple((parse_int(session), parse_int(seq)) for session, seq in pairs)
+            return ExpireSessions(sessions)
         case _:
             _stop_if_newer(kind)
             raise BadConfig(f"unknown command kind {kind!r:.32}")
@@ -338,9 +339,9 @@ def _change_fields(change: Change) -> list[Any]:
             return [_Kind.LEAVE, list(gids)]
         case Move(shard, gid):
             return [_Kind.MOVE, [shard, gid]]
-        case UpdateMembers(gid, version, them, of):
-            more = [of] if of else []
-            return [_Kind.UPDATE_MEMBERS, [gid, version, members_fields(them), *more]]
+        case UpdateMembers(gid, version, member_list, sender_uuid):
+            more = [sender_uuid] if sender_uuid else []
+            return [_Kind.UPDATE_MEMBERS, [gid, version, members_fields(member_list), *more]]
         case Recover(gid, expected, new, member):
             return [_Kind.RECOVER, [gid, expected, new, members_fields((member,))]]
         case Abandon(gid, expected, kept, lost):
@@ -356,51 +357,57 @@ def _change_fields(change: Change) -> list[Any]:
             return [_Kind.SET_ACCESS, [expected_version, table]]
 
 
-def _change(kind_and_body: list[Any]) -> Change:
+def _parse_change(kind_and_body: list[Any]) -> Change:
     kind, body = kind_and_body
     match kind:
         case _Kind.JOIN:
-            return Join(tuple(_joining(sequence(row, 4)) for row in sequence(body)))
+            return Join(tuple(_parse_joining_group(parse_list(row, 4)) for row in parse_list(body)))
         case _Kind.LEAVE:
-            return Leave(tuple(_gid(gid) for gid in sequence(body)))
+            return Leave(tuple(_parse_gid(gid) for gid in parse_list(body)))
         case _Kind.MOVE:
-            shard, gid = sequence(body, 2)
-            return Move(ShardId(integer(shard, _LOWEST)), _gid(gid))
+            shard, gid = parse_list(body, 2)
+            return Move(ShardId(parse_int(shard, _INTEGER_MIN)), _parse_gid(gid))
         case _Kind.UPDATE_MEMBERS:
-            if len(sequence(body)) not in (3, 4):
+            if len(parse_list(body)) not in (3, 4):
                 raise BadConfig("a membership update must have 3 or 4 fields")
-            gid, version, them, *of = sequence(body)
+            gid, version, member_list, *sender_uuid = parse_list(body)
             return UpdateMembers(
-                _gid(gid), integer(version), members(them), uuid(of[0]) if of else NO_UUID
+                _parse_gid(gid),
+                parse_int(version),
+                parse_members(member_list),
+                parse_uuid(sender_uuid[0]) if sender_uuid else NO_UUID,
             )
         case _Kind.RECOVER:
-            gid, expected, new, them = sequence(body, 4)
-            (member,) = members(sequence(them, 1))
-            return Recover(_gid(gid), uuid(expected), uuid(new), member)
+            gid, expected, new, member_list = parse_list(body, 4)
+            (member,) = parse_members(parse_list(member_list, 1))
+            return Recover(_parse_gid(gid), parse_uuid(expected), parse_uuid(new), member)
         case _Kind.ABANDON:
-            gid, expected, kept, lost = sequence(body, 4)
-            pairs = (sequence(pair, 2) for pair in sequence(kept))
+            gid, expected, kept, lost = parse_list(body, 4)
+            pairs = (parse_list(pair, 2) for pair in parse_list(kept))
             return Abandon(
-                _gid(gid),
-                uuid(expected),
-                tuple((ShardId(integer(shard)), _gid(holder)) for shard, holder in pairs),
-                tuple(ShardId(integer(shard)) for shard in sequence(lost)),
+                _parse_gid(gid),
+                parse_uuid(expected),
+                tuple((ShardId(parse_int(shard)), _parse_gid(holder)) for shard, holder in pairs),
+                tuple(ShardId(parse_int(shard)) for shard in parse_list(lost)),
             )
         case _Kind.REGISTER_NODE:
-            node, client, peer, http = sequence(body, 4)
-            return RegisterNode(node_id(node), NodeAddresses(text(client), text(peer), text(http)))
+            node, client, peer, http = parse_list(body, 4)
+            return RegisterNode(
+                parse_node_id(node),
+                NodeAddresses(parse_str(client), parse_str(peer), parse_str(http)),
+            )
         case _Kind.ADOPT:
-            (view,) = sequence(body, 1)
+            (view,) = parse_list(body, 1)
             if type(view) is not bytes:
                 raise BadConfig("the view must be bytes")
             return Adopt(decode_view(view))
         case _Kind.FORGET_NODE:
-            return ForgetNode(node_id(sequence(body, 1)[0]))
+            return ForgetNode(parse_node_id(parse_list(body, 1)[0]))
         case _Kind.SET_ACCESS:
-            expected_version, table = sequence(body, 2)
+            expected_version, table = parse_list(body, 2)
             if type(table) is not bytes or not 0 < len(table) <= ACCESS_BYTES_MAX:
                 raise BadConfig(f"the user table must be 1 to {ACCESS_BYTES_MAX} bytes long")
-            return SetAccess(integer(expected_version), table)
+            return SetAccess(parse_int(expected_version), table)
         case _:
             _stop_if_newer(kind)
             raise BadConfig(f"unknown change kind {kind!r:.32}")
@@ -418,20 +425,20 @@ def _stop_if_newer(kind: object) -> None:
         )
 
 
-def _joining(row: list[Any]) -> JoiningGroup:
-    gid, group_uuid, them, version = row
-    return JoiningGroup(_gid(gid), uuid(group_uuid), members(them), integer(version))
+def _parse_joining_group(row: list[Any]) -> JoiningGroup:
+    gid, uuid, nodes, version = row
+    return JoiningGroup(_parse_gid(gid), parse_uuid(uuid), parse_members(nodes), parse_int(version))
 
 
-def _gid(value: object) -> GroupId:
-    return GroupId(integer(value, _LOWEST))
+def _parse_gid(value: object) -> GroupId:
+    return GroupId(parse_int(value, _INTEGER_MIN))
 
 
 def _expect_field(expect: ConfigNumber | None) -> int:
     return NO_NUMBER if expect is None else expect
 
 
-def _packed(values: list[Any]) -> bytes:
+def _pack(values: list[Any]) -> bytes:
     packed = msgpack.packb([FORMAT, *values])
     assert isinstance(packed, bytes)
     return packed

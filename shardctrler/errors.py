@@ -14,7 +14,7 @@ ShardCtrlerError
 └── OutcomeUnknown      the request was sent and may or may not have been applied
 """
 
-from shardctrler.commands import Answer, Code
+from shardctrler.commands import Code, CommandResult
 from shardctrler.types import ConfigNumber
 
 
@@ -27,9 +27,9 @@ class ShardCtrlerError(Exception):
 class ChangeRefused(ShardCtrlerError):
     """The change was rejected and nothing changed. `code` gives the reason."""
 
-    def __init__(self, code: Code, facts: tuple[int, ...] = ()) -> None:
-        super().__init__(_MESSAGES[code].format(*facts))
-        self.code, self.facts = code, facts
+    def __init__(self, code: Code, details: tuple[int, ...] = ()) -> None:
+        super().__init__(_MESSAGES[code].format(*details))
+        self.code, self.details = code, details
 
 
 class NotAllowed(ShardCtrlerError):
@@ -68,9 +68,9 @@ class SessionRefused(ShardCtrlerError):
     This attempt had no effect.
     """
 
-    def __init__(self, code: Code, facts: tuple[int, ...] = ()) -> None:
-        super().__init__(_MESSAGES[code].format(*facts))
-        self.code, self.facts = code, facts
+    def __init__(self, code: Code, details: tuple[int, ...] = ()) -> None:
+        super().__init__(_MESSAGES[code].format(*details))
+        self.code, self.details = code, details
 
 
 class Unavailable(ShardCtrlerError):
@@ -123,15 +123,15 @@ _MESSAGES = {
 }
 
 
-def error_of(answer: Answer) -> ShardCtrlerError | None:
+def error_of(result: CommandResult) -> ShardCtrlerError | None:
     """Return the error for a result, or None if it is OK."""
-    code, facts = answer
+    code, details = result
     if code is Code.OK:
         return None
     if code is Code.CONFIG_CHANGED:
-        return ConfigChanged(ConfigNumber(facts[0]))
+        return ConfigChanged(ConfigNumber(details[0]))
     if code is Code.ACCESS_CHANGED:
-        return AccessChanged(facts[0])
+        return AccessChanged(details[0])
     if code >= Code.SESSION_EXPIRED:
-        return SessionRefused(code, facts)
-    return ChangeRefused(code, facts)
+        return SessionRefused(code, details)
+    return ChangeRefused(code, details)

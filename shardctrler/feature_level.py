@@ -9,10 +9,10 @@ from typing import Final
 
 from raft.types import GroupId
 from shardctrler.commands import Adopt
-from shardctrler.replication_factor import NOTE
+from shardctrler.replication_factor import RECOVERY_MARKER_GID
 from shardctrler.types import RETIRED, Directory, GroupRecord, View
 
-_LEVEL: Final = GroupId(NOTE + 64)
+_LEVEL: Final = GroupId(RECOVERY_MARKER_GID + 64)
 _LOWEST: Final = 1
 
 

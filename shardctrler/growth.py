@@ -9,25 +9,25 @@ from typing import Final
 
 from raft.types import GroupId
 from shardctrler.commands import Adopt
-from shardctrler.replication_factor import NOTE
+from shardctrler.replication_factor import RECOVERY_MARKER_GID
 from shardctrler.types import RETIRED, Directory, GroupRecord, View
 
-_GROWTH: Final = GroupId(NOTE + 1)
-_BY_ITSELF, _BY_HAND = 1, 2
+_GROWTH: Final = GroupId(RECOVERY_MARKER_GID + 1)
+_AUTOMATIC, _MANUAL = 1, 2
 
 
 def auto_grow_enabled(directory: Directory) -> bool:
     """Return whether the cluster automatically creates groups on new nodes."""
-    note = directory.groups.get(_GROWTH)
-    return note is not None and note.version == _BY_ITSELF
+    record = directory.groups.get(_GROWTH)
+    return record is not None and record.version == _AUTOMATIC
 
 
-def set_auto_grow_command(view: View, by_itself: bool) -> Adopt | None:
+def set_auto_grow_command(view: View, enabled: bool) -> Adopt | None:
     """Return the command that stores the setting, or None if it already has this value."""
-    number = _BY_ITSELF if by_itself else _BY_HAND
+    number = _AUTOMATIC if enabled else _MANUAL
     config, directory = view
-    note = directory.groups.get(_GROWTH)
-    if note is not None and note.version == number:
+    record = directory.groups.get(_GROWTH)
+    if record is not None and record.version == number:
         return None
     groups = {**directory.groups, _GROWTH: GroupRecord(RETIRED, number, ())}
     return Adopt(View(config, Directory(directory.version, groups, directory.nodes)))

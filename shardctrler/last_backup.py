@@ -9,10 +9,10 @@ from typing import Final
 
 from raft.types import GroupId
 from shardctrler.commands import Adopt
-from shardctrler.replication_factor import NOTE
+from shardctrler.replication_factor import RECOVERY_MARKER_GID
 from shardctrler.types import RETIRED, Directory, GroupRecord, View
 
-_LAST_BACKUP: Final = GroupId(NOTE + 128)
+_LAST_BACKUP: Final = GroupId(RECOVERY_MARKER_GID + 128)
 
 
 def last_backup_time(directory: Directory) -> int:
@@ -34,6 +34,6 @@ def record_backup_command(view: View, seconds: int) -> Adopt | None:
     return Adopt(View(config, Directory(directory.version, groups, directory.nodes)))
 
 
-def records_backup(command: Adopt) -> bool:
+def is_backup_record_command(command: Adopt) -> bool:
     """Return whether a command was built by `record_backup_command`."""
     return list(command.view.directory.groups) == [_LAST_BACKUP]

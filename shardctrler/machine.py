@@ -46,11 +46,11 @@ from shardctrler.commands import (
     NO_UUID,
     Abandon,
     Adopt,
-    Answer,
     Change,
     CloseSession,
     Code,
     Command,
+    CommandResult,
     ExpireSessions,
     ForgetNode,
     Join,
@@ -62,13 +62,13 @@ from shardctrler.commands import (
     Request,
     SetAccess,
     UpdateMembers,
-    decode_answer,
     decode_command,
-    encode_answer,
+    decode_result,
+    encode_result,
 )
 from shardctrler.rebalance import balance, move
 from shardctrler.recovery_marker import VERSIONS_SKIPPED as VERSIONS_SKIPPED
-from shardctrler.replication_factor import NOTE, is_metadata_record
+from shardctrler.replication_factor import RECOVERY_MARKER_GID, is_metadata_record
 from shardctrler.types import (
     NO_ACCESS,
     NO_GROUP,
@@ -82,7 +82,7 @@ from shardctrler.types import (
     ShardId,
     View,
     first_config,
-    successor,
+    next_config,
 )
 
 GROUPS_MAX: Final = 256
@@ -152,13 +152,13 @@ class ControllerMachine:
         assert row is not None, f"configuration {number} is missing (the newest is {newest.number})"
         return decode_config(row)
 
-    def garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
+    def find_garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
         """Return no garbage, because the history is kept forever."""
         return ()
 
     def reload(self, rows: Reader) -> None:
         self._rows = rows
-        self.sessions.forget()
+        self.sessions.clear_cache()
         meta = rows.get(_META)
         if meta is None:
             self.view = View(first_config(self.nshards), Directory())
@@ -168,9 +168,9 @@ class ControllerMachine:
         self.access = NO_ACCESS if access is None else decode_access(access)
         self.on_change()
 
-    def survey_sessions(self) -> dict[int, int]:
+    def session_activity(self) -> dict[int, int]:
         """Return the highest `seq` that each session has used."""
-        return dict(self.sessions.survey(self._rows)) if self._rows is not None else {}
+        return dict(self.sessions.scan_activity(self._rows)) if self._rows is not None else {}
 
     def _read_view(self, rows: Reader, meta: bytes) -> View:
         if len(meta) != _META_ROW.size or meta[0] != _FORMAT:
@@ -197,7 +197,7 @@ class ControllerMachine:
 
     # Applying
 
-    def apply(self, index: Index, command: bytes, rows: Rows) -> Answer:
+    def apply(self, index: Index, command: bytes, rows: Rows) -> CommandResult:
         """Apply one command and return its result.
 
         The only exception raised is `StopReplica`, for a command with a newer format or kind.
@@ -205,60 +205,60 @@ class ControllerMachine:
         try:
             decoded = decode_command(command)
         except BadConfig:
-            return Answer(Code.BAD_COMMAND)
+            return CommandResult(Code.BAD_COMMAND)
         return self._apply(decoded, rows)
 
-    def _apply(self, command: Command, rows: Rows) -> Answer:
+    def _apply(self, command: Command, rows: Rows) -> CommandResult:
         match command:
             case Request():
                 return self._apply_once(command, rows)
             case OpenSession():
                 session = self.sessions.open(rows)
                 if session is None:
-                    return Answer(Code.SESSIONS_FULL, (self.sessions.sessions_max,))
-                return Answer(Code.OK, (session,))
+                    return CommandResult(Code.SESSIONS_FULL, (self.sessions.sessions_max,))
+                return CommandResult(Code.OK, (session,))
             case CloseSession(session):
                 self.sessions.drop(rows, session)
-                return Answer(Code.OK)
+                return CommandResult(Code.OK)
             case ExpireSessions(idle):
                 for session, last in idle:
                     self.sessions.drop(rows, session, idle_since=last)
-                return Answer(Code.OK)
+                return CommandResult(Code.OK)
 
-    def _apply_once(self, request: Request, rows: Rows) -> Answer:
+    def _apply_once(self, request: Request, rows: Rows) -> CommandResult:
         session, seq, floor, digest = request.session, request.seq, request.floor, request.digest
         outcome = self.sessions.check(rows, session, seq, floor, digest)
         if isinstance(outcome, Recorded):
             self.sessions.acknowledge(rows, session, floor)
-            return decode_answer(outcome.answer)
+            return decode_result(outcome.result)
         if outcome is not Verdict.FRESH:
-            facts = (self.sessions.window,) if outcome is Verdict.OVER_WINDOW else ()
-            return Answer(_SESSION_CODES[outcome], facts)
-        answer = self._decide(request, rows)
-        self.sessions.record(rows, session, seq, floor, digest, encode_answer(answer))
-        return answer
+            details = (self.sessions.window,) if outcome is Verdict.OVER_WINDOW else ()
+            return CommandResult(_SESSION_CODES[outcome], details)
+        result = self._apply_change(request, rows)
+        self.sessions.record(rows, session, seq, floor, digest, encode_result(result))
+        return result
 
-    def _decide(self, request: Request, rows: Rows) -> Answer:
+    def _apply_change(self, request: Request, rows: Rows) -> CommandResult:
         newest = self.view.config.number
         if request.expect is not None and request.expect != newest:
-            return Answer(Code.CONFIG_CHANGED, (newest,))
-        decided = self._outcome(request.change)
-        if isinstance(decided, Answer):
+            return CommandResult(Code.CONFIG_CHANGED, (newest,))
+        decided = self._evaluate(request.change)
+        if isinstance(decided, CommandResult):
             return decided
         if isinstance(request.change, SetAccess):
             # Update the table before waking the watchers, which will then request it.
             self.access = Access(decided.directory.version, request.change.table)
             rows.put(_ACCESS, encode_access(self.access))
-        self._store(decided, rows)
+        self._store_view(decided, rows)
         if isinstance(request.change, SetAccess):
-            return Answer(Code.OK, (decided.directory.version,))
+            return CommandResult(Code.OK, (decided.directory.version,))
         if isinstance(request.change, Adopt):
             self.sessions.skip(rows, SESSIONS_SKIPPED)
-        return Answer(Code.OK, (decided.config.number,))
+        return CommandResult(Code.OK, (decided.config.number,))
 
     # Evaluating changes. Each method returns a rejection or the next view, without side effects.
 
-    def _outcome(self, change: Change) -> Answer | View:
+    def _evaluate(self, change: Change) -> CommandResult | View:
         match change:
             case Join():
                 return self._join(change)
@@ -283,80 +283,81 @@ class ControllerMachine:
                 return self._forget_node(node)
             case SetAccess(expected):
                 if expected != self.access.version:
-                    return Answer(Code.ACCESS_CHANGED, (self.access.version,))
+                    return CommandResult(Code.ACCESS_CHANGED, (self.access.version,))
                 return self._with_directory()
 
-    def _join(self, join: Join) -> Answer | View:
+    def _join(self, join: Join) -> CommandResult | View:
         config, directory = self.view
         gids = [group.gid for group in join.groups]
         if not gids or len(set(gids)) != len(gids):
-            return Answer(Code.INVALID_GROUP_LIST)
+            return CommandResult(Code.INVALID_GROUP_LIST)
         if len(config.groups) + len(gids) > self._groups_max:
-            return Answer(Code.TOO_MANY_GROUPS, (self._groups_max,))
+            return CommandResult(Code.TOO_MANY_GROUPS, (self._groups_max,))
         records = dict(directory.groups)
         gid_of = {record.uuid: gid for gid, record in records.items()}
         for gid, uuid, members, version in join.groups:
             if gid < 1:
-                return Answer(Code.GROUP_ID_OUT_OF_RANGE, (gid,))
+                return CommandResult(Code.GROUP_ID_OUT_OF_RANGE, (gid,))
             if gid in config.groups:
-                return Answer(Code.ALREADY_JOINED, (gid,))
+                return CommandResult(Code.ALREADY_JOINED, (gid,))
             if not members:
-                return Answer(Code.NO_MEMBERS, (gid,))
+                return CommandResult(Code.NO_MEMBERS, (gid,))
             known = records.get(gid)
             taken = gid_of.get(uuid, gid) != gid or (known is not None and known.uuid != uuid)
             if taken or uuid == RETIRED:
-                return Answer(Code.UUID_DIFFERS, (gid,))
+                return CommandResult(Code.UUID_DIFFERS, (gid,))
             gid_of[uuid] = gid
             if known is None or version >= known.version:
                 records[gid] = GroupRecord(uuid, version, members)
         view = self._with_directory(groups=records)
-        return _next_view(view, _balanced(config, [*config.groups, *gids]), [*config.groups, *gids])
+        active = [*config.groups, *gids]
+        return _next_view(view, _rebalance(config, active), active)
 
-    def _leave(self, leave: Leave) -> Answer | View:
+    def _leave(self, leave: Leave) -> CommandResult | View:
         config = self.view.config
         if not leave.gids or len(set(leave.gids)) != len(leave.gids):
-            return Answer(Code.INVALID_GROUP_LIST)
+            return CommandResult(Code.INVALID_GROUP_LIST)
         for gid in leave.gids:
             if gid not in config.groups:
-                return Answer(Code.UNKNOWN_GROUP, (gid,))
+                return CommandResult(Code.UNKNOWN_GROUP, (gid,))
         staying = [gid for gid in config.groups if gid not in leave.gids]
         if not staying and not self._last_may_leave:
-            return Answer(Code.LAST_GROUP, (max(leave.gids),))
-        return _next_view(self.view, _balanced(config, staying), staying)
+            return CommandResult(Code.LAST_GROUP, (max(leave.gids),))
+        return _next_view(self.view, _rebalance(config, staying), staying)
 
-    def _move(self, change: Move) -> Answer | View:
+    def _move(self, change: Move) -> CommandResult | View:
         config = self.view.config
         if not 0 <= change.shard < self.nshards:
-            return Answer(Code.SHARD_OUT_OF_RANGE, (change.shard, self.nshards - 1))
+            return CommandResult(Code.SHARD_OUT_OF_RANGE, (change.shard, self.nshards - 1))
         if change.gid not in config.groups:
-            return Answer(Code.UNKNOWN_GROUP, (change.gid,))
+            return CommandResult(Code.UNKNOWN_GROUP, (change.gid,))
         if config.owner(change.shard) == change.gid:
             return self.view
         return _next_view(
             self.view, move(config.shards, change.shard, change.gid), list(config.groups)
         )
 
-    def _update_members(self, update: UpdateMembers) -> Answer | View:
+    def _update_members(self, update: UpdateMembers) -> CommandResult | View:
         groups = self.view.directory.groups
         known = groups.get(update.gid)
         if known is None or known.uuid == RETIRED:
-            return Answer(Code.UNKNOWN_GROUP, (update.gid,))
+            return CommandResult(Code.UNKNOWN_GROUP, (update.gid,))
         if not update.members:
-            return Answer(Code.NO_MEMBERS, (update.gid,))
+            return CommandResult(Code.NO_MEMBERS, (update.gid,))
         if update.uuid not in (NO_UUID, known.uuid):
-            return Answer(Code.UUID_DIFFERS, (update.gid,))
+            return CommandResult(Code.UUID_DIFFERS, (update.gid,))
         record = GroupRecord(known.uuid, update.version, update.members)
         if record == known:
             return self.view
         if update.version <= known.version:
-            return Answer(Code.OLD_MEMBERSHIP, (update.gid, known.version))
+            return CommandResult(Code.OLD_MEMBERSHIP, (update.gid, known.version))
         return self._with_directory(groups={**groups, update.gid: record})
 
-    def _forget_node(self, node: NodeId) -> Answer | View:
+    def _forget_node(self, node: NodeId) -> CommandResult | View:
         groups, nodes = self.view.directory.groups, self.view.directory.nodes
         for gid, record in groups.items():
             if any(member.node == node for member in record.members):
-                return Answer(Code.NODE_IS_MEMBER, (gid,))
+                return CommandResult(Code.NODE_IS_MEMBER, (gid,))
         if node not in nodes:
             return self.view
         return self._with_directory(nodes={n: at for n, at in nodes.items() if n != node})
@@ -378,42 +379,42 @@ class ControllerMachine:
     # majority is alive and only partitioned from the controller, it keeps serving until it learns
     # of the recovery.
 
-    def _recover(self, change: Recover) -> Answer | View:
+    def _recover(self, change: Recover) -> CommandResult | View:
         config, directory = self.view
         known = directory.groups.get(change.gid)
         if known is None or known.uuid == RETIRED:
-            return Answer(Code.UNKNOWN_GROUP, (change.gid,))
+            return CommandResult(Code.UNKNOWN_GROUP, (change.gid,))
         if known.uuid == change.uuid:
             return self.view  # a repeated command
         if known.uuid != change.expected:
-            return Answer(Code.UUID_CHANGED, (change.gid,))
+            return CommandResult(Code.UUID_CHANGED, (change.gid,))
         if change.uuid == RETIRED or any(
             record.uuid == change.uuid for record in directory.groups.values()
         ):
-            return Answer(Code.UUID_DIFFERS, (change.gid,))
+            return CommandResult(Code.UUID_DIFFERS, (change.gid,))
         # Reset the version to 0. Versions are log indexes, and the old group may have reported one
         # beyond the end of the survivor's log.
         record = GroupRecord(change.uuid, 0, (change.member,))
         view = self._with_directory(groups={**directory.groups, change.gid: record})
         return _next_view(view, config.shards, list(config.groups))
 
-    def _abandon(self, change: Abandon) -> Answer | View:
+    def _abandon(self, change: Abandon) -> CommandResult | View:
         config, directory = self.view
         known = directory.groups.get(change.gid)
         if known is None or known.uuid == RETIRED:
-            return Answer(Code.UNKNOWN_GROUP, (change.gid,))
+            return CommandResult(Code.UNKNOWN_GROUP, (change.gid,))
         if known.uuid != change.expected:
-            return Answer(Code.UUID_CHANGED, (change.gid,))
+            return CommandResult(Code.UUID_CHANGED, (change.gid,))
         staying = [gid for gid in config.groups if gid != change.gid]
         if not staying:
-            return Answer(Code.LAST_GROUP, (change.gid,))
+            return CommandResult(Code.LAST_GROUP, (change.gid,))
         kept = dict(change.kept)
         for shard in (*kept, *change.lost):
             if shard >= self.nshards:
-                return Answer(Code.SHARD_OUT_OF_RANGE, (shard, self.nshards - 1))
+                return CommandResult(Code.SHARD_OUT_OF_RANGE, (shard, self.nshards - 1))
         for holder in kept.values():
             if holder == change.gid or holder not in directory.groups:
-                return Answer(Code.UNKNOWN_GROUP, (holder,))
+                return CommandResult(Code.UNKNOWN_GROUP, (holder,))
         owners, lost = list(config.shards), set(change.lost)
         for shard in config.shards_of(change.gid):
             holder = kept.get(shard, NO_GROUP)
@@ -432,7 +433,7 @@ class ControllerMachine:
             replace(
                 after.config,
                 previous=previous,
-                departed={gid: _info(after.directory, gid) for gid in gone},
+                departed={gid: _group_info(after.directory, gid) for gid in gone},
                 abandoned=(change.gid,),
                 lost=tuple(sorted(lost)),
             ),
@@ -445,22 +446,22 @@ class ControllerMachine:
     # before any new change, the configurations known elsewhere are adopted one by one. The
     # directory versions and session numbers that the lost entries may have used are skipped.
 
-    def _adopt(self, known: View) -> Answer | View:
+    def _adopt(self, known: View) -> CommandResult | View:
         config, directory = known
-        newest, mine = self.view
+        newest, local = self.view
         if len(config.shards) != self.nshards:
-            return Answer(Code.BAD_COMMAND)
+            return CommandResult(Code.BAD_COMMAND)
         if config.number == newest.number:
             if config != newest:
-                return Answer(Code.HISTORY_DIFFERS, (config.number,))
+                return CommandResult(Code.HISTORY_DIFFERS, (config.number,))
             config = newest
         elif config.number != newest.number + 1:
-            return Answer(Code.CONFIG_CHANGED, (newest.number,))
+            return CommandResult(Code.CONFIG_CHANGED, (newest.number,))
         elif not config.abandoned and config.previous != _holders(newest):
-            return Answer(Code.HISTORY_DIFFERS, (config.number,))
-        later, earlier = directory, mine
-        if directory.version < mine.version:
-            later, earlier = mine, directory
+            return CommandResult(Code.HISTORY_DIFFERS, (config.number,))
+        later, earlier = directory, local
+        if directory.version < local.version:
+            later, earlier = local, directory
         named = {
             gid: GroupRecord(info.uuid, 0, info.members) for gid, info in config.groups.items()
         }
@@ -479,7 +480,7 @@ class ControllerMachine:
         nodes = directory.nodes if nodes is None else nodes
         return View(config, Directory(directory.version + 1, groups, nodes))
 
-    def _store(self, view: View, rows: Rows) -> None:
+    def _store_view(self, view: View, rows: Rows) -> None:
         """Make `view` the current view, and write the rows that changed."""
         config, directory = view
         before = self.view
@@ -502,7 +503,7 @@ class ControllerMachine:
         self.on_change()
 
 
-def count_of_rows(rows: Reader) -> int | None:
+def stored_shard_count(rows: Reader) -> int | None:
     """Return the stored number of shards, or None if there is no state or its format is newer."""
     meta = rows.get(_META)
     if meta is None or len(meta) != _META_ROW.size or meta[0] != _FORMAT:
@@ -511,14 +512,14 @@ def count_of_rows(rows: Reader) -> int | None:
     return nshards
 
 
-def dry_run(view: View, change: Change) -> Answer | View:
+def dry_run(view: View, change: Change) -> CommandResult | View:
     """Return the rejection or the next view that `change` would produce, without applying it.
 
     The controller decides from the view alone, so any client with the view can predict the result.
     """
     machine = ControllerMachine(len(view.config.shards))
     machine.view = view
-    return machine._outcome(change)
+    return machine._evaluate(change)
 
 
 def rewrite_restored_rows(
@@ -544,7 +545,7 @@ def rewrite_restored_rows(
     meta = rows.get(_META)
     if meta is None:
         return None
-    form, number, version, nshards = _META_ROW.unpack(meta)
+    format_version, number, version, nshards = _META_ROW.unpack(meta)
     newest = None
     for key, row in list(rows.range(b"c", b"d")):
         config = decode_config(row)
@@ -557,19 +558,20 @@ def rewrite_restored_rows(
         )
         rows.put(key, encode_config(newest))
     if newest is not None:
-        newest = successor(
+        newest = next_config(
             newest, newest.shards, newest.groups, {**newest.groups, **newest.departed}
         )
         number = newest.number
         rows.put(_config_key(number), encode_config(newest))
-    rows.put(_META, _META_ROW.pack(form, number, version + 1, nshards))
+    rows.put(_META, _META_ROW.pack(format_version, number, version + 1, nshards))
     for key, row in list(rows.range(b"g", b"h")):
         record, gid = decode_group(row), GroupId(_NUMBER.unpack(key[1:])[0])
         if is_metadata_record(gid):  # the restore sets the replication factors again
             rows.delete(key)
             # Writing these records skipped versions, so the version cannot show whether a recovery
             # completed. Store an explicit marker instead (`recovery_marker.py`).
-            rows.put(b"g" + _NUMBER.pack(NOTE), encode_group(GroupRecord(RETIRED, 0, ())))
+            marker_key = b"g" + _NUMBER.pack(RECOVERY_MARKER_GID)
+            rows.put(marker_key, encode_group(GroupRecord(RETIRED, 0, ())))
             continue
         info = groups.get(gid, GroupInfo(RETIRED, ()))
         rows.put(key, encode_group(GroupRecord(info.uuid, record.version, info.members)))
@@ -585,7 +587,7 @@ def _restored_info(gid: GroupId, info: GroupInfo, groups: Mapping[GroupId, Group
     return groups.get(gid, GroupInfo(info.uuid, ()))
 
 
-def _balanced(config: ShardConfig, groups: list[GroupId]) -> tuple[GroupId, ...]:
+def _rebalance(config: ShardConfig, groups: list[GroupId]) -> tuple[GroupId, ...]:
     """Return the shard owners after rebalancing `config` across `groups`. See `balance`."""
     return balance(config.shards, groups, _holders(config))
 
@@ -594,16 +596,14 @@ def _holders(config: ShardConfig) -> tuple[GroupId, ...]:
     return tuple(config.holder(ShardId(shard)) for shard in range(len(config.shards)))
 
 
-def _next_view(view: View, shards: tuple[GroupId, ...], taking_part: list[GroupId]) -> View:
+def _next_view(view: View, shards: tuple[GroupId, ...], active: list[GroupId]) -> View:
     """Return the view with the next configuration, using each group's current addresses."""
     config, directory = view
-    known = {gid: _info(directory, gid) for gid in directory.groups}
-    return View(
-        successor(config, shards, {gid: known[gid] for gid in taking_part}, known), directory
-    )
+    known = {gid: _group_info(directory, gid) for gid in directory.groups}
+    return View(next_config(config, shards, {gid: known[gid] for gid in active}, known), directory)
 
 
-def _info(directory: Directory, gid: GroupId) -> GroupInfo:
+def _group_info(directory: Directory, gid: GroupId) -> GroupInfo:
     return GroupInfo(directory.groups[gid].uuid, directory.members(gid))
 
 

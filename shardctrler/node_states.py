@@ -69,7 +69,7 @@ class NodeState(Enum):
 
 def state_of(directory: Directory, node: str) -> NodeState:
     """Return the state of one node."""
-    return _state(record_of(directory, node))
+    return _decode_state(record_of(directory, node))
 
 
 def states_in(directory: Directory) -> dict[str, NodeState]:
@@ -79,7 +79,7 @@ def states_in(directory: Directory) -> dict[str, NodeState]:
 
 def record_of(directory: Directory, node: str) -> GroupRecord | None:
     """Return a node's record. Two records are equal only if the state did not change in between."""
-    return directory.groups.get(_gid(node))
+    return directory.groups.get(_record_gid(node))
 
 
 def is_migrated(directory: Directory) -> bool:
@@ -99,15 +99,15 @@ def set_states_command(
         migrated: Also record that the migration is complete.
     """
     config, directory = view
-    registered = {_gid(node) for node in directory.nodes}
+    registered = {_record_gid(node) for node in directory.nodes}
     wanted = {gid: NodeState.ACTIVE for gid in directory.groups if gid > _MIGRATED}
     wanted = {gid: state for gid, state in wanted.items() if gid not in registered}
-    wanted |= {_gid(node): state for node, state in states.items()}
+    wanted |= {_record_gid(node): state for node, state in states.items()}
     records = {}
     for gid, state in wanted.items():
         before = directory.groups.get(gid)
         # Until the migration, "active" needs a record too, or the migration could overrule it.
-        if _state(before) is not state or (before is None and not is_migrated(directory)):
+        if _decode_state(before) is not state or (before is None and not is_migrated(directory)):
             revision = 1 if before is None else before.version // _CODES + 1
             records[gid] = GroupRecord(RETIRED, revision * _CODES + state.value, ())
     if migrated and not is_migrated(directory):
@@ -129,12 +129,12 @@ def states_set_by(command: Adopt) -> dict[str, NodeState] | None:
     return {node: state for node, state in states.items() if record_of(directory, node) is not None}
 
 
-def _gid(node: str) -> GroupId:
+def _record_gid(node: str) -> GroupId:
     digest = int.from_bytes(sha256(node.encode()).digest()[:8], "big")
     return GroupId(_MIGRATED + 1 + (digest >> (64 - _HASH_BITS)))
 
 
-def _state(record: GroupRecord | None) -> NodeState:
+def _decode_state(record: GroupRecord | None) -> NodeState:
     if record is None:
         return NodeState.ACTIVE
     code = record.version % _CODES

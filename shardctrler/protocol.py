@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from shardctrler.codec import BadConfig, fields, integer
+from shardctrler.codec import BadConfig, parse_int, unpack_fields
 from shardctrler.types import ConfigNumber
 
 QUERY: Final = "ctrl.query"
@@ -63,47 +63,49 @@ class Reply(NamedTuple):
 
 
 def encode_query(query: Query) -> bytes:
-    return _packed(FORMAT, query.number)
+    return _pack(FORMAT, query.number)
 
 
 def decode_query(data: bytes) -> Query:
     """Decode a query, or raise `BadConfig`."""
-    return Query(integer(fields(data, 1)[0], NEWEST))
+    return Query(parse_int(unpack_fields(data, 1)[0], NEWEST))
 
 
 def encode_watch(watch: Watch) -> bytes:
-    return _packed(FORMAT, *watch)
+    return _pack(FORMAT, *watch)
 
 
 def decode_watch(data: bytes) -> Watch:
     """Decode a watch request, or raise `BadConfig`."""
-    number, version, wait_ms = fields(data, 3)
+    number, version, wait_ms = unpack_fields(data, 3)
     wait_ms_max = int(WAIT_SECONDS_MAX * 1000)
-    return Watch(ConfigNumber(integer(number)), integer(version), integer(wait_ms, 0, wait_ms_max))
+    return Watch(
+        ConfigNumber(parse_int(number)), parse_int(version), parse_int(wait_ms, 0, wait_ms_max)
+    )
 
 
-def encode_known(version: int) -> bytes:
-    return _packed(FORMAT, version)
+def encode_access_version(version: int) -> bytes:
+    return _pack(FORMAT, version)
 
 
-def decode_known(data: bytes) -> int:
+def decode_access_version(data: bytes) -> int:
     """Decode the client's version of the user table, or raise `BadConfig`."""
-    return integer(fields(data, 1)[0])
+    return parse_int(unpack_fields(data, 1)[0])
 
 
 def encode_reply(reply: Reply) -> bytes:
-    return _packed(FORMAT, int(reply.status), reply.payload)
+    return _pack(FORMAT, int(reply.status), reply.payload)
 
 
 def decode_reply(data: bytes) -> Reply:
     """Decode a reply, or raise `BadConfig`."""
-    status, payload = fields(data, 2)
+    status, payload = unpack_fields(data, 2)
     if not isinstance(payload, bytes):
         raise BadConfig("the reply payload must be bytes")
-    return Reply(Status(integer(status, 0, max(Status))), payload)
+    return Reply(Status(parse_int(status, 0, max(Status))), payload)
 
 
-def _packed(*values: object) -> bytes:
+def _pack(*values: object) -> bytes:
     packed = msgpack.packb(list(values))
     assert isinstance(packed, bytes)
     return packed

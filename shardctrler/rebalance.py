@@ -43,8 +43,8 @@ def balance(
     owned: dict[GroupId, list[int]] = {gid: [] for gid in sorted(set(groups))}
     if not owned:
         return (NO_GROUP,) * len(shards)
-    placed = list(shards)
-    for shard, gid in enumerate(placed):
+    owners = list(shards)
+    for shard, gid in enumerate(owners):
         if gid in owned:
             owned[gid].append(shard)
 
@@ -53,28 +53,28 @@ def balance(
 
     parked = {
         shard: holder
-        for shard, (gid, holder) in enumerate(zip(placed, holders, strict=False))
+        for shard, (gid, holder) in enumerate(zip(owners, holders, strict=False))
         if gid == NO_GROUP and holder in owned
     }
     for shard, holder in parked.items():
-        if load(holder) < len(placed) // len(owned):
+        if load(holder) < len(owners) // len(owned):
             owned[holder].append(shard)
-            placed[shard] = holder
-    for shard, gid in enumerate(placed):
+            owners[shard] = holder
+    for shard, gid in enumerate(owners):
         if gid not in owned:
-            fewest = min(owned, key=load)  # `owned` is in gid order, and `min` returns the first
-            holder = parked.get(shard, fewest)
-            chosen = holder if load(holder) == load(fewest) else fewest
+            smallest = min(owned, key=load)  # `owned` is in gid order, and `min` returns the first
+            holder = parked.get(shard, smallest)
+            chosen = holder if load(holder) == load(smallest) else smallest
             owned[chosen].append(shard)
-            placed[shard] = chosen
+            owners[shard] = chosen
     while True:
-        most, fewest = max(owned, key=load), min(owned, key=load)
-        if load(most) < load(fewest) + 2:
-            return tuple(placed)
-        shard = min(owned[most])
-        owned[most].remove(shard)
-        owned[fewest].append(shard)
-        placed[shard] = fewest
+        largest, smallest = max(owned, key=load), min(owned, key=load)
+        if load(largest) < load(smallest) + 2:
+            return tuple(owners)
+        shard = min(owned[largest])
+        owned[largest].remove(shard)
+        owned[smallest].append(shard)
+        owners[shard] = smallest
 
 
 def move(shards: Sequence[GroupId], shard: ShardId, gid: GroupId) -> tuple[GroupId, ...]:

@@ -15,7 +15,7 @@ more numbers, which are plentiful.
 
 from typing import Final
 
-from shardctrler.replication_factor import NOTE, is_metadata_record
+from shardctrler.replication_factor import RECOVERY_MARKER_GID, is_metadata_record
 from shardctrler.types import RETIRED, Directory, GroupRecord
 
 VERSIONS_SKIPPED: Final = 2**20
@@ -26,22 +26,22 @@ seen a later version would ignore an earlier one.
 
 def with_recovery_marker(directory: Directory, recoveries: int) -> Directory:
     """Return the directory with a marker that recovery number `recoveries` is complete."""
-    note = {NOTE: GroupRecord(RETIRED, recoveries, ())}
-    return Directory(directory.version, {**directory.groups, **note}, directory.nodes)
+    marker = {RECOVERY_MARKER_GID: GroupRecord(RETIRED, recoveries, ())}
+    return Directory(directory.version, {**directory.groups, **marker}, directory.nodes)
 
 
 def has_recovery_marker(directory: Directory, recoveries: int) -> bool:
     """Return whether the latest of `recoveries` recoveries is known to be complete."""
     if recoveries == 0:
         return True
-    note = directory.groups.get(NOTE)
-    if note is not None:
-        return note.version >= recoveries
+    marker = directory.groups.get(RECOVERY_MARKER_GID)
+    if marker is not None:
+        return marker.version >= recoveries
     has_metadata = any(map(is_metadata_record, directory.groups))
     return not has_metadata and directory.version // VERSIONS_SKIPPED >= recoveries
 
 
-def skips_lost(survivor: Directory, known: Directory) -> int:
+def count_lost_skips(survivor: Directory, known: Directory) -> int:
     """Return how many metadata writes the survivor lacks compared with the `known` directory.
 
     Each of them skipped numbers, and later numbers may have been assigned, so the recovery must

@@ -15,13 +15,13 @@ MAJORITY_SECONDS: Final = 3.0
 """How long rejections by a majority of the endpoints must persist."""
 MINORITY_SECONDS: Final = 30.0
 """How long rejections by fewer endpoints must persist. The others may just be restarting."""
-FORGET_SECONDS: Final = 15.0
+EXPIRY_SECONDS: Final = 15.0
 """Observations are discarded after this long without an attempt."""
 _REASONS: Final = ("cluster id mismatch", "protocol version mismatch")
 """These texts are wire format; see `labrpc.grpc.handshake.Identity.mismatch`."""
 
 
-class Rejections:
+class RejectionTracker:
     """The outcome of the last attempt at each endpoint, since the cluster last responded."""
 
     def __init__(self) -> None:
@@ -29,22 +29,22 @@ class Rejections:
         self._first_at = 0.0
         self._last_at = 0.0
 
-    def responded(self) -> None:
+    def record_response(self) -> None:
         """Record that a node of the client's cluster responded."""
         self._reasons.clear()
 
-    def silent(self, endpoint: Address, now: float) -> None:
+    def record_no_response(self, endpoint: Address, now: float) -> None:
         """Record that an endpoint did not respond."""
         self._record(endpoint, "", now)
 
-    def refused(self, endpoint: Address, refusal: Refused, now: float) -> None:
+    def record_refusal(self, endpoint: Address, refusal: Refused, now: float) -> None:
         """Record a failed call, which may or may not be a rejected handshake."""
         if is_rejection(refusal):
             self._record(endpoint, f"{endpoint}: {refusal.message}", now)
         else:
-            self.responded()
+            self.record_response()
 
-    def permanent(self, endpoints: Sequence[Address], now: float) -> str:
+    def permanent_reason(self, endpoints: Sequence[Address], now: float) -> str:
         """Return the reason if the client is rejected permanently, and "" otherwise."""
         if not all(endpoint in self._reasons for endpoint in endpoints):
             return ""
@@ -53,7 +53,7 @@ class Rejections:
         return reasons[0] if reasons and now - self._first_at >= seconds else ""
 
     def _record(self, endpoint: Address, reason: str, now: float) -> None:
-        if now - self._last_at > FORGET_SECONDS:
+        if now - self._last_at > EXPIRY_SECONDS:
             self._reasons.clear()
         if not any(self._reasons.values()):
             self._first_at = now

@@ -23,48 +23,49 @@ from raft.types import GroupId
 from shardctrler.commands import Adopt
 from shardctrler.types import RETIRED, Directory, GroupRecord, View
 
-_EVERY: Final = GroupId(2**32)
+_DEFAULT_GID: Final = GroupId(2**32)
 """The gid of the record with the default for all groups.
 
-The override for group `gid` is at `_EVERY + 1 + gid`, starting with the controller's.
+The override for group `gid` is at `_DEFAULT_GID + 1 + gid`, starting with the controller's.
 """
-NOTE: Final = GroupId(2**34)
+RECOVERY_MARKER_GID: Final = GroupId(2**34)
 """The gid of the recovery marker (`recovery_marker.py`), above all replication factor records."""
 
 
 class ReplicationFactors(NamedTuple):
     """The default replication factor and the per-group overrides. 0 means not set."""
 
-    every: int = 0
-    own: Mapping[int, int] = {}
+    default: int = 0
+    overrides: Mapping[int, int] = {}
     """The overrides by gid. Group 0 is the controller."""
 
     def of(self, gid: int) -> int:
         """Return a group's replication factor, or 0 if none is set."""
-        return self.own.get(gid, 0) or self.every
+        return self.overrides.get(gid, 0) or self.default
 
 
 def replication_factors_in(directory: Directory) -> ReplicationFactors:
     """Return the replication factors stored in the directory."""
-    every = directory.groups.get(_EVERY)
-    own = {
-        int(gid - _EVERY - 1): record.version
+    default = directory.groups.get(_DEFAULT_GID)
+    overrides = {
+        int(gid - _DEFAULT_GID - 1): record.version
         for gid, record in directory.groups.items()
-        if _EVERY < gid < NOTE and record.version
+        if _DEFAULT_GID < gid < RECOVERY_MARKER_GID and record.version
     }
-    return ReplicationFactors(every.version if every is not None else 0, own)
+    return ReplicationFactors(default.version if default is not None else 0, overrides)
 
 
 def is_metadata_record(gid: GroupId) -> bool:
     """Return whether a directory record holds metadata instead of describing a group."""
-    return gid >= _EVERY
+    return gid >= _DEFAULT_GID
 
 
 def set_replication_factors_command(view: View, factors: ReplicationFactors) -> Adopt:
     """Return the command that replaces the view's replication factors with `factors`."""
     before = replication_factors_in(view.directory)
-    numbers = {_EVERY: factors.every} | {
-        GroupId(_EVERY + 1 + gid): factors.own.get(gid, 0) for gid in (*before.own, *factors.own)
+    numbers = {_DEFAULT_GID: factors.default} | {
+        GroupId(_DEFAULT_GID + 1 + gid): factors.overrides.get(gid, 0)
+        for gid in (*before.overrides, *factors.overrides)
     }
     records = {gid: GroupRecord(RETIRED, number, ()) for gid, number in numbers.items()}
     config, directory = view

@@ -28,11 +28,11 @@ from raft.types import Member
 from shardctrler.codec import BadConfig, encode_access, encode_view
 from shardctrler.commands import (
     COMMAND_BYTES_MAX,
-    Answer,
+    CommandResult,
     ExpireSessions,
     decode_command,
-    encode_answer,
     encode_command,
+    encode_result,
 )
 from shardctrler.machine import ControllerMachine
 from shardctrler.protocol import (
@@ -43,7 +43,7 @@ from shardctrler.protocol import (
     WATCH_CHANGES,
     Reply,
     Status,
-    decode_known,
+    decode_access_version,
     decode_query,
     decode_watch,
     encode_reply,
@@ -54,7 +54,7 @@ log = logging.getLogger(__name__)
 
 HANDLER_SECONDS: Final = 10.0
 """Timeout for a query or a change. The client will have retried elsewhere long before."""
-LOOK_SECONDS: Final = 0.5
+LEADER_CHECK_SECONDS: Final = 0.5
 """Interval at which each watch checks that this replica is still the leader."""
 WATCHES_MAX: Final = 1_024
 """Maximum number of waiting watches. Further ones return immediately, so their clients poll."""
@@ -62,7 +62,7 @@ SESSION_IDLE_SECONDS: Final = 3_600.0
 """A session expires after it has been idle for between one and two times this long."""
 EXPIRE_SESSIONS_MAX: Final = 1_024
 """Maximum number of sessions that one command expires."""
-NOTHING_NEW: Final = encode_reply(Reply(Status.OK))
+UNCHANGED_REPLY: Final = encode_reply(Reply(Status.OK))
 
 
 class ControllerServer:
@@ -97,11 +97,11 @@ class ControllerServer:
 
     def start(self) -> None:
         self._machine.on_change = self._wake_watches
-        self._transport.serve(QUERY, self._query)
-        self._transport.serve(CHANGE, self._change)
-        self._transport.serve(WATCH, self._watch)
-        self._transport.serve(WATCH_CHANGES, self._watch_changes)
-        self._transport.serve(ACCESS, self._access)
+        self._transport.serve(QUERY, self._handle_query)
+        self._transport.serve(CHANGE, self._handle_change)
+        self._transport.serve(WATCH, self._handle_watch)
+        self._transport.serve(WATCH_CHANGES, self._handle_watch_changes)
+        self._transport.serve(ACCESS, self._handle_access)
         self._expiry = start_supervised_task(
             self._expire_idle_sessions, "could not expire idle controller sessions"
         )
@@ -114,7 +114,7 @@ class ControllerServer:
 
     # RPC handlers
 
-    async def _query(self, body: bytes) -> bytes:
+    async def _handle_query(self, body: bytes) -> bytes:
         try:
             query = decode_query(body)
         except BadConfig as bad:
@@ -124,16 +124,16 @@ class ControllerServer:
         view = View(self._machine.config(query.number), self._machine.view.directory)
         return encode_reply(Reply(Status.OK, encode_view(view)))
 
-    async def _access(self, body: bytes) -> bytes:
+    async def _handle_access(self, body: bytes) -> bytes:
         try:
-            known = decode_known(body)
+            known = decode_access_version(body)
         except BadConfig as bad:
             raise Refused("INVALID_ARGUMENT", f"invalid version: {bad}") from bad
         if refusal := await self._read_barrier():
             return refusal
         access = self._machine.access
         if access.version == known:
-            return NOTHING_NEW
+            return UNCHANGED_REPLY
         return encode_reply(Reply(Status.OK, encode_access(access)))
 
     async def _read_barrier(self) -> bytes:
@@ -142,10 +142,10 @@ class ControllerServer:
             async with asyncio.timeout(HANDLER_SECONDS):
                 await self._rsm.read()
         except (RaftError, TimeoutError) as error:
-            return encode_reply(self._refusal(error))
+            return encode_reply(self._error_reply(error))
         return b""
 
-    async def _change(self, body: bytes) -> bytes:
+    async def _handle_change(self, body: bytes) -> bytes:
         if len(body) > COMMAND_BYTES_MAX:
             raise Refused("INVALID_ARGUMENT", f"commands are limited to {COMMAND_BYTES_MAX} bytes")
         try:
@@ -154,21 +154,21 @@ class ControllerServer:
             raise Refused("INVALID_ARGUMENT", f"invalid command: {bad}") from bad
         try:
             async with asyncio.timeout(HANDLER_SECONDS):
-                answer = await self._rsm.submit(body)
+                result = await self._rsm.submit(body)
         except TimeoutError:
             return encode_reply(Reply(Status.UNKNOWN))
         except RaftError as error:
-            return encode_reply(self._refusal(error))
-        assert isinstance(answer, Answer), answer
-        return encode_reply(Reply(Status.OK, encode_answer(answer)))
+            return encode_reply(self._error_reply(error))
+        assert isinstance(result, CommandResult), result
+        return encode_reply(Reply(Status.OK, encode_result(result)))
 
-    async def _watch(self, body: bytes) -> bytes:
-        return await self._watched(body, unchanged=self._encoded_view)
+    async def _handle_watch(self, body: bytes) -> bytes:
+        return await self._long_poll(body, unchanged=self._encoded_view)
 
-    async def _watch_changes(self, body: bytes) -> bytes:
-        return await self._watched(body, unchanged=lambda _: NOTHING_NEW)
+    async def _handle_watch_changes(self, body: bytes) -> bytes:
+        return await self._long_poll(body, unchanged=lambda _: UNCHANGED_REPLY)
 
-    async def _watched(self, body: bytes, *, unchanged: Callable[[View], bytes]) -> bytes:
+    async def _long_poll(self, body: bytes, *, unchanged: Callable[[View], bytes]) -> bytes:
         """Serve a watch as a long poll.
 
         Args:
@@ -180,8 +180,8 @@ class ControllerServer:
             raise Refused("INVALID_ARGUMENT", f"invalid watch request: {error}") from error
         deadline = self._loop.time() + watch.wait_ms / 1000
         while True:
-            if self._closed or not self._rsm.leads:
-                return encode_reply(self._refusal(NotLeader(self._rsm.replica.leader)))
+            if self._closed or not self._rsm.is_leader:
+                return encode_reply(self._error_reply(NotLeader(self._rsm.replica.leader)))
             view = self._machine.view
             has_changed = (
                 view.config.number > watch.number
@@ -192,7 +192,7 @@ class ControllerServer:
                 return self._encoded_view(view)
             if left <= 0 or len(self._watches) >= WATCHES_MAX:
                 return unchanged(view)
-            await self._changed(min(left, LOOK_SECONDS))
+            await self._wait_for_change(min(left, LEADER_CHECK_SECONDS))
 
     def _encoded_view(self, view: View) -> bytes:
         """Return the encoded reply for `view`, cached because every node gets the same one."""
@@ -200,7 +200,7 @@ class ControllerServer:
             self._last_encoded = (view, encode_reply(Reply(Status.OK, encode_view(view))))
         return self._last_encoded[1]
 
-    async def _changed(self, seconds: float) -> None:
+    async def _wait_for_change(self, seconds: float) -> None:
         """Wait for the next change of the view, for at most `seconds`."""
         woken: asyncio.Future[None] = self._loop.create_future()
         self._watches[woken] = None
@@ -216,7 +216,7 @@ class ControllerServer:
         for woken in watches:
             _wake(woken)
 
-    def _refusal(self, error: Exception) -> Reply:
+    def _error_reply(self, error: Exception) -> Reply:
         match error:
             case NotLeader():
                 leader = error.leader or self._rsm.replica.leader
@@ -240,10 +240,10 @@ class ControllerServer:
         before: dict[int, int] = {}
         while True:
             await asyncio.sleep(self._session_idle_seconds)
-            if not self._rsm.leads:
+            if not self._rsm.is_leader:
                 before = {}
                 continue
-            now = self._machine.survey_sessions()
+            now = self._machine.session_activity()
             idle = tuple(pair for pair in now.items() if before.get(pair[0]) == pair[1])
             before = now
             if not idle:

@@ -129,9 +129,9 @@ class Directory:
         record = self.groups.get(gid)
         if record is None:
             return ()
-        return tuple(self._resolved(member) for member in record.members)
+        return tuple(self._resolve_address(member) for member in record.members)
 
-    def _resolved(self, member: GroupMember) -> GroupMember:
+    def _resolve_address(self, member: GroupMember) -> GroupMember:
         registered = self.nodes.get(member.node)
         if registered is None or registered.client in ("", member.address):
             return member
@@ -167,7 +167,7 @@ def first_config(nshards: int) -> ShardConfig:
     return ShardConfig(ConfigNumber(0), (NO_GROUP,) * nshards)
 
 
-def successor(
+def next_config(
     config: ShardConfig,
     shards: Iterable[GroupId],
     groups: Mapping[GroupId, GroupInfo],

@@ -75,7 +75,7 @@ _LAZY: Final = {
 """Public classes that are imported on first use. This repeats the imports above for run time."""
 
 NAME: Final = CLIENT
-WHO_SECONDS: Final = 2.0
+IDENTITY_SECONDS: Final = 2.0
 """Timeout for verifying the client's credentials with one node before trying the next."""
 
 
@@ -101,7 +101,7 @@ class Opening(AbstractAsyncContextManager[Clerk]):
     """
 
     def __init__(self, whole: AbstractAsyncContextManager[Clerk]) -> None:
-        self._whole = whole
+        self._manager = whole
 
     if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
 
@@ -115,15 +115,15 @@ class Opening(AbstractAsyncContextManager[Clerk]):
 
     def __await__(self) -> Generator[Any, Any, Clerk]:
         """Open and return the store, which stays open until `aclose` is called."""
-        return self._opened().__await__()
+        return self._open().__await__()
 
-    async def _opened(self) -> Clerk:
-        clerk = await self._whole.__aenter__()
-        clerk.closes_with(partial(self._whole.__aexit__, None, None, None))
+    async def _open(self) -> Clerk:
+        clerk = await self._manager.__aenter__()
+        clerk.closes_with(partial(self._manager.__aexit__, None, None, None))
         return clerk
 
     async def __aenter__(self) -> Clerk:
-        return await self._whole.__aenter__()
+        return await self._manager.__aenter__()
 
     async def __aexit__(
         self,
@@ -131,7 +131,7 @@ class Opening(AbstractAsyncContextManager[Clerk]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> bool | None:
-        return await self._whole.__aexit__(kind, error, trace)
+        return await self._manager.__aexit__(kind, error, trace)
 
 
 def clerk_maker(tracer_provider: "TracerProvider | None") -> Callable[..., Clerk]:
@@ -167,7 +167,8 @@ def open(  # The name deliberately mirrors the builtin.
     from shardkv.node import embedded  # Loads the server and LevelDB, which clients do not need.
 
     directory = embedded.directory_of(path)
-    return Opening(embedded.open_store(directory, shards=shards, timeout=_usual(timeout)))
+    seconds = _check_default_timeout(timeout)
+    return Opening(embedded.open_store(directory, shards=shards, timeout=seconds))
 
 
 def awake_or_asleep() -> float:
@@ -176,12 +177,12 @@ def awake_or_asleep() -> float:
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
-def _usual(timeout: object) -> float:
+def _check_default_timeout(timeout: object) -> float:
     """Validate a client's default timeout and cap it at `TIMEOUT_SECONDS_MAX`."""
     return min(positive_seconds(timeout), TIMEOUT_SECONDS_MAX)
 
 
-def _several(endpoints: object) -> list[str]:
+def _parse_endpoints(endpoints: object) -> list[str]:
     """Parse `endpoints` into a list of unique addresses."""
     several = endpoints.split(",") if isinstance(endpoints, str) else endpoints
     given = list(several) if isinstance(several, Iterable) else [several]
@@ -276,8 +277,8 @@ async def connected(
         login: The client's credentials, or None to read them from the environment.
         sender: The name that the client sends in handshakes.
     """
-    addresses = _several(endpoints)
-    timeout = _usual(timeout)
+    addresses = _parse_endpoints(endpoints)
+    timeout = _check_default_timeout(timeout)
     with fork_safe():  # An embedded store needs none of these.
         from labrpc.address_book import AddressBook
         from labrpc.grpc.transport import GrpcTransport
@@ -294,9 +295,9 @@ async def connected(
     login = login or credentials.login_from_environment(env.environment())
     if login is not None:
         login.check(addresses, secured)
-    found = await find_cluster(addresses, timeout=timeout, tls=secured, again=again)
+    found = await find_cluster(addresses, timeout=timeout, tls=secured, retry=again)
     if login is not None:
-        seconds = min(timeout, WHO_SECONDS)
+        seconds = min(timeout, IDENTITY_SECONDS)
         login = await credentials.with_stored_spelling(login, found, secured, addresses, seconds)
     shown = await credentials.credential_for(login, found, secured)
 
@@ -310,7 +311,7 @@ async def connected(
     transport = dialling()
     if shown is not None and (found.is_protected or credentials.has_credential(shown)):
         try:
-            await credentials.fetch_identity(transport, addresses, min(timeout, WHO_SECONDS))
+            await credentials.fetch_identity(transport, addresses, min(timeout, IDENTITY_SECONDS))
         except BaseException:
             await transport.close()
             raise

@@ -24,19 +24,19 @@ ENDPOINTS_VARIABLE: Final = env.variable("endpoints")
 SEEDS_VARIABLE: Final = env.variable("seeds")
 TLS_KEYS: Final = ("tls_ca", "tls_cert", "tls_key")
 DEFAULT_FILE: Final = Path("data") / CLUSTER_FILE
-PLACES: Final = (DEFAULT_FILE, Path(CLUSTER_FILE))
-NODES_HERE: Final = ("data", "data*", "data/*")
+CLUSTER_FILE_PATHS: Final = (DEFAULT_FILE, Path(CLUSTER_FILE))
+LOCAL_NODE_GLOBS: Final = ("data", "data*", "data/*")
 """Glob patterns for the usual directories of manually started nodes."""
 
 
-def cluster_file() -> Path | None:
+def find_cluster_file() -> Path | None:
     """Return the cluster file of `shardkv up` in ./data or the current directory, if any.
 
     Raises:
         ConfigError: A place cannot be checked. Skipping it could select a different cluster.
     """
     try:
-        return next((file for file in PLACES if file_checks.exists(file)), None)
+        return next((file for file in CLUSTER_FILE_PATHS if file_checks.exists(file)), None)
     except OSError as error:
         raise ConfigError(
             f"cannot check for the cluster file ./{error.filename}: {error.strerror}; "
@@ -50,7 +50,7 @@ def read_cluster_file(path: Path) -> "ClusterFile":
     return read(path)
 
 
-def nodes_here() -> tuple[str, ...]:
+def local_node_addresses() -> tuple[str, ...]:
     """Return the client addresses of the nodes whose data directories are under the current one.
 
     Raises:
@@ -58,9 +58,8 @@ def nodes_here() -> tuple[str, ...]:
     """
     from shardkv.settings import sources
 
-    files = {
-        file for place in NODES_HERE for file in Path().glob(f"{place}/{sources.SETTINGS_FILE}")
-    }
+    patterns = [f"{directory}/{sources.SETTINGS_FILE}" for directory in LOCAL_NODE_GLOBS]
+    files = {file for pattern in patterns for file in Path().glob(pattern)}
     found = (sources.read_file(file).get("client") for file in sorted(files))
     return tuple(dict.fromkeys(str(one.text) for one in found if one is not None))
 
@@ -92,11 +91,11 @@ def find_endpoints(argument: str) -> tuple[str, ...]:
         # Strip any credentials (see `find_login`), which must never appear in a message.
         nodes = env.environment()[ENDPOINTS_VARIABLE].rpartition("@")[2]
         return parse_endpoints(nodes, ENDPOINTS_VARIABLE)
-    if (file := cluster_file()) is not None:
+    if (file := find_cluster_file()) is not None:
         return read_cluster_file(file).endpoints
     if seeds := env.environment().get(SEEDS_VARIABLE):
         return parse_endpoints(seeds, SEEDS_VARIABLE)
-    if here := nodes_here():
+    if here := local_node_addresses():
         return here
     raise ConfigError(
         f"no cluster found: pass {argument}, set {ENDPOINTS_VARIABLE}, or run from the "
@@ -122,9 +121,9 @@ def find_tls(
     }
     if not any(texts.values()):
         return None
-    from shardkv.settings.tls import of_texts
+    from shardkv.settings.tls import from_texts
 
-    return of_texts(texts, named)
+    return from_texts(texts, named)
 
 
 def find_login(*, in_endpoints: bool = True) -> "Login":
@@ -164,5 +163,5 @@ def connect_arguments(
         ) from error
     login = login or find_login()
     if clear_login:
-        login = replace(login, may_be_seen=True)
+        login = replace(login, allow_cleartext=True)
     return endpoints, tls or find_tls(env.variable), login

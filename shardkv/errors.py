@@ -612,9 +612,7 @@ class NotLoggedIn(NotAllowed):
 
 
 class WrongLogin(NotLoggedIn):
-    """The credentials are invalid. The message is the same for an unknown user and a wrong
-    secret.
-    """
+    """The credentials are invalid. An unknown user and a wrong secret get the same message."""
 
     known_name = ""
     """The user name that was presented, if such a user exists. Used for the audit log."""

@@ -40,8 +40,8 @@ from shardkv.errors import Closed, KeyTooLong, NotAllowed, VersionMismatch
 from shardkv.file_errors import NoSuchFile, NotAFile
 from shardkv.limits import KEY_BYTES_MAX, MIB
 from shardkv.settings.sources import environment, variable
-from shardkv.settings.tls import TlsFiles, of_texts
-from shardkv.util.output_files import writing
+from shardkv.settings.tls import TlsFiles, from_texts
+from shardkv.util.output_files import open_output
 
 VARIABLE: Final = "SHARDKV_ENDPOINTS"
 ENDPOINTS: Final = "127.0.0.1:7400"
@@ -49,7 +49,7 @@ ENDPOINTS: Final = "127.0.0.1:7400"
 TLS_KEYS: Final = ("tls_ca", "tls_cert", "tls_key")
 LOGIN_KEYS: Final = ("token", "user", "password", "clear_login")
 NO_NAMES: Final = (b"", b".", b"..")
-OPTIONS_OF_ALL: Final = frozenset(
+FSSPEC_OPTIONS: Final = frozenset(
     {"use_listings_cache", "listings_expiry_time", "max_paths", "asynchronous", "loop"}
 )
 """The fsspec options that every file system accepts."""
@@ -59,7 +59,7 @@ class ValueIsThere(NotAFile, FileNotFoundError):
     """The path refers to a plain value, not a file."""
 
 
-class _Store:
+class _SharedStore:
     """A store shared by all file systems in this process that have the same options.
 
     Sharing is necessary because fsspec creates one file system per thread, and an embedded store
@@ -75,7 +75,7 @@ class _Store:
         self._uses = 0
         self._closes = False
 
-    def begin(self) -> shardkv.Store:
+    def acquire(self) -> shardkv.Store:
         """Return the store, opening it if necessary. Each call must be paired with `end`."""
         with self._lock:
             if self._kv is None:
@@ -83,7 +83,7 @@ class _Store:
             self._uses += 1
             return self._kv
 
-    def end(self) -> None:
+    def release(self) -> None:
         with self._lock:
             self._uses -= 1
             self._close_unless_used()
@@ -99,13 +99,11 @@ class _Store:
             kv.close()
 
 
-_stores: Final[dict[object, _Store]] = {}
+_stores: Final[dict[object, _SharedStore]] = {}
 
 
 def _renew_locks() -> None:
-    """Replace the locks after a fork, because one held by another thread would never be
-    released.
-    """
+    """Replace the locks after a fork, since one held by another thread would never be released."""
     for store in _stores.values():
         store._lock = threading.RLock()
 
@@ -155,7 +153,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         clear_login: bool = False,
         **options: Any,
     ) -> None:
-        if unknown := sorted(options.keys() - OPTIONS_OF_ALL):
+        if unknown := sorted(options.keys() - FSSPEC_OPTIONS):
             raise TypeError(
                 f"shardkv:// has no option {unknown[0]!r}; valid options are endpoints, path, "
                 f"timeout, tls, {', '.join((*TLS_KEYS, *LOGIN_KEYS))}"
@@ -180,7 +178,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
                     name: given.get(variable(name)) if text is None else text
                     for name, text in texts.items()
                 }
-                tls = of_texts(texts, str) if any(texts.values()) else None
+                tls = from_texts(texts, str) if any(texts.values()) else None
             login, nodes = credentials.login_from_arguments(
                 endpoints or given.get(VARIABLE, ENDPOINTS),
                 token,
@@ -191,8 +189,8 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
             key = (os.getpid(), str(nodes), tls, login, timeout)
             seconds = TIMEOUT_SECONDS if timeout is None else timeout
             opening = lambda: sync.connected(nodes, timeout=seconds, tls=tls, login=login)  # noqa: E731
-        self._store = _stores.setdefault(key, _Store(opening))
-        with self._use():
+        self._store = _stores.setdefault(key, _SharedStore(opening))
+        with self._use_store():
             pass  # Connect now, so that an unreachable store is reported immediately.
 
     @property
@@ -227,14 +225,14 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         self._store.close()
 
     @contextmanager
-    def _use(self) -> Iterator[shardkv.Store]:
+    def _use_store(self) -> Iterator[shardkv.Store]:
         if self._closed:
             raise Closed("the file system is closed")
-        kv = self._store.begin()
+        kv = self._store.acquire()
         try:
             yield kv
         finally:
-            self._store.end()
+            self._store.release()
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
@@ -247,11 +245,11 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
     def info(self, path: str, **_: Any) -> dict[str, Any]:
         name = self._strip_protocol(path)
         if not name:
-            return _directory(name)
+            return _directory_entry(name)
         key = os.fsencode(name)
-        with self._use() as kv, _file_errors():
+        with self._use_store() as kv, _file_errors():
             try:
-                return _file(kv.files.stat(key, timeout=self._timeout))
+                return _file_entry(kv.files.stat(key, timeout=self._timeout))
             except (NoSuchFile, NotAFile):  # The path may still be a directory.
                 if not self._has_files(kv, key):
                     raise
@@ -262,7 +260,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
                     raise refusal from None
                 if not has_files:
                     raise NoSuchFile(key) from None
-        return _directory(name)
+        return _directory_entry(name)
 
     def _has_files(self, kv: shardkv.Store, key: bytes) -> bool:
         """Return whether any file exists under this directory."""
@@ -279,13 +277,13 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
 
     def ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
         name = self._strip_protocol(path)
-        with self._use() as kv, _file_errors():
-            found = list(self._below(kv, f"{name}/" if name else ""))
+        with self._use_store() as kv, _file_errors():
+            found = list(self._list_children(kv, f"{name}/" if name else ""))
         if not found and name and (info := self.info(name))["type"] == "file":
             found = [info]
         return found if detail else [each["name"] for each in found]
 
-    def _below(self, kv: shardkv.Store, prefix: str) -> Iterator[dict[str, Any]]:
+    def _list_children(self, kv: shardkv.Store, prefix: str) -> Iterator[dict[str, Any]]:
         """Yield the direct children of a directory, skipping the contents of subdirectories."""
         start, after = os.fsencode(prefix), None
         while True:
@@ -293,12 +291,12 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
                 name, slash, _ = info.key[len(start) :].partition(b"/")
                 if slash:
                     if name not in NO_NAMES:
-                        yield _directory(os.fsdecode(start + name))
+                        yield _directory_entry(os.fsdecode(start + name))
                     # Skip to the greatest key that the subdirectory can contain.
                     after = (start + name + b"/").ljust(KEY_BYTES_MAX, b"\xff")
                     break
                 elif name not in NO_NAMES:
-                    yield _file(info)
+                    yield _file_entry(info)
             else:
                 return
 
@@ -314,10 +312,8 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
 
     # Glob patterns and path expansion
 
-    def _is_name(self, path: Any) -> bool:
-        """Return whether a path that looks like a glob pattern exists, and so is meant
-        literally.
-        """
+    def _is_literal_path(self, path: Any) -> bool:
+        """Return whether a path that looks like a glob pattern exists, and so is literal."""
         return has_magic(stringify_path(path)) and self.exists(path)
 
     def _as_pattern(self, path: str) -> str:
@@ -331,7 +327,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         return path
 
     def glob(self, path: str, maxdepth: int | None = None, **kwargs: Any) -> Any:
-        if not self._is_name(path):
+        if not self._is_literal_path(path):
             return super().glob(self._as_pattern(path), maxdepth=maxdepth, **kwargs)
         name = self._strip_protocol(path)
         return {name: self.info(name)} if kwargs.get("detail") else [name]
@@ -340,7 +336,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         self, path: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any
     ) -> list[str]:
         paths = [path] if isinstance(path, str | os.PathLike) else list(path)
-        names = [self._strip_protocol(each) for each in paths if self._is_name(each)]
+        names = [self._strip_protocol(each) for each in paths if self._is_literal_path(each)]
         others = [each for each in paths if self._strip_protocol(each) not in names]
         found = set(names)
         if recursive:
@@ -354,7 +350,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
                     raise
         return sorted(found)
 
-    def _pairs(
+    def _copy_pairs(
         self, path: Any, target: Any, into: bool, recursive: bool, maxdepth: int | None
     ) -> tuple[list[str], list[str]]:
         """Return the sources and destinations of a copy, following fsspec's rules.
@@ -377,7 +373,8 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
             return [], []
         inside = len(paths) == 1 if is_pattern else into and not trailing_sep(path)
         sources = [f"/{each}" for each in paths]
-        return paths, _apart(paths, other_paths(sources, target, inside, not is_one), self.isdir)
+        targets = other_paths(sources, target, inside, not is_one)
+        return paths, _check_distinct_targets(paths, targets, self.isdir)
 
     def copy(
         self,
@@ -392,10 +389,11 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         if not (isinstance(path1, list) and isinstance(path2, list)):
             into = isinstance(path1, str) and isinstance(path2, str)
             into = into and (trailing_sep(path2) or self.isdir(path2))
-            path1, path2 = self._pairs(path1, path2, into, recursive, maxdepth)
+            path1, path2 = self._copy_pairs(path1, path2, into, recursive, maxdepth)
         names, targets = self._strip_protocol(path1), self._strip_protocol(path2)
         after = {name: set[str]() for name in names}
-        for name, target in zip(names, _apart(names, targets, self.isdir), strict=True):
+        checked = _check_distinct_targets(names, targets, self.isdir)
+        for name, target in zip(names, checked, strict=True):
             if target in after and target != name:
                 after[name].add(target)
         try:
@@ -421,7 +419,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
             into = isinstance(rpath, str) and (
                 trailing_sep(lpath) or LocalFileSystem().isdir(lpath)
             )
-            rpath, lpath = self._pairs(rpath, lpath, into, recursive, maxdepth)
+            rpath, lpath = self._copy_pairs(rpath, lpath, into, recursive, maxdepth)
         super().get(rpath, lpath, recursive, callback, maxdepth, **kwargs)
 
     def get_file(
@@ -437,7 +435,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
             super().get_file(rpath, lpath, callback, outfile, **kwargs)
             return
         Path(lpath).parent.mkdir(parents=True, exist_ok=True)
-        with writing(lpath) as out:
+        with open_output(lpath) as out:
             super().get_file(rpath, lpath, callback, out, **kwargs)
 
     def put(
@@ -463,7 +461,8 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
             given = map(os.fspath, [lpath] if isinstance(lpath, os.PathLike) else lpath)
             patterns = [glob.escape(each) if file_checks.lexists(each) else each for each in given]
             lpath = disk.expand_path(patterns, recursive=recursive, maxdepth=maxdepth)
-            rpath = _apart(lpath, other_paths(lpath, rpath, flatten=True), disk.isdir)
+            targets = other_paths(lpath, rpath, flatten=True)
+            rpath = _check_distinct_targets(lpath, targets, disk.isdir)
         super().put(lpath, rpath, recursive, callback, maxdepth, **kwargs)
 
     def mv(
@@ -482,7 +481,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         found = map(self.info, self.expand_path(path1, recursive=recursive, maxdepth=maxdepth))
         moved = [info for info in found if info["type"] == "file"]
         self.copy(path1, path2, recursive, maxdepth, on_error="raise", **kwargs)
-        with self._use() as kv:
+        with self._use_store() as kv:
             for info in moved:
                 with suppress(VersionMismatch):
                     kv.delete(os.fsencode(info["name"]), if_version=info["version"])
@@ -490,7 +489,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
     # Deleting and copying
 
     def rm_file(self, path: str) -> None:
-        with self._use() as kv, _file_errors():
+        with self._use_store() as kv, _file_errors():
             kv.files.delete(os.fsencode(self._strip_protocol(path)), timeout=self._timeout)
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
@@ -517,7 +516,11 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
     ) -> bytes:
         """Return a byte range of a file. Negative offsets count from the end."""
         name = os.fsencode(self._strip_protocol(path))
-        with self._use() as kv, _file_errors(), kv.files.open(name, timeout=self._timeout) as file:
+        with (
+            self._use_store() as kv,
+            _file_errors(),
+            kv.files.open(name, timeout=self._timeout) as file,
+        ):
             begin, stop, _step = slice(start, end).indices(file.size)
             file.seek(begin)
             return file.read(max(0, stop - begin))
@@ -538,7 +541,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         if kind is None:
             return file
         packed = compr[kind](file, mode=mode[0])
-        return packed if "r" in mode else _Packed(packed, file)
+        return packed if "r" in mode else _CompressedWriter(packed, file)
 
     def _open(
         self,
@@ -569,10 +572,10 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
 
     _reader: Any = None
     _writer: Any = None
-    _uses: _Store | None = None
+    _shared_store: _SharedStore | None = None
     """The shared store to release when the file is closed."""
-    _is_given_up = False
-    _is_cut_off = False
+    _is_discarded = False
+    _is_interrupted = False
     """Whether a wrapper flushed its last bytes while an exception was leaving its `with` block."""
 
     def __init__(
@@ -587,14 +590,14 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
         self._lock = threading.Lock()  # fsspec's caches may read ahead in another thread.
         if fs._closed:
             raise Closed("the file system is closed")
-        files = fs._store.begin().files
-        self._uses = fs._store
+        files = fs._store.acquire().files
+        self._shared_store = fs._store
         try:
             with _file_errors():
-                self._begin(files, os.fsencode(path), mode, fs._timeout)
+                self._open_stream(files, os.fsencode(path), mode, fs._timeout)
             if self._reader is not None:
                 kwargs["size"] = self._reader.size
-                self._details = _file(self._reader.info)
+                self._details = _file_entry(self._reader.info)
             writes = "wb" if mode == "xb" else mode  # Older fsspec versions do not support "xb".
             super().__init__(fs, path, writes, block_size, autocommit, **kwargs)
         except BaseException:
@@ -603,11 +606,11 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
         if self._writer is not None:
             self.loc = self._writer.tell()
 
-    def _begin(self, files: Any, key: bytes, mode: str, timeout: float | None) -> None:
+    def _open_stream(self, files: Any, key: bytes, mode: str, timeout: float | None) -> None:
         if mode == "rb":
             self._reader = files.open(key, timeout=timeout)
         elif mode == "ab":
-            self._writer = _appending(files, key, timeout)
+            self._writer = _open_for_append(files, key, timeout)
         elif mode in ("wb", "xb"):
             self._writer = files.open(key, mode, timeout=timeout)
         else:
@@ -621,7 +624,7 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
 
     def write(self, data: Any) -> int:
         if self._writer is not None and self._writer.is_left_by_error():
-            self._is_cut_off = True
+            self._is_interrupted = True
         size: int = super().write(data)
         return size
 
@@ -629,26 +632,26 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
         with self.buffer.getbuffer() as data:
             self._writer.write(data)
         if final and self.autocommit:
-            self._appear()
+            self._publish()
 
     def commit(self) -> None:
         """Publish the file. An fsspec transaction calls this or `discard` when it ends."""
-        if self._is_cut_off:
+        if self._is_interrupted:
             self.discard()
         self.close()  # Some wrappers do not close the underlying file.
-        if not self._is_given_up:
-            self._appear()
+        if not self._is_discarded:
+            self._publish()
 
-    def _appear(self) -> None:
+    def _publish(self) -> None:
         try:
             self._writer.close()
         finally:
-            self._leave()
+            self._release_store()
 
     def discard(self) -> None:
         """Abandon the file without publishing any of its content."""
-        self._is_given_up = self.closed = True
-        self._leave()
+        self._is_discarded = self.closed = True
+        self._release_store()
 
     def close(self) -> None:
         if self.closed:
@@ -662,7 +665,7 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
             self.discard()
             raise
         if self._reader is not None:
-            self._leave()
+            self._release_store()
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is None or self._writer is None:
@@ -672,28 +675,28 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
 
     def __del__(self) -> None:
         """Close the file, because some wrappers leave that to the garbage collector."""
-        if self._uses is None:
+        if self._shared_store is None:
             return
-        end = self.discard if self.closed or self._is_cut_off else self.close
+        end = self.discard if self.closed or self._is_interrupted else self.close
         # The loop's thread must not wait for itself.
         if isinstance(threading.current_thread(), LoopThread):
             threading.Thread(target=end).start()
         else:
             end()
 
-    def _leave(self) -> None:
+    def _release_store(self) -> None:
         """Release the shared store."""
-        if self._uses is None:
+        if self._shared_store is None:
             return
-        uses, self._uses = self._uses, None
+        uses, self._shared_store = self._shared_store, None
         if self._reader is not None:
             self._reader.close()
         if self._writer is not None:
             self._writer.discard()  # This has no effect if the writer is closed.
-        uses.end()
+        uses.release()
 
 
-def _appending(files: Any, key: bytes, timeout: float | None) -> Any:
+def _open_for_append(files: Any, key: bytes, timeout: float | None) -> Any:
     """Return a writer that already contains a copy of the file's current content.
 
     Closing it fails if another client writes the file in the meantime, because that write would be
@@ -714,7 +717,7 @@ def _appending(files: Any, key: bytes, timeout: float | None) -> Any:
     return writer
 
 
-class _Packed(io.BufferedIOBase):
+class _CompressedWriter(io.BufferedIOBase):
     """A compressing writer that also closes the underlying file, which most compressors do not."""
 
     def __init__(self, packed: Any, file: File) -> None:
@@ -746,7 +749,7 @@ class _Packed(io.BufferedIOBase):
             self._file.close()
 
 
-def _apart(
+def _check_distinct_targets(
     paths: Sequence[str], targets: list[str], is_directory: Callable[[str], bool]
 ) -> list[str]:
     """Return `targets` after checking that no two files have the same destination.
@@ -775,7 +778,7 @@ def _file_errors() -> Iterator[None]:
         raise ValueIsThere(error.key) from None
 
 
-def _file(info: FileInfo) -> dict[str, Any]:
+def _file_entry(info: FileInfo) -> dict[str, Any]:
     return {
         "name": os.fsdecode(info.key),
         "size": info.size,
@@ -786,5 +789,5 @@ def _file(info: FileInfo) -> dict[str, Any]:
     }
 
 
-def _directory(name: str) -> dict[str, Any]:
+def _directory_entry(name: str) -> dict[str, Any]:
     return {"name": name, "size": 0, "type": "directory"}

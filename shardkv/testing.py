@@ -21,10 +21,10 @@ from labrpc.clock import new_event_loop
 from labrpc.grpc.transport import GrpcTransport
 from shardctrler.client import ControllerClient
 from shardkv import sync
-from shardkv.admin.cluster_init import ClusterOptions, group_specs, prepare
+from shardkv.admin.cluster_init import ClusterOptions, group_specs, prepare_cluster
 from shardkv.admin.configuration import endpoints_of, join_initial_groups, wait_for_groups
 from shardkv.admin.operator import Operator
-from shardkv.client.engine.arguments import key_of
+from shardkv.client.engine.arguments import encode_key
 from shardkv.client.engine.operations import TIMEOUT_SECONDS
 from shardkv.datadir.cluster_file import ClusterFile
 from shardkv.errors import Closed, InvalidArgument, Unavailable
@@ -85,7 +85,7 @@ class LocalCluster:
             cleanup.callback(os.close, self._lifeline)
             cleanup.callback(os.close, write_end)
             base_port = _reserve_ports(cleanup)
-            self._file: ClusterFile = prepare(
+            self._file: ClusterFile = prepare_cluster(
                 ClusterOptions(
                     data=self._directory, nodes=nodes, groups=groups, base_port=base_port
                 )
@@ -126,7 +126,7 @@ class LocalCluster:
             Unavailable: The group has no leader, for example because a majority was killed.
         """
         self._check_open()
-        shard = None if key is None else SlotRouting(self._file.shards)(key_of(key))
+        shard = None if key is None else SlotRouting(self._file.shards)(encode_key(key))
 
         async def find(operator: Operator, controller: ControllerClient, deadline: float) -> str:
             gid = min(self._file.groups)
@@ -237,7 +237,7 @@ class LocalCluster:
     ) -> None:
         await self._wait_until_running(operator, deadline)
         controller_group, *groups = group_specs(self._file)
-        await operator.grow([controller_group], deadline=deadline)
+        await operator.bootstrap_groups([controller_group], deadline=deadline)
         await join_initial_groups(controller, operator, groups, deadline=deadline)
         await wait_for_groups(controller, operator, deadline=deadline)
 

@@ -14,7 +14,7 @@ import raft.core.election
 import raft.core.replication
 from raft.core.messages import RequestVote
 from raft.core.quorum import VoterConfig
-from raft.core.reads import LeaderReads, Read, answer
+from raft.core.reads import LeaderReads, Read, respond_to_read
 from raft.core.state import State
 from raft.disk.log_store import LogStore
 from raft.types import (
@@ -25,7 +25,7 @@ from raft.types import (
     ReplicaId,
 )
 
-Put = Callable[[object, str, Any], None]
+Patcher = Callable[[object, str, Any], None]
 """A function that patches an attribute of a class or module until the run ends."""
 
 
@@ -34,15 +34,15 @@ class Bug:
     """An injectable bug, selected by name with `--bug`."""
 
     name: str
-    what: str
-    plant: Callable[[Put], None]
+    description: str
+    inject: Callable[[Patcher], None]
     faults: tuple[str, ...]
     """The default faults, which expose the bug quickly."""
     seed: int
     """The first seed to try. One of the next `SEEDS_MAX` seeds exposes the bug."""
 
 
-def _two_votes(put: Put) -> None:
+def _inject_two_votes(patch: Patcher) -> None:
     def broken(state: State, request: RequestVote) -> bool:
         return request.last.is_up_to_date_with(state.log.last)
 
@@ -57,61 +57,61 @@ def _two_votes(put: Put) -> None:
             group.hard_state = HardState(group.hard_state.term, NO_REPLICA)
         return save(self, gid, hard_state, entries)
 
-    put(raft.core.election, "can_grant_vote", broken)
-    put(LogStore, "save", careless)
+    patch(raft.core.election, "can_grant_vote", broken)
+    patch(LogStore, "save", careless)
 
 
-def _half_is_enough(put: Put) -> None:
+def _inject_half_quorum(patch: Patcher) -> None:
     def committed(self: VoterConfig, acked: Callable[[ReplicaId], int]) -> int:
         ordered = sorted((acked(voter) for voter in self.voters), reverse=True)
         return ordered[max(1, len(ordered) // 2) - 1]
 
-    put(VoterConfig, "committed", committed)
+    patch(VoterConfig, "quorum_acked", committed)
 
 
-def _stale_reads(put: Put) -> None:
+def _inject_stale_reads(patch: Patcher) -> None:
     def broken(self: LeaderReads, read: Read) -> None:
-        answer(self._state, read, self._state.commit)
+        respond_to_read(self._state, read, self._state.commit)
 
-    put(LeaderReads, "add", broken)
+    patch(LeaderReads, "add", broken)
 
 
-def _cut_always(put: Put) -> None:
+def _inject_always_truncate(patch: Patcher) -> None:
     def broken(state: State, entries: tuple[Entry, ...]) -> None:
         if entries:
             if entries[0].index <= state.log.last.index:
                 state.log.truncate(entries[0].index)
             state.log.append(entries)
 
-    put(raft.core.replication, "_reconcile", broken)
+    patch(raft.core.replication, "_truncate_and_append", broken)
 
 
 BUGS: Final = (
     Bug(
         name="two-votes",
-        what="a server votes twice in the same term",
-        plant=_two_votes,
+        description="a server votes twice in the same term",
+        inject=_inject_two_votes,
         faults=("second-candidate", "transfer"),
         seed=61,
     ),
     Bug(
         name="half",
-        what="the leader commits an entry that only half of the servers have",
-        plant=_half_is_enough,
+        description="the leader commits an entry that only half of the servers have",
+        inject=_inject_half_quorum,
         faults=("partition", "isolate", "crash"),
         seed=5,
     ),
     Bug(
         name="stale-reads",
-        what="the leader serves reads without confirming its leadership with a quorum",
-        plant=_stale_reads,
+        description="the leader serves reads without confirming its leadership with a quorum",
+        inject=_inject_stale_reads,
         faults=("partition", "isolate"),
         seed=4,
     ),
     Bug(
         name="cut-always",
-        what="a follower truncates its log on every AppendEntries, even without a conflict",
-        plant=_cut_always,
+        description="a follower truncates its log on every AppendEntries, even without a conflict",
+        inject=_inject_always_truncate,
         faults=("reordering", "duplication", "delay", "loss"),
         seed=1,
     ),
@@ -121,18 +121,18 @@ SEEDS_MAX: Final = 40
 """Number of seeds to try, since a change to the simulator changes what each seed does."""
 TOPOLOGY: Final = "T0"
 """A single group, which keeps the visualization simple."""
-NAMES: Final = {bug.name: bug for bug in BUGS}
+BUGS_BY_NAME: Final = {bug.name: bug for bug in BUGS}
 
 
 @contextmanager
-def planted(name: str | None) -> Iterator[None]:
+def injected_bug(name: str | None) -> Iterator[None]:
     """Inject the named bug for the duration of the context. Do nothing if `name` is None."""
     with ExitStack() as stack:
 
-        def put(where: object, attribute: str, value: Any) -> None:
+        def patch(where: object, attribute: str, value: Any) -> None:
             stack.callback(setattr, where, attribute, getattr(where, attribute))
             setattr(where, attribute, value)
 
         if name is not None:
-            NAMES[name].plant(put)
+            BUGS_BY_NAME[name].inject(patch)
         yield

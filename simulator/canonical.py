@@ -14,24 +14,24 @@ from raft.host.snapshot_stream import SnapshotChunk
 from raft.ports import Reader
 from raft.types import GroupId, Index, Membership
 from shardctrler.types import ShardId
-from shardkv.statemachine.rows import CHANGES, COPIES, prefix_of
-from shardkv.statemachine.shard import prefixes
+from shardkv.statemachine.rows import CHANGES, COPIES, copy_prefix
+from shardkv.statemachine.shard import live_prefixes
 from shardkv.statemachine.store_machine import StoreMachine
 from simulator.observer import Observer
 
 LAST_KEY: Final = b"\xff" * 8
 KINDS: Final = (COPIES[0], CHANGES[0])
-PREFIX_BYTES: Final = len(prefix_of(ShardId(0), 0))  # type: ignore[arg-type]
+PREFIX_BYTES: Final = len(copy_prefix(ShardId(0), 0))  # type: ignore[arg-type]
 
 
 def state_hash(replica: Replica) -> bytes:
     """Return a hash of a replica's live records and its membership."""
     store: Any = replica.store
     machine: Any = replica._machine
-    return rows_hash(store.reader, _innermost(machine), store.membership)
+    return rows_hash(store.reader, _unwrap(machine), store.membership)
 
 
-def _innermost(machine: Any) -> Any:
+def _unwrap(machine: Any) -> Any:
     while True:
         inner = getattr(machine, "_inner", None) or getattr(machine, "machine", None)
         if inner is None:
@@ -42,7 +42,7 @@ def _innermost(machine: Any) -> Any:
 def live_rows(replica: Replica) -> Iterator[tuple[bytes, bytes]]:
     """Return the records that make up a replica's current state."""
     machine: Any = replica._machine
-    return _live(replica.store.reader, _innermost(machine))
+    return _live_records(replica.store.reader, _unwrap(machine))
 
 
 def live_bytes(replica: Replica) -> int:
@@ -51,9 +51,9 @@ def live_bytes(replica: Replica) -> int:
     machine: Any = replica._machine
     own = store._prefix
     skip, kind_end = len(own), len(own) + 1
-    alive = _alive(_innermost(machine))
+    alive = _live_prefixes(_unwrap(machine))
     size = 0
-    for prefix, (rows, held) in store._disk.weigh(skip + PREFIX_BYTES).items():
+    for prefix, (rows, held) in store._disk.usage_by_prefix(skip + PREFIX_BYTES).items():
         if prefix.startswith(own) and (
             alive is None or prefix[skip:] in alive or prefix[skip:kind_end] not in KINDS
         ):
@@ -61,19 +61,19 @@ def live_bytes(replica: Replica) -> int:
     return size
 
 
-def _alive(machine: object) -> set[bytes] | None:
+def _live_prefixes(machine: object) -> set[bytes] | None:
     """Return the key prefixes of live shard generations, or None if all records are live."""
     if not isinstance(machine, StoreMachine):
         return None
     return {
         prefix
-        for number, record in enumerate(machine.facts.records)
-        for prefix in prefixes(ShardId(number), record)
+        for number, record in enumerate(machine.status.records)
+        for prefix in live_prefixes(ShardId(number), record)
     }
 
 
-def _live(rows: Reader, machine: object) -> Iterator[tuple[bytes, bytes]]:
-    alive = _alive(machine)
+def _live_records(rows: Reader, machine: object) -> Iterator[tuple[bytes, bytes]]:
+    alive = _live_prefixes(machine)
     if alive is None:
         return rows.range(b"", LAST_KEY)
     return (
@@ -85,7 +85,7 @@ def _live(rows: Reader, machine: object) -> Iterator[tuple[bytes, bytes]]:
 
 def rows_hash(rows: Reader, machine: object, members: Membership) -> bytes:
     hash_ = blake2b(encode_membership(members), digest_size=8)
-    for key, row in _live(rows, machine):
+    for key, row in _live_records(rows, machine):
         hash_.update(len(key).to_bytes(4, "big") + key)
         hash_.update(len(row).to_bytes(4, "big") + row)
     return hash_.digest()
@@ -98,24 +98,24 @@ class SnapshotInvariants:
         self._gid, self._observer = gid, observer
         self._hashes: dict[Index, tuple[bytes, str]] | None = None
 
-    def watch(self) -> None:
+    def enable(self) -> None:
         """Start checking every snapshot that is sent or installed."""
         if self._hashes is None:
             self._hashes = {}
 
-    def sent(self, node: str, replica: Replica, first: SnapshotChunk) -> None:
+    def on_sent(self, node: str, replica: Replica, first: SnapshotChunk) -> None:
         """Check a snapshot as its first chunk is sent, in the step in which it was taken."""
         if first.meta.last.index == replica.applied:  # otherwise it is a retransmission
-            self.seen(node, replica, "sent")
+            self.check_state(node, replica, "sent")
 
-    def seen(self, node: str, replica: Replica, does: str) -> None:
+    def check_state(self, node: str, replica: Replica, does: str) -> None:
         """Check that a replica's state equals every other state seen at the same index."""
         if self._hashes is None:
             return  # checking is disabled
         here, index = state_hash(replica), replica.applied
         known, other = self._hashes.setdefault(index, (here, node))
         if known != here:
-            self._observer.broke(
+            self._observer.fail(
                 "R13",
                 f"group {self._gid}: {node} {does} a snapshot at index {index} that differs "
                 f"from the state of {other}",

@@ -55,15 +55,15 @@ from raft.core.messages import (
 from raft.core.progress import Progress
 from raft.core.quorum import VoterConfig
 from raft.core.state import State
-from raft.core.trace import message_text
+from raft.core.trace import format_message
 from raft.disk.promise import ReplicaPromise, decode_promise
 from raft.disk.records import (
     HARD_STATE,
     REPLICA,
     START,
     TAIL,
-    Start,
-    Tail,
+    LogStart,
+    LogTail,
     decode_entry,
     decode_hard_state,
     decode_replica,
@@ -104,8 +104,8 @@ Content = tuple[EntryKind, bytes]
 NO_TERM: Final = Term(0)
 NO_INDEX: Final = Index(0)
 NO_STATE: Final = HardState()
-NO_START: Final = Start(SnapshotMeta(), b"")
-NO_TAIL: Final = Tail(ZERO, b"")
+NO_START: Final = LogStart(SnapshotMeta(), b"")
+NO_TAIL: Final = LogTail(ZERO, b"")
 
 
 @dataclass(slots=True)
@@ -113,14 +113,14 @@ class _Durable:
     """The durable state of one replica, decoded from the batches that its drive has synced."""
 
     hard_state: HardState = NO_STATE
-    start: Start = NO_START
-    tail: Tail = NO_TAIL
-    vow: HardState = NO_STATE  # from the promise file
-    vow_of: ReplicaId = NO_REPLICA  # the replica that `vow` belongs to
+    start: LogStart = NO_START
+    tail: LogTail = NO_TAIL
+    promise: HardState = NO_STATE  # from the promise file
+    promise_of: ReplicaId = NO_REPLICA  # the replica that `promise` belongs to
     applied: Index = NO_INDEX  # the state machine's durable applied index
     incarnation: int = 0
     entries: dict[int, tuple[Term, bytes]] = field(default_factory=dict)  # term and chain value
-    cut_by: int = 0  # entries that the last batch truncated
+    truncated: int = 0  # entries that the last batch truncated
     replica: ReplicaId = NO_REPLICA  # the ID of this node's replica of the group
 
     @property
@@ -148,12 +148,12 @@ class _Incarnation:
     state: State  # the core's state, read directly on every check
     applied: Index
     commit: Index
-    led: Term = NO_TERM  # the term it led at the last check, or 0
+    led_term: Term = NO_TERM  # the term it led at the last check, or 0
     last: EntryId = ZERO  # its last log entry, tracked while it leads
     start: Index = NO_INDEX  # its log start at the last check
     members_at: Index = NO_INDEX  # index of the active membership at the last check
     transfer: tuple[ReplicaId, float] | None = None  # target and start time
-    born_in: Term = NO_TERM  # its term at startup
+    start_term: Term = NO_TERM  # its term at startup
     members_last: Index = NO_INDEX  # index of the last membership in its log
 
 
@@ -171,18 +171,20 @@ class RaftInvariants:
         self.leaders: dict[Term, str] = {}
         self.checks = 0  # iterations checked, to detect a run that checked nothing
         self._durable: dict[str, _Durable] = {}
-        self._lives: dict[str, _Incarnation] = {}
+        self._running: dict[str, _Incarnation] = {}
         self.probes = RaftProbes(self.observer)
         self.messages = 0  # messages sent so far, excluding snapshots
         self.healed = False
         """Whether fault injection has stopped, after which snapshot resends are limited (L11)."""
         self.snapshots = SnapshotInvariants(gid, self.observer)
         self._streams: dict[tuple[ReplicaId, Index], dict[int, None]] = {}
-        self._reborn_at = NO_INDEX
+        self._recovered_at = NO_INDEX
         """The index of the first membership entry of a recovered group."""
         self.superseded = False
         """Whether the group has lost its quorum permanently, so its replicas may stop."""
-        self._left: dict[str, Membership] = {}  # last membership of each replica that is down
+        self._last_members: dict[
+            str, Membership
+        ] = {}  # last membership of each replica that is down
         self._nodes: dict[ReplicaId, str] = {}
         self.lost: dict[ReplicaId, _Durable] = {}
         """The last durable state of replicas whose disk was lost.
@@ -191,7 +193,7 @@ class RaftInvariants:
         """
         # includes the term of the preceding entry
         self._entries: dict[tuple[int, Term], tuple[Term, Content]] = {}
-        self._proven: dict[Index, tuple[bytes, tuple[Term, bytes], tuple[Term, bytes]]] = {}
+        self._verified: dict[Index, tuple[bytes, tuple[Term, bytes], tuple[Term, bytes]]] = {}
         """By index: the last bytes stored, their predecessor, and their term and chain value."""
         self._canonical: list[tuple[Term, Content]] = [(Term(0), (EntryKind.EMPTY, b""))]
         self._committed_in: list[Term] = [Term(0)]  # the term in which canonical[i] was first seen
@@ -199,13 +201,13 @@ class RaftInvariants:
         self._progress_key = group_key(PROGRESS, gid)
         self._entry_prefix = entry_key(gid, 0)[:-8]
         self._loop = asyncio.get_running_loop()
-        self._picture = self.observer.picture_of(f"group {gid}")
+        self._recorder = self.observer.recorder_for(f"group {gid}")
 
     @property
     def broken(self) -> list[InvariantBroken]:
-        return self.observer.broken
+        return self.observer.violations
 
-    def reborn(self, log: Log) -> "tuple[RaftInvariants, Index]":
+    def after_recovery(self, log: Log) -> "tuple[RaftInvariants, Index]":
         """Start checking a group that `ctl recover` re-creates under the same gid.
 
         Args:
@@ -219,15 +221,15 @@ class RaftInvariants:
         while at > log.start.last.index and log.term(Index(at)) != self._canonical[at][0]:
             at -= 1
         after = RaftInvariants(self.gid, self.observer)
-        after.probes.leaving = self.probes.leaving
+        after.probes.count_unserved = self.probes.count_unserved
         after.healed, after.lost = self.healed, self.lost
         after._durable, after._nodes = self._durable, self._nodes
-        after._reborn_at = Index(log.last.index + 1)
+        after._recovered_at = Index(log.last.index + 1)
         after._canonical = self._canonical[: at + 1]
         after._committed_in = self._committed_in[: at + 1]
         return after, Index(at)
 
-    def restored(self, last: EntryId) -> None:
+    def on_restored(self, last: EntryId) -> None:
         """Start checking a group that is restored from a snapshot that ends at `last`.
 
         No log of the restored group holds an entry up to `last`, so placeholders stand in for them.
@@ -240,11 +242,11 @@ class RaftInvariants:
 
         Any of them may be the newest, and any of them may still be truncated away.
         """
-        running = [life.replica.core.membership for life in self._lives.values()]
-        return running + list(self._left.values())
+        running = [life.replica.core.membership for life in self._running.values()]
+        return running + list(self._last_members.values())
 
     @property
-    def applied_anywhere(self) -> Index:
+    def max_applied(self) -> Index:
         """The highest index that any replica has ever applied."""
         return Index(len(self._canonical) - 1)
 
@@ -260,8 +262,8 @@ class RaftInvariants:
         """
         self.observer.finish()
 
-    def _broke(self, invariant: str, text: str) -> None:
-        self.observer.broke(invariant, f"group {self.gid}: {text}")
+    def _fail(self, invariant: str, text: str) -> None:
+        self.observer.fail(invariant, f"group {self.gid}: {text}")
 
     # Hooks into the production code
 
@@ -269,7 +271,7 @@ class RaftInvariants:
         """Track what becomes durable on a node's drive: its log, its data and its promise slots."""
         watch_drive({self.gid: self}, node, drive, log=log, data=data)
 
-    def drive_is_watched(self, node: str) -> None:
+    def register_node(self, node: str) -> None:
         self._durable[node] = _Durable()
 
     def sender(self, name: str, inner: Sender) -> Sender:
@@ -278,66 +280,68 @@ class RaftInvariants:
 
     def machine(self, name: str, inner: StateMachine) -> StateMachine:
         """Wrap a replica's state machine to check every applied entry."""
-        return _WatchedMachine(inner, partial(self._applied, name), partial(self._installed, name))
+        return _WatchedMachine(
+            inner, partial(self._check_applied, name), partial(self._on_installed, name)
+        )
 
     def started(self, name: str, replica: Replica) -> None:
         """Register a replica that has just been loaded, and check its initial state (R18)."""
         durable, core = self._durable[name], replica.core
-        self._left.pop(name, None)
-        self._lives[name] = _Incarnation(replica, core._state, core.applied, core.commit)
+        self._last_members.pop(name, None)
+        self._running[name] = _Incarnation(replica, core._state, core.applied, core.commit)
         log = core.log
-        self._lives[name].start = log.start.last.index
-        self._lives[name].members_at = log.membership_index
-        self._lives[name].members_last = log.membership_index
-        self._lives[name].born_in = core.term
-        if self._picture is not None:
-            self._picture.started(self.observer.now(), name, core._state)
+        self._running[name].start = log.start.last.index
+        self._running[name].members_at = log.membership_index
+        self._running[name].members_last = log.membership_index
+        self._running[name].start_term = core.term
+        if self._recorder is not None:
+            self._recorder.on_started(self.observer.now(), name, core._state)
         if not (durable.exists):
-            self._broke("R18", f"{name} started a replica that it never persisted")
+            self._fail("R18", f"{name} started a replica that it never persisted")
         if (core.term, core.vote) != durable.hard_state:
-            self._broke(
+            self._fail(
                 "R18",
                 f"{name} started with term and vote {(core.term, core.vote)}, but had synced "
                 f"{durable.hard_state}",
             )
         if not (log.start == durable.start.meta and log.last == durable.tail.last):
-            self._broke(
+            self._fail(
                 "R18",
                 f"{name} started with log {log.start.last}..{log.last}, but had synced "
                 f"{durable.start.meta.last}..{durable.tail.last}",
             )
         for index in range(log.first, log.last.index + 1):
             if durable.term_at(index) != log.term(Index(index)):
-                self._broke(
+                self._fail(
                     "R18", f"{name} loaded entry {index} with a different term than it had synced"
                 )
         hi = Index(log.last.index + 1)
         for entry in log.slice(log.first, hi, PAGE_BYTES) if hi > log.first else ():
             known = self._entries.get((entry.index, entry.term))
             if known is not None and known[1] != (entry.kind, entry.data):
-                self._broke(
+                self._fail(
                     "R18", f"{name} loaded {entry.id} with different content than it had synced"
                 )
 
     def stopped(self, name: str) -> None:
         """Record that a replica is down until its node restarts."""
-        if self._picture is not None:
-            self._picture.stopped(self.observer.now(), name)
-        self._ended(name)
+        if self._recorder is not None:
+            self._recorder.on_stopped(self.observer.now(), name)
+        self._end_incarnation(name)
 
-    def _ended(self, name: str) -> None:
-        life = self._lives.pop(name, None)
+    def _end_incarnation(self, name: str) -> None:
+        life = self._running.pop(name, None)
         if life is not None:
-            self._left[name] = life.replica.core.membership
-            self.probes.ended(name)
+            self._last_members[name] = life.replica.core.membership
+            self.probes.on_exit(name)
 
-    def went_on(self, name: str) -> None:
+    def on_resumed(self, name: str) -> None:
         """Restart the transfer clock after a pause, since overdue timers fire only now."""
-        life = self._lives.get(name)
+        life = self._running.get(name)
         if life is not None:
             life.transfer = None
 
-    def data_lost(self, name: str, left: Mapping[bytes, bytes]) -> None:
+    def on_data_lost(self, name: str, left: Mapping[bytes, bytes]) -> None:
         """Record that a fault destroyed durable state machine data on a node's disk.
 
         The replica may rebuild the state from its log, but must not start if the log no longer
@@ -356,7 +360,7 @@ class RaftInvariants:
             return  # the replica will reject the record too
         self._durable[name].applied = progress.applied.index
 
-    def disk_lost(self, name: str) -> None:
+    def on_disk_lost(self, name: str) -> None:
         """Record that a node's disk, and the replica on it, are permanently lost.
 
         Memberships that still include the replica can no longer rely on it.
@@ -365,16 +369,16 @@ class RaftInvariants:
         if replica != NO_REPLICA:
             self.lost[replica] = self._durable[name]
         self._durable[name] = _Durable()
-        self._left.pop(name, None)
+        self._last_members.pop(name, None)
 
     def dropped(self, name: str) -> None:
         """Record that a replica was deleted after its removal from the group."""
-        self._ended(name)
-        self._left.pop(name, None)
+        self._end_incarnation(name)
+        self._last_members.pop(name, None)
 
     # Durable writes
 
-    def log_durable(self, node: str, batch: Sequence[Write]) -> None:
+    def on_log_durable(self, node: str, batch: Sequence[Write]) -> None:
         durable = self._durable[node]
         ended = durable.tail.last.index
         entries: list[tuple[Index, bytes | None]] = []
@@ -392,18 +396,18 @@ class RaftInvariants:
             elif value is None:
                 continue
             elif kind == TAIL:
-                before, durable.tail = durable.tail, _tail(self.gid, value)
-                durable.cut_by = max(before.last.index - durable.tail.last.index, 0)
+                before, durable.tail = durable.tail, _cached_tail(self.gid, value)
+                durable.truncated = max(before.last.index - durable.tail.last.index, 0)
             elif kind == HARD_STATE:
-                self._vote_durable(node, durable, decode_hard_state(self.gid, value))
+                self._check_hard_state(node, durable, decode_hard_state(self.gid, value))
             else:
                 start = decode_start(self.gid, value)
                 if not (start.meta.last.index >= durable.start.meta.last.index):
-                    self._broke(
+                    self._fail(
                         "R7", f"{node}: the start of the log moved back to {start.meta.last}"
                     )
                 if not (start.meta.last.index <= durable.applied):
-                    self._broke(
+                    self._fail(
                         "R7",
                         f"{node}: the log was compacted up to {start.meta.last}, but the "
                         f"durable applied index is {durable.applied}",
@@ -414,11 +418,11 @@ class RaftInvariants:
                 durable.start = start
         replaced = durable.terms_from(entries[0][0], ended) if entries else []
         for index, value in entries:  # after the log start and tail have been updated
-            self._entry_durable(node, durable, index, value)
+            self._check_entry(node, durable, index, value)
         if replaced and durable.term_at(entries[0][0]) not in (None, replaced[0]):
-            self.probes.overwritten(replaced)
+            self.probes.on_overwritten(replaced)
 
-    def data_durable(self, node: str, batch: Sequence[Write]) -> None:
+    def on_data_durable(self, node: str, batch: Sequence[Write]) -> None:
         durable = self._durable[node]
         own_key = self._progress_key
         for key, value in batch:
@@ -428,38 +432,36 @@ class RaftInvariants:
                     progress.applied.index >= durable.applied
                     or progress.incarnation != durable.incarnation
                 ):
-                    self._broke(
+                    self._fail(
                         "R7", f"{node}: the durable applied index decreased to {progress.applied}"
                     )
                 durable.applied = progress.applied.index
                 durable.incarnation = progress.incarnation
 
-    def promise_durable(self, node: str, vow: ReplicaPromise) -> None:
+    def on_promise_durable(self, node: str, promised: ReplicaPromise) -> None:
         """Check this group's record in a promise file that has become durable."""
         durable = self._durable[node]
-        if vow.replica == durable.vow_of and vow.hard_state == durable.vow:
+        if promised.replica == durable.promise_of and promised.hard_state == durable.promise:
             return  # unchanged
-        if vow.replica > durable.vow_of:  # a newer replica of the group on this node
-            durable.vow_of, durable.vow = vow.replica, NO_STATE
-        if not (vow.hard_state.term >= durable.vow.term):
-            self._broke(
+        if promised.replica > durable.promise_of:  # a newer replica of the group on this node
+            durable.promise_of, durable.promise = promised.replica, NO_STATE
+        if not (promised.hard_state.term >= durable.promise.term):
+            self._fail(
                 "R12",
-                f"{node}: the term in the promise file decreased from {durable.vow} to "
-                f"{vow.hard_state}",
+                f"{node}: the term in the promise file decreased from {durable.promise} to "
+                f"{promised.hard_state}",
             )
-        durable.vow = vow.hard_state
+        durable.promise = promised.hard_state
 
-    def _vote_durable(self, node: str, durable: _Durable, new: HardState) -> None:
+    def _check_hard_state(self, node: str, durable: _Durable, new: HardState) -> None:
         old = durable.hard_state
         if not (new.term >= old.term):
-            self._broke("R12", f"{node}: the durable term decreased from {old} to {new}")
+            self._fail("R12", f"{node}: the durable term decreased from {old} to {new}")
         if new.term == old.term and old.vote not in (NO_REPLICA, new.vote):
-            self._broke("R2", f"{node}: the durable vote changed from {old} to {new}")
+            self._fail("R2", f"{node}: the durable vote changed from {old} to {new}")
         durable.hard_state = new
 
-    def _entry_durable(
-        self, node: str, durable: _Durable, index: Index, value: bytes | None
-    ) -> None:
+    def _check_entry(self, node: str, durable: _Durable, index: Index, value: bytes | None) -> None:
         before = durable.entries.pop(index, None)
         term: Term | None = None
         if value is not None:
@@ -470,23 +472,23 @@ class RaftInvariants:
                 else durable.entries.get(index - 1)
             )
             if previous is None:
-                self._broke("R3", f"{node}: stored entry {index} without the preceding entry")
+                self._fail("R3", f"{node}: stored entry {index} without the preceding entry")
                 return
-            proven = self._proven.get(index)
+            proven = self._verified.get(index)
             if proven is not None and proven[0] == value and proven[1] == previous:
                 held = proven[2]  # identical to the bytes that another node stored
             else:
-                held = self._prove(node, index, value, previous)
-                self._proven[index] = (value, previous, held)
+                held = self._verify_entry(node, index, value, previous)
+                self._verified[index] = (value, previous, held)
             durable.entries[index] = held
             term = held[0]
         if before is None or before[0] == term or index <= durable.start.meta.last.index:
             return
         if index < len(self._canonical) and self._canonical[index][0] == before[0]:
-            self._broke("R8", f"{node}: lost committed entry {index} of term {before[0]}")
+            self._fail("R8", f"{node}: lost committed entry {index} of term {before[0]}")
         self.observer.probe("uncommitted tail overwritten")
 
-    def _prove(
+    def _verify_entry(
         self, node: str, index: Index, value: bytes, previous: tuple[Term, bytes]
     ) -> tuple[Term, bytes]:
         """Decode an entry as startup would, and return its term and chain value.
@@ -498,7 +500,7 @@ class RaftInvariants:
         content = (previous[0], (entry.kind, entry.data))
         known = self._entries.setdefault((index, entry.term), content)
         if known != content:
-            self._broke(
+            self._fail(
                 "R3",
                 f"{node}: entry {index} of term {entry.term} differs from the same entry on "
                 f"another node, or follows an entry of term {previous[0]} instead of {known[0]}",
@@ -507,62 +509,62 @@ class RaftInvariants:
 
     # Outgoing messages
 
-    def said(self, node: str, envelope: Envelope) -> None:
+    def on_send(self, node: str, envelope: Envelope) -> None:
         """Check an outgoing message for durability (R9) and for a valid term (R17)."""
         message = envelope.content
         kind = type(message)
-        if self._picture is not None and envelope.gid == self.gid:
-            self._picture.said(self.observer.now(), node, message, self._nodes)
+        if self._recorder is not None and envelope.gid == self.gid:
+            self._recorder.on_send(self.observer.now(), node, message, self._nodes)
         if isinstance(message, (SnapshotChunk, ChunkReply)):
-            replica = self._lives[node].replica if node in self._lives else None
+            replica = self._running[node].replica if node in self._running else None
             if isinstance(message, SnapshotChunk):
-                self.probes.chunk(node, message)
+                self.probes.on_chunk_sent(node, message)
                 if message.number == 0 and replica is not None:
-                    self.snapshots.sent(node, replica, message)
+                    self.snapshots.on_sent(node, replica, message)
                 if self.healed and message.number == 0:
-                    self._stream_begins(node, message)
+                    self._check_snapshot_resends(node, message)
             elif replica is not None:
-                self.probes.chunk_taken(replica)
+                self.probes.on_chunk_reply(replica)
             return
         if envelope.gid != self.gid:
             return
         self.messages += 1
-        life = self._lives.get(node)
+        life = self._running.get(node)
         if life is None:
             return  # the replica is still starting
         durable, state = self._durable[node], life.state
         term, now = message.term, state.term
         if not (isinstance(message, (RequestVote, VoteReply)) and message.pre):
-            if term > durable.hard_state.term or term > durable.vow.term:
-                self._broke(
+            if term > durable.hard_state.term or term > durable.promise.term:
+                self._fail(
                     "R9",
                     f"{node} sent term {message.term}, but has synced {durable.hard_state} and "
-                    f"its promise file holds {durable.vow}: {message!r:.200}",
+                    f"its promise file holds {durable.promise}: {message!r:.200}",
                 )
             if term > now:
-                self._broke("R17", f"{node} is in term {now} but sent {message!r}")
+                self._fail("R17", f"{node} is in term {now} but sent {message!r}")
         if self.observer.wire:
             to = self._nodes.get(message.target) or _node_of(life, message.target)
-            self.observer.tell_wire(f"g{self.gid} {node}->{to} {message_text(message)}")
+            self.observer.trace_wire(f"g{self.gid} {node}->{to} {format_message(message)}")
         if isinstance(message, HeartbeatReply):
-            self._check_claim(node, durable, message.last)
+            self._check_last_index(node, durable, message.last)
         elif kind is Heartbeat or kind is AppendEntries:
             leads_now = term == now and state.role is Role.LEADER
             if not (leads_now or self.leaders.get(term) == node):
-                self._broke(
+                self._fail(
                     "R17", f"{node} is not the leader of term {term} but sent {message!r:.200}"
                 )
             if kind is AppendEntries and leads_now:
                 progress = life.replica.core.progress.get(message.target)
-                if progress is not None and not self._in_window(life, progress):
-                    told = f"{len(progress.flights)} messages ({progress.flight_bytes} bytes)"
-                    self._broke("B3", f"{node} has {told} in flight to {progress.id}")
+                if progress is not None and not self._fits_window(life, progress):
+                    amount = f"{len(progress.inflight)} messages ({progress.inflight_bytes} bytes)"
+                    self._fail("B3", f"{node} has {amount} in flight to {progress.id}")
         elif isinstance(message, AppendReply) and message.rejected == 0:
             self._check_acknowledgement(node, durable, message)
         elif kind is not AppendReply:
-            self._check_promise(node, durable, message)
+            self._check_vote_message(node, durable, message)
 
-    def _check_claim(self, node: str, durable: _Durable, last: Index) -> None:
+    def _check_last_index(self, node: str, durable: _Durable, last: Index) -> None:
         """Check the last index in a heartbeat reply against the durable log (R9).
 
         A reply that was built before a truncation in the same iteration may be sent after it. This
@@ -570,63 +572,63 @@ class RaftInvariants:
         acknowledged entries are never truncated.
         """
         held = max(durable.tail.last.index, durable.start.meta.last.index)
-        if last > held + durable.cut_by:
-            self._broke(
+        if last > held + durable.truncated:
+            self._fail(
                 "R9",
                 f"{node} reported entries up to {last}, but its log is durable only up to {held}",
             )
 
-    def _in_window(self, life: _Incarnation, progress: Progress) -> bool:
+    def _fits_window(self, life: _Incarnation, progress: Progress) -> bool:
         """Return whether the data in flight to a follower fits its window.
 
         While below the limit, the leader may send one more message, which is either a full message
         or a single entry of any size.
         """
-        config, flights = life.replica.core.config, progress.flights
+        config, flights = life.replica.core.config, progress.inflight
         last = max(config.append_bytes_max, flights[-1].size if flights else 0)
         return (
             len(flights) <= config.inflight_messages_max
-            and progress.flight_bytes <= config.inflight_bytes_max + last
+            and progress.inflight_bytes <= config.inflight_bytes_max + last
         )
 
-    def _stream_begins(self, node: str, chunk: SnapshotChunk) -> None:
+    def _check_snapshot_resends(self, node: str, chunk: SnapshotChunk) -> None:
         """Check that a follower is not sent the same snapshot too many times (L11)."""
         key = (chunk.target, chunk.meta.last.index)
         streams = self._streams.setdefault(key, {})
         streams[chunk.stream] = None
         if len(streams) > STREAMS_MAX:
-            self._broke(
+            self._fail(
                 "L11",
                 f"{node} sent the snapshot at index {key[1]} to replica {chunk.target} too "
                 "many times",
             )
 
-    def _check_promise(self, node: str, durable: _Durable, message: AnyMessage) -> None:
+    def _check_vote_message(self, node: str, durable: _Durable, message: AnyMessage) -> None:
         match message:
             case RequestVote(pre=False):
-                self.probes.campaigns(message, self.leaders)
+                self.probes.on_vote_request(message, self.leaders)
                 voted = HardState(message.term, message.source)
                 # The term may have advanced since. If so, the self-vote was durable before that
                 # (R2).
                 if not (
                     (durable.hard_state == voted or durable.hard_state.term > message.term)
-                    and (durable.vow == voted or durable.vow.term > message.term)
+                    and (durable.promise == voted or durable.promise.term > message.term)
                 ):
-                    self._broke(
+                    self._fail(
                         "R9",
                         f"{node} requested votes with only {durable.hard_state} on disk: "
                         f"{message!r}",
                     )
             case VoteReply(pre=True, granted=False):
-                self.probes.refuses_to_hear(self._lives[node].replica)
+                self.probes.on_pre_vote_rejected(self._running[node].replica)
             case VoteReply(granted=False):
-                life = self._lives[node]
-                self.probes.refuses(message, life.born_in, durable.hard_state)
+                life = self._running[node]
+                self.probes.on_vote_rejected(message, life.start_term, durable.hard_state)
             case VoteReply(pre=False, granted=True):
                 voted = HardState(message.term, message.target)
                 # The term may have advanced since. If so, this vote was durable before that (R2).
                 if not (durable.hard_state == voted or durable.hard_state.term > message.term):
-                    self._broke(
+                    self._fail(
                         "R9",
                         f"{node} granted a vote with only {durable.hard_state} on disk: "
                         f"{message!r}",
@@ -645,19 +647,19 @@ class RaftInvariants:
         term = durable.term_at(match)
         replaced = durable.hard_state.term > message.term
         if not (term is not None or replaced):
-            self._broke(
+            self._fail(
                 "R9",
                 f"{node} acknowledged index {match}, but has synced only "
                 f"{start}..{durable.tail.last}",
             )
         leader = self.leaders.get(message.term)
-        life = self._lives.get(leader) if leader is not None else None
+        life = self._running.get(leader) if leader is not None else None
         if life is None or term is None or replaced:
             return
         log = life.state.log
         in_log = log.start.last.index < match <= log.last.index
         if life.state.term == message.term and in_log and log.term(match) != term:
-            self._broke(
+            self._fail(
                 "R9",
                 f"{node} acknowledged index {match} with an entry of term {term}, but the "
                 f"entry on leader {leader} has term {log.term(match)}",
@@ -665,27 +667,27 @@ class RaftInvariants:
 
     # Elections and commits
 
-    def turned(self, node: str) -> None:
+    def on_iteration(self, node: str) -> None:
         """Check a replica's state at the end of an iteration of its node's host."""
-        life = self._lives.get(node)
+        life = self._running.get(node)
         if life is None:
             return
-        if life.replica.stopped_because is not None:
+        if life.replica.stop_reason is not None:
             if not self.superseded:
-                self._broke("H1", f"{node} stopped: {life.replica.stopped_because}")
-            self._lives.pop(node)
+                self._fail("H1", f"{node} stopped: {life.replica.stop_reason}")
+            self._running.pop(node)
             return
         self.checks += 1
         state = life.state
-        if self._picture is not None:
-            self._picture.turned(self.observer.now(), node, state)
+        if self._recorder is not None:
+            self._recorder.on_iteration(self.observer.now(), node, state)
         log, applied, commit = state.log, state.applied, state.commit
         leads = state.role is Role.LEADER
         proposed = log.membership_index != life.members_at
         if leads:
-            self._look_at_leader(node, life)
-        elif life.led:
-            self._deposed(node, life)
+            self._check_leader(node, life)
+        elif life.led_term:
+            self._on_step_down(node, life)
         members_at = log.memberships[-1][0]
         if members_at != life.members_last:
             if members_at < life.members_last:
@@ -699,61 +701,61 @@ class RaftInvariants:
         # During a snapshot install, the in-memory log is reset before the state is.
         installing = log.durable < start
         if not (start <= commit and applied <= commit <= last and (start <= applied or installing)):
-            self._broke(
+            self._fail(
                 "R7",
                 f"{node}: indexes are out of order: start {start}, applied {applied}, commit "
                 f"{commit}, last {last}",
             )
         if applied < life.applied:
-            self._broke("R7", f"{node}: the applied index decreased to {applied}")
+            self._fail("R7", f"{node}: the applied index decreased to {applied}")
         life.applied = applied
         if commit < life.commit:
-            self._broke("R7", f"{node}: the commit index decreased to {commit}")
+            self._fail("R7", f"{node}: the commit index decreased to {commit}")
         elif commit > life.commit:
-            self._look_at_commit(node, life, leads, proposed)
+            self._check_commit(node, life, leads, proposed)
             life.commit = commit
 
-    def _deposed(self, node: str, life: _Incarnation) -> None:
+    def _on_step_down(self, node: str, life: _Incarnation) -> None:
         core = life.replica.core
-        self.observer.tell(f"g{self.gid} {node} steps down term={life.led}")
+        self.observer.trace(f"g{self.gid} {node} steps down term={life.led_term}")
         if life.last.index > core.commit:
             self.observer.probe("leader deposed with uncommitted tail")
-        if core.term == life.led:
+        if core.term == life.led_term:
             self.observer.probe("leader stepped down without a quorum")
-        self.probes.deposed(node, life.replica.id, core.membership)
+        self.probes.on_step_down(node, life.replica.id, core.membership)
         if life.transfer is not None:
-            self.probes.handing_over(life.led, life.transfer[0])
-        life.led, life.transfer = NO_TERM, None
+            self.probes.on_transfer_step_down(life.led_term, life.transfer[0])
+        life.led_term, life.transfer = NO_TERM, None
 
-    def _look_at_leader(self, node: str, life: _Incarnation) -> None:
+    def _check_leader(self, node: str, life: _Incarnation) -> None:
         core, state = life.replica.core, life.state
         term, log = state.term, state.log
         last = log.last
-        if life.led != term:
+        if life.led_term != term:
             other = self.leaders.get(term)
             if other is not None:
-                self._broke("R1", f"{node} leads term {term}, which {other} has already led")
+                self._fail("R1", f"{node} leads term {term}, which {other} has already led")
             self.leaders[term] = node
-            self.probes.leads(term, life.replica.id)
-            self.observer.tell(f"g{self.gid} {node} leads term={term} last={last.index}")
-            self._look_at_victory(node, life)
-            life.led = term
+            self.probes.on_elected(term, life.replica.id)
+            self.observer.trace(f"g{self.gid} {node} leads term={term} last={last.index}")
+            self._check_leader_completeness(node, life)
+            life.led_term = term
         elif last is not life.last and last != life.last:
             kept = last.index >= life.last.index and (
-                life.last.index < log.start.last.index or log.holds(life.last)
+                life.last.index < log.start.last.index or log.matches(life.last)
             )
             if not (kept):
-                self._broke(
+                self._fail(
                     "R4", f"{node} overwrote {life.last} in its own log while leading term {term}"
                 )
         life.last = last
         if log.memberships[-1][0] != life.members_at:
-            self._look_at_members(node, life)
+            self._check_membership(node, life)
         target = core.transfer_target
         if target != NO_REPLICA or life.transfer is not None:
-            self._look_at_transfer(node, life, target)
+            self._check_transfer(node, life, target)
 
-    def _look_at_members(self, node: str, life: _Incarnation) -> None:
+    def _check_membership(self, node: str, life: _Incarnation) -> None:
         """Check membership changes (R11).
 
         The commit index is read after the append, so a premature change is detected only while the
@@ -762,10 +764,10 @@ class RaftInvariants:
         core = life.replica.core
         log = core.log
         at, life.members_at = log.membership_index, log.membership_index
-        self.probes.members_changed(log.membership)
+        self.probes.on_members_changed(log.membership)
         proposed_here = at > log.start.last.index and log.term(at) == core.term
         if proposed_here and log.term(core.commit) != core.term:
-            self._broke(
+            self._fail(
                 "R11",
                 f"{node} proposed a membership change at index {at} in term {core.term}, but "
                 f"has committed only up to {log.id_at(core.commit)}",
@@ -774,20 +776,20 @@ class RaftInvariants:
         committed = max(core.commit, len(self._canonical) - 1)
         open_ = [index for index, _ in log.memberships if index > committed]
         if not (len(open_) <= 1):
-            self._broke(
+            self._fail(
                 "R11", f"{node}: multiple uncommitted membership changes, at indexes {open_}"
             )
         for (_, before), (index, after) in pairwise(log.memberships):
-            if index == self._reborn_at:
+            if index == self._recovered_at:
                 continue  # recovery replaces the membership on purpose
-            if not (not before.voters or quorums_meet(before, after)):
-                self._broke(
+            if not (not before.voters or quorums_intersect(before, after)):
+                self._fail(
                     "R11",
                     f"{node}: the quorums of {VoterConfig.of(before)} and of "
                     f"{VoterConfig.of(after)}, at index {index}, do not always intersect",
                 )
 
-    def _look_at_transfer(self, node: str, life: _Incarnation, target: ReplicaId) -> None:
+    def _check_transfer(self, node: str, life: _Incarnation, target: ReplicaId) -> None:
         core = life.replica.core
         if target == NO_REPLICA:
             life.transfer = None
@@ -798,11 +800,11 @@ class RaftInvariants:
             # The leader aborts the transfer on its next timer.
             longest = core.config.election_seconds_max + core.config.heartbeat_seconds
             if not (lasted <= longest):
-                self._broke(
+                self._fail(
                     "R16", f"{node}: a leadership transfer has been pending for {lasted:.3f} s"
                 )
 
-    def _look_at_victory(self, node: str, life: _Incarnation) -> None:
+    def _check_leader_completeness(self, node: str, life: _Incarnation) -> None:
         """Check leader completeness (R5).
 
         By R3, it is enough that the leader has the last entry committed in an earlier term.
@@ -812,14 +814,14 @@ class RaftInvariants:
         if last <= core.log.start.last.index:
             return
         entry = EntryId(Index(last), self._canonical[last][0])
-        if not (core.log.holds(entry)):
-            self._broke(
+        if not (core.log.matches(entry)):
+            self._fail(
                 "R5",
                 f"{node} became leader of term {core.term} with a log up to {core.log.last}, "
                 f"which lacks the committed {entry}",
             )
 
-    def _look_at_commit(self, node: str, life: _Incarnation, leads: bool, proposed: bool) -> None:
+    def _check_commit(self, node: str, life: _Incarnation, leads: bool, proposed: bool) -> None:
         """Check newly committed entries (R6, R10).
 
         Args:
@@ -831,28 +833,28 @@ class RaftInvariants:
             if log.term(lo) != term:
                 self.observer.probe("entry of an old term committed with a new one")
             if log.term(commit) != term:
-                self._broke("R10", f"{node} leads term {term} but committed {log.id_at(commit)}")
+                self._fail("R10", f"{node} leads term {term} but committed {log.id_at(commit)}")
             memberships = [log.membership]
             if proposed and log.membership_index > commit:
                 # The membership was appended in this iteration, after the commit was counted under
                 # the previous one.
                 memberships.append(log.membership_at(Index(log.membership_index - 1)))
-            holds = partial(self._holds, commit, term)
-            agreed = max(VoterConfig.of(one).committed(holds) for one in memberships)
+            holds = partial(self._durable_index, commit, term)
+            agreed = max(VoterConfig.of(one).quorum_acked(holds) for one in memberships)
             if not (agreed >= commit):
-                self._broke(
+                self._fail(
                     "R10", f"{node} committed index {commit}, which is not durable on a majority"
                 )
         canonical = self._canonical
         known = len(canonical)
         # Compare all new entries and the last known one. By R3, that covers the earlier entries.
-        for index, entry_term, kind, data in _entries(
+        for index, entry_term, kind, data in _entries_between(
             log, Index(max(lo, min(known - 1, commit))), commit
         ):
             content = (entry_term, (kind, data))
             if index < known:
                 if canonical[index] != content:
-                    self._broke(
+                    self._fail(
                         "R6",
                         f"{node} committed {EntryId(index, entry_term)}, but a different entry "
                         f"of term {canonical[index][0]} was already committed at that index",
@@ -861,7 +863,7 @@ class RaftInvariants:
                 canonical.append(content)
                 self._committed_in.append(term)
 
-    def _holds(self, index: Index, term: Term, replica: ReplicaId) -> int:
+    def _durable_index(self, index: Index, term: Term, replica: ReplicaId) -> int:
         """Return `index` if entry (index, term) is durable on the replica, and 0 otherwise."""
         node = self._nodes.get(replica)
         if node is None:
@@ -874,25 +876,25 @@ class RaftInvariants:
 
     # Applied entries
 
-    def _installed(self, node: str) -> None:
-        self.probes.installed()
-        life = self._lives.get(node)
+    def _on_installed(self, node: str) -> None:
+        self.probes.on_installed()
+        life = self._running.get(node)
         if life is not None:
-            self.snapshots.seen(node, life.replica, "installed")
+            self.snapshots.check_state(node, life.replica, "installed")
 
-    def _applied(self, node: str, entries: Sequence[Entry]) -> None:
-        life = self._lives.get(node)
+    def _check_applied(self, node: str, entries: Sequence[Entry]) -> None:
+        life = self._running.get(node)
         durable, canonical = self._durable[node], self._canonical
         next_ = entries[0].index if life is None else Index(life.replica.applied + 1)
         for index, term, kind, data in entries:
             if index != next_:
-                self._broke("R6", f"{node} applied index {index} directly after index {next_ - 1}")
+                self._fail("R6", f"{node} applied index {index} directly after index {next_ - 1}")
             if index < len(canonical) and canonical[index] != (term, (kind, data)):
                 what = EntryId(index, term)
-                self._broke("R6", f"{node} applied {what}, which differs from the committed entry")
+                self._fail("R6", f"{node} applied {what}, which differs from the committed entry")
             if durable.term_at(index) != term:
                 what = EntryId(index, term)
-                self._broke("R9", f"{node} applied {what} before it was durable locally")
+                self._fail("R9", f"{node} applied {what} before it was durable locally")
             next_ = Index(index + 1)
 
 
@@ -909,9 +911,9 @@ def watch_drive(
         if name not in (log, data):
             for _, record in batch:
                 promise = decode_promise(record) if record is not None else None
-                for vow in promise.promises if promise is not None else ():
-                    if (watcher := watchers.get(vow.gid)) is not None:
-                        watcher.promise_durable(node, vow)
+                for promised in promise.promises if promise is not None else ():
+                    if (watcher := watchers.get(promised.gid)) is not None:
+                        watcher.on_promise_durable(node, promised)
             return
         groups = {key[1:9]: None for key, _ in batch}
         for group in groups:
@@ -920,12 +922,12 @@ def watch_drive(
                 continue
             found = watchers[gid]
             if name == log:
-                found.log_durable(node, batch)
+                found.on_log_durable(node, batch)
             else:
-                found.data_durable(node, batch)
+                found.on_data_durable(node, batch)
 
     for watcher in watchers.values():
-        watcher.drive_is_watched(node)
+        watcher.register_node(node)
     drive.watch(watch)
 
 
@@ -936,11 +938,11 @@ class _WatchedSender:
         self._invariants, self._name, self._inner = invariants, name, inner
 
     def post(self, address: str, envelope: Envelope) -> None:
-        self._invariants.said(self._name, envelope)
+        self._invariants.on_send(self._name, envelope)
         self._inner.post(address, envelope)
 
     def flush(self) -> None:
-        self._invariants.turned(self._name)
+        self._invariants.on_iteration(self._name)
         self._inner.flush()
 
     def close(self) -> None:
@@ -966,12 +968,12 @@ class NodeSender:
         self._watchers, self._name, self._inner, self._touched = watchers, name, inner, touched
 
     def post(self, address: str, envelope: Envelope) -> None:
-        self._watchers[envelope.gid].said(self._name, envelope)
+        self._watchers[envelope.gid].on_send(self._name, envelope)
         self._inner.post(address, envelope)
 
     def flush(self) -> None:
         for gid in self._touched:
-            self._watchers[gid].turned(self._name)
+            self._watchers[gid].on_iteration(self._name)
         self._touched.clear()
         self._inner.flush()
 
@@ -994,21 +996,21 @@ class _WatchedMachine:
     def reload(self, rows: Reader) -> None:
         self._inner.reload(rows)
 
-    def leadership_changed(self, leads: bool) -> None:
-        self._inner.leadership_changed(leads)
+    def on_leadership_change(self, is_leader: bool) -> None:
+        self._inner.on_leadership_change(is_leader)
 
-    def snapshot_installed(self, index: Index) -> None:
+    def on_snapshot_installed(self, index: Index) -> None:
         self._installed()
-        self._inner.snapshot_installed(index)
+        self._inner.on_snapshot_installed(index)
 
-    def stopped(self) -> None:
-        self._inner.stopped()
+    def on_stop(self) -> None:
+        self._inner.on_stop()
 
-    def garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
-        return self._inner.garbage(rows, rows_max)
+    def find_garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
+        return self._inner.find_garbage(rows, rows_max)
 
 
-_tail = lru_cache(maxsize=64)(decode_tail)
+_cached_tail = lru_cache(maxsize=64)(decode_tail)
 """Cached, because most replicas of a group store the same bytes in quick succession."""
 STREAMS_MAX: Final = 3
 PAGE_BYTES: Final = 2**62
@@ -1023,26 +1025,26 @@ def _node_of(life: _Incarnation, replica: ReplicaId) -> str:
     return found[0] if found else f"replica {replica}"
 
 
-def _entries(log: Log, lo: Index, hi: Index) -> Sequence[Entry]:
+def _entries_between(log: Log, lo: Index, hi: Index) -> Sequence[Entry]:
     """Return the entries in `[lo, hi]`, or nothing if `lo` has been compacted."""
     if lo > hi or lo <= log.start.last.index:
         return ()
     return log.slice(lo, Index(hi + 1), PAGE_BYTES)
 
 
-def quorums_meet(before: Membership, after: Membership) -> bool:
+def quorums_intersect(before: Membership, after: Membership) -> bool:
     """Return whether every quorum of `before` intersects every quorum of `after` (R11)."""
-    return _electorates_meet(VoterConfig.of(before), VoterConfig.of(after))
+    return _configs_intersect(VoterConfig.of(before), VoterConfig.of(after))
 
 
 @lru_cache(maxsize=256)
-def _electorates_meet(one: VoterConfig, other: VoterConfig) -> bool:
+def _configs_intersect(one: VoterConfig, other: VoterConfig) -> bool:
     if one == other:
         return True
     halves = (one.voters, one.outgoing, other.voters, other.outgoing)
-    everybody = {voter for voters in halves for voter in voters}
+    all_voters = {voter for voters in halves for voter in voters}
     # Voters that belong to the same voter sets are interchangeable, so only their count matters.
-    kinds = Counter(tuple(voter in voters for voters in halves) for voter in everybody)
+    kinds = Counter(tuple(voter in voters for voters in halves) for voter in all_voters)
     for counts in product(*(range(count + 1) for count in kinds.values())):
         chosen = [
             sum(count for kind, count in zip(kinds, counts, strict=True) if kind[half])

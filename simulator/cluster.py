@@ -28,7 +28,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.healing.cluster_view import HealPolicy
 from shardkv.server.cluster_level import record_first_level
 from shardkv.server.group import GroupServer
-from shardkv.statemachine.phases import SETTLED, Phase
+from shardkv.statemachine.phases import SETTLED_PHASES, Phase
 from shardkv.statemachine.store_machine import StoreMachine
 from simulator.checkers import RaftInvariants
 from simulator.node import CLUSTER, DATA, LOG, PROMISES, SimNode
@@ -81,8 +81,8 @@ class SimCluster:
         self.raft = raft or RaftConfig()
         self.compaction = compaction or CompactionConfig(log_entries_max=200, keep_entries=50)
         self.network = SimNetwork(chance, faults)
-        self.network.on_mistake = self._mistaken
-        self.network.on_link = self.observer.link_changed
+        self.network.on_handler_error = self._on_handler_error
+        self.network.on_link = self.observer.on_link_change
         names = [f"n{number + 1}" for number in range(nodes)]
         gids = [GroupId(gid) for gid in range(groups + 1)]
         self.watchers = {gid: RaftInvariants(gid, self.observer) for gid in gids}
@@ -92,7 +92,7 @@ class SimCluster:
             lambda gid, index: self.watchers[gid].term_of(index),
             grace=self.raft.election_seconds_max,
         )
-        self.changing = 0  # configuration changes that administrators have in flight
+        self.changes_in_flight = 0  # configuration changes that administrators have in flight
         self.may_be_ruined = False
         """Whether disks may be corrupted beyond what the other replicas can repair."""
         self.placement = placement or {
@@ -100,7 +100,7 @@ class SimCluster:
         }
         self.learners = learners or {}
         for watcher in self.watchers.values():
-            watcher.probes.leaving = self.oracle.leaving
+            watcher.probes.count_unserved = self.oracle.count_unserved
         self.nodes = {name: SimNode(self, name) for name in names}
         self.observer.links.nodes += [node.address for node in self.nodes.values()]
         self.controllers = [Address(name) for name in self.placement[CONTROLLER]]
@@ -108,10 +108,10 @@ class SimCluster:
         self._clients = 0
         self._rng = chance.rng("cluster")
 
-    def _mistaken(self, node: Address, method: str, error: Exception) -> None:
+    def _on_handler_error(self, node: Address, method: str, error: Exception) -> None:
         """Report an exception in an RPC handler, which the caller sees as a server error (H1)."""
         if not isinstance(error, DiskFailed):  # a disk failure stops the node
-            self.observer.broke("H1", f"{node}: the handler for {method} failed: {error!r}")
+            self.observer.fail("H1", f"{node}: the handler for {method} failed: {error!r}")
 
     @property
     def controller(self) -> GroupId:
@@ -122,7 +122,7 @@ class SimCluster:
         name = f"n{len(self.nodes) + 1}"
         node = self.nodes[name] = SimNode(self, name)
         self.observer.links.nodes.append(node.address)
-        node.remembered = [other.address for other in self.nodes.values() if other.running]
+        node.known_addresses = [other.address for other in self.nodes.values() if other.running]
         await node.start()
         return node
 
@@ -136,15 +136,15 @@ class SimCluster:
         machine.watcher = self.oracle
         return machine
 
-    def reborn(self, gid: GroupId, uuid: GroupUuid, log: Log) -> None:
+    def on_group_recovered(self, gid: GroupId, uuid: GroupUuid, log: Log) -> None:
         """Record that a group that lost its quorum is re-created from a survivor with this log."""
-        self.watchers[gid], agreed = self.watchers[gid].reborn(log)
+        self.watchers[gid], agreed = self.watchers[gid].after_recovery(log)
         self.uuids[gid] = uuid
-        self.observer.tell(
+        self.observer.trace(
             f"g{gid} is recovered from entry {log.last.index}, committed prefix {agreed}"
         )
         if gid != CONTROLLER:
-            self.oracle.memory.recall(gid, agreed, log.last.index)
+            self.oracle.recovery.roll_back(gid, agreed, log.last.index)
 
     # Bootstrap
 
@@ -153,9 +153,9 @@ class SimCluster:
         for node in self.nodes.values():
             await node.start()
         for gid, names in self.placement.items():
-            await self._grow(gid, names)
+            await self._bootstrap_group(gid, names)
 
-    async def begin(self) -> tuple[Clerk, ControllerClient]:
+    async def bootstrap(self) -> tuple[Clerk, ControllerClient]:
         """Start the cluster, join every group, and return a first client."""
         await self.start()
         return await self.join_all()
@@ -169,11 +169,11 @@ class SimCluster:
         await controller.join([self.joining(gid) for gid in self.gids])
         return clerk, controller
 
-    async def _grow(self, gid: GroupId, names: Sequence[str]) -> None:
+    async def _bootstrap_group(self, gid: GroupId, names: Sequence[str]) -> None:
         """Bootstrap a group on its first node and add the others by membership change."""
         uuid = self.uuids[gid] = GroupUuid(self._rng.randbytes(16))
-        founder = self.nodes[names[0]]
-        await founder.found(gid, uuid, self._rng.getrandbits(63))
+        first = self.nodes[names[0]]
+        await first.bootstrap_group(gid, uuid, self._rng.getrandbits(63))
         await self.add_members(gid)
 
     async def add_members(self, gid: GroupId) -> None:
@@ -184,21 +184,21 @@ class SimCluster:
         replica = host.replicas[gid]
         async with asyncio.timeout(GROWTH_SECONDS):
             if names[1:]:
-                await self._fill(replica, names[1:], promote=True)
+                await self._add_replicas(replica, names[1:], promote=True)
             if learners := self.learners.get(gid):
-                await self._settled(replica, len(names))
-                await self._fill(replica, learners, promote=False)
-            await self._settled(replica, len(names))
+                await self._wait_for_voters(replica, len(names))
+                await self._add_replicas(replica, learners, promote=False)
+            await self._wait_for_voters(replica, len(names))
 
-    async def _fill(self, replica: Replica, names: Sequence[str], *, promote: bool) -> None:
+    async def _add_replicas(self, replica: Replica, names: Sequence[str], *, promote: bool) -> None:
         add = [(NodeId(name), str(self.nodes[name].address)) for name in names]
-        first = await self._add(replica, add, promote=promote)
+        first = await self._propose_members(replica, add, promote=promote)
         for at, name in enumerate(names):
             gid, id_ = replica.gid, ReplicaId(first + at)
             record = ReplicaRecord(gid, self.uuids[gid], id_, self._rng.getrandbits(63))
-            await self.nodes[name].create(record)
+            await self.nodes[name].create_replica(record)
 
-    async def _settled(self, replica: Replica, voters: int) -> None:
+    async def _wait_for_voters(self, replica: Replica, voters: int) -> None:
         """Wait until the group has `voters` voters and no uncommitted membership change."""
         core = replica.core
         while (  # noqa: ASYNC110 - nothing announces it
@@ -206,7 +206,7 @@ class SimCluster:
         ):
             await asyncio.sleep(0.01)
 
-    async def _add(
+    async def _propose_members(
         self, replica: Replica, add: Sequence[tuple[NodeId, str]], *, promote: bool
     ) -> int:
         context = self.nodes[self.placement[replica.gid][0]].context
@@ -260,7 +260,7 @@ class SimCluster:
             for node in self.nodes.values()
             if node.assembly is not None
             and gid in node.assembly.groups
-            and not node.assembly.groups[gid].server.replica.core.removed
+            and not node.assembly.groups[gid].server.replica.core.is_removed
         ]
 
     def leader(self, gid: GroupId) -> SimNode | None:
@@ -270,7 +270,7 @@ class SimCluster:
             for node in self.nodes.values()
             if node.host is not None
             and (replica := node.host.replicas.get(gid)) is not None
-            and replica.leads
+            and replica.is_leader
         ]
         return max(leading, key=lambda pair: pair[0], default=(0, None))[1]
 
@@ -281,7 +281,7 @@ class SimCluster:
             for node in self.nodes.values()
             if node.host is not None
             for replica in node.host.replicas.values()
-            if not replica.core.removed and replica.applied > 0
+            if not replica.core.is_removed and replica.applied > 0
         ]
 
     def voters(self, gid: GroupId) -> list[Member]:
@@ -292,7 +292,7 @@ class SimCluster:
         membership = node.host.replicas[gid].core.membership
         return [*membership.voters, *membership.outgoing]
 
-    def settled(self, gid: GroupId) -> bool:
+    def is_settled(self, gid: GroupId) -> bool:
         """Return whether the group has no membership change in progress or pending (L5)."""
         node = self.leader(gid)
         if node is None or node.host is None:
@@ -304,7 +304,7 @@ class SimCluster:
             and not any(self.nodes[m.node].condemned for m in membership.voters)
         )
 
-    def converged(self, gid: GroupId) -> bool:
+    def is_converged(self, gid: GroupId) -> bool:
         """Return whether every running voter has applied the leader's entire log (L3).
 
         The group must also have no membership change in progress.
@@ -317,12 +317,12 @@ class SimCluster:
         ids = {member.id for member in core.membership.voters}
         held = [replica for replica in here if replica is not None and replica.id in ids]
         return (
-            self.settled(gid)
+            self.is_settled(gid)
             and 2 * len(held) > len(ids)
             and all(replica.applied == core.log.last.index for replica in held)
         )
 
-    def quiet(self, number: int) -> bool:
+    def is_stable_at(self, number: int) -> bool:
         """Return whether every running replica of every group is at configuration `number`.
 
         No shard may be migrating, and each must be served by exactly one group.
@@ -333,11 +333,11 @@ class SimCluster:
             if 2 * len(machines) <= len(self.voters(gid)) or not machines:
                 return False
             for machine in machines:
-                if machine.number != number or machine.unsettled:
+                if machine.config_number != number or machine.migrating:
                     return False
             for shard in range(self.nshards):
                 phases = {machine.record(ShardId(shard)).phase for machine in machines}
-                if len(phases) > 1 or not phases <= set(SETTLED):
+                if len(phases) > 1 or not phases <= set(SETTLED_PHASES):
                     return False
                 owners[shard] += Phase.SERVING in phases
         return all(count == 1 for count in owners)

@@ -21,8 +21,8 @@ from shardkv.types import Answer, Code
 State = tuple[bytes | None, int]
 """A key's value and version, or (None, 0) if the key is absent."""
 Write = BatchWrite | Addition
-LARGEST: Final = 2**63 - 1
-REFUSALS: Final = (
+INT64_MAX: Final = 2**63 - 1
+REJECTIONS: Final = (
     Code.CHECK_FAILED, Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG, Code.NOT_A_NUMBER
 )  # fmt: skip
 
@@ -32,11 +32,13 @@ def find_violation(
 ) -> str:
     """Describe what is wrong with a transaction's first application, or return "" if nothing is."""
     checks = [check for part in command.parts for check in part.checks]
-    code, values = expected(checks, [w for part in command.parts for w in part.writes], before)
+    code, values = expected_result(
+        checks, [w for part in command.parts for w in part.writes], before
+    )
     if answer.code is not Code.OK:
         if before != after:
             return "the transaction was rejected but modified a key"
-        if answer.code in REFUSALS and answer.code is not code:
+        if answer.code in REJECTIONS and answer.code is not code:
             return f"the transaction was rejected, but the expected result is {code.name}"
         return ""
     if code is not Code.OK:
@@ -50,13 +52,13 @@ def find_violation(
     return ""
 
 
-def expected(
+def expected_result(
     checks: Iterable[Check], writes: Iterable[Write], before: Mapping[bytes, State]
 ) -> tuple[Code, dict[bytes, bytes | None]]:
     """Return the expected result code and the resulting values."""
     values = {key: value for key, (value, _) in before.items()}
     touched: set[bytes] = set()
-    if not all(holds(check, before[check.key]) for check in checks):
+    if not all(check_holds(check, before[check.key]) for check in checks):
         return Code.CHECK_FAILED, values
     for write in writes:
         # Only the state machine knows the version of a key that this transaction already wrote.
@@ -66,31 +68,31 @@ def expected(
         touched.add(write.key)
         old = values[write.key]
         if isinstance(write, Addition):
-            total = int(old or b"0") + write.number if _is_number(old) else LARGEST + 1
-            if abs(total) > LARGEST:
+            total = int(old or b"0") + write.number if _is_number(old) else INT64_MAX + 1
+            if abs(total) > INT64_MAX:
                 return Code.NOT_A_NUMBER, values
             values[write.key] = b"%d" % total
         else:
-            values[write.key] = _written(write, old)
+            values[write.key] = _value_after(write, old)
             extends_file = write.op is Op.APPEND and is_head(old)
-            if extends_file or len(values[write.key] or b"") > _longest():
+            if extends_file or len(values[write.key] or b"") > _value_limit():
                 return Code.VALUE_TOO_LONG, values
     return Code.OK, values
 
 
-def _longest() -> int:
+def _value_limit() -> int:
     """Return the current value size limit, which some runs lower (`knobs.py`)."""
     longest: int = vars(store_machine)["VALUE_BYTES_MAX"]
     return longest
 
 
-def _written(write: BatchWrite, old: bytes | None) -> bytes | None:
+def _value_after(write: BatchWrite, old: bytes | None) -> bytes | None:
     if write.op is Op.DELETE:
         return None
     return (old or b"") + write.value if write.op is Op.APPEND else write.value
 
 
-def holds(check: Check, state: State) -> bool:
+def check_holds(check: Check, state: State) -> bool:
     value, version = state
     if check.kind is CheckKind.VALUE:
         return value == check.operand

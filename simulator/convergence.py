@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from labrpc.sim.loop import VirtualLoop
 from raft.core.config import RaftConfig
-from raft.host.host import WORTH, CompactionConfig
+from raft.host.host import MIN_GAIN_DIVISOR, CompactionConfig
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
@@ -28,7 +28,7 @@ from shardkv.statemachine.phases import Phase
 from simulator.bounds import find_orphan_keys
 from simulator.canonical import state_hash
 from simulator.cluster import SimCluster, SimNode
-from simulator.healing import missing
+from simulator.healing import unrepaired_groups
 from simulator.history import Kind
 from simulator.observer import InvariantBroken
 from simulator.operator import Operator
@@ -44,15 +44,15 @@ CLEAN_E: Final = 150
 QUIET_E: Final = 5
 """Length of the fault-free period in which no election may occur (L7)."""
 FLAP_E: Final = 20
-FLAP_SETTLES_E: Final = 5
+FLAP_WARMUP_E: Final = 5
 """Warm-up before availability is measured, since a flapping leader is deposed once."""
 SPARE_MESSAGES: Final = 100
 """Allowance for background work: session expiry, node registration and closing watches."""
-AVAILABLE: Final = 0.99
+AVAILABILITY_MIN: Final = 0.99
 LATE_SECONDS: Final = 5.0
 """The maximum delay of a message sent before healing. It is added to every deadline."""
 POLL_SECONDS: Final = 0.1
-_AT_ONCE: Final = ("L1", "L2")
+_NO_EXTRA_TIME: Final = ("L1", "L2")
 
 
 def answer_seconds(election_seconds: float) -> float:
@@ -81,9 +81,9 @@ class ConvergenceChecker:
     ) -> None:
         self._spare_seconds = spare_seconds
         self._cluster, self._admin, self._workload = cluster, admin, workload
-        self._longest, self._clients = election_seconds, clients
+        self._election_max, self._clients = election_seconds, clients
         self._loop = asyncio.get_running_loop()
-        self._healed = self._loop.time()
+        self._healed_at = self._loop.time()
         self._gids = list(cluster.placement)
         self._set_healed(True)
 
@@ -94,76 +94,86 @@ class ConvergenceChecker:
     @property
     def answer_seconds(self) -> float:
         """How long a healed cluster may take to respond."""
-        return answer_seconds(self._longest)
+        return answer_seconds(self._election_max)
 
-    async def _within(
+    async def _wait_until(
         self, invariant: str, times: int, what: str, holds: Callable[[], bool]
     ) -> None:
         """Wait until `holds` returns true, for at most `times` E after healing."""
-        spare = 0.0 if invariant in _AT_ONCE else self._spare_seconds
-        until = self._healed + times * self._longest + LATE_SECONDS + spare
+        spare = 0.0 if invariant in _NO_EXTRA_TIME else self._spare_seconds
+        until = self._healed_at + times * self._election_max + LATE_SECONDS + spare
         while not holds():
             if self._loop.time() > until:
                 raise InvariantBroken(
                     invariant,
                     f"expected {what}, but the condition does not hold "
-                    f"{self._loop.time() - self._healed:.1f} s after healing ({times} E = "
-                    f"{times * self._longest:g} s):\n{picture(self._cluster)}",
+                    f"{self._loop.time() - self._healed_at:.1f} s after healing ({times} E = "
+                    f"{times * self._election_max:g} s):\n{dump_cluster(self._cluster)}",
                 )
             await asyncio.sleep(POLL_SECONDS)
 
-    async def come(self, compaction: CompactionConfig) -> float:
+    async def wait_converged(self, compaction: CompactionConfig) -> float:
         """Wait for the cluster to converge, and return the seconds that it took."""
         cluster = self._cluster
-        await self._within(
+        await self._wait_until(
             "L1", LEADER_E, "a leader in every group", lambda: all(map(cluster.leader, self._gids))
         )
-        until = self._healed + self.answer_seconds
-        await asyncio.gather(*[self._read_all(client, until) for client in range(self._clients)])
+        until = self._healed_at + self.answer_seconds
+        await asyncio.gather(
+            *[self._check_keys_served(client, until) for client in range(self._clients)]
+        )
         transactions = cluster.oracle.transactions.map
-        await self._within(
+        await self._wait_until(
             "X6", UNLOCKED_E, "all transaction locks to be released", lambda: not transactions.parts
         )
-        await self._within(
-            "X6", CLEAN_E, "all transactions to be resolved", lambda: not transactions.left()
+        await self._wait_until(
+            "X6", CLEAN_E, "all transactions to be resolved", lambda: not transactions.leftovers()
         )
-        await self._converge()
-        took = self._loop.time() - self._healed
-        await self._within("L6", CLEAN_E, "all garbage to be collected", self._clean)
-        worth = compaction.log_entries_max // WORTH  # fewer entries than this are not compacted
+        await self._wait_caught_up()
+        took = self._loop.time() - self._healed_at
+        await self._wait_until("L6", CLEAN_E, "all garbage to be collected", self._has_no_garbage)
+        worth = (
+            compaction.log_entries_max // MIN_GAIN_DIVISOR
+        )  # fewer entries than this are not compacted
         bound = max(compaction.log_entries_max, compaction.keep_entries + worth)
-        await self._within(
-            "B1", CLEAN_E, f"every log to have at most {bound} entries", lambda: self._short(bound)
+        await self._wait_until(
+            "B1",
+            CLEAN_E,
+            f"every log to have at most {bound} entries",
+            lambda: self._logs_within(bound),
         )
-        await self._within("B2", CLEAN_E, "all proposals to be committed", self._all_committed)
-        await self._within("B7", CLEAN_E, "no orphan keys on any disk", self._tidy)
-        config = await self.newest()
+        await self._wait_until("B2", CLEAN_E, "all proposals to be committed", self._all_committed)
+        await self._wait_until("B7", CLEAN_E, "no orphan keys on any disk", self._has_no_orphans)
+        config = await self.latest_config()
         self._check_at_rest(config)
         return took
 
-    async def _converge(self) -> None:
+    async def _wait_caught_up(self) -> None:
         cluster = self._cluster
-        number = (await self.newest()).number
-        await self._within(
-            "L4", MIGRATED_E, "all shard migrations to be complete", lambda: cluster.quiet(number)
+        number = (await self.latest_config()).number
+        await self._wait_until(
+            "L4",
+            MIGRATED_E,
+            "all shard migrations to be complete",
+            lambda: cluster.is_stable_at(number),
         )
         if cluster.heal is not None:
-            await self._within(
+            await self._wait_until(
                 "L13",
                 CONVERGED_E,
                 "every group to be fully replicated",
-                lambda: not missing(cluster),
+                lambda: not unrepaired_groups(cluster),
             )
-        await self._within(
+        await self._wait_until(
             "L5", CONVERGED_E, "no membership change in progress",
-            lambda: all(map(cluster.settled, self._gids)),
+            lambda: all(map(cluster.is_settled, self._gids)),
         )  # fmt: skip
-        await self._within(
+        await self._wait_until(
             "L3", CONVERGED_E, "every replica to be caught up with its leader",
-            lambda: all(map(cluster.converged, self._gids)),
+            lambda: all(map(cluster.is_converged, self._gids)),
         )  # fmt: skip
 
-    async def _read_all(self, client: int, until: float) -> None:
+    async def _check_keys_served(self, client: int, until: float) -> None:
         """Read one client's share of the keys sequentially (L2).
 
         Registers are also written, because a store that only serves reads has not recovered.
@@ -175,34 +185,35 @@ class ConvergenceChecker:
                 kinds.append((Kind.PUT, b"healed " + key))
             for kind, value in kinds:
                 left = max(until - self._loop.time(), 0.001)
-                asked = await workload.ask(client, kind, key, value, left)
-                if not asked.happened:
+                operation = await workload.execute(client, kind, key, value, left)
+                if not operation.happened:
                     raise InvariantBroken(
                         "L2",
-                        f"the cluster does not respond after healing: {asked}\n"
-                        f"{picture(self._cluster)}",
+                        f"the cluster does not respond after healing: {operation}\n"
+                        f"{dump_cluster(self._cluster)}",
                     )
 
-    async def newest(self) -> ShardConfig:
+    async def latest_config(self) -> ShardConfig:
         try:
             return (await self._admin.newest(timeout=self.answer_seconds)).config
         except ShardCtrlerError as error:
             raise InvariantBroken(
                 "L2",
-                f"the controller does not respond after healing: {error}\n{picture(self._cluster)}",
+                f"the controller does not respond after healing: {error}\n"
+                f"{dump_cluster(self._cluster)}",
             ) from error
 
-    def _clean(self) -> bool:
+    def _has_no_garbage(self) -> bool:
         cluster = self._cluster
         servers = [server for gid in cluster.gids for server in cluster.servers(gid)]
         return not any(server.machine.has_garbage for server in servers)  # type: ignore[attr-defined]
 
-    def _tidy(self) -> bool:
+    def _has_no_orphans(self) -> bool:
         return not any(
             find_orphan_keys(node) for node in self._cluster.nodes.values() if node.running
         )
 
-    def _short(self, entries_max: int) -> bool:
+    def _logs_within(self, entries_max: int) -> bool:
         logs = [replica.core.log for _, replica in self._cluster.replicas()]
         return all(log.last.index - log.start.last.index <= entries_max for log in logs)
 
@@ -217,7 +228,7 @@ class ConvergenceChecker:
                 for number in range(cluster.nshards):
                     shard = ShardId(number)
                     if server.machine.record(shard).phase is Phase.SERVING:
-                        sessions = sum(1 for _ in server.machine.survey(rows, shard))
+                        sessions = sum(1 for _ in server.machine.scan_sessions(rows, shard))
                         if sessions > SESSIONS_MAX:
                             text = (
                                 f"group {gid}: shard {shard} has {sessions} sessions, over the "
@@ -246,32 +257,32 @@ class ConvergenceChecker:
 
     # The idle period, and nodes that rejoin
 
-    def _elections(self) -> dict[GroupId, int]:
+    def _election_counts(self) -> dict[GroupId, int]:
         return {gid: len(self._cluster.watchers[gid].leaders) for gid in self._gids}
 
-    async def stay_quiet(self, raft: RaftConfig) -> None:
+    async def check_idle(self, raft: RaftConfig) -> None:
         """Check that a fault-free cluster holds no elections (L7) and sends few messages (B6)."""
-        late = self._healed + LATE_SECONDS + self._longest - self._loop.time()
+        late = self._healed_at + LATE_SECONDS + self._election_max - self._loop.time()
         await asyncio.sleep(max(late, 0.0))  # let in-flight messages and their effects drain
-        before = self._elections()
+        before = self._election_counts()
         watchers = self._cluster.watchers
-        said = {gid: watchers[gid].messages for gid in self._gids}
-        parting = {gid: self._removed_and_waited_for(gid) for gid in self._gids}
-        await asyncio.sleep(QUIET_E * self._longest)
-        self._compare_elections("L7", before, 0, "no fault was injected")
-        beats = QUIET_E * self._longest / raft.heartbeat_seconds + 2
+        sent = {gid: watchers[gid].messages for gid in self._gids}
+        parting = {gid: self._count_removed_peers(gid) for gid in self._gids}
+        await asyncio.sleep(QUIET_E * self._election_max)
+        self._check_elections("L7", before, 0, "no fault was injected")
+        beats = QUIET_E * self._election_max / raft.heartbeat_seconds + 2
         for gid in self._gids:
             peers = len(self._cluster.voters(gid)) + len(self._cluster.learners.get(gid, ())) - 1
             peers += parting[gid]
-            now, most = watchers[gid].messages - said[gid], 4 * peers * beats + SPARE_MESSAGES
-            if now > most:
+            now, limit = watchers[gid].messages - sent[gid], 4 * peers * beats + SPARE_MESSAGES
+            if now > limit:
                 raise InvariantBroken(
                     "B6",
                     f"idle group {gid} sent {now} messages to {peers} peers in {beats:.0f} "
                     "heartbeat intervals",
                 )
 
-    def _removed_and_waited_for(self, gid: GroupId) -> int:
+    def _count_removed_peers(self, gid: GroupId) -> int:
         """Return the number of removed replicas that the leader is still notifying.
 
         The leader keeps trying for 10 election timeouts. A replica that has already learned of its
@@ -281,35 +292,35 @@ class ConvergenceChecker:
         core: Any = node.host.replicas[gid].core if node is not None and node.host else None
         leader = core._leader if core is not None else None
         followers = leader.replication.followers.values() if leader is not None else ()
-        return sum(progress.removed_at is not None for progress in followers)
+        return sum(progress.removal_index is not None for progress in followers)
 
-    def _compare_elections(
-        self, invariant: str, before: dict[GroupId, int], most: int, why: str
+    def _check_elections(
+        self, invariant: str, before: dict[GroupId, int], limit: int, why: str
     ) -> None:
-        for gid, now in self._elections().items():
-            if now - before[gid] > most:
+        for gid, now in self._election_counts().items():
+            if now - before[gid] > limit:
                 raise InvariantBroken(
                     invariant,
                     f"group {gid}: {now - before[gid]} elections, although {why}\n"
-                    f"{picture(self._cluster)}",
+                    f"{dump_cluster(self._cluster)}",
                 )
 
-    async def bear_flapping(self, outsiders: list[SimNode], rng: Random) -> None:
+    async def check_flapping(self, outsiders: list[SimNode], rng: Random) -> None:
         """Check that flapping nodes outside the core do not make the core unavailable (L8)."""
-        cluster, workload, longest = self._cluster, self._workload, self._longest
+        cluster, workload, longest = self._cluster, self._workload, self._election_max
         began = self._loop.time()
-        until = began + (FLAP_SETTLES_E + FLAP_E) * longest
+        until = began + (FLAP_WARMUP_E + FLAP_E) * longest
         self._set_healed(False)  # Each cut can interrupt a snapshot, which is then sent again.
         flapping = [asyncio.ensure_future(self._flap(node, rng, until)) for node in outsiders]
         windows = [0, 0]
-        await asyncio.sleep(FLAP_SETTLES_E * longest)
+        await asyncio.sleep(FLAP_WARMUP_E * longest)
 
         async def ask(client: int) -> None:
             keys = workload.keys[client :: self._clients]
             while self._loop.time() < until:
                 begins = self._loop.time()
                 key = rng.choice(keys)
-                read = await workload.ask(client, Kind.GET, key, None, longest)
+                read = await workload.execute(client, Kind.GET, key, None, longest)
                 windows[0] += bool(read.happened)
                 windows[1] += 1
                 await asyncio.sleep(max(begins + longest - self._loop.time(), 0.001))
@@ -319,16 +330,16 @@ class ConvergenceChecker:
         cluster.network.heal()
         self._set_healed(True)
         cluster.observer.probe("outsiders flapped")
-        if windows[0] < AVAILABLE * windows[1] - 1:
+        if windows[0] < AVAILABILITY_MIN * windows[1] - 1:
             raise InvariantBroken(
                 "L8",
                 f"{windows[0]} of {windows[1]} reads completed within E, although only "
-                f"{[node.name for node in outsiders]} were flapping\n{picture(cluster)}",
+                f"{[node.name for node in outsiders]} were flapping\n{dump_cluster(cluster)}",
             )
 
     async def _flap(self, node: SimNode, rng: Random, until: float) -> None:
         others = [other.address for other in self._cluster.nodes.values()]
-        network, longest = self._cluster.network, self._longest
+        network, longest = self._cluster.network, self._election_max
         if not node.alive:
             await node.start()
         while self._loop.time() < until:
@@ -342,20 +353,20 @@ class ConvergenceChecker:
                     network.reconnect(other, node.address)
             await asyncio.sleep(rng.uniform(0.1, 1.0) * longest)
 
-    async def take_back(self, outsiders: list[SimNode], operator: Operator) -> None:
+    async def check_rejoin(self, outsiders: list[SimNode], operator: Operator) -> None:
         """Check that rejoining nodes catch up, at a cost of at most one election per group (L9)."""
-        before = self._elections()
-        self._healed = self._loop.time()
+        before = self._election_counts()
+        self._healed_at = self._loop.time()
         operator.lost = set()
         for node in outsiders:
             if not node.alive:
                 await node.start()
         self._cluster.observer.probe("outsiders came back")
-        await self._converge()
-        await asyncio.sleep(self._longest)
+        await self._wait_caught_up()
+        await asyncio.sleep(self._election_max)
         names = [node.name for node in outsiders]
-        self._compare_elections("L9", before, len(outsiders), f"only {names} rejoined")
-        await self._within("L6", CLEAN_E, "all garbage to be collected", self._clean)
+        self._check_elections("L9", before, len(outsiders), f"only {names} rejoined")
+        await self._wait_until("L6", CLEAN_E, "all garbage to be collected", self._has_no_garbage)
         self._compare_states()
 
 
@@ -374,13 +385,13 @@ async def check_clean_shutdown(cluster: SimCluster, election_seconds: float) -> 
         )
 
 
-def picture(cluster: SimCluster) -> str:
+def dump_cluster(cluster: SimCluster) -> str:
     """Return a description of the cluster's state, with one line per replica."""
     lines = []
     for node in cluster.nodes.values():
         if node.host is None:
             why = "condemned" if node.condemned else "down"
-            lines.append(f"{node.name}: {why} {node.refused}".rstrip())
+            lines.append(f"{node.name}: {why} {node.start_error}".rstrip())
             continue
         for gid, replica in node.host.replicas.items():
             core = replica.core
@@ -393,8 +404,8 @@ def picture(cluster: SimCluster) -> str:
             )
         if node.assembly is not None:
             lines += [
-                f"{node.name} g{gid}: config {group.server.machine.number} unsettled "
-                f"{[(s, r.phase.name) for s, r in group.server.machine.unsettled]}"
+                f"{node.name} g{gid}: config {group.server.machine.config_number} unsettled "
+                f"{[(s, r.phase.name) for s, r in group.server.machine.migrating]}"
                 for gid, group in node.assembly.groups.items()
             ]
     return "\n".join(lines)

@@ -54,14 +54,14 @@ def read_corpus(path: Path, faults: Callable[[str], tuple[str, ...]]) -> list[Co
     parser.add_argument("--topology")
     parser.add_argument("--seconds", type=float)
     parser.add_argument("--clients", type=int)
-    kept = []
+    entries = []
     for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1):
         if not line.strip() or line.startswith("#"):
             continue
         words, _, found = line.partition(" # ")
         try:
             read = parser.parse_args(split(words))
-            config = _config(read)
+            config = _build_config(read)
         except (BadCorpus, ValueError) as error:
             raise BadCorpus(f"{path.name}, line {number}: {error}") from None
         if not found.strip():
@@ -69,20 +69,20 @@ def read_corpus(path: Path, faults: Callable[[str], tuple[str, ...]]) -> list[Co
                 f"{path.name}, line {number}: missing description; add ' # ' and the bug that "
                 "the seed found"
             )
-        kept.append(CorpusEntry(read.seed, config, found.strip()))
-    if len(kept) > SEEDS_MAX:
-        raise BadCorpus(f"{path.name}: {len(kept)} seeds exceed the limit of {SEEDS_MAX}")
-    return kept
+        entries.append(CorpusEntry(read.seed, config, found.strip()))
+    if len(entries) > SEEDS_MAX:
+        raise BadCorpus(f"{path.name}: {len(entries)} seeds exceed the limit of {SEEDS_MAX}")
+    return entries
 
 
-def _config(read: Namespace) -> ScenarioConfig:
-    usual = ScenarioConfig()
-    clients = usual.workload.clients if read.clients is None else read.clients
+def _build_config(read: Namespace) -> ScenarioConfig:
+    default = ScenarioConfig()
+    clients = default.workload.clients if read.clients is None else read.clients
     return replace(
-        usual,
+        default,
         faults=read.faults,
         also=read.also,
         topology=read.topology,
-        seconds=usual.seconds if read.seconds is None else read.seconds,
-        workload=replace(usual.workload, clients=clients),
+        seconds=default.seconds if read.seconds is None else read.seconds,
+        workload=replace(default.workload, clients=clients),
     )

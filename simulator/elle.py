@@ -35,33 +35,33 @@ class RecordedTransaction(NamedTuple):
     """The lists that it read, each as its space-separated elements in order."""
 
 
-def lines(transactions: Sequence[RecordedTransaction]) -> Iterator[str]:
+def edn_lines(transactions: Sequence[RecordedTransaction]) -> Iterator[str]:
     """Yield the history as one line of EDN per event, in chronological order."""
     lists: dict[bytes, int] = {}
     elements: dict[str, int] = {}
 
     def appends(one: RecordedTransaction) -> Iterator[str]:
         for key in one.appended:
-            yield f"[:append {_number(lists, key)} {_number(elements, one.element)}]"
+            yield f"[:append {_intern(lists, key)} {_intern(elements, one.element)}]"
 
     def reads(one: RecordedTransaction, *, answered: bool) -> Iterator[str]:
         for key, value in one.read.items():
-            found = " ".join(str(_number(elements, each)) for each in value.decode().split())
-            yield f"[:r {_number(lists, key)} {f'[{found}]' if answered else 'nil'}]"
+            found = " ".join(str(_intern(elements, each)) for each in value.decode().split())
+            yield f"[:r {_intern(lists, key)} {f'[{found}]' if answered else 'nil'}]"
 
     events: list[tuple[float, bool, str, int, str]] = []
-    for process, one in _processes(transactions):
-        asked = " ".join([*appends(one), *reads(one, answered=False)])
-        told = " ".join([*appends(one), *reads(one, answered=one.happened is True)])
-        events.append((one.began, False, "invoke", process, asked))
-        events.append((one.ended, True, OUTCOMES[one.happened], process, told))
+    for process, one in _assign_processes(transactions):
+        invoked = " ".join([*appends(one), *reads(one, answered=False)])
+        completed = " ".join([*appends(one), *reads(one, answered=one.happened is True)])
+        events.append((one.began, False, "invoke", process, invoked))
+        events.append((one.ended, True, OUTCOMES[one.happened], process, completed))
     # A completion is concurrent with an invocation at the same instant, so it sorts after it.
     events.sort(key=lambda event: event[:2])
     for index, (time, _, kind, process, value) in enumerate(events):
         yield LINE.format(index, int(time * 1e9), kind, process, value)
 
 
-def _processes(
+def _assign_processes(
     transactions: Sequence[RecordedTransaction],
 ) -> Iterator[tuple[int, RecordedTransaction]]:
     """Yield each transaction with its Jepsen process number."""
@@ -75,5 +75,5 @@ def _processes(
         yield current[one.client], one
 
 
-def _number(known: dict[Name, int], name: Name) -> int:
+def _intern(known: dict[Name, int], name: Name) -> int:
     return known.setdefault(name, len(known))

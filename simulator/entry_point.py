@@ -7,7 +7,7 @@ from contextlib import redirect_stdout
 from typing import Final
 
 from shardkv.cli import output
-from shardkv.util.output_files import open_file
+from shardkv.util.output_files import descriptor_of
 
 Command = Callable[[argparse.Namespace], int]
 
@@ -18,7 +18,7 @@ FILE_ARGUMENTS: Final = ("page", "trace", "history", "transactions")
 def run_command(command: Command, arguments: argparse.Namespace) -> int:
     """Run a command. If it writes a file to standard output, its messages go to standard error."""
     files = [getattr(arguments, name, None) for name in FILE_ARGUMENTS]
-    if any(file and open_file(file) == 1 for file in files):
+    if any(file and descriptor_of(file) == 1 for file in files):
         with redirect_stdout(sys.stderr):
             return command(arguments)
     return command(arguments)
@@ -32,6 +32,6 @@ def exit_status(main: Callable[[], int]) -> int:
     except output.OutputLost:
         status = 1
     lost = output.finish()
-    if lost is not None and not lost.nobody_reads:
-        sys.stderr.write(f"cannot write output: {lost.why}\n")
-    return status if lost is None else output.NOBODY_READS if lost.nobody_reads else 1
+    if lost is not None and not lost.is_broken_pipe:
+        sys.stderr.write(f"cannot write output: {lost.reason}\n")
+    return status if lost is None else output.BROKEN_PIPE_STATUS if lost.is_broken_pipe else 1

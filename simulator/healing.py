@@ -55,11 +55,11 @@ class Administrators(Operator):
         """Do nothing, because the cluster repairs itself."""
         await asyncio.get_running_loop().create_future()
 
-    async def done(self) -> None:
+    async def wait_for_commands(self) -> None:
         """Wait for every command to finish or fail."""
         await asyncio.gather(*self._commands)
 
-    def _replace(self, gids: list[GroupId]) -> None:
+    def _replace_voter(self, gids: list[GroupId]) -> None:
         """Start a command that moves one voter of a random group to another node."""
         cluster, rng = self._cluster, self._rng
         gid = rng.choice(gids)
@@ -67,43 +67,43 @@ class Administrators(Operator):
         if leader is None or leader.host is None:
             return
         membership = leader.host.replicas[gid].core.membership
-        free = [str(node.name) for node in self._free(membership)]
+        free = [str(node.name) for node in self._free_nodes(membership)]
         voters = [str(member.node) for member in membership.voters]
         if not free or not voters:
             return
         to, old = rng.choice(free), rng.choice(voters)
         change = MemberChange(int(gid), (to,), (old,))
-        patience = rng.choice((0.0, 0.05, 1.0)) if rng.random() < 0.3 else COMMAND_SECONDS
-        cluster.observer.tell(f"admin replaces {old} with {to} in g{gid}")
+        timeout = rng.choice((0.0, 0.05, 1.0)) if rng.random() < 0.3 else COMMAND_SECONDS
+        cluster.observer.trace(f"admin replaces {old} with {to} in g{gid}")
         number = len(self._commands) + 1
-        work = self._command(f"operator{number}", change, patience)
+        work = self._run_command(f"operator{number}", change, timeout)
         self._commands.append(asyncio.get_running_loop().create_task(work))
 
-    async def _command(self, name: str, change: MemberChange, patience: float) -> None:
-        """Run `shardkv ctl replace`, and kill it after `patience` seconds."""
+    async def _run_command(self, name: str, change: MemberChange, timeout: float) -> None:
+        """Run `shardkv ctl replace`, and kill it after `timeout` seconds."""
         cluster = self._cluster
         transport = cluster.network.transport(Address(name))
         client = ControllerClient(transport, cluster.controllers, cluster.chance.rng(name))
         deadline = asyncio.get_running_loop().time() + COMMAND_SECONDS
-        tell = cluster.observer.tell
+        trace = cluster.observer.trace
         try:
-            async with asyncio.timeout(patience):
-                relocation = await Relocation.prepared(
-                    client, transport, reaching=2.0, deadline=deadline,
-                    progress=lambda line: tell(f"{name}: {line}"),
+            async with asyncio.timeout(timeout):
+                relocation = await Relocation.create(
+                    client, transport, timeout=2.0, deadline=deadline,
+                    progress=lambda line: trace(f"{name}: {line}"),
                 )  # fmt: skip
-                await relocation.carry_out([change])
+                await relocation.apply_changes([change])
             cluster.observer.probe("replica moved by an operator of a cluster that heals")
         except TimeoutError:
             cluster.observer.probe("operator's command died half-way")
         except (ShardKVError, ShardCtrlerError) as error:
-            tell(f"{name}: {type(error).__name__}: {error}")
+            trace(f"{name}: {type(error).__name__}: {error}")
         finally:
             await client.close()
             await transport.close()
 
 
-def missing(cluster: SimCluster) -> Mapping[GroupId, list[str]]:
+def unrepaired_groups(cluster: SimCluster) -> Mapping[GroupId, list[str]]:
     """Return, by group, the voters that should have been replaced but were not.
 
     The result is empty if every group is fully replicated. A group without a leader is always
@@ -111,12 +111,12 @@ def missing(cluster: SimCluster) -> Mapping[GroupId, list[str]]:
     """
     found = {}
     for gid in cluster.placement:
-        if lacks := _lacks(cluster, gid):
-            found[gid] = lacks
+        if pending := _pending_repairs(cluster, gid):
+            found[gid] = pending
     return found
 
 
-def _lacks(cluster: SimCluster, gid: GroupId) -> list[str]:
+def _pending_repairs(cluster: SimCluster, gid: GroupId) -> list[str]:
     node = cluster.leader(gid)
     if node is None or node.host is None:
         return ["a leader"]
@@ -125,14 +125,16 @@ def _lacks(cluster: SimCluster, gid: GroupId) -> list[str]:
         return ["completion of a membership change"]
     taken = [member.node for member in (*membership.voters, *membership.learners)]
     free = [name for name, other in cluster.nodes.items() if other.running and name not in taken]
-    lacks = []
+    pending = []
     for member in membership.voters:
         holder = cluster.nodes[member.node]
         if holder.running:
             host = holder.host
             held = host.replicas.get(gid) if host is not None else None
             if held is None or held.id != member.id:
-                lacks.append(f"{member.node}, which lost its replica {member.id}")
+                pending.append(f"{member.node}, which lost its replica {member.id}")
         elif free:
-            lacks.append(f"{member.node}, which is dead and could be replaced by {', '.join(free)}")
-    return lacks
+            pending.append(
+                f"{member.node}, which is dead and could be replaced by {', '.join(free)}"
+            )
+    return pending

@@ -15,9 +15,9 @@ from simulator.history import Operation
 from simulator.observer import InvariantBroken
 from simulator.recovered_groups import State
 
-COPY: Final = b"/copy/"
+SIBLING_MARK: Final = b"/copy/"
 """Separates the key from the sibling's ID in a sibling's key."""
-SOMEBODY: Final = "?"
+UNKNOWN_NODE: Final = "?"
 """Placeholder for an unknown node that may have accepted a write without responding."""
 
 
@@ -28,12 +28,12 @@ class ClientWrite:
     operation: Operation
     node: str = ""
     """The node that accepted it; empty if the client sent it to the key's group."""
-    is_kept: bool = False
+    is_hinted: bool = False
     """Whether that node reported the write as hinted."""
 
     @property
-    def may_be_kept(self) -> bool:
-        return self.is_kept or (bool(self.node) and self.operation.happened is None)
+    def may_be_hinted(self) -> bool:
+        return self.is_hinted or (bool(self.node) and self.operation.happened is None)
 
     @property
     def ended(self) -> float:
@@ -45,7 +45,7 @@ class WriteLocation(NamedTuple):
     """Where a value was written."""
 
     on_key: tuple[int, ...]  # positions among the key's states
-    in_copies: tuple[bytes, ...]  # keys of siblings, once for each time it was written there
+    in_siblings: tuple[bytes, ...]  # keys of siblings, once for each time it was written there
 
 
 @dataclass(slots=True)
@@ -54,20 +54,20 @@ class HintedWriteChecker:
 
     Args:
         states: The successive states of each key, including siblings.
-        forgets: Whether sessions may expire while a write is awaiting its response. A write that
-            was applied may then become a sibling as well.
-        gone: The keys and values of the hinted writes on each permanently lost node.
+        sessions_expire: Whether sessions may expire while a write is awaiting its response. A write
+            that was applied may then become a sibling as well.
+        lost_hints: The keys and values of the hinted writes on each permanently lost node.
     """
 
     states: Mapping[bytes, Sequence[State]]
-    forgets: bool = False
-    gone: Mapping[str, Collection[tuple[bytes, bytes | None]]] = field(default_factory=dict)
+    sessions_expire: bool = False
+    lost_hints: Mapping[str, Collection[tuple[bytes, bytes | None]]] = field(default_factory=dict)
     probe: Callable[[str], None] = lambda _: None
 
-    def judge(self, asked: Sequence[ClientWrite]) -> None:
+    def check(self, history: Sequence[ClientWrite]) -> None:
         """Raise `InvariantBroken` at the first violation."""
         by_key: dict[bytes, list[ClientWrite]] = {}
-        for one in asked:
+        for one in history:
             if one.operation.happened is not False:
                 by_key.setdefault(one.operation.key, []).append(one)
         for key, writes in by_key.items():
@@ -80,8 +80,10 @@ class _KeyHistory:
     def __init__(self, run: HintedWriteChecker, key: bytes, writes: Sequence[ClientWrite]) -> None:
         self.run, self.key, self.writes = run, key, writes
         self.states = run.states.get(key) or [State(None, 0, 0.0)]
-        place = b"{" + key + b"}" + COPY
-        self.siblings = {name: went for name, went in run.states.items() if name.startswith(place)}
+        place = b"{" + key + b"}" + SIBLING_MARK
+        self.siblings = {
+            name: states_of for name, states_of in run.states.items() if name.startswith(place)
+        }
         self.puts = {one.operation.value: one for one in writes if one.operation.value is not None}
         self.deletes = [one for one in writes if one.operation.value is None]
 
@@ -95,17 +97,19 @@ class _KeyHistory:
             self._check_replacement(before, after)
         self._check_single_writer()
 
-    def _found(self, value: bytes) -> WriteLocation:
+    def _locate(self, value: bytes) -> WriteLocation:
         siblings = self.siblings.items()
         return WriteLocation(
             tuple(at for at, state in enumerate(self.states) if state.value == value),
-            tuple(name for name, went in siblings for state in went if state.value == value),
+            tuple(
+                name for name, states_of in siblings for state in states_of if state.value == value
+            ),
         )
 
     def _reached_key(self, one: ClientWrite) -> bool:
         """Return whether the key ever held a put's value, or was absent after a delete started."""
         if one.operation.value is not None:
-            return bool(self._found(one.operation.value).on_key)
+            return bool(self._locate(one.operation.value).on_key)
         ends = [*(state.since for state in self.states[1:]), inf]
         return any(
             state.value is None and end >= one.operation.began
@@ -116,20 +120,20 @@ class _KeyHistory:
         """Return whether a write became a sibling. Only a delete leaves an empty sibling."""
         return any(
             state.value == (one.operation.value or b"") and state.since >= one.operation.began
-            for went in self.siblings.values()
-            for state in went
+            for states_of in self.siblings.values()
+            for state in states_of
         )
 
     def _is_on_lost_disk(self, one: ClientWrite) -> bool:
         write = (self.key, one.operation.value)
-        gone = self.run.gone.items()
-        return any(one.node in (node, SOMEBODY) and write in held for node, held in gone)
+        gone = self.run.lost_hints.items()
+        return any(one.node in (node, UNKNOWN_NODE) and write in held for node, held in gone)
 
     def _check_accounted_for(self, one: ClientWrite) -> None:
         """Check that an acknowledged write was not lost (W1)."""
         if self._reached_key(one):
             return
-        if not one.is_kept:
+        if not one.is_hinted:
             raise InvariantBroken("W1", f"a group acknowledged a write it did not apply: {one}")
         if self._became_sibling(one):
             self.run.probe("kept write became a copy")
@@ -148,8 +152,8 @@ class _KeyHistory:
 
     def _check_applied_once(self, value: bytes) -> None:
         """Check that a value was written at most once (W2)."""
-        places = self._found(value)
-        count = len(places.on_key) + (0 if self.run.forgets else len(places.in_copies))
+        places = self._locate(value)
+        count = len(places.on_key) + (0 if self.run.sessions_expire else len(places.in_siblings))
         if count > 1:
             raise InvariantBroken("W2", f"{value!r} of {self.key!r} was written twice: {places}")
 
@@ -169,17 +173,17 @@ class _KeyHistory:
         return [
             one
             for one in self.deletes
-            if one.operation.began <= state.since and (one.is_kept or one.ended >= state.since)
+            if one.operation.began <= state.since and (one.is_hinted or one.ended >= state.since)
         ]
 
     def _may_replace(self, one: ClientWrite, before: State) -> bool:
-        if not one.is_kept or before.since <= one.ended:
+        if not one.is_hinted or before.since <= one.ended:
             return True
         return any(_supersedes(one, earlier) for earlier in self._causes(before))
 
     def _check_single_writer(self) -> None:
         """Check that a key with one writer has no siblings (W4) and holds its last write (W6)."""
-        if len({one.operation.client for one in self.writes}) > 1 or self.run.forgets:
+        if len({one.operation.client for one in self.writes}) > 1 or self.run.sessions_expire:
             return
         if not all(one.node for one in self.writes):
             return  # an ordinary write carries no writer ID, so it can conflict with a hinted one
@@ -205,4 +209,4 @@ def _supersedes(later: ClientWrite, earlier: ClientWrite) -> bool:
     if later.operation.client == earlier.operation.client and later.node:
         return later.operation.began > earlier.operation.began or not later.operation.happened
     nodes = {later.node, earlier.node}
-    return later.may_be_kept and "" not in nodes and len(nodes - {SOMEBODY}) <= 1
+    return later.may_be_hinted and "" not in nodes and len(nodes - {UNKNOWN_NODE}) <= 1

@@ -22,21 +22,21 @@ from labrpc.sim.chance import Chance
 from labrpc.transport import Address
 from shardkv.client.clerk import Clerk
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
-from shardkv.hinted_handoff.rows import decoded
+from shardkv.hinted_handoff.rows import decode_hints
 from shardkv.protocol.hinted_handoff import HintedOp, HintedStatus
 from shardkv.routing import SlotRouting
 from shardkv.server.session_expiry import SESSION_IDLE_SECONDS
 from simulator.cluster import SimCluster
 from simulator.convergence import answer_seconds, check_clean_shutdown
-from simulator.hinted_checker import SOMEBODY, ClientWrite, HintedWriteChecker
+from simulator.hinted_checker import UNKNOWN_NODE, ClientWrite, HintedWriteChecker
 from simulator.history import History, Kind
 from simulator.knobs import Knobs, applied_knobs
 from simulator.nemesis import Nemesis
-from simulator.node import KEPT, SimNode
+from simulator.node import HINTS, SimNode
 from simulator.observer import InvariantBroken, Observer
 from simulator.outcome import Outcome, outcome_of
 
-AWAY: Final = "hinted-handoff"
+HINTED_HANDOFF: Final = "hinted-handoff"
 """The fault type that selects this kind of run."""
 FAULTS: Final = (
     "loss", "delay", "duplication", "reordering", "isolate", "crash", "kill", "pause", "slow-disk",
@@ -72,15 +72,15 @@ class HintedRun:
         self._chance = Chance(seed)
         rng = self._rng = self._chance.rng("away")
         self.faults = tuple(kind for kind in FAULTS if kind in config.faults and rng.random() < 0.5)
-        self._forgets = rng.random() < 0.4
-        idle_seconds = SHORT_IDLE_SECONDS if self._forgets else SESSION_IDLE_SECONDS
+        self._sessions_expire = rng.random() < 0.4
+        idle_seconds = SHORT_IDLE_SECONDS if self._sessions_expire else SESSION_IDLE_SECONDS
         self.knobs = Knobs(session_idle_seconds=idle_seconds)
         self._cluster = SimCluster(
             self._chance, nodes=rng.choice((3, 3, 5)), groups=2, nshards=6, observer=observer,
             keeps=(PREFIX,),
         )  # fmt: skip
         self.history = History()
-        self._asked: list[ClientWrite] = []
+        self._writes: list[ClientWrite] = []
         self._keys = [b"%s%d" % (PREFIX.encode(), number) for number in range(KEYS)]
         self._cluster.network.retransmits = rng.random() < 0.6
         self._committed = asyncio.Event()  # set when a group acknowledges a private key's write
@@ -99,33 +99,36 @@ class HintedRun:
 
     async def _play(self) -> Outcome:
         cluster, chance, seconds = self._cluster, self._chance, self._config.seconds
-        self.observer.tell(f"faults {' '.join(self.faults)} forgets={self._forgets}")
-        clerk, admin = await cluster.begin()
+        self.observer.trace(f"faults {' '.join(self.faults)} forgets={self._sessions_expire}")
+        clerk, admin = await cluster.bootstrap()
         pairs = [cluster.client() for _ in range(self._config.clients)]
         longest = cluster.raft.election_seconds_max
         nemesis = Nemesis(
             cluster, list(self.faults), chance.rng("faults"), pause_max=4.0,
-            election_seconds=longest, acknowledged=lambda: len(self._asked),
+            election_seconds=longest, acknowledged=lambda: len(self._writes),
         )  # fmt: skip
-        asking = [self._client(number, clerk) for number, (clerk, _) in enumerate(pairs)]
-        clients = asyncio.gather(*asking)
-        await asyncio.gather(nemesis.strike(seconds), self._part(seconds))
+        running = [self._run_client(number, clerk) for number, (clerk, _) in enumerate(pairs)]
+        clients = asyncio.gather(*running)
+        await asyncio.gather(nemesis.inject(seconds), self._run_partitions(seconds))
         self._stopping = True
-        gone = self._lose_one()
+        gone = self._maybe_lose_node()
         await nemesis.heal(None if gone is None else {*cluster.nodes} - {str(gone.name)})
         cluster.network.heal()
         await clients
-        rest_seconds = await self._delivered(answer_seconds(longest) + DELIVERED_SECONDS)
+        rest_seconds = await self._wait_delivered(answer_seconds(longest) + DELIVERED_SECONDS)
         HintedWriteChecker(
-            cluster.oracle.histories, self._forgets, self._lost(gone), self.observer.probe
-        ).judge(self._asked)
+            cluster.oracle.histories,
+            self._sessions_expire,
+            self._lost_hints(gone),
+            self.observer.probe,
+        ).check(self._writes)
         await self._check_siblings(clerk, answer_seconds(longest))
         configs = (await admin.newest()).config.number
         for each, controller in [*pairs, (clerk, admin)]:
             await each.close()
             await controller.close()
         outcome = outcome_of(
-            cluster, self.history, (*self.faults, AWAY), "custom",
+            cluster, self.history, (*self.faults, HINTED_HANDOFF), "custom",
             rest_seconds=rest_seconds, configs=configs, crashes=nemesis.crashes,
         )  # fmt: skip
         await check_clean_shutdown(cluster, longest)
@@ -134,27 +137,27 @@ class HintedRun:
 
     # Faults
 
-    async def _part(self, seconds: float) -> None:
+    async def _run_partitions(self, seconds: float) -> None:
         """Repeatedly partition the nodes and clients into two sides."""
         loop, rng, cluster = asyncio.get_running_loop(), self._rng, self._cluster
         until = loop.time() + seconds
         while loop.time() < until:
             await asyncio.sleep(rng.uniform(0.3, 2.0))
             if rng.random() < 0.3:
-                await self._stall_an_election()
+                await self._stall_election()
                 continue
-            everybody = [*[node.address for node in cluster.nodes.values()]]
-            rng.shuffle(everybody)
-            at = rng.randint(1, len(everybody) - 1)
-            sides: tuple[list[Address], list[Address]] = (everybody[:at], everybody[at:])
+            addresses = [*[node.address for node in cluster.nodes.values()]]
+            rng.shuffle(addresses)
+            at = rng.randint(1, len(addresses) - 1)
+            sides: tuple[list[Address], list[Address]] = (addresses[:at], addresses[at:])
             for client in cluster.client_addresses:
                 rng.choice(sides).append(client)
-            self.observer.tell(f"partition {sides[0]} | {sides[1]}")
+            self.observer.trace(f"partition {sides[0]} | {sides[1]}")
             cluster.network.partition(*sides)
             await asyncio.sleep(rng.choice((0.5, 3.0, 8.0)) * rng.uniform(0.5, 1.0))
             cluster.network.heal()
 
-    async def _stall_an_election(self) -> None:
+    async def _stall_election(self) -> None:
         """Disconnect a leader before its followers learn of a commit, and delay the election."""
         cluster = self._cluster
         self._committed.clear()
@@ -167,11 +170,11 @@ class HintedRun:
             if leader is not None and any(each.serves(shard) for each in cluster.machines(gid)):
                 cluster.network.isolate(leader.address, cluster.client_addresses)
         cluster.network.partition(*[[node] for node in nodes])
-        self.observer.tell(f"election stalls after a write of {self._last_committed!r}")
+        self.observer.trace(f"election stalls after a write of {self._last_committed!r}")
         await asyncio.sleep(self._rng.uniform(2.0, 8.0))
         cluster.network.heal()
 
-    def _lose_one(self) -> SimNode | None:
+    def _maybe_lose_node(self) -> SimNode | None:
         """Sometimes crash a node permanently, and return it."""
         node = self._rng.choice([*self._cluster.nodes.values()])
         if self._rng.random() < 0.7:
@@ -179,31 +182,33 @@ class HintedRun:
         node.crash()
         return node
 
-    def _lost(self, gone: SimNode | None) -> dict[str, list[tuple[bytes, bytes | None]]]:
+    def _lost_hints(self, gone: SimNode | None) -> dict[str, list[tuple[bytes, bytes | None]]]:
         """Return the keys and values of the hinted writes on the lost node's disk."""
         if gone is None:
             return {}
-        rows = gone.drive.image().volumes.get(KEPT, {})
-        held = {key[1:]: one for key, row in rows.items() if (one := decoded(row)) is not None}
+        rows = gone.drive.image().volumes.get(HINTS, {})
+        held = {key[1:]: one for key, row in rows.items() if (one := decode_hints(row)) is not None}
         writes = [(key, hint.value) for key, one in held.items() for hint in (one.head, one.newest)]
         return {str(gone.name): writes}
 
     # Workload
 
-    async def _client(self, number: int, clerk: Clerk) -> None:
+    async def _run_client(self, number: int, clerk: Clerk) -> None:
         rng = self._chance.rng(f"client {number}")
         private = [b"%s%d/%d" % (PREFIX.encode(), number, at) for at in range(PRIVATE_KEYS)]
         while not self._stopping:
             key, what = rng.choice(self._keys), rng.random()
             if rng.random() < 0.35:
                 key = rng.choice(private)
-                await self._write(number, clerk, key, self._value() if what < 0.7 else None, "one")
+                await self._write(
+                    number, clerk, key, self._next_value() if what < 0.7 else None, "one"
+                )
             elif what < 0.5:
-                await self._write(number, clerk, key, self._value(), "one")
+                await self._write(number, clerk, key, self._next_value(), "one")
             elif what < 0.65:
                 await self._write(number, clerk, key, None, "one")
             elif what < 0.75:
-                await self._write(number, clerk, key, self._value(), "all")
+                await self._write(number, clerk, key, self._next_value(), "all")
             elif what < 0.85:
                 await self._write(number, clerk, key, None, "all")
             elif what < 0.9:
@@ -212,7 +217,7 @@ class HintedRun:
                 await self._read(clerk, key)
             await asyncio.sleep(rng.uniform(0, PAUSE_MAX))
 
-    def _value(self) -> bytes:
+    def _next_value(self) -> bytes:
         self._written += 1
         return b"value %d" % self._written
 
@@ -222,26 +227,26 @@ class HintedRun:
         loop = asyncio.get_running_loop()
         kind = Kind.DELETE if value is None else Kind.PUT
         operation = self.history.begin(client, kind, key, value, loop.time())
-        asked = ClientWrite(operation)
-        self._asked.append(asked)
+        write = ClientWrite(operation)
+        self._writes.append(write)
         try:
             if consistency == "one":
                 act = HintedOp.DELETE if value is None else HintedOp.PUT
-                told = await clerk.at_one_node(act, key, value, TIMEOUT_SECONDS)
-                if told is not None:
-                    asked.node, asked.is_kept = told.node, told.end is HintedStatus.KEPT
-                    what = "write kept" if asked.is_kept else "write done by its group"
+                reply = await clerk.at_one_node(act, key, value, TIMEOUT_SECONDS)
+                if reply is not None:
+                    write.node, write.is_hinted = reply.node, reply.status is HintedStatus.HINTED
+                    what = "write kept" if write.is_hinted else "write done by its group"
                     self.observer.probe(what)
-                    if not asked.is_kept and key not in self._keys:
+                    if not write.is_hinted and key not in self._keys:
                         self._last_committed = key
                         self._committed.set()
-            if not asked.node:
+            if not write.node:
                 if value is None:
                     await clerk.delete(key, timeout=TIMEOUT_SECONDS)
                 else:
                     await clerk.put(key, value, timeout=TIMEOUT_SECONDS)
         except OutcomeUnknown:
-            asked.node = SOMEBODY if consistency == "one" else ""
+            write.node = UNKNOWN_NODE if consistency == "one" else ""
             return
         except InvalidArgument:
             raise
@@ -253,7 +258,7 @@ class HintedRun:
 
     async def _merge(self, client: int, clerk: Clerk, key: bytes) -> None:
         """Merge a key with its siblings, as an application would."""
-        loop, value = asyncio.get_running_loop(), self._value()
+        loop, value = asyncio.get_running_loop(), self._next_value()
         try:
             row = await clerk.get_row(key, timeout=TIMEOUT_SECONDS)
             copies = await clerk.copies(key, timeout=TIMEOUT_SECONDS)
@@ -262,7 +267,7 @@ class HintedRun:
         if not copies:
             return
         operation = self.history.begin(client, Kind.PUT, key, value, loop.time())
-        self._asked.append(ClientWrite(operation))
+        self._writes.append(ClientWrite(operation))
         try:
             await clerk.merge(key, value, copies, if_version=row.version, timeout=TIMEOUT_SECONDS)
         except OutcomeUnknown:
@@ -282,7 +287,7 @@ class HintedRun:
 
     # Checks
 
-    async def _delivered(self, seconds: float) -> float:
+    async def _wait_delivered(self, seconds: float) -> float:
         """Wait until live nodes have delivered all hinted writes, and return the time taken.
 
         Raises:
@@ -291,16 +296,16 @@ class HintedRun:
         loop = asyncio.get_running_loop()
         began = loop.time()
         while True:
-            keeping = {
+            pending = {
                 node.name: about
                 for node in self._cluster.nodes.values()
-                if node.keeper is not None and (about := node.keeper.about()).keys
+                if node.hint_queue is not None and (about := node.hint_queue.status()).keys
             }
-            if not keeping:
+            if not pending:
                 return loop.time() - began
             if loop.time() > began + seconds:
                 raise InvariantBroken(
-                    "W5", f"nodes still hold hinted writes after {seconds:g} s: {keeping}"
+                    "W5", f"nodes still hold hinted writes after {seconds:g} s: {pending}"
                 )
             await asyncio.sleep(0.1)
 

@@ -45,10 +45,10 @@ class Operation:
     """The number of its batch, starting at 1, or 0 if it is not part of a batch."""
 
     @property
-    def writes(self) -> bool:
+    def is_write(self) -> bool:
         return self.kind is not Kind.GET
 
-    def line(self) -> str:
+    def to_json(self) -> str:
         """Return the operation as one line of JSON, for external checkers.
 
         `return` and `result` are null if there was no response. Only gets have a `result`.
@@ -114,5 +114,5 @@ class History:
             found.setdefault(operation.key, []).append(operation)
         return found
 
-    def of(self, key: bytes) -> list[Operation]:
+    def for_key(self, key: bytes) -> list[Operation]:
         return [operation for operation in self.operations if operation.key == key]

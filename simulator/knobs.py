@@ -25,18 +25,18 @@ from shardkv.limits import (
     VALUE_BYTES_MAX,
 )
 from shardkv.server.session_expiry import SESSION_IDLE_SECONDS, SURVEY_SECONDS
-from shardkv.statemachine.idempotency import PASS_SECONDS
+from shardkv.statemachine.idempotency import PASS_TIME_SECONDS
 
-TIMES: Final = (
+RAFT_TIMINGS: Final = (
     (0.1, 0.5, 1.0), (0.05, 0.2, 0.5), (0.1, 0.4, 2.0), (0.5, 1.6, 2.0), (0.01, 0.04, 0.1)
 )  # fmt: skip
 """Choices of (heartbeat interval, minimum election timeout, maximum election timeout)."""
-TIMES_WEIGHTS: Final = (6, 6, 5, 2, 1)
+TIMING_WEIGHTS: Final = (6, 6, 5, 2, 1)
 SHORT_IDLE_SECONDS: Final = 4.0
 SHORT_VALUE_BYTES: Final = 40
 """A value size limit that only the append lists reach within a run."""
 
-PIECE_BYTES: Final = 200
+SMALL_CHUNK_BYTES: Final = 200
 """A snapshot chunk size that is a small fraction of a group's state after a few seconds."""
 
 
@@ -66,12 +66,12 @@ class Knobs:
         """Return random knobs. One seed in four uses the defaults."""
         if rng.random() < 0.25:
             return cls()
-        heartbeat, least, most = rng.choices(TIMES, TIMES_WEIGHTS)[0]
+        heartbeat, low, high = rng.choices(RAFT_TIMINGS, TIMING_WEIGHTS)[0]
         drawn = cls(
             raft=RaftConfig(
                 heartbeat_seconds=heartbeat,
-                election_seconds_min=least,
-                election_seconds_max=most,
+                election_seconds_min=low,
+                election_seconds_max=high,
                 append_bytes_max=rng.choice([1, 300, 4 * KIB, MIB]),
                 inflight_messages_max=rng.choice([1, 4, 64]),
                 cache_bytes_max=rng.choice([1000, 16 * MIB]),
@@ -100,9 +100,9 @@ class Knobs:
         )
         return replace(drawn, raft=windows)
 
-    def in_pieces(self) -> "Knobs":
+    def with_small_chunks(self) -> "Knobs":
         """Return these knobs with aggressive log compaction and multi-chunk snapshots."""
-        piece = min(self.raft.snapshot_chunk_bytes_max, PIECE_BYTES)
+        piece = min(self.raft.snapshot_chunk_bytes_max, SMALL_CHUNK_BYTES)
         keep = min(self.compaction.keep_entries, 2)
         return replace(
             self,
@@ -130,8 +130,8 @@ def applied_knobs(knobs: Knobs) -> Iterator[None]:
         ),
         (
             vars(shardkv.server.session_expiry),
-            "PASS_SECONDS",
-            min(PASS_SECONDS, knobs.session_idle_seconds / 5),
+            "PASS_TIME_SECONDS",
+            min(PASS_TIME_SECONDS, knobs.session_idle_seconds / 5),
         ),
     )
     before = [module[name] for module, name, _ in places]

@@ -133,11 +133,12 @@ def check_linearizable(
         ends = search.run(states)
         steps = search.steps
         if not ends:
-            shown = _smallest(known, model, window, states)
+            shown = _shrink_window(known, model, window, states)
             text = "\n".join(f"  {operation}" for operation in shown)
             raise NotLinearizable(
-                f"no legal order exists for these operations:\n{text}{_before(model, states)}",
-                *_last_first(shown),
+                f"no legal order exists for these operations:\n{text}"
+                f"{_describe_start(model, states)}",
+                *_latest_first(shown),
             )
         states = ends
 
@@ -223,15 +224,15 @@ class _Search(Generic[Op]):
                     break
             else:
                 reads = [at for at in candidates if is_read(answered[at])]
-                found += self._unknown_next((done, low, state, open_), horizon, answered, reads)
+                found += self._apply_unknown((done, low, state, open_), horizon, answered, reads)
             for one in reversed(found):
                 key = (one[0], one[2], one[3])
                 if key not in seen:
                     seen.add(key)
                     stack.append(one)
-        return _bounded(ends)
+        return _drop_dominated(ends)
 
-    def _unknown_next(
+    def _apply_unknown(
         self,
         configuration: tuple[int, int, Any, frozenset[int]],
         horizon: float,
@@ -266,7 +267,7 @@ class _Search(Generic[Op]):
         return list(found)
 
 
-def _bounded(ends: Iterable[_State]) -> tuple[_State, ...]:
+def _drop_dominated(ends: Iterable[_State]) -> tuple[_State, ...]:
     """Remove dominated end states.
 
     If two model states are equal, the one with a superset of the pending writes allows every
@@ -283,25 +284,25 @@ def _bounded(ends: Iterable[_State]) -> tuple[_State, ...]:
 # Shrinking a violation
 
 
-def _last_first(shown: Iterable[Any]) -> list[object]:
+def _latest_first(shown: Iterable[Any]) -> list[object]:
     """Order the operations latest response first, since that one cannot be linearized."""
     answered = sorted(shown, key=lambda one: -one.ended if one.ended < inf else inf)
-    return [one.inner if isinstance(one, _Cut) else one for one in answered]
+    return [one.inner if isinstance(one, _Truncated) else one for one in answered]
 
 
-def _before(model: Model[Any], states: Sequence[_State]) -> str:
+def _describe_start(model: Model[Any], states: Sequence[_State]) -> str:
     """Describe a window's initial states, without which a lone bad read makes no sense."""
     possible = list(dict.fromkeys(state for state, _ in states))
     if possible == [model.start]:
         return ""
-    told = [f"{state!r:.100}" for state in possible[:SHOWN_STATES_MAX]]
+    texts = [f"{state!r:.100}" for state in possible[:SHOWN_STATES_MAX]]
     if len(possible) > SHOWN_STATES_MAX:
-        told.append("others")
-    return f"\n  state before these operations: {' or '.join(told)}"
+        texts.append("others")
+    return f"\n  state before these operations: {' or '.join(texts)}"
 
 
 @dataclass(frozen=True, slots=True)
-class _Cut(Generic[Op]):
+class _Truncated(Generic[Op]):
     """An operation in a truncated history, where it may still be pending."""
 
     inner: Op
@@ -312,7 +313,7 @@ class _Cut(Generic[Op]):
         return f"{self.inner}{' (still pending)' if self.ended == inf else ''}"
 
 
-class _CutModel(Generic[Op]):
+class _TruncatedModel(Generic[Op]):
     """A model for truncated histories.
 
     Pending reads are dropped. A pending write may take effect wherever the model allows, and its
@@ -323,14 +324,14 @@ class _CutModel(Generic[Op]):
         self._model = model
         self.start, self.blind = model.start, model.blind
 
-    def step(self, state: Any, cut: _Cut[Op]) -> Any:
+    def step(self, state: Any, cut: _Truncated[Op]) -> Any:
         return self._model.step(state, cut.inner)
 
-    def is_read(self, cut: _Cut[Op]) -> bool:
+    def is_read(self, cut: _Truncated[Op]) -> bool:
         return self._model.is_read(cut.inner)
 
 
-def _smallest(
+def _shrink_window(
     operations: Sequence[Op], model: Model[Op], window: Sequence[int], states: Sequence[_State]
 ) -> list[object]:
     """Truncate a window at the first illegal response, and remove irrelevant reads.
@@ -339,15 +340,15 @@ def _smallest(
     also legal. Removing a read is sound for the same reason.
     """
     earlier = sorted({number for _, open_ in states for number in open_})
-    cut_model = _CutModel(model)
+    cut_model = _TruncatedModel(model)
 
     def illegal(numbers: Sequence[int], until: float) -> bool:
-        cuts: list[_Cut[Op]] = []
+        cuts: list[_Truncated[Op]] = []
         for number in [*earlier, *numbers]:
             operation = operations[number]
             ended = operation.ended if operation.ended <= until else inf
             if operation.began <= until and (ended < inf or not model.is_read(operation)):
-                cuts.append(_Cut(operation, operation.began, ended))
+                cuts.append(_Truncated(operation, operation.began, ended))
         place = {number: at for at, number in enumerate(earlier)}
         begin = [(state, frozenset(place[number] for number in open_)) for state, open_ in states]
         rest = range(len(earlier), len(cuts))
@@ -371,7 +372,7 @@ def _smallest(
     return [
         operations[number]
         if operations[number].ended <= until
-        else _Cut(operations[number], operations[number].began, inf)
+        else _Truncated(operations[number], operations[number].began, inf)
         for number in kept
     ]
 
@@ -418,14 +419,14 @@ def check_register(
     known = [
         operation if operation.happened else replace(operation, ended=inf)
         for operation in possible
-        if operation.happened or operation.writes
+        if operation.happened or operation.is_write
     ]
     if _check_reads(known, start):
-        known = _narrowed(known)
+        known = _resolve_unknown_puts(known)
     check_linearizable(known, Register(start), steps_max=steps_max)
 
 
-def _narrowed(operations: Sequence[Operation]) -> list[Operation]:
+def _resolve_unknown_puts(operations: Sequence[Operation]) -> list[Operation]:
     """Resolve puts with unknown outcome, assuming that every written value is unique.
 
     A put that was never read can be treated as not having happened. A put that was read took effect
@@ -465,7 +466,7 @@ def _check_reads(operations: Sequence[Operation], start: bytes | None) -> bool:
                 return False  # leave it to the search
             puts[operation.value] = operation
     writes = sorted(
-        (operation for operation in operations if operation.writes), key=lambda one: one.began
+        (operation for operation in operations if operation.is_write), key=lambda one: one.began
     )
     begins = [write.began for write in writes]
     # first_done[i] is the write with the earliest end among writes[i:].
@@ -531,7 +532,7 @@ def check_list(
     for element, operation in appends.items():
         if operation.happened and element not in at:
             raise NotLinearizable(f"an acknowledged append was lost: {operation}", operation)
-    _against_the_clocks(operations, elements, at, separator)
+    _check_real_time_order(operations, elements, at, separator)
 
 
 def _elements(value: bytes | None, separator: bytes) -> list[bytes]:
@@ -543,7 +544,7 @@ def _elements(value: bytes | None, separator: bytes) -> list[bytes]:
     return elements
 
 
-def _against_the_clocks(
+def _check_real_time_order(
     operations: Sequence[Operation],
     elements: Sequence[bytes],
     at: dict[bytes, int],

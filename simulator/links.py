@@ -25,10 +25,10 @@ class Links:
         self.nodes: list[Address] = []
         self._recorder = recorder
         self._cut: set[tuple[Address, Address]] = set()
-        self._told = ""
+        self._reported = ""
         self._changed_at: float | None = None
 
-    def changed(self, at: float, source: Address, target: Address, open_: bool) -> None:
+    def on_change(self, at: float, source: Address, target: Address, open_: bool) -> None:
         """Record that the link from `source` to `target` was opened or cut."""
         if source not in self.nodes or target not in self.nodes:
             return
@@ -37,17 +37,17 @@ class Links:
         (self._cut.discard if open_ else self._cut.add)((source, target))
         self._changed_at = at
         if self._recorder is not None:
-            self._recorder.link(at, source, target, open_)
+            self._recorder.record_link(at, source, target, open_)
 
-    def take_change(self, now: float) -> tuple[float, str] | None:
+    def pop_change(self, now: float) -> tuple[float, str] | None:
         """Return the time and description of an unreported change, or None if none is complete."""
         if self._changed_at is None or self._changed_at == now:
             return None
         at, self._changed_at = self._changed_at, None
         text = describe_partition(self.nodes, self._cut)
-        if text == self._told:
+        if text == self._reported:
             return None
-        self._told = text
+        self._reported = text
         return at, text
 
 

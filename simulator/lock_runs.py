@@ -32,12 +32,12 @@ CLIENTS: Final = 4
 COUNTERS: Final = ("counter a", "counter b", "counter c")
 LOCK: Final = "turn"
 WAIT_SECONDS: Final = 20.0
-STOPPED: Final = 0.15
+PAUSE_RATE: Final = 0.15
 """The probability that a holder is paused between its read and its write."""
-CUT_OFF: Final = 0.1
+CUT_RATE: Final = 0.1
 """The probability that a holder is partitioned before its write, and likewise during it."""
 WRITING_SECONDS: Final = 0.01
-LOOK_SECONDS: Final = 0.02
+CHECK_SECONDS: Final = 0.02
 DRIFT: Final = 0.1
 FAULTS: Final = (
     "loss", "delay", "partition", "isolate", "one-way", "flapping", "crash", "kill", "pause",
@@ -58,34 +58,34 @@ class LockWorkload:
         self._pairs: list[tuple[Clerk, ControllerClient]] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._held: dict[int, Held] = {}
-        self._last = 0  # the highest fencing token so far
-        self._over = False
-        self._first = 0  # index of the first of these clients among the cluster's clients
+        self._last_token = 0  # the highest fencing token so far
+        self._stopping = False
+        self._first_client = 0  # index of the first of these clients among the cluster's clients
 
-    def begin(self) -> None:
-        self._first = len(self._cluster.client_addresses)
+    def start(self) -> None:
+        self._first_client = len(self._cluster.client_addresses)
         for number in range(CLIENTS):
             self._pairs.append(self._cluster.client())
-            self._tasks.append(asyncio.ensure_future(self._count(number)))
-        self._tasks.append(asyncio.ensure_future(self._look()))
+            self._tasks.append(asyncio.ensure_future(self._run_client(number)))
+        self._tasks.append(asyncio.ensure_future(self._check_exclusion()))
 
-    async def _count(self, number: int) -> None:
+    async def _run_client(self, number: int) -> None:
         clerk, rng = self._pairs[number][0], Random(self._rng.random())
-        while not self._over:
+        while not self._stopping:
             lock = clerk.lock(LOCK, wait=rng.uniform(1, WAIT_SECONDS), ttl=TTL)
             try:
                 held = await lock.acquire()
             except (LockTimeout, Unavailable, OutcomeUnknown):
                 await asyncio.sleep(rng.uniform(0, 0.5))
                 continue
-            if held.token <= self._last:
+            if held.token <= self._last_token:
                 raise InvariantBroken(
-                    "K5", f"fencing token {held.token} was issued after {self._last}"
+                    "K5", f"fencing token {held.token} was issued after {self._last_token}"
                 )
-            self._last = held.token
+            self._last_token = held.token
             self._held[number] = held
             try:
-                await self._add(number, held, rng)
+                await self._increment(number, held, rng)
             except LockLost:
                 self.refused += 1
             except Unavailable:
@@ -94,19 +94,19 @@ class LockWorkload:
                 self._held.pop(number, None)
                 await lock.end(is_failing=True)
 
-    async def _add(self, number: int, held: Held, rng: Random) -> None:
+    async def _increment(self, number: int, held: Held, rng: Random) -> None:
         clerk = self._pairs[number][0]
         counter = rng.choice(COUNTERS)
         value = int(await clerk.get(counter) or 0)
         clock = clerk.clock
         what = rng.random()
-        if what < STOPPED:
-            await self._stop(clerk, held)
-        elif what < STOPPED + CUT_OFF:
-            await self._cut_off(number)
-        elif what < STOPPED + 2 * CUT_OFF:
+        if what < PAUSE_RATE:
+            await self._pause_holder(clerk, held)
+        elif what < PAUSE_RATE + CUT_RATE:
+            await self._isolate_client(number)
+        elif what < PAUSE_RATE + 2 * CUT_RATE:
             soon = rng.uniform(0, WRITING_SECONDS)
-            self._tasks.append(asyncio.ensure_future(self._cut_off(number, soon)))
+            self._tasks.append(asyncio.ensure_future(self._isolate_client(number, soon)))
         try:
             await held.put(counter, str(value + 1), timeout=3 * TTL)
         except OutcomeUnknown:
@@ -116,7 +116,7 @@ class LockWorkload:
         finally:
             clerk.clock = clock
 
-    async def _stop(self, clerk: Clerk, held: Held) -> None:
+    async def _pause_holder(self, clerk: Clerk, held: Held) -> None:
         """Simulate a pause right after the client read its clock, so that it sees no time pass."""
         held._claim._renewing.cancel()
         for number in [number for number, each in self._held.items() if each is held]:
@@ -125,33 +125,33 @@ class LockWorkload:
         clerk.clock = lambda: now
         await asyncio.sleep(2.5 * TTL)
 
-    async def _cut_off(self, number: int, soon: float = 0.0) -> None:
+    async def _isolate_client(self, number: int, soon: float = 0.0) -> None:
         """Partition a client from all nodes. K5 still applies to it in the meantime."""
         await asyncio.sleep(soon)
         network, clients = self._cluster.network, self._cluster.client_addresses
         for node in self._cluster.nodes.values():
-            network.partition([clients[self._first + number]], [node.address])
+            network.partition([clients[self._first_client + number]], [node.address])
         await asyncio.sleep(2.5 * TTL)
         for node in self._cluster.nodes.values():
-            network.reconnect(clients[self._first + number], node.address)
-            network.reconnect(node.address, clients[self._first + number])
+            network.reconnect(clients[self._first_client + number], node.address)
+            network.reconnect(node.address, clients[self._first_client + number])
 
-    async def _look(self) -> None:
-        while not self._over:
+    async def _check_exclusion(self) -> None:
+        while not self._stopping:
             sure = [(number, held.token) for number, held in self._held.items() if held.sure]
             if len(sure) > 1:
                 raise InvariantBroken(
                     "K5", f"multiple clients are certain that they hold the lock: {sure}"
                 )
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(CHECK_SECONDS)
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         """Stop the clients. Raise `InvariantBroken` if they violated K5."""
-        self._over = True
+        self._stopping = True
         for task in self._tasks:  # a task may add further tasks
             await task
 
-    async def judge(self) -> None:
+    async def check(self) -> None:
         """Check the final values of the counters.
 
         Raises:
@@ -160,9 +160,9 @@ class LockWorkload:
         clerk = self._pairs[0][0]
         for counter in COUNTERS:
             found = int(await clerk.get(counter, timeout=WAIT_SECONDS) or 0)
-            least, most = self.done[counter], self.done[counter] + self.unknown[counter]
-            if not least <= found <= most:
-                raise InvariantBroken("K4", f"{counter} is {found}, expected {least} to {most}")
+            low, high = self.done[counter], self.done[counter] + self.unknown[counter]
+            if not low <= found <= high:
+                raise InvariantBroken("K4", f"{counter} is {found}, expected {low} to {high}")
         for each, controller in self._pairs:
             await each.close()
             await controller.close()
@@ -174,11 +174,11 @@ async def _play(seed: int | str, seconds: float) -> LockWorkload:
     cluster = SimCluster(chance, nodes=5, groups=2, nshards=8)
     assert isinstance(loop, VirtualLoop)
     loop.skew({name: rng.uniform(1 - DRIFT, 1 + DRIFT) for name in cluster.nodes})
-    clerk, admin = await cluster.begin()
+    clerk, admin = await cluster.bootstrap()
     # raise the groups to the feature level that TTLs need
     await clerk.put("first", "x", ttl=1, timeout=60)
-    turns = LockWorkload(cluster, rng)
-    turns.begin()
+    workload = LockWorkload(cluster, rng)
+    workload.start()
     faults = [fault for fault in FAULTS if rng.random() < 0.5]
     operator = Operator(cluster, admin, faults, chance.rng("changes"))
     nemesis = Nemesis(
@@ -187,15 +187,15 @@ async def _play(seed: int | str, seconds: float) -> LockWorkload:
         chance.rng("faults"),
         pause_max=3.0,
         election_seconds=cluster.raft.election_seconds_max,
-        acknowledged=lambda: sum(turns.done.values()),
+        acknowledged=lambda: sum(workload.done.values()),
     )
-    await asyncio.gather(nemesis.strike(seconds), operator.change(seconds, 6.0))
+    await asyncio.gather(nemesis.inject(seconds), operator.make_changes(seconds, 6.0))
     await nemesis.heal()
-    await turns.end()
-    await turns.judge()
+    await workload.stop()
+    await workload.check()
     await clerk.close()
     await admin.close()
-    return turns
+    return workload
 
 
 def play(seed: int | str, seconds: float = 40.0) -> LockWorkload:

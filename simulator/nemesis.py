@@ -11,7 +11,7 @@ from typing import Final
 
 from simulator.cluster import SimCluster
 from simulator.faults.addresses import AddressFaults
-from simulator.faults.arena import FaultContext, Strike
+from simulator.faults.arena import FaultContext, Injector
 from simulator.faults.clocks import ClockFaults
 from simulator.faults.disks import DiskFaults
 from simulator.faults.network import NetworkFaults
@@ -46,13 +46,13 @@ FAULTS: Final = (
 
 RARE_FAULTS: Final = ("ruin",)
 """Fault types after which only safety is guaranteed, not liveness."""
-RARE: Final = 0.02
+RARE_RATE: Final = 0.02
 TIMED_FAULTS: Final = ("jump",)
 """Fault types whose runs also write keys with a TTL (`simulator/ttl_checker.py`)."""
-TIMED: Final = 0.25
+TIMED_RATE: Final = 0.25
 COSTLY_FAULTS: Final = ("overload",)
 """Fault types that make a run about 50% longer."""
-COSTLY: Final = 0.25
+COSTLY_RATE: Final = 0.25
 NAMED_FAULTS: Final = ("death", "quorum-loss", "group-loss", "hinted-handoff")
 """Fault types that must be requested by name. Each selects a different type of run.
 
@@ -65,7 +65,7 @@ NAMED_FAULTS: Final = ("death", "quorum-loss", "group-loss", "hinted-handoff")
 FAULT_ALIASES: Final = {"bereft": "quorum-loss", "extinct": "group-loss", "kept": "hinted-handoff"}
 """Names that earlier releases used, which `--faults` and `--also` still accept."""
 
-NOT_STRUCK: Final = frozenset(
+INJECTED_ELSEWHERE: Final = frozenset(
     {
         "deadlines", "changes", "two-admins", "transfer", "members", "controller-members", "drift",
         "points", "overload", "swaps", "quorum-loss", "group-loss", "hinted-handoff",
@@ -95,31 +95,31 @@ class Nemesis:
         acknowledged: Callable[[], int],
     ) -> None:
         self._cluster = cluster
-        self._kinds = [kind for kind in kinds if kind not in NOT_STRUCK]
+        self._kinds = [kind for kind in kinds if kind not in INJECTED_ELSEWHERE]
         self._rng = rng
         self._pause_max = pause_max
-        self._under_way: list[asyncio.Task[None]] = []
-        self._arena = FaultContext(
+        self._active: list[asyncio.Task[None]] = []
+        self._ctx = FaultContext(
             cluster, rng, election_seconds=election_seconds, acknowledged=acknowledged
         )
-        disks, stories = DiskFaults(self._arena), FaultSequences(self._arena)
+        disks, sequences = DiskFaults(self._ctx), FaultSequences(self._ctx)
         self._sources = (
-            NetworkFaults(self._arena), NodeFaults(self._arena), disks,
-            NodeLossFaults(self._arena), stories, ClockFaults(self._arena),
-            AddressFaults(self._arena),
+            NetworkFaults(self._ctx), NodeFaults(self._ctx), disks,
+            NodeLossFaults(self._ctx), sequences, ClockFaults(self._ctx),
+            AddressFaults(self._ctx),
         )  # fmt: skip
-        self._strikes: dict[str, Strike] = {}
+        self._injectors: dict[str, Injector] = {}
         for source in self._sources:
-            self._strikes.update(source.strikes())
-        openings = {**disks.openings(), **stories.openings()}
+            self._injectors.update(source.injectors())
+        openings = {**disks.opening_injectors(), **sequences.opening_injectors()}
         self._openings = {kind: openings[kind] for kind in self._kinds if kind in openings}
 
     @property
     def crashes(self) -> int:
         """The number of processes that faults have stopped."""
-        return self._arena.crashes
+        return self._ctx.crashes
 
-    async def strike(self, seconds: float) -> None:
+    async def inject(self, seconds: float) -> None:
         """Inject faults for `seconds`, leaving the last ones active until they end or heal.
 
         If scripted sequences are enabled, the run starts with one of them alone, because a sequence
@@ -133,23 +133,23 @@ class Nemesis:
         if self._openings:
             await asyncio.sleep(self._rng.uniform(0, self._pause_max))
             kind = self._rng.choice(list(self._openings))
-            self._begin(kind, self._openings[kind])
+            self._start_fault(kind, self._openings[kind])
             await self._wait(until - loop.time())
         while loop.time() < until:
             await asyncio.sleep(self._rng.uniform(0, self._pause_max))
             kind = self._rng.choice(self._kinds)
-            self._begin(kind, self._strikes[kind])
-            if len(self._under_way) > 2 or self._rng.random() < 0.5:
-                await self._wait(min(until - loop.time(), self._arena.lasts()))
+            self._start_fault(kind, self._injectors[kind])
+            if len(self._active) > 2 or self._rng.random() < 0.5:
+                await self._wait(min(until - loop.time(), self._ctx.pick_duration()))
 
-    def _begin(self, kind: str, strike: Strike) -> None:
-        self._cluster.observer.tell(f"nemesis {kind}")
-        task = asyncio.get_running_loop().create_task(strike())
-        self._under_way = [other for other in self._under_way if not other.done()] + [task]
+    def _start_fault(self, kind: str, injector: Injector) -> None:
+        self._cluster.observer.trace(f"nemesis {kind}")
+        task = asyncio.get_running_loop().create_task(injector())
+        self._active = [other for other in self._active if not other.done()] + [task]
 
     async def _wait(self, seconds: float) -> None:
         """Wait for the active faults to end, for at most `seconds`."""
-        gathered = asyncio.gather(*self._under_way)
+        gathered = asyncio.gather(*self._active)
         try:
             async with asyncio.timeout(max(seconds, 0.0)):
                 await asyncio.shield(gathered)
@@ -158,9 +158,9 @@ class Nemesis:
 
     async def heal(self, core: set[str] | None = None) -> None:
         """Stop all faults. If `core` is given, the other nodes are crashed and stay down."""
-        for task in self._under_way:
+        for task in self._active:
             task.cancel()
-        for end in await asyncio.gather(*self._under_way, return_exceptions=True):
+        for end in await asyncio.gather(*self._active, return_exceptions=True):
             if isinstance(end, Exception):
                 raise end
         for source in self._sources:
@@ -171,4 +171,4 @@ class Nemesis:
                 node.crash()
             elif not node.alive:
                 await node.start()
-        cluster.observer.tell(f"healed core={'all' if core is None else sorted(core)}")
+        cluster.observer.trace(f"healed core={'all' if core is None else sorted(core)}")

@@ -36,7 +36,14 @@ from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.node.admin_service import AdminService
 from shardkv.node.assembly import GroupServices
 from shardkv.node.maintenance import Maintenance
-from shardkv.protocol.admin import STORAGE, NodeStatus, NodeStorage, Nothing, Work, rpc_handler
+from shardkv.protocol.admin import (
+    STORAGE,
+    NodeStatus,
+    NodeStorage,
+    Nothing,
+    Utilization,
+    rpc_handler,
+)
 from shardkv.server.node_services import NodeServices
 from shardkv.statemachine.phases import Phase
 from simulator.checkers import NodeSender, RaftInvariants, watch_drive
@@ -46,10 +53,10 @@ from simulator.weaker_reads import watch_barrier
 
 CLUSTER: Final = bytes(range(16))
 LOG, DATA, PROMISES = "log", "data", ("promise-a", "promise-b")
-KEPT: Final = "kept"
+HINTS: Final = "kept"
 
 
-_HEALING: Final = {
+_HEALING_PROBES: Final = {
     "add": "healing gave a group more copies",
     "replace": "healing made a replica anew",
     "cancel": "healing took a change back",
@@ -60,7 +67,7 @@ _HEALING: Final = {
 """Probe names by the first word of a healing step (`shardkv.healing.step_types.describe`)."""
 
 
-class World(Protocol):
+class NodeEnvironment(Protocol):
     """The interface that a node needs from its cluster."""
 
     chance: Chance
@@ -77,7 +84,7 @@ class World(Protocol):
 
     def new_machine(self, gid: GroupId, nshards: int) -> WatchedMachine: ...
 
-    def reborn(self, gid: GroupId, uuid: GroupUuid, log: Log) -> None: ...
+    def on_group_recovered(self, gid: GroupId, uuid: GroupUuid, log: Log) -> None: ...
 
 
 class WatchedHost(Host):
@@ -85,12 +92,12 @@ class WatchedHost(Host):
 
     watchers: Mapping[GroupId, RaftInvariants]
     touched: dict[GroupId, None]
-    asked: dict[GroupId, "asyncio.Future[None]"]
+    last_barrier: dict[GroupId, "asyncio.Future[None]"]
     """The most recently requested read barrier of each group."""
-    world: World
+    sim_cluster: NodeEnvironment
 
     async def recreate_group(self, gid: GroupId, uuid: GroupUuid) -> ReplicaRecord:
-        self.world.reborn(gid, uuid, self.replicas[gid].core.log)
+        self.sim_cluster.on_group_recovered(gid, uuid, self.replicas[gid].core.log)
         return await super().recreate_group(gid, uuid)
 
     async def start_replica(
@@ -99,15 +106,15 @@ class WatchedHost(Host):
         watcher = self.watchers[gid]
         replica = await super().start_replica(gid, watcher.machine(self.node, machine), tracer)
         watcher.started(self.node, replica)
-        watcher.snapshots.watch()
+        watcher.snapshots.enable()
         return replica
 
     def _wake(self, replica: Replica) -> None:
         self.touched[replica.gid] = None
         # A request for a barrier is queued first and then wakes the replica.
         waiting = replica.reads.waiting
-        if waiting and waiting[-1] is not self.asked.get(replica.gid):
-            self.asked[replica.gid] = waiting[-1]
+        if waiting and waiting[-1] is not self.last_barrier.get(replica.gid):
+            self.last_barrier[replica.gid] = waiting[-1]
             watch_barrier(self.watchers[replica.gid], self.node, replica, waiting[-1])
         Host._wake(self, replica)  # hot path, so avoid `super`
 
@@ -115,23 +122,23 @@ class WatchedHost(Host):
 class SimNode:
     """A node: its drive, and the process that is running on it, if any."""
 
-    def __init__(self, cluster: World, name: str) -> None:
+    def __init__(self, cluster: NodeEnvironment, name: str) -> None:
         self.name = NodeId(name)
         self.address = Address(name)
-        self.drive = SimDrive(cluster.chance.rng(f"drive/{name}"), on_failure=self._failed)
+        self.drive = SimDrive(cluster.chance.rng(f"drive/{name}"), on_failure=self._on_disk_failed)
         watch_drive(cluster.watchers, name, self.drive, log=LOG, data=DATA)
-        self.lives = 0
-        self.jumped = 0.0
+        self.starts = 0
+        self.clock_offset = 0.0
         """The offset of the TTL clock from the loop's clock, in seconds."""
         self.on_jump: Callable[[], None] | None = None
-        self.made: dict[GroupId, None] = {}
+        self.hosted_groups: dict[GroupId, None] = {}
         """The groups that have had a replica on this node, in any incarnation."""
         self._created = False
         self.condemned = False
         """Whether the node is permanently out of service because its disk is untrusted."""
-        self.refused = ""
+        self.start_error = ""
         """Why the node last refused to start, or "" if it did not."""
-        self.remembered: list[Address] = []
+        self.known_addresses: list[Address] = []
         """Known node addresses, which production stores in a file (`node_directory.py`)."""
         self.context = process_context(name)
         """The context that the node's processes run in, which the loop can pause."""
@@ -145,7 +152,7 @@ class SimNode:
         """The process's view of its disk usage. It is refreshed only if self-healing is enabled."""
         self.location = ""
         self._new = True  # it has never held a replica
-        self.work = Work(0, 0, name, ())
+        self.work = Utilization(0, 0, name, ())
         """The load that the node reports. Work takes no virtual time, so it is not measured."""
         loop = asyncio.get_running_loop()
         assert isinstance(loop, VirtualLoop)
@@ -154,7 +161,7 @@ class SimNode:
         self._log_store: LogStore | None = None
         self._starting: asyncio.Task[None] | None = None
         self._background_tasks: dict[asyncio.Task[None], None] = {}
-        self._steps_told = 0  # healing steps of this process already counted
+        self._steps_counted = 0  # healing steps of this process already counted
         self._ending: list[asyncio.Task[None]] = []
         self._closers: list[Callable[[], Coroutine[Any, Any, None]]] = []
 
@@ -164,7 +171,7 @@ class SimNode:
         return self._starting is not None or self.host is not None
 
     @property
-    def keeper(self) -> HintedWriteQueue | None:
+    def hint_queue(self) -> HintedWriteQueue | None:
         """The hinted write queue, or None if the node is down or hinted handoff is disabled."""
         return self.assembly.hint_queue if self.assembly is not None else None
 
@@ -172,7 +179,7 @@ class SimNode:
     def running(self) -> bool:
         return self._starting is None and self.host is not None
 
-    def tell_counts(self) -> None:
+    def flush_probes(self) -> None:
         """Add this process's counts since the last call to the probes."""
         if self.assembly is None or self.host is None:
             return
@@ -180,14 +187,14 @@ class SimNode:
         probes["damaged frame dropped"] += self.host.dropped.pop(DAMAGED, 0)
         for group in self.assembly.groups.values():
             server = group.server
-            probes["freeze held a request"] += server.holds.requests
-            probes["writers slowed by a copy"] += server.copies.slowed
-            server.holds.requests = server.copies.slowed = 0
+            probes["freeze held a request"] += server.incoming.requests
+            probes["writers slowed by a copy"] += server.transfers.throttled
+            server.incoming.requests = server.transfers.throttled = 0
         if self.healer is not None:
-            steps = self.healer.report().done
-            for step in steps[self._steps_told :]:
-                probes[_HEALING[step.partition(" ")[0]]] += 1
-            self._steps_told = len(steps)
+            steps = self.healer.health_report().done
+            for step in steps[self._steps_counted :]:
+                probes[_HEALING_PROBES[step.partition(" ")[0]]] += 1
+            self._steps_counted = len(steps)
 
     async def start(self) -> bool:
         """Start a new process from the drive's contents. The first start initializes the node.
@@ -197,26 +204,26 @@ class SimNode:
             failed.
         """
         assert not self.alive, f"{self.name} is already running"
-        self.lives += 1
-        self._steps_told = 0
-        self._cluster.observer.tell(f"{self.name} starts life={self.lives}")
+        self.starts += 1
+        self._steps_counted = 0
+        self._cluster.observer.trace(f"{self.name} starts life={self.starts}")
         starting = self._loop.create_task(self._start(), context=self.context)
         self._starting = starting
-        starting.add_done_callback(self._started)
+        starting.add_done_callback(self._on_start_done)
         # Canceling the caller must not cancel the process.
         await asyncio.gather(asyncio.shield(starting), return_exceptions=True)
         return self.running
 
-    def _started(self, starting: "asyncio.Task[None]") -> None:
+    def _on_start_done(self, starting: "asyncio.Task[None]") -> None:
         error = None if starting.cancelled() else starting.exception()
         if self._starting is not starting:
             return  # the process was stopped in the meantime
-        self.refused = ""
+        self.start_error = ""
         if isinstance(error, DataUnusable) and (self.condemned or self._cluster.may_be_ruined):
-            self.refused = str(error)
-            self._end(f"refuses to start: {error}", self.drive.end_process)
+            self.start_error = str(error)
+            self._stop_process(f"refuses to start: {error}", self.drive.end_process)
         self._starting = None
-        if error is not None and not isinstance(error, DiskFailed) and not self.refused:
+        if error is not None and not isinstance(error, DiskFailed) and not self.start_error:
             raise error
 
     async def _open_log_store(self) -> LogStore:
@@ -241,7 +248,7 @@ class SimNode:
 
     async def _start(self) -> None:
         cluster = self._cluster
-        rng = cluster.chance.rng(f"node/{self.name}/{self.lives}")
+        rng = cluster.chance.rng(f"node/{self.name}/{self.starts}")
         self._log_store = await self._open_log_store()
         transport = self.transport = cluster.network.transport(self.address)
         codec = FrameCodec(CLUSTER, self.name, self.address)
@@ -270,28 +277,30 @@ class SimNode:
             compaction=cluster.compaction,
         )
         self.host.watchers, self.host.touched = cluster.watchers, touched
-        self.host.asked = {}
-        self.host.world = cluster
+        self.host.last_barrier = {}
+        self.host.sim_cluster = cluster
         transport.listen(self.host.receive)
-        transport.on_peer_down(self.host.peer_down)
+        transport.on_peer_down(self.host.on_peer_down)
         space = self.disk_space = DiskSpace(lambda: self.space or UNLIMITED)
         self.assembly = GroupServices(
             self.host,
             transport,
             addresses=NodeAddresses(self.address, self.address),
             nshards=cluster.nshards,
-            endpoints=list(dict.fromkeys([*cluster.controllers, *self.remembered, self.address])),
+            endpoints=list(
+                dict.fromkeys([*cluster.controllers, *self.known_addresses, self.address])
+            ),
             rng=Random(rng.random()),
             new_machine=cluster.new_machine,
             services=NodeServices(
                 has_disk_space=lambda: space.has_disk_space,
-                now=lambda: self._loop.time() + self.jumped,
+                now=lambda: self._loop.time() + self.clock_offset,
             ),
         )
         await self.assembly.open()
         if cluster.keeps:
-            self.assembly.keep_writes(
-                self.drive.disk(KEPT), cluster.keeps, wall_ms=lambda: int(self._loop.time() * 1000)
+            self.assembly.start_hinted_handoff(
+                self.drive.disk(HINTS), cluster.keeps, wall_ms=lambda: int(self._loop.time() * 1000)
             )
         if cluster.heal is not None:
             self._start_maintenance(self.assembly, self.host, transport, Random(rng.random()))
@@ -303,7 +312,7 @@ class SimNode:
         assert self._cluster.heal is not None
 
         async def retire(gid: GroupId) -> None:
-            self._cluster.observer.tell(f"{self.name} retires g{gid}")
+            self._cluster.observer.trace(f"{self.name} retires g{gid}")
             self._cluster.watchers[gid].dropped(str(self.name))
             await assembly.retire(gid)
 
@@ -323,7 +332,7 @@ class SimNode:
                 work=self.work,
                 new=self._is_new(host),
                 location=self.location,
-                filled=1.0 - space.space.percent / 100,
+                disk_usage=1.0 - space.space.percent / 100,
             ),
             policy=self._cluster.heal,
         )
@@ -362,35 +371,35 @@ class SimNode:
 
     def pause(self) -> None:
         """Pause the process, like SIGSTOP. Frames and timers wait while the clock advances."""
-        self._cluster.observer.tell(f"{self.name} pauses")
+        self._cluster.observer.trace(f"{self.name} pauses")
         self._loop.pause(self.name)
 
     def resume(self) -> None:
         """Resume the process, like SIGCONT."""
         if self.paused:
-            self._cluster.observer.tell(f"{self.name} resumes")
+            self._cluster.observer.trace(f"{self.name} resumes")
             for watcher in self._cluster.watchers.values():
-                watcher.went_on(self.name)
+                watcher.on_resumed(self.name)
             self._loop.resume(self.name)
 
-    def jump(self, seconds: float) -> None:
+    def jump_clock(self, seconds: float) -> None:
         """Move the machine's clock, as when it is set or the machine wakes from sleep."""
-        self.jumped += seconds
+        self.clock_offset += seconds
         if self.on_jump is not None:
             self.on_jump()
 
     def crash(self) -> None:
         """Simulate a power failure, which may lose writes that were not synced."""
-        self._end("loses power", self.drive.crash)
+        self._stop_process("loses power", self.drive.crash)
 
     def kill(self) -> None:
         """Simulate `kill -9`. Writes that were already handed to the disk still complete."""
-        self._end("killed", self.drive.end_process, SimTransport.kill)
+        self._stop_process("killed", self.drive.end_process, SimTransport.kill)
 
-    def _failed(self, error: DiskFailed) -> None:
-        self._end(f"disk failed: {error}", self.drive.crash)
+    def _on_disk_failed(self, error: DiskFailed) -> None:
+        self._stop_process(f"disk failed: {error}", self.drive.crash)
 
-    def _end(
+    def _stop_process(
         self,
         how: str,
         end_drive: Callable[[], None],
@@ -398,16 +407,16 @@ class SimNode:
     ) -> None:
         if not self.alive:
             return
-        self._cluster.observer.tell(f"{self.name} {how}")
-        self.tell_counts()
+        self._cluster.observer.trace(f"{self.name} {how}")
+        self.flush_probes()
         self.resume()
         if self.transport is not None:
             end_transport(self.transport)  # nothing is sent or received from here on
-        self._count_hand_overs()
+        self._probe_migrations()
         if self._starting is not None:
             self._starting.cancel()
-        for chore in self._background_tasks:
-            chore.cancel()
+        for job in self._background_tasks:
+            job.cancel()
         lost, torn = self.drive.lost_writes, self.drive.torn_records
         end_drive()
         if self.drive.torn_records > torn:
@@ -421,7 +430,7 @@ class SimNode:
         for watcher in self._cluster.watchers.values():
             watcher.stopped(self.name)
         if self.assembly is not None:  # closing only stops tasks, since its RPCs fail immediately
-            self.remembered = list(self.assembly.client.endpoints)
+            self.known_addresses = list(self.assembly.client.endpoints)
             loop, self._closers, closers = self._loop, [], self._closers
             closing = [loop.create_task(self.assembly.close())]
             closing += [loop.create_task(close()) for close in closers]
@@ -429,10 +438,10 @@ class SimNode:
         self.host = self.assembly = self.transport = self._log_store = self._starting = None
         self.healer = None
 
-    def _count_hand_overs(self) -> None:
+    def _probe_migrations(self) -> None:
         groups = self.assembly.groups.values() if self.assembly is not None else ()
         for group in groups:
-            phases = {record.phase for _, record in group.server.machine.unsettled}
+            phases = {record.phase for _, record in group.server.machine.migrating}
             if Phase.ARRIVING in phases:
                 self._cluster.observer.probe("destination down during a hand-over")
             if phases - {Phase.ARRIVING}:
@@ -445,49 +454,49 @@ class SimNode:
         addresses.
         """
         assert not self.alive, f"{self.name} is still running"
-        for name in (LOG, DATA, KEPT, *PROMISES):
+        for name in (LOG, DATA, HINTS, *PROMISES):
             self.drive.wipe(name)
         for watcher in self._cluster.watchers.values():
-            watcher.disk_lost(str(self.name))
-        self._cluster.observer.tell(f"{self.name} loses its disk")
+            watcher.on_disk_lost(str(self.name))
+        self._cluster.observer.trace(f"{self.name} loses its disk")
         self._created = False
 
     # Creating and deleting replicas
 
-    async def create(self, record: ReplicaRecord) -> bool:
+    async def create_replica(self, record: ReplicaRecord) -> bool:
         """Create and start an empty replica, as `shardkv up` does.
 
         Return False if the process stopped first.
         """
-        return await self._spawn(self._create(record))
+        return await self._spawn(self._create_replica(record))
 
-    async def _create(self, record: ReplicaRecord) -> None:
+    async def _create_replica(self, record: ReplicaRecord) -> None:
         host, assembly = self.host, self.assembly
         assert host is not None and assembly is not None
-        self.made[record.gid] = None
+        self.hosted_groups[record.gid] = None
         await host.create_replica(record)
-        self._cluster.observer.tell(f"{self.name} creates g{record.gid}/{record.replica}")
+        self._cluster.observer.trace(f"{self.name} creates g{record.gid}/{record.replica}")
         await assembly.start(record.gid)
 
-    async def found(self, gid: GroupId, uuid: GroupUuid, incarnation: int) -> bool:
+    async def bootstrap_group(self, gid: GroupId, uuid: GroupUuid, incarnation: int) -> bool:
         """Bootstrap a group on this node."""
-        return await self._spawn(self._found(gid, uuid, incarnation))
+        return await self._spawn(self._bootstrap_group(gid, uuid, incarnation))
 
-    async def _found(self, gid: GroupId, uuid: GroupUuid, incarnation: int) -> None:
+    async def _bootstrap_group(self, gid: GroupId, uuid: GroupUuid, incarnation: int) -> None:
         host, assembly = self.host, self.assembly
         assert host is not None and assembly is not None
-        self.made[gid] = None
-        await host.found_group(gid, uuid, incarnation)
+        self.hosted_groups[gid] = None
+        await host.bootstrap_group(gid, uuid, incarnation)
         await assembly.start(gid)
 
-    async def drop(self, gid: GroupId) -> bool:
+    async def drop_replica(self, gid: GroupId) -> bool:
         """Delete a removed replica. Return False if the process stopped first."""
-        return await self._spawn(self._drop(gid))
+        return await self._spawn(self._drop_replica(gid))
 
-    async def _drop(self, gid: GroupId) -> None:
+    async def _drop_replica(self, gid: GroupId) -> None:
         assembly = self.assembly
         assert assembly is not None
-        self._cluster.observer.tell(f"{self.name} drops g{gid}")
+        self._cluster.observer.trace(f"{self.name} drops g{gid}")
         self._cluster.watchers[gid].dropped(self.name)
         await assembly.retire(gid)
 
@@ -502,12 +511,12 @@ class SimNode:
         The task is canceled when the process stops, because its disk operations would never
         complete.
         """
-        chore = asyncio.get_running_loop().create_task(work, context=self.context)
-        self._background_tasks[chore] = None
+        job = asyncio.get_running_loop().create_task(work, context=self.context)
+        self._background_tasks[job] = None
         try:
-            (error,) = await asyncio.gather(chore, return_exceptions=True)
+            (error,) = await asyncio.gather(job, return_exceptions=True)
         finally:
-            self._background_tasks.pop(chore, None)
+            self._background_tasks.pop(job, None)
         if isinstance(error, Exception) and not isinstance(error, DiskFailed):
             raise error
         return error is None

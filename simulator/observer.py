@@ -24,7 +24,7 @@ from simulator.page.replicas import ReplicaRecorder
 EVENTS_KEPT: Final = 40
 """The number of recent events that are printed with a failure."""
 
-OFTEN_PROBES: Final = (
+FREQUENT_PROBES: Final = (
     "leader deposed with uncommitted tail",
     "leader stepped down without a quorum",
     "pre-vote refused",
@@ -61,7 +61,7 @@ OFTEN_PROBES: Final = (
 """Probes that every campaign of at least `OFTEN_SEEDS_MIN` seeds must hit."""
 
 REQUIRED_PROBES: Final = (
-    *OFTEN_PROBES,
+    *FREQUENT_PROBES,
     "one-way-isolated leader",
     "leader paused",
     "snapshot interrupted by crash",
@@ -167,7 +167,7 @@ class Observer:
 
     def __init__(self, sink: Callable[[str], None] | None = None, *, wire: bool = False) -> None:
         self.probes: Counter[str] = Counter()
-        self.broken: list[InvariantBroken] = []
+        self.violations: list[InvariantBroken] = []
         self.last: deque[str] = deque(maxlen=EVENTS_KEPT)
         self.wire = wire and sink is not None
         self._sink = sink
@@ -177,35 +177,35 @@ class Observer:
         self._recorder = RECORDER.get()
         self.links = Links(self._recorder)
 
-    def picture_of(self, group: str) -> ReplicaRecorder | None:
+    def recorder_for(self, group: str) -> ReplicaRecorder | None:
         """Return the recorder for a group's visualization, or None if the run is not recorded."""
         return None if self._recorder is None else ReplicaRecorder(self._recorder, group)
 
-    def link_changed(self, source: Address, target: Address, open_: bool) -> None:
-        self._tell_links()
-        self.links.changed(self.now(), source, target, open_)
+    def on_link_change(self, source: Address, target: Address, open_: bool) -> None:
+        self._trace_links()
+        self.links.on_change(self.now(), source, target, open_)
 
-    def _tell_links(self) -> None:
+    def _trace_links(self) -> None:
         """Trace a completed change of the network partition, before any later event."""
-        news = self.links.take_change(self.now())
-        if news is not None:
-            self._tell(*news)
+        change = self.links.pop_change(self.now())
+        if change is not None:
+            self._append_line(*change)
 
-    def tell(self, text: str) -> None:
+    def trace(self, text: str) -> None:
         """Append an event to the trace."""
-        self._tell_links()
-        self._tell(self.now(), text)
+        self._trace_links()
+        self._append_line(self.now(), text)
         if self._recorder is not None and text.startswith("nemesis"):
-            self._recorder.note(self.now(), text.replace("nemesis", "fault:", 1))
+            self._recorder.record_event(self.now(), text.replace("nemesis", "fault:", 1))
 
-    def _tell(self, at: float, text: str) -> None:
+    def _append_line(self, at: float, text: str) -> None:
         line = f"{at:.6f} {text}"
         self.last.append(line)
         self._hash.update(line.encode())
         if self._sink is not None:
             self._sink(line)
 
-    def tell_wire(self, text: str) -> None:
+    def trace_wire(self, text: str) -> None:
         """Trace a message-level event. Check `wire` first, because formatting it is expensive."""
         if self._sink is not None:
             self._sink(f"{self.now():.6f} {text}")
@@ -214,14 +214,14 @@ class Observer:
         self.probes[name] += 1
 
     @property
-    def story_hash(self) -> str:
+    def trace_hash(self) -> str:
         return self._hash.hexdigest()
 
-    def broke(self, invariant: str, text: str) -> None:
+    def fail(self, invariant: str, text: str) -> None:
         """Record a violation and fail the run."""
         error = InvariantBroken(invariant, text)
-        self.broken.append(error)
-        self.tell(f"VIOLATION {error}")
+        self.violations.append(error)
+        self.trace(f"VIOLATION {error}")
         # Raise from the loop, because the Raft driver would catch the error here, stop the replica
         # and continue.
         self._loop.call_soon(_throw, error)
@@ -232,11 +232,11 @@ class Observer:
         Raises:
             InvariantBroken: An invariant was violated.
         """
-        if self.broken:
-            raise self.broken[0]
+        if self.violations:
+            raise self.violations[0]
 
 
-def missing(probes: Counter[str], required: Iterable[str] = REQUIRED_PROBES) -> list[str]:
+def missed_probes(probes: Counter[str], required: Iterable[str] = REQUIRED_PROBES) -> list[str]:
     """Return the required probes that were never hit."""
     return [name for name in required if not probes[name]]
 

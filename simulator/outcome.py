@@ -18,13 +18,13 @@ class Outcome:
     acknowledged: int
     unknown: int
     refused: int
-    hand_overs: int
+    handoffs: int
     configs: int
     crashes: int
     rest_seconds: float
     faults: tuple[str, ...]
     topology: str
-    story_hash: str
+    trace_hash: str
     probes: Counter[str]
     checks: int
     seconds: float = 0.0
@@ -45,7 +45,7 @@ def outcome_of(
 ) -> Outcome:
     """Collect a run's statistics. Call this before its processes stop."""
     for node in cluster.nodes.values():
-        node.tell_counts()
+        node.flush_probes()
     ends = [operation.happened for operation in history.operations]
     checks = [watcher.checks for watcher in cluster.watchers.values()]
     assert all(checks), "the invariant checker never ran for at least one group"
@@ -53,20 +53,20 @@ def outcome_of(
         acknowledged=ends.count(True),
         unknown=ends.count(None),
         refused=ends.count(False),
-        hand_overs=cluster.oracle.hand_overs,
+        handoffs=cluster.oracle.handoffs,
         configs=configs,
         crashes=crashes,
         rest_seconds=rest_seconds,
         faults=faults,
         topology=topology,
-        story_hash=cluster.observer.story_hash,
+        trace_hash=cluster.observer.trace_hash,
         probes=cluster.observer.probes,
         checks=sum(checks),
     )
 
 
 @contextmanager
-def c1() -> Iterator[None]:
+def reported_as_c1() -> Iterator[None]:
     """Report a failure of the linearizability checkers as a violation of C1."""
     try:
         yield

@@ -14,15 +14,15 @@ from typing import Final, NamedTuple, TypeAlias
 from simulator.history import Kind, Operation
 from simulator.linearizability import ILLEGAL, STEPS_MAX, check_linearizable
 
-Halves: TypeAlias = tuple[bytes | None, bytes | None]
+PairValues: TypeAlias = tuple[bytes | None, bytes | None]
 
 
-class Whole(NamedTuple):
+class PairOperation(NamedTuple):
     """An operation on a pair: a batch that writes `values`, or a read that saw `values[at]`."""
 
     began: float
     ended: float
-    values: Halves
+    values: PairValues
     at: int | None
     """The index of the key that was read, or None for a batch."""
     client: int
@@ -37,14 +37,14 @@ class Pair:
     """The model of a pair, in which a batch overwrites both keys."""
 
     blind: Final = True
-    start: Final[Halves] = (None, None)
+    start: Final[PairValues] = (None, None)
 
-    def step(self, state: Halves, operation: Whole) -> object:
+    def step(self, state: PairValues, operation: PairOperation) -> object:
         if operation.at is None:
             return operation.values
         return state if state[operation.at] == operation.values[operation.at] else ILLEGAL
 
-    def is_read(self, operation: Whole) -> bool:
+    def is_read(self, operation: PairOperation) -> bool:
         return operation.at is not None
 
 
@@ -61,26 +61,28 @@ def check_pair(
         NotLinearizable: No legal order exists. The message shows the failing window.
         Undecided: The step budget was exhausted.
     """
-    check_linearizable(_wholes((left, right), operations), Pair(), steps_max=steps_max)
+    check_linearizable(_pair_operations((left, right), operations), Pair(), steps_max=steps_max)
 
 
-def _wholes(keys: tuple[bytes, bytes], operations: Iterable[Operation]) -> list[Whole]:
+def _pair_operations(
+    keys: tuple[bytes, bytes], operations: Iterable[Operation]
+) -> list[PairOperation]:
     batches: dict[int, list[Operation]] = {}
     found = []
     for one in operations:
         if one.key not in keys or one.happened is False:
             continue
-        if one.writes:
+        if one.is_write:
             assert one.batch, f"one key of a pair was written outside a batch: {one}"
             batches.setdefault(one.batch, []).append(one)
         elif one.happened:
             at = keys.index(one.key)
             shown = (one.value, None) if at == 0 else (None, one.value)
-            found.append(Whole(one.began, one.ended, shown, at, one.client))
-    return found + [_batch(keys, writes) for writes in batches.values()]
+            found.append(PairOperation(one.began, one.ended, shown, at, one.client))
+    return found + [_merge_batch(keys, writes) for writes in batches.values()]
 
 
-def _batch(keys: tuple[bytes, bytes], writes: Sequence[Operation]) -> Whole:
+def _merge_batch(keys: tuple[bytes, bytes], writes: Sequence[Operation]) -> PairOperation:
     """Combine a batch's writes into one operation, using its last write to each key."""
     left: dict[bytes, bytes | None] = {}
     for one in writes:
@@ -88,4 +90,4 @@ def _batch(keys: tuple[bytes, bytes], writes: Sequence[Operation]) -> Whole:
         left[one.key] = one.value if one.kind is Kind.PUT else None
     first = writes[0]
     ended = first.ended if first.happened else inf
-    return Whole(first.began, ended, (left[keys[0]], left[keys[1]]), None, first.client)
+    return PairOperation(first.began, ended, (left[keys[0]], left[keys[1]]), None, first.client)

@@ -10,9 +10,9 @@ from typing import Final
 
 from simulator.history import Kind, Operation
 from simulator.linearizability import NotLinearizable
-from simulator.page.record import Blame, Finding, Recorder, Span, short
+from simulator.page.record import Blame, Finding, Recorder, Span, abbreviate
 
-MEANINGS: Final = {
+EXPLANATIONS: Final = {
     "R1": (
         "a term has at most one leader, because each server votes once per term and a "
         "candidate needs a majority",
@@ -59,19 +59,19 @@ MEANINGS: Final = {
 
 def findings(recorder: Recorder, text: str, invariant: str) -> list[Finding]:
     """Return the findings of a failed run, with the time of the failure."""
-    hint, source = MEANINGS.get(invariant, ("", ""))
+    hint, source = EXPLANATIONS.get(invariant, ("", ""))
     where = f"{invariant} in simulator/invariants.py"
     source = f"{source}; {where}" if source else where
-    first = _plain(text.splitlines()[0].removeprefix(f"{invariant}: "))
+    first = _simplify_reprs(text.splitlines()[0].removeprefix(f"{invariant}: "))
     for span in recorder.operations():
-        if span.blame is Blame.WITHOUT_PLACE:
+        if span.blame is Blame.UNPLACEABLE:
             first = f"{span.client}: {span.text} cannot be linearized"
             at = span.began if span.ended is None else span.ended
             return [Finding(text=first, at=at, hint=hint, source=source)]
     return [Finding(text=first, at=recorder.seconds, hint=hint, source=source)]
 
 
-def _plain(text: str) -> str:
+def _simplify_reprs(text: str) -> str:
     """Replace the reprs of internal types with plain words."""
     text = re.sub(r"EntryId\(index=(\d+), term=(\d+)\)", r"entry \1 of term \2", text)
     return re.sub(r"HardState\(term=(\d+), vote=(\d+)\)", r"(term \1, voted for replica \2)", text)
@@ -86,7 +86,7 @@ def spans(operations: Iterable[Operation], error: BaseException | None) -> Seque
     """
     while error is not None and not isinstance(error, NotLinearizable):
         error = error.__cause__
-    blamed = [] if error is None else [_key(one) for one in error.operations]
+    blamed = [] if error is None else [_operation_id(one) for one in error.operations]
     return [
         Span(
             client=f"client {one.client}",
@@ -99,21 +99,21 @@ def spans(operations: Iterable[Operation], error: BaseException | None) -> Seque
     ]
 
 
-def _key(operation: object) -> object:
+def _operation_id(operation: object) -> object:
     """Identify an operation without its end time, which a checker may have narrowed."""
     assert isinstance(operation, Operation), "a simulated history contains only Operation objects"
     return (operation.client, operation.began, operation.key)
 
 
 def _blame(blamed: Sequence[object], operation: Operation) -> Blame:
-    if not blamed or _key(operation) not in blamed:
+    if not blamed or _operation_id(operation) not in blamed:
         return Blame.NONE
-    return Blame.WITHOUT_PLACE if blamed[0] == _key(operation) else Blame.CONTRADICTS
+    return Blame.UNPLACEABLE if blamed[0] == _operation_id(operation) else Blame.CONTRADICTS
 
 
 def _describe_operation(operation: Operation) -> str:
     key = operation.key.decode("latin-1")
-    value = "nothing" if operation.value is None else short(operation.value.decode("latin-1"))
+    value = "nothing" if operation.value is None else abbreviate(operation.value.decode("latin-1"))
     failed = " (failed)" if operation.happened is False else ""
     match operation.kind:
         case Kind.GET:

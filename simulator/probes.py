@@ -22,7 +22,7 @@ class RaftProbes:
 
     def __init__(self, observer: Observer, leaving: Callable[[], int] | None = None) -> None:
         self._probe = observer.probe
-        self.leaving = leaving
+        self.count_unserved = leaving
         self.on_campaign: Callable[[ReplicaId], None] | None = None
         """Called with each replica that requests votes."""
         self.on_chunk: Callable[[SnapshotChunk], None] | None = None
@@ -30,12 +30,12 @@ class RaftProbes:
         self._campaigns: dict[Term, ReplicaId] = {}
         self._split: dict[Term, None] = {}  # terms with two candidates and no leader yet
         # term and target of a transfer whose leader was deposed
-        self._handing: tuple[Term, ReplicaId] | None = None
+        self._transfer: tuple[Term, ReplicaId] | None = None
         self._streams: dict[tuple[str, ReplicaId], int] = {}
 
     # Elections
 
-    def campaigns(self, request: RequestVote, leaders: Mapping[Term, str]) -> None:
+    def on_vote_request(self, request: RequestVote, leaders: Mapping[Term, str]) -> None:
         if self.on_campaign is not None:
             self.on_campaign(request.source)
         for term in [term for term in self._split if term < request.term]:
@@ -46,51 +46,51 @@ class RaftProbes:
             self._probe("two candidates in a term")
             self._split[request.term] = None
 
-    def refuses_to_hear(self, replica: Replica) -> None:
+    def on_pre_vote_rejected(self, replica: Replica) -> None:
         self._probe("pre-vote refused")
         if replica.core.leader != NO_REPLICA:
             self._probe("pre-vote refused under a live leader")
 
-    def refuses(self, reply: VoteReply, born_in: Term, state: HardState) -> None:
-        if reply.term == born_in == state.term and state.vote not in (NO_REPLICA, reply.target):
+    def on_vote_rejected(self, reply: VoteReply, start_term: Term, state: HardState) -> None:
+        if reply.term == start_term == state.term and state.vote not in (NO_REPLICA, reply.target):
             self._probe("vote after restart in same term refused")
 
-    def deposed(self, node: str, replica: ReplicaId, members: Membership) -> None:
+    def on_step_down(self, node: str, replica: ReplicaId, members: Membership) -> None:
         if replica not in [member.id for member in (*members.voters, *members.outgoing)]:
             self._probe("leader removed itself")
-        if self.leaving is not None and self.leaving():
+        if self.count_unserved is not None and self.count_unserved():
             self._probe("freeze crossed by leader change")
         if self._end_streams(node):
             self._probe("snapshot interrupted by leader change")
 
-    def handing_over(self, term: Term, to: ReplicaId) -> None:
+    def on_transfer_step_down(self, term: Term, to: ReplicaId) -> None:
         """Record that a leader was deposed during a transfer, usually by the target."""
-        self._handing = (term, to)
+        self._transfer = (term, to)
 
-    def leads(self, term: Term, replica: ReplicaId) -> None:
-        if self._handing is not None and term > self._handing[0]:
-            if replica != self._handing[1]:
+    def on_elected(self, term: Term, replica: ReplicaId) -> None:
+        if self._transfer is not None and term > self._transfer[0]:
+            if replica != self._transfer[1]:
                 self._probe("transfer crossed by an election")
-            self._handing = None
+            self._transfer = None
 
-    def overwritten(self, terms: Sequence[Term]) -> None:
+    def on_overwritten(self, terms: Sequence[Term]) -> None:
         if len(set(terms)) >= 3:
             self._probe("uncommitted tail of three terms overwritten")
 
-    def members_changed(self, members: Membership) -> None:
+    def on_members_changed(self, members: Membership) -> None:
         before = [member.id for member in members.outgoing]
         if before and any(member.id not in before for member in members.voters):
             self._probe("learner promoted")
 
     # Snapshots
 
-    def chunk_taken(self, replica: Replica) -> None:
+    def on_chunk_reply(self, replica: Replica) -> None:
         """Handle a chunk reply. The reply to the last chunk is sent before the core decides."""
         whole = replica.transfers.receiver.staged
         if whole is not None and whole.last.index <= replica.core.commit:
             self._probe("snapshot refused as old")
 
-    def chunk(self, node: str, chunk: SnapshotChunk) -> None:
+    def on_chunk_sent(self, node: str, chunk: SnapshotChunk) -> None:
         """Handle an outgoing chunk."""
         if self.on_chunk is not None:
             self.on_chunk(chunk)
@@ -103,12 +103,12 @@ class RaftProbes:
         if chunk.done:
             self._streams.pop(key, None)
 
-    def installed(self) -> None:
+    def on_installed(self) -> None:
         self._probe("snapshot installed")
-        if self.leaving is not None and self.leaving():
+        if self.count_unserved is not None and self.count_unserved():
             self._probe("freeze crossed by snapshot")
 
-    def ended(self, node: str) -> None:
+    def on_exit(self, node: str) -> None:
         """Handle the exit of a node's process."""
         if self._end_streams(node):
             self._probe("snapshot interrupted by crash")

@@ -30,7 +30,7 @@ from shardkv.recovery.abandon_group import AbandonProcedure
 from shardkv.recovery.abandoned_shards import Losses
 from shardkv.recovery.assessment import RecoveryRefused
 from shardkv.recovery.recover_group import Recoverer
-from shardkv.statemachine.phases import SERVES
+from shardkv.statemachine.phases import SERVING_PHASES
 from shardkv.statemachine.store_machine import StoreMachine
 from simulator.cluster import SimCluster
 from simulator.convergence import ConvergenceChecker, check_clean_shutdown
@@ -40,16 +40,16 @@ from simulator.nemesis import Nemesis
 from simulator.node import SimNode
 from simulator.observer import InvariantBroken, Observer
 from simulator.operator import Operator
-from simulator.outcome import Outcome, c1, outcome_of
+from simulator.outcome import Outcome, outcome_of, reported_as_c1
 from simulator.pair_linearizability import check_pair
 from simulator.recovered_groups import RecoveryOracle
 from simulator.workload import Workload, WorkloadConfig
 
 NSHARDS: Final = 12
 GROUPS: Final = 3
-BEREFT: Final = "quorum-loss"
-EXTINCT: Final = "group-loss"
-"""`BEREFT` and `EXTINCT` are the fault types that select this kind of run."""
+QUORUM_LOSS: Final = "quorum-loss"
+GROUP_LOSS: Final = "group-loss"
+"""`QUORUM_LOSS` and `GROUP_LOSS` are the fault types that select this kind of run."""
 FAULTS: Final = (
     "loss", "delay", "duplication", "reordering", "crash", "kill", "stutter", "slow-disk",
     "migration-crash", "changes", "transfer",
@@ -61,10 +61,10 @@ decisions that other groups have made but not yet carried out.
 """
 CHANGES_SECONDS: Final = 0.8
 """The maximum time between configuration changes, short enough that a survivor misses some."""
-BEHIND_SECONDS: Final = 4.0
-SETTLES_SECONDS: Final = 2.0
+LAG_SECONDS: Final = 4.0
+REPLAN_SECONDS: Final = 2.0
 """The delay between the two readings of the plan that operators compare before they act."""
-STRIKES_SECONDS: Final = 0.3
+CRASH_SECONDS: Final = 0.3
 """The survivor may crash within this time after a recovery command starts."""
 COMMAND_SECONDS: Final = 20.0
 RECOVERED_SECONDS: Final = 120.0
@@ -85,20 +85,20 @@ class QuorumLossConfig:
 class _WatchedAbandoner(AbandonProcedure):
     """An `AbandonProcedure` that tells the oracle which shards it is about to report as lost."""
 
-    memory: RecoveryOracle
+    recovery: RecoveryOracle
     cluster: SimCluster
 
-    async def losses(self, client: ControllerClient, view: View, gid: int) -> Losses:
-        lost = await super().losses(client, view, gid)
-        self.memory.announced = dict.fromkeys(lost.lost)
+    async def stable_losses(self, client: ControllerClient, view: View, gid: int) -> Losses:
+        lost = await super().stable_losses(client, view, gid)
+        self.recovery.announced = dict.fromkeys(lost.lost)
         for group in self.cluster.gids:
             if group != gid and (node := self.cluster.leader(group)) is not None:
                 assert node.assembly is not None, "a leader's node must be running"
                 machine = node.assembly.groups[group].server.machine
-                await self._judge(client, view, machine, lost, gid)
+                await self._check_losses(client, view, machine, lost, gid)
         return lost
 
-    async def _judge(
+    async def _check_losses(
         self, client: ControllerClient, view: View, machine: StoreMachine, lost: Losses, gone: int
     ) -> None:
         """Check that no shard reported as lost is still intact in a live group.
@@ -106,14 +106,14 @@ class _WatchedAbandoner(AbandonProcedure):
         A shard that is reported as lost is discarded. That is a violation if a live group serves it
         and, since then, it has been assigned only to that group or to the lost one.
         """
-        served = [shard for shard in lost.lost if machine.record(shard).phase in SERVES]
+        served = [shard for shard in lost.lost if machine.record(shard).phase in SERVING_PHASES]
         if not served:
             return
-        numbers = range(machine.number, view.config.number + 1)
+        numbers = range(machine.config_number, view.config.number + 1)
         later = [await client.config(ConfigNumber(number)) for number in numbers]
         for shard in served:
             if {config.shards[shard] for config in later} <= {machine.gid, gone}:
-                self.cluster.observer.broke(
+                self.cluster.observer.fail(
                     "C8", f"shard {shard} was reported as lost, but group {machine.gid} serves it"
                 )
 
@@ -139,7 +139,7 @@ class QuorumLossRun:
             heal=HealPolicy(heal=False, uneven_seconds=1e9),
         )
         self._cluster.oracle.values_are_unique = True
-        self._longest = self._cluster.raft.election_seconds_max
+        self._election_max = self._cluster.raft.election_seconds_max
         self._gid = self._rng.choice(self._cluster.gids)
         self.history = History()
 
@@ -154,45 +154,45 @@ class QuorumLossRun:
 
     async def _play(self) -> Outcome:
         config, cluster, chance = self._config, self._cluster, self._chance
-        self.observer.tell(f"faults {' '.join(self.faults)}")
+        self.observer.trace(f"faults {' '.join(self.faults)}")
         await cluster.start()
         pairs = [cluster.client() for _ in range(config.workload.clients)]
         _, admin = cluster.client()
         await admin.join([cluster.joining(gid) for gid in cluster.gids])
         clerks = [clerk for clerk, _ in pairs]
         # Avoid multi-group transactions, which may be partially lost, as `recover plan` warns.
-        asked = replace(config.workload, apart=0)
-        workload = Workload(clerks, chance.rng("workload"), asked, self.history, cluster.oracle)
+        mix = replace(config.workload, cross_shard_pairs=0)
+        workload = Workload(clerks, chance.rng("workload"), mix, self.history, cluster.oracle)
         operator = Operator(cluster, admin, [*self.faults, "changes"], chance.rng("changes"))
         nemesis = Nemesis(
             cluster, list(self.faults), chance.rng("faults"), pause_max=1.5,
-            election_seconds=self._longest, acknowledged=lambda: 1,
+            election_seconds=self._election_max, acknowledged=lambda: 1,
         )  # fmt: skip
-        asking = asyncio.ensure_future(workload.run())
-        striking = asyncio.ensure_future(nemesis.strike(config.seconds))
-        changing = asyncio.ensure_future(operator.change(config.seconds, CHANGES_SECONDS))
+        clients = asyncio.ensure_future(workload.run())
+        injecting = asyncio.ensure_future(nemesis.inject(config.seconds))
+        changing = asyncio.ensure_future(operator.make_changes(config.seconds, CHANGES_SECONDS))
         recovering = asyncio.ensure_future(self._lose_and_recover(admin))
-        await asyncio.gather(striking, changing)
+        await asyncio.gather(injecting, changing)
         await nemesis.heal()  # recovery needs the nodes that faults have stopped
         await recovering
         workload.stop()
-        await asking
-        rest = ConvergenceChecker(
+        await clients
+        checker = ConvergenceChecker(
             cluster, admin, workload,
-            election_seconds=self._longest, clients=config.workload.clients,
+            election_seconds=self._election_max, clients=config.workload.clients,
         )  # fmt: skip
-        rest_seconds = await rest.come(cluster.compaction)
-        await rest.stay_quiet(cluster.raft)
-        await self._judge(workload, rest)
-        configs = (await rest.newest()).number
+        rest_seconds = await checker.wait_converged(cluster.compaction)
+        await checker.check_idle(cluster.raft)
+        await self._check_history(workload, checker)
+        configs = (await checker.latest_config()).number
         for clerk, controller in pairs:
             await clerk.close()
             await controller.close()
         outcome = outcome_of(
-            cluster, self.history, (*self.faults, EXTINCT if self._whole else BEREFT), "custom",
-            rest_seconds=rest_seconds, configs=configs, crashes=nemesis.crashes,
+            cluster, self.history, (*self.faults, GROUP_LOSS if self._whole else QUORUM_LOSS),
+            "custom", rest_seconds=rest_seconds, configs=configs, crashes=nemesis.crashes,
         )  # fmt: skip
-        await check_clean_shutdown(cluster, self._longest)
+        await check_clean_shutdown(cluster, self._election_max)
         self.observer.finish()
         return outcome
 
@@ -200,15 +200,15 @@ class QuorumLossRun:
 
     async def _lose_and_recover(self, admin: ControllerClient) -> None:
         await asyncio.sleep(self._rng.uniform(0.2, 0.6) * self._config.seconds)
-        await self._lose()
+        await self._destroy_replicas()
         if self._whole:
-            await self._give_up(admin)
+            await self._abandon(admin)
         else:
-            await self._go_on(admin)
-        await asyncio.sleep(STRIKES_SECONDS)
-        await self._revive()
+            await self._recover(admin)
+        await asyncio.sleep(CRASH_SECONDS)
+        await self._restart_nodes()
 
-    async def _lose(self) -> None:
+    async def _destroy_replicas(self) -> None:
         """Destroy all replicas, or all but one, which may first be partitioned so that it lags."""
         cluster, gid, rng = self._cluster, self._gid, self._rng
         held = [cluster.nodes[name] for name in cluster.placement[gid]]
@@ -218,7 +218,7 @@ class QuorumLossRun:
         if survivor is not leader and rng.random() < 0.85:
             for node in others:
                 cluster.network.partition([survivor.address], [node.address])
-            await asyncio.sleep(rng.uniform(0.0, BEHIND_SECONDS))
+            await asyncio.sleep(rng.uniform(0.0, LAG_SECONDS))
         cluster.watchers[gid].superseded = True
         for node in held:
             if node is not survivor or self._whole:
@@ -227,7 +227,7 @@ class QuorumLossRun:
             cluster.network.reconnect(survivor.address, node.address)
             cluster.network.reconnect(node.address, survivor.address)
         if self._whole:
-            cluster.oracle.memory.gone(gid)
+            cluster.oracle.recovery.on_group_lost(gid)
 
     def _destroy(self, node: SimNode) -> None:
         node.crash()
@@ -239,110 +239,112 @@ class QuorumLossRun:
     def _recoverer(self, name: str) -> Recoverer:
         """Create an operator process for `ctl recover`."""
         transport = self._cluster.network.transport(Address(name))
-        return Recoverer(transport, self._addresses, self._chance.rng(name), self._tell)
+        return Recoverer(transport, self._addresses, self._chance.rng(name), self._trace)
 
     def _abandoner(self, name: str) -> AbandonProcedure:
         """Create an operator process for `ctl abandon`."""
         cluster = self._cluster
         transport = cluster.network.transport(Address(name))
-        made = _WatchedAbandoner(transport, self._addresses, self._tell)
-        made.memory, made.cluster = cluster.oracle.memory, cluster
+        made = _WatchedAbandoner(transport, self._addresses, self._trace)
+        made.recovery, made.cluster = cluster.oracle.recovery, cluster
         return made
 
     @property
     def _addresses(self) -> dict[str, str]:
         return {name: str(node.address) for name, node in self._cluster.nodes.items()}
 
-    def _tell(self, line: str) -> None:
-        self.observer.tell(f"operator: {line}")
+    def _trace(self, line: str) -> None:
+        self.observer.trace(f"operator: {line}")
 
-    async def _go_on(self, admin: ControllerClient) -> None:
+    async def _recover(self, admin: ControllerClient) -> None:
         cluster, gid, rng = self._cluster, self._gid, self._rng
         before, number = cluster.uuids[gid], 0
-        ends = asyncio.get_running_loop().time() + RECOVERED_SECONDS
+        deadline = asyncio.get_running_loop().time() + RECOVERED_SECONDS
         while True:
             number += 1
             recoverer = self._recoverer(f"recoverer{number}")
-            patience = rng.uniform(0.0, 0.3) if rng.random() < 0.3 else COMMAND_SECONDS
+            timeout = rng.uniform(0.0, 0.3) if rng.random() < 0.3 else COMMAND_SECONDS
             try:
                 if cluster.uuids[gid] == before:
-                    await self._look(recoverer, admin, before)
+                    await self._wait_for_stable_plan(recoverer, admin, before)
                 if rng.random() < 0.3:
                     asyncio.get_running_loop().call_later(
-                        rng.uniform(0.0, STRIKES_SECONDS), self._strike
+                        rng.uniform(0.0, CRASH_SECONDS), self._crash_survivor
                     )
                 now = asyncio.get_running_loop().time()
-                async with asyncio.timeout(patience):
+                async with asyncio.timeout(timeout):
                     await recoverer.apply(admin, gid, deadline=now + COMMAND_SECONDS)
                 break
             except TimeoutError:
                 self.observer.probe("recovery died half-way")
             except (ShardKVError, ShardCtrlerError, RpcError, BadAdmin) as error:
-                self._tell(f"{type(error).__name__}: {error}")
+                self._trace(f"{type(error).__name__}: {error}")
                 if cluster.uuids[gid] != before and isinstance(error, RecoveryRefused):
                     # the group is live, because the crashed command had already re-created it
                     break
-            await self._revive()
-            self._not_for_ever(ends)
+            await self._restart_nodes()
+            self._check_deadline(deadline)
         self.observer.probe("group went on from a survivor")
-        await self._grow(ends)
+        await self._grow(deadline)
 
-    async def _look(self, recoverer: Recoverer, admin: ControllerClient, before: GroupUuid) -> None:
+    async def _wait_for_stable_plan(
+        self, recoverer: Recoverer, admin: ControllerClient, before: GroupUuid
+    ) -> None:
         """Read the plan until two consecutive readings agree and have no uncertain shards.
 
         Return early if the group's UUID is no longer `before`, which means that a crashed command
         re-created the group after all.
         """
         cluster, gid = self._cluster, self._gid
-        said: Any = None
-        ends = asyncio.get_running_loop().time() + RECOVERED_SECONDS
+        previous: Any = None
+        deadline = asyncio.get_running_loop().time() + RECOVERED_SECONDS
         while True:
             view = await admin.newest(timeout=5.0)
             found = await recoverer.plan(gid, view.directory.groups[gid])
-            outcomes = await recoverer.forgotten(admin, view, found)
-            if outcomes is not None and not outcomes.unsure and outcomes == said:
+            outcomes = await recoverer.predict_lost_shards(admin, view, found)
+            if outcomes is not None and not outcomes.unsure and outcomes == previous:
                 break
-            said = outcomes
-            await self._revive()
-            await asyncio.sleep(SETTLES_SECONDS)
+            previous = outcomes
+            await self._restart_nodes()
+            await asyncio.sleep(REPLAN_SECONDS)
             if cluster.uuids[gid] != before:
                 return
-            self._not_for_ever(ends)
-        cluster.oracle.memory.announced = dict.fromkeys(one.shard for one in outcomes.emptied)
+            self._check_deadline(deadline)
+        cluster.oracle.recovery.announced = dict.fromkeys(one.shard for one in outcomes.emptied)
         if outcomes.at_config < outcomes.newest:
             self.observer.probe("survivor was configurations behind")
 
-    def _strike(self) -> None:
+    def _crash_survivor(self) -> None:
         """Crash the survivor during the recovery."""
         for name in self._cluster.placement[self._gid]:
             self._cluster.nodes[name].crash()
 
-    async def _revive(self) -> None:
+    async def _restart_nodes(self) -> None:
         for node in list(self._cluster.nodes.values()):
             if not node.alive and not node.condemned:
                 await node.start()
 
-    async def _grow(self, ends: float) -> None:
+    async def _grow(self, deadline: float) -> None:
         """Add two new nodes to replace the lost replicas."""
         cluster, gid = self._cluster, self._gid
         survivors = [n for n in cluster.placement[gid] if not cluster.nodes[n].condemned]
         new = [str((await cluster.add_node()).name) for _ in range(2)]
         for number in range(1000):
-            await self._revive()
+            await self._restart_nodes()
             recoverer = self._recoverer(f"grower{number}")
             now = asyncio.get_running_loop().time()
             try:
-                await recoverer.grow(gid, [*survivors, *new], deadline=now + COMMAND_SECONDS)
+                await recoverer.add_voters(gid, [*survivors, *new], deadline=now + COMMAND_SECONDS)
             except (ShardKVError, ShardCtrlerError, RpcError, BadAdmin) as error:
-                self._tell(f"{type(error).__name__}: {error}")
+                self._trace(f"{type(error).__name__}: {error}")
                 await asyncio.sleep(0.5)
             else:
                 return
-            self._not_for_ever(ends)
+            self._check_deadline(deadline)
 
-    async def _give_up(self, admin: ControllerClient) -> None:
+    async def _abandon(self, admin: ControllerClient) -> None:
         gid, number = self._gid, 0
-        ends = asyncio.get_running_loop().time() + RECOVERED_SECONDS
+        deadline = asyncio.get_running_loop().time() + RECOVERED_SECONDS
         while True:
             number += 1
             now = asyncio.get_running_loop().time()
@@ -352,37 +354,37 @@ class QuorumLossRun:
                 )
                 break
             except (ShardKVError, ShardCtrlerError, RpcError, BadAdmin) as error:
-                self._tell(f"{type(error).__name__}: {error}")
+                self._trace(f"{type(error).__name__}: {error}")
                 if "has no record of group" in str(error):
                     # it is already abandoned, and the groups that waited for it are proceeding
                     break
                 if "the last one" in str(error):
-                    await self._let_another_join(admin)
+                    await self._join_other_group(admin)
             await asyncio.sleep(0.5)
-            self._not_for_ever(ends)
+            self._check_deadline(deadline)
         del self._cluster.placement[gid]
         self.observer.probe("group given up")
 
-    async def _let_another_join(self, admin: ControllerClient) -> None:
+    async def _join_other_group(self, admin: ControllerClient) -> None:
         """Join another group to take over the shards, because all others have left."""
         other = next(gid for gid in self._cluster.gids if gid != self._gid)
         try:
             await admin.join([self._cluster.joining(other)], timeout=5.0)
         except ShardCtrlerError as error:
-            self._tell(f"{type(error).__name__}: {error}")
+            self._trace(f"{type(error).__name__}: {error}")
 
-    def _not_for_ever(self, ends: float) -> None:
-        if asyncio.get_running_loop().time() > ends:
+    def _check_deadline(self, deadline: float) -> None:
+        if asyncio.get_running_loop().time() > deadline:
             raise InvariantBroken("L4", f"group {self._gid} was not recovered in time")
 
     # Checks
 
-    async def _judge(self, workload: Workload, rest: ConvergenceChecker) -> None:
+    async def _check_history(self, workload: Workload, checker: ConvergenceChecker) -> None:
         oracle = self._cluster.oracle
-        operations = oracle.memory.left(self.history.operations)
-        with c1():
+        operations = oracle.recovery.without_lost(self.history.operations)
+        with reported_as_c1():
             for key in workload.keys:
-                last = await workload.ask(0, Kind.GET, key, None, rest.answer_seconds)
+                last = await workload.execute(0, Kind.GET, key, None, checker.answer_seconds)
                 if not last.happened:
                     raise InvariantBroken(
                         "L2", f"the cluster does not respond after healing: {last}"

@@ -15,7 +15,7 @@ from raft.ports import Reader
 from raft.types import GroupId, Index, Term
 from shardctrler.types import ShardId
 from shardkv.protocol.commands import IdempotencyKey
-from shardkv.statemachine.rows import DATA, decode_row, prefix_of
+from shardkv.statemachine.rows import DATA, copy_prefix, decode_row
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer
 from simulator.history import Operation
@@ -38,15 +38,15 @@ class KeyTimeline:
     """The canonical history of one key."""
 
     states: list[State] = field(default_factory=lambda: [State(None, 0, 0.0)])
-    told: int = 0
+    observed: int = 0
     """The index of the newest state that any client has observed."""
     batched: dict[int, tuple[tuple[bytes, int], ...]] = field(default_factory=dict)
     """For each state that a batch produced, all (key, state index) pairs of that batch."""
     origins: list[Origin | None] = field(default_factory=lambda: [None])
     """The log entry that produced each state."""
-    cut: tuple[float, int] = (-1.0, 0)
+    rollback: tuple[float, int] = (-1.0, 0)
     """The time of the last rollback, and the newest state that clients had observed after it."""
-    given: dict[int, bytes | None] = field(default_factory=dict)
+    versions: dict[int, bytes | None] = field(default_factory=dict)
     """The value of every version ever assigned, including those of lost states."""
 
 
@@ -68,7 +68,7 @@ class OracleState:
     groups: dict[GroupId, TrackedGroup]
     serving: list[GroupId | None]
     answers: dict[tuple[int, int, int], tuple[Answer, GroupId, Term, Index]]
-    by_name: dict[tuple[int, IdempotencyKey], tuple[Answer, GroupId, Index]]
+    by_token: dict[tuple[int, IdempotencyKey], tuple[Answer, GroupId, Index]]
     keys: dict[bytes, KeyTimeline]
     effects: dict[tuple[bytes, bytes], int]
 
@@ -99,13 +99,17 @@ class RecoveryOracle:
         self.announced: dict[ShardId, None] = {}
         self.lost: dict[bytes, tuple[float, float]] = {}
         """For each key, the time interval in which the results that clients saw may be lost."""
-        self._values: dict[tuple[bytes, bytes | None], None] = {}  # the values of lost writes
-        self._open: dict[ShardId, tuple[GroupId, Index]] = {}  # rolled back, but not yet compared
+        self._lost_values: dict[tuple[bytes, bytes | None], None] = {}  # the values of lost writes
+        self._unchecked: dict[
+            ShardId, tuple[GroupId, Index]
+        ] = {}  # rolled back, but not yet compared
         # the group and entry that took over each shard
         self._taken: dict[ShardId, tuple[GroupId, Index]] = {}
-        self._kept: dict[GroupId, Index] = {}  # the last log index of each group's survivor
+        self._survivor_last: dict[
+            GroupId, Index
+        ] = {}  # the last log index of each group's survivor
 
-    def recall(self, gid: GroupId, agreed: Index, end: Index) -> None:
+    def roll_back(self, gid: GroupId, agreed: Index, end: Index) -> None:
         """Roll back the oracle because group `gid` is recovered from a survivor.
 
         Args:
@@ -118,115 +122,123 @@ class RecoveryOracle:
         group.answers = {at: it for at, it in group.answers.items() if at[0] <= agreed}
         group.at = min(group.at, (int(agreed), 2**62))
         group.number = 0
-        self._kept[gid] = end
+        self._survivor_last[gid] = end
         for number, owner in enumerate(oracle.serving):
             shard = ShardId(number)
             if owner == gid:
                 # Writes from before the shard left and returned came back with the shard transfer.
                 by, taken = self._taken.get(shard, (gid, Index(0)))
-                self._lose(shard, gid, max(agreed, taken) if by == gid else agreed)
+                self._roll_back_shard(shard, gid, max(agreed, taken) if by == gid else agreed)
             if owner in (None, gid):
                 oracle.serving[number] = None
-                self._open[shard] = (gid, agreed)
+                self._unchecked[shard] = (gid, agreed)
 
-    def _lose(self, shard: ShardId, gid: GroupId, agreed: Index) -> None:
+    def _roll_back_shard(self, shard: ShardId, gid: GroupId, agreed: Index) -> None:
         """Discard what group `gid` did to a shard in entries after `agreed`."""
         oracle = self._oracle
         for request, (_, by, _, index) in list(oracle.answers.items()):
             if by == gid and index > agreed and request[0] == shard:
                 del oracle.answers[request]
-        for named, (_, by, index) in list(oracle.by_name.items()):
+        for named, (_, by, index) in list(oracle.by_token.items()):
             if by == gid and index > agreed and named[0] == shard:
-                del oracle.by_name[named]
+                del oracle.by_token[named]
         for name, key in oracle.keys.items():
             if self._shard_of(name) == shard:
-                self._forget(name, key, lambda origin: origin[0] == gid and origin[1] > agreed)
+                self._drop_lost_states(
+                    name, key, lambda origin: origin[0] == gid and origin[1] > agreed
+                )
 
-    def gone(self, gid: GroupId) -> None:
+    def on_group_lost(self, gid: GroupId) -> None:
         """Record that group `gid` has lost all replicas and will be abandoned (`ctl abandon`).
 
         A shard stays with any group that holds all of it, without the lost group's later writes.
         The other shards restart empty.
         """
-        self.recall(gid, Index(0), Index(0))
+        self.roll_back(gid, Index(0), Index(0))
 
-    def _forget(self, name: bytes, key: KeyTimeline, is_lost: Callable[[Origin], bool]) -> None:
+    def _drop_lost_states(
+        self, name: bytes, key: KeyTimeline, is_lost: Callable[[Origin], bool]
+    ) -> None:
         """Drop a key's newest states for as long as the entries that produced them are lost."""
         oracle, since, before = self._oracle, self._oracle.now(), len(key.states)
         while (origin := key.origins[-1]) is not None and is_lost(origin):
             since = key.states.pop().since
             key.origins.pop()
         left = len(key.states)
-        key.told = min(key.told, left - 1)
-        key.cut = (oracle.now(), key.told)
+        key.observed = min(key.observed, left - 1)
+        key.rollback = (oracle.now(), key.observed)
         if left < before:
-            self._note(name, since)
+            self._record_loss(name, since)
         key.batched = {at: its for at, its in key.batched.items() if at < left}
         for named, at in list(oracle.effects.items()):
             if named[0] == name and at >= left:
                 del oracle.effects[named]
-                self._values[named] = None
+                self._lost_values[named] = None
                 oracle.observer.probe("acknowledged write lost with a majority")
 
-    def _note(self, name: bytes, since: float) -> None:
+    def _record_loss(self, name: bytes, since: float) -> None:
         earliest = min(since, self.lost.get(name, (since, 0.0))[0])
         self.lost[name] = (earliest, self._oracle.now())
 
-    def compare(self, machine: StoreMachine, index: Index, shard: ShardId, rows: Reader) -> None:
+    def check_takeover(
+        self, machine: StoreMachine, index: Index, shard: ShardId, rows: Reader
+    ) -> None:
         """Check the data of a shard that a group takes over at `index`.
 
         The check applies to the first takeover after a rollback, and to shards that the plan
         announced. The data must equal the oracle's, except that an announced shard may be empty.
         """
         self._taken[shard] = (machine.gid, index)
-        if shard not in self._open and shard not in self.announced:
+        if shard not in self._unchecked and shard not in self.announced:
             return
-        lost = self._open.pop(shard, None)
+        lost = self._unchecked.pop(shard, None)
         oracle = self._oracle
-        prefix = prefix_of(shard, machine.record(shard).generation) + DATA
+        prefix = copy_prefix(shard, machine.record(shard).generation) + DATA
         found: dict[bytes, tuple[bytes | None, int]] = {}
         for name in [name for name in oracle.keys if self._shard_of(name) == shard]:
             row = rows.get(prefix + name)
             value, version = (None, 0) if row is None else decode_row(prefix + name, row)
             found[name] = (value, version)
-        if shard in self.announced and all(stands == (None, 0) for stands in found.values()):
-            self._start_over(shard, found)
+        if shard in self.announced and all(state == (None, 0) for state in found.values()):
+            self._reset_shard(shard, found)
             return
-        if lost is not None and any(stands != self._last(name) for name, stands in found.items()):
+        if lost is not None and any(
+            state != self._last_state(name) for name, state in found.items()
+        ):
             # The shard was migrating, and the destination had not yet received all of it.
-            self._lose(shard, *lost)
-        for name, stands in found.items():
-            if stands != self._last(name):
-                oracle.observer.broke(
+            self._roll_back_shard(shard, *lost)
+        for name, state in found.items():
+            if state != self._last_state(name):
+                oracle.observer.fail(
                     "C8",
                     f"group {machine.gid} took over shard {shard} after a recovery with "
-                    f"{stands} at {name!r}, but the recovery plan implies {self._last(name)}",
+                    f"{state} at {name!r}, but the recovery plan implies {self._last_state(name)}",
                 )
 
-    def _last(self, name: bytes) -> tuple[bytes | None, int]:
+    def _last_state(self, name: bytes) -> tuple[bytes | None, int]:
         last = self._oracle.keys[name].states[-1]
         return last.value, last.version
 
-    def _start_over(self, shard: ShardId, names: Iterable[bytes]) -> None:
+    def _reset_shard(self, shard: ShardId, names: Iterable[bytes]) -> None:
         oracle = self._oracle
         del self.announced[shard]
         for name in names:
             key = oracle.keys[name]
             if len(key.states) > 1:
-                self._forget(name, key, lambda origin: True)
-                self._note(name, 0.0)
+                self._drop_lost_states(name, key, lambda origin: True)
+                self._record_loss(name, 0.0)
         for request in [request for request in oracle.answers if request[0] == shard]:
             del oracle.answers[request]
-        for named in [named for named in oracle.by_name if named[0] == shard]:
-            del oracle.by_name[named]
+        for named in [named for named in oracle.by_token if named[0] == shard]:
+            del oracle.by_token[named]
         oracle.observer.probe("shard begun anew, as the plan said")
 
-    def may_be_done_after_all(self, gid: GroupId, index: Index) -> bool:
+    def is_survivor_entry(self, gid: GroupId, index: Index) -> bool:
         """Return whether an entry may come from a survivor's log, in place of a lost entry.
 
         If so, a client may have been told that the write failed, based on the lost entry.
         """
-        return index <= self._kept.get(gid, 0)
+        return index <= self._survivor_last.get(gid, 0)
 
     def lost_since(self, key: bytes, began: float) -> bool:
         """Return whether any write to a key has been lost since `began`."""
@@ -237,7 +249,7 @@ class RecoveryOracle:
         since, until = self.lost.get(operation.key, (0.0, -1.0))
         return operation.began <= until and operation.ended >= since
 
-    def left(self, operations: Iterable[Operation]) -> list[Operation]:
+    def without_lost(self, operations: Iterable[Operation]) -> list[Operation]:
         """Return the history without lost operations, for the black-box checkers.
 
         A write that may be lost gets an unknown outcome. A read that may have seen a lost state was
@@ -247,6 +259,6 @@ class RecoveryOracle:
         for one in operations:
             if not self.is_lost(one):
                 kept.append(one)
-            elif one.writes and one.happened is not False:
+            elif one.is_write and one.happened is not False:
                 kept.append(replace(one, happened=None, ended=inf))
         return kept

@@ -17,35 +17,35 @@ from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer, Code
 from simulator.observer import Observer
 
-_ELSEWHERE = (Code.WRONG_GROUP, Code.NOT_READY)
+_REDIRECTS = (Code.WRONG_GROUP, Code.NOT_READY)
 
 
 @contextmanager
 def checking_rejections(observer: Observer) -> Iterator[None]:
     """Check the groups' responses to clients for the duration of a run."""
-    usual = GroupServer.answer
-    GroupServer.answer = _watched(observer, usual)  # type: ignore[method-assign]
+    original = GroupServer.handle_frame
+    GroupServer.handle_frame = _with_check(observer, original)  # type: ignore[method-assign]
     try:
         yield
     finally:
-        GroupServer.answer = usual  # type: ignore[method-assign]
+        GroupServer.handle_frame = original  # type: ignore[method-assign]
 
 
-def _watched(
-    observer: Observer, usual: Callable[..., Coroutine[Any, Any, Reply]]
+def _with_check(
+    observer: Observer, original: Callable[..., Coroutine[Any, Any, Reply]]
 ) -> Callable[..., Coroutine[Any, Any, Reply]]:
     async def answer(server: GroupServer, frame: Frame, *, is_full: bool) -> Reply:
         machine = server.machine
-        number = machine.number
+        number = machine.config_number
         shards = [_shard_of(server, operation) for operation in frame.operations]
         served = {shard for shard in shards if _serves(machine, shard)}
-        reply = await usual(server, frame, is_full=is_full)
-        if machine.number != number:
+        reply = await original(server, frame, is_full=is_full)
+        if machine.config_number != number:
             return reply
         for shard, operation, result in zip(shards, frame.operations, reply.results, strict=False):
-            sent_away = isinstance(result, Answer) and result.code in _ELSEWHERE
-            if sent_away and shard in served and _serves(machine, shard):
-                observer.broke(
+            redirected = isinstance(result, Answer) and result.code in _REDIRECTS
+            if redirected and shard in served and _serves(machine, shard):
+                observer.fail(
                     "S11",
                     f"group {server.gid}: {operation} was rejected with {result} before being "
                     f"proposed, but the group serves shard {shard}",

@@ -16,7 +16,7 @@ from simulator.cluster import SimCluster
 READ_SECONDS: Final = 60.0
 
 
-async def compared(cluster: SimCluster, gid: GroupId, by: str = "judge") -> Comparison:
+async def run_verifier(cluster: SimCluster, gid: GroupId, by: str = "judge") -> Comparison:
     """Compare a group's replicas. The result has `trouble` set if, for example, no leader exists.
 
     Args:
@@ -38,13 +38,13 @@ async def compared(cluster: SimCluster, gid: GroupId, by: str = "judge") -> Comp
 
 async def compare_replicas(cluster: SimCluster, gid: GroupId) -> bool:
     """Report R6 if a replica differs, and return whether any replicas were compared."""
-    found = await compared(cluster, gid)
+    found = await run_verifier(cluster, gid)
     verdict = found.verdict
-    if verdict.odd or verdict.undecided:
-        names = [one.node for one in verdict.odd] or list(found.held)
-        cluster.observer.broke(
+    if verdict.divergent or verdict.undecided:
+        names = [one.node for one in verdict.divergent] or list(found.digests)
+        cluster.observer.fail(
             "R6",
-            f"group {gid}: among replicas {list(found.held)}, {names} differ at index "
+            f"group {gid}: among replicas {list(found.digests)}, {names} differ at index "
             f"{found.index}",
         )
-    return len(found.held) > 1
+    return len(found.digests) > 1

@@ -26,39 +26,39 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.loop import VirtualLoop, run
 from raft.types import GroupId
 from simulator.bounds import ResourceBounds
-from simulator.bugs import planted
+from simulator.bugs import injected_bug
 from simulator.cluster import SimCluster
 from simulator.convergence import ConvergenceChecker, answer_seconds, check_clean_shutdown
 from simulator.fault_points import FaultPoints
 from simulator.healing import POLICY, SPARE_SECONDS, Administrators
-from simulator.hinted_runs import AWAY, HintedRun, HintedRunConfig
 from simulator.hinted_runs import FAULTS as HINTED_FAULTS
+from simulator.hinted_runs import HINTED_HANDOFF, HintedRun, HintedRunConfig
 from simulator.history import History, Kind
 from simulator.knobs import Knobs, applied_knobs
 from simulator.linearizability import check_list, check_register
 from simulator.nemesis import (
-    COSTLY,
     COSTLY_FAULTS,
+    COSTLY_RATE,
     FAULTS,
     NAMED_FAULTS,
-    RARE,
     RARE_FAULTS,
-    TIMED,
+    RARE_RATE,
     TIMED_FAULTS,
+    TIMED_RATE,
     Nemesis,
 )
 from simulator.observer import InvariantBroken, Observer
 from simulator.operator import Operator
-from simulator.outcome import Outcome, c1, outcome_of
+from simulator.outcome import Outcome, outcome_of, reported_as_c1
 from simulator.overload import Overload
 from simulator.page.record import RECORDER
 from simulator.pair_linearizability import check_pair
 from simulator.picture import spans
-from simulator.quorum_loss_runs import BEREFT, EXTINCT, QuorumLossConfig, QuorumLossRun
+from simulator.quorum_loss_runs import GROUP_LOSS, QUORUM_LOSS, QuorumLossConfig, QuorumLossRun
 from simulator.swaps import swaps
-from simulator.topology import Topology, custom, drawn, topology
-from simulator.transfers import TransferProcesses, Transfers
-from simulator.ttl_checker import ScenarioTtlWorkload, TimedCluster
+from simulator.topology import Topology, custom_topology, draw_topology, topology
+from simulator.transfers import BankClients, BankWorkload
+from simulator.ttl_checker import ScenarioTtlWorkload, TtlCluster
 from simulator.weaker_reads import WeakerReads
 from simulator.workload import Workload, WorkloadConfig
 
@@ -104,17 +104,17 @@ class ScenarioConfig:
             )
 
 
-def drawn_faults(seed: int | str) -> tuple[str, ...]:
+def draw_faults(seed: int | str) -> tuple[str, ...]:
     """Return a seed's fault types: each with probability 1/2, and always at least one."""
     rng = Chance(seed).rng("swarm")
     drawn = tuple(fault for fault in FAULTS if rng.random() < 0.5) or (rng.choice(FAULTS),)
-    drawn += tuple(fault for fault in RARE_FAULTS if rng.random() < RARE)
-    drawn += tuple(fault for fault in COSTLY_FAULTS if rng.random() < COSTLY)
+    drawn += tuple(fault for fault in RARE_FAULTS if rng.random() < RARE_RATE)
+    drawn += tuple(fault for fault in COSTLY_FAULTS if rng.random() < COSTLY_RATE)
     if set(RARE_FAULTS) & set(drawn):  # the lost data could include a key's TTL
         return drawn
     # a separate stream, so that known seeds draw as before
     clocks = Chance(seed).rng("swarm of clocks")
-    return drawn + tuple(fault for fault in TIMED_FAULTS if clocks.random() < TIMED)
+    return drawn + tuple(fault for fault in TIMED_FAULTS if clocks.random() < TIMED_RATE)
 
 
 class Scenario:
@@ -131,19 +131,19 @@ class Scenario:
         self.history = History()
         self.observer = observer or Observer()
         self._chance = Chance(seed)
-        self.faults = drawn_faults(seed) if config.faults is None else config.faults
+        self.faults = draw_faults(seed) if config.faults is None else config.faults
         self.faults += tuple(kind for kind in config.also if kind not in self.faults)
         self.knobs = config.knobs or Knobs.draw(self._chance.rng("knobs"))
         if config.as_built:
             self.faults = tuple(kind for kind in self.faults if kind not in ("points", "jump"))
             self.knobs = Knobs(raft=self.knobs.raft, compaction=self.knobs.compaction)
         if "newer-snapshot" in self.faults:
-            self.knobs = self.knobs.in_pieces()
-        self.topology = self._topology(config)
+            self.knobs = self.knobs.with_small_chunks()
+        self.topology = self._choose_topology(config)
         self._ruined = "ruin" in self.faults
         self._heals = "death" in self.faults
         is_timed = set(TIMED_FAULTS) & set(self.faults)
-        self._cluster = (TimedCluster if is_timed else SimCluster)(
+        self._cluster = (TtlCluster if is_timed else SimCluster)(
             self._chance,
             nodes=self.topology.nodes,
             groups=len(self.topology.placement) - 1,
@@ -159,18 +159,18 @@ class Scenario:
             self._cluster.controllers = [node.address for node in self._cluster.nodes.values()]
         self._cluster.oracle.values_are_unique = True
         self._cluster.may_be_ruined = self._ruined
-        self._longest = self.knobs.raft.election_seconds_max
+        self._election_max = self.knobs.raft.election_seconds_max
         if "drift" in self.faults:
-            self._let_clocks_drift()
-            self._longest *= 1 + DRIFT_MAX
+            self._skew_clocks()
+            self._election_max *= 1 + DRIFT_MAX
 
-    def _topology(self, config: ScenarioConfig) -> Topology:
+    def _choose_topology(self, config: ScenarioConfig) -> Topology:
         if config.nodes is not None:
-            return custom(config.nodes, config.groups, config.nshards)
+            return custom_topology(config.nodes, config.groups, config.nshards)
         rng = self._chance.rng("topology")
-        return topology(config.topology or drawn(rng), rng)
+        return topology(config.topology or draw_topology(rng), rng)
 
-    def _let_clocks_drift(self) -> None:
+    def _skew_clocks(self) -> None:
         """Make each node's clock run fast or slow for the whole run."""
         loop, rng = asyncio.get_running_loop(), self._chance.rng("clocks")
         assert isinstance(loop, VirtualLoop)
@@ -181,16 +181,16 @@ class Scenario:
         # Install the checkers beneath the fault points, which reject requests without cause.
         swapping = swaps() if "swaps" in self.faults else nullcontext()
         cluster = self._cluster
-        timing = cluster.judge.watching() if isinstance(cluster, TimedCluster) else nullcontext()
+        timing = cluster.checker.watching() if isinstance(cluster, TtlCluster) else nullcontext()
         with applied_knobs(self.knobs), cluster.oracle.watching(), timing, swapping:
             self.points = FaultPoints(self._cluster, self._chance.rng("points"))
             self.points.on = False  # until the cluster is bootstrapped
-            with self.points.put_in() if "points" in self.faults else nullcontext():
+            with self.points.installed() if "points" in self.faults else nullcontext():
                 return await self._play()
 
     async def _play(self) -> Outcome:
         config, cluster, chance = self.config, self._cluster, self._chance
-        self.observer.tell(f"faults {' '.join(self.faults)}")
+        self.observer.trace(f"faults {' '.join(self.faults)}")
         await cluster.start()
         pairs = [cluster.client() for _ in range(config.workload.clients)]
         clerks = [clerk for clerk, _ in pairs]
@@ -202,7 +202,7 @@ class Scenario:
             config.workload,
             self.history,
             cluster.oracle,
-            deadline=self._deadline if "deadlines" in self.faults else None,
+            deadline=self._draw_timeout if "deadlines" in self.faults else None,
         )
         readers = [cluster.client() for _ in range(config.workload.readers)]
         weaker = WeakerReads(
@@ -213,16 +213,17 @@ class Scenario:
             cluster.oracle,
             first_client=len(pairs),
         )
-        tellers = TransferProcesses(cluster, config.workload.tellers)
-        transfers = Transfers(
+        tellers = BankClients(cluster, config.workload.bank_clients)
+        transfers = BankWorkload(
             tellers.clerks, chance.rng("transfers"),
-            pause_max=config.workload.pause_max, heir=tellers.heir, in_time=cluster.oracle.in_time,
+            pause_max=config.workload.pause_max, respawn=tellers.respawn,
+            in_time=cluster.oracle.check_deadline,
         )  # fmt: skip
-        self.history.transactions = transfers.asked
+        self.history.transactions = transfers.transactions
         if tellers.clerks:
-            await transfers.open()
+            await transfers.open_accounts()
         kind = Administrators if self._heals else Operator
-        visit = ScenarioTtlWorkload(cluster, chance) if isinstance(cluster, TimedCluster) else None
+        ttls = ScenarioTtlWorkload(cluster, chance) if isinstance(cluster, TtlCluster) else None
         operator = kind(cluster, admin, list(self.faults), chance.rng("changes"))
         operators = [operator]
         if "two-admins" in self.faults:
@@ -233,75 +234,75 @@ class Scenario:
             list(self.faults),
             chance.rng("faults"),
             pause_max=config.fault_pause_max,
-            election_seconds=self._longest,
+            election_seconds=self._election_max,
             acknowledged=lambda: sum(one.happened is True for one in self.history.operations),
         )
         bounds = ResourceBounds(cluster)
         watching = asyncio.ensure_future(bounds.watch())
         self.points.on = True
         maintaining = asyncio.ensure_future(operator.maintain())
-        asking = asyncio.gather(
-            workload.run(), weaker.run(), transfers.run(), *([] if visit is None else [visit.run()])
+        clients = asyncio.gather(
+            workload.run(), weaker.run(), transfers.run(), *([] if ttls is None else [ttls.run()])
         )
-        striking = asyncio.ensure_future(nemesis.strike(config.seconds))
-        changing = [one.change(config.seconds, config.change_pause_max) for one in operators]
-        await asyncio.gather(striking, *changing)
+        injecting = asyncio.ensure_future(nemesis.inject(config.seconds))
+        changing = [one.make_changes(config.seconds, config.change_pause_max) for one in operators]
+        await asyncio.gather(injecting, *changing)
         workload.stop()
         weaker.stop()
         transfers.stop()
-        if visit is not None:
-            visit.stop()
+        if ttls is not None:
+            ttls.stop()
         self.points.on = False
-        core = self._core()
+        core = self._choose_core()
         operator.lost = set() if core is None else set(cluster.nodes) - core
         await nemesis.heal(core)
-        await asking
-        await operator.done()
+        await clients
+        await operator.wait_for_commands()
         if self._ruined:
-            return await self._end_ruined(workload, nemesis.crashes)
-        if visit is not None:  # wait for keys to expire before the convergence deadlines start
-            await visit.end(answer_seconds(self._longest))
-        rest = ConvergenceChecker(
+            return await self._finish_safety_only(workload, nemesis.crashes)
+        if ttls is not None:  # wait for keys to expire before the convergence deadlines start
+            await ttls.finish(answer_seconds(self._election_max))
+        checker = ConvergenceChecker(
             cluster, admin, workload,
-            election_seconds=self._longest, clients=config.workload.clients,
+            election_seconds=self._election_max, clients=config.workload.clients,
             spare_seconds=SPARE_SECONDS if self._heals else 0.0,
         )  # fmt: skip
-        rest_seconds = await rest.come(self.knobs.compaction)
-        await rest.stay_quiet(self.knobs.raft)
+        rest_seconds = await checker.wait_converged(self.knobs.compaction)
+        await checker.check_idle(self.knobs.raft)
         if "overload" in self.faults:
             overload = Overload(
                 cluster, self.history, chance.rng("overload"),
-                first_client=len(pairs) + len(readers), election_seconds=self._longest,
+                first_client=len(pairs) + len(readers), election_seconds=self._election_max,
             )  # fmt: skip
-            await overload.bear(self.knobs.raft)
+            await overload.run(self.knobs.raft)
         if core is not None:
             outside = [n for n in cluster.nodes.values() if n.name not in core and not n.condemned]
             rng = chance.rng("outsiders")
             if outside and rng.random() < 0.5:
-                await rest.bear_flapping(outside, rng)
+                await checker.check_flapping(outside, rng)
             if outside:
-                await rest.take_back(outside, operator)
+                await checker.check_rejoin(outside, operator)
         maintaining.cancel()
         watching.cancel()
-        await self._judge(workload, rest)
+        await self._check_history(workload, checker)
         if tellers.clerks:
-            await transfers.judge(clerks[0], rest.answer_seconds)
+            await transfers.check(clerks[0], checker.answer_seconds)
         await tellers.close()
-        configs = (await rest.newest()).number
+        configs = (await checker.latest_config()).number
         for clerk, controller in pairs + readers:
             await clerk.close()
             await controller.close()
         outcome = self._outcome(rest_seconds, configs, nemesis.crashes)
-        await check_clean_shutdown(cluster, self._longest)
+        await check_clean_shutdown(cluster, self._election_max)
         self.observer.finish()
         return outcome
 
-    async def _end_ruined(self, workload: Workload, crashes: int) -> Outcome:
+    async def _finish_safety_only(self, workload: Workload, crashes: int) -> Outcome:
         """Finish a run that lost more data than its groups tolerate, checking only safety."""
         for key in workload.keys:
-            await workload.ask(0, Kind.GET, key, None, SHORT_DEADLINE_SECONDS)
+            await workload.execute(0, Kind.GET, key, None, SHORT_DEADLINE_SECONDS)
         operations = self.history.by_key()
-        with c1():
+        with reported_as_c1():
             for key in workload.keys:
                 if key in workload.lists and key in operations:
                     check_list(operations[key], self._cluster.oracle.last_value(key))
@@ -311,12 +312,12 @@ class Scenario:
         self.observer.finish()
         return self._outcome(0.0, 0, crashes)
 
-    def _deadline(self, rng: Random) -> float:
+    def _draw_timeout(self, rng: Random) -> float:
         """Return an operation's timeout, which is sometimes very short."""
-        usual = self.config.workload.timeout
-        return rng.uniform(0.01, SHORT_DEADLINE_SECONDS) if rng.random() < 0.3 else usual
+        default = self.config.workload.timeout
+        return rng.uniform(0.01, SHORT_DEADLINE_SECONDS) if rng.random() < 0.3 else default
 
-    def _core(self) -> set[str] | None:
+    def _choose_core(self) -> set[str] | None:
         """Choose the nodes to heal, or return None for all of them.
 
         The core includes a majority of the voters of every group, including the controller, which
@@ -326,7 +327,7 @@ class Scenario:
         if rng.random() < 0.5:
             return None
         core = {name for name, node in cluster.nodes.items() if not node.condemned}
-        if len(core) < len(cluster.nodes) and not all(map(cluster.settled, cluster.placement)):
+        if len(core) < len(cluster.nodes) and not all(map(cluster.is_settled, cluster.placement)):
             return None  # the replacement of a condemned node is needed
         for victim in rng.sample(sorted(core), min(2, len(core))):
             rest = core - {victim}
@@ -336,11 +337,11 @@ class Scenario:
 
     # Checks
 
-    async def _judge(self, workload: Workload, rest: ConvergenceChecker) -> None:
+    async def _check_history(self, workload: Workload, checker: ConvergenceChecker) -> None:
         oracle, operations = self._cluster.oracle, self.history.by_key()
-        with c1():
+        with reported_as_c1():
             for key in workload.keys:
-                last = await workload.ask(0, Kind.GET, key, None, rest.answer_seconds)
+                last = await workload.execute(0, Kind.GET, key, None, checker.answer_seconds)
                 if not last.happened:
                     raise InvariantBroken(
                         "L2", f"the cluster does not respond after healing: {last}"
@@ -399,30 +400,30 @@ class Played(AssertionError):
         recorder = RECORDER.get()
         if recorder is not None:
             recorder.operations = lambda: spans(run.history.operations, error)
-        told = error.__cause__ if isinstance(error.__cause__, InvariantBroken) else error
-        text = str(told) or repr(told)
+        cause = error.__cause__ if isinstance(error.__cause__, InvariantBroken) else error
+        text = str(cause) or repr(cause)
         self.text = text if self.invariant in text else f"{self.invariant}: {text}"
         self.last = list(run.observer.last)
         self.history = run.history
         super().__init__(self.text)
 
 
-def _run_of(seed: int | str, config: ScenarioConfig, observer: Observer) -> Run:
-    faults = drawn_faults(seed) if config.faults is None else config.faults
+def _create_run(seed: int | str, config: ScenarioConfig, observer: Observer) -> Run:
+    faults = draw_faults(seed) if config.faults is None else config.faults
     kinds = (*faults, *config.also)
-    if AWAY in kinds:
-        away = HintedRunConfig(
+    if HINTED_HANDOFF in kinds:
+        hinted_config = HintedRunConfig(
             seconds=config.seconds,
             clients=config.workload.clients,
             faults=HINTED_FAULTS if config.faults is None else kinds,
         )
-        return HintedRun(seed, away, observer)
-    if BEREFT not in kinds and EXTINCT not in kinds:
+        return HintedRun(seed, hinted_config, observer)
+    if QUORUM_LOSS not in kinds and GROUP_LOSS not in kinds:
         return Scenario(seed, config, observer)
-    bereft = QuorumLossConfig(
-        seconds=config.seconds, whole=EXTINCT in kinds, faults=kinds, workload=config.workload
+    loss_config = QuorumLossConfig(
+        seconds=config.seconds, whole=GROUP_LOSS in kinds, faults=kinds, workload=config.workload
     )
-    return QuorumLossRun(seed, bereft, observer)
+    return QuorumLossRun(seed, loss_config, observer)
 
 
 def play(
@@ -447,7 +448,7 @@ def play(
         assert isinstance(loop, VirtualLoop)
         loops.append(loop)
         observer = Observer(sink, wire=sink is not None)
-        runs.append(_run_of(seed, config or ScenarioConfig(), observer))
+        runs.append(_create_run(seed, config or ScenarioConfig(), observer))
         if recorder is not None:
             recorder.operations = lambda: spans(runs[0].history.operations, None)
         outcome = await runs[0].play()
@@ -459,7 +460,7 @@ def play(
         recorder.begin(0.0)
     bug = None if config is None else config.bug
     try:
-        with planted(bug):
+        with injected_bug(bug):
             outcome = run(main(), seed=seed)
     except Exception as error:
         if recorder is not None and loops:
@@ -467,7 +468,7 @@ def play(
         if not runs:
             raise
         played = Played(error, runs[0])
-        played.add_note(f"replay: {command_of(seed, config or ScenarioConfig())}")
+        played.add_note(f"replay: {replay_command(seed, config or ScenarioConfig())}")
         raise played from error
     if recorder is not None:
         recorder.seconds = outcome.seconds
@@ -475,19 +476,19 @@ def play(
     return outcome, runs[0].history
 
 
-def command_of(seed: int | str, config: ScenarioConfig, *, faults: bool = True) -> str:
+def replay_command(seed: int | str, config: ScenarioConfig, *, faults: bool = True) -> str:
     """Return the command that replays a run."""
-    usual = ScenarioConfig()
+    default = ScenarioConfig()
     words = ["python -m labs simulate", f"--seed {quote(str(seed))}"]
-    if config.seconds != usual.seconds:
+    if config.seconds != default.seconds:
         words.append(f"--seconds {str(config.seconds).removesuffix('.0')}")
     if config.topology is not None:
         words.append(f"--topology {config.topology}")
     if config.nodes is not None:
         words.append(f"--nodes {config.nodes}")
-    if config.groups != usual.groups:
+    if config.groups != default.groups:
         words.append(f"--groups {config.groups}")
-    if config.workload.clients != usual.workload.clients:
+    if config.workload.clients != default.workload.clients:
         words.append(f"--clients {config.workload.clients}")
     if config.faults is not None and faults:
         words.append(f"--faults {','.join(config.faults) or 'none'}")

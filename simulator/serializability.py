@@ -46,7 +46,7 @@ def find_anomaly(steps: Sequence[Step], lists: Mapping[bytes, Sequence[str]]) ->
         for name in elements:
             if name not in known or key not in known[name].appended:
                 return f"{key!r} contains {name}, which no transaction appended to it"
-    done = [step for step in steps if _is_done(step, lists)]
+    done = [step for step in steps if _is_committed(step, lists)]
     for step in done:
         if missing := [key for key in step.appended if step.name not in lists.get(key, ())]:
             return f"{step.name} committed but is missing from {missing}"
@@ -61,7 +61,7 @@ def find_anomaly(steps: Sequence[Step], lists: Mapping[bytes, Sequence[str]]) ->
                 before[step.name].add(elements[length - 1])
             if length < len(elements) and elements[length] != step.name:
                 before[elements[length]].add(step.name)
-    _add_time(done, before)
+    _add_real_time_edges(done, before)
     try:
         TopologicalSorter(before).prepare()
     except CycleError as error:
@@ -69,13 +69,13 @@ def find_anomaly(steps: Sequence[Step], lists: Mapping[bytes, Sequence[str]]) ->
     return ""
 
 
-def _is_done(step: Step, lists: Mapping[bytes, Sequence[str]]) -> bool:
+def _is_committed(step: Step, lists: Mapping[bytes, Sequence[str]]) -> bool:
     if step.ended < inf:
         return True
     return any(step.name in lists.get(key, ()) for key in step.appended)
 
 
-def _add_time(steps: Sequence[Step], before: dict[str, set[str]]) -> None:
+def _add_real_time_edges(steps: Sequence[Step], before: dict[str, set[str]]) -> None:
     """Add real-time edges from each transaction to those that started after it ended.
 
     The end times are linked into one chain, so the number of edges is linear instead of quadratic.

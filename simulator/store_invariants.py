@@ -80,7 +80,7 @@ from shardkv.protocol.commands import (
     Transaction,
 )
 from shardkv.routing import SlotRouting
-from shardkv.statemachine.phases import SERVES, Phase
+from shardkv.statemachine.phases import SERVING_PHASES, Phase
 from shardkv.statemachine.rows import (
     CHANGES,
     DATA,
@@ -88,9 +88,9 @@ from shardkv.statemachine.rows import (
     SESSIONS,
     ShardRecord,
     after_prefix,
+    copy_prefix,
     decode_record,
     decode_row,
-    prefix_of,
     record_shard,
     row_version,
 )
@@ -107,15 +107,15 @@ from simulator.wait_graph import WaitGraph
 DAY_MS: Final = 24 * 3600 * 1000
 """The minimum time for which a shard retains an idempotency key."""
 DEADLINE_TICK_SECONDS: Final = 0.1
-COMMANDS_KEPT: Final = 1024
-_REFUSED_HERE: Final = (Code.WRONG_GROUP, Code.NOT_READY)
-_FORGOTTEN: Final = (
+DECODE_CACHE_SIZE: Final = 1024
+_NOT_SERVED: Final = (Code.WRONG_GROUP, Code.NOT_READY)
+_SESSION_ERRORS: Final = (
     Code.SEQUENCE_STALE, Code.SESSION_EXPIRED, Code.SEQUENCE_OVER_WINDOW, Code.SEQUENCE_REUSED
 )  # fmt: skip
 _FINAL: Final = (Code.OK, Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG)
 
 
-class _Frozen(NamedTuple):
+class _ShardHashes(NamedTuple):
     """The hashes of a shard's data and sessions at the time it was frozen."""
 
     gid: GroupId
@@ -141,7 +141,7 @@ class StoreInvariants:
         *,
         grace: float = 1.0,
     ) -> None:
-        self.hand_overs = 0
+        self.handoffs = 0
         # (key, value written) -> index of the resulting state
         self.effects: dict[tuple[bytes, bytes], int] = {}
         self.observer = observer
@@ -150,33 +150,33 @@ class StoreInvariants:
 
         If False, C3 is checked only through sessions, and responses to clients are not checked.
         """
-        self.on_step: Callable[[str, GroupId], None] = _nobody
+        self.on_step: Callable[[str, GroupId], None] = _ignore_step
         self._term_of = term_of
         self._grace = grace + DEADLINE_TICK_SECONDS
         self.waits = WaitGraph(observer)
         self._groups: dict[GroupId, TrackedGroup] = {}
         self._serving: list[GroupId | None] = [None] * nshards
-        self._taken: list[list[tuple[int, GroupId]]] = [[] for _ in range(nshards)]
-        self._to_come: dict[tuple[GroupId, ShardId], int] = {}
+        self._owners: list[list[tuple[int, GroupId]]] = [[] for _ in range(nshards)]
+        self._pending_owners: dict[tuple[GroupId, ShardId], int] = {}
         """The configuration under which a group took over a shard that it does not serve yet."""
-        self._at_rest: dict[ShardId, _Frozen] = {}  # as of the last freeze
+        self._last_frozen: dict[ShardId, _ShardHashes] = {}  # as of the last freeze
         # by shard, configuration and transfer ID
-        self._frozen: dict[tuple[ShardId, int, int], _Frozen] = {}
+        self._frozen: dict[tuple[ShardId, int, int], _ShardHashes] = {}
         self._counters = [0] * nshards
         self._configs: dict[int, ShardConfig] = {}
         self._answers: dict[tuple[int, int, int], tuple[Answer, GroupId, Term, Index]] = {}
-        self._by_name: dict[tuple[int, IdempotencyKey], tuple[Answer, GroupId, Index]] = {}
+        self._by_token: dict[tuple[int, IdempotencyKey], tuple[Answer, GroupId, Index]] = {}
         # the shard's age when each key was recorded, in ms
-        self._named_at: dict[tuple[int, IdempotencyKey], int] = {}
+        self._token_ages: dict[tuple[int, IdempotencyKey], int] = {}
         self._ages: Counter[int] = Counter()
         self._keys: dict[bytes, KeyTimeline] = {}
-        self._undone: dict[tuple[bytes, bytes], None] = {}
+        self._failed_writes: dict[tuple[bytes, bytes], None] = {}
         self._now = true_clock()
         recalled = OracleState(
             observer=observer, now=self._now, groups=self._groups, serving=self._serving,
-            answers=self._answers, by_name=self._by_name, keys=self._keys, effects=self.effects,
+            answers=self._answers, by_token=self._by_token, keys=self._keys, effects=self.effects,
         )  # fmt: skip
-        self.memory = RecoveryOracle(recalled, SlotRouting(nshards))
+        self.recovery = RecoveryOracle(recalled, SlotRouting(nshards))
         self.transactions = TransactionChecker(observer, self, self._now)
 
     @contextmanager
@@ -191,20 +191,20 @@ class StoreInvariants:
 
     def states(self, key: bytes) -> Sequence[State]:
         """Return a key's states in canonical order. The first is the initial absent state."""
-        return self._key(key).states
+        return self._timeline(key).states
 
     @property
     def histories(self) -> dict[bytes, Sequence[State]]:
         """The states of every key that was ever written or read."""
         return {key: known.states for key, known in self._keys.items()}
 
-    def _key(self, key: bytes) -> KeyTimeline:
+    def _timeline(self, key: bytes) -> KeyTimeline:
         found = self._keys.get(key)
         if found is None:
             found = self._keys[key] = KeyTimeline()
         return found
 
-    def leaving(self) -> int:
+    def count_unserved(self) -> int:
         """Return the number of shards that no group currently serves."""
         return self._serving.count(None)
 
@@ -222,26 +222,26 @@ class StoreInvariants:
         self._counters = list(old._counters)
         self._ages = old._ages.copy()
         for key, timeline in old._keys.items():
-            self._key(key).given.update(timeline.given)
-        for name, (answer, gid, index) in old._by_name.items():
+            self._timeline(key).versions.update(timeline.versions)
+        for name, (answer, gid, index) in old._by_token.items():
             if index <= cut.get(gid, index):
-                self._by_name[name] = (answer, gid, index)
-                self._named_at[name] = old._named_at[name]
+                self._by_token[name] = (answer, gid, index)
+                self._token_ages[name] = old._token_ages[name]
 
-    def restored(self, gid: GroupId, index: Index, config: ShardConfig, rows: Reader) -> None:
+    def on_restored(self, gid: GroupId, index: Index, config: ShardConfig, rows: Reader) -> None:
         """Start checking a group that is restored with `rows`, its state as of entry `index`."""
         self._groups[gid] = TrackedGroup(number=config.number)
         self._configs[config.number] = config
-        self.waits.moved_on(gid, config.number, ())
+        self.waits.update(gid, config.number, ())
         for record_key, raw in rows.range(*RECORDS):
             shard, record = record_shard(record_key), decode_record(record_key, raw)
             if record.phase is not Phase.SERVING:
                 continue
             self._serving[shard] = gid
-            self._taken[shard].append((record.taken, gid))
-            base = prefix_of(shard, record.generation) + DATA
+            self._owners[shard].append((record.taken_in, gid))
+            base = copy_prefix(shard, record.generation) + DATA
             for row_key, row in rows.range(base, after_prefix(base)):
-                self._leads(gid, index, row_key[len(base) :], _read(row_key, row), None)
+                self._add_state(gid, index, row_key[len(base) :], _decode_state(row_key, row), None)
 
     # Applied commands
 
@@ -252,16 +252,16 @@ class StoreInvariants:
         at: int,
         command: bytes | Command,
         rows: Rows,
-        carry_out: Callable[[], Answer],
+        execute: Callable[[], Answer],
     ) -> Answer:
         """Apply and check the command at position `at` of the entry at `index`."""
         group = self._groups.get(machine.gid)
         if group is None:
             group = self._groups[machine.gid] = TrackedGroup()
         if (index, at) <= group.at:
-            answer = carry_out()
+            answer = execute()
             if answer != group.answers[index, at]:
-                self.observer.broke(
+                self.observer.fail(
                     "R6",
                     f"group {machine.gid}: entry {index}/{at} returned {answer} on this "
                     f"replica but {group.answers[index, at]} on another",
@@ -276,21 +276,21 @@ class StoreInvariants:
         if isinstance(decoded, (Mutation, Batch)):
             record = machine.record(decoded.shard)
             written = machine.row_keys(decoded.shard, _writes(decoded))
-            stood = [rows.get(key) for key in written]
-            answer = carry_out()
-            stand = [rows.get(key) for key in written]
+            before = [rows.get(key) for key in written]
+            answer = execute()
+            after = [rows.get(key) for key in written]
             group.at = (index, at)
             group.answers[index, at] = answer
             if hinted and isinstance(decoded, Mutation) and answer.code is Code.VERSION_MISMATCH:
                 # A hinted write's condition is more than a version, so W3 checks it, not C12.
                 decoded = decoded._replace(if_version=Version(-1))
-            self._mutated(machine, index, decoded, record, answer, written, stood, stand)
+            self._check_write(machine, index, decoded, record, answer, written, before, after)
             if type(decoded) is Batch:
-                self.waits.moved_on(machine.gid, machine.number, machine.unsettled)
+                self.waits.update(machine.gid, machine.config_number, machine.migrating)
             return answer
         if isinstance(decoded, Commit | Prepare | Finish | Settle | Forget):
-            return self._apply_transaction(machine, group, (index, at), decoded, rows, carry_out)
-        return self._apply_step(machine, group, (index, at), decoded, rows, carry_out)
+            return self._apply_transaction(machine, group, (index, at), decoded, rows, execute)
+        return self._apply_step(machine, group, (index, at), decoded, rows, execute)
 
     def _apply_transaction(
         self,
@@ -299,26 +299,30 @@ class StoreInvariants:
         place: tuple[Index, int],
         command: Transaction,
         rows: Rows,
-        carry_out: Callable[[], Answer],
+        execute: Callable[[], Answer],
     ) -> Answer:
         """Apply a transaction command and pass it to `transaction_checker.py`."""
         row_keys = {
-            key: prefix_of(shard, machine.record(shard).generation) + DATA + key
+            key: copy_prefix(shard, machine.record(shard).generation) + DATA + key
             for shard, keys in self.transactions.keys(command).items()
             for key in keys
         }
-        before = {key: _read(row_key, rows.get(row_key)) for key, row_key in row_keys.items()}
-        answer = carry_out()
-        after = {key: _read(row_key, rows.get(row_key)) for key, row_key in row_keys.items()}
+        before = {
+            key: _decode_state(row_key, rows.get(row_key)) for key, row_key in row_keys.items()
+        }
+        answer = execute()
+        after = {
+            key: _decode_state(row_key, rows.get(row_key)) for key, row_key in row_keys.items()
+        }
         group.at = place
         group.answers[place] = answer
-        self.transactions.applied(machine.gid, place[0], command, answer, before, after)
+        self.transactions.check_applied(machine.gid, place[0], command, answer, before, after)
         return answer
 
     # The interface for the transaction checker; see `transaction_checker.Canonical`
 
     def state_of(self, key: bytes) -> tuple[bytes | None, int]:
-        known = self._key(key).states[-1]
+        known = self._timeline(key).states[-1]
         return known.value, known.version
 
     def serves(self, gid: GroupId, shard: ShardId) -> bool:
@@ -328,12 +332,12 @@ class StoreInvariants:
         known = self._answers.get(request)
         return None if known is None else known[0]
 
-    def answered(
+    def record_answer(
         self, request: tuple[int, int, int], answer: Answer, gid: GroupId, index: Index
     ) -> None:
         self._answers[request] = (answer, gid, self._term_of(gid, index), index)
 
-    def makes(
+    def record_writes(
         self,
         gid: GroupId,
         index: Index,
@@ -345,7 +349,7 @@ class StoreInvariants:
             # The result of an addition does not identify a write, since the same sum can recur.
             is_named = isinstance(write, BatchWrite) and write.op is not Op.DELETE
             named = write.value if is_named and isinstance(write, BatchWrite) else None
-            led.append((write.key, self._leads(gid, index, write.key, (value, version), named)))
+            led.append((write.key, self._add_state(gid, index, write.key, (value, version), named)))
         for key, at in led:
             self._keys[key].batched[at] = tuple(led)
 
@@ -356,53 +360,53 @@ class StoreInvariants:
         place: tuple[Index, int],
         decoded: Command,
         rows: Rows,
-        carry_out: Callable[[], Answer],
+        execute: Callable[[], Answer],
     ) -> Answer:
         """Apply and check a command that is not a client write."""
         index, _ = place
         if isinstance(decoded, DeleteRange):
-            return self._apply_delete_range(machine, group, place, decoded, rows, carry_out)
+            return self._apply_delete_range(machine, group, place, decoded, rows, execute)
         if isinstance(decoded, Expire):
-            return self._apply_expire(machine, group, place, decoded, rows, carry_out)
+            return self._apply_expire(machine, group, place, decoded, rows, execute)
         whole = isinstance(decoded, At | Configure | Abandoned | Raise)
-        shards = machine.facts.records if whole else ()
+        shards = machine.status.records if whole else ()
         record = (
             None
             if isinstance(decoded, At | Configure | Abandoned | Raise)
             else machine.record(decoded.shard)
         )
-        busy = bool(machine.unsettled) if isinstance(decoded, Configure) else False
-        before, was_named = machine.number, machine.is_named
-        answer = carry_out()
+        busy = bool(machine.migrating) if isinstance(decoded, Configure) else False
+        before, was_named = machine.config_number, machine.is_named
+        answer = execute()
         if isinstance(decoded, Freeze | Install | Renew):
             # The checker reads more than the state machine did. If a record is unreadable, the node
             # crashes here, and the next replica to apply the entry becomes the canonical one.
-            self._hashes(machine, decoded.shard, rows)
+            self._hash_shard(machine, decoded.shard, rows)
         group.at = place
         group.answers[place] = answer
         # it has left, and rejects requests for the shards it still holds
         if was_named and not machine.is_named:
             for number in range(machine.nshards):
-                self._serves_no_more(machine.gid, ShardId(number))
+                self._stop_serving(machine.gid, ShardId(number))
         if isinstance(decoded, Configure):
-            self._configured(machine, index, before, busy, shards, answer, rows)
+            self._check_configure(machine, index, before, busy, shards, answer, rows)
             if machine.is_named and not was_named:
-                self._named(machine, rows)
+                self._resume_recovered_group(machine, rows)
         elif isinstance(decoded, Abandoned):
-            self._given_up(machine, shards, rows)
+            self._on_peer_abandoned(machine, shards, rows)
         elif isinstance(decoded, PassTime):
             age = self._ages[decoded.shard] = self._ages[decoded.shard] + decoded.ms
-            for name, given in list(self._named_at.items()):
+            for name, given in list(self._token_ages.items()):
                 if name[0] == decoded.shard and age - given >= DAY_MS:
-                    self._by_name.pop(name, None)  # the shard may have expired the record
-                    del self._named_at[name]
+                    self._by_token.pop(name, None)  # the shard may have expired the record
+                    del self._token_ages[name]
         elif isinstance(decoded, OpenSession):
-            self._opened(machine, decoded, answer)
+            self._check_open_session(machine, decoded, answer)
         elif isinstance(decoded, Chunk | Install | Freeze | Restart | Renew | Drop):
             assert record is not None
-            self._stepped(machine, decoded, record, answer, rows)
+            self._check_step(machine, decoded, record, answer, rows)
         if not isinstance(decoded, OpenSession | Chunk):
-            self.waits.moved_on(machine.gid, machine.number, machine.unsettled)
+            self.waits.update(machine.gid, machine.config_number, machine.migrating)
         return answer
 
     def _apply_delete_range(
@@ -412,37 +416,37 @@ class StoreInvariants:
         place: tuple[Index, int],
         command: DeleteRange,
         rows: Rows,
-        carry_out: Callable[[], Answer],
+        execute: Callable[[], Answer],
     ) -> Answer:
         """Apply one step of a range delete, check it, and record each removed key as a delete."""
         gid, index = machine.gid, place[0]
-        base = prefix_of(command.shard, machine.record(command.shard).generation) + DATA
+        base = copy_prefix(command.shard, machine.record(command.shard).generation) + DATA
         before = [key for key, _ in rows.range(base, after_prefix(base))]
-        answer = carry_out()
+        answer = execute()
         group.at = place
         group.answers[place] = answer
         gone = [key[len(base) :] for key in before if rows.get(key) is None]
         what = f"group {gid}: {command} at index {index}"
         if not self.serves(gid, command.shard):
             if gone and machine.is_named:
-                self.observer.broke("S9", f"{what} deleted keys of a shard that it does not serve")
+                self.observer.fail("S9", f"{what} deleted keys of a shard that it does not serve")
             if machine.is_named or self._serving[command.shard] is not None:
                 return answer
         request = (command.shard, command.session, command.seq)
         first = self.first_answer(request)
         if first is not None:
             if gone:
-                self.observer.broke("C3", f"{what} took effect again")
-            if not (answer == first or answer.code in _FORGOTTEN):
-                self.observer.broke("C5", f"{what} returned {answer}, but originally {first}")
+                self.observer.fail("C3", f"{what} took effect again")
+            if not (answer == first or answer.code in _SESSION_ERRORS):
+                self.observer.fail("C5", f"{what} returned {answer}, but originally {first}")
             return answer
         if len(gone) != (answer.facts[0] if answer.code is Code.OK else 0):
-            self.observer.broke("C4", f"{what} returned {answer}, but deleted {len(gone)} keys")
+            self.observer.fail("C4", f"{what} returned {answer}, but deleted {len(gone)} keys")
         if answer.code is Code.OK:
-            self.answered(request, answer, gid, index)
+            self.record_answer(request, answer, gid, index)
         for key in gone:
-            self.transactions.map.written(key, what)
-            self.makes(gid, index, [(BatchWrite(Op.DELETE, key), (None, 0))])
+            self.transactions.map.check_unlocked(key, what)
+            self.record_writes(gid, index, [(BatchWrite(Op.DELETE, key), (None, 0))])
         return answer
 
     def _apply_expire(
@@ -452,26 +456,26 @@ class StoreInvariants:
         place: tuple[Index, int],
         command: Expire,
         rows: Rows,
-        carry_out: Callable[[], Answer],
+        execute: Callable[[], Answer],
     ) -> Answer:
         """Apply an `Expire` command and record each expired key as a delete.
 
         `ttl_checker.py` checks that the keys were due.
         """
-        prefix = prefix_of(command.shard, machine.record(command.shard).generation)
+        prefix = copy_prefix(command.shard, machine.record(command.shard).generation)
         before = versions_with_ttl(rows, prefix)
-        answer = carry_out()
+        answer = execute()
         group.at = place
         group.answers[place] = answer
         for key, version in before.items():
             row_key = prefix + DATA + key
             if version and rows.get(row_key) is None:
                 ended = BatchWrite(Op.DELETE, key)
-                self.transactions.map.written(key, f"group {machine.gid}: {command}")
-                self._effect(machine.gid, place[0], ended, row_key, None)
+                self.transactions.map.check_unlocked(key, f"group {machine.gid}: {command}")
+                self._record_write(machine.gid, place[0], ended, row_key, None)
         return answer
 
-    def _configured(
+    def _check_configure(
         self,
         machine: "WatchedMachine",
         index: Index,
@@ -482,9 +486,9 @@ class StoreInvariants:
         rows: Reader,
     ) -> None:
         gid = machine.gid
-        if machine.number == before:
-            if machine.facts.records != records:
-                self.observer.broke(
+        if machine.config_number == before:
+            if machine.status.records != records:
+                self.observer.fail(
                     "S7",
                     f"group {gid}: a configuration that was not adopted (result {answer} at "
                     f"index {index}) changed shard records",
@@ -492,81 +496,81 @@ class StoreInvariants:
             return
         config = machine.config
         assert config is not None
-        if not (machine.number == before + 1 and not busy):
-            self.observer.broke(
+        if not (machine.config_number == before + 1 and not busy):
+            self.observer.fail(
                 "S5",
-                f"group {gid} went from configuration {before} to {machine.number}; migrations "
-                f"in progress: {busy}",
+                f"group {gid} went from configuration {before} to {machine.config_number}; "
+                f"migrations in progress: {busy}",
             )
         known = self._configs.setdefault(config.number, config)
         if known != config:
-            self.observer.broke(
+            self.observer.fail(
                 "S6", f"configuration {config.number} differs between groups: {known} and {config}"
             )
         if known is config:
-            self._look_at_history(config)
+            self._check_new_config(config)
         if self._groups[gid].number + 3 <= max(self._configs):
             self.observer.probe("three configurations behind")
         self._groups[gid].number = config.number
-        for (by, shard), taken in list(self._to_come.items()):
-            if by == gid and machine.record(shard).taken != taken:
-                del self._to_come[gid, shard]  # the shard moved on before it was ever served
+        for (by, shard), taken in list(self._pending_owners.items()):
+            if by == gid and machine.record(shard).taken_in != taken:
+                del self._pending_owners[gid, shard]  # the shard moved on before it was ever served
             elif by == gid and machine.serves(shard):
-                self._takes(machine, shard, taken, rows)
+                self._take_over(machine, shard, taken, rows)
         for number, record in enumerate(records):
             shard = ShardId(number)
             after = machine.record(shard)
             if after.phase is record.phase:
                 continue
             if record.phase is Phase.SERVING and config.shards[shard] == gid:
-                self.observer.broke(
+                self.observer.fail(
                     "S11",
                     f"group {gid}: shard {shard} did not change owner but is "
                     f"{after.phase.name} under configuration {config}",
                 )
             if (config.shards[shard] == gid) != (after.phase in (Phase.SERVING, Phase.ARRIVING)):
-                self.observer.broke(
+                self.observer.fail(
                     "S2",
                     f"group {gid}: shard {shard} is {after.phase.name}, which contradicts "
                     f"configuration {config}",
                 )
             if after.phase is Phase.MOVING:
-                self.observer.tell(f"g{gid} moves shard={shard} config={machine.number}")
+                self.observer.trace(f"g{gid} moves shard={shard} config={machine.config_number}")
                 self.on_step("moves", gid)
             elif record.phase is Phase.SERVING:
-                self._freezes(machine, shard, rows)
+                self._on_freeze(machine, shard, rows)
             if after.phase is Phase.SERVING:
-                self._takes(machine, shard, config.number, rows)
+                self._take_over(machine, shard, config.number, rows)
             elif after.phase is Phase.LEAVING:
-                self._gives(machine, shard, record.phase, rows)
+                self._check_outgoing(machine, shard, record.phase, rows)
 
-    def _named(self, machine: "WatchedMachine", rows: Reader) -> None:
+    def _resume_recovered_group(self, machine: "WatchedMachine", rows: Reader) -> None:
         """Mark a recovered group's shards as served, once a configuration includes its new UUID.
 
         No later owner may have any of these shards. Their data must be what the survivor had or
         what other groups have transferred since.
         """
-        for number, record in enumerate(machine.facts.records):
-            if record.phase in SERVES:
-                self._takes(machine, ShardId(number), record.taken, rows)
+        for number, record in enumerate(machine.status.records):
+            if record.phase in SERVING_PHASES:
+                self._take_over(machine, ShardId(number), record.taken_in, rows)
 
-    def _given_up(
+    def _on_peer_abandoned(
         self, machine: "WatchedMachine", records: tuple[ShardRecord, ...], rows: Reader
     ) -> None:
         """Handle migrations that end because the peer group was abandoned."""
         for number, record in enumerate(records):
             shard, after = ShardId(number), machine.record(ShardId(number))
-            if record.phase in SERVES and after.phase not in SERVES:
-                self._serves_no_more(machine.gid, shard)
+            if record.phase in SERVING_PHASES and after.phase not in SERVING_PHASES:
+                self._stop_serving(machine.gid, shard)
             if after.phase is Phase.PARKED and record.phase is not Phase.PARKED:
                 # Its counters are raised above any value that the lost group may have issued.
-                self._at_rest[shard] = self._hashes(machine, shard, rows)
-            elif after.phase in SERVES and record.phase not in SERVES:
-                self._takes(machine, shard, after.number, rows)
+                self._last_frozen[shard] = self._hash_shard(machine, shard, rows)
+            elif after.phase in SERVING_PHASES and record.phase not in SERVING_PHASES:
+                self._take_over(machine, shard, after.number, rows)
 
-    def _look_at_history(self, config: ShardConfig) -> None:
+    def _check_new_config(self, config: ShardConfig) -> None:
         before = self._configs.get(config.number - 1)
-        self.observer.tell(f"config {config.number} shards={list(config.shards)}")
+        self.observer.trace(f"config {config.number} shards={list(config.shards)}")
         if before is None:
             return
         moves = {
@@ -577,9 +581,9 @@ class StoreInvariants:
         if any((other, one) in moves for one, other in moves):
             self.observer.probe("mutual moves")
         if sorted(before.groups) != sorted(config.groups):
-            self._look_at_balance(before, config)
+            self._check_balance(before, config)
 
-    def _look_at_balance(self, before: ShardConfig, config: ShardConfig) -> None:
+    def _check_balance(self, before: ShardConfig, config: ShardConfig) -> None:
         """Check that a join, leave or abandonment rebalances with the fewest moves (S10).
 
         A shard of an abandoned group is attributed to the group that still holds it, if any.
@@ -599,7 +603,7 @@ class StoreInvariants:
         ):
             return  # Shards were placed deliberately, so the join left the other groups alone.
         if max(loads.values()) - min(loads.values()) > 1:
-            self.observer.broke(
+            self.observer.fail(
                 "S10", f"configuration {config.number} is unbalanced; shards per group: {loads}"
             )
         stood = [
@@ -613,37 +617,39 @@ class StoreInvariants:
         )
         moved = sum(a != b for a, b in zip(stood, config.shards, strict=True))
         if moved > fewest:
-            self.observer.broke(
+            self.observer.fail(
                 "S10",
                 f"configuration {config.number} moves {moved} shards, but {fewest} would be enough",
             )
 
-    def _hashes(self, machine: "WatchedMachine", shard: ShardId, rows: Reader) -> _Frozen:
-        prefix = prefix_of(shard, machine.record(shard).generation)
+    def _hash_shard(self, machine: "WatchedMachine", shard: ShardId, rows: Reader) -> _ShardHashes:
+        prefix = copy_prefix(shard, machine.record(shard).generation)
         hashes = {True: blake2b(digest_size=8), False: blake2b(digest_size=8)}
         for key, row in rows.range(prefix, prefix + b"\xff"):
             kind = key[len(prefix) : len(prefix) + 1]
             hash_ = hashes[kind == SESSIONS]
             hash_.update(len(key).to_bytes(4, "big") + key[len(prefix) :])
             hash_.update(len(row).to_bytes(4, "big") + row)
-        return _Frozen(machine.gid, hashes[False].digest(), hashes[True].digest())
+        return _ShardHashes(machine.gid, hashes[False].digest(), hashes[True].digest())
 
-    def _freezes(self, machine: "WatchedMachine", shard: ShardId, rows: Reader) -> None:
-        self.observer.tell(f"g{machine.gid} freezes shard={shard} config={machine.number}")
+    def _on_freeze(self, machine: "WatchedMachine", shard: ShardId, rows: Reader) -> None:
+        self.observer.trace(f"g{machine.gid} freezes shard={shard} config={machine.config_number}")
         self.on_step("freezes", machine.gid)
-        self._serves_no_more(machine.gid, shard)
-        self._at_rest[shard] = self._hashes(machine, shard, rows)
+        self._stop_serving(machine.gid, shard)
+        self._last_frozen[shard] = self._hash_shard(machine, shard, rows)
 
-    def _gives(self, machine: "WatchedMachine", shard: ShardId, was: Phase, rows: Reader) -> None:
-        frozen = self._hashes(machine, shard, rows)
+    def _check_outgoing(
+        self, machine: "WatchedMachine", shard: ShardId, was: Phase, rows: Reader
+    ) -> None:
+        frozen = self._hash_shard(machine, shard, rows)
         if machine.is_named:  # otherwise the transfer must be renewed first
-            self._frozen[shard, machine.number, machine.record(shard).copy_id] = frozen
-        if frozen != self._at_rest[shard]:
-            self.observer.broke(
+            self._frozen[shard, machine.config_number, machine.record(shard).copy_id] = frozen
+        if frozen != self._last_frozen[shard]:
+            self.observer.fail(
                 "S3", f"group {machine.gid}: shard {shard} changed while it was {was.name}"
             )
 
-    def _serves_no_more(self, gid: GroupId, shard: ShardId) -> None:
+    def _stop_serving(self, gid: GroupId, shard: ShardId) -> None:
         """Mark a shard as not served by the group.
 
         A recovered group is not recorded as its server until a configuration includes its new UUID.
@@ -651,40 +657,42 @@ class StoreInvariants:
         if self._serving[shard] == gid:
             self._serving[shard] = None
 
-    def _takes(self, machine: "WatchedMachine", shard: ShardId, number: int, rows: Reader) -> None:
+    def _take_over(
+        self, machine: "WatchedMachine", shard: ShardId, number: int, rows: Reader
+    ) -> None:
         """Record that the group takes over the shard.
 
         A recovered group starts serving it only once a configuration includes its new UUID.
         """
-        gid, taken = machine.gid, self._taken[shard]
+        gid, taken = machine.gid, self._owners[shard]
         if not machine.serves(shard):
             if not taken or number > taken[-1][0]:  # otherwise a later owner already has it
                 taken.append((number, gid))
             if machine.is_named:  # its epoch starts with a future configuration
-                self._to_come[gid, shard] = number
+                self._pending_owners[gid, shard] = number
             return
-        self._to_come.pop((gid, shard), None)
+        self._pending_owners.pop((gid, shard), None)
         owner = self._serving[shard]
         if owner is not None:
-            self.observer.broke("S1", f"groups {owner} and {gid} both serve shard {shard}")
-        self.memory.compare(machine, machine.entry, shard, rows)
+            self.observer.fail("S1", f"groups {owner} and {gid} both serve shard {shard}")
+        self.recovery.check_takeover(machine, machine.entry, shard, rows)
         if taken and taken[-1] == (number, gid):  # the group was recovered and resumes serving
             self._serving[shard] = gid
             return
         if not (not taken or number > taken[-1][0]):
-            self.observer.broke(
+            self.observer.fail(
                 "S2",
                 f"group {gid} took over shard {shard} under configuration {number}, after the "
                 f"owners {taken[-3:]}",
             )
-        self.observer.tell(f"g{gid} serves shard={shard} config={number}")
+        self.observer.trace(f"g{gid} serves shard={shard} config={number}")
         if len(taken) > 1 and taken[-2][1] == gid != taken[-1][1]:
             self.observer.probe("shard moved A to B to A")
         taken.append((number, gid))
         self._serving[shard] = gid
-        self.hand_overs += 1
+        self.handoffs += 1
 
-    def _stepped(
+    def _check_step(
         self,
         machine: "WatchedMachine",
         step: ShardStep,
@@ -699,7 +707,7 @@ class StoreInvariants:
                 self.observer.probe(f"{type(step).__name__.lower()} repeated or late")
             return
         if not (answer.code is Code.OK and step.number == before.number == after.number):
-            self.observer.broke(
+            self.observer.fail(
                 "S7",
                 f"group {gid}: {type(step).__name__} for configuration {step.number} returned "
                 f"{answer} but changed {before} to {after}",
@@ -708,22 +716,22 @@ class StoreInvariants:
             self.on_step("installs", gid)
             frozen = self._frozen.get((shard, step.number, step.copy_id))
             if not (frozen is not None and frozen.gid == before.peer):
-                self.observer.broke(
+                self.observer.fail(
                     "S2",
                     f"group {gid} installed shard {shard} for configuration {step.number} "
                     f"without a matching freeze; found {frozen}",
                 )
-            here = self._hashes(machine, shard, rows)
+            here = self._hash_shard(machine, shard, rows)
             if frozen is not None:
                 text = (
                     f"shard {shard}, configuration {step.number}: group {frozen.gid} froze "
                     "different"
                 )
                 if here.data != frozen.data:
-                    self.observer.broke("S3", f"{text} data than group {gid} installed")
+                    self.observer.fail("S3", f"{text} data than group {gid} installed")
                 if here.sessions != frozen.sessions:
-                    self.observer.broke("S4", f"{text} sessions than group {gid} installed")
-            self._takes(machine, shard, step.number, rows)
+                    self.observer.fail("S4", f"{text} sessions than group {gid} installed")
+            self._take_over(machine, shard, step.number, rows)
             if step.end:
                 self.observer.probe("shard moved while written")
         elif isinstance(step, Chunk):
@@ -731,40 +739,42 @@ class StoreInvariants:
             if after.generation != before.generation:
                 self.observer.probe("staged copy begun again")
         elif isinstance(step, Freeze):
-            self._freezes(machine, shard, rows)
-            self._gives(machine, shard, before.phase, rows)
+            self._on_freeze(machine, shard, rows)
+            self._check_outgoing(machine, shard, before.phase, rows)
         elif isinstance(step, Renew):
             self.observer.probe("hand-over of a recovered group begun anew")
             if not step.arriving:
-                self._serves_no_more(gid, shard)
-                frozen = self._hashes(machine, shard, rows)
+                self._stop_serving(gid, shard)
+                frozen = self._hash_shard(machine, shard, rows)
                 self._frozen[shard, step.number, after.copy_id] = frozen
         elif isinstance(step, Restart):
             self.on_step("restarts", gid)
-            self.observer.tell(f"g{gid} restarts shard={shard} copy={after.copy_id}")
+            self.observer.trace(f"g{gid} restarts shard={shard} copy={after.copy_id}")
             self.observer.probe("copy restarted")
         else:
             self.on_step("drops", gid)
-            taken = self._taken[shard]
+            taken = self._owners[shard]
             if not (bool(taken) and taken[-1][0] >= step.number):
-                self.observer.broke(
+                self.observer.fail(
                     "S8",
                     f"group {gid} dropped shard {shard} for configuration {step.number} before "
                     f"a later owner installed it; owners: {taken}",
                 )
 
-    def _opened(self, machine: "WatchedMachine", opening: OpenSession, answer: Answer) -> None:
+    def _check_open_session(
+        self, machine: "WatchedMachine", opening: OpenSession, answer: Answer
+    ) -> None:
         if answer.code is Code.OK and machine.is_named:
             counter = self._counters[opening.shard]
             if not (answer.facts[0] > counter):
-                self.observer.broke(
+                self.observer.fail(
                     "S4",
                     f"group {machine.gid}: session {answer.facts[0]} of shard {opening.shard} "
                     f"was opened after session {counter}",
                 )
             self._counters[opening.shard] = answer.facts[0]
 
-    def _mutated(
+    def _check_write(
         self,
         machine: "WatchedMachine",
         index: Index,
@@ -778,22 +788,22 @@ class StoreInvariants:
         """Check a client write, given the records at `keys` (one per write) before and after it."""
         gid = machine.gid
         changed = before != after
-        if not machine.is_named and record.phase in SERVES:
+        if not machine.is_named and record.phase in SERVING_PHASES:
             # The survivor's log contains writes that the old quorum accepted. If another group now
             # serves the shard, no client will see their effects here.
             if self._serving[write.shard] is not None:
                 return
-        elif record.phase not in SERVES or self._serving[write.shard] != gid:
-            if not (answer.code in _REFUSED_HERE and not changed):
-                self.observer.broke(
+        elif record.phase not in SERVING_PHASES or self._serving[write.shard] != gid:
+            if not (answer.code in _NOT_SERVED and not changed):
+                self.observer.fail(
                     "S9",
                     f"group {gid}: {write} returned {answer} at index {index}, while shard "
                     f"{write.shard} is {record.phase.name} in that group",
                 )
             self.observer.probe("op refused at apply")
             return
-        if answer.code in _REFUSED_HERE:
-            self.observer.broke(
+        if answer.code in _NOT_SERVED:
+            self.observer.fail(
                 "S11",
                 f"group {gid}: {write} returned {answer} at index {index}, but the group "
                 "serves its shard",
@@ -802,16 +812,14 @@ class StoreInvariants:
         first = self._answers.get(request)
         if first is not None:
             if changed:
-                self.observer.broke(
-                    "C3", f"group {gid}: {write} took effect again at index {index}"
-                )
-            if not (answer == first[0] or answer.code in _FORGOTTEN):
-                self.observer.broke(
+                self.observer.fail("C3", f"group {gid}: {write} took effect again at index {index}")
+            if not (answer == first[0] or answer.code in _SESSION_ERRORS):
+                self.observer.fail(
                     "C5",
                     f"group {gid}: {write} returned {answer} at index {index}, but originally "
                     f"returned {first[0]}",
                 )
-            self._repeated(machine, index, answer, first)
+            self._probe_duplicate(machine, index, answer, first)
             if isinstance(write, Batch):
                 self.observer.probe("batch repeated")
             return
@@ -820,14 +828,14 @@ class StoreInvariants:
         locks = self.transactions.map
         if answer == LOCKED:
             self.observer.probe("write that met a lock")
-            if all(locks.locked(one.key, writes=True) is None for one in _writes(write)):
-                self.observer.broke(
+            if all(locks.lock_holder(one.key, writes=True) is None for one in _writes(write)):
+                self.observer.fail(
                     "X4",
                     f"group {gid}: {write} hit a lock conflict, but none of its keys is locked",
                 )
         if changed:
             for one in _writes(write):
-                locks.written(one.key, f"group {gid}: {write} at index {index}")
+                locks.check_unlocked(one.key, f"group {gid}: {write} at index {index}")
         if answer.code is Code.VALUE_TOO_LONG:
             batch = isinstance(write, Batch)
             self.observer.probe(f"{'batch' if batch else 'append'} refused at the value limit")
@@ -836,16 +844,16 @@ class StoreInvariants:
         if answer.code in _FINAL:
             self._check_conditions(gid, index, write, answer, keys, before)
         if isinstance(write, Batch) and answer.code in _FINAL:
-            self._batched(gid, index, write, answer, keys, before, after)
+            self._check_batch(gid, index, write, answer, keys, before, after)
         elif changed and answer.code is not Code.OK:
-            self.observer.broke(
+            self.observer.fail(
                 "C4", f"group {gid}: {write} failed with {answer} but modified the key"
             )
         if changed and record.phase is Phase.MOVING:
             self.observer.probe("shard written while it moved")
         if answer.code is Code.OK and changed:
             made = [
-                (one.key, self._effect(gid, index, one, key, row))
+                (one.key, self._record_write(gid, index, one, key, row))
                 for one, key, row in zip(_writes(write), keys, after, strict=True)
             ]
             if isinstance(write, Batch):
@@ -865,17 +873,17 @@ class StoreInvariants:
         if write.once is None or answer.code not in _FINAL:
             return False
         name = (write.shard, write.once)
-        known = self._by_name.get(name)
+        known = self._by_token.get(name)
         if known is None:
-            self._by_name[name] = (answer, gid, index)
-            self._named_at[name] = self._ages[write.shard]
+            self._by_token[name] = (answer, gid, index)
+            self._token_ages[name] = self._ages[write.shard]
             return False
         kind = "batch" if isinstance(write, Batch) else "write"
         self.observer.probe(f"named {kind} answered from the table")
         if changed:
-            self.observer.broke("C3", f"group {gid}: {write} took effect again at index {index}")
+            self.observer.fail("C3", f"group {gid}: {write} took effect again at index {index}")
         if answer != known[0]:
-            self.observer.broke(
+            self.observer.fail(
                 "C5",
                 f"group {gid}: {write} returned {answer} at index {index}, but originally "
                 f"returned {known[0]}",
@@ -904,7 +912,7 @@ class StoreInvariants:
             met = named in (None, version)
             refused = at == last and answer.code is Code.VERSION_MISMATCH
             if met == refused or (refused and answer.facts[0] != version):
-                self.observer.broke(
+                self.observer.fail(
                     "C12",
                     f"group {gid}: {write} returned {answer} at index {index}, but {key!r} had "
                     f"version {version}",
@@ -912,7 +920,7 @@ class StoreInvariants:
             if done:
                 stood[key] = answer.facts[at]
 
-    def _batched(
+    def _check_batch(
         self,
         gid: GroupId,
         index: Index,
@@ -942,13 +950,13 @@ class StoreInvariants:
         for key, row in zip(keys, after, strict=True):
             found = (None, 0) if row is None else tuple(decode_row(key, row))
             if found != (values[key], versions[key]):
-                self.observer.broke(
+                self.observer.fail(
                     "C10",
                     f"group {gid}: {batch} returned {answer} at index {index} and left {found} "
                     f"at {key!r}, expected {(values[key], versions[key])}",
                 )
 
-    def _repeated(
+    def _probe_duplicate(
         self,
         machine: "WatchedMachine",
         index: Index,
@@ -963,10 +971,10 @@ class StoreInvariants:
             self.observer.probe("duplicate answered after migration")
         elif self._term_of(gid, index) != first[2]:
             self.observer.probe("duplicate answered after leader change")
-        if gid == first[1] and first[3] < machine.began_at:
+        if gid == first[1] and first[3] < machine.first_applied:
             self.observer.probe("duplicate answered after a restart or snapshot")
 
-    def _effect(
+    def _record_write(
         self,
         gid: GroupId,
         index: Index,
@@ -975,11 +983,11 @@ class StoreInvariants:
         row: bytes | None,
     ) -> int:
         """Record an applied write that produced `row`, and return the index of the new state."""
-        state = _read(key, row)
+        state = _decode_state(key, row)
         written = None if write.op is Op.DELETE else write.value
-        return self._leads(gid, index, write.key, state, written)
+        return self._add_state(gid, index, write.key, state, written)
 
-    def _leads(
+    def _add_state(
         self,
         gid: GroupId,
         index: Index,
@@ -992,42 +1000,42 @@ class StoreInvariants:
         `written` is the value that identifies the write, or None if there is none. A batch adds
         only one state per key.
         """
-        states = self._key(key).states
+        states = self._timeline(key).states
         state = State(*to, self._now())
         if states[-1] != state:  # otherwise an earlier write of the batch already added it
             states.append(state)
             self._keys[key].origins.append((gid, index))
-            self._given(gid, index, key, state)
+            self._check_version(gid, index, key, state)
         at = len(states) - 1
         if written is None or not self.values_are_unique:
             return at
         named = (key, written)
         known = self.effects.setdefault(named, at)
         if known != at:
-            self.observer.broke(
+            self.observer.fail(
                 "C3",
                 f"group {gid}: {written!r} was written to {key!r} twice, the second time at "
                 f"index {index}",
             )
-        if named in self._undone and not self.memory.may_be_done_after_all(gid, index):
-            self.observer.broke(
+        if named in self._failed_writes and not self.recovery.is_survivor_entry(gid, index):
+            self.observer.fail(
                 "C4",
                 f"group {gid}: the write of {written!r} to {key!r} was reported as failed but "
                 f"took effect at index {index}",
             )
         return at
 
-    def _given(self, gid: GroupId, index: Index, key: bytes, state: State) -> None:
+    def _check_version(self, gid: GroupId, index: Index, key: bytes, state: State) -> None:
         """Check that a version is not reused for a different value (C11).
 
         Uncommitted entries in a survivor's log are exempt, because they are assigned versions as if
         they had been committed.
         """
-        if not state.version or self.memory.may_be_done_after_all(gid, index):
+        if not state.version or self.recovery.is_survivor_entry(gid, index):
             return
-        value = self._keys[key].given.setdefault(state.version, state.value)
+        value = self._keys[key].versions.setdefault(state.version, state.value)
         if value != state.value:
-            self.observer.broke(
+            self.observer.fail(
                 "C11",
                 f"group {gid}: version {state.version} of {key!r} was {value!r:.80} but is "
                 f"{state.value!r:.80} at index {index}",
@@ -1035,89 +1043,91 @@ class StoreInvariants:
 
     # Responses to clients
 
-    def called(self, operation: Operation) -> int:
+    def on_invoke(self, operation: Operation) -> int:
         """Register the start of an operation, and return the value to pass to `ended`."""
-        return self._key(operation.key).told
+        return self._timeline(operation.key).observed
 
     @contextmanager
-    def in_time(self, deadline: float, asked: object) -> Iterator[None]:
+    def check_deadline(self, deadline: float, label: object) -> Iterator[None]:
         """Report C7 if the block overruns its deadline, which catches operations that hang."""
         loop = asyncio.get_running_loop()
-        late = loop.call_at(deadline + self._grace, self._overdue, deadline, asked)
+        late = loop.call_at(deadline + self._grace, self._fail_overdue, deadline, label)
         try:
             yield
         finally:
             late.cancel()
 
-    def _overdue(self, deadline: float, asked: object) -> None:
+    def _fail_overdue(self, deadline: float, label: object) -> None:
         now = self._now()
-        self.observer.broke(
-            "C7", f"still pending at {now:.3f}, past its deadline of {deadline:.3f}: {asked}"
+        self.observer.fail(
+            "C7", f"still pending at {now:.3f}, past its deadline of {deadline:.3f}: {label}"
         )
 
-    def ended(self, operation: Operation, told: int, deadline: float) -> None:
+    def on_complete(self, operation: Operation, floor: int, deadline: float) -> None:
         """Check an operation that has completed, failed or timed out."""
         now = self._now()
-        self.observer.tell(f"op {operation}")
+        self.observer.trace(f"op {operation}")
         if not (now <= deadline + self._grace):
-            self.observer.broke(
+            self.observer.fail(
                 "C7", f"completed at {now:.3f}, past its deadline of {deadline:.3f}: {operation}"
             )
         key = self._keys[operation.key]
-        if operation.began <= key.cut[0]:  # the state observed before it started may have been lost
-            told = min(told, key.cut[1])
-            if self.memory.is_lost(operation):
+        if (
+            operation.began <= key.rollback[0]
+        ):  # the state observed before it started may have been lost
+            floor = min(floor, key.rollback[1])
+            if self.recovery.is_lost(operation):
                 return
         if operation.kind is Kind.GET:
             if operation.happened:
-                self._tell(key, self._state_read(operation, key, told))
+                self._mark_observed(key, self._check_read(operation, key, floor))
         elif operation.value is not None:
             named = (operation.key, operation.value)
             at = self.effects.get(named, 0)
             if operation.happened:
                 if not (at > 0 and key.states[at].since >= operation.began):
-                    self.observer.broke(
+                    self.observer.fail(
                         "C4", f"the write was acknowledged but did not take effect: {operation}"
                     )
                 if not operation.batch and operation.version != key.states[at].version:
-                    self.observer.broke(
+                    self.observer.fail(
                         "C12",
                         "the write returned the wrong version, expected "
                         f"{key.states[at].version}: {operation}",
                     )
-                self._tell(key, at)
+                self._mark_observed(key, at)
             elif operation.happened is False:
                 if at != 0:
-                    self.observer.broke(
+                    self.observer.fail(
                         "C4", f"the write was reported as failed but took effect: {operation}"
                     )
-                self._undone[named] = None
+                self._failed_writes[named] = None
 
-    def _tell(self, key: KeyTimeline, at: int) -> None:
+    def _mark_observed(self, key: KeyTimeline, at: int) -> None:
         """Record that a client observed state `at` of a key, which later reads must reflect.
 
         The same applies to all other writes of the batches that led to that state (C10).
         """
-        newest, key.told = key.told, max(key.told, at)
-        for told in range(newest + 1, at + 1):
-            for other, its in key.batched.get(told, ()):
-                self._tell(self._keys[other], its)
+        newest, key.observed = key.observed, max(key.observed, at)
+        for floor in range(newest + 1, at + 1):
+            for other, its in key.batched.get(floor, ()):
+                self._mark_observed(self._keys[other], its)
 
-    def _state_read(self, read: Operation, key: KeyTimeline, told: int) -> int:
-        for at in range(len(key.states) - 1, told - 1, -1):
+    def _check_read(self, read: Operation, key: KeyTimeline, floor: int) -> int:
+        for at in range(len(key.states) - 1, floor - 1, -1):
             state = key.states[at]
             if (state.value, state.version) == (read.value, read.version):
                 if at + 1 < len(key.states) and key.states[at + 1].since < read.began:
-                    self.observer.broke(
+                    self.observer.fail(
                         "X4",
                         f"the value was overwritten at {key.states[at + 1].since:.6f}, before "
                         f"the read started: {read}",
                     )
                 return at
-        self.observer.broke(
+        self.observer.fail(
             "C2",
             "the read returned a stale or unknown value; clients had already observed "
-            f"{key.states[told].value!r:.80} v{key.states[told].version}: {read}",
+            f"{key.states[floor].value!r:.80} v{key.states[floor].version}: {read}",
         )
         return 0
 
@@ -1138,7 +1148,7 @@ class StoreInvariants:
         """Check that a final read returns the last write, despite any crashes since (C8)."""
         last = self._keys[read.key].states[-1]
         if (read.value, read.version) != (last.value, last.version):
-            self.observer.broke(
+            self.observer.fail(
                 "C8",
                 f"the last write left v{last.version} {last.value!r:.80}, but the final read "
                 f"was {read}",
@@ -1147,27 +1157,28 @@ class StoreInvariants:
     def check_at_rest(self, machine: StoreMachine, rows: Reader, config: ShardConfig) -> None:
         """Check that a replica has no leftovers of other shards or old transfers (S12)."""
         change = next(iter(rows.range(*CHANGES)), None)
-        if change is not None and not machine.unsettled:
-            self.observer.broke(
+        if change is not None and not machine.migrating:
+            self.observer.fail(
                 "S12",
                 f"group {machine.gid} still has change record {change!r:.80} after convergence",
             )
-        for number, record in enumerate(machine.facts.records):
+        for number, record in enumerate(machine.status.records):
             owns = config.shards[number] == machine.gid
             if not (
                 (record.phase is Phase.SERVING) == owns
                 and (record.phase in (Phase.SERVING, Phase.ABSENT) or not config.groups)
             ):
-                self.observer.broke(
+                self.observer.fail(
                     "S12",
                     f"group {machine.gid}: shard {number} is {record.phase.name} after convergence",
                 )
             if not owns and record.phase is Phase.ABSENT:
                 left = next(
-                    iter(rows.range(prefix_of(ShardId(number), _FIRST), _end(number))), None
+                    iter(rows.range(copy_prefix(ShardId(number), _FIRST), _shard_end_key(number))),
+                    None,
                 )
                 if left is not None:
-                    self.observer.broke(
+                    self.observer.fail(
                         "S12",
                         f"group {machine.gid} still has {left!r:.80} of shard {number} after "
                         "convergence",
@@ -1177,11 +1188,11 @@ class StoreInvariants:
 _FIRST: Final = NO_GENERATION
 
 
-def _end(shard: int) -> bytes:
-    return prefix_of(ShardId(shard), Generation(2**64 - 1)) + b"\xff"
+def _shard_end_key(shard: int) -> bytes:
+    return copy_prefix(ShardId(shard), Generation(2**64 - 1)) + b"\xff"
 
 
-def _nobody(step: str, gid: GroupId) -> None:
+def _ignore_step(step: str, gid: GroupId) -> None:
     """Ignore a migration step. This is the default `on_step`."""
 
 
@@ -1189,23 +1200,23 @@ class WatchedMachine(StoreMachine):
     """A state machine that passes every command to the oracle."""
 
     watcher: StoreInvariants
-    began_at: Index = Index(0)
+    first_applied: Index = Index(0)
     """The first entry applied since the state was loaded from disk or from a snapshot."""
     _entry: Index = Index(0)
     _at = 0
-    _decode = staticmethod(lru_cache(maxsize=COMMANDS_KEPT)(decode))
+    _decode = staticmethod(lru_cache(maxsize=DECODE_CACHE_SIZE)(decode))
 
     def apply(self, index: Index, command: bytes | Command, rows: Rows) -> Answer:
-        self.began_at = self.began_at or index
+        self.first_applied = self.first_applied or index
         self._at = self._at + 1 if index == self._entry else 0
         self._entry = index
-        carry_out = super().apply
+        execute = super().apply
         return self.watcher.apply(
-            self, index, self._at, command, rows, lambda: carry_out(index, command, rows)
+            self, index, self._at, command, rows, lambda: execute(index, command, rows)
         )
 
     def reload(self, rows: Reader) -> None:
-        self._entry = self.began_at = Index(0)
+        self._entry = self.first_applied = Index(0)
         super().reload(rows)
 
     @property
@@ -1215,17 +1226,17 @@ class WatchedMachine(StoreMachine):
 
     @property
     def has_garbage(self) -> bool:
-        return bool(self._dead)
+        return bool(self._garbage_cursors)
 
     def row_keys(
         self, shard: ShardId, writes: Sequence[Mutation | BatchWrite]
     ) -> tuple[bytes, ...]:
         """Return the storage key of each write to a shard."""
-        prefix = prefix_of(shard, self.record(shard).generation) + DATA
+        prefix = copy_prefix(shard, self.record(shard).generation) + DATA
         return tuple([prefix + write.key for write in writes])
 
 
-def _read(row_key: bytes, row: bytes | None) -> tuple[bytes | None, int]:
+def _decode_state(row_key: bytes, row: bytes | None) -> tuple[bytes | None, int]:
     """Return a key's value and version, or (None, 0) if the key is absent."""
     if row is None:
         return None, 0

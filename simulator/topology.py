@@ -31,7 +31,7 @@ class Topology:
     learners: dict[GroupId, list[str]] = field(default_factory=dict, hash=False)
 
 
-def drawn(rng: Random) -> str:
+def draw_topology(rng: Random) -> str:
     """Return the name of a randomly chosen topology."""
     return rng.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
 
@@ -41,27 +41,29 @@ def topology(name: str, rng: Random) -> Topology:
     match name:
         case "T0":
             nodes = rng.choice([1, 3, 5])
-            return _of(name, nodes, rng.choice([1, 4]), [nodes, nodes])
+            return _build(name, nodes, rng.choice([1, 4]), [nodes, nodes])
         case "T1":
-            return _of(name, 6, 12, [3, 3, 3, 3])
+            return _build(name, 6, 12, [3, 3, 3, 3])
         case "T2":
             sizes = [rng.randint(1, 5) for _ in range(4)]
-            return _of(name, 8, rng.randint(1, 32), [3, *sizes])
+            return _build(name, 8, rng.randint(1, 32), [3, *sizes])
         case "T3":
-            made = _of(name, 9, 8, [3, 7], spread=False)
+            made = _build(name, 9, 8, [3, 7], spread=False)
             made.learners[GroupId(1)] = ["n8", "n9"]
             return made
         case "T4":
-            return _of(name, 1, 4, [1, 1, 1])
+            return _build(name, 1, 4, [1, 1, 1])
     raise ValueError(f"unknown topology {name}; choose from {', '.join(WEIGHTS)}")
 
 
-def custom(nodes: int, groups: int, nshards: int, replicas: int = 3) -> Topology:
+def custom_topology(nodes: int, groups: int, nshards: int, replicas: int = 3) -> Topology:
     """Return a topology with `nodes` nodes and `groups` groups besides the controller."""
-    return _of("custom", nodes, nshards, [min(replicas, nodes)] * (groups + 1))
+    return _build("custom", nodes, nshards, [min(replicas, nodes)] * (groups + 1))
 
 
-def _of(name: str, nodes: int, nshards: int, sizes: list[int], *, spread: bool = True) -> Topology:
+def _build(
+    name: str, nodes: int, nshards: int, sizes: list[int], *, spread: bool = True
+) -> Topology:
     names = [f"n{number + 1}" for number in range(nodes)]
     placement: dict[GroupId, list[str]] = {}
     at = 0

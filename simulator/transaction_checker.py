@@ -33,13 +33,13 @@ from simulator.commit_checker import State, Write
 from simulator.observer import Observer
 from simulator.transaction_map import TransactionMap
 
-NOT_HERE: Final = (
+NOT_SERVED: Final = (
     Code.WRONG_GROUP, Code.NOT_READY, Code.ELSEWHERE, Code.TOO_EARLY, Code.BAD_COMMAND
 )  # fmt: skip
-FORGOTTEN: Final = (
+SESSION_ERRORS: Final = (
     Code.SEQUENCE_STALE, Code.SESSION_EXPIRED, Code.SEQUENCE_OVER_WINDOW, Code.SEQUENCE_REUSED
 )  # fmt: skip
-FINAL: Final = (Code.OK, Code.TAKEN, Code.SETTLED, *commit_checker.REFUSALS)
+FINAL: Final = (Code.OK, Code.TAKEN, Code.SETTLED, *commit_checker.REJECTIONS)
 SETTLED: Final = Answer(Code.SETTLED)
 
 Request = tuple[int, int, int]
@@ -59,9 +59,13 @@ class Canonical(Protocol):
         """Return the result of a request's first application, or None if it has had none."""
         ...
 
-    def answered(self, request: Request, answer: Answer, gid: GroupId, index: Index) -> None: ...
+    def record_answer(
+        self, request: Request, answer: Answer, gid: GroupId, index: Index
+    ) -> None: ...
 
-    def makes(self, gid: GroupId, index: Index, made: Sequence[tuple[Write, State]]) -> None:
+    def record_writes(
+        self, gid: GroupId, index: Index, made: Sequence[tuple[Write, State]]
+    ) -> None:
         """Record writes that take effect atomically, with their resulting states."""
         ...
 
@@ -77,8 +81,8 @@ class TransactionChecker:
 
     def __init__(self, observer: Observer, canonical: Canonical, now: Callable[[], float]) -> None:
         self._observer, self._canonical = observer, canonical
-        self.map = TransactionMap(observer.broke, canonical.state_of, now)
-        self.on_step: Callable[[str], None] = _nobody
+        self.map = TransactionMap(observer.fail, canonical.state_of, now)
+        self.on_step: Callable[[str], None] = _ignore_step
         """Called at each two-phase commit step with `prepare`, `commit`, `finish` or `forget`."""
 
     def keys(self, command: Transaction) -> dict[ShardId, list[bytes]]:
@@ -92,12 +96,12 @@ class TransactionChecker:
             case Prepare():
                 return {command.shard: [each.key for each in (*command.checks, *command.writes)]}
             case Finish():
-                held = self.map.held(command.id, command.shard)
+                held = self.map.parts_of(command.id, command.shard)
                 return {command.shard: list(held[0].versions) if held else []}
             case Settle() | Forget():
                 return {}
 
-    def applied(
+    def check_applied(
         self,
         gid: GroupId,
         index: Index,
@@ -111,36 +115,36 @@ class TransactionChecker:
         self._observer.probe(f"{kind} {answer.code.name}")
         what = f"group {gid}: {command} returned {answer} at index {index}"
         has_more = isinstance(command, Finish) and answer == LOCKED
-        if not has_more and (answer.code in NOT_HERE or answer.code in FORGOTTEN):
+        if not has_more and (answer.code in NOT_SERVED or answer.code in SESSION_ERRORS):
             if before != after:
-                self._observer.broke("X1", f"{what}, but modified a key")
-            if answer == LOCKED and isinstance(command, Commit) and not self._taken(command):
-                self._observer.broke("X4", f"{what}, but none of its keys is locked")
+                self._observer.fail("X1", f"{what}, but modified a key")
+            if answer == LOCKED and isinstance(command, Commit) and not self._lock_holder(command):
+                self._observer.fail("X4", f"{what}, but none of its keys is locked")
             return
         if not self._canonical.serves(gid, command.shard):
-            self._observer.broke("S9", f"{what}, but the group does not serve its shard")
+            self._observer.fail("S9", f"{what}, but the group does not serve its shard")
         match command:
             case Finish(shard, id_, done):
-                if self.map.held(id_, shard):
+                if self.map.parts_of(id_, shard):
                     self.on_step("finish")
-                self.map.finished(id_, shard, done, after, is_last=not has_more)
+                self.map.on_finish(id_, shard, done, after, is_last=not has_more)
             case Forget(_, ids):
                 if ids:
                     self.on_step("forget")
                 for id_ in ids:
-                    self.map.forgotten(id_)
+                    self.map.on_forget(id_)
             case Settle():
-                self._settled(gid, index, command, answer)
+                self._check_settle(gid, index, command, answer)
             case Commit() | Prepare():
-                self._asked(gid, index, command, answer, before, after, what)
+                self._check_request(gid, index, command, answer, before, after, what)
 
-    def _settled(self, gid: GroupId, index: Index, command: Settle, answer: Answer) -> None:
+    def _check_settle(self, gid: GroupId, index: Index, command: Settle, answer: Answer) -> None:
         request = (command.shard, command.session, command.seq)
         if answer == Answer(Code.OK, (0,)) and self._canonical.first_answer(request) is None:
-            self._canonical.answered(request, SETTLED, gid, index)
-        self.map.settled(command.id, answer)
+            self._canonical.record_answer(request, SETTLED, gid, index)
+        self.map.on_settle(command.id, answer)
 
-    def _asked(
+    def _check_request(
         self,
         gid: GroupId,
         index: Index,
@@ -155,26 +159,26 @@ class TransactionChecker:
         if first is not None:
             self._observer.probe("transaction repeated")
             if before != after:
-                self._observer.broke("C3", f"{what} and was applied again")
+                self._observer.fail("C3", f"{what} and was applied again")
             if answer != first:
-                self._observer.broke("X3", f"{what}, but originally returned {first}")
+                self._observer.fail("X3", f"{what}, but originally returned {first}")
             return
         if answer.code not in FINAL:
             return
-        self._canonical.answered(request, answer, gid, index)
+        self._canonical.record_answer(request, answer, gid, index)
         if isinstance(command, Prepare):
             if before != after:
-                self._observer.broke("X1", f"{what}, but modified a key")
+                self._observer.fail("X1", f"{what}, but modified a key")
             checks, writes = command.checks, command.writes
-            self.map.prepared(command.id, command.shard, checks, writes, answer, before)
+            self.map.on_prepare(command.id, command.shard, checks, writes, answer, before)
             if answer.code is Code.OK:
                 self.on_step("prepare")
         elif not self._canonical.is_idempotent_retry(
             gid, index, command, answer, changed=before != after
         ):
-            self._commit(gid, index, command, answer, before, after, what)
+            self._check_commit(gid, index, command, answer, before, after, what)
 
-    def _commit(
+    def _check_commit(
         self,
         gid: GroupId,
         index: Index,
@@ -186,35 +190,35 @@ class TransactionChecker:
     ) -> None:
         self._observer.probe(f"transaction {answer.code.name}")
         if not all(self._canonical.serves(gid, part.shard) for part in command.parts):
-            self._observer.broke("S9", f"{what}, but the group does not serve all of its shards")
+            self._observer.fail("S9", f"{what}, but the group does not serve all of its shards")
         writes = [write for part in command.parts for write in part.writes]
-        other = self._taken(command)
-        if other is not None or not (command.others and self.map.is_full(command.shard)):
+        other = self._lock_holder(command)
+        if other is not None or not (command.participants and self.map.is_full(command.shard)):
             if (other is not None) is not (answer.code is Code.TAKEN):
-                self._observer.broke("X4", f"{what}, but the lock holder of its keys is {other}")
+                self._observer.fail("X4", f"{what}, but the lock holder of its keys is {other}")
         elif answer.code is Code.TAKEN:
             self._observer.probe("home with all its outcomes open")
         if answer.code is not Code.TAKEN:
             for key, state in before.items():
                 if state != self._canonical.state_of(key):
-                    self._observer.broke("X2", f"{what}: {key!r} does not match the map")
-        if trouble := commit_checker.find_violation(command, answer, before, after):
-            self._observer.broke("X1", f"{what}: {trouble}")
-        made = self.map.committed(command.id, command.others, answer)
+                    self._observer.fail("X2", f"{what}: {key!r} does not match the map")
+        if violation := commit_checker.find_violation(command, answer, before, after):
+            self._observer.fail("X1", f"{what}: {violation}")
+        made = self.map.on_commit(command.id, command.participants, answer)
         if answer.code is Code.OK:
-            self._canonical.makes(
+            self._canonical.record_writes(
                 gid, index, [*((write, after[write.key]) for write in writes), *made]
             )
-            if command.others:
+            if command.participants:
                 self._observer.probe("transaction over groups")
                 self.on_step("commit")
 
-    def _taken(self, command: Commit) -> TransactionId | None:
+    def _lock_holder(self, command: Commit) -> TransactionId | None:
         """Return the transaction whose lock blocks this commit's checks or writes, or None."""
         checks = [check for part in command.parts for check in part.checks]
         writes = [write for part in command.parts for write in part.writes]
-        return self.map.excluded(checks, writes, command.id)
+        return self.map.find_conflict(checks, writes, command.id)
 
 
-def _nobody(step: str) -> None:
+def _ignore_step(step: str) -> None:
     """Ignore a transaction step. This is the default `on_step`."""

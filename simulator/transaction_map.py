@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 
 from shardkv.protocol.commands import Addition, Check, TransactionId
 from shardkv.types import Answer, Code
-from simulator.commit_checker import REFUSALS, State, Write, expected, holds
+from simulator.commit_checker import REJECTIONS, State, Write, check_holds, expected_result
 
 PARTS_MAX: Final = 1024
 """The maximum number of prepared transactions per shard."""
@@ -46,7 +46,7 @@ class PreparedPart(NamedTuple):
 class TransactionRecord:
     """The participants and the decision of one transaction."""
 
-    asked: dict[int, None] = field(default_factory=dict)
+    participants: dict[int, None] = field(default_factory=dict)
     """The shards that have prepared it at any time."""
     done: bool | None = None
     """Whether it committed, or None if it is undecided."""
@@ -56,42 +56,42 @@ class TransactionMap:
     """Tracker of every transaction that spans several groups.
 
     Args:
-        broke: Called with an invariant's ID and a description of its violation.
+        fail: Called with an invariant's ID and a description of its violation.
         state_of: Returns the state of a key in the map.
         now: Returns the current time.
     """
 
     def __init__(
         self,
-        broke: Callable[[str, str], None],
+        fail: Callable[[str, str], None],
         state_of: Callable[[bytes], State],
         now: Callable[[], float],
     ) -> None:
-        self._broke, self._state_of, self._now = broke, state_of, now
+        self._fail, self._state_of, self._now = fail, state_of, now
         self.parts: dict[tuple[TransactionId, int, bytes], PreparedPart] = {}
         """The parts by transaction, shard and smallest key. A large transaction has several."""
         self.outcomes: dict[TransactionId, None] = {}
         """The transactions whose home shard keeps a commit record for unfinished participants."""
-        self._courses: dict[TransactionId, TransactionRecord] = {}
+        self._records: dict[TransactionId, TransactionRecord] = {}
 
-    def _course(self, id_: TransactionId) -> TransactionRecord:
-        return self._courses.setdefault(id_, TransactionRecord())
+    def _record(self, id_: TransactionId) -> TransactionRecord:
+        return self._records.setdefault(id_, TransactionRecord())
 
-    def is_done(self, id_: TransactionId) -> bool | None:
-        course = self._courses.get(id_)
-        return None if course is None else course.done
+    def decision(self, id_: TransactionId) -> bool | None:
+        record = self._records.get(id_)
+        return None if record is None else record.done
 
-    def _places(self, id_: TransactionId, shard: int) -> list[tuple[TransactionId, int, bytes]]:
+    def _part_keys(self, id_: TransactionId, shard: int) -> list[tuple[TransactionId, int, bytes]]:
         """Return the keys in `parts` of a shard's parts, in the order in which it finishes them."""
         return sorted(place for place in self.parts if place[:2] == (id_, shard))
 
-    def held(self, id_: TransactionId, shard: int) -> list[PreparedPart]:
+    def parts_of(self, id_: TransactionId, shard: int) -> list[PreparedPart]:
         """Return a shard's parts of a transaction, in the order in which it finishes them."""
-        return [self.parts[place] for place in self._places(id_, shard)]
+        return [self.parts[place] for place in self._part_keys(id_, shard)]
 
     # Locks
 
-    def locked(
+    def lock_holder(
         self, key: bytes, *, writes: bool, but: TransactionId | None = None
     ) -> TransactionId | None:
         """Return the transaction whose lock blocks a write or a check of `key`, or None."""
@@ -102,24 +102,24 @@ class TransactionMap:
                 return id_
         return None
 
-    def excluded(
+    def find_conflict(
         self, checks: Iterable[Check], writes: Iterable[Write], id_: TransactionId
     ) -> TransactionId | None:
         """Return the transaction whose lock blocks these checks and writes, or None."""
         keys = [(check.key, False) for check in checks] + [(write.key, True) for write in writes]
         for key, changes in keys:
-            if (other := self.locked(key, writes=changes, but=id_)) is not None:
+            if (other := self.lock_holder(key, writes=changes, but=id_)) is not None:
                 return other
         return None
 
-    def written(self, key: bytes, what: object) -> None:
+    def check_unlocked(self, key: bytes, what: object) -> None:
         """Check that a write outside two-phase commit did not modify a locked key (X4)."""
-        if (id_ := self.locked(key, writes=True)) is not None:
-            self._broke("X4", f"{what} modified {key!r}, which is locked by {id_}")
+        if (id_ := self.lock_holder(key, writes=True)) is not None:
+            self._fail("X4", f"{what} modified {key!r}, which is locked by {id_}")
 
     # Two-phase commit steps
 
-    def prepared(
+    def on_prepare(
         self,
         id_: TransactionId,
         shard: int,
@@ -133,32 +133,32 @@ class TransactionMap:
         `rows` is the state of its keys, which a prepare does not change.
         """
         what = f"{id_} in shard {shard} (result {answer})"
-        other = self.excluded(checks, writes, id_)
+        other = self.find_conflict(checks, writes, id_)
         if answer.code is Code.TAKEN:
             if not writes and any(place[:2] == (id_, shard) for place in self.parts):
                 return  # A keepalive conflicts with its own transaction's part.
             if other is None and sum(at == shard for _, at, _ in self.parts) < PARTS_MAX:
-                self._broke("X4", f"{what} hit a lock conflict, but none of its keys is locked")
+                self._fail("X4", f"{what} hit a lock conflict, but none of its keys is locked")
             return
-        if answer.code is not Code.OK and answer.code not in REFUSALS:
+        if answer.code is not Code.OK and answer.code not in REJECTIONS:
             return
         if other is not None:
-            self._broke("X4", f"{what} uses keys that are locked by {other}")
+            self._fail("X4", f"{what} uses keys that are locked by {other}")
         self._compare(what, rows, "X2")
-        belongs = expected(checks, writes, rows)[0]
-        if answer.code is not belongs:
-            self._broke("X1", f"{what} should have returned {belongs.name}")
+        wanted = expected_result(checks, writes, rows)[0]
+        if answer.code is not wanted:
+            self._fail("X1", f"{what} should have returned {wanted.name}")
         if answer.code is not Code.OK:
             return
-        course = self._course(id_)
-        if course.done:
-            self._broke("X2", f"{what} was prepared after it committed")
-        course.asked[shard] = None
+        record = self._record(id_)
+        if record.done:
+            self._fail("X2", f"{what} was prepared after it committed")
+        record.participants[shard] = None
         versions = dict(versions_of(writes, answer.facts))
         place = id_, shard, min(each.key for each in (*checks, *writes))
         self.parts[place] = PreparedPart(tuple(checks), tuple(writes), versions, self._now())
 
-    def committed(
+    def on_commit(
         self, id_: TransactionId, others: Sequence[int], answer: Answer
     ) -> list[tuple[Write, State]]:
         """Record the home shard's first decision.
@@ -169,40 +169,42 @@ class TransactionMap:
         Returns:
             The participants' writes, each with the resulting state of its key.
         """
-        course = self._course(id_)
-        self._decides(id_, answer.code is Code.OK, f"its commit returned {answer}")
+        record = self._record(id_)
+        self._record_decision(id_, answer.code is Code.OK, f"its commit returned {answer}")
         if answer.code is not Code.OK:
             return []
         made: list[tuple[Write, State]] = []
-        for shard in dict.fromkeys((*course.asked, *others)):
-            held = self.held(id_, shard)
+        for shard in dict.fromkeys((*record.participants, *others)):
+            held = self.parts_of(id_, shard)
             if not held:
-                self._broke("X1", f"{id_} committed without being prepared in shard {shard}")
+                self._fail("X1", f"{id_} committed without being prepared in shard {shard}")
                 continue
             if any(part.writes for part in held) and shard not in others:
-                self._broke(
+                self._fail(
                     "X1",
                     f"{id_} committed with participants {others}, but also writes to shard {shard}",
                 )
             for part in held:
-                made += self._made(id_, part)
+                made += self._resulting_writes(id_, part)
         if others:
             self.outcomes[id_] = None
         return made
 
-    def _made(self, id_: TransactionId, held: PreparedPart) -> Iterator[tuple[Write, State]]:
+    def _resulting_writes(
+        self, id_: TransactionId, held: PreparedPart
+    ) -> Iterator[tuple[Write, State]]:
         keys = [each.key for each in (*held.checks, *held.writes)]
         before = {key: self._state_of(key) for key in keys}
-        untrue = [check for check in held.checks if not holds(check, before[check.key])]
+        untrue = [check for check in held.checks if not check_holds(check, before[check.key])]
         if untrue:
-            self._broke("X1", f"{id_} committed, but {untrue[0]} does not hold: {before}")
-        code, values = expected((), held.writes, before)
+            self._fail("X1", f"{id_} committed, but {untrue[0]} does not hold: {before}")
+        code, values = expected_result((), held.writes, before)
         if code is not Code.OK:
-            self._broke("X1", f"{id_} committed, but the expected result is {code.name}: {before}")
+            self._fail("X1", f"{id_} committed, but the expected result is {code.name}: {before}")
         for write in held.writes:
             yield write, (values[write.key], held.versions[write.key])
 
-    def finished(
+    def on_finish(
         self,
         id_: TransactionId,
         shard: int,
@@ -216,61 +218,59 @@ class TransactionMap:
         Args:
             is_last: Whether the shard reported that it has no further piece.
         """
-        places = self._places(id_, shard)
+        places = self._part_keys(id_, shard)
         what = f"shard {shard} finished {id_} with done={done}"
         if is_last is not (len(places) <= 1):
-            self._broke("X5", f"{what} and is_last={is_last}, but it had {len(places)} parts")
+            self._fail("X5", f"{what} and is_last={is_last}, but it had {len(places)} parts")
         if not places:
             return
         held = self.parts.pop(places[0])
-        if held.writes and done is not (self.is_done(id_) is True):
-            self._broke("X3", f"{what}, but the decision was done={self.is_done(id_)}")
+        if held.writes and done is not (self.decision(id_) is True):
+            self._fail("X3", f"{what}, but the decision was done={self.decision(id_)}")
         self._compare(what, rows, "X2")
 
-    def settled(self, id_: TransactionId, answer: Answer) -> None:
+    def on_settle(self, id_: TransactionId, answer: Answer) -> None:
         """Check the home shard's response to a query for a transaction's outcome."""
         what = f"a query for its outcome returned {answer}"
         if answer.code is Code.OK:
-            self._decides(id_, answer.facts[0] == 1, what)
-        elif answer.code is Code.GONE and self.is_done(id_) and self._waits(id_):
-            self._broke("X3", f"{id_} committed, but {what}")
+            self._record_decision(id_, answer.facts[0] == 1, what)
+        elif answer.code is Code.GONE and self.decision(id_) and self._unfinished_shards(id_):
+            self._fail("X3", f"{id_} committed, but {what}")
 
-    def forgotten(self, id_: TransactionId) -> None:
+    def on_forget(self, id_: TransactionId) -> None:
         """Check that the home shard was allowed to discard a commit record (X5)."""
         if id_ not in self.outcomes:
             return
         del self.outcomes[id_]
-        if self._waits(id_):
-            self._broke(
+        if self._unfinished_shards(id_):
+            self._fail(
                 "X5",
-                f"the commit record of {id_} was discarded while shards {self._waits(id_)} are "
-                "still prepared",
+                f"the commit record of {id_} was discarded while shards "
+                f"{self._unfinished_shards(id_)} are still prepared",
             )
 
     def is_full(self, home: int) -> bool:
         """Return whether a home shard's outcome table is full."""
         return sum(id_.home == home for id_ in self.outcomes) >= OUTCOMES_MAX
 
-    def _waits(self, id_: TransactionId) -> list[int]:
+    def _unfinished_shards(self, id_: TransactionId) -> list[int]:
         """Return the participants that have not yet applied their writes."""
         return [shard for (of, shard, _), held in self.parts.items() if of == id_ and held.writes]
 
-    def _decides(self, id_: TransactionId, done: bool, what: str) -> None:
-        course = self._course(id_)
-        if course.done is not None and course.done is not done:
-            self._broke("X3", f"{id_} was decided as done={course.done}, but {what}")
-        course.done = done
+    def _record_decision(self, id_: TransactionId, done: bool, what: str) -> None:
+        record = self._record(id_)
+        if record.done is not None and record.done is not done:
+            self._fail("X3", f"{id_} was decided as done={record.done}, but {what}")
+        record.done = done
 
     def _compare(self, what: str, rows: Mapping[bytes, State], invariant: str) -> None:
         for key, state in rows.items():
             if state != self._state_of(key):
-                self._broke(
-                    invariant, f"{what}: {key!r} is {state}, expected {self._state_of(key)}"
-                )
+                self._fail(invariant, f"{what}: {key!r} is {state}, expected {self._state_of(key)}")
 
     # After convergence
 
-    def left(self) -> str:
+    def leftovers(self) -> str:
         """Describe leftover transaction state, or return "" if there is none."""
         if self.parts:
             (id_, shard, _), held = next(iter(self.parts.items()))

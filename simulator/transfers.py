@@ -3,7 +3,7 @@
 Each account has a balance and a list. A transfer checks the balance, moves an amount, and appends
 its name to both lists, all in one transaction. Other operations append to several lists atomically,
 append to one list with a plain write, or read lists. Accounts may be in any shard of any group. At
-the end, `judge` checks the total balance and the order recorded in the lists
+the end, `check` checks the total balance and the order recorded in the lists
 (`serializability.py`).
 
 Occasionally a client crashes during an operation and a new one replaces it.
@@ -25,29 +25,29 @@ from simulator.observer import InvariantBroken
 from simulator.serializability import Step
 from simulator.serializability import find_anomaly as judge_order
 
-OPENING: Final = 100
+OPENING_BALANCE: Final = 100
 TIMEOUT_SECONDS: Final = 3.0
-NOT_DONE: Final = (CheckFailed, NotOneShard, Unavailable, ValueTooLong)
-LAST: Final = -1
+DEFINITE_FAILURES: Final = (CheckFailed, NotOneShard, Unavailable, ValueTooLong)
+FINAL_READER: Final = -1
 """The client number for the final reads of all lists."""
 KINDS: Final = {"transfer": 9, "several": 3, "snapshot": 3, "alone": 3, "look": 2}
 """The relative frequency of each operation."""
-DEATHS: Final = 0.01
+CRASH_RATE: Final = 0.01
 """The fraction of operations during which the client crashes, if crashes are enabled."""
 Read = Mapping[bytes, bytes]
 """The contents of several lists at one instant."""
-Watch = Callable[[float, object], AbstractContextManager[None]]
+DeadlineCheck = Callable[[float, object], AbstractContextManager[None]]
 
 
-class Transfers:
+class BankWorkload:
     """Clients that run the bank workload until they are stopped.
 
     Args:
         clerks: One clerk per client.
         accounts: The number of accounts.
         pause_max: The maximum think time between two operations, in seconds.
-        heir: Crashes a client's process and returns the clerk of its replacement. If None, clients
-            never crash.
+        respawn: Crashes a client's process and returns the clerk of its replacement. If None,
+            clients never crash.
         in_time: Checks that an operation completes by a deadline, plus an election timeout.
     """
 
@@ -58,50 +58,54 @@ class Transfers:
         accounts: int = 8,
         *,
         pause_max: float = 0.1,
-        heir: Callable[[int], Clerk] | None = None,
-        in_time: Watch = lambda deadline, asked: nullcontext(),
+        respawn: Callable[[int], Clerk] | None = None,
+        in_time: DeadlineCheck = lambda deadline, asked: nullcontext(),
     ) -> None:
         self._clerks = list(clerks)
         self._rngs = [Random(f"{rng.random()}/{client}") for client in range(len(clerks))]
-        self._pause_max, self._heir, self._in_time = pause_max, heir, in_time
+        self._pause_max, self._respawn, self._check_deadline = pause_max, respawn, in_time
         self._stopping = False
         self.accounts = [b"account %d" % number for number in range(accounts)]
         self.steps: list[Step] = []
-        self.asked: list[RecordedTransaction] = []
+        self.transactions: list[RecordedTransaction] = []
         """All transactions, including failed ones, for external checkers."""
         self.refused: dict[str, int] = {}
 
-    async def open(self) -> None:
+    async def open_accounts(self) -> None:
         for account in self.accounts:
-            await self._clerks[0].put(account, b"%d" % OPENING)
+            await self._clerks[0].put(account, b"%d" % OPENING_BALANCE)
 
     async def run(self) -> None:
-        await asyncio.gather(*[self._client(client) for client in range(len(self._clerks))])
+        await asyncio.gather(*[self._run_client(client) for client in range(len(self._clerks))])
 
     def stop(self) -> None:
         self._stopping = True
 
-    async def _client(self, client: int) -> None:
+    async def _run_client(self, client: int) -> None:
         rng, made = self._rngs[client], 0
         while not self._stopping:
             made += 1
             kind = rng.choices(list(KINDS), list(KINDS.values()))[0]
             lists = [list_of(account) for account in rng.sample(self.accounts, rng.choice((2, 3)))]
-            asking = self._ask(client, kind, f"{client}.{made}", lists, rng)
-            if self._heir is not None and rng.random() < DEATHS:
-                await self._die(client, asyncio.ensure_future(asking), rng.uniform(0, 0.05))
+            request = self._run_operation(client, kind, f"{client}.{made}", lists, rng)
+            if self._respawn is not None and rng.random() < CRASH_RATE:
+                await self._crash_client(
+                    client, asyncio.ensure_future(request), rng.uniform(0, 0.05)
+                )
             else:
-                await asking
+                await request
             await asyncio.sleep(rng.uniform(0, self._pause_max))
 
-    async def _die(self, client: int, asking: "asyncio.Future[None]", seconds: float) -> None:
+    async def _crash_client(
+        self, client: int, request: "asyncio.Future[None]", seconds: float
+    ) -> None:
         """Crash the client during an operation, which may still take effect."""
-        assert self._heir is not None
+        assert self._respawn is not None
         await asyncio.sleep(seconds)
-        self._clerks[client] = self._heir(client)
-        await asking
+        self._clerks[client] = self._respawn(client)
+        await request
 
-    async def _ask(
+    async def _run_operation(
         self, client: int, kind: str, name: str, lists: Sequence[bytes], rng: Random
     ) -> None:
         clerk, loop = self._clerks[client], asyncio.get_running_loop()
@@ -113,7 +117,7 @@ class Transfers:
         # Some operations send several requests, each with its own timeout.
         deadline = began + (len(lists) + 1) * TIMEOUT_SECONDS
         try:
-            with self._in_time(deadline, f"{kind} {name}"):
+            with self._check_deadline(deadline, f"{kind} {name}"):
                 match kind:
                     case "transfer":
                         appended = tuple(lists[:2])
@@ -126,7 +130,7 @@ class Transfers:
                         rows = await clerk.snapshot(lists, timeout=TIMEOUT_SECONDS)
                         read = {key: rows[key].value or b"" for key in lists}
                     case "snapshot":
-                        read = await self._checked(clerk, lists)
+                        read = await self._validated_read(clerk, lists)
                     case "alone":
                         appended = (lists[0],)
                         await clerk.append(lists[0], element, timeout=TIMEOUT_SECONDS)
@@ -137,7 +141,7 @@ class Transfers:
             happened = None
             if appended:
                 self.steps.append(Step(name, began, appended=appended))
-        except NOT_DONE as error:
+        except DEFINITE_FAILURES as error:
             happened = False
             known = type(error).__name__
             self.refused[known] = self.refused.get(known, 0) + 1
@@ -145,7 +149,7 @@ class Transfers:
             lengths = tuple([(key, len(value.split())) for key, value in read.items()])
             self.steps.append(Step(name, began, loop.time(), appended, lengths))
         if appended or read:
-            self.asked.append(
+            self.transactions.append(
                 RecordedTransaction(client, began, loop.time(), happened, name, appended, read)
             )
 
@@ -165,7 +169,7 @@ class Transfers:
         )
         assert done.numbers[1] is not None and done.numbers[1] >= 0, done
 
-    async def _checked(self, clerk: Clerk, lists: Sequence[bytes]) -> Read:
+    async def _validated_read(self, clerk: Clerk, lists: Sequence[bytes]) -> Read:
         """Read the lists one by one, then validate all their versions in one transaction."""
         rows = [await clerk.get_row(key, timeout=TIMEOUT_SECONDS) for key in lists]
         await clerk.txn(
@@ -174,12 +178,12 @@ class Transfers:
         )
         return {key: row.value or b"" for key, row in zip(lists, rows, strict=True)}
 
-    async def judge(self, clerk: Clerk, timeout: float = 10.0) -> None:
+    async def check(self, clerk: Clerk, timeout: float = 10.0) -> None:
         """Check the balances and strict serializability, after all writes have stopped (X8)."""
         balances = [
             int(await clerk.get(account, timeout=timeout) or b"0") for account in self.accounts
         ]
-        if sum(balances) != OPENING * len(balances) or min(balances) < 0:
+        if sum(balances) != OPENING_BALANCE * len(balances) or min(balances) < 0:
             raise InvariantBroken(
                 "X8", f"the balances are negative or have the wrong total: {balances}"
             )
@@ -187,15 +191,15 @@ class Transfers:
         for account in self.accounts:
             began, key = loop.time(), list_of(account)
             value = await clerk.get(key, timeout=timeout) or b""
-            self.asked.append(
-                RecordedTransaction(LAST, began, loop.time(), True, read={key: value})
+            self.transactions.append(
+                RecordedTransaction(FINAL_READER, began, loop.time(), True, read={key: value})
             )
             lists[key] = value.decode().split()
-        if trouble := judge_order(self.steps, lists):
-            raise InvariantBroken("X8", trouble)
+        if anomaly := judge_order(self.steps, lists):
+            raise InvariantBroken("X8", anomaly)
 
 
-class TransferProcesses:
+class BankClients:
     """The processes of the bank clients in a simulated cluster. A crashed one is replaced."""
 
     def __init__(self, cluster: SimCluster, clients: int) -> None:
@@ -204,7 +208,7 @@ class TransferProcesses:
         self._addresses = cluster.client_addresses[-clients:] if clients else []
         self.clerks = [clerk for clerk, _ in self._made]
 
-    def heir(self, client: int) -> Clerk:
+    def respawn(self, client: int) -> Clerk:
         """Crash a client's process, start a replacement, and return its clerk."""
         self._cluster.network.crash(self._addresses[client])
         self._cluster.observer.probe("client died in a transfer")

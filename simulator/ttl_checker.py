@@ -26,7 +26,7 @@ from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotOneShard, OutcomeUnknown, Unavailable, VersionMismatch
 from shardkv.protocol.commands import (
-    KEEP_MS,
+    KEEP_TTL_MS,
     At,
     Command,
     Commit,
@@ -37,7 +37,7 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from shardkv.server.key_expiry import STEP_SECONDS_MAX, KeyExpirer
-from shardkv.statemachine.rows import end_of_copy, prefix_of
+from shardkv.statemachine.rows import copy_prefix, end_of_copy
 from shardkv.statemachine.shard import HeldShard
 from shardkv.types import DONE, LOCKED, Answer, Code, Put, Version
 from simulator.cluster import SimCluster, SimNode
@@ -48,15 +48,15 @@ from simulator.ttl_rows import version_in, versions_with_ttl
 
 DRIFT: Final = 0.1
 """The maximum clock drift in a run, as a fraction."""
-ROUNDED: Final = 0.002
+ROUNDING_SECONDS: Final = 0.002
 TIMEOUT_SECONDS: Final = 3.0
-HERE: Final = b"here"
-TO_STAY: Final = b"to stay"
-"""`HERE` and `TO_STAY` are the value prefixes of keys with and without a TTL."""
-LOOK_SECONDS: Final = 1.0
-LOST_SECONDS: Final = 80.0
+WITH_TTL: Final = b"here"
+WITHOUT_TTL: Final = b"to stay"
+"""`WITH_TTL` and `WITHOUT_TTL` are the value prefixes of keys with and without a TTL."""
+POLL_SECONDS: Final = 1.0
+SLACK_SECONDS: Final = 80.0
 """Slack for a minute of lost clock time, the election grace period and expiry itself."""
-Watch = Callable[[float, object], AbstractContextManager[None]]
+DeadlineCheck = Callable[[float, object], AbstractContextManager[None]]
 
 
 class ExpectedTtl(NamedTuple):
@@ -78,37 +78,37 @@ class TtlChecker:
         self.late: list[float] = []
         self.jumps: list[float] = []
         self._now = true_clock()
-        self._said: dict[At, float] = {}
-        self._asked: dict[tuple[GroupId, ShardId, int], float] = {}
-        self._judged: dict[GroupId, tuple[Index, int]] = {}
-        self._truths: dict[tuple[ShardId, bytes, int], ExpectedTtl] = {}
+        self._proposed_at: dict[At, float] = {}
+        self._expire_proposed_at: dict[tuple[GroupId, ShardId, int], float] = {}
+        self._last_checked: dict[GroupId, tuple[Index, int]] = {}
+        self._expected: dict[tuple[ShardId, bytes, int], ExpectedTtl] = {}
         self._parts: dict[tuple[ShardId, TransactionId], tuple[At, list[tuple[bytes, int, int]]]]
         self._parts = {}  # the pending writes of prepared transactions: key, version and TTL
 
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Record when leaders propose commands, which may be applied much later."""
-        timed, expire = KeyExpirer.timed, KeyExpirer._expire
+        timed, expire = KeyExpirer.add_timestamps, KeyExpirer._propose_expire
 
-        def noted(keeper: KeyExpirer, proposal: Any) -> Command:
-            said = timed(keeper, proposal)
-            if isinstance(said, At):
-                self._said.setdefault(said, self._now())
-            return said
+        def record_timed(expirer: KeyExpirer, proposal: Any) -> Command:
+            command = timed(expirer, proposal)
+            if isinstance(command, At):
+                self._proposed_at.setdefault(command, self._now())
+            return command
 
-        async def noted_too(keeper: KeyExpirer, shards: Any, most: int) -> bool:
+        async def record_expire(expirer: KeyExpirer, shards: Any, limit: int) -> bool:
             for shard in shards:
-                at = (keeper._machine.gid, shard, keeper._over(shard))
-                self._asked.setdefault(at, self._now())
-            return await expire(keeper, shards, most)
+                at = (expirer._machine.gid, shard, expirer._cutoff(shard))
+                self._expire_proposed_at.setdefault(at, self._now())
+            return await expire(expirer, shards, limit)
 
-        KeyExpirer.timed, KeyExpirer._expire = noted, noted_too  # type: ignore[assignment,method-assign]
+        KeyExpirer.add_timestamps, KeyExpirer._propose_expire = record_timed, record_expire  # type: ignore[assignment,method-assign]
         try:
             yield
         finally:
-            KeyExpirer.timed, KeyExpirer._expire = timed, expire  # type: ignore[method-assign]
+            KeyExpirer.add_timestamps, KeyExpirer._propose_expire = timed, expire  # type: ignore[method-assign]
 
-    def jumped(self) -> None:
+    def on_clock_jump(self) -> None:
         """Record that a node's clock has jumped."""
         self.jumps.append(self._now())
 
@@ -116,35 +116,35 @@ class TtlChecker:
 
     def is_first(self, gid: GroupId, place: tuple[Index, int]) -> bool:
         """Return whether this is the first time that any replica applies this command."""
-        if place <= self._judged.get(gid, (Index(0), 0)):
+        if place <= self._last_checked.get(gid, (Index(0), 0)):
             return False
-        self._judged[gid] = place
+        self._last_checked[gid] = place
         return True
 
-    def lives(self, shard: ShardId, key: bytes, version: int, ttl_ms: int | None, at: At) -> None:
+    def set_ttl(self, shard: ShardId, key: bytes, version: int, ttl_ms: int | None, at: At) -> None:
         """Record that a key was written or renewed with a TTL. None keeps its current TTL."""
-        known = self._truths.get((shard, key, version))
+        known = self._expected.get((shard, key, version))
         if ttl_ms is None and known is None:
-            self.observer.broke("K1", f"{key!r} was renewed, but had no TTL at version {version}")
+            self.observer.fail("K1", f"{key!r} was renewed, but had no TTL at version {version}")
             return
         ttl = known.ttl if ttl_ms is None and known is not None else (ttl_ms or 0) / 1000
-        begun = self._said.get(at, 0.0)
+        begun = self._proposed_at.get(at, 0.0)
         if known is not None:
             begun = max(begun, known.begun)
-        self._truths[shard, key, version] = ExpectedTtl(begun, ttl)
+        self._expected[shard, key, version] = ExpectedTtl(begun, ttl)
 
-    def keeps(self, shard: ShardId, key: bytes, old: int, version: int) -> None:
+    def keep_ttl(self, shard: ShardId, key: bytes, old: int, version: int) -> None:
         """Record that a key was overwritten but keeps its expiry time."""
-        if (shard, key, old) in self._truths:
-            self._truths[shard, key, version] = self._truths[shard, key, old]
+        if (shard, key, old) in self._expected:
+            self._expected[shard, key, version] = self._expected[shard, key, old]
 
-    def prepared(
+    def on_prepare(
         self, shard: ShardId, id_: TransactionId, at: At, lives: list[tuple[bytes, int, int]]
     ) -> None:
         """Record a prepared transaction's writes with a TTL, as (key, version, TTL in ms)."""
         self._parts.setdefault((shard, id_), (at, []))[1].extend(lives)
 
-    def finished(
+    def on_finish(
         self,
         shard: ShardId,
         id_: TransactionId,
@@ -165,34 +165,34 @@ class TtlChecker:
         at = now or at
         for key, version, ttl in lives if done else ():
             assert at is not None
-            self.lives(shard, key, version, ttl, at)
+            self.set_ttl(shard, key, version, ttl, at)
 
-    def stays(self, shard: ShardId, key: bytes, version: int) -> None:
+    def clear_ttl(self, shard: ShardId, key: bytes, version: int) -> None:
         """Record that a key's TTL was removed."""
-        self._truths.pop((shard, key, version), None)
+        self._expected.pop((shard, key, version), None)
 
-    def knows(self, shard: ShardId, key: bytes, version: int) -> bool:
+    def has_ttl(self, shard: ShardId, key: bytes, version: int) -> bool:
         """Return whether this version of the key has a TTL."""
-        return (shard, key, version) in self._truths
+        return (shard, key, version) in self._expected
 
-    def ended(self, gid: GroupId, command: Expire, key: bytes, version: int) -> None:
-        truth = self._truths.pop((command.shard, key, version), None)
-        if truth is None:
-            self.observer.broke("K1", f"{key!r} expired at version {version}, which has no TTL")
+    def check_expiry(self, gid: GroupId, command: Expire, key: bytes, version: int) -> None:
+        expected = self._expected.pop((command.shard, key, version), None)
+        if expected is None:
+            self.observer.fail("K1", f"{key!r} expired at version {version}, which has no TTL")
             return
-        now = self._asked.get((gid, command.shard, command.time), self._now())
-        lived = now - truth.begun
-        jumps = sum(truth.begun <= jump <= now for jump in self.jumps)
-        if lived < truth.ttl * (1 - DRIFT) - jumps * STEP_SECONDS_MAX - ROUNDED:
-            self.observer.broke(
-                "K1", f"{key!r} expired after {lived:.3f} s, but had a TTL of {truth.ttl:g} s"
+        now = self._expire_proposed_at.get((gid, command.shard, command.time), self._now())
+        lived = now - expected.begun
+        jumps = sum(expected.begun <= jump <= now for jump in self.jumps)
+        if lived < expected.ttl * (1 - DRIFT) - jumps * STEP_SECONDS_MAX - ROUNDING_SECONDS:
+            self.observer.fail(
+                "K1", f"{key!r} expired after {lived:.3f} s, but had a TTL of {expected.ttl:g} s"
             )
-        self.late.append(lived - truth.ttl)
+        self.late.append(lived - expected.ttl)
         self.observer.probe("key ended")
 
     # Stored records
 
-    def look(self, rows: Reader, shard: ShardId, prefix: bytes) -> None:
+    def check_index(self, rows: Reader, shard: ShardId, prefix: bytes) -> None:
         """Check that one shard generation's expiry index matches its TTL records (K3)."""
         places, lives = [], []
         for key, _ in rows.range(prefix, end_of_copy(prefix)):
@@ -202,35 +202,35 @@ class TtlChecker:
             elif kind == b"l":
                 lives.append(rest)
         if sorted(places) != sorted(lives):
-            self.observer.broke(
+            self.observer.fail(
                 "K3",
                 f"shard {shard}: the expiry index has {places}, but the TTL records are {lives}",
             )
 
-    def overdue(self, seconds: float) -> list[bytes]:
+    def overdue_keys(self, seconds: float) -> list[bytes]:
         """Return the keys that were due more than `seconds` ago and have not been written since."""
         now = self._now()
         return [
-            key for (_, key, _), truth in self._truths.items()
-            if truth.begun + truth.ttl * (1 + DRIFT) + seconds < now
+            key for (_, key, _), expected in self._expected.items()
+            if expected.begun + expected.ttl * (1 + DRIFT) + seconds < now
         ]  # fmt: skip
 
 
-class TimedMachine(WatchedMachine):
+class TtlMachine(WatchedMachine):
     """A state machine that also reports TTL changes to a `TtlChecker`."""
 
-    judge: TtlChecker
-    _heard: At | None = None
+    checker: TtlChecker
+    _timestamp: At | None = None
     _first = False
 
     def apply(self, index: Index, command: bytes | Command, rows: Rows) -> Answer:
         place = (index, self._at + 1 if index == self._entry else 0)
-        self._first, self._heard = self.judge.is_first(self.gid, place), None
+        self._first, self._timestamp = self.checker.is_first(self.gid, place), None
         return super().apply(index, command, rows)
 
-    def _hear(self, at: At, rows: Rows) -> Any:
-        self._heard = at
-        return super()._hear(at, rows)
+    def _apply_times(self, at: At, rows: Rows) -> Any:
+        self._timestamp = at
+        return super()._apply_times(at, rows)
 
     def _commit(self, home: HeldShard, command: Commit, rows: Rows) -> Answer:
         writes = [
@@ -242,31 +242,35 @@ class TimedMachine(WatchedMachine):
         before = [rows.get(held.prefix + b"l" + write.key) for held, write in writes]
         versions = [_version(rows, held, write.key) for held, write in writes]
         answer = super()._commit(home, command, rows)
-        if self._first and self._heard is not None and answer.code is Code.OK:
+        if self._first and self._timestamp is not None and answer.code is Code.OK:
             for (held, write), life, old in zip(writes, before, versions, strict=True):
                 if rows.get(held.prefix + b"l" + write.key) != life:  # otherwise it was a duplicate
                     version = _version(rows, held, write.key)
-                    if write.ttl_ms == KEEP_MS:
-                        self.judge.keeps(held.id, write.key, old, version)
+                    if write.ttl_ms == KEEP_TTL_MS:
+                        self.checker.keep_ttl(held.id, write.key, old, version)
                     else:
-                        self.judge.lives(held.id, write.key, version, write.ttl_ms, self._heard)
+                        self.checker.set_ttl(
+                            held.id, write.key, version, write.ttl_ms, self._timestamp
+                        )
         return answer
 
     def _prepare(self, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
-        made = self.parts_made
+        made = self.parts_prepared
         answer = super()._prepare(held, command, rows)
-        if self._first and self._heard is not None and self.parts_made > made:
+        if self._first and self._timestamp is not None and self.parts_prepared > made:
             versions = dict(versions_of(command.writes, answer.facts))
             lives = [(one.key, versions[one.key], one.ttl_ms) for one in command.writes]
             timed = [(key, version, ttl) for key, version, ttl in lives if ttl]
-            self.judge.prepared(held.id, command.id, self._heard, timed)
+            self.checker.on_prepare(held.id, command.id, self._timestamp, timed)
         return answer
 
     def _finish(self, held: HeldShard, command: Finish, rows: Rows) -> Answer:
         answer = super()._finish(held, command, rows)
         if self._first and answer in (DONE, LOCKED):
-            pending = held.unfinished.written if answer == LOCKED else ()
-            self.judge.finished(held.id, command.id, self._heard, pending, done=command.done)
+            pending = held.txns.write_locks if answer == LOCKED else ()
+            self.checker.on_finish(
+                held.id, command.id, self._timestamp, pending, done=command.committed
+            )
         return answer
 
     def _renew_ttls(self, held: HeldShard, command: RenewTtls, rows: Rows) -> Answer:
@@ -274,7 +278,7 @@ class TimedMachine(WatchedMachine):
         before = [rows.get(row_key) for row_key in lives]
         answer = super()._renew_ttls(held, command, rows)
         if self._first and (answer.code is Code.OK or answer == LOCKED):
-            assert self._heard is not None, "a renewal must carry a timestamp"
+            assert self._timestamp is not None, "a renewal must carry a timestamp"
             ttls = command.ttls or (None,) * len(command.keys)
             for at, ((key, named), ttl) in enumerate(zip(command.keys, ttls, strict=True)):
                 version = named or _version(rows, held, key)
@@ -285,16 +289,16 @@ class TimedMachine(WatchedMachine):
                 if (command.ttls or answer == LOCKED) and rows.get(lives[at]) == before[at]:
                     continue  # it was a deduplicated retry, or the key is locked
                 if ttl == 0:
-                    self.judge.stays(held.id, key, version)
-                elif ttl is not None or self.judge.knows(held.id, key, version):
-                    self.judge.lives(held.id, key, version, ttl, self._heard)
+                    self.checker.clear_ttl(held.id, key, version)
+                elif ttl is not None or self.checker.has_ttl(held.id, key, version):
+                    self.checker.set_ttl(held.id, key, version, ttl, self._timestamp)
         return answer
 
     def _check_renewal(self, held: HeldShard, key: bytes, named: int, rows: Reader) -> None:
         found = _version(rows, held, key)
         if found != named:
             text = f"{key!r} was reported as renewed at version {named}, but has version {found}"
-            self.judge.observer.broke("K1", text)
+            self.checker.observer.fail("K1", text)
 
     def _expire(self, held: HeldShard, command: Expire, rows: Rows) -> Answer:
         before = versions_with_ttl(rows, held.prefix)
@@ -302,8 +306,8 @@ class TimedMachine(WatchedMachine):
         if self._first:
             for key, version in before.items():
                 if version and not _version(rows, held, key):
-                    self.judge.ended(self.gid, command, key, version)
-            self.judge.look(rows, held.id, held.prefix)
+                    self.checker.check_expiry(self.gid, command, key, version)
+            self.checker.check_index(rows, held.id, held.prefix)
         return answer
 
 
@@ -311,34 +315,36 @@ def _version(rows: Reader, held: HeldShard, key: bytes) -> int:
     return version_in(rows.get(held.data_prefix + key))
 
 
-class TimedCluster(SimCluster):
+class TtlCluster(SimCluster):
     """A cluster in which key expiry is checked."""
 
     def __init__(self, chance: Chance, **more: Any) -> None:
         super().__init__(chance, **more)
-        self.judge = TtlChecker(self.observer)
+        self.checker = TtlChecker(self.observer)
         for node in self.nodes.values():
-            node.on_jump = self.judge.jumped
+            node.on_jump = self.checker.on_clock_jump
 
     async def add_node(self) -> SimNode:
         node = await super().add_node()
-        node.on_jump = self.judge.jumped
+        node.on_jump = self.checker.on_clock_jump
         return node
 
     def new_machine(self, gid: GroupId, nshards: int) -> WatchedMachine:
-        machine = TimedMachine(gid, nshards)
-        machine.watcher, machine.judge = self.oracle, self.judge
+        machine = TtlMachine(gid, nshards)
+        machine.watcher, machine.checker = self.oracle, self.checker
         return machine
 
-    def look(self) -> None:
+    def check_indexes(self) -> None:
         """Check K3 on every replica."""
         for gid in self.gids:
             for server in self.servers(gid):
                 for shard in range(self.nshards):
                     if server.machine.serves(ShardId(shard)):
                         record = server.machine.record(ShardId(shard))
-                        prefix = prefix_of(ShardId(shard), record.generation)
-                        self.judge.look(server.replica.store.reader, ShardId(shard), prefix)
+                        prefix = copy_prefix(ShardId(shard), record.generation)
+                        self.checker.check_index(
+                            server.replica.store.reader, ShardId(shard), prefix
+                        )
 
 
 class TtlWorkload:
@@ -359,12 +365,12 @@ class TtlWorkload:
         keys: int = 30,
         *,
         ttls: Sequence[float] = TTLS,
-        in_time: Watch = lambda deadline, asked: nullcontext(),
+        in_time: DeadlineCheck = lambda deadline, asked: nullcontext(),
     ) -> None:
         self._clerks = clerks
         self._rngs = [Random(f"{rng.random()}/{client}") for client in range(len(clerks))]
         self._keys = [b"guest %d" % number for number in range(keys)]
-        self._ttls, self._in_time = ttls, in_time
+        self._ttls, self._check_deadline = ttls, in_time
         self._stopping = False
         self.done = self._written = 0
         self._seen: dict[bytes, Version] = {}
@@ -373,47 +379,48 @@ class TtlWorkload:
         self._stopping = True
 
     async def run(self) -> None:
-        await asyncio.gather(*[self._client(client) for client in range(len(self._clerks))])
+        await asyncio.gather(*[self._run_client(client) for client in range(len(self._clerks))])
 
-    async def _client(self, client: int) -> None:
+    async def _run_client(self, client: int) -> None:
         rng, clerk = self._rngs[client], self._clerks[client]
         while not self._stopping:
             key, what = rng.choice(self._keys), rng.random()
             deadline = asyncio.get_running_loop().time() + 2 * TIMEOUT_SECONDS
             try:
-                with self._in_time(deadline, f"{what:.2f} of {key!r}"):
-                    await self._act(clerk, key, what, rng)
+                with self._check_deadline(deadline, f"{what:.2f} of {key!r}"):
+                    await self._run_operation(clerk, key, what, rng)
             except (NotOneShard, OutcomeUnknown, Unavailable, VersionMismatch):
                 continue
             self.done += 1
             await asyncio.sleep(rng.uniform(0, 0.2))
 
-    def _value(self, kind: bytes) -> bytes:
+    def _next_value(self, kind: bytes) -> bytes:
         self._written += 1
         return b"%s %d" % (kind, self._written)
 
-    async def _act(self, clerk: Clerk, key: bytes, what: float, rng: Random) -> None:
+    async def _run_operation(self, clerk: Clerk, key: bytes, what: float, rng: Random) -> None:
         seconds = TIMEOUT_SECONDS
         if what < 0.15:
             others = [one for one in rng.sample(self._keys, 2) if one != key]
             writes = [
-                Put(one, self._value(HERE), ttl=rng.choice(self._ttls)) for one in (key, *others)
+                Put(one, self._next_value(WITH_TTL), ttl=rng.choice(self._ttls))
+                for one in (key, *others)
             ]
             await clerk.txn([], writes, timeout=seconds)
         elif what < 0.5:
-            value, ttl = self._value(HERE), rng.choice(self._ttls)
+            value, ttl = self._next_value(WITH_TTL), rng.choice(self._ttls)
             await clerk.put(
                 key, value, ttl=ttl, if_version=0 if rng.random() < 0.4 else None, timeout=seconds
             )
         elif what < 0.7:
             row = await clerk.get_row(key, timeout=seconds)
-            if (row.value or b"").startswith(HERE):
+            if (row.value or b"").startswith(WITH_TTL):
                 seen = self._seen.setdefault(key, row.version)  # sometimes a stale version
                 await clerk.renew_ttls({key: seen}, timeout=seconds)
                 if rng.random() < 0.7:
                     self._seen.pop(key, None)
         elif what < 0.75:
-            await clerk.put(key, self._value(TO_STAY), timeout=seconds)
+            await clerk.put(key, self._next_value(WITHOUT_TTL), timeout=seconds)
         elif what < 0.8:
             await clerk.expire(key, rng.choice(self._ttls), timeout=seconds)
         elif what < 0.9:
@@ -422,45 +429,45 @@ class TtlWorkload:
             left = await clerk.remaining(key, timeout=seconds)
             assert left is None or 0 <= left <= max(self._ttls)
 
-    async def leave(self, timeout: float) -> None:
+    async def wait_for_expiry(self, timeout: float) -> None:
         """Wait until all keys with a TTL have expired. Call this after all writes have stopped.
 
         Raises:
             InvariantBroken: A key did not expire in time (K2).
         """
         loop = asyncio.get_running_loop()
-        until = loop.time() + max(self._ttls) * (1 + DRIFT) + LOST_SECONDS
+        until = loop.time() + max(self._ttls) * (1 + DRIFT) + SLACK_SECONDS
         while True:
             rows = self._clerks[0].list(b"guest ", values=True, timeout=timeout)
-            left = [row async for row in rows if not (row.value or b"").startswith(TO_STAY)]
+            left = [row async for row in rows if not (row.value or b"").startswith(WITHOUT_TTL)]
             if not left:
                 return
             if loop.time() > until:
                 raise InvariantBroken("K2", f"{left} never expired")
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
 
 class ScenarioTtlWorkload:
     """The TTL workload of an ordinary run. Its TTLs are short, to keep the final wait short."""
 
-    def __init__(self, cluster: TimedCluster, chance: Chance) -> None:
+    def __init__(self, cluster: TtlCluster, chance: Chance) -> None:
         self._cluster = cluster
         self._pairs = [cluster.client() for _ in range(2)]
-        self._guests = TtlWorkload(
+        self._workload = TtlWorkload(
             [clerk for clerk, _ in self._pairs], chance.rng("guests"), 12,
-            ttls=(1.0, 2.5, 6.0), in_time=cluster.oracle.in_time,
+            ttls=(1.0, 2.5, 6.0), in_time=cluster.oracle.check_deadline,
         )  # fmt: skip
 
     async def run(self) -> None:
-        await self._guests.run()
+        await self._workload.run()
 
     def stop(self) -> None:
-        self._guests.stop()
+        self._workload.stop()
 
-    async def end(self, timeout: float) -> None:
+    async def finish(self, timeout: float) -> None:
         """Wait until all keys with a TTL have expired, or raise `InvariantBroken` (K2)."""
-        await self._guests.leave(timeout)
-        self._cluster.look()
+        await self._workload.wait_for_expiry(timeout)
+        self._cluster.check_indexes()
         for clerk, controller in self._pairs:
             await clerk.close()
             await controller.close()

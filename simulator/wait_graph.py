@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
-from shardkv.protocol.migration import PullReply, PullRequest, SettledReply, SettledRequest
+from shardkv.protocol.migration import PullReply, PullRequest, TakeoverReply, TakeoverRequest
 from shardkv.server.group import GroupServer
 from shardkv.server.transfer_source import TransferSource
 from shardkv.statemachine.epochs import is_renewed
@@ -25,7 +25,7 @@ from shardkv.statemachine.rows import ShardRecord
 from shardkv.types import Code
 from simulator.observer import Observer
 
-_GIVES = (Phase.MOVING, Phase.LEAVING)
+_OUTGOING = (Phase.MOVING, Phase.LEAVING)
 
 
 class Wait(NamedTuple):
@@ -45,7 +45,7 @@ class WaitGraph:
         self._numbers: dict[GroupId, ConfigNumber] = {}
         self._waits: dict[GroupId, tuple[Wait, ...]] = {}
 
-    def moved_on(
+    def update(
         self,
         gid: GroupId,
         number: ConfigNumber,
@@ -58,15 +58,15 @@ class WaitGraph:
         self._numbers[gid], self._waits[gid] = number, waits
         for wait in waits:
             if wait.peer in (GroupId(0), gid):
-                self._observer.broke("L12", f"group {gid} is waiting for an invalid peer: {wait}")
-        circle = self.circle(gid)
-        if circle:
-            told = ", ".join(
+                self._observer.fail("L12", f"group {gid} is waiting for an invalid peer: {wait}")
+        cycle = self.find_cycle(gid)
+        if cycle:
+            edges = ", ".join(
                 f"group {one} (configuration {self._numbers.get(one, 0)}) waits for "
                 f"{self._waits[one]}"
-                for one in circle
+                for one in cycle
             )
-            self._observer.broke("L12", f"groups are waiting in a cycle: {told}")
+            self._observer.fail("L12", f"groups are waiting in a cycle: {edges}")
 
     def waits_for(self, gid: GroupId) -> list[GroupId]:
         """Return the sorted IDs of the peers that must reach a later configuration first."""
@@ -74,7 +74,7 @@ class WaitGraph:
         behind = {w.peer for w in self._waits.get(gid, ()) if numbers.get(w.peer, 0) < w.number}
         return sorted(behind)
 
-    def circle(self, gid: GroupId) -> list[GroupId]:
+    def find_cycle(self, gid: GroupId) -> list[GroupId]:
         """Return a cycle that includes the group, or an empty list if there is none."""
         path: list[GroupId] = []
         seen: dict[GroupId, None] = {}
@@ -98,65 +98,68 @@ class WaitGraph:
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Check the groups' responses to each other for the duration of a run."""
-        pull, settled = TransferSource.pull, GroupServer.settled
-        setattr(TransferSource, "pull", self._pull(pull))  # noqa: B010 - mypy lets no method be set
-        setattr(GroupServer, "settled", self._settled(settled))  # noqa: B010
+        pull, settled = TransferSource.pull, GroupServer.report_takeover
+        setattr(TransferSource, "pull", self._wrap_pull(pull))  # noqa: B010 - mypy lets no method be set
+        setattr(GroupServer, "report_takeover", self._wrap_settled(settled))  # noqa: B010
         try:
             yield
         finally:
             setattr(TransferSource, "pull", pull)  # noqa: B010
-            setattr(GroupServer, "settled", settled)  # noqa: B010
+            setattr(GroupServer, "report_takeover", settled)  # noqa: B010
 
-    def _pull(self, usual: Callable[..., Awaitable[PullReply]]) -> object:
+    def _wrap_pull(self, original: Callable[..., Awaitable[PullReply]]) -> object:
         async def pull(source: TransferSource, request: PullRequest) -> PullReply:
-            could = _could_give(source, request)
-            reply = await usual(source, request)
+            could = _can_serve_pull(source, request)
+            reply = await original(source, request)
             record = source.machine.record(request.shard)
-            if could and _could_give(source, request) and not _gives(reply, record):
-                self._withheld(source, request, f"replied {reply}")
+            if could and _can_serve_pull(source, request) and not _serves_pull(reply, record):
+                self._fail_unserved(source, request, f"replied {reply}")
             return reply
 
         return pull
 
-    def _settled(self, usual: Callable[..., SettledReply]) -> object:
-        def settled(server: GroupServer, request: SettledRequest) -> SettledReply:
-            reply = usual(server, request)
+    def _wrap_settled(self, original: Callable[..., TakeoverReply]) -> object:
+        def settled(server: GroupServer, request: TakeoverRequest) -> TakeoverReply:
+            reply = original(server, request)
             record = server.machine.record(request.shard)
             serves = record.phase is Phase.SERVING and record.number >= request.number
-            if serves and server.is_meant and not reply.settled:
-                self._withheld(server, request, "replied that it does not have the shard")
+            if serves and server.has_current_uuid and not reply.taken_over:
+                self._fail_unserved(server, request, "replied that it does not have the shard")
             return reply
 
         return settled
 
-    def _withheld(
-        self, asked: TransferSource | GroupServer, request: PullRequest | SettledRequest, what: str
+    def _fail_unserved(
+        self,
+        source: TransferSource | GroupServer,
+        request: PullRequest | TakeoverRequest,
+        what: str,
     ) -> None:
-        record = asked.machine.record(request.shard)
-        self._observer.broke(
+        record = source.machine.record(request.shard)
+        self._observer.fail(
             "L12",
-            f"group {asked.machine.gid} received {request} and {what}, although its shard "
+            f"group {source.machine.gid} received {request} and {what}, although its shard "
             f"record is {record}",
         )
 
 
-def _could_give(source: TransferSource, request: PullRequest) -> bool:
+def _can_serve_pull(source: TransferSource, request: PullRequest) -> bool:
     """Return whether the source's applied state has the shard outgoing in that configuration.
 
     In a recovered group, the transfer must also have been renewed (`transitions.renew`).
     """
-    if source.rsm.stopped_because is not None or request.shard >= source.machine.nshards:
+    if source.rsm.stop_reason is not None or request.shard >= source.machine.nshards:
         return False
     record = source.machine.record(request.shard)
     return (
-        record.phase in _GIVES
+        record.phase in _OUTGOING
         and record.number == request.number
         and record.copy_id >= request.copy_id
         and (source.machine.is_named or is_renewed(record.copy_id))
     )
 
 
-def _gives(reply: PullReply, record: ShardRecord) -> bool:
+def _serves_pull(reply: PullReply, record: ShardRecord) -> bool:
     """Return whether a reply serves the pull.
 
     A shard that still accepts writes may have nothing new to send, but a frozen one must report its

@@ -43,7 +43,7 @@ class Watcher:
     ) -> None:
         self.key = key
         self.prefix = prefix if key is None else b""
-        self.told: dict[bytes, Version] = {}
+        self.versions: dict[bytes, Version] = {}
         self.changes = 0
         self._clerk = clerk
         self._pause = pause
@@ -55,26 +55,26 @@ class Watcher:
                 self.prefix, key=self.key, existing=True, timeout=BEGIN_SECONDS
             )
             while changes := await watch.some(10):
-                self._hear(changes)
+                self._apply_events(changes)
                 await asyncio.sleep(self._pause)
         except Closed:
             return
 
-    def expected(self, there: Mapping[bytes, Version]) -> dict[bytes, Version]:
+    def expected(self, stored: Mapping[bytes, Version]) -> dict[bytes, Version]:
         """Return the part of the store's contents that this watcher should have seen."""
         key, prefix = self.key, self.prefix
-        return {k: v for k, v in there.items() if key in (None, k) and k.startswith(prefix)}
+        return {k: v for k, v in stored.items() if key in (None, k) and k.startswith(prefix)}
 
-    def _hear(self, changes: Sequence[Change]) -> None:
+    def _apply_events(self, changes: Sequence[Change]) -> None:
         for change in changes:
             self.changes += 1
-            known = self.told.pop(change.key, Version(0))
+            known = self.versions.pop(change.key, Version(0))
             if change.value is not None:
                 if change.version < known:
                     raise InvariantBroken(
                         "K6", f"{change.key!r} went back from version {known} to {change.version}"
                     )
-                self.told[change.key] = change.version
+                self.versions[change.key] = change.version
 
 
 class WatchWorkload:
@@ -84,39 +84,39 @@ class WatchWorkload:
         self._cluster = cluster
         self._pairs: list[tuple[Clerk, ControllerClient]] = []
         self._tasks: list[asyncio.Task[None]] = []
-        self.followers: list[Watcher] = []
+        self.watchers: list[Watcher] = []
 
-    def begin(self) -> None:
+    def start(self) -> None:
         for key, pause in ((None, 0.0), (None, SLOW_SECONDS), (KEY, 0.0)):
             self._pairs.append(self._cluster.client())
-            self._follow(key, pause)
-        self._follow(KEY, 0.0)
+            self._add_watcher(key, pause)
+        self._add_watcher(KEY, 0.0)
 
-    def _follow(self, key: bytes | None, pause: float) -> None:
+    def _add_watcher(self, key: bytes | None, pause: float) -> None:
         """Add a watch on the most recently created client."""
-        self.followers.append(Watcher(self._pairs[-1][0], key, pause))
-        self._tasks.append(asyncio.ensure_future(self.followers[-1].run()))
+        self.watchers.append(Watcher(self._pairs[-1][0], key, pause))
+        self._tasks.append(asyncio.ensure_future(self.watchers[-1].run()))
 
-    async def judge(self) -> None:
+    async def check(self) -> None:
         """Wait until every watcher has caught up with the store, then close the clients.
 
         Raises:
             InvariantBroken: A watcher did not catch up or saw an older version (K6).
         """
         clerk = self._pairs[0][0]
-        there = {row.key: row.version async for row in clerk.list(timeout=REST_SECONDS)}
+        stored = {row.key: row.version async for row in clerk.list(timeout=REST_SECONDS)}
         loop = asyncio.get_running_loop()
         until = loop.time() + REST_SECONDS
-        for follower in self.followers:
-            expected = follower.expected(there)
-            while follower.told != expected:
-                self._look()
+        for watcher in self.watchers:
+            expected = watcher.expected(stored)
+            while watcher.versions != expected:
+                self._raise_if_failed()
                 if loop.time() > until:
-                    told = follower.told
+                    watched = watcher.versions
                     differ = {
-                        key: (told.get(key), expected.get(key))
-                        for key in sorted({*expected, *told})
-                        if told.get(key) != expected.get(key)
+                        key: (watched.get(key), expected.get(key))
+                        for key in sorted({*expected, *watched})
+                        if watched.get(key) != expected.get(key)
                     }
                     raise InvariantBroken(
                         "K6",
@@ -129,7 +129,7 @@ class WatchWorkload:
             await controller.close()
         await asyncio.gather(*self._tasks)
 
-    def _look(self) -> None:
+    def _raise_if_failed(self) -> None:
         """Raise any violation that a watcher has found."""
         for task in self._tasks:
             if task.done():
@@ -146,12 +146,12 @@ class WatchedScenario(Scenario):
         self.watching = WatchWorkload(self._cluster)
 
     async def _play(self) -> Outcome:
-        self.watching.begin()
+        self.watching.start()
         return await super()._play()
 
-    async def _judge(self, workload: Workload, rest: ConvergenceChecker) -> None:
-        await super()._judge(workload, rest)
-        await self.watching.judge()
+    async def _check_history(self, workload: Workload, checker: ConvergenceChecker) -> None:
+        await super()._check_history(workload, checker)
+        await self.watching.check()
 
 
 def play_watched(seed: int | str, config: ScenarioConfig) -> tuple[Outcome, int]:
@@ -167,4 +167,4 @@ def play_watched(seed: int | str, config: ScenarioConfig) -> tuple[Outcome, int]
         return await runs[0].play()
 
     outcome = run(main(), seed=seed)
-    return outcome, sum(follower.changes for follower in runs[0].watching.followers)
+    return outcome, sum(watcher.changes for watcher in runs[0].watching.watchers)

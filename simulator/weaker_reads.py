@@ -37,27 +37,27 @@ from simulator.recovered_groups import State
 from simulator.store_invariants import StoreInvariants
 from simulator.workload import Workload, WorkloadConfig
 
-BOUNDS: Final = (0.0, 0.4, 1.5, 5.0)
+MAX_AGES: Final = (0.0, 0.4, 1.5, 5.0)
 """The `max_age` values of stale reads, in seconds."""
 UNBOUNDED_SECONDS: Final = 86_400.0
 """The `max_age` of session reads, so large that only the session constrains them."""
 PREFIXES: Final = (b"", b"list ", b"register ", b"{pair ")
 KINDS: Final = {"spread": 4, "stale": 4, "session": 6, "list": 1}
 """The relative frequency of each operation."""
-PATIENCE_SECONDS: Final = 60.0
+DEADLINE_SECONDS: Final = 60.0
 """The deadline for any operation, including a listing whose pages are each slow."""
 
 
 def watch_barrier(
-    watcher: RaftInvariants, node: str, replica: Replica, asked: "asyncio.Future[None]"
+    watcher: RaftInvariants, node: str, replica: Replica, future: "asyncio.Future[None]"
 ) -> None:
     """Check R14 for a barrier that was just requested, if and when it resolves."""
     core = replica.core
-    known, applied, led = watcher.applied_anywhere, replica.applied, replica.leads
+    known, applied, led = watcher.max_applied, replica.applied, replica.is_leader
     # A new leader may hold entries from earlier terms without knowing that they are committed.
     early = led and core.log.term(core.commit) != core.term
 
-    def judge(barrier: "asyncio.Future[None]") -> None:
+    def check(barrier: "asyncio.Future[None]") -> None:
         probe = watcher.observer.probe
         if barrier.cancelled() or barrier.exception() is not None:
             if led and not barrier.cancelled() and isinstance(barrier.exception(), NotLeader):
@@ -68,19 +68,19 @@ def watch_barrier(
         if replica.applied > applied and applied < known:
             probe("read waited for apply")
         if replica.applied < known:
-            watcher.observer.broke(
+            watcher.observer.fail(
                 "R14",
                 f"group {watcher.gid}: {node} served a read at index {replica.applied}, but "
                 f"index {known} had been applied when the read was requested",
             )
-        if not replica.leads:
+        if not replica.is_leader:
             probe("read confirmed on a follower")
 
-    asked.add_done_callback(judge)
+    future.add_done_callback(check)
 
 
 @dataclass(slots=True)
-class _Seen:
+class _SessionState:
     """A session, and the oldest state of each key that it may still read."""
 
     session: ReadSession
@@ -109,34 +109,34 @@ class WeakerReads(Workload):
         self._observer = oracle.observer
         self._now = true_clock()
 
-    async def _client(self, client: int) -> None:
+    async def _run_client(self, client: int) -> None:
         rng = self._rngs[client]
-        seen = _Seen(self._clerks[client].session())
+        seen = _SessionState(self._clerks[client].session())
         number = 0
         while not self._stopping:
             kind = rng.choices(list(KINDS), list(KINDS.values()))[0]
             number += 1
-            with self._oracle.in_time(self._now() + PATIENCE_SECONDS, f"a {kind} read"):
+            with self._oracle.check_deadline(self._now() + DEADLINE_SECONDS, f"a {kind} read"):
                 match kind:
                     case "spread":
                         key = rng.choice(self.keys)
-                        asked = await self.ask(client, Kind.GET, key, None, consistency="spread")
-                        if asked.happened:
+                        read = await self.execute(client, Kind.GET, key, None, consistency="spread")
+                        if read.happened:
                             self._observer.probe("spread read")
                     case "stale":
-                        await self._stale(client, rng.choice(self.keys), rng.choice(BOUNDS))
+                        await self._stale_read(client, rng.choice(self.keys), rng.choice(MAX_AGES))
                     case "session":
                         if rng.random() < 0.2:  # resume the session on another clerk
                             clerk = self._clerks[(client + number) % len(self._clerks)]
                             seen.session = clerk.session(str(seen.session))
-                        await self._in_session(client, seen, number, rng)
+                        await self._session_operation(client, seen, number, rng)
                     case "list":
-                        await self._list(client, rng)
+                        await self._check_listing(client, rng)
             await asyncio.sleep(rng.uniform(0, self._config.pause_max))
 
     # Stale reads
 
-    async def _stale(self, client: int, key: bytes, bound: float) -> None:
+    async def _stale_read(self, client: int, key: bytes, bound: float) -> None:
         began = self._now()
         try:
             row = await self._clerks[client].get_row(
@@ -148,15 +148,15 @@ class WeakerReads(Workload):
         except Unavailable:
             return
         states = self._oracle.states(key)
-        at = _newest(states, row)
-        told = f"a read of {key!r} at {began:.6f} returned {row.value!r:.60} v{row.version}"
+        at = _newest_match(states, row)
+        text = f"a read of {key!r} at {began:.6f} returned {row.value!r:.60} v{row.version}"
         if at is None:
-            self._observer.broke("C6", f"the key never had this value: {told}")
+            self._observer.fail("C6", f"the key never had this value: {text}")
         elif at + 1 < len(states) and states[at + 1].since <= began - bound:
-            self._observer.broke(
+            self._observer.fail(
                 "C6",
                 f"the value was overwritten at {states[at + 1].since:.6f} and max_age is "
-                f"{bound:g} s: {told}",
+                f"{bound:g} s: {text}",
             )
         elif at + 1 < len(states) and states[at + 1].since < began:
             self._observer.probe("stale read that showed an old state")
@@ -164,28 +164,32 @@ class WeakerReads(Workload):
 
     # Sessions
 
-    async def _in_session(self, client: int, seen: _Seen, number: int, rng: Random) -> None:
+    async def _session_operation(
+        self, client: int, seen: _SessionState, number: int, rng: Random
+    ) -> None:
         if rng.random() < self._config.writes:
-            await self._write(client, seen, rng.choice(self.written_alone), number)
+            await self._session_write(client, seen, rng.choice(self.single_keys), number)
         else:
-            await self._read(client, seen, rng.choice(self.keys))
+            await self._session_read(client, seen, rng.choice(self.keys))
 
-    async def _write(self, client: int, seen: _Seen, key: bytes, number: int) -> None:
+    async def _session_write(
+        self, client: int, seen: _SessionState, key: bytes, number: int
+    ) -> None:
         kind = Kind.APPEND if key in self.lists else Kind.PUT
         value = b"%d.%d" % (self.first_client + client, number)
         value += b" " if kind is Kind.APPEND else b""
-        asked = await self.ask(client, kind, key, value, session=seen.session)
-        if asked.happened:
+        write = await self.execute(client, kind, key, value, session=seen.session)
+        if write.happened:
             seen.states[key] = self._oracle.effects[key, value]
 
-    def _epoch(self, seen: _Seen, key: bytes) -> int:
+    def _epoch(self, seen: _SessionState, key: bytes) -> int:
         """Return the epoch in which the session last saw the key's shard, or 0 if it never did."""
         config = self._clerks[0].config
         if config is None:
             return 0
         return seen.session.mark(SlotRouting(len(config.shards))(key)).epoch
 
-    async def _read(self, client: int, seen: _Seen, key: bytes) -> None:
+    async def _session_read(self, client: int, seen: _SessionState, key: bytes) -> None:
         before = self._epoch(seen, key)
         try:
             row = await self._clerks[client].get_row(
@@ -197,14 +201,14 @@ class WeakerReads(Workload):
             )
         except (TooStale, Unavailable):
             return
-        states, least = self._oracle.states(key), seen.states.get(key, 0)
-        at = _oldest(states, row, least)
+        states, floor = self._oracle.states(key), seen.states.get(key, 0)
+        at = _oldest_match(states, row, floor)
         if at is None:
-            self._observer.broke(
+            self._observer.fail(
                 "C6",
                 f"a read of {key!r} returned {row.value!r:.60} v{row.version} in a session "
-                f"that had already seen state {least}: {states[least].value!r:.60} "
-                f"v{states[least].version}",
+                f"that had already seen state {floor}: {states[floor].value!r:.60} "
+                f"v{states[floor].version}",
             )
             return
         seen.states[key] = at
@@ -216,7 +220,7 @@ class WeakerReads(Workload):
 
     # Listings
 
-    async def _list(self, client: int, rng: Random) -> None:
+    async def _check_listing(self, client: int, rng: Random) -> None:
         prefix = rng.choice(PREFIXES)
         consistency = rng.choice(("linearizable", "spread"))
         keys = [key for key in self.keys if key.startswith(prefix)]
@@ -235,23 +239,23 @@ class WeakerReads(Workload):
         self._observer.probe("list")
         listed = [row.key for row in rows]
         if listed != sorted(set(listed)):
-            self._observer.broke(
+            self._observer.fail(
                 "C9", f"a listing of {prefix!r} is unsorted or has duplicates: {listed}"
             )
         for row in rows:
             states = self._oracle.states(row.key)[standing.get(row.key, 0) :]
-            if _newest(states, Row(row.value, row.version)) is None:
-                self._observer.broke(
+            if _newest_match(states, Row(row.value, row.version)) is None:
+                self._observer.fail(
                     "C9", f"a listing returned a value that was never current during it: {row}"
                 )
-        self._look_at_pairs(rows, prefix, consistency)
+        self._check_pairs(rows, prefix, consistency)
         for key in _missing(keys, listed):
             if all(state.value is not None for state in self._oracle.states(key)[standing[key] :]):
-                self._observer.broke(
+                self._observer.fail(
                     "C9", f"{key!r} existed throughout a listing but is missing from it"
                 )
 
-    def _look_at_pairs(self, rows: Sequence[Listed], prefix: bytes, consistency: str) -> None:
+    def _check_pairs(self, rows: Sequence[Listed], prefix: bytes, consistency: str) -> None:
         """Check that a listing has equal values, or none, for both keys of a pair (C10).
 
         The keys of a same-shard pair are adjacent, so they come from one page, which is read at one
@@ -260,10 +264,10 @@ class WeakerReads(Workload):
         shown = {row.key: row.value for row in rows}
         for pair in self.pairs:
             left, right, _ = pair
-            if not (pair.is_together and left.startswith(prefix)):
+            if not (pair.is_same_shard and left.startswith(prefix)):
                 continue
             if shown.get(left) != shown.get(right):
-                self._observer.broke(
+                self._observer.fail(
                     "C10",
                     f"a {consistency} listing returned half of a batch: {left!r} is "
                     f"{shown.get(left)!r}, {right!r} is {shown.get(right)!r}",
@@ -278,7 +282,7 @@ def _missing(keys: Sequence[bytes], without: Sequence[bytes]) -> list[bytes]:
     return [key for key in keys if key not in known]
 
 
-def _newest(states: Sequence[State], row: Row) -> int | None:
+def _newest_match(states: Sequence[State], row: Row) -> int | None:
     """Return the index of the newest state that equals `row`."""
     for at in range(len(states) - 1, -1, -1):
         if (states[at].value, states[at].version) == row:
@@ -286,9 +290,9 @@ def _newest(states: Sequence[State], row: Row) -> int | None:
     return None
 
 
-def _oldest(states: Sequence[State], row: Row, least: int) -> int | None:
-    """Return the index of the oldest state at or after `least` that equals `row`."""
-    for at in range(least, len(states)):
+def _oldest_match(states: Sequence[State], row: Row, floor: int) -> int | None:
+    """Return the index of the oldest state at or after `floor` that equals `row`."""
+    for at in range(floor, len(states)):
         if (states[at].value, states[at].version) == row:
             return at
     return None

@@ -35,7 +35,7 @@ from simulator.observer import InvariantBroken
 from simulator.store_invariants import StoreInvariants
 
 SEPARATOR: Final = b" "
-NOT_DONE: Final = (NotOneShard, Unavailable, VersionMismatch, ValueTooLong)
+DEFINITE_FAILURES: Final = (NotOneShard, Unavailable, VersionMismatch, ValueTooLong)
 
 Result = TypeVar("Result")
 
@@ -48,7 +48,7 @@ class WorkloadConfig:
     lists: int = 12
     registers: int = 12
     pairs: int = 4
-    apart: int = 2
+    cross_shard_pairs: int = 2
     """Additional pairs whose keys are usually in different shards."""
     timeout: float = 3.0
     pause_max: float = 0.2
@@ -59,11 +59,11 @@ class WorkloadConfig:
     """The fraction of a register's writes that are deletes."""
     batches: float = 0.15
     """The fraction of operations that are batches on a pair and its list."""
-    named: float = 0.1
+    idempotent: float = 0.1
     """The fraction of writes and batches that have an idempotency key."""
-    again: float = 0.3
+    resends: float = 0.3
     """The fraction of those that are resent although they received a response."""
-    tellers: int = 2
+    bank_clients: int = 2
     """Additional clients that run the bank workload (`transfers.py`) and sometimes crash."""
     readers: int = 2
     """Additional clients that use follower reads, stale reads, sessions and listings."""
@@ -77,7 +77,7 @@ class Pair(NamedTuple):
     log: bytes
 
     @property
-    def is_together(self) -> bool:
+    def is_same_shard(self) -> bool:
         """Whether all three keys share a hash tag, and therefore a shard."""
         return self.left.startswith(b"{")
 
@@ -88,7 +88,7 @@ class Workload:
     Args:
         clerks: One clerk per client.
         rng: Chooses the operations. Nothing else may draw from it.
-        witness: Notified when each operation starts and ends.
+        oracle: Notified when each operation starts and ends.
         deadline: Draws each operation's timeout in seconds. If None, `config.timeout` is used.
         first_client: The number of the first client in the history.
     """
@@ -99,25 +99,25 @@ class Workload:
         rng: Random,
         config: WorkloadConfig,
         history: History,
-        witness: StoreInvariants | None = None,
+        oracle: StoreInvariants | None = None,
         *,
         deadline: Callable[[Random], float] | None = None,
         first_client: int = 0,
     ) -> None:
         self.first_client = first_client
         self._deadline = deadline
-        self._witness = witness
+        self._checker = oracle
         self._clerks = clerks
         seeds = [f"{rng.random()}/{client}" for client in range(len(clerks))]
         self._rngs = [Random(seed) for seed in seeds]
-        self._naming = [Random(f"{seed}/names") for seed in seeds]
+        self._token_rngs = [Random(f"{seed}/names") for seed in seeds]
         self._config = config
         self._history = history
         self._stopping = False
         tags = [b"{pair %d}" % number for number in range(config.pairs)]
-        tags += [b"apart %d " % number for number in range(config.apart)]
+        tags += [b"apart %d " % number for number in range(config.cross_shard_pairs)]
         self.pairs = [Pair(tag + b"left", tag + b"right", tag + b"log") for tag in tags]
-        self.halves = [half for pair in self.pairs for half in (pair.left, pair.right)]
+        self.pair_keys = [half for pair in self.pairs for half in (pair.left, pair.right)]
         self.lists = [b"list %d" % number for number in range(config.lists)]
         self.lists += [pair.log for pair in self.pairs]
         self.registers = [b"register %d" % number for number in range(config.registers)]
@@ -125,40 +125,42 @@ class Workload:
 
     @property
     def keys(self) -> list[bytes]:
-        return self.written_alone + self.halves
+        return self.single_keys + self.pair_keys
 
     @property
-    def written_alone(self) -> list[bytes]:
+    def single_keys(self) -> list[bytes]:
         """The keys that single writes may use. The keys of pairs are written only by batches."""
         return self.lists + self.registers
 
     async def run(self) -> None:
         """Run until `stop` is called and every client has finished its last operation."""
-        await asyncio.gather(*[self._client(client) for client in range(len(self._clerks))])
+        await asyncio.gather(*[self._run_client(client) for client in range(len(self._clerks))])
 
     def stop(self) -> None:
         self._stopping = True
 
-    async def _client(self, client: int) -> None:
+    async def _run_client(self, client: int) -> None:
         rng = self._rngs[client]
         written = 0
         while not self._stopping:
             timeout = None if self._deadline is None else self._deadline(rng)
             if self.pairs and rng.random() < self._config.batches:
                 written += 1
-                await self._batch(client, b"%d.%d" % (client, written), rng, timeout)
+                await self._write_pair(client, b"%d.%d" % (client, written), rng, timeout)
             else:
-                kind, key = self._draw(rng)
+                kind, key = self._draw_operation(rng)
                 value: bytes | None = None
                 if kind in (Kind.PUT, Kind.APPEND):
                     written += 1
                     value = b"%d.%d" % (client, written)
                     value += SEPARATOR if kind is Kind.APPEND else b""
-                once = None if kind is Kind.GET else self._name(client)
-                await self.ask(client, kind, key, value, timeout, once=once)
+                once = None if kind is Kind.GET else self._draw_token(client)
+                await self.execute(client, kind, key, value, timeout, once=once)
             await asyncio.sleep(rng.uniform(0, self._config.pause_max))
 
-    async def _batch(self, client: int, value: bytes, rng: Random, timeout: float | None) -> None:
+    async def _write_pair(
+        self, client: int, value: bytes, rng: Random, timeout: float | None
+    ) -> None:
         """Write `value` to both keys of a pair or delete both.
 
         The batch sometimes has a condition or additional writes.
@@ -179,23 +181,23 @@ class Workload:
                 version = rng.choice((0, self._versions.get(left, 0)))
                 batch = [Append(log, value + SEPARATOR), Put(right, value)]
                 batch += [Put(left, value, version)]
-        once = self._name(client)  # usable only within a single shard
-        await self.ask_batch(client, batch, timeout, once=once if pair.is_together else None)
+        once = self._draw_token(client)  # usable only within a single shard
+        await self.execute_batch(client, batch, timeout, once=once if pair.is_same_shard else None)
 
-    def _name(self, client: int) -> IdempotencyKey | None:
-        rng = self._naming[client]
+    def _draw_token(self, client: int) -> IdempotencyKey | None:
+        rng = self._token_rngs[client]
         return (
             IdempotencyKey(rng.randbytes(TOKEN_BYTES))
-            if rng.random() < self._config.named
+            if rng.random() < self._config.idempotent
             else None
         )
 
-    async def _certain(
+    async def _send_with_retry(
         self,
         client: int,
         once: IdempotencyKey | None,
         keys: Sequence[bytes],
-        ask: Callable[[Clerk], Awaitable[Result]],
+        send: Callable[[Clerk], Awaitable[Result]],
     ) -> Result:
         """Send a request and return its result, resending it if it has an idempotency key.
 
@@ -203,38 +205,38 @@ class Workload:
         was. A raised error describes the outcome of both attempts together.
         """
         if once is None:
-            return await ask(self._clerks[client])
+            return await send(self._clerks[client])
         began = asyncio.get_running_loop().time()
-        told: list[Result] = []
+        results: list[Result] = []
         lost = False
         try:
-            told.append(await ask(self._clerks[client]))
+            results.append(await send(self._clerks[client]))
         except OutcomeUnknown:
             lost = True
         except Unavailable:
             pass  # the next client may succeed
-        if told and self._naming[client].random() >= self._config.again:
-            return told[0]
+        if results and self._token_rngs[client].random() >= self._config.resends:
+            return results[0]
         try:
-            told.append(await ask(self._clerks[(client + 1) % len(self._clerks)]))
+            results.append(await send(self._clerks[(client + 1) % len(self._clerks)]))
         except (OutcomeUnknown, Unavailable):
             if lost:  # the second attempt failed, but the first may have been applied
                 raise OutcomeUnknown("neither attempt received a response") from None
-            if not told:
+            if not results:
                 raise
-        if told[0] != told[-1] and not self._may_be_lost(keys, began):
-            raise InvariantBroken("C5", f"{once} returned {told[0]} and then {told[1]}")
-        return told[-1]
+        if results[0] != results[-1] and not self._may_be_lost(keys, began):
+            raise InvariantBroken("C5", f"{once} returned {results[0]} and then {results[1]}")
+        return results[-1]
 
     def _may_be_lost(self, keys: Sequence[bytes], began: float) -> bool:
         """Return whether a quorum loss may have discarded a write to `keys` since `began`.
 
         The write's idempotency key would have been lost with it.
         """
-        witness = self._witness
-        return witness is not None and any(witness.memory.lost_since(key, began) for key in keys)
+        oracle = self._checker
+        return oracle is not None and any(oracle.recovery.lost_since(key, began) for key in keys)
 
-    async def ask_batch(
+    async def execute_batch(
         self,
         client: int,
         batch: Sequence[BatchOperation],
@@ -246,11 +248,11 @@ class Workload:
         now = asyncio.get_running_loop().time()
         seconds = self._config.timeout if timeout is None else timeout
         operations = self._history.begin_batch(
-            self.first_client + client, [_recorded(one) for one in batch], now
+            self.first_client + client, [_to_history_write(one) for one in batch], now
         )
-        with self._witnessed(operations, seconds if once is None else 2 * seconds):
+        with self._checked(operations, seconds if once is None else 2 * seconds):
             try:
-                versions = await self._certain(
+                versions = await self._send_with_retry(
                     client,
                     once,
                     [operation.key for operation in operations],
@@ -258,7 +260,7 @@ class Workload:
                 )
             except OutcomeUnknown:
                 return operations
-            except NOT_DONE:
+            except DEFINITE_FAILURES:
                 happened = False
                 versions = [Version(0)] * len(batch)
             else:
@@ -270,17 +272,17 @@ class Workload:
                     self._versions[operation.key] = version
         return operations
 
-    def _draw(self, rng: Random) -> tuple[Kind, bytes]:
+    def _draw_operation(self, rng: Random) -> tuple[Kind, bytes]:
         config = self._config
         writes = rng.random() < config.writes
         if rng.random() * (config.lists + config.registers) < config.lists:
             return (Kind.APPEND if writes else Kind.GET), rng.choice(self.lists)
         if not writes:
-            return Kind.GET, rng.choice(self.registers + self.halves)
+            return Kind.GET, rng.choice(self.registers + self.pair_keys)
         deletes = rng.random() < config.deletes
         return (Kind.DELETE if deletes else Kind.PUT), rng.choice(self.registers)
 
-    async def ask(
+    async def execute(
         self,
         client: int,
         kind: Kind,
@@ -296,27 +298,27 @@ class Workload:
         loop = asyncio.get_running_loop()
         seconds = self._config.timeout if timeout is None else timeout
         operation = self._history.begin(self.first_client + client, kind, key, value, loop.time())
-        with self._witnessed([operation], seconds if once is None else 2 * seconds):
-            await self._carry_out(client, operation, seconds, consistency, session, once)
+        with self._checked([operation], seconds if once is None else 2 * seconds):
+            await self._send(client, operation, seconds, consistency, session, once)
         return operation
 
     @contextmanager
-    def _witnessed(self, operations: Sequence[Operation], seconds: float) -> Iterator[None]:
+    def _checked(self, operations: Sequence[Operation], seconds: float) -> Iterator[None]:
         """Notify the witness of operations that start now and end with the block."""
-        witness = self._witness
-        if witness is None:
+        oracle = self._checker
+        if oracle is None:
             yield
             return
-        told = [witness.called(operation) for operation in operations]
+        floors = [oracle.on_invoke(operation) for operation in operations]
         deadline = operations[0].began + seconds
         try:
-            with witness.in_time(deadline, operations[0]):
+            with oracle.check_deadline(deadline, operations[0]):
                 yield
         finally:
-            for operation, known in zip(operations, told, strict=True):
-                witness.ended(operation, known, deadline)
+            for operation, known in zip(operations, floors, strict=True):
+                oracle.on_complete(operation, known, deadline)
 
-    async def _carry_out(
+    async def _send(
         self,
         client: int,
         operation: Operation,
@@ -334,7 +336,7 @@ class Workload:
                         key, consistency=consistency, session=session, timeout=seconds
                     )
                 case Kind.PUT:
-                    operation.version = await self._certain(
+                    operation.version = await self._send_with_retry(
                         client,
                         once,
                         [key],
@@ -343,7 +345,7 @@ class Workload:
                         ),
                     )
                 case Kind.APPEND:
-                    operation.version = await self._certain(
+                    operation.version = await self._send_with_retry(
                         client,
                         once,
                         [key],
@@ -352,7 +354,7 @@ class Workload:
                         ),
                     )
                 case Kind.DELETE:
-                    await self._certain(
+                    await self._send_with_retry(
                         client,
                         once,
                         [key],
@@ -362,14 +364,14 @@ class Workload:
                     )
         except OutcomeUnknown:
             return  # its end time stays infinite
-        except NOT_DONE:
+        except DEFINITE_FAILURES:
             operation.happened = False
         else:
             operation.happened = True
         operation.ended = asyncio.get_running_loop().time()
 
 
-def _recorded(operation: BatchOperation) -> tuple[Kind, bytes, bytes | None]:
+def _to_history_write(operation: BatchOperation) -> tuple[Kind, bytes, bytes | None]:
     match operation:
         case Put(bytes(key), bytes(value)):
             return Kind.PUT, key, value

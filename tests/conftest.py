@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 import raft.core.raft
-from labrpc.sim.loop import COLLECT_AFTER
+from labrpc.sim.loop import GC_THRESHOLDS
 from tests.support.progress import tell_progress
 from tests.support.quick_cases import mark_other_cases_slow
 
@@ -39,7 +39,7 @@ def pytest_configure(config: pytest.Config) -> None:
     sys.dont_write_bytecode = False
     # The imported modules and collected tests are millions of objects that live as long as the run.
     # With Python's default thresholds, the garbage collector would scan them again and again.
-    gc.set_threshold(*COLLECT_AFTER)
+    gc.set_threshold(*GC_THRESHOLDS)
     atexit.register(gc.freeze)  # pytest has already collected garbage by then
     worker = getattr(config, "workerinput", {}).get("workerid", "")
     if worker and worker not in REAL_WORKERS:

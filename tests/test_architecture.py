@@ -299,7 +299,7 @@ def chance_breaches(source: str, path: str) -> list[str]:
 
 
 @pytest.mark.slow
-def test_data_flows_one_way() -> None:
+def test_imports_respect_package_layers() -> None:
     """And each library stays in its room."""
     found = [b for path in OURS for b in wall_breaches((ROOT / path).read_text(), path)]
 
@@ -307,7 +307,7 @@ def test_data_flows_one_way() -> None:
 
 
 @pytest.mark.slow
-def test_rooms_import_from_the_floors_below() -> None:
+def test_packages_import_only_from_lower_layers() -> None:
     """Within `shardkv/`, so that each room can be read without those above it."""
     rooms = [path for path in OURS if path.startswith("shardkv/")]
 
@@ -436,7 +436,7 @@ def docstring_lines(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
 
 
 @pytest.mark.slow
-def test_no_function_is_too_long_to_be_read_at_once() -> None:
+def test_no_product_function_exceeds_the_length_limit() -> None:
     """In the product."""
     product = sources(*(package for package in MAY_IMPORT if package not in {"simulator", "labs"}))
 
@@ -445,7 +445,7 @@ def test_no_function_is_too_long_to_be_read_at_once() -> None:
     assert found == LONG
 
 
-def test_a_function_of_a_line_too_many_is_found() -> None:
+def test_function_one_line_over_the_limit_is_detected() -> None:
     head = 'def f():\n    """Told in\n    two lines."""\n'
     body = "    a = 1\n" * (FUNCTION_LINES_MAX - 1)
 
@@ -454,7 +454,7 @@ def test_a_function_of_a_line_too_many_is_found() -> None:
 
 
 @pytest.mark.slow
-def test_time_and_chance_are_handed_in() -> None:
+def test_simulated_code_uses_injected_clock_and_rng() -> None:
     """On the simulated path: nothing that a seed would not repeat."""
     simulated = [path for path in OURS if not matches(path, EDGE)]
     found = [b for path in simulated for b in chance_breaches((ROOT / path).read_text(), path)]
@@ -469,7 +469,7 @@ def run_time_imports(source: str, path: str) -> set[str]:
 
 
 @pytest.mark.slow
-def test_no_module_imports_in_a_circle() -> None:
+def test_there_are_no_import_cycles() -> None:
     """Each module can be loaded after those it imports."""
     modules = {
         path.removesuffix(".py").removesuffix("/__init__").replace("/", "."): path for path in OURS
@@ -494,7 +494,7 @@ def test_no_module_imports_in_a_circle() -> None:
         visit(module, ())
 
 
-def test_only_a_name_for_the_type_checker_may_point_back() -> None:
+def test_type_checking_imports_are_not_runtime_imports() -> None:
     source = "if TYPE_CHECKING:\n    import raft.host\ndef f():\n    import raft.core\n"
 
     assert run_time_imports(source, "raft/types.py") == {"raft.core"}
@@ -519,7 +519,7 @@ def test_only_the_configuration_reads_the_environment() -> None:
     }
 
 
-def test_every_package_is_typed_and_no_tests_package_hides_one() -> None:
+def test_every_package_is_typed_and_tests_have_no_init_files() -> None:
     assert [p for p in MAY_IMPORT if not (ROOT / p / "py.typed").exists()] == []
     assert list((ROOT / "tests").rglob("__init__.py")) == []
 
@@ -540,7 +540,7 @@ def test_every_package_is_typed_and_no_tests_package_hides_one() -> None:
         ),
     ],
 )
-def test_a_breach_of_the_walls_is_found(path: str, source: str) -> None:
+def test_forbidden_package_import_is_detected(path: str, source: str) -> None:
     assert wall_breaches(source, path) != []
 
 
@@ -553,7 +553,7 @@ def test_a_breach_of_the_walls_is_found(path: str, source: str) -> None:
         ("shardkv/limits.py", "from shardkv.settings import table"),
     ],
 )
-def test_an_import_that_climbs_is_found(path: str, source: str) -> None:
+def test_import_from_a_higher_layer_is_detected(path: str, source: str) -> None:
     assert climbing(source, path) != []
 
 
@@ -573,11 +573,11 @@ def test_an_import_that_climbs_is_found(path: str, source: str) -> None:
         "eval('1')",
     ],
 )
-def test_a_breach_of_time_and_chance_is_found(source: str) -> None:
+def test_use_of_real_time_or_global_randomness_is_detected(source: str) -> None:
     assert chance_breaches(source, "raft/core/raft.py") != []
 
 
-def test_what_is_handed_in_is_no_breach() -> None:
+def test_injected_clock_and_rng_are_allowed() -> None:
     source = (
         "import asyncio\nfrom random import Random\n"
         "async def f(rng: Random) -> float:\n"

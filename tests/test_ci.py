@@ -45,7 +45,7 @@ def play(directory: Path, *shift: str, fails: str = "") -> tuple[int, dict[str, 
 
 
 @pytest.mark.slow
-def test_all_parts_are_played_and_each_is_in_a_shift(tmp_path: Path) -> None:
+def test_every_ci_job_runs_in_at_least_one_shift(tmp_path: Path) -> None:
     status, everything = play(tmp_path, "all")
     shifts = [play(tmp_path, shift)[1] for shift in "1234"]
 
@@ -66,7 +66,7 @@ def test_the_commit_chooses_the_shift(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fails", ["mypy", "test test-again", "ci-real ci-real-again", "ci-chart"])
-def test_it_goes_on_after_a_failure_and_ends_with_1(tmp_path: Path, fails: str) -> None:
+def test_ci_continues_after_a_failure_and_exits_1(tmp_path: Path, fails: str) -> None:
     whole = play(tmp_path, "all")[1]
 
     status, played = play(tmp_path, "all", fails=fails)
@@ -78,7 +78,7 @@ def test_it_goes_on_after_a_failure_and_ends_with_1(tmp_path: Path, fails: str) 
     ]
 
 
-def test_what_passes_alone_counts_and_is_told(tmp_path: Path) -> None:
+def test_job_that_passes_on_retry_succeeds_and_is_reported(tmp_path: Path) -> None:
     """A busy machine makes tests of real processes late."""
     status, played = play(tmp_path, "all", fails="test")
 

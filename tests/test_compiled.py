@@ -88,7 +88,7 @@ RULES: Final = (
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", RULES)
-def test_what_is_compiled_keeps_to(rule: Callable[[str], list[int]]) -> None:
+def test_compiled_modules_follow_each_mypyc_rule(rule: Callable[[str], list[int]]) -> None:
     files = compiled()
     assert len(files) > 70
     breaches = {str(file.relative_to(ROOT)): rule(file.read_text()) for file in files}
@@ -133,7 +133,7 @@ def heirs(sources: Mapping[str, str], compiled: Container[str]) -> list[str]:
 
 
 @pytest.mark.slow
-def test_no_interpreted_class_is_made_of_a_compiled_one_without_its_leave() -> None:
+def test_interpreted_subclasses_of_compiled_classes_are_opted_in() -> None:
     """Keys with a ttl could not be written where the hot path was compiled."""
     product = sources(*MAY_IMPORT)
     modules = {
@@ -204,7 +204,7 @@ def test_no_compiled_class_loses_a_default_of_none() -> None:
     assert [name for text in texts for name in dropped_defaults(text, protocols)] == []
 
 
-def test_an_heir_without_leave_is_found() -> None:
+def test_subclass_without_opt_in_is_detected() -> None:
     fast = (
         "@mypyc_attr(allow_interpreted_subclasses=True)\nclass Open: pass\n"
         "class Closed(Open): pass\nclass Pair(NamedTuple): pass"
@@ -216,7 +216,7 @@ def test_an_heir_without_leave_is_found() -> None:
     assert heirs({"fast": fast, "slow": slow}, {"fast"}) == ["slow.MyClosed"]
 
 
-def test_breaches_are_found() -> None:
+def test_rule_violations_are_detected() -> None:
     waits = """
 async def read():
     try:

@@ -11,7 +11,7 @@ PROJECT = Path(__file__).parents[1] / "pyproject.toml"
 
 
 @pytest.mark.parametrize("library", ["plyvel"])
-def test_a_library_whose_insides_we_use_is_no_newer_than_the_one_that_is_tested(
+def test_libraries_whose_internals_we_use_are_capped_at_the_tested_version(
     library: str,
 ) -> None:
     """A newer one might keep all nodes from starting after an installation anew."""

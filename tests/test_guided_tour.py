@@ -52,7 +52,7 @@ def missed_stops(stops, calls):
 
 
 async def wait_until_settled(cluster, number):
-    while not cluster.quiet(number):  # noqa: ASYNC110 - the cluster has no event for this
+    while not cluster.is_stable_at(number):  # noqa: ASYNC110 - the cluster has no event for this
         await asyncio.sleep(0.05)
 
 

@@ -69,7 +69,7 @@ def strangers(text: str) -> list[str]:
     return found
 
 
-def test_what_a_source_names_exists() -> None:
+def test_files_and_names_cited_in_sources_exist() -> None:
     """Readers follow these names; those of files and functions that were moved led nowhere."""
     texts = {path: (ROOT / path).read_text() for path in sources(*PRODUCT)}
     found = {path: missing(text) + strangers(text) for path, text in texts.items()}
@@ -77,19 +77,19 @@ def test_what_a_source_names_exists() -> None:
     assert {path: names for path, names in found.items() if names} == {}
 
 
-def test_a_name_that_is_gone_is_found() -> None:
+def test_missing_python_name_is_detected() -> None:
     text = "`raft.core.raft.Raft`, `raft.core.raft.gone`, `raft.gone.Raft`, `shardkv.connect`"
 
     assert strangers(text) == ["raft.core.raft.gone", "raft.gone.Raft"]
 
 
-def test_a_file_that_is_gone_is_found() -> None:
+def test_missing_file_is_detected() -> None:
     text = "`raft/core/raft.py`, `raft/core/gone.py`, `labs/`, `tests/raft/test_*.py`, `no.py`"
 
     assert missing(text) == ["raft/core/gone.py", "no.py"]
 
 
-def test_the_rooms_stand_on_the_floors_that_the_page_draws() -> None:
+def test_package_layers_match_the_architecture_page() -> None:
     page = (ROOT / "docs" / "architecture.md").read_text()
     drawn = {
         int(floor): set(re.findall(r"`(\w+)`", rooms))

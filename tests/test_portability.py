@@ -198,7 +198,7 @@ def test_a_download_overwrites_a_hard_linked_file_with_a_longer_one(tmp_path: Pa
     (file := tmp_path / "file").write_bytes(b"old")
     os.link(file, tmp_path / "link")
 
-    with output_files.writing(file) as out:
+    with output_files.open_output(file) as out:
         out.write(b"new and longer")
 
     assert (tmp_path / "link").read_bytes() == b"new and longer"
@@ -218,7 +218,7 @@ def test_a_download_reaches_a_pipe_without_poll(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.delattr(select, "poll")
     reading, writing = os.pipe()
 
-    with output_files.writing(f"/dev/fd/{writing}") as out:
+    with output_files.open_output(f"/dev/fd/{writing}") as out:
         out.write(b"data")
     os.close(writing)
 
@@ -243,12 +243,12 @@ def test_up_notices_the_end_of_a_node_that_it_did_not_start(tmp_path: Path) -> N
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
         assert node.stdin and node.stdout and node.stdout.readline()
         found = ExternalProcess("n1", place, None, node.pid)
-        assert found.end() == ""
+        assert found.exit_reason() == ""
 
         node.stdin.close()
         os.waitid(os.P_PID, node.pid, os.WEXITED | os.WNOWAIT)  # it stays a zombie
 
-        assert found.end() == "exited"
+        assert found.exit_reason() == "exited"
         found.close()
 
 

@@ -82,8 +82,8 @@ def test_the_table_of_limits_has_those_of_the_code() -> None:
         f"{grpc_kv.SNAPSHOT_BYTES_MAX // limits.MIB} MiB by gRPC",
         "a number for `add`": f"-{number} to {number}",
         "a `ttl`": f"{limits.TTL_SECONDS_MIN} s to {limits.TTL_SECONDS_MAX / day:,.0f} days",
-        "a name for a write": f"1 to {commands.NAME_BYTES_MAX} bytes; "
-        f"{idempotency.NAMES_MAX:,} names a shard",
+        "a name for a write": f"1 to {commands.ONCE_BYTES_MAX} bytes; "
+        f"{idempotency.IDEMPOTENCY_KEYS_MAX:,} names a shard",
         "a page of a list": f"{limits.PAGE_ROWS_MAX:,} keys, or about "
         f"{limits.PAGE_BYTES_MAX // limits.MIB} MiB; a larger `limit` counts as that",
         "keys that one watch follows": f"{watch_state.KEYS_MAX:,}",
@@ -109,7 +109,7 @@ def test_the_readme_has_the_figures_that_were_measured() -> None:
     assert text == report.readme(text, report.published()), "run `python -m bench.report`"
 
 
-def test_one_version_stands_everywhere() -> None:
+def test_version_is_the_same_everywhere() -> None:
     """By it `shardkv status` tells upgraded nodes from others."""
     places = {
         "pyproject.toml": r'^version = "(.+)"$',
@@ -132,7 +132,7 @@ def test_the_demo_has_six_nodes() -> None:
     assert demo.NODES == 6
 
 
-def test_make_installs_into_the_venv_alone() -> None:
+def test_make_installs_only_into_the_venv() -> None:
     """Every `pip` and `npm` of the Makefile is the venv's, or told to stay in the directory."""
     installs = [
         line.strip()
@@ -163,7 +163,7 @@ def headings(page: Path) -> set[str]:
     "page", [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))],
     ids=lambda page: page.relative_to(ROOT).as_posix(),
 )  # fmt: skip
-def test_every_link_leads_somewhere(page: Path) -> None:
+def test_every_doc_link_resolves(page: Path) -> None:
     text = re.sub(r"(?ms)^```.*?^```$|`[^`\n]*`", "", page.read_text())
     for link in re.findall(r"\]\(([^)\s]+)\)", text):
         if "://" in link:

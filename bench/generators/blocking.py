@@ -85,7 +85,9 @@ def blocking(
                     schedule = {"start": start + turn / rate, "interval": processes / rate}
                 worker.send(operation=operation, seconds=seconds, **schedule)
             replies = [worker.receive() for worker in workers]
-            return Taken.of(Measurements.together([Measurements.read(reply) for reply in replies]))
+            return Taken.of(
+                Measurements.combine([Measurements.from_json(reply) for reply in replies])
+            )
 
         if per_second:
             generate("put", PACED_WARM_UP_SECONDS, rate=None)

@@ -48,7 +48,7 @@ class GoClient:
             load, "-clients", str(load.clients), "-seconds", str(load.seconds),
             "-gets", str(load.gets), *self._flags,
         )  # fmt: skip
-        return Taken.of(Measurements.read(printed))
+        return Taken.of(Measurements.from_json(printed))
 
     def with_cpu(self, load: Workload) -> dict[str, Any]:
         return with_cpu(self._cluster.pids, lambda: self.measure(load))

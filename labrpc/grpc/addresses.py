@@ -18,7 +18,7 @@ _UNIX_PATH_BYTES_MAX: Final = 107
 """The longest path that fits in `sockaddr_un` on Linux, excluding the terminating NUL."""
 
 
-async def probe(address: Address) -> None:
+async def check_bindable(address: Address) -> None:
     """Check that an address can be bound, before gRPC tries to bind it.
 
     gRPC does not report why a bind failed. If a host's first address is in use, it silently listens
@@ -34,7 +34,7 @@ async def probe(address: Address) -> None:
         await _probe_host(address)
 
 
-def opened(address: Address, port: int) -> Address:
+def with_bound_port(address: Address, port: int) -> Address:
     """Return the address with the port that was actually bound, which matters for port 0."""
     if address.startswith(UNIX):
         return address

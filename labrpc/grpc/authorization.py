@@ -31,22 +31,22 @@ class PeerInfo(NamedTuple):
         return f"PeerInfo({self.sender!r:.64}, {self.address})"
 
 
-Connected = Collection[tuple[PeerInfo, float]]
+ConnectedPeers = Collection[tuple[PeerInfo, float]]
 """The peers that have a call stream open, each with the event loop time when it connected."""
 
 
-class Caller(Protocol):
+class CallPolicy(Protocol):
     """The authorization policy for a peer that has restricted permissions."""
 
-    def handler(self, method: str, body: bytes, usual: CallHandler) -> CallHandler:
+    def authorize_call(self, method: str, body: bytes, default: CallHandler) -> CallHandler:
         """Return the handler for this call, or raise `Refused`.
 
         Args:
-            usual: The handler to use if the peer is allowed everything that it requests.
+            default: The handler to use if the peer is allowed everything that it requests.
         """
         ...
 
-    def still(self, method: str, body: bytes, answer: bytes) -> bytes:
+    def reauthorize_response(self, method: str, body: bytes, response: bytes) -> bytes:
         """Authorize a response again because the peer's permissions changed during the call.
 
         Return the part of the response that the peer may see, or raise `Refused` if it may see
@@ -58,11 +58,11 @@ class Caller(Protocol):
 class Authorizer(Protocol):
     """The policy that authenticates peers when they connect and authorizes their calls."""
 
-    async def meet(self, peer: PeerInfo) -> None:
+    async def authenticate(self, peer: PeerInfo) -> None:
         """Authenticate a peer that has just connected, or raise `Refused`."""
         ...
 
-    def caller(self, peer: PeerInfo) -> Caller | None:
+    def policy_for(self, peer: PeerInfo) -> CallPolicy | None:
         """Return the current policy for the peer's calls, or None if it is unrestricted.
 
         Raises:
@@ -70,13 +70,13 @@ class Authorizer(Protocol):
         """
         ...
 
-    def own(self, peer: PeerInfo, connected: Connected) -> Mapping[str, CallHandler]:
+    def peer_handlers(self, peer: PeerInfo, connected: ConnectedPeers) -> Mapping[str, CallHandler]:
         """Return this peer's handlers, by method name, for the RPCs about connected peers.
 
         They are used only for methods that have no other handler.
         """
         ...
 
-    def listen(self, changed: Callable[[], None]) -> Callable[[], None]:
+    def subscribe(self, changed: Callable[[], None]) -> Callable[[], None]:
         """Call `changed` whenever peers must be reauthorized; return an unsubscribe function."""
         ...

@@ -34,7 +34,7 @@ from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc import resolver
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.direct import NoDirectWay
-from labrpc.grpc.keepalive import keep_alive
+from labrpc.grpc.keepalive import enable_keepalive
 from labrpc.grpc.large_fields import ANSWER_BODY, ANSWERS, REQUEST_BODY, REQUESTS, large_head
 from labrpc.limits import MESSAGE_BYTES_MAX
 
@@ -45,7 +45,7 @@ If the peer has closed the connection, the caller then knows that the request wa
 """
 _LENGTH: Final = Struct(">I")
 _READ_BYTES: Final = 64 * 1024
-_ANSWER_HEAD_BYTES: Final = range(10, 15)
+_REPLY_HEAD_BYTES: Final = range(10, 15)
 """Possible sizes of a reply's head: a length, an ID, and two tags with sizes of 1 to 3 bytes."""
 _TLS_RECORD_BYTES: Final = 16 * 1024
 
@@ -82,7 +82,7 @@ class BlockingConnection:
         self._poll.register(connected, select.POLLIN)
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._number = 2  # the ID of the latest request; IDs alternate between 1 and 2
+        self._request_id = 2  # the ID of the latest request; IDs alternate between 1 and 2
         _connections.add(self)
 
     def call(self, method: str, body: bytes, timeout: float) -> bytes:
@@ -91,13 +91,13 @@ class BlockingConnection:
         self.is_reusable = False
         if now - self.used_at > RECHECK_SECONDS and self._poll.poll(0):
             raise Unreachable(f"{self.address} closed the connection")
-        self._number = number = 3 - self._number
+        self._request_id = number = 3 - self._request_id
         deadline = now + timeout
         try:
             self._send(_request_head(number, method, timeout, len(body)) + body, deadline)
             data = self._read(deadline)
-            if not data.startswith(head := _answer_head(number, len(data))):
-                return self._unusual_answer(self._receive(data, deadline))
+            if not data.startswith(head := _reply_head(number, len(data))):
+                return self._parse_reply(self._read_message(data, deadline))
         except (_Broken, DecodeError) as error:
             why = str(error) or f"timed out after {timeout:g} s"
             raise Unknown(f"no response from {self.address}: {why}") from None
@@ -105,10 +105,10 @@ class BlockingConnection:
         self.is_reusable = True
         return data[len(head) :]
 
-    def _unusual_answer(self, message: bytes) -> bytes:
+    def _parse_reply(self, message: bytes) -> bytes:
         """Parse a reply that is an error or did not arrive in one piece."""
         answers = wire.Answers.FromString(message).answers
-        if len(answers) != 1 or (answer := answers[0]).id != self._number:
+        if len(answers) != 1 or (answer := answers[0]).id != self._request_id:
             raise Unknown(f"{self.address} sent a response that does not match the request")
         if answer.stopping:
             raise Unreachable(f"{self.address}: {answer.message}")
@@ -126,7 +126,7 @@ class BlockingConnection:
         except OSError as error:  # it is already closed
             _expect_socket_error(error)
 
-    def disown(self) -> None:
+    def close_after_fork(self) -> None:
         """Close this process's descriptor without affecting the connection. For forked children."""
         self.is_retired = True
         self._socket.close()
@@ -154,7 +154,7 @@ class BlockingConnection:
                 raise _Broken
             self._poll.register(self._socket, select.POLLIN)
 
-    def _receive(self, data: bytes, deadline: float) -> bytes:
+    def _read_message(self, data: bytes, deadline: float) -> bytes:
         """Read the rest of a message that starts with `data`, and return it without its length."""
         while len(data) < _LENGTH.size:
             data += self._read(deadline)
@@ -220,7 +220,7 @@ class BlockingConnection:
         message = _LENGTH.pack(len(key)) + key
         if tls is not None:
             self._tls = tls.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
-            while not _shake_hands(self._tls):
+            while not _try_handshake(self._tls):
                 await loop.sock_sendall(self._socket, self._outgoing.read())
                 self._incoming.write(await received())
             self._tls.write(message)
@@ -249,12 +249,12 @@ def _request_head(number: int, method: str, timeout: float, size: int) -> bytes:
 
 
 @lru_cache(maxsize=1024)
-def _answer_head(number: int, total: int) -> bytes:
+def _reply_head(number: int, total: int) -> bytes:
     """Return the bytes that precede the body in a successful reply of `total` bytes.
 
     If no such reply exists, the result is longer than `total`, so the data cannot start with it.
     """
-    for head_bytes in _ANSWER_HEAD_BYTES:
+    for head_bytes in _REPLY_HEAD_BYTES:
         if total > head_bytes:
             head = large_head(ANSWERS, wire.Answer(id=number), ANSWER_BODY, total - head_bytes)
             if _LENGTH.size + len(head) == head_bytes:
@@ -272,8 +272,9 @@ async def connect(
     """
     try:
         async with asyncio.timeout(seconds):
+            ips = await resolver.resolve(host)
             connected = await resolver.first_to_connect(
-                await resolver.resolve(host), lambda ip: _connected(ip, port), socket.socket.close
+                ips, lambda ip: _connect_socket(ip, port), socket.socket.close
             )
             connection = BlockingConnection(address, connected)
             await connection.open(key, tls, host)
@@ -282,20 +283,20 @@ async def connect(
     return connection
 
 
-async def _connected(ip: str, port: int) -> socket.socket:
-    made = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET)
+async def _connect_socket(ip: str, port: int) -> socket.socket:
+    sock = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET)
     try:
-        made.setblocking(False)
-        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        keep_alive(made)
-        await asyncio.get_running_loop().sock_connect(made, (ip, port))
+        sock.setblocking(False)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        enable_keepalive(sock)
+        await asyncio.get_running_loop().sock_connect(sock, (ip, port))
     except BaseException:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock
 
 
-def _shake_hands(tls: ssl.SSLObject) -> bool:
+def _try_handshake(tls: ssl.SSLObject) -> bool:
     """Continue the handshake, and return whether it is complete."""
     with suppress(ssl.SSLWantReadError):
         tls.do_handshake()
@@ -312,9 +313,9 @@ def _expect_socket_error(error: OSError) -> None:
         raise error
 
 
-def _disown_all() -> None:
+def _close_all_after_fork() -> None:
     for connection in list(_connections):
-        connection.disown()
+        connection.close_after_fork()
 
 
-os.register_at_fork(after_in_child=_disown_all)
+os.register_at_fork(after_in_child=_close_all_after_fork)

@@ -4,7 +4,7 @@ The event loop opens, checks and retires the connections. Each belongs to an ord
 so it has passed the same authentication and peer checks as any other, counts against the node's
 connection limit, and closes when that stream does.
 
-`borrow` and `give_back` take no lock, because a signal handler may call the client while its thread
+`borrow` and `release` take no lock, because a signal handler may call the client while its thread
 is inside either of them. Each is a single operation on a list, so a connection has at most one
 holder. The pool keeps only a weak reference to a borrowed connection: if an interrupt makes its
 holder drop it, the connection is closed and its slot becomes free.
@@ -24,7 +24,7 @@ from google.protobuf.message import DecodeError
 from labrpc.clock import monotonic
 from labrpc.grpc import green_threads
 from labrpc.grpc.blocking import BlockingConnection
-from labrpc.grpc.dialer import END_SECONDS, Stream, StreamLost, StreamOpener
+from labrpc.grpc.dialer import CLOSE_GRACE_SECONDS, Stream, StreamLost, StreamOpener
 from labrpc.grpc.direct import NoDirectWay
 
 CONNECTIONS_MAX: Final = 8
@@ -36,14 +36,14 @@ A process that makes only a few calls therefore opens none.
 """
 IDLE_SECONDS: Final = 60.0
 """Idle time after which a connection is closed."""
-PAUSE_SECONDS_MIN: Final = 1.0
-PAUSE_SECONDS_MAX: Final = 60.0
+BACKOFF_SECONDS_MIN: Final = 1.0
+BACKOFF_SECONDS_MAX: Final = 60.0
 """Bounds of the backoff after a connection could not be opened."""
 
 log = logging.getLogger(__name__)
 
 
-class _Node:
+class _NodePool:
     """The connections to one address."""
 
     def __init__(self, opener: StreamOpener) -> None:
@@ -51,16 +51,16 @@ class _Node:
         self.idle: list[BlockingConnection] = []  # the most recently used is last
         self.streams: dict[Stream, weakref.ref[BlockingConnection]] = {}  # idle or lent
         self.misses = 0
-        self.dialling: asyncio.Task[None] | None = None
+        self.dial_task: asyncio.Task[None] | None = None
         self.paused_until = 0.0
-        self.pause = PAUSE_SECONDS_MIN
+        self.backoff = BACKOFF_SECONDS_MIN
 
     def retire(self, connection: BlockingConnection) -> None:
         """Never lend the connection again. It closes as soon as no thread holds it."""
         connection.is_retired = True
-        self.idle_no_more(connection)
+        self.remove_idle(connection)
 
-    def idle_no_more(self, connection: BlockingConnection) -> None:
+    def remove_idle(self, connection: BlockingConnection) -> None:
         with suppress(ValueError):  # a thread holds it
             self.idle.remove(connection)
 
@@ -74,8 +74,8 @@ class BlockingPool:
 
     def __init__(self, opener: Callable[[str], StreamOpener]) -> None:
         self._opener = opener
-        self._nodes: dict[str, _Node] = {}
-        self._process = os.getpid()
+        self._nodes: dict[str, _NodePool] = {}
+        self._pid = os.getpid()
         self._closed = False
 
     # On any thread
@@ -91,7 +91,7 @@ class BlockingPool:
             node.misses += 1
             return None
 
-    def give_back(self, connection: BlockingConnection) -> None:
+    def release(self, connection: BlockingConnection) -> None:
         """Return a borrowed connection. It is reused only if its last call received a reply."""
         node = self._nodes[connection.address]
         if not connection.is_reusable:
@@ -99,26 +99,26 @@ class BlockingPool:
             return
         node.idle.append(connection)
         if connection.is_retired:  # checked last, because the loop may retire it at any moment
-            node.idle_no_more(connection)
+            node.remove_idle(connection)
 
     # On the event loop
 
-    def grow(self, address: str) -> None:
+    def maybe_grow(self, address: str) -> None:
         """Open another connection in the background if enough calls have found none idle."""
         node = self._nodes.get(address)
         if node is None:
-            node = self._nodes[address] = _Node(self._opener(address))
+            node = self._nodes[address] = _NodePool(self._opener(address))
             node.misses = 1
         if (
             node.misses >= MISSES_PER_DIAL
             and len(node.streams) < CONNECTIONS_MAX
-            and node.dialling is None
+            and node.dial_task is None
             and monotonic() >= node.paused_until
             and not self._closed
             # The program may have been patched since it connected.
             and not green_threads.is_monkey_patched()
         ):
-            node.dialling = asyncio.get_running_loop().create_task(self._dial(node))
+            node.dial_task = asyncio.get_running_loop().create_task(self._dial(node))
 
     def drop_idle(self, address: str) -> None:
         """Close the idle connections to a node that has failed, so that no thread waits on one."""
@@ -128,8 +128,8 @@ class BlockingPool:
         """Close the connections whose peers have turned out to be the wrong nodes."""
         for node in self._nodes.values():
             for stream in list(node.streams):
-                if node.opener.rejects(stream):
-                    self._end(node, stream, grace=0)
+                if node.opener.reject_if_wrong_peer(stream):
+                    self._close_stream(node, stream, grace=0)
 
     def trim(self) -> None:
         """Close the connections that were idle for `IDLE_SECONDS` or would block greenlets."""
@@ -145,39 +145,39 @@ class BlockingPool:
     async def close(self) -> None:
         """Close all connections. Threads that are waiting on one wake up with an error."""
         self._closed = True
-        dials = [node.dialling for node in self._nodes.values() if node.dialling is not None]
+        dials = [node.dial_task for node in self._nodes.values() if node.dial_task is not None]
         for dial in dials:
             dial.cancel()
         for node in self._nodes.values():
             for stream in list(node.streams):
-                self._end(node, stream, grace=0)
+                self._close_stream(node, stream, grace=0)
         await asyncio.gather(*dials, return_exceptions=True)
 
-    async def _dial(self, node: _Node) -> None:
+    async def _dial(self, node: _NodePool) -> None:
         try:
             stream, connection = await node.opener.open_blocking()
         except (StreamLost, NoDirectWay, DecodeError) as error:
             log.debug("no blocking connection to %s: %s", node.opener.address, error)
-            node.paused_until = monotonic() + node.pause
-            node.pause = min(2 * node.pause, PAUSE_SECONDS_MAX)
+            node.paused_until = monotonic() + node.backoff
+            node.backoff = min(2 * node.backoff, BACKOFF_SECONDS_MAX)
             return
         finally:
-            node.dialling, node.misses = None, 0
-        node.pause = PAUSE_SECONDS_MIN
-        dropped = partial(self._dropped, asyncio.get_running_loop(), node, stream)
+            node.dial_task, node.misses = None, 0
+        node.backoff = BACKOFF_SECONDS_MIN
+        dropped = partial(self._on_collected, asyncio.get_running_loop(), node, stream)
         node.streams[stream] = weakref.ref(connection, dropped)
         node.idle.append(connection)
         # A node that shuts down gracefully closes the stream while its last replies are in transit.
-        stream.on_end(partial(self._end, node, stream, grace=END_SECONDS))
+        stream.on_close(partial(self._close_stream, node, stream, grace=CLOSE_GRACE_SECONDS))
 
-    def _dropped(
-        self, loop: asyncio.AbstractEventLoop, node: _Node, stream: Stream, _: object
+    def _on_collected(
+        self, loop: asyncio.AbstractEventLoop, node: _NodePool, stream: Stream, _: object
     ) -> None:
         """Free the slot of a connection that has no references left. This may run on any thread."""
-        if os.getpid() == self._process and not loop.is_closed():
-            loop.call_soon_threadsafe(self._end, node, stream, 0)
+        if os.getpid() == self._pid and not loop.is_closed():
+            loop.call_soon_threadsafe(self._close_stream, node, stream, 0)
 
-    def _end(self, node: _Node, stream: Stream, grace: float) -> None:
+    def _close_stream(self, node: _NodePool, stream: Stream, grace: float) -> None:
         """Close a stream now, and abort any call in flight on its connection after `grace`."""
         reference = node.streams.pop(stream, None)
         if reference is None:

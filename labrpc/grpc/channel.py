@@ -15,11 +15,11 @@ from labrpc.grpc.dialer import Stream, StreamKind, StreamLost, StreamOpener
 from labrpc.grpc.direct import LARGE_BYTES
 from labrpc.grpc.large_fields import FRAMES, large_field
 from labrpc.limits import (
+    BATCH_BYTES_MAX,
+    BATCH_ITEMS_MAX,
     BODY_BYTES_MAX,
     CHANNEL_QUEUED_BYTES_MAX,
     DIAL_SECONDS,
-    PACK_BYTES_MAX,
-    PACK_ITEMS_MAX,
     RECONNECT_INITIAL_MILLISECONDS,
     RECONNECT_MAX_MILLISECONDS,
 )
@@ -58,10 +58,10 @@ class PeerChannel:
         self._queued_bytes_max = queued_bytes_max
         self._frames: deque[bytes] = deque()
         self._queued_bytes = 0  # the size of `_frames`, and of the frames being written
-        self._gathered = asyncio.Event()
-        self._drained: list[asyncio.Future[None]] = []
-        self._holding: asyncio.Task[None] | None = None
-        self._dialling: asyncio.Task[Stream] | None = None
+        self._wakeup = asyncio.Event()
+        self._drain_waiters: list[asyncio.Future[None]] = []
+        self._task: asyncio.Task[None] | None = None
+        self._dial_task: asyncio.Task[Stream] | None = None
         self._stream: Stream | None = None  # set while the stream accepts frames
         self._may_queue = not closed
         self.connected = False
@@ -71,22 +71,22 @@ class PeerChannel:
 
     def send(self, frame: bytes) -> bool:
         """Queue a frame. Return False if it was dropped."""
-        if self._holding is None and self._may_queue:
-            self._holding = asyncio.get_running_loop().create_task(self._hold())
+        if self._task is None and self._may_queue:
+            self._task = asyncio.get_running_loop().create_task(self._run())
         fits = self._queued_bytes + len(frame) <= self._queued_bytes_max
         if not self._may_queue or not fits or len(frame) > BODY_BYTES_MAX:
             self.frames_dropped += 1
             return False
-        if self._stream is not None and not self._frames and self._stream.has_room:
+        if self._stream is not None and not self._frames and self._stream.is_writable:
             if len(frame) < LARGE_BYTES:
                 self._stream.send(wire.Frames(frames=[frame]).SerializeToString())
             else:
-                self._stream.send(*packed([frame]))
+                self._stream.send(*encode_frames([frame]))
             self.frames_sent += 1
             return True
         self._frames.append(frame)
         self._queued_bytes += len(frame)
-        self._gathered.set()
+        self._wakeup.set()
         return True
 
     @property
@@ -99,49 +99,49 @@ class PeerChannel:
         if self._queued_bytes < self._queued_bytes_max / 2:
             return
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._drained.append(waiter)
+        self._drain_waiters.append(waiter)
         await waiter
 
     def redial(self) -> None:
         """Restart a connection attempt in progress, because its gRPC connection was replaced."""
-        if self._dialling is not None:
-            self._dialling.cancel()
+        if self._dial_task is not None:
+            self._dial_task.cancel()
 
     def try_direct(self) -> None:
         """Close a stream that fell back to gRPC if it is time to retry a direct connection.
 
-        `_hold` then opens a new stream.
+        `_run` then opens a new stream.
         """
-        if self._stream is not None and self._opener.may_be_direct:
-            self._stream.finish()
+        if self._stream is not None and self._opener.should_retry_direct:
+            self._stream.half_close()
 
     def check_peer(self) -> None:
-        """Close the stream if its peer has turned out to be the wrong node. `_hold` reconnects."""
+        """Close the stream if its peer has turned out to be the wrong node. `_run` reconnects."""
         stream = self._stream
-        if stream is not None and self._opener.rejects(stream):
+        if stream is not None and self._opener.reject_if_wrong_peer(stream):
             self._stream = None
             stream.cancel()
 
     async def close(self) -> None:
         """Close the connection, and drop all queued and future frames."""
         self._may_queue = False
-        if self._holding is not None:
-            self._holding.cancel()
-            await asyncio.gather(self._holding, return_exceptions=True)
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
 
-    async def _hold(self) -> None:
+    async def _run(self) -> None:
         """Connect and send frames, reconnecting with backoff until the channel is closed."""
         loop = asyncio.get_running_loop()
-        pause_ms = RECONNECT_INITIAL_MILLISECONDS
+        backoff_ms = RECONNECT_INITIAL_MILLISECONDS
         while True:
-            timer = loop.call_later(DIAL_SECONDS, self._lose)
+            timer = loop.call_later(DIAL_SECONDS, self._on_disconnected)
             try:
                 # gRPC keeps trying to connect, with its own backoff.
                 stream = await self._dial()
                 timer.cancel()
-                pause_ms = RECONNECT_INITIAL_MILLISECONDS
+                backoff_ms = RECONNECT_INITIAL_MILLISECONDS
                 self.connected = self._may_queue = True
-                await self._feed(stream)
+                await self._run_stream(stream)
             except (StreamLost, DecodeError) as lost:
                 level = logging.INFO if self.connected else logging.DEBUG
                 log.log(level, "lost the channel to %s: %s", self._address, lost)
@@ -155,9 +155,9 @@ class PeerChannel:
                 log.exception("the channel to %s failed unexpectedly; reconnecting", self._address)
             finally:
                 timer.cancel()
-                self._lose()
-            await asyncio.sleep(pause_ms / 1000)
-            pause_ms = min(2 * pause_ms, RECONNECT_MAX_MILLISECONDS)
+                self._on_disconnected()
+            await asyncio.sleep(backoff_ms / 1000)
+            backoff_ms = min(2 * backoff_ms, RECONNECT_MAX_MILLISECONDS)
 
     async def _dial(self) -> Stream:
         """Open a stream in a separate task, so that `redial` can cancel it.
@@ -165,22 +165,22 @@ class PeerChannel:
         If the gRPC stream itself were canceled while waiting for its connection, the task awaiting
         it would never wake up.
         """
-        dialling = self._dialling = asyncio.create_task(self._opener.open(wait_for_ready=True))
+        attempt = self._dial_task = asyncio.create_task(self._opener.open(wait_for_ready=True))
         try:
-            return await dialling
+            return await attempt
         except asyncio.CancelledError:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
             raise StreamLost(Unreachable(f"reconnecting to {self._address}")) from None
         finally:
-            self._dialling = None
+            self._dial_task = None
 
-    async def _feed(self, stream: Stream) -> None:
+    async def _run_stream(self, stream: Stream) -> None:
         self._stream = stream
         # The peer sends nothing after its handshake, so this read returns only when the stream
         # closes. It detects a disconnect even when there is no frame to send.
         ended = asyncio.create_task(stream.read())
-        ended.add_done_callback(lambda _: self._gathered.set())
+        ended.add_done_callback(lambda _: self._wakeup.set())
         try:
             await run_then_cancel(ended, self._send_until(ended, stream))
         finally:
@@ -191,50 +191,50 @@ class PeerChannel:
     async def _send_until(self, ended: "asyncio.Task[bytes]", stream: Stream) -> None:
         try:
             while not ended.done():
-                await self._gathered.wait()
-                self._gathered.clear()
+                await self._wakeup.wait()
+                self._wakeup.clear()
                 while self._frames and not ended.done():
-                    frames = self._take()
+                    frames = self._pop_batch()
                     size = sum(map(len, frames))
                     try:
-                        await stream.write(*packed(frames))
+                        await stream.write(*encode_frames(frames))
                     except StreamLost:
                         self.frames_dropped += len(frames)
                         raise
                     self.frames_sent += len(frames)
                     self._queued_bytes -= size
                     if self._queued_bytes < self._queued_bytes_max / 2:
-                        self._release()
+                        self._wake_drain_waiters()
             await ended
         finally:
             self._stream = None
 
-    def _take(self) -> list[bytes]:
-        taken = [self._frames.popleft()]
-        size = len(taken[0])
-        while self._frames and len(taken) < PACK_ITEMS_MAX:
+    def _pop_batch(self) -> list[bytes]:
+        batch = [self._frames.popleft()]
+        size = len(batch[0])
+        while self._frames and len(batch) < BATCH_ITEMS_MAX:
             size += len(self._frames[0])
-            if size > PACK_BYTES_MAX:
+            if size > BATCH_BYTES_MAX:
                 break
-            taken.append(self._frames.popleft())
-        return taken
+            batch.append(self._frames.popleft())
+        return batch
 
-    def _lose(self) -> None:
+    def _on_disconnected(self) -> None:
         """Drop the queued frames, and reject new ones until there is a connection again."""
         self.connected = self._may_queue = False
         self.frames_dropped += len(self._frames)
         self._frames.clear()
         self._queued_bytes = 0
-        self._release()
+        self._wake_drain_waiters()
 
-    def _release(self) -> None:
-        for waiter in self._drained:
+    def _wake_drain_waiters(self) -> None:
+        for waiter in self._drain_waiters:
             if not waiter.done():
                 waiter.set_result(None)
-        self._drained.clear()
+        self._drain_waiters.clear()
 
 
-def packed(frames: list[bytes]) -> tuple[bytes, bytes]:
+def encode_frames(frames: list[bytes]) -> tuple[bytes, bytes]:
     """Encode frames as one message. Return its tail, and its head if that is sent separately."""
     if len(frames) == 1 and len(frames[0]) >= LARGE_BYTES:
         return frames[0], large_field(FRAMES, len(frames[0]))

@@ -23,7 +23,7 @@ from labrpc.grpc.dialer import Stream, StreamKind, StreamLost, StreamOpener
 from labrpc.grpc.direct import LARGE_BYTES
 from labrpc.grpc.handshake import Violation
 from labrpc.grpc.large_fields import REQUEST_BODY, REQUESTS, large_head
-from labrpc.limits import BODY_BYTES_MAX, METHOD_BYTES_MAX, PACK_BYTES_MAX, PACK_ITEMS_MAX
+from labrpc.limits import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, BODY_BYTES_MAX, METHOD_BYTES_MAX
 
 EXCHANGE: Final = StreamKind(
     "/labrpc.v1.Calls/Exchange",
@@ -57,20 +57,20 @@ class CallStream:
         self._opener = opener
         self._address = opener.address
         self._ids = itertools.count(1)
-        self._waiting: dict[int, asyncio.Future[bytes]] = {}
-        self._unsent: dict[int, _Unsent] = {}  # in order; a subset of `_waiting`
-        self._gathered = asyncio.Event()
-        self._holding: asyncio.Task[None] | None = None
+        self._pending: dict[int, asyncio.Future[bytes]] = {}
+        self._unsent: dict[int, _Unsent] = {}  # in order; a subset of `_pending`
+        self._wakeup = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
         self._stream: Stream | None = None
-        self._sends = False  # whether `_send` is already scheduled
-        self._cancelled_because = ""  # why `_hold` was canceled, if it was
+        self._send_scheduled = False  # whether `_send` is already scheduled
+        self._cancel_reason = ""  # why `_run` was canceled, if it was
         self.call_count = 0
         """The number of calls made so far."""
 
     @property
-    def held(self) -> bool:
+    def is_active(self) -> bool:
         """Whether a stream is open or being opened."""
-        return self._holding is not None
+        return self._task is not None
 
     async def call(self, method: str, body: bytes, timeout: float) -> bytes:
         """See `labrpc.transport.Transport.call`."""
@@ -88,16 +88,16 @@ class CallStream:
         )
         loop = asyncio.get_running_loop()
         self.call_count += 1
-        number = next(self._ids)
+        request_id = next(self._ids)
         future: asyncio.Future[bytes] = loop.create_future()
         expires = loop.time() + timeout
-        self._waiting[number] = future
+        self._pending[request_id] = future
         size = len(body) + len(method) + _ENVELOPE_BYTES
-        self._unsent[number] = _Unsent(method, body, size, expires)
+        self._unsent[request_id] = _Unsent(method, body, size, expires)
         self._send_soon()
-        if self._holding is None:
-            self._holding = loop.create_task(self._hold())
-        timer = loop.call_at(expires, self._expire, number, timeout)
+        if self._task is None:
+            self._task = loop.create_task(self._run())
+        timer = loop.call_at(expires, self._expire, request_id, timeout)
         try:
             return await future
         except asyncio.CancelledError:
@@ -106,83 +106,83 @@ class CallStream:
             raise
         finally:
             timer.cancel()
-            self._waiting.pop(number, None)
-            self._unsent.pop(number, None)
+            self._pending.pop(request_id, None)
+            self._unsent.pop(request_id, None)
             del future  # its error refers to this frame, and that cycle would keep `body` alive
 
-    def successor(self) -> "CallStream | None":
+    def replacement(self) -> "CallStream | None":
         """Return a replacement stream, so that a direct connection is tried again.
 
         A stream whose peer cannot be verified is also replaced, so that the next call resolves the
         host name again. Returns None if neither applies, or while calls are in flight.
         """
-        if self._stream is None or self._waiting:
+        if self._stream is None or self._pending:
             return None
-        if self._opener.doubts(self._stream):
-            self._opener.hang_up()
-        elif not self._opener.may_be_direct:
+        if self._opener.is_unverified(self._stream):
+            self._opener.disconnect()
+        elif not self._opener.should_retry_direct:
             return None
         return CallStream(self._opener)
 
     def check_peer(self) -> None:
         """Close the stream if its peer has turned out to be the wrong node."""
-        stream, holding = self._stream, self._holding
-        if stream is not None and holding is not None and self._opener.rejects(stream):
+        stream, task = self._stream, self._task
+        if stream is not None and task is not None and self._opener.reject_if_wrong_peer(stream):
             self._stream = None
-            self._cancelled_because = f"another node answered at {self._address}"
-            holding.cancel()
+            self._cancel_reason = f"another node answered at {self._address}"
+            task.cancel()
 
     async def close(self) -> None:
         """Close the connection. Calls in flight fail immediately."""
-        if self._holding is not None:
-            self._cancelled_because = "the transport is closed"
-            self._holding.cancel()
-            await asyncio.gather(self._holding, return_exceptions=True)
+        if self._task is not None:
+            self._cancel_reason = "the transport is closed"
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
 
-    def _expire(self, number: int, timeout: float) -> None:
-        if number in self._unsent:
+    def _expire(self, request_id: int, timeout: float) -> None:
+        if request_id in self._unsent:
             error: RpcError = Unreachable(
                 f"could not connect to {self._address} within {timeout:g} s"
             )
         else:
             error = Unknown(f"no response from {self._address} within {timeout:g} s")
-        self._fail(number, error)
+        self._fail(request_id, error)
 
-    def _fail(self, number: int, error: RpcError) -> None:
-        self._unsent.pop(number, None)
-        future = self._waiting.pop(number, None)
+    def _fail(self, request_id: int, error: RpcError) -> None:
+        self._unsent.pop(request_id, None)
+        future = self._pending.pop(request_id, None)
         if future is not None and not future.done():
             future.set_exception(error)
 
-    async def _hold(self) -> None:
+    async def _run(self) -> None:
         """Open one stream and run it until it closes, then fail all pending calls."""
         error: RpcError | None = None
         try:
-            await self._read_replies(await self._opener.open(wait_for_ready=False))
+            await self._run_stream(await self._opener.open(wait_for_ready=False))
         except StreamLost as lost:
             error = lost.error
         except (Violation, DecodeError) as violation:
             error = Unreachable(f"{self._address} violated the protocol")
             log.warning("dropped the connection to %s: %s", self._address, violation)
         finally:
-            self._holding = None
-            why, self._cancelled_because = self._cancelled_because, ""
+            self._task = None
+            why, self._cancel_reason = self._cancel_reason, ""
             error = error or Unreachable(why or f"the connection to {self._address} was closed")
-            for number in list(self._waiting):
-                unsent = number in self._unsent
-                self._fail(number, error if unsent else Unknown(f"no response: {error}"))
+            for request_id in list(self._pending):
+                unsent = request_id in self._unsent
+                self._fail(request_id, error if unsent else Unknown(f"no response: {error}"))
 
-    async def _read_replies(self, stream: Stream) -> None:
+    async def _run_stream(self, stream: Stream) -> None:
         self._stream = stream
-        writer = asyncio.create_task(self._write(stream))
+        writer = asyncio.create_task(self._write_loop(stream))
         try:
-            await run_then_cancel(writer, self._read(stream))
+            await run_then_cancel(writer, self._read_loop(stream))
         finally:
             stream.cancel()
 
-    async def _read(self, stream: Stream) -> None:
+    async def _read_loop(self, stream: Stream) -> None:
         try:
-            await stream.each(self._hear)
+            await stream.for_each(self._on_message)
         finally:
             self._stream = None
 
@@ -193,32 +193,32 @@ class CallStream:
         wait.
         """
         if self._stream is None:
-            self._gathered.set()
-        elif not self._sends:
-            self._sends = True
+            self._wakeup.set()
+        elif not self._send_scheduled:
+            self._send_scheduled = True
             asyncio.get_running_loop().call_soon(self._send)
 
     def _send(self) -> None:
-        self._sends = False
-        while self._unsent and not self._gathered.is_set():
-            if self._stream is None or not self._stream.has_room:
-                self._gathered.set()
+        self._send_scheduled = False
+        while self._unsent and not self._wakeup.is_set():
+            if self._stream is None or not self._stream.is_writable:
+                self._wakeup.set()
             else:
-                self._stream.send(*self._next())
+                self._stream.send(*self._pop_batch())
 
-    async def _write(self, stream: Stream) -> None:
+    async def _write_loop(self, stream: Stream) -> None:
         try:
             while True:
-                await self._gathered.wait()
+                await self._wakeup.wait()
                 while self._unsent:
-                    if stream.is_over:
+                    if stream.is_closed:
                         return  # anything removed from `_unsent` now would count as sent
-                    await stream.write(*self._next())
-                self._gathered.clear()
+                    await stream.write(*self._pop_batch())
+                self._wakeup.clear()
         except StreamLost:
             return  # the reader sees the same failure and reports it to the callers
 
-    def _next(self) -> tuple[bytes, bytes]:
+    def _pop_batch(self) -> tuple[bytes, bytes]:
         """Remove up to one batch of calls from `_unsent`. From then on they count as sent.
 
         Returns:
@@ -226,33 +226,33 @@ class CallStream:
         """
         now = asyncio.get_running_loop().time()
         pack = wire.Requests()
-        taken = pack.requests
+        batch = pack.requests
         size = 0
-        for number, (method, body, cost, expires) in self._unsent.items():
+        for request_id, (method, body, cost, expires) in self._unsent.items():
             size += cost
             left_ms = min(max(1, math.ceil((expires - now) * 1000)), _DEADLINE_MS_MAX)
             if size >= LARGE_BYTES:
-                if not taken and len(body) >= LARGE_BYTES:
-                    del self._unsent[number]
-                    request = wire.Request(id=number, method=method, deadline_ms=left_ms)
+                if not batch and len(body) >= LARGE_BYTES:
+                    del self._unsent[request_id]
+                    request = wire.Request(id=request_id, method=method, deadline_ms=left_ms)
                     return body, large_head(REQUESTS, request, REQUEST_BODY, len(body))
-                if taken and size > PACK_BYTES_MAX:
+                if batch and size > BATCH_BYTES_MAX:
                     break
-            if len(taken) >= PACK_ITEMS_MAX:
+            if len(batch) >= BATCH_ITEMS_MAX:
                 break
-            taken.add(id=number, method=method, body=body, deadline_ms=left_ms)
-        for request in taken:
+            batch.add(id=request_id, method=method, body=body, deadline_ms=left_ms)
+        for request in batch:
             del self._unsent[request.id]
         return pack.SerializeToString(), b""
 
-    def _hear(self, message: bytes) -> None:
+    def _on_message(self, message: bytes) -> None:
         for answer in wire.Answers.FromString(message).answers:
-            self._settle(answer)
+            self._complete_call(answer)
 
-    def _settle(self, answer: wire.Answer) -> None:
+    def _complete_call(self, answer: wire.Answer) -> None:
         if answer.id in self._unsent:
             raise Violation(f"received a response to request {answer.id}, which was not sent")
-        future = self._waiting.pop(answer.id, None)
+        future = self._pending.pop(answer.id, None)
         if future is None or future.done():
             return  # the caller has timed out or was canceled
         if answer.stopping:

@@ -22,20 +22,24 @@ from labrpc.transport import Address
 log = logging.getLogger(__name__)
 
 HANDSHAKE_SECONDS: Final = 5.0
-LOOK_SECONDS: Final = 5.0
+CHECK_SECONDS: Final = 5.0
 """The interval between checks of the peers that are not connected."""
 
-SPEAKS_TLS: Final = (
+PEER_USES_TLS: Final = (
     "the peer uses TLS but this process does not; configure the CA, certificate and key"
 )
-REFUSED: Final = "the peer rejected this process's certificate; see the peer's log for the reason"
-SPEAKS_HTTP_1: Final = "the server at this address speaks HTTP/1, so it is not a node's client port"
-SPEAKS_PLAIN: Final = (
+CERTIFICATE_REJECTED: Final = (
+    "the peer rejected this process's certificate; see the peer's log for the reason"
+)
+PEER_USES_HTTP_1: Final = (
+    "the server at this address speaks HTTP/1, so it is not a node's client port"
+)
+PEER_USES_PLAINTEXT: Final = (
     "this process uses TLS but the peer does not; enable TLS on both or on neither"
 )
 
 EXPIRED: Final = "has expired"
-_FAULTS: Final = (
+_CERTIFICATE_PROBLEMS: Final = (
     ("certificate has expired", EXPIRED),
     ("not yet valid", "is not valid yet"),
     ("issuer certificate", "was not signed by the trusted CA"),
@@ -44,7 +48,7 @@ _FAULTS: Final = (
 )
 
 
-_SYSTEM: Final = re.compile(r"to remote host: (?:connect: )?([^:()]+)(?: \(\d+\))?$")
+_OS_ERROR: Final = re.compile(r"to remote host: (?:connect: )?([^:()]+)(?: \(\d+\))?$")
 """Matches the operating system's error text at the end of gRPC's long message."""
 
 
@@ -54,9 +58,9 @@ def short_reason(code: str, details: str) -> str:
     If it contains none, return the whole error.
     """
     if "Expected SETTINGS frame" in details:
-        return SPEAKS_HTTP_1
-    said = _SYSTEM.search(details)
-    return said[1] if said else f"{code}: {details}"
+        return PEER_USES_HTTP_1
+    found = _OS_ERROR.search(details)
+    return found[1] if found else f"{code}: {details}"
 
 
 async def diagnose(address: Address, tls: Tls | None, *, seconds: float = HANDSHAKE_SECONDS) -> str:
@@ -71,13 +75,13 @@ async def diagnose(address: Address, tls: Tls | None, *, seconds: float = HANDSH
     try:
         async with asyncio.timeout(seconds):
             if tls is None:
-                return await _speaks_tls(host, int(port))
-            return await _handshake(host, int(port), tls)
+                return await _diagnose_plaintext(host, int(port))
+            return await _diagnose_tls(host, int(port), tls)
     except (OSError, TimeoutError):  # no listener or no response, so TLS is not the cause
         return ""
 
 
-async def _speaks_tls(host: str, port: int) -> str:
+async def _diagnose_plaintext(host: str, port: int) -> str:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE  # safe, because no data is sent
@@ -85,11 +89,11 @@ async def _speaks_tls(host: str, port: int) -> str:
         _, writer = await asyncio.open_connection(host, port, ssl=context)
         writer.transport.abort()
     except ssl.SSLError as error:
-        return "" if error.reason in (None, "WRONG_VERSION_NUMBER") else SPEAKS_TLS
-    return SPEAKS_TLS
+        return "" if error.reason in (None, "WRONG_VERSION_NUMBER") else PEER_USES_TLS
+    return PEER_USES_TLS
 
 
-async def _handshake(host: str, port: int, tls: Tls) -> str:
+async def _diagnose_tls(host: str, port: int, tls: Tls) -> str:
     if tls.context is None:
         return ""
     context = tls.context()
@@ -100,7 +104,7 @@ async def _handshake(host: str, port: int, tls: Tls) -> str:
         try:
             # In TLS 1.3, the server validates the client certificate only after the handshake.
             if not await reader.read(1):
-                return tls.flaw() or REFUSED
+                return tls.certificate_problem() or CERTIFICATE_REJECTED
         finally:
             writer.transport.abort()
     except ssl.SSLCertVerificationError as error:
@@ -108,15 +112,16 @@ async def _handshake(host: str, port: int, tls: Tls) -> str:
     except ssl.SSLError as error:
         reason = error.reason or "the handshake failed"
         if reason == "WRONG_VERSION_NUMBER":
-            return SPEAKS_PLAIN
+            return PEER_USES_PLAINTEXT
         return f"TLS: {reason}"
     return ""
 
 
 def certificate_problem(error: ssl.SSLCertVerificationError) -> str:
     """Describe a certificate error as the predicate of a sentence, such as `has expired`."""
-    said = error.verify_message
-    return next((meaning for part, meaning in _FAULTS if part in said), f"is invalid: {said}")
+    message = error.verify_message
+    meanings = (meaning for part, meaning in _CERTIFICATE_PROBLEMS if part in message)
+    return next(meanings, f"is invalid: {message}")
 
 
 class ConnectionDiagnoser:
@@ -135,7 +140,7 @@ class ConnectionDiagnoser:
         missing: Callable[[], Iterable[Address]],
         refresh: Callable[[], Awaitable[None]],
     ) -> None:
-        self._tls, self._missing, self._refresh = tls, missing, refresh
+        self._tls, self._disconnected, self._refresh = tls, missing, refresh
         self._reported: dict[Address, str] = {}
         self._task: asyncio.Task[None] | None = None
 
@@ -151,15 +156,15 @@ class ConnectionDiagnoser:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(CHECK_SECONDS)
             await self._refresh()
-            missing = sorted(set(self._missing()))
-            for address in [there for there in self._reported if there not in missing]:
+            missing = sorted(set(self._disconnected()))
+            for address in [known for known in self._reported if known not in missing]:
                 del self._reported[address]
             for address in missing:
-                await self._look_at(address)
+                await self._check_address(address)
 
-    async def _look_at(self, address: Address) -> None:
+    async def _check_address(self, address: Address) -> None:
         try:
             reason = await diagnose(address, self._tls)
         except Exception as error:

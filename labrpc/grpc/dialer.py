@@ -16,10 +16,10 @@ from labrpc.address_book import AddressBook, Peer, is_host_name
 from labrpc.errors import Refused, RpcError, Unreachable
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.diagnosis import short_reason
-from labrpc.grpc.direct import DirectConnection, NoDirectWay, Take, connect
+from labrpc.grpc.direct import DirectConnection, MessageCallback, NoDirectWay, connect
 from labrpc.grpc.handshake import NO_CLUSTER, Identity
 from labrpc.grpc.status import call_errors
-from labrpc.limits import HANDSHAKE_SECONDS, KEEPALIVE_ANSWER_SECONDS
+from labrpc.limits import HANDSHAKE_SECONDS, KEEPALIVE_TIMEOUT_SECONDS
 from labrpc.transport import Address
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 ByteStream: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes]"
 """A stream of raw bytes. Messages are decoded here, because gRPC would hide a malformed one."""
 
-HELLO_SECONDS: Final = KEEPALIVE_ANSWER_SECONDS
+HELLO_SECONDS: Final = KEEPALIVE_TIMEOUT_SECONDS
 """Timeout for the peer's handshake, measured from when gRPC has sent the local one.
 
 The peer's machine may have dropped the connection during a network outage. Without this timeout,
@@ -42,24 +42,24 @@ CONNECT_SECONDS: Final = 0.3
 The peer has just responded over gRPC, so a longer delay means that something in between blocks the
 connection.
 """
-ANSWER_SECONDS: Final = 1.0
+KEY_ACCEPT_SECONDS: Final = 1.0
 """Timeout for the peer process to accept the key after that.
 
 It is longer because the process may have just started and be busy.
 """
-BY_GRPC_SECONDS: Final = 60.0
+FALLBACK_SECONDS: Final = 60.0
 """How long to fall back to gRPC after a direct connection fails, before trying again.
 
 The time doubles after each failure, because each attempt briefly interrupts the stream.
 """
-BY_GRPC_SECONDS_MAX: Final = 3600.0
-END_SECONDS: Final = 0.5
+FALLBACK_SECONDS_MAX: Final = 3600.0
+CLOSE_GRACE_SECONDS: Final = 0.5
 """Grace period for the gRPC stream or the direct connection after the other one has closed.
 
 It lets the remaining one close by itself and report the reason.
 """
 
-CROWDED_SECONDS: Final = 1.0
+OVERLOAD_BACKOFF_SECONDS: Final = 1.0
 """The backoff after a peer has reported too many connections.
 
 Each immediate retry would cost the peer another connection, including those reserved for others.
@@ -104,7 +104,7 @@ class StreamKind(NamedTuple):
 
 
 class Stream:
-    """One stream to a peer. Messages can be read and written after `greet`."""
+    """One stream to a peer. Messages can be read and written after `handshake`."""
 
     def __init__(self, call: ByteStream, address: Address) -> None:
         self._call, self._address = call, address
@@ -112,7 +112,7 @@ class Stream:
         self.peer = Peer("", "")
         """The process that completed the handshake."""
 
-    async def greet(
+    async def handshake(
         self,
         kind: StreamKind,
         identity: Identity,
@@ -127,10 +127,10 @@ class Stream:
             NoDirectWay: The offered direct connection failed. The stream is then unusable, because
                 the peer expects its messages on that connection.
         """
-        answer = await self.exchange_hellos(kind, identity, book, direct=direct is not None)
-        if direct is not None and answer.direct_port:
-            self._direct = await direct.connect(answer.direct_port, answer.direct_key)
-            self._call.add_done_callback(self._ended)
+        peer_hello = await self.exchange_hellos(kind, identity, book, direct=direct is not None)
+        if direct is not None and peer_hello.direct_port:
+            self._direct = await direct.connect(peer_hello.direct_port, peer_hello.direct_key)
+            self._call.add_done_callback(self._on_call_done)
 
     async def exchange_hellos(
         self, kind: StreamKind, identity: Identity, book: AddressBook, *, direct: bool
@@ -138,7 +138,7 @@ class Stream:
         """Authenticate, check the peer's identity and return its `Hello`.
 
         Raises:
-            WrongPeer, StreamLost: See `greet`.
+            WrongPeer, StreamLost: See `handshake`.
         """
         hello = identity.hello(self._address)
         try:
@@ -149,22 +149,22 @@ class Stream:
         await self.write(kind.wrap(hello))
         try:
             async with asyncio.timeout(HELLO_SECONDS):
-                said = await self.read()
+                raw = await self.read()
         except TimeoutError:
             error = Unreachable(
                 f"{self._address} accepted the connection but did not complete the handshake"
             )
             raise StreamLost(error) from None
-        answer = kind.unwrap(said)
+        peer_hello = kind.unwrap(raw)
         # The peer has checked this side, but its version may check less, so check it here too.
-        if reason := identity.mismatch(answer):
+        if reason := identity.mismatch(peer_hello):
             raise WrongPeer(Refused("FAILED_PRECONDITION", reason))
-        self.peer = Peer(answer.sender, answer.address)
+        self.peer = Peer(peer_hello.sender, peer_hello.address)
         if reason := book.mismatch(self._address, self.peer):
             raise WrongPeer(Unreachable(reason))
-        return answer
+        return peer_hello
 
-    def on_end(self, callback: Callable[[], None]) -> None:
+    def on_close(self, callback: Callable[[], None]) -> None:
         """Call `callback` when the gRPC stream has closed."""
         self._call.add_done_callback(lambda _: callback())
 
@@ -173,38 +173,38 @@ class Stream:
         if self._direct is not None:
             message = await self._direct.read()
             if message is None:
-                raise await self._end_of_direct()
+                raise await self._direct_close_reason()
             return message
-        said: object = None
+        data: object = None
         try:
-            said = await self._call.read()
+            data = await self._call.read()
         except call_errors() as error:
             log.debug("%s: the stream ended with %s", self._address, error.code())
-        if not isinstance(said, bytes):  # EOF, or the error above
-            raise await self._end()
-        return said
+        if not isinstance(data, bytes):  # EOF, or the error above
+            raise await self._close_reason()
+        return data
 
-    async def each(self, take: Take) -> NoReturn:
-        """Pass each message to `take`, and raise `StreamLost` when the stream closes."""
+    async def for_each(self, callback: MessageCallback) -> NoReturn:
+        """Pass each message to `callback`, and raise `StreamLost` when the stream closes."""
         if self._direct is not None:
-            await self._direct.each(take)
-            raise await self._end_of_direct()
+            await self._direct.for_each(callback)
+            raise await self._direct_close_reason()
         while True:
-            if (slow := take(await self.read())) is not None:
-                await slow
+            if (pending := callback(await self.read())) is not None:
+                await pending
 
     @property
-    def is_over(self) -> bool:
+    def is_closed(self) -> bool:
         """Whether the stream is known to be closed for sending. The reason may not be known yet."""
-        return self._direct is not None and self._direct.is_over
+        return self._direct is not None and self._direct.is_closed
 
     @property
-    def has_room(self) -> bool:
+    def is_writable(self) -> bool:
         """Whether a message can be sent without waiting, which is never the case over gRPC."""
-        return self._direct is not None and self._direct.has_room
+        return self._direct is not None and self._direct.is_writable
 
     def send(self, message: bytes, head: bytes = b"") -> None:
-        """Send a message immediately. Call this only while `has_room` is true.
+        """Send a message immediately. Call this only while `is_writable` is true.
 
         Args:
             head: See `DirectConnection.send`.
@@ -221,14 +221,14 @@ class Stream:
                 await self._call.write(head + message)
             return
         except ConnectionResetError:
-            end = self._end_of_direct
+            end = self._direct_close_reason
         except asyncio.InvalidStateError:
-            end = self._end
+            end = self._close_reason
         except call_errors():
-            end = self._end
+            end = self._close_reason
         raise await end()
 
-    def finish(self) -> None:
+    def half_close(self) -> None:
         """Half-close a stream that uses gRPC, which makes the peer close it."""
         assert self._direct is None, "a stream that has a direct connection never needs replacing"
         self._finishing = asyncio.ensure_future(self._call.done_writing())
@@ -239,23 +239,23 @@ class Stream:
         if self._direct is not None:
             self._direct.abort()
 
-    def _ended(self, _: ByteStream) -> None:
+    def _on_call_done(self, _: ByteStream) -> None:
         """Close the direct connection after a delay, because the gRPC stream has closed.
 
         The delay lets the peer's last messages arrive.
         """
         assert self._direct is not None
-        asyncio.get_running_loop().call_later(END_SECONDS, self._direct.abort)
+        asyncio.get_running_loop().call_later(CLOSE_GRACE_SECONDS, self._direct.abort)
 
-    async def _end_of_direct(self) -> StreamLost:
+    async def _direct_close_reason(self) -> StreamLost:
         """Return why the direct connection closed. A live peer reports that on the gRPC stream."""
         try:
-            async with asyncio.timeout(END_SECONDS):
-                return await self._end()
+            async with asyncio.timeout(CLOSE_GRACE_SECONDS):
+                return await self._close_reason()
         except TimeoutError:
             return StreamLost(Unreachable(f"the connection to {self._address} was lost"))
 
-    async def _end(self) -> StreamLost:
+    async def _close_reason(self) -> StreamLost:
         """Wait until the gRPC stream has closed, and return the reason."""
         code, details = (await self._call.code()).name, await self._call.details()
         if code == "FAILED_PRECONDITION":  # only a handshake is rejected with this code
@@ -283,7 +283,7 @@ class DirectConnector:
 
     async def connect(self, port: int, key: bytes) -> DirectConnection:
         """Connect to the port that the peer has offered, or raise `NoDirectWay`."""
-        timeouts = CONNECT_SECONDS, ANSWER_SECONDS
+        timeouts = CONNECT_SECONDS, KEY_ACCEPT_SECONDS
         return await connect(self._host, port, key, self._context(), timeouts)
 
     async def connect_blocking(self, port: int, key: bytes) -> "BlockingConnection":
@@ -309,8 +309,8 @@ class StreamOpener:
     Args:
         connection: Returns the gRPC connection on which to open streams.
         direct: Opens direct connections to the address. If None, all messages use gRPC.
-        hang_up: Closes a gRPC connection. The next stream gets a new connection, which resolves the
-            host name again.
+        disconnect: Closes a gRPC connection. The next stream gets a new connection, which resolves
+            the host name again.
         book: Provides the node that is expected at the address.
     """
 
@@ -321,32 +321,32 @@ class StreamOpener:
         identity: Identity,
         connection: Callable[[], "grpc.aio.Channel"],
         direct: DirectConnector | None,
-        hang_up: Callable[["grpc.aio.Channel"], None],
+        disconnect: Callable[["grpc.aio.Channel"], None],
         book: AddressBook,
     ) -> None:
         self.address = address
         self._kind, self._identity = kind, identity
         self._connection, self._direct = connection, direct
-        self._hang_up = hang_up
+        self._disconnect = disconnect
         self._book = book
         # The connection of the latest stream. The reference is weak because gRPC's poller lives as
         # long as any connection object does, and would report late events to a closed event loop.
-        self._dialled: weakref.ref[grpc.aio.Channel] | None = None
-        self._paused: RpcError | None = None  # the error that caused the current backoff
-        self._paused_until = -math.inf  # event loop time
+        self._last_connection: weakref.ref[grpc.aio.Channel] | None = None
+        self._backoff_error: RpcError | None = None  # the error that caused the current backoff
+        self._backoff_until = -math.inf  # event loop time
         self._redial_seconds = REDIAL_SECONDS
         self._refused_at = -math.inf  # when a rejection last closed the connection, in loop time
         self._logged = ""  # the last mismatch that was logged, until a stream opens
-        self._by_grpc_until = -math.inf  # event loop time
-        self._by_grpc_seconds = BY_GRPC_SECONDS
+        self._fallback_until = -math.inf  # event loop time
+        self._fallback_seconds = FALLBACK_SECONDS
 
     @property
-    def may_be_direct(self) -> bool:
+    def should_retry_direct(self) -> bool:
         """Whether the last stream fell back to gRPC and it is time to retry a direct connection.
 
         A single lost packet may have caused the fallback, and streams live for weeks.
         """
-        until = self._by_grpc_until
+        until = self._fallback_until
         return -math.inf < until <= asyncio.get_running_loop().time()
 
     async def open(self, *, wait_for_ready: bool) -> Stream:
@@ -359,12 +359,12 @@ class StreamOpener:
             StreamLost: There is no connection, or the handshake was rejected by either side.
             google.protobuf.message.DecodeError: The peer's handshake is malformed.
         """
-        if self._paused is not None:
-            if asyncio.get_running_loop().time() < self._paused_until:
-                raise StreamLost(self._paused)
-            self._paused = None
+        if self._backoff_error is not None:
+            if asyncio.get_running_loop().time() < self._backoff_until:
+                raise StreamLost(self._backoff_error)
+            self._backoff_error = None
         try:
-            stream = await self._opened(wait_for_ready)
+            stream = await self._open_with_fallback(wait_for_ready)
         except StreamLost as lost:
             self._after_failure(lost)
             raise
@@ -386,7 +386,7 @@ class StreamOpener:
         if self._direct is None:
             raise NoDirectWay("direct connections are not used with this address")
         connection = self._connection()
-        self._dialled = weakref.ref(connection)
+        self._last_connection = weakref.ref(connection)
         call: ByteStream = connection.stream_stream(self._kind.method)(wait_for_ready=False)
         stream = Stream(call, self.address)
         try:
@@ -400,7 +400,7 @@ class StreamOpener:
             stream.cancel()
             raise
 
-    def rejects(self, stream: Stream) -> bool:
+    def reject_if_wrong_peer(self, stream: Stream) -> bool:
         """Check an open stream's peer against the book again, and disconnect on a mismatch.
 
         If this returns True, the caller must close the stream.
@@ -410,15 +410,15 @@ class StreamOpener:
             self._after_failure(WrongPeer(Unreachable(reason)))
         return bool(reason)
 
-    def doubts(self, stream: Stream) -> bool:
-        """See `AddressBook.is_in_doubt`."""
-        return self._book.is_in_doubt(self.address, stream.peer)
+    def is_unverified(self, stream: Stream) -> bool:
+        """See `AddressBook.is_unverified`."""
+        return self._book.is_unverified(self.address, stream.peer)
 
-    def hang_up(self) -> None:
+    def disconnect(self) -> None:
         """Close the connection of the latest stream."""
-        dialled, self._dialled = self._dialled, None
+        dialled, self._last_connection = self._last_connection, None
         if dialled is not None and (connection := dialled()) is not None:
-            self._hang_up(connection)
+            self._disconnect(connection)
 
     def _after_failure(self, lost: StreamLost) -> None:
         """Close the connection if a new stream on it would fail in the same way.
@@ -428,12 +428,12 @@ class StreamOpener:
         error, now = lost.error, asyncio.get_running_loop().time()
         if isinstance(lost, WrongPeer):
             self._log_mismatch(error.message if isinstance(error, Refused) else str(error))
-            self._paused, self._paused_until = error, now + self._redial_seconds
+            self._backoff_error, self._backoff_until = error, now + self._redial_seconds
             self._redial_seconds = min(2 * self._redial_seconds, REDIAL_SECONDS_MAX)
-            self.hang_up()
+            self.disconnect()
         elif isinstance(error, Refused) and error.code == "RESOURCE_EXHAUSTED":
-            self._paused, self._paused_until = error, now + CROWDED_SECONDS
-            self.hang_up()
+            self._backoff_error, self._backoff_until = error, now + OVERLOAD_BACKOFF_SECONDS
+            self.disconnect()
         elif (
             isinstance(error, Refused)
             and is_host_name(self.address)
@@ -441,7 +441,7 @@ class StreamOpener:
         ):
             # The process rejected the stream before identifying itself, so it may be the wrong one.
             self._refused_at = now
-            self.hang_up()
+            self.disconnect()
 
     def _log_mismatch(self, reason: str) -> None:
         if reason == self._logged:
@@ -456,32 +456,32 @@ class StreamOpener:
             reason.removeprefix("cluster id mismatch: "),
         )
 
-    async def _opened(self, wait_for_ready: bool) -> Stream:
+    async def _open_with_fallback(self, wait_for_ready: bool) -> Stream:
         loop = asyncio.get_running_loop()
-        if self._direct is None or loop.time() < self._by_grpc_until:
-            return await self._greeted(None, wait_for_ready)
+        if self._direct is None or loop.time() < self._fallback_until:
+            return await self._open_stream(None, wait_for_ready)
         try:
-            stream = await self._greeted(self._direct, wait_for_ready)
-            self._by_grpc_until, self._by_grpc_seconds = -math.inf, BY_GRPC_SECONDS
+            stream = await self._open_stream(self._direct, wait_for_ready)
+            self._fallback_until, self._fallback_seconds = -math.inf, FALLBACK_SECONDS
             return stream
         except NoDirectWay as error:
             why = str(error)
         # The failure may mean that the peer has exited, and its successor may accept direct
         # connections. Do not wait for the successor here, or it would be stuck with gRPC.
-        stream = await self._greeted(None, wait_for_ready=False)
-        self._by_grpc_until = loop.time() + self._by_grpc_seconds
-        self._by_grpc_seconds = min(2 * self._by_grpc_seconds, BY_GRPC_SECONDS_MAX)
+        stream = await self._open_stream(None, wait_for_ready=False)
+        self._fallback_until = loop.time() + self._fallback_seconds
+        self._fallback_seconds = min(2 * self._fallback_seconds, FALLBACK_SECONDS_MAX)
         log.info("no direct connection to %s; falling back to gRPC: %s", self.address, why)
         return stream
 
-    async def _greeted(self, direct: DirectConnector | None, wait_for_ready: bool) -> Stream:
+    async def _open_stream(self, direct: DirectConnector | None, wait_for_ready: bool) -> Stream:
         method = self._kind.method
         connection = self._connection()
-        self._dialled = weakref.ref(connection)
+        self._last_connection = weakref.ref(connection)
         call: ByteStream = connection.stream_stream(method)(wait_for_ready=wait_for_ready)
         stream = Stream(call, self.address)
         try:
-            await stream.greet(self._kind, self._identity, self._book, direct)
+            await stream.handshake(self._kind, self._identity, self._book, direct)
         except BaseException:
             stream.cancel()
             raise

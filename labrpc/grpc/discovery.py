@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 from labrpc.errors import Refused, Unreachable
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc import options
-from labrpc.grpc.diagnosis import HANDSHAKE_SECONDS, SPEAKS_HTTP_1, diagnose, short_reason
+from labrpc.grpc.diagnosis import HANDSHAKE_SECONDS, PEER_USES_HTTP_1, diagnose, short_reason
 from labrpc.grpc.status import call_errors
 from labrpc.grpc.tls import Tls, dial
 from labrpc.transport import Address
@@ -24,7 +24,9 @@ class ClusterInfo(NamedTuple):
     """Whether the cluster requires authentication for every operation."""
 
 
-async def cluster_at(address: Address, *, timeout: float, tls: Tls | None = None) -> ClusterInfo:
+async def fetch_cluster_info(
+    address: Address, *, timeout: float, tls: Tls | None = None
+) -> ClusterInfo:
     """Return information about the cluster of the node whose client port is `address`.
 
     Raises:
@@ -34,20 +36,20 @@ async def cluster_at(address: Address, *, timeout: float, tls: Tls | None = None
             connection.
     """
     async with dial(address, tls, options.CLIENT, calls_only=True) as connection:
-        ask = connection.unary_unary(
+        get_status = connection.unary_unary(
             _STATUS,
             request_serializer=kv.StatusRequest.SerializeToString,
             response_deserializer=kv.StatusReply.FromString,
         )
         try:
-            reply: kv.StatusReply = await ask(kv.StatusRequest(), timeout=timeout)
+            reply: kv.StatusReply = await get_status(kv.StatusRequest(), timeout=timeout)
         except call_errors() as error:
             code, details = error.code().name, error.details() or "no response"
             if code in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
                 handshake_timeout = min(timeout, HANDSHAKE_SECONDS)
                 if reason := await diagnose(address, tls, seconds=handshake_timeout):
                     raise Refused("UNAUTHENTICATED", reason) from None
-                if (why := short_reason(code, details)) == SPEAKS_HTTP_1:
+                if (why := short_reason(code, details)) == PEER_USES_HTTP_1:
                     raise Refused("UNIMPLEMENTED", why) from None
                 raise Unreachable(f"{address} cannot be reached: {why}") from None
             if code == "UNIMPLEMENTED":

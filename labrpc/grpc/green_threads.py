@@ -17,16 +17,16 @@ from typing import Any, Final
 
 from labrpc.clock import monotonic
 
-_EXCHANGED: Final = ("thread", "threading", "select", "socket")
+_PATCHED_MODULES: Final = ("thread", "threading", "select", "socket")
 _TIMER_SLACK_SECONDS: Final = 0.01
 
 
 def is_monkey_patched() -> bool:
     """Return whether gevent or eventlet has patched a standard module that this package needs."""
     if (gevent := sys.modules.get("gevent.monkey")) is not None:
-        return any(map(gevent.is_module_patched, _EXCHANGED))
+        return any(map(gevent.is_module_patched, _PATCHED_MODULES))
     if (eventlet := sys.modules.get("eventlet.patcher")) is not None:
-        return any(map(eventlet.is_monkey_patched, _EXCHANGED))
+        return any(map(eventlet.is_monkey_patched, _PATCHED_MODULES))
     return False
 
 
@@ -53,11 +53,11 @@ class OneShotEvent:
 
     def acquire(self, timeout: float = -1) -> bool:
         self._reader.settimeout(None if timeout < 0 else timeout)
-        begun = monotonic()
+        started = monotonic()
         try:
             return bool(self._reader.recv(1))
         except TimeoutError:
-            if timeout < 0 or monotonic() - begun < timeout - _TIMER_SLACK_SECONDS:
+            if timeout < 0 or monotonic() - started < timeout - _TIMER_SLACK_SECONDS:
                 raise  # This is the caller's own deadline, not that of the socket.
         return False
 
@@ -69,7 +69,7 @@ class OneShotEvent:
         self._writer.close()
 
 
-class SystemLoop(asyncio.SelectorEventLoop):
+class NativeThreadLoop(asyncio.SelectorEventLoop):
     """An event loop that runs in a native thread of a monkey-patched process."""
 
     def __init__(self) -> None:
@@ -89,26 +89,26 @@ class SystemLoop(asyncio.SelectorEventLoop):
         flags: int = 0,
     ) -> list[Any]:
         """Resolve a name in a native thread. asyncio's implementation uses `threading`."""
-        answer: asyncio.Future[list[Any]] = self.create_future()
+        future: asyncio.Future[list[Any]] = self.create_future()
 
-        def tell(found: list[Any] | OSError) -> None:
-            if answer.done():
+        def deliver(found: list[Any] | OSError) -> None:
+            if future.done():
                 return  # the caller was canceled
             if isinstance(found, OSError):
-                answer.set_exception(found)
+                future.set_exception(found)
             else:
-                answer.set_result(found)
+                future.set_result(found)
 
         def look_up() -> None:
             try:
-                ask = _original("socket", "getaddrinfo")
-                found: list[Any] | OSError = ask(host, port, family, type, proto, flags)
+                resolve = _original("socket", "getaddrinfo")
+                found: list[Any] | OSError = resolve(host, port, family, type, proto, flags)
             except OSError as error:
                 found = error
-            self.call_soon_threadsafe(tell, found)
+            self.call_soon_threadsafe(deliver, found)
 
         start_thread(look_up)
-        return await answer
+        return await future
 
 
 class _Poll(selectors.BaseSelector):

@@ -40,7 +40,7 @@ class Identity:
     name: str
     """The name of the node or client, for logs.
 
-    If a port checks certificate names (`Tls.admits`), a node's certificate must match this name.
+    If a port checks certificate names (`Tls.check_names`), a node's certificate must match it.
     """
     credential: Callable[[str], bytes] = lambda _: b""
     """Returns the credential to present at an address, or empty bytes if there is none.
@@ -67,22 +67,24 @@ class Identity:
         oldest = hello.oldest or hello.version
         if max(oldest, PROTOCOL_OLDEST) > min(hello.version, PROTOCOL_VERSION):
             return (
-                f"protocol version mismatch: {sender!r} speaks {_versions(oldest, hello.version)}, "
-                f"{self.name!r} speaks {_versions(PROTOCOL_OLDEST, PROTOCOL_VERSION)}"
+                f"protocol version mismatch: {sender!r} speaks "
+                f"{_format_versions(oldest, hello.version)}, {self.name!r} speaks "
+                f"{_format_versions(PROTOCOL_OLDEST, PROTOCOL_VERSION)}"
             )
         if hello.cluster != self.cluster:
             return (
                 f"cluster id mismatch: {sender!r} belongs to cluster "
-                f"{_shown(hello.cluster)}, {self.name!r} to cluster {_shown(self.cluster)}"
+                f"{_format_cluster(hello.cluster)}, {self.name!r} to cluster "
+                f"{_format_cluster(self.cluster)}"
             )
         return None
 
 
-def _versions(oldest: int, newest: int) -> str:
+def _format_versions(oldest: int, newest: int) -> str:
     return f"version {newest}" if oldest == newest else f"versions {oldest} to {newest}"
 
 
-def _shown(cluster: bytes) -> str:
+def _format_cluster(cluster: bytes) -> str:
     if not cluster:
         return NO_CLUSTER
     return cluster[:_SHOWN_BYTES_MAX].hex() + ("..." if len(cluster) > _SHOWN_BYTES_MAX else "")

@@ -20,8 +20,8 @@ from urllib.parse import unquote
 from labrpc.grpc import huffman, resolver
 from labrpc.grpc.status import CallError, StatusCode
 from labrpc.limits import (
-    KEEPALIVE_ANSWER_SECONDS,
     KEEPALIVE_SECONDS,
+    KEEPALIVE_TIMEOUT_SECONDS,
     MESSAGE_BYTES_MAX,
     RECONNECT_CONNECT_MILLISECONDS,
 )
@@ -34,20 +34,20 @@ WAIT_SECONDS: Final = RECONNECT_CONNECT_MILLISECONDS / 1000
 
 Later streams fail immediately, so that their callers try another node.
 """
-CONNECT_SECONDS: Final = KEEPALIVE_ANSWER_SECONDS
+CONNECT_SECONDS: Final = KEEPALIVE_TIMEOUT_SECONDS
 """Timeout of the connection attempt itself, excluding the name lookup.
 
 It outlasts the streams, so that a slow link or a busy event loop still gets a connection.
 """
-_FIRST_WINDOW_BYTES: Final = 65535
-_FIRST_FRAME_BYTES: Final = 16384  # the largest frame to send until the server allows more
+_INITIAL_WINDOW_BYTES: Final = 65535
+_INITIAL_FRAME_BYTES: Final = 16384  # the largest frame to send until the server allows more
 _FRAME_BYTES_MAX: Final = 256 * 1024  # the largest frame to accept
 _HEAD: Final = Struct(">HBBBI")  # frame header: 3-byte length, type, flags, stream ID
 _SETTING: Final = Struct(">HI")
 _NUMBER: Final = Struct(">I")
 _PREFIX: Final = Struct(">BI")  # message prefix: compressed flag and length
 
-_DATA, _HEADERS, _RESET, _SETTINGS, _PING, _GO_AWAY, _WINDOW, _MORE_HEADERS = 0, 1, 3, 4, 6, 7, 8, 9
+_DATA, _HEADERS, _RESET, _SETTINGS, _PING, _GO_AWAY, _WINDOW, _CONTINUATION = 0, 1, 3, 4, 6, 7, 8, 9
 _END_STREAM, _ACK, _END_HEADERS, _PADDED, _PRIORITY = 0x1, 0x1, 0x4, 0x8, 0x20
 _TABLE_BYTES, _PUSH, _STREAM_WINDOW, _FRAME_BYTES = 1, 2, 4, 5
 _CANCEL: Final = 8
@@ -69,29 +69,29 @@ class Call:
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
         self._http: _Http2 | None = None
-        self._number = 0
+        self._stream_id = 0
         self._messages: deque[bytes] = deque()
-        self._part = bytearray()
-        self._came = asyncio.Event()
-        self._begun: asyncio.Future[None] = loop.create_future()
-        self._end: asyncio.Future[tuple[StatusCode, str]] = loop.create_future()
-        self.room = _FIRST_WINDOW_BYTES
+        self._buffer = bytearray()
+        self._readable = asyncio.Event()
+        self._started: asyncio.Future[None] = loop.create_future()
+        self._final_status: asyncio.Future[tuple[StatusCode, str]] = loop.create_future()
+        self.window = _INITIAL_WINDOW_BYTES
 
     @property
-    def has_begun(self) -> bool:
-        return self._begun.done()
+    def has_started(self) -> bool:
+        return self._started.done()
 
     @property
-    def is_over(self) -> bool:
-        return self._end.done()
+    def is_closed(self) -> bool:
+        return self._final_status.done()
 
     async def read(self) -> bytes | None:
         """Return the next message, or None once the stream has ended for any reason."""
         while not self._messages:
-            if self._end.done():
+            if self._final_status.done():
                 return None
-            self._came.clear()
-            await self._came.wait()
+            self._readable.clear()
+            await self._readable.wait()
         return self._messages.popleft()
 
     async def write(self, message: bytes) -> None:
@@ -102,66 +102,68 @@ class Call:
         await self._send(b"", _END_STREAM)
 
     async def code(self) -> StatusCode:
-        return (await asyncio.shield(self._end))[0]
+        return (await asyncio.shield(self._final_status))[0]
 
     async def details(self) -> str:
-        return (await asyncio.shield(self._end))[1]
+        return (await asyncio.shield(self._final_status))[1]
 
-    def add_done_callback(self, tell: Callable[[Any], None]) -> None:
-        self._end.add_done_callback(lambda _: tell(self))
+    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
+        self._final_status.add_done_callback(lambda _: callback(self))
 
     def cancel(self) -> bool:
-        if self._end.done():
+        if self._final_status.done():
             return False
         if self._http is not None:
-            self._http.send(_RESET, 0, self._number, _NUMBER.pack(_CANCEL))
-        self.ends(StatusCode.CANCELLED, "canceled locally")
+            self._http.send(_RESET, 0, self._stream_id, _NUMBER.pack(_CANCEL))
+        self.finish(StatusCode.CANCELLED, "canceled locally")
         return True
 
     async def _send(self, data: bytes, flags: int = 0) -> None:
-        if not self._begun.done():
-            await asyncio.wait((self._begun, self._end), return_when=asyncio.FIRST_COMPLETED)
+        if not self._started.done():
+            await asyncio.wait(
+                (self._started, self._final_status), return_when=asyncio.FIRST_COMPLETED
+            )
         rest = memoryview(data)
-        while not self._end.done():
+        while not self._final_status.done():
             assert self._http is not None
-            some = rest[: self._http.room_for(self)]
-            if len(some) == len(rest):
-                self._http.send_data(self, some, flags)
+            chunk = rest[: self._http.sendable_bytes(self)]
+            if len(chunk) == len(rest):
+                self._http.send_data(self, chunk, flags)
                 await self._http.drained()
                 return
-            if some:
-                self._http.send_data(self, some, 0)
-                rest = rest[len(some) :]
+            if chunk:
+                self._http.send_data(self, chunk, 0)
+                rest = rest[len(chunk) :]
             else:
-                await self._http.more_room(self._end)
+                await self._http.wait_for_window(self._final_status)
         raise asyncio.InvalidStateError("the stream is closed")
 
     # Callbacks from the connection
 
-    def begins(self, http: "_Http2", number: int) -> None:
-        self._http, self._number = http, number
-        self._begun.set_result(None)
+    def on_start(self, http: "_Http2", number: int) -> None:
+        self._http, self._stream_id = http, number
+        self._started.set_result(None)
 
-    def ends(self, code: StatusCode, details: str) -> None:
-        if not self._end.done():
-            self._end.set_result((code, details))
+    def finish(self, code: StatusCode, details: str) -> None:
+        if not self._final_status.done():
+            self._final_status.set_result((code, details))
             if self._http is not None:
-                self._http.forget(self._number)
-        self._came.set()
+                self._http.remove_stream(self._stream_id)
+        self._readable.set()
 
-    def hears(self, data: bytes) -> None:
+    def on_data(self, data: bytes) -> None:
         """Parse received data into messages. Raise `Broken` on a compressed or oversized one."""
-        self._part += data
-        while len(self._part) >= _PREFIX.size:
-            compressed, length = _PREFIX.unpack_from(self._part)
+        self._buffer += data
+        while len(self._buffer) >= _PREFIX.size:
+            compressed, length = _PREFIX.unpack_from(self._buffer)
             if compressed or length > MESSAGE_BYTES_MAX:
                 raise Broken(f"received a compressed or oversized message of {length} bytes")
             end = _PREFIX.size + length
-            if len(self._part) < end:
+            if len(self._buffer) < end:
                 return
-            self._messages.append(bytes(self._part[_PREFIX.size : end]))
-            del self._part[:end]
-            self._came.set()
+            self._messages.append(bytes(self._buffer[_PREFIX.size : end]))
+            del self._buffer[:end]
+            self._readable.set()
 
 
 class _Http2(asyncio.Protocol):
@@ -173,17 +175,17 @@ class _Http2(asyncio.Protocol):
         self._received = bytearray()
         self._headers: tuple[int, int, bytes] | None = None  # an incomplete header block
         self._calls: dict[int, Call] = {}
-        self._number = -1
-        self._room, self._first_room = _FIRST_WINDOW_BYTES, _FIRST_WINDOW_BYTES
-        self._frame_bytes = _FIRST_FRAME_BYTES
-        self._more_room: asyncio.Future[None] = loop.create_future()
+        self._last_stream_id = -1
+        self._window, self._initial_window = _INITIAL_WINDOW_BYTES, _INITIAL_WINDOW_BYTES
+        self._frame_bytes = _INITIAL_FRAME_BYTES
+        self._window_updated: asyncio.Future[None] = loop.create_future()
         self._drained = asyncio.Event()
         self._drained.set()
-        self._look: asyncio.TimerHandle | None = None
-        self._why = "the connection was lost"
-        self.greeted: asyncio.Future[None] = loop.create_future()
+        self._ping_timer: asyncio.TimerHandle | None = None
+        self._close_reason = "the connection was lost"
+        self.ready: asyncio.Future[None] = loop.create_future()
         """Resolves when the server's SETTINGS, which must be its first frame, have arrived."""
-        self.is_over = False
+        self.is_closed = False
         """Whether the connection accepts no more streams."""
 
     def connection_made(self, transport: Any) -> None:
@@ -196,29 +198,29 @@ class _Http2(asyncio.Protocol):
         )
         transport.write(PREFACE)
         self.send(_SETTINGS, 0, 0, b"".join(_SETTING.pack(*one) for one in settings))
-        self.send(_WINDOW, 0, 0, _NUMBER.pack(WINDOW_BYTES - _FIRST_WINDOW_BYTES))
-        self._look = self._loop.call_later(KEEPALIVE_SECONDS, self._ask)
+        self.send(_WINDOW, 0, 0, _NUMBER.pack(WINDOW_BYTES - _INITIAL_WINDOW_BYTES))
+        self._ping_timer = self._loop.call_later(KEEPALIVE_SECONDS, self._send_ping)
 
-    def _ask(self) -> None:
+    def _send_ping(self) -> None:
         """Send a keepalive ping, and abort the connection if it is not acknowledged in time."""
         self.send(_PING, 0, 0, bytes(8))
-        self._look = self._loop.call_later(
-            KEEPALIVE_ANSWER_SECONDS, self.abort, "keepalive ping timed out"
+        self._ping_timer = self._loop.call_later(
+            KEEPALIVE_TIMEOUT_SECONDS, self.abort, "keepalive ping timed out"
         )
 
     def abort(self, why: str) -> None:
-        self._why = why
+        self._close_reason = why
         self._transport.abort()
 
     def connection_lost(self, error: Exception | None) -> None:
-        self.is_over = True
-        if self._look is not None:
-            self._look.cancel()
-        if not self.greeted.done():
-            self.greeted.set_exception(error or ConnectionResetError(self._why))
-            self.greeted.exception()  # mark it as retrieved, in case nothing awaits it
+        self.is_closed = True
+        if self._ping_timer is not None:
+            self._ping_timer.cancel()
+        if not self.ready.done():
+            self.ready.set_exception(error or ConnectionResetError(self._close_reason))
+            self.ready.exception()  # mark it as retrieved, in case nothing awaits it
         for call in list(self._calls.values()):
-            call.ends(StatusCode.UNAVAILABLE, self._why)
+            call.finish(StatusCode.UNAVAILABLE, self._close_reason)
         self._drained.set()
 
     def pause_writing(self) -> None:
@@ -230,26 +232,26 @@ class _Http2(asyncio.Protocol):
     async def drained(self) -> None:
         await self._drained.wait()
 
-    def begin(self, call: Call, headers: bytes) -> None:
-        self._number += 2
-        call.room = self._first_room
-        self._calls[self._number] = call
-        self.send(_HEADERS, _END_HEADERS, self._number, headers)
-        call.begins(self, self._number)
+    def start_stream(self, call: Call, headers: bytes) -> None:
+        self._last_stream_id += 2
+        call.window = self._initial_window
+        self._calls[self._last_stream_id] = call
+        self.send(_HEADERS, _END_HEADERS, self._last_stream_id, headers)
+        call.on_start(self, self._last_stream_id)
 
-    def forget(self, number: int) -> None:
+    def remove_stream(self, number: int) -> None:
         self._calls.pop(number, None)
 
-    def room_for(self, call: Call) -> int:
-        return max(0, min(self._room, call.room, self._frame_bytes))
+    def sendable_bytes(self, call: Call) -> int:
+        return max(0, min(self._window, call.window, self._frame_bytes))
 
-    async def more_room(self, end: "asyncio.Future[Any]") -> None:
-        await asyncio.wait((self._more_room, end), return_when=asyncio.FIRST_COMPLETED)
+    async def wait_for_window(self, end: "asyncio.Future[Any]") -> None:
+        await asyncio.wait((self._window_updated, end), return_when=asyncio.FIRST_COMPLETED)
 
     def send_data(self, call: Call, data: memoryview, flags: int) -> None:
-        self._room -= len(data)
-        call.room -= len(data)
-        self.send(_DATA, flags, call._number, data)
+        self._window -= len(data)
+        call.window -= len(data)
+        self.send(_DATA, flags, call._stream_id, data)
 
     def send(self, kind: int, flags: int, stream: int, payload: bytes | memoryview) -> None:
         if not self._transport.is_closing():
@@ -265,7 +267,7 @@ class _Http2(asyncio.Protocol):
                 high, low, kind, flags, stream = _HEAD.unpack_from(received)
                 end = _HEAD.size + (high << 8 | low)
                 if end > _HEAD.size + _FRAME_BYTES_MAX or not (
-                    self.greeted.done() or kind == _SETTINGS
+                    self.ready.done() or kind == _SETTINGS
                 ):
                     # Use the gRPC library's wording, which `diagnosis.py` matches.
                     raise Broken("Expected SETTINGS frame")
@@ -273,86 +275,86 @@ class _Http2(asyncio.Protocol):
                     break
                 frame = bytes(received[_HEAD.size : end])
                 del received[:end]
-                self._hear(kind, flags, stream & 0x7FFFFFFF, frame)
+                self._on_frame(kind, flags, stream & 0x7FFFFFFF, frame)
         except (Broken, IndexError, StructError, ValueError) as broken:
             self.abort(str(broken))
 
-    def _hear(self, kind: int, flags: int, stream: int, frame: bytes) -> None:
+    def _on_frame(self, kind: int, flags: int, stream: int, frame: bytes) -> None:
         if kind == _DATA:
-            self._hear_data(flags, stream, frame)
+            self._on_data(flags, stream, frame)
         elif kind == _HEADERS:
             start = 5 if flags & _PRIORITY else 0
-            self._hear_headers(flags, stream, _unpadded(flags, frame)[start:])
-        elif kind == _MORE_HEADERS and self._headers is not None:
+            self._on_headers(flags, stream, _strip_padding(flags, frame)[start:])
+        elif kind == _CONTINUATION and self._headers is not None:
             flags_then, stream, before = self._headers
-            self._hear_headers(flags_then | flags, stream, before + frame)
+            self._on_headers(flags_then | flags, stream, before + frame)
         elif kind == _RESET:
-            self._end(stream, StatusCode.UNAVAILABLE, "the stream was reset")
+            self._finish_stream(stream, StatusCode.UNAVAILABLE, "the stream was reset")
         elif kind == _SETTINGS and not flags & _ACK:
-            self._settle(frame)
+            self._on_settings(frame)
         elif kind == _PING and flags & _ACK:
-            if self._look is not None:
-                self._look.cancel()
-            self._look = self._loop.call_later(KEEPALIVE_SECONDS, self._ask)
+            if self._ping_timer is not None:
+                self._ping_timer.cancel()
+            self._ping_timer = self._loop.call_later(KEEPALIVE_SECONDS, self._send_ping)
         elif kind == _PING:
             self.send(_PING, _ACK, 0, frame)
         elif kind == _GO_AWAY:
-            self.is_over = True
+            self.is_closed = True
             (last,) = _NUMBER.unpack_from(frame)
             for number in [number for number in self._calls if number > last]:
-                self._end(
+                self._finish_stream(
                     number, StatusCode.UNAVAILABLE, "the server accepts no more streams (GOAWAY)"
                 )
         elif kind == _WINDOW:
             (more,) = _NUMBER.unpack(frame)
             if not stream:
-                self._room += more
+                self._window += more
             elif stream in self._calls:
-                self._calls[stream].room += more
+                self._calls[stream].window += more
             self._notify_window()
 
-    def _hear_data(self, flags: int, stream: int, frame: bytes) -> None:
+    def _on_data(self, flags: int, stream: int, frame: bytes) -> None:
         if frame:  # all data was requested, so replenish the window immediately
             for number in (0, stream) if stream in self._calls else (0,):
                 self.send(_WINDOW, 0, number, _NUMBER.pack(len(frame)))
         if (call := self._calls.get(stream)) is not None:
-            call.hears(_unpadded(flags, frame))
+            call.on_data(_strip_padding(flags, frame))
         if flags & _END_STREAM:
-            self._end(stream, StatusCode.UNKNOWN, "the stream ended without a status")
+            self._finish_stream(stream, StatusCode.UNKNOWN, "the stream ended without a status")
 
-    def _hear_headers(self, flags: int, stream: int, block: bytes) -> None:
+    def _on_headers(self, flags: int, stream: int, block: bytes) -> None:
         if not flags & _END_HEADERS:
             self._headers = flags, stream, block
             return
         self._headers = None
-        said = _headers(block)
-        if said.get(":status", "200") != "200":
-            why = f"HTTP status {said[':status']}"
-            self._end(stream, StatusCode.UNAVAILABLE, why)
+        headers = _decode_headers(block)
+        if headers.get(":status", "200") != "200":
+            why = f"HTTP status {headers[':status']}"
+            self._finish_stream(stream, StatusCode.UNAVAILABLE, why)
         if flags & _END_STREAM:
-            code = _CODES.get(said.get("grpc-status", ""), StatusCode.UNKNOWN)
-            self._end(stream, code, _unquoted(said.get("grpc-message", "")))
+            code = _CODES.get(headers.get("grpc-status", ""), StatusCode.UNKNOWN)
+            self._finish_stream(stream, code, _unquote_message(headers.get("grpc-message", "")))
 
-    def _settle(self, frame: bytes) -> None:
+    def _on_settings(self, frame: bytes) -> None:
         for key, value in _SETTING.iter_unpack(frame):
             if key == _STREAM_WINDOW:
                 for call in self._calls.values():
-                    call.room += value - self._first_room
-                self._first_room = value
+                    call.window += value - self._initial_window
+                self._initial_window = value
             elif key == _FRAME_BYTES:
                 self._frame_bytes = value
         self.send(_SETTINGS, _ACK, 0, b"")
-        if not self.greeted.done():
-            self.greeted.set_result(None)
+        if not self.ready.done():
+            self.ready.set_result(None)
         self._notify_window()
 
     def _notify_window(self) -> None:
-        waiter, self._more_room = self._more_room, self._loop.create_future()
+        waiter, self._window_updated = self._window_updated, self._loop.create_future()
         waiter.set_result(None)
 
-    def _end(self, stream: int, code: StatusCode, details: str) -> None:
+    def _finish_stream(self, stream: int, code: StatusCode, details: str) -> None:
         if (call := self._calls.get(stream)) is not None:
-            call.ends(code, details)
+            call.finish(code, details)
 
 
 class Channel:
@@ -365,9 +367,9 @@ class Channel:
     def __init__(self, address: str, tls: Callable[[], ssl.SSLContext] | None) -> None:
         self._address, self._tls = address, tls
         self._http: _Http2 | None = None
-        self._dialling: asyncio.Task[str] | None = None  # the latest connection attempt
+        self._dial_task: asyncio.Task[str] | None = None  # the latest connection attempt
         self._wait_until = 0.0  # event loop time; see `WAIT_SECONDS`
-        self._beginning: set[asyncio.Task[None]] = set()
+        self._starting: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Self:
         return self
@@ -376,7 +378,7 @@ class Channel:
         await self.close()
 
     async def close(self, grace: float | None = None) -> None:
-        tasks = [task for task in (*self._beginning, self._dialling) if task is not None]
+        tasks = [task for task in (*self._starting, self._dial_task) if task is not None]
         for task in tasks:
             task.cancel()
         if self._http is not None:
@@ -387,7 +389,7 @@ class Channel:
     def stream_stream(self, method: str) -> Callable[..., Call]:
         def call(*, wait_for_ready: bool = False) -> Call:
             assert not wait_for_ready, "this channel does not support wait_for_ready"
-            return self._call(method, has_deadline=False)
+            return self._new_call(method, has_deadline=False)
 
         return call
 
@@ -398,13 +400,13 @@ class Channel:
         response_deserializer: Callable[[bytes], Any],
     ) -> Callable[..., Any]:
         async def call(request: Any, *, timeout: float) -> Any:
-            stream = self._call(method, has_deadline=True)
-            answer: Any = None
+            stream = self._new_call(method, has_deadline=True)
+            response: Any = None
             try:
                 async with asyncio.timeout(timeout):
                     await stream.write(request_serializer(request))
                     await stream.done_writing()
-                    answer = await stream.read()
+                    response = await stream.read()
                     code, details = await stream.code(), await stream.details()
             except asyncio.InvalidStateError:
                 code, details = await stream.code(), await stream.details()
@@ -414,40 +416,40 @@ class Channel:
                 stream.cancel()
             if code is not StatusCode.OK:
                 raise CallError(code, details)
-            if answer is None:
+            if response is None:
                 raise CallError(StatusCode.INTERNAL, "the call ended without a response")
-            return response_deserializer(answer)
+            return response_deserializer(response)
 
         return call
 
-    def _call(self, method: str, *, has_deadline: bool) -> Call:
+    def _new_call(self, method: str, *, has_deadline: bool) -> Call:
         """Start a call. One with its own deadline waits for the whole connection attempt."""
         call = Call()
 
-        def end_unless_begun(_: object) -> None:
-            if not call.has_begun:
-                call.ends(StatusCode.UNAVAILABLE, _CLOSED)
+        def fail_unless_started(_: object) -> None:
+            if not call.has_started:
+                call.finish(StatusCode.UNAVAILABLE, _CLOSED)
 
-        task = asyncio.create_task(self._begin(call, method, has_deadline))
-        self._beginning.add(task)
-        task.add_done_callback(self._beginning.discard)
-        task.add_done_callback(end_unless_begun)
+        task = asyncio.create_task(self._start_call(call, method, has_deadline))
+        self._starting.add(task)
+        task.add_done_callback(self._starting.discard)
+        task.add_done_callback(fail_unless_started)
         return call
 
-    async def _begin(self, call: Call, method: str, has_deadline: bool) -> None:
-        if self._http is None or self._http.is_over:
+    async def _start_call(self, call: Call, method: str, has_deadline: bool) -> None:
+        if self._http is None or self._http.is_closed:
             now = asyncio.get_running_loop().time()
-            if self._dialling is None or self._dialling.done():
-                self._dialling = asyncio.create_task(self._dial())
+            if self._dial_task is None or self._dial_task.done():
+                self._dial_task = asyncio.create_task(self._dial())
                 self._wait_until = now + WAIT_SECONDS
-            dialling = self._dialling
-            await asyncio.wait([dialling], timeout=None if has_deadline else self._wait_until - now)
-            if self._http is None or self._http.is_over:
-                why = dialling.result() if dialling.done() else _TIMED_OUT
-                call.ends(StatusCode.UNAVAILABLE, why)
+            attempt = self._dial_task
+            await asyncio.wait([attempt], timeout=None if has_deadline else self._wait_until - now)
+            if self._http is None or self._http.is_closed:
+                why = attempt.result() if attempt.done() else _TIMED_OUT
+                call.finish(StatusCode.UNAVAILABLE, why)
                 return
-        if not call.is_over:  # otherwise the caller has canceled it
-            self._http.begin(call, self._request(method))
+        if not call.is_closed:  # otherwise the caller has canceled it
+            self._http.start_stream(call, self._request_headers(method))
 
     async def _dial(self) -> str:
         """Make one connection attempt, and return the error text to report if it failed."""
@@ -460,7 +462,7 @@ class Channel:
                     _Http2, ip, int(port), ssl=tls, server_hostname=host if tls else None
                 )
                 try:
-                    await http.greeted
+                    await http.ready
                 except BaseException:
                     transport.abort()
                     raise
@@ -474,10 +476,10 @@ class Channel:
         except TimeoutError:
             return _TIMED_OUT
         except Exception as error:  # For example, an unknown name or an unusable certificate.
-            return _reason(error)
+            return _describe_error(error)
         return "the connection was lost"
 
-    def _request(self, method: str) -> bytes:
+    def _request_headers(self, method: str) -> bytes:
         """Encode the headers of a call.
 
         The method and scheme are indexes into the HPACK static table, and the others are literals.
@@ -490,11 +492,11 @@ class Channel:
         }
         block = b"\x83\x87" if self._tls is not None else b"\x83\x86"  # POST, and https or http
         return block + b"".join(
-            b"\0" + _text(name) + _text(value) for name, value in fields.items()
+            b"\0" + _encode_literal(name) + _encode_literal(value) for name, value in fields.items()
         )
 
 
-def _reason(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     """Describe a failed connection attempt in the library's words, which `diagnosis.py` parses."""
     if isinstance(error, socket.gaierror):
         return f"DNS resolution failed: {error.strerror}"
@@ -503,7 +505,7 @@ def _reason(error: Exception) -> str:
     return str(error) or type(error).__name__
 
 
-def _unpadded(flags: int, frame: bytes) -> bytes:
+def _strip_padding(flags: int, frame: bytes) -> bytes:
     """Return a frame's payload without padding. Raise `Broken` or `IndexError` if it is invalid."""
     if not flags & _PADDED:
         return frame
@@ -512,7 +514,7 @@ def _unpadded(flags: int, frame: bytes) -> bytes:
     return frame[1 : len(frame) - frame[0]]
 
 
-def _text(text: str) -> bytes:
+def _encode_literal(text: str) -> bytes:
     """Encode an HPACK string literal (RFC 7541, section 5.2)."""
     encoded = text.encode()
     length = len(encoded)
@@ -525,7 +527,7 @@ def _text(text: str) -> bytes:
     return bytes((*head, length)) + encoded
 
 
-def _headers(block: bytes) -> dict[str, str]:
+def _decode_headers(block: bytes) -> dict[str, str]:
     """Decode response headers. Raise `IndexError` or `ValueError` if they are malformed.
 
     Headers whose names come from the HPACK static table are ignored, except for `:status`.
@@ -534,10 +536,10 @@ def _headers(block: bytes) -> dict[str, str]:
 
     def number(bits: int) -> int:
         nonlocal at
-        most = (1 << bits) - 1
-        value, shift = block[at] & most, 0
+        prefix_max = (1 << bits) - 1
+        value, shift = block[at] & prefix_max, 0
         at += 1
-        if value == most:
+        if value == prefix_max:
             while True:
                 value += (block[at] & 127) << shift
                 at, shift = at + 1, shift + 7
@@ -570,6 +572,6 @@ def _headers(block: bytes) -> dict[str, str]:
     return found
 
 
-def _unquoted(text: str) -> str:
+def _unquote_message(text: str) -> str:
     """Decode a `grpc-message` value, in which non-printable bytes are percent-encoded."""
     return unquote(text, errors="replace")

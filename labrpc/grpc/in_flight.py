@@ -12,7 +12,7 @@ from labrpc.limits import CLIENT, PortLimits
 
 log = logging.getLogger("labrpc.grpc.work")
 
-UNREAD_ANSWERS: Final = 4
+UNREAD_RESPONSE_FACTOR: Final = 4
 """Limit on a connection's unread responses, as a multiple of `connection_bytes_max`.
 
 The size of a response is unknown when its request is admitted. Without this limit, a client could
@@ -50,7 +50,7 @@ class PortInFlight:
         """The number of clients that have a call stream open."""
 
     @property
-    def client_share(self) -> float:
+    def client_utilization(self) -> float:
         """The fraction of the connection limit that clients are using, from 0 to 1."""
         return self.clients / self._limits.connections_max
 
@@ -76,7 +76,7 @@ class PortInFlight:
         finally:
             self.clients -= is_client
 
-    def admit(self, share: ConnectionInFlight, size: int) -> None:
+    def admit(self, usage: ConnectionInFlight, size: int) -> None:
         """Admit an operation of `size` bytes, which counts against the limits until `release`.
 
         Raises:
@@ -86,9 +86,9 @@ class PortInFlight:
         limits = self._limits
         if self.closing:
             raise Stopping
-        if share.operations >= limits.connection_operations_max:
+        if usage.operations >= limits.connection_operations_max:
             bound = f"{limits.connection_operations_max} in-flight operations per connection"
-        elif share.bytes + size > limits.connection_bytes_max and share.operations:
+        elif usage.bytes + size > limits.connection_bytes_max and usage.operations:
             bound = f"{limits.connection_bytes_max} in-flight bytes per connection"
         elif self.operations >= limits.node_operations_max:
             bound = f"{limits.node_operations_max} in-flight operations per node"
@@ -97,21 +97,21 @@ class PortInFlight:
         else:
             self.operations += 1
             self.bytes += size
-            share.operations += 1
-            share.bytes += size
+            usage.operations += 1
+            usage.bytes += size
             return
         self.refused += 1
         raise Refused("RESOURCE_EXHAUSTED", f"reached the limit of {bound}; {RETRY_HINT}")
 
-    def keep(self, share: ConnectionInFlight, size: int) -> None:
+    def reserve_response(self, usage: ConnectionInFlight, size: int) -> None:
         """Count a response of `size` bytes against the limits until `release`.
 
         Raises:
             Refused: A limit is reached. The code is INTERNAL, because the operation was executed.
         """
         limits = self._limits
-        unread_max = UNREAD_ANSWERS * limits.connection_bytes_max
-        if share.bytes + size > unread_max and share.operations > 1:
+        unread_max = UNREAD_RESPONSE_FACTOR * limits.connection_bytes_max
+        if usage.bytes + size > unread_max and usage.operations > 1:
             bound = (
                 f"response dropped: reached the limit of {unread_max} unread bytes per connection"
             )
@@ -121,18 +121,18 @@ class PortInFlight:
                 "bytes per node"
             )
         else:
-            share.bytes += size
+            usage.bytes += size
             self.bytes += size
             return
         self.refused += 1
         raise Refused("INTERNAL", bound)
 
-    def release(self, share: ConnectionInFlight, size: int) -> None:
-        """Stop counting an operation. `size` is the total passed to `admit` and `keep`."""
+    def release(self, usage: ConnectionInFlight, size: int) -> None:
+        """Stop counting an operation. `size` is the sum given to `admit` and `reserve_response`."""
         self.operations -= 1
         self.bytes -= size
-        share.operations -= 1
-        share.bytes -= size
+        usage.operations -= 1
+        usage.bytes -= size
 
     def start(self, job: Coroutine[object, object, None]) -> None:
         """Run a job in its own task. Only `drain` cancels it; a disconnecting caller does not."""

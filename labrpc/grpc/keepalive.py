@@ -11,11 +11,11 @@ import sys
 from struct import Struct
 from typing import Final, NamedTuple
 
-from labrpc.limits import KEEPALIVE_ANSWER_SECONDS
+from labrpc.limits import KEEPALIVE_TIMEOUT_SECONDS
 
 UNANSWERED_PINGS_MIN: Final = 2
 """Minimum number of unanswered retransmissions or probes, because a single packet may be lost."""
-LOOK_SECONDS: Final = 1.0
+CHECK_SECONDS: Final = 1.0
 """Maximum interval between checks of a connection that has data in flight."""
 
 _IS_LINUX: Final = sys.platform == "linux"
@@ -33,21 +33,21 @@ class UnackedData(NamedTuple):
     """The number of consecutive unanswered retransmissions or window probes."""
     silent_seconds: float
     """The time since the peer's machine last acknowledged anything."""
-    arrived: int = 0
+    acked_bytes: int = 0
     """The number of bytes that it has acknowledged since the connection opened."""
 
     @property
     def is_peer_dead(self) -> bool:
         """Whether the peer's machine is considered dead."""
         return (
-            self.pings >= UNANSWERED_PINGS_MIN and self.silent_seconds >= KEEPALIVE_ANSWER_SECONDS
+            self.pings >= UNANSWERED_PINGS_MIN and self.silent_seconds >= KEEPALIVE_TIMEOUT_SECONDS
         )
 
     @property
-    def look_again_seconds(self) -> float:
+    def next_check_seconds(self) -> float:
         """The delay until the next check, if the machine is not yet considered dead."""
-        left = KEEPALIVE_ANSWER_SECONDS - self.silent_seconds
-        return left if 0 < left < LOOK_SECONDS else LOOK_SECONDS
+        left = KEEPALIVE_TIMEOUT_SECONDS - self.silent_seconds
+        return left if 0 < left < CHECK_SECONDS else CHECK_SECONDS
 
 
 def socket_of(transport: asyncio.BaseTransport) -> socket.socket | None:
@@ -73,13 +73,13 @@ def unacked_data(connection: socket.socket | None) -> UnackedData | None:
     info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
     if len(info) < _INFO.size:  # an old kernel
         return None
-    retransmits, probes, unacknowledged, silent_ms, arrived, unsent = _INFO.unpack(info)
+    retransmits, probes, unacknowledged, silent_ms, acked, unsent = _INFO.unpack(info)
     if not unacknowledged and not unsent:
         return None
-    return UnackedData(max(retransmits, probes), silent_ms / 1000, arrived)
+    return UnackedData(max(retransmits, probes), silent_ms / 1000, acked)
 
 
-def keep_alive(connection: socket.socket | None, seconds: int = 1) -> None:
+def enable_keepalive(connection: socket.socket | None, seconds: int = 1) -> None:
     """Enable TCP keepalive on a socket, or do nothing if it is None.
 
     The kernel sends a probe after `seconds` of idle time. It closes the connection after two
@@ -93,7 +93,7 @@ def keep_alive(connection: socket.socket | None, seconds: int = 1) -> None:
         ("TCP_KEEPIDLE", seconds),
         ("TCP_KEEPALIVE", seconds),  # the name of TCP_KEEPIDLE on macOS
         ("TCP_KEEPINTVL", seconds),
-        ("TCP_KEEPCNT", int(KEEPALIVE_ANSWER_SECONDS) - 1),
+        ("TCP_KEEPCNT", int(KEEPALIVE_TIMEOUT_SECONDS) - 1),
     ):
         if hasattr(socket, name):
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

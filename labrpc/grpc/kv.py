@@ -16,10 +16,10 @@ from google.protobuf.message import DecodeError, Message
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.in_flight import ConnectionInFlight, PortInFlight, Stopping, internal_error
-from labrpc.grpc.tls import names_of
-from labrpc.limits import BODY_BYTES_MAX, STREAM_PAUSE_SECONDS, STREAM_RATE_MIN, UNARY_SECONDS_MAX
+from labrpc.grpc.tls import certificate_names
+from labrpc.limits import BODY_BYTES_MAX, STREAM_IDLE_SECONDS, STREAM_RATE_MIN, UNARY_SECONDS_MAX
 
-ANSWER_SECONDS: Final = 0.1
+DEADLINE_MARGIN_SECONDS: Final = 0.1
 """How long before a call's deadline the handler times out.
 
 This leaves time to report whether the operation may have been applied.
@@ -70,7 +70,7 @@ class CallerInfo:
     @property
     def names(self) -> Sequence[str]:
         """The names in the client's certificate."""
-        return names_of(self._context.auth_context())
+        return certificate_names(self._context.auth_context())
 
     @property
     def address(self) -> str:
@@ -84,7 +84,7 @@ class CallerInfo:
 class KvAuthorizer(Protocol):
     """The policy that authenticates and authorizes typed calls."""
 
-    async def admitted(self, method: str, asking: CallerInfo) -> "KvHandler":
+    async def authorize(self, method: str, caller: CallerInfo) -> "KvHandler":
         """Return the handler for this caller and method. May raise the same errors as a handler."""
         ...
 
@@ -156,20 +156,20 @@ class KvHandler(Protocol):
     async def status(self, request: kv.StatusRequest, timeout: float) -> kv.StatusReply: ...
 
 
-def kv_service(kv_authorizer: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler:
-    """Build the service for a gRPC server whose in-flight operations `work` counts."""
+def kv_service(kv_authorizer: KvAuthorizer, in_flight: PortInFlight) -> grpc.GenericRpcHandler:
+    """Build the service for a gRPC server whose operations `in_flight` counts."""
 
-    def admitted(name: str, context: Context) -> Awaitable[KvHandler]:
+    def authorize(name: str, context: Context) -> Awaitable[KvHandler]:
         if name not in _READS:
             _check_metadata(context)
-        return kv_authorizer.admitted(name, CallerInfo(context))
+        return kv_authorizer.authorize(name, CallerInfo(context))
 
     def method(
         name: str,
         decode: Callable[[bytes], Request],
-        carry_out: Callable[[KvHandler], Callable[[Request, float], Awaitable[Message]]],
+        get_method: Callable[[KvHandler], Callable[[Request, float], Awaitable[Message]]],
     ) -> "grpc.RpcMethodHandler[bytes, bytes]":  # generic only in the type stubs
-        async def answer(raw: bytes, context: Context) -> bytes:
+        async def handle(raw: bytes, context: Context) -> bytes:
             try:
                 request = decode(raw)
             except DecodeError as error:
@@ -182,9 +182,9 @@ def kv_service(kv_authorizer: KvAuthorizer, work: PortInFlight) -> grpc.GenericR
                 late.error_type = "unavailable"
                 await _abort(context, late)
             # Use one per call, because gRPC itself limits the calls on a connection.
-            share = ConnectionInFlight()
+            usage = ConnectionInFlight()
             try:
-                work.admit(share, len(raw))
+                in_flight.admit(usage, len(raw))
             except Stopping as stopping:
                 await _abort(context, Unreachable(str(stopping)))
             except Refused as refusal:
@@ -195,17 +195,17 @@ def kv_service(kv_authorizer: KvAuthorizer, work: PortInFlight) -> grpc.GenericR
             async def job() -> None:
                 """Execute the operation in a task that continues if the client disconnects."""
                 try:
-                    handler = await admitted(name, context)
-                    seconds = max(timeout - ANSWER_SECONDS, timeout / 2)
-                    reply = await carry_out(handler)(request, seconds)
-                    _settle(outcome, reply.SerializeToString())
+                    handler = await authorize(name, context)
+                    seconds = max(timeout - DEADLINE_MARGIN_SECONDS, timeout / 2)
+                    reply = await get_method(handler)(request, seconds)
+                    _resolve(outcome, reply.SerializeToString())
                 except Exception as error:
-                    _settle(outcome, error)
+                    _resolve(outcome, error)
                 finally:
-                    work.release(share, len(raw))
+                    in_flight.release(usage, len(raw))
                     outcome.cancel()  # no effect if it is already resolved
 
-            work.start(job())
+            in_flight.start(job())
             timer = loop.call_later(timeout, _expire, outcome)
             try:
                 return await outcome
@@ -216,32 +216,32 @@ def kv_service(kv_authorizer: KvAuthorizer, work: PortInFlight) -> grpc.GenericR
             finally:
                 timer.cancel()
 
-        return grpc.unary_unary_rpc_method_handler(answer)
+        return grpc.unary_unary_rpc_method_handler(handle)
 
     def stream(
         name: str,
         decode: Callable[[bytes], Request],
         replies: Callable[[KvHandler], Callable[[Request], AsyncIterator[Message]]],
     ) -> "grpc.RpcMethodHandler[bytes, bytes]":
-        async def answer(raw: bytes, context: Context) -> None:
+        async def handle(raw: bytes, context: Context) -> None:
             try:
-                handler = await admitted(name, context)
+                handler = await authorize(name, context)
                 # Close the generator before reporting an error, as the client may not be reading.
                 found = cast(AsyncGenerator[Message, None], replies(handler)(decode(raw)))
                 async with aclosing(found) as messages:
                     async for reply in messages:
                         data = reply.SerializeToString()
-                        async with _progress(len(data), "read nothing from this stream"):
+                        async with _transfer_timeout(len(data), "read nothing from this stream"):
                             await context.write(data)
             except Exception as error:
                 await _abort(context, error)
 
-        return grpc.unary_stream_rpc_method_handler(answer)
+        return grpc.unary_stream_rpc_method_handler(handle)
 
     async def put_file(messages: AsyncIterator[bytes], context: Context) -> bytes:
         async def requests() -> AsyncIterator[kv.PutFileRequest]:
             while True:
-                async with _progress(
+                async with _transfer_timeout(
                     BODY_BYTES_MAX // 4, "sent no data, so the file was not written"
                 ):
                     raw = await anext(messages, None)
@@ -250,7 +250,7 @@ def kv_service(kv_authorizer: KvAuthorizer, work: PortInFlight) -> grpc.GenericR
                 yield kv.PutFileRequest.FromString(raw)
 
         try:
-            handler = await admitted("PutFile", context)
+            handler = await authorize("PutFile", context)
             return (await handler.put_file(requests())).SerializeToString()
         except Exception as error:
             await _abort(context, error)
@@ -292,9 +292,9 @@ def kv_service(kv_authorizer: KvAuthorizer, work: PortInFlight) -> grpc.GenericR
 
 
 @asynccontextmanager
-async def _progress(size: int, what: str) -> AsyncIterator[None]:
+async def _transfer_timeout(size: int, what: str) -> AsyncIterator[None]:
     """Limit the time to transfer a message of `size` bytes, and raise `Refused` on timeout."""
-    seconds = STREAM_PAUSE_SECONDS + size / STREAM_RATE_MIN
+    seconds = STREAM_IDLE_SECONDS + size / STREAM_RATE_MIN
     try:
         async with asyncio.timeout(seconds) as limit:
             yield
@@ -307,10 +307,10 @@ async def _progress(size: int, what: str) -> AsyncIterator[None]:
 
 
 def _expire(outcome: asyncio.Future[bytes]) -> None:
-    _settle(outcome, TimeoutError())
+    _resolve(outcome, TimeoutError())
 
 
-def _settle(outcome: asyncio.Future[bytes], result: bytes | Exception) -> None:
+def _resolve(outcome: asyncio.Future[bytes], result: bytes | Exception) -> None:
     if outcome.done():
         return  # the client has disconnected
     if isinstance(result, Exception):
@@ -332,19 +332,19 @@ def _check_metadata(context: Context) -> None:
 
 async def _abort(context: Context, error: Exception) -> NoReturn:
     """Fail the call with the status code, message and stable name of an error."""
-    code, text = _said(error)
+    code, text = _to_status(error)
     name = error.error_type if isinstance(error, RpcError) else ""
     name = name or _DEFAULT_ERROR_TYPES.get(code, "unavailable")
     await context.abort(code, text, ((ERROR_TYPE, name),))
 
 
-def _said(error: Exception) -> tuple[grpc.StatusCode, str]:
+def _to_status(error: Exception) -> tuple[grpc.StatusCode, str]:
     """Convert an exception to the status code and message for the client."""
     match error:
         case DecodeError():
             return grpc.StatusCode.INVALID_ARGUMENT, "malformed request message"
         case Refused():
-            return _status(error.code), error.message
+            return _status_code(error.code), error.message
         case Unreachable():
             return grpc.StatusCode.UNAVAILABLE, str(error)
         case Unknown():
@@ -353,5 +353,5 @@ def _said(error: Exception) -> tuple[grpc.StatusCode, str]:
             return grpc.StatusCode.INTERNAL, internal_error(KV_SERVICE, error).message
 
 
-def _status(code: str) -> grpc.StatusCode:
+def _status_code(code: str) -> grpc.StatusCode:
     return getattr(grpc.StatusCode, code, grpc.StatusCode.UNKNOWN)

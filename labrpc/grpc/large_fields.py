@@ -41,8 +41,8 @@ def large_head(outer: int, item: Message, inner: int, size: int) -> bytes:
         item: The item without the large field.
         size: The length of the large field.
     """
-    begun: bytes = item.SerializeToString() + large_field(inner, size)
-    return large_field(outer, len(begun) + size) + begun
+    prefix: bytes = item.SerializeToString() + large_field(inner, size)
+    return large_field(outer, len(prefix) + size) + prefix
 
 
 def only_field(number: int, message: bytes) -> bytes | None:

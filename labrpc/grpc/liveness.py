@@ -23,7 +23,7 @@ REJECTIONS: Final = 2
 
 A single probe may be hit by the same reset that it is investigating.
 """
-PAUSE_SECONDS: Final = 0.005
+PROBE_INTERVAL_SECONDS: Final = 0.005
 """The interval between checks."""
 ACCEPTED_SECONDS: Final = 0.05
 """A probe that stays open for this long was accepted, even if it is reset later."""
@@ -46,31 +46,31 @@ async def is_down(address: Address, is_connected: Callable[[], bool]) -> bool:
                     rejections = 0
                 elif rejections == REJECTIONS:
                     return True
-                elif await _rejects(address):
+                elif await _is_refusing(address):
                     rejections += 1
                 else:
                     return False
                 if rejections < REJECTIONS:
-                    await asyncio.sleep(PAUSE_SECONDS)
+                    await asyncio.sleep(PROBE_INTERVAL_SECONDS)
     except OSError:  # A timeout, a DNS failure or a local error says nothing about the peer.
         return False
 
 
-async def _rejects(address: Address) -> bool:
+async def _is_refusing(address: Address) -> bool:
     """Return whether every socket address of the peer rejects a connection."""
     if address.startswith(UNIX):
-        return await _socket_rejects(socket.AF_UNIX, address.removeprefix(UNIX))
+        return await _is_socket_refusing(socket.AF_UNIX, address.removeprefix(UNIX))
     host, _, port = address.rpartition(":")
     found = await asyncio.get_running_loop().getaddrinfo(
         host.removeprefix("[").removesuffix("]"), port, type=socket.SOCK_STREAM
     )
     for family, _, _, _, target in found:
-        if not await _socket_rejects(family, target):
+        if not await _is_socket_refusing(family, target):
             return False
     return True
 
 
-async def _socket_rejects(family: int, target: Any) -> bool:
+async def _is_socket_refusing(family: int, target: Any) -> bool:
     """Return whether a connection is refused, or is closed before it delivers a byte.
 
     A proxy in front of a dead process does the latter. A live port sends its HTTP/2 settings, or

@@ -20,7 +20,7 @@ from labrpc.transport import (
 )
 
 
-class LocalFirst:
+class LocalFirstTransport:
     """A `labrpc.transport.Transport` that calls the handlers of a local port directly.
 
     A local call counts against the port's limits and fails with the same errors as a remote one. It
@@ -43,9 +43,9 @@ class LocalFirst:
             return await self._remote.call(to, method, body, timeout=timeout)
         if timeout <= 0:
             raise Unreachable(f"deadline exceeded before calling {to}")
-        share = ConnectionInFlight()
+        usage = ConnectionInFlight()
         try:
-            port.work.admit(share, len(body))
+            port.in_flight.admit(usage, len(body))
         except Stopping as stopping:
             raise Unreachable(str(stopping)) from None
         try:
@@ -63,7 +63,7 @@ class LocalFirst:
             # Only something that the handler awaited was canceled, so the caller gets an error.
             raise internal_error(f"method {method!r}", stopped) from None
         finally:
-            port.work.release(share, len(body))
+            port.in_flight.release(usage, len(body))
 
     def channel(self, to: Address, *, bulk: bool = False) -> Channel:
         return self._remote.channel(to, bulk=bulk)

@@ -4,29 +4,29 @@ from typing import Final
 
 from labrpc.limits import (
     HANDSHAKE_SECONDS,
-    KEEPALIVE_ANSWER_SECONDS,
     KEEPALIVE_SECONDS,
+    KEEPALIVE_TIMEOUT_SECONDS,
     MESSAGE_BYTES_MAX,
     RECONNECT_CONNECT_MILLISECONDS,
     RECONNECT_INITIAL_MILLISECONDS,
     RECONNECT_MAX_MILLISECONDS,
-    STREAMS_A_CONNECTION_MAX,
+    STREAMS_PER_CONNECTION_MAX,
     PortLimits,
 )
 
 Options = tuple[tuple[str, int], ...]
 
-_BOTH: Final[Options] = (
+_COMMON: Final[Options] = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
     ("grpc.keepalive_time_ms", int(KEEPALIVE_SECONDS * 1000)),
-    ("grpc.keepalive_timeout_ms", int(KEEPALIVE_ANSWER_SECONDS * 1000)),
+    ("grpc.keepalive_timeout_ms", int(KEEPALIVE_TIMEOUT_SECONDS * 1000)),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),  # 0 means no limit, so that idle peers stay connected
 )
 
 CLIENT: Final[Options] = (
-    *_BOTH,
+    *_COMMON,
     # By default, a peer that was down for 90 s is retried only after 16 s.
     ("grpc.initial_reconnect_backoff_ms", RECONNECT_INITIAL_MILLISECONDS),
     ("grpc.min_reconnect_backoff_ms", RECONNECT_CONNECT_MILLISECONDS),
@@ -55,14 +55,14 @@ still less than that peer's maximum backoff.
 def server(limits: PortLimits) -> Options:
     """Return the options for a listening port."""
     return (
-        *_BOTH,
+        *_COMMON,
         # By default, a second server can bind the same port and take half of its connections.
         ("grpc.so_reuseport", 0),
         (
             "grpc.max_allowed_incoming_connections",
             limits.connections_max + limits.reserved_connections,
         ),
-        ("grpc.max_concurrent_streams", STREAMS_A_CONNECTION_MAX),
+        ("grpc.max_concurrent_streams", STREAMS_PER_CONNECTION_MAX),
         # By default, finished streams count against the limit until gRPC has cleaned them up. A
         # client that respects the limit and sends a new call after each response then has up to
         # half of its calls rejected. Without this protection, a flood of immediately reset streams

@@ -17,7 +17,7 @@ from labrpc.grpc.in_flight import PortInFlight
 from labrpc.grpc.kv import KV_SERVICE, KvAuthorizer, kv_service
 from labrpc.grpc.servicers import WireServices
 from labrpc.grpc.tls import Tls, open_port
-from labrpc.limits import STREAMS_A_CONNECTION_MAX, PortLimits
+from labrpc.limits import STREAMS_PER_CONNECTION_MAX, PortLimits
 from labrpc.transport import Address, CallHandler, FrameHandler, NamedFrameHandler
 
 _SERVICES: Final = tuple(
@@ -25,7 +25,7 @@ _SERVICES: Final = tuple(
 )
 BATCHING_GRPCIO_MAX: Final = (1, 86)
 """The newest release of grpcio on which `BatchingServer`, which uses its internals, was tested."""
-_END_SECONDS: Final = 0.5
+_STOP_GRACE_SECONDS: Final = 0.5
 """Grace period in which closed streams can send their final status to their peers."""
 
 log = logging.getLogger(__name__)
@@ -64,9 +64,9 @@ class GrpcServer:
         self.address = address
         self._bind, self._tls, self._direct = bind or address, tls, direct
         self._limits = limits or PortLimits()
-        self.work = PortInFlight(self._limits)
+        self.in_flight = PortInFlight(self._limits)
         """Counts the calls in flight against the port's limits."""
-        self._wire = WireServices(identity, self.work, tls, authorizer, book)
+        self._wire = WireServices(identity, self.in_flight, tls, authorizer, book)
         self._kv: KvAuthorizer | None = None
         self._health = health.aio.HealthServicer()
         self._server: grpc.aio.Server | None = None
@@ -84,7 +84,7 @@ class GrpcServer:
         self._wire.frame_handler = handler
 
     def listen_by_name(self, handler: NamedFrameHandler) -> None:
-        """Like `listen`, but also pass the sender's name, as checked by `Tls.admits`."""
+        """Like `listen`, but also pass the sender's name, as checked by `Tls.check_names`."""
         self._wire.named_frame_handler = handler
 
     def has_feed_from(self, name: str) -> bool:
@@ -103,12 +103,12 @@ class GrpcServer:
     @property
     def operations(self) -> int:
         """The number of calls in flight."""
-        return self.work.operations
+        return self.in_flight.operations
 
     @property
     def refused(self) -> int:
         """The number of calls rejected because a limit was reached."""
-        return self.work.refused
+        return self.in_flight.refused
 
     @property
     def frames_received(self) -> int:
@@ -127,12 +127,12 @@ class GrpcServer:
             AddressInUse: Another socket is bound to the address.
             CannotListen: The port cannot be opened for any other reason.
         """
-        await addresses.probe(self._bind)
+        await addresses.check_bindable(self._bind)
         server = self._create_server()
         server.add_generic_rpc_handlers(self._wire.handlers())
         names = [*_SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME]
         if self._kv is not None:
-            server.add_generic_rpc_handlers((kv_service(self._kv, self.work),))
+            server.add_generic_rpc_handlers((kv_service(self._kv, self.in_flight),))
             names.append(KV_SERVICE)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         reflection.enable_server_reflection(names, server)
@@ -142,7 +142,7 @@ class GrpcServer:
             await server.stop(None)
             raise CannotListen(self._bind, str(error)) from error
         await self._open_direct(bound)
-        self.address = self._wire.address = addresses.opened(self.address, bound)
+        self.address = self._wire.address = addresses.with_bound_port(self.address, bound)
         await server.start()
         self._server = server
         return self.address
@@ -154,7 +154,7 @@ class GrpcServer:
         """
         settings = (*options.server(self._limits), *self._more_options)
         limits = self._limits
-        calls_max = limits.node_operations_max + limits.connections_max * STREAMS_A_CONNECTION_MAX
+        calls_max = limits.node_operations_max + limits.connections_max * STREAMS_PER_CONNECTION_MAX
         release = tuple(int(part) for part in grpc.__version__.split(".")[:2])
         if self._kv is None or release > BATCHING_GRPCIO_MAX:
             return grpc.aio.server(options=settings, maximum_concurrent_rpcs=calls_max)
@@ -165,10 +165,10 @@ class GrpcServer:
     async def _open_direct(self, bound: int) -> None:
         """Open a port for direct connections if possible. The server also works without one."""
         host, tls = addresses.host_of(self._bind), self._tls
-        if not self._direct or host is None or (tls is not None and tls.port_context is None):
+        if not self._direct or host is None or (tls is not None and tls.server_context is None):
             return
         direct = DirectPort(
-            tls.port_context() if tls and tls.port_context else None,
+            tls.server_context() if tls and tls.server_context else None,
             connections_max=self._limits.connections_max,
         )
         try:
@@ -185,12 +185,12 @@ class GrpcServer:
 
     async def close(self, grace: float) -> None:
         """Stop accepting calls, give running ones `grace` seconds to finish, and close the port."""
-        self.work.close()  # before the first await, so that no new call can start
+        self.in_flight.close()  # before the first await, so that no new call can start
         await self._health.enter_graceful_shutdown()
-        await self.work.drain(grace)
+        await self.in_flight.drain(grace)
         await self._wire.close(grace)
         if self._wire.direct is not None:
             await self._wire.direct.close()
         if self._server is not None:
-            await self._server.stop(_END_SECONDS)
+            await self._server.stop(_STOP_GRACE_SECONDS)
             self._server = None

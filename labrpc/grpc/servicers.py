@@ -23,16 +23,22 @@ from labrpc.grpc.handshake import (
 )
 from labrpc.grpc.in_flight import PortInFlight, internal_error
 from labrpc.grpc.large_fields import FRAMES, only_field
-from labrpc.grpc.server_stream import LOST, Context, GrpcMessages, Messages, ServerStream
+from labrpc.grpc.server_stream import (
+    DISCONNECT_ERRORS,
+    Context,
+    GrpcMessageStream,
+    MessageStream,
+    ServerStream,
+)
 from labrpc.grpc.stream_limits import StreamSlot, StreamSlots
-from labrpc.grpc.tls import NOT_YET, Tls, names_of, refusal
-from labrpc.limits import HANDSHAKE_SECONDS, PACK_ITEMS_MAX
+from labrpc.grpc.tls import MEMBERS_UNKNOWN, Tls, certificate_names, check_peer_certificate
+from labrpc.limits import BATCH_ITEMS_MAX, HANDSHAKE_SECONDS
 from labrpc.transport import CallHandler, FrameHandler, NamedFrameHandler
 
-First = TypeVar("First", wire.Requests, wire.Frames)
+FirstMessage = TypeVar("FirstMessage", wire.Requests, wire.Frames)
 """The first message of a stream."""
 
-REFUSALS_KEPT_MAX: Final = 64
+LOGGED_REFUSALS_MAX: Final = 64
 
 log = logging.getLogger("labrpc.grpc.answering")
 
@@ -56,14 +62,15 @@ class WireServices:
     def __init__(
         self,
         identity: Identity,
-        work: PortInFlight,
+        in_flight: PortInFlight,
         tls: Tls | None = None,
         authorizer: Authorizer | None = None,
         book: AddressBook | None = None,
     ) -> None:
         self._book = book or AddressBook()
-        self._identity, self._work, self._tls, self._authorizer = identity, work, tls, authorizer
-        self._places = StreamSlots(work)
+        self._identity, self._in_flight = identity, in_flight
+        self._tls, self._authorizer = tls, authorizer
+        self._slots = StreamSlots(in_flight)
         self._exchanges: list[ServerStream] = []
         self._readers: list[asyncio.Task[None]] = []
         self._feed_checks: dict[asyncio.Task[None], Callable[[], None]] = {}  # by reader
@@ -86,8 +93,8 @@ class WireServices:
     def handlers(self) -> tuple[grpc.GenericRpcHandler, ...]:
         """Return the gRPC handlers. They take raw bytes, as gRPC only logs a malformed message."""
         methods: dict[str, Any] = {
-            "labrpc.v1.Calls": ("Exchange", self._exchange),
-            "labrpc.v1.Channels": ("Feed", self._feed),
+            "labrpc.v1.Calls": ("Exchange", self._serve_exchange),
+            "labrpc.v1.Channels": ("Feed", self._serve_feed),
         }
         return tuple(
             grpc.method_handlers_generic_handler(
@@ -110,7 +117,7 @@ class WireServices:
 
     async def close(self, grace: float) -> None:
         """Flush the responses that are ready, then close every stream gracefully."""
-        waiting = [exchange.flushed() for exchange in self._exchanges]
+        waiting = [exchange.wait_flushed() for exchange in self._exchanges]
         try:
             async with asyncio.timeout(grace):
                 await asyncio.gather(*waiting)
@@ -119,71 +126,73 @@ class WireServices:
         for reader in self._readers:
             reader.cancel()
 
-    async def _exchange(self, _requests: object, context: Context) -> None:
-        met = await self._greeted(context, wire.Requests.FromString)
-        sender, remote = met.hello.sender, met.peer.address
+    async def _serve_exchange(self, _requests: object, context: Context) -> None:
+        client = await self._accept_handshake(context, wire.Requests.FromString)
+        sender, remote = client.hello.sender, client.peer.address
         try:
-            async with self._places.take(sender, remote, is_direct=met.hello.direct) as place:
-                await self._answer_calls(context, met, place)
+            async with self._slots.acquire(sender, remote, is_direct=client.hello.direct) as slot:
+                await self._serve_calls(context, client, slot)
         except Refused as refused:
-            await _refuse(context, refused)
+            await _abort_with(context, refused)
 
-    async def _answer_calls(self, context: Context, met: _AdmittedPeer, place: StreamSlot) -> None:
-        async with self._way(context, met.hello, lambda hello: wire.Answers(hello=hello)) as way:
+    async def _serve_calls(self, context: Context, client: _AdmittedPeer, slot: StreamSlot) -> None:
+        async with self._message_stream(
+            context, client.hello, lambda hello: wire.Answers(hello=hello)
+        ) as messages:
             own: Mapping[str, CallHandler] = {}
             if self._authorizer is not None:
-                own = self._authorizer.own(met.peer, self._peers.values())
-            exchange = ServerStream(way, self.call_handlers, self._work, own)
+                own = self._authorizer.peer_handlers(client.peer, self._peers.values())
+            exchange = ServerStream(messages, self.call_handlers, self._in_flight, own)
             self._exchanges.append(exchange)
-            self._peers[exchange] = met.peer, asyncio.get_running_loop().time()
+            self._peers[exchange] = client.peer, asyncio.get_running_loop().time()
 
             def authorize() -> None:
                 if self._authorizer is not None:
-                    exchange.caller = self._authorizer.caller(met.peer)
+                    exchange.policy = self._authorizer.policy_for(client.peer)
 
             try:
-                read = partial(place.read, exchange.read)
-                await self._until_closed(context, met.peer, read, authorize)
+                read = partial(slot.read, exchange.read)
+                await self._read_until_closed(context, client.peer, read, authorize)
             finally:
                 self._exchanges.remove(exchange)
                 del self._peers[exchange]
 
-    async def _feed(self, _frames: object, context: Context) -> None:
-        met = await self._greeted(context, wire.Frames.FromString)
+    async def _serve_feed(self, _frames: object, context: Context) -> None:
+        client = await self._accept_handshake(context, wire.Frames.FromString)
         own = Peer(self._identity.name, self.address)
-        if reason := self._book.mismatch(met.hello.target, own):
-            self._log_refusal(met.peer.address, reason)
+        if reason := self._book.mismatch(client.hello.target, own):
+            self._log_refusal(client.peer.address, reason)
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
 
         def authorize() -> None:
-            if reason := self._book.mismatch(met.hello.target, own):
+            if reason := self._book.mismatch(client.hello.target, own):
                 raise Refused("FAILED_PRECONDITION", reason)
             if self._authorizer is not None:
-                self._authorizer.caller(met.peer)
+                self._authorizer.policy_for(client.peer)
 
-        async with self._way(context, met.hello, lambda hello: hello) as way:
-            hear = partial(self._hear, met.peer.sender)
-            read = partial(way.each, hear)
-            self._feed_senders.append(met.hello.sender)
+        async with self._message_stream(context, client.hello, lambda hello: hello) as messages:
+            on_message = partial(self._on_message, client.peer.sender)
+            read = partial(messages.for_each, on_message)
+            self._feed_senders.append(client.hello.sender)
             try:
-                await self._until_closed(context, met.peer, read, authorize, feed=True)
+                await self._read_until_closed(context, client.peer, read, authorize, feed=True)
             finally:
-                self._feed_senders.remove(met.hello.sender)
+                self._feed_senders.remove(client.hello.sender)
 
     @asynccontextmanager
-    async def _way(
+    async def _message_stream(
         self, context: Context, peer: wire.Hello, wrap: Callable[[wire.Hello], Message]
-    ) -> AsyncIterator[Messages]:
+    ) -> AsyncIterator[MessageStream]:
         """Respond to a peer's handshake, and yield the direct or gRPC path for its messages."""
         hello = self._identity.hello(peer.sender)
         hello.address = self.address
-        offer, wanted = None, peer.direct and self._dialled_here(peer.target)
-        if wanted and self.direct is not None and self.direct.has_room:
+        offer, wanted = None, peer.direct and self._is_own_port(peer.target)
+        if wanted and self.direct is not None and self.direct.has_capacity:
             offer = self.direct.offer()
             hello.direct_port, hello.direct_key = offer.number, offer.key
         try:
             await context.write(wrap(hello).SerializeToString())
-            yield GrpcMessages(context) if offer is None else await offer.connection()
+            yield GrpcMessageStream(context) if offer is None else await offer.connection()
         except TimeoutError:
             # A peer that cannot connect directly closes this stream and reopens it without
             # requesting a direct connection. This peer neither connected nor closed the stream.
@@ -194,26 +203,26 @@ class WireServices:
             if offer is not None:
                 offer.close()
 
-    def _dialled_here(self, target: str) -> bool:
+    def _is_own_port(self, target: str) -> bool:
         """Return whether the peer dialed this port itself, not a proxy or a mapped port.
 
         A direct connection would bypass the proxy or mapping.
         """
         return target.rpartition(":")[2] == self.port
 
-    def _hear(self, sender: str, message: bytes) -> None:
+    def _on_message(self, sender: str, message: bytes) -> None:
         if len(message) >= LARGE_BYTES and (only := only_field(FRAMES, message)) is not None:
             self.frames_received += 1
-            self._hand_over(sender, only)
+            self._deliver_frame(sender, only)
             return
         frames = wire.Frames.FromString(message).frames
-        if len(frames) > PACK_ITEMS_MAX:
+        if len(frames) > BATCH_ITEMS_MAX:
             raise Violation(f"too many frames in one message: {len(frames)}")
         self.frames_received += len(frames)
         for frame in frames:
-            self._hand_over(sender, frame)
+            self._deliver_frame(sender, frame)
 
-    def _hand_over(self, sender: str, frame: bytes) -> None:
+    def _deliver_frame(self, sender: str, frame: bytes) -> None:
         try:
             if self.frame_handler is not None:
                 self.frame_handler(frame)
@@ -226,7 +235,9 @@ class WireServices:
             self.frames_failed += 1
             log.exception("failed to handle a frame of %d bytes", len(frame))
 
-    async def _greeted(self, context: Context, decode: Callable[[bytes], First]) -> _AdmittedPeer:
+    async def _accept_handshake(
+        self, context: Context, decode: Callable[[bytes], FirstMessage]
+    ) -> _AdmittedPeer:
         """Read and validate the handshake. Return the admitted peer, or abort the stream."""
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
@@ -249,8 +260,8 @@ class WireServices:
             else:  # the cluster is bootstrapping, and one side has no cluster ID yet
                 log.debug("rejected %s: %s", context.peer(), reason)
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
-        reason = refusal(self._tls, first.hello.sender, context)
-        if reason == NOT_YET:
+        reason = check_peer_certificate(self._tls, first.hello.sender, context)
+        if reason == MEMBERS_UNKNOWN:
             await context.abort(grpc.StatusCode.UNAVAILABLE, reason)
         if reason:
             self._log_refusal(context.peer(), reason)
@@ -266,28 +277,28 @@ class WireServices:
             hello.target,
             min(hello.version, PROTOCOL_VERSION),
             hello.credential,
-            names_of(context.auth_context()),
+            certificate_names(context.auth_context()),
             context.peer(),
         )
         if self._authorizer is not None:
             try:
-                await self._authorizer.meet(peer)
-                self._authorizer.caller(peer)
+                await self._authorizer.authenticate(peer)
+                self._authorizer.policy_for(peer)
             except Refused as refused:
                 self._log_refusal(peer.address, refused.message)
-                await _refuse(context, refused)
+                await _abort_with(context, refused)
         return peer
 
     def _log_refusal(self, peer: str, reason: str) -> None:
         """Log why a peer was rejected, once per reason, because the peer keeps reconnecting."""
         if reason in self._refusals:
             return
-        if len(self._refusals) >= REFUSALS_KEPT_MAX:
+        if len(self._refusals) >= LOGGED_REFUSALS_MAX:
             self._refusals.clear()
         self._refusals[reason] = None
         log.warning("rejected %s: %s", peer, reason)
 
-    async def _until_closed(
+    async def _read_until_closed(
         self,
         context: Context,
         peer: PeerInfo,
@@ -308,11 +319,11 @@ class WireServices:
         try:
             authorize()
         except Refused as refusal:
-            await _refuse(context, refusal)
+            await _abort_with(context, refusal)
         refused: Refused | None = None
         reader = asyncio.create_task(read())
 
-        def again() -> None:
+        def reauthorize() -> None:
             nonlocal refused
             try:
                 authorize()
@@ -320,31 +331,31 @@ class WireServices:
                 refused = error
                 reader.cancel()
 
-        end_of_listening = self._authorizer.listen(again) if self._authorizer is not None else None
+        unsubscribe = None if self._authorizer is None else self._authorizer.subscribe(reauthorize)
         self._readers.append(reader)
         if feed:
-            self._feed_checks[reader] = again
+            self._feed_checks[reader] = reauthorize
         try:
             await asyncio.wait([reader])
         finally:
-            if end_of_listening is not None:
-                end_of_listening()
+            if unsubscribe is not None:
+                unsubscribe()
             self._readers.remove(reader)
             self._feed_checks.pop(reader, None)
             reader.cancel()
             await asyncio.gather(reader, return_exceptions=True)
         if refused is not None:
             self._log_refusal(peer.address, refused.message)
-            await _refuse(context, refused)
+            await _abort_with(context, refused)
         error = None if reader.cancelled() else reader.exception()
         if isinstance(error, Violation | DecodeError):
             reason = str(error) if isinstance(error, Violation) else "malformed message"
             log.warning("disconnected %s (%.64r): %s", peer.address, peer.sender, reason)
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, reason)
-        elif error is not None and not isinstance(error, LOST):
-            await _refuse(context, internal_error(f"the stream from {peer.address}", error))
+        elif error is not None and not isinstance(error, DISCONNECT_ERRORS):
+            await _abort_with(context, internal_error(f"the stream from {peer.address}", error))
 
 
-async def _refuse(context: Context, refused: Refused) -> NoReturn:
+async def _abort_with(context: Context, refused: Refused) -> NoReturn:
     await context.abort(grpc.StatusCode[refused.code], refused.message)
     raise AssertionError("context.abort() must not return")

@@ -15,7 +15,7 @@ from labrpc.errors import Refused
 from labrpc.grpc.in_flight import PortInFlight
 from labrpc.limits import CLIENT
 
-ADDITIONAL_SHARE_MAX: Final = 0.75
+ADDITIONAL_UTILIZATION_MAX: Final = 0.75
 """Additional streams are accepted only while less than this fraction of the limit is in use."""
 
 
@@ -35,45 +35,47 @@ class StreamSlot:
 class StreamSlots:
     """The call streams of one port."""
 
-    def __init__(self, work: PortInFlight) -> None:
-        self._work = work
+    def __init__(self, in_flight: PortInFlight) -> None:
+        self._in_flight = in_flight
         self._first: dict[str, StreamSlot] = {}  # by the remote address of the gRPC connection
         self._additional: dict[StreamSlot, None] = {}  # oldest first
 
     @asynccontextmanager
-    async def take(self, sender: str, remote: str, *, is_direct: bool) -> AsyncIterator[StreamSlot]:
+    async def acquire(
+        self, sender: str, remote: str, *, is_direct: bool
+    ) -> AsyncIterator[StreamSlot]:
         """Hold a slot for a stream during the block, or raise `Refused` if none is free.
 
         Args:
             is_direct: Whether the stream requests a direct connection, as additional ones do.
         """
-        place = StreamSlot()
+        slot = StreamSlot()
         try:
             if sender == CLIENT and is_direct and remote in self._first:
-                if self._work.client_share >= ADDITIONAL_SHARE_MAX:
+                if self._in_flight.client_utilization >= ADDITIONAL_UTILIZATION_MAX:
                     raise Refused(
                         "RESOURCE_EXHAUSTED",
                         "this node is close to its connection limit and accepts only one stream "
                         "from each client; use the stream that is already open",
                     )
-                self._additional[place] = None
+                self._additional[slot] = None
             elif sender == CLIENT:
-                self._first.setdefault(remote, place)
-                await self._make_room()
-            with self._work.connection(sender):
-                yield place
+                self._first.setdefault(remote, slot)
+                await self._evict_additional()
+            with self._in_flight.connection(sender):
+                yield slot
         finally:
-            self._additional.pop(place, None)
-            if self._first.get(remote) is place:
+            self._additional.pop(slot, None)
+            if self._first.get(remote) is slot:
                 del self._first[remote]
-            place.is_free.set()
+            slot.is_free.set()
 
-    async def _make_room(self) -> None:
+    async def _evict_additional(self) -> None:
         """Evict additional streams until another client fits. Their calls are retried."""
-        while self._work.client_share >= 1:
-            place = next((one for one in self._additional if one.reader is not None), None)
-            if place is None or place.reader is None:
+        while self._in_flight.client_utilization >= 1:
+            slot = next((one for one in self._additional if one.reader is not None), None)
+            if slot is None or slot.reader is None:
                 return
-            del self._additional[place]
-            place.reader.cancel()
-            await place.is_free.wait()
+            del self._additional[slot]
+            slot.reader.cancel()
+            await slot.is_free.wait()

@@ -6,7 +6,7 @@ rotated on disk take effect without a restart. Existing connections are not affe
 
 As usual in TLS, the client verifies that the server's certificate matches the host that it dialed.
 A port that requires client certificates verifies that its CA signed them, and may also check their
-names (`admits`).
+names (`check_names`).
 """
 
 import os
@@ -25,7 +25,7 @@ if TYPE_CHECKING:  # Functions import the library when they need it; many client
     import grpc.aio
 
 
-class Material(NamedTuple):
+class TlsMaterial(NamedTuple):
     """PEM data. A process without a certificate can connect only to ports that require none."""
 
     ca: bytes
@@ -33,14 +33,14 @@ class Material(NamedTuple):
     key: bytes = b""
 
 
-Admits = Callable[[str, Sequence[str]], str | None]
+NameCheck = Callable[[str, Sequence[str]], str | None]
 """A check of a peer's claimed name against the names in its certificate.
 
 It returns the reason for rejecting the peer, or None to admit it.
 """
 
 # Not wire format: only the rejecting process compares it, and the caller sees UNAVAILABLE.
-NOT_YET: Final = "this node has just started and does not know the cluster's members yet"
+MEMBERS_UNKNOWN: Final = "this node has just started and does not know the cluster's members yet"
 """The reason for a temporary rejection, after which the peer should reconnect."""
 
 
@@ -50,22 +50,22 @@ class Tls:
 
     Args:
         current: Returns the current certificates, as the same object until they change.
-        ask: Whether a port requires client certificates signed by the CA (mutual TLS).
-        admits: Checks the names in a peer's certificate. If None, all peers are admitted.
+        require_client_cert: Whether a port requires CA-signed client certificates (mutual TLS).
+        check_names: Checks the names in a peer's certificate. If None, all peers are admitted.
         context: Creates a client `ssl.SSLContext` for direct connections and for diagnosing
             connection failures. If None, both are disabled.
-        port_context: Creates a server `ssl.SSLContext` for the direct connection port. If None,
+        server_context: Creates a server `ssl.SSLContext` for the direct connection port. If None,
             that port is not opened.
-        flaw: Returns a locally detectable reason why peers may reject this process's certificate,
-            or "" if there is none.
+        certificate_problem: Returns a locally detectable reason why peers may reject this process's
+            certificate, or "" if there is none.
     """
 
-    current: Callable[[], Material]
-    ask: bool = True
-    admits: Admits | None = None
+    current: Callable[[], TlsMaterial]
+    require_client_cert: bool = True
+    check_names: NameCheck | None = None
     context: Callable[[], ssl.SSLContext] | None = None
-    port_context: Callable[[], ssl.SSLContext] | None = None
-    flaw: Callable[[], str] = lambda: ""
+    server_context: Callable[[], ssl.SSLContext] | None = None
+    certificate_problem: Callable[[], str] = lambda: ""
 
 
 def open_port(server: "grpc.aio.Server", address: Address, tls: Tls | None) -> int:
@@ -78,33 +78,33 @@ def open_port(server: "grpc.aio.Server", address: Address, tls: Tls | None) -> i
 
     if tls is None:
         return server.add_insecure_port(address)
-    shown = tls.current()
+    presented = tls.current()
 
     def renewed() -> grpc.ServerCertificateConfiguration | None:
         """Return new certificates, or None if unchanged. gRPC's thread calls this per handshake."""
-        nonlocal shown
+        nonlocal presented
         now = tls.current()
-        if now is shown:
+        if now is presented:
             return None
-        shown = now
-        return _shown(now, tls.ask)
+        presented = now
+        return _server_config(now, tls.require_client_cert)
 
     credentials = grpc.dynamic_ssl_server_credentials(
-        _shown(shown, tls.ask),
+        _server_config(presented, tls.require_client_cert),
         renewed,  # type: ignore[arg-type]  # the stub omits None, which gRPC documents
-        tls.ask,
+        tls.require_client_cert,
     )
     return server.add_secure_port(address, credentials)
 
 
-def _shown(material: Material, ask: bool) -> "grpc.ServerCertificateConfiguration":
+def _server_config(material: TlsMaterial, mutual: bool) -> "grpc.ServerCertificateConfiguration":
     import grpc
 
     pairs = [(material.key, material.certificate)]
-    return grpc.ssl_server_certificate_configuration(pairs, material.ca if ask else None)
+    return grpc.ssl_server_certificate_configuration(pairs, material.ca if mutual else None)
 
 
-_process: int | None = None  # the PID of the process that connected first
+_grpcio_pid: int | None = None  # the PID of the process that connected first
 
 
 def can_use_grpcio() -> bool:
@@ -113,12 +113,12 @@ def can_use_grpcio() -> bool:
     A forked child lacks the library's threads, so it would hang or crash. Green threads would
     deadlock.
     """
-    global _process
+    global _grpcio_pid
     if green_threads.is_monkey_patched():
         return False
-    if _process is None:
-        _process = os.getpid()
-    return _process == os.getpid()
+    if _grpcio_pid is None:
+        _grpcio_pid = os.getpid()
+    return _grpcio_pid == os.getpid()
 
 
 def dial(
@@ -141,7 +141,7 @@ def dial(
 
 
 def dial_with(
-    address: Address, tls: Tls, material: Material, options: Options
+    address: Address, tls: Tls, material: TlsMaterial, options: Options
 ) -> "grpc.aio.Channel":
     """Return a TLS channel that uses `material`, the current certificates of `tls`."""
     if not can_use_grpcio():
@@ -155,7 +155,7 @@ def dial_with(
     return grpc.aio.secure_channel(address, credentials, options=options)
 
 
-def names_of(authenticated: Mapping[str, Iterable[bytes]]) -> list[str]:
+def certificate_names(authenticated: Mapping[str, Iterable[bytes]]) -> list[str]:
     """Return the subject alternative names, both DNS and IP, in a peer's certificate.
 
     The common name is ignored, because it is no longer used for host name verification.
@@ -164,8 +164,10 @@ def names_of(authenticated: Mapping[str, Iterable[bytes]]) -> list[str]:
     return [name.decode("utf-8", "replace") for name in names]
 
 
-def refusal(tls: Tls | None, sender: str, context: "grpc.aio.ServicerContext[Any, Any]") -> str:
+def check_peer_certificate(
+    tls: Tls | None, sender: str, context: "grpc.aio.ServicerContext[Any, Any]"
+) -> str:
     """Return why a connected peer's certificate does not admit it, or "" if it does."""
-    if tls is None or tls.admits is None:
+    if tls is None or tls.check_names is None:
         return ""
-    return tls.admits(sender, names_of(context.auth_context())) or ""
+    return tls.check_names(sender, certificate_names(context.auth_context())) or ""

@@ -17,7 +17,7 @@ from typing import Final
 
 from labrpc.limits import HANDSHAKE_SECONDS
 
-GREETING_TURNS: Final = 3
+HANDSHAKE_GAP_TURNS: Final = 3
 """Number of event loop iterations between the starts of two handshakes."""
 
 log = logging.getLogger(__name__)
@@ -27,18 +27,23 @@ class TlsPort:
     """A listening port that uses TLS on all connections.
 
     Args:
-        make: Creates the protocol for a connection, which is notified after the handshake.
+        protocol_factory: Creates a connection's protocol, which is notified after the handshake.
         handshakes_max: The limit on connections that have not completed their handshake. Further
             connections are closed immediately.
     """
 
     def __init__(
-        self, make: Callable[[], asyncio.Protocol], tls: ssl.SSLContext, *, handshakes_max: int
+        self,
+        protocol_factory: Callable[[], asyncio.Protocol],
+        tls: ssl.SSLContext,
+        *,
+        handshakes_max: int,
     ) -> None:
-        self._make, self._tls, self._handshakes_max = make, tls, handshakes_max
+        self._protocol_factory, self._tls = protocol_factory, tls
+        self._handshakes_max = handshakes_max
         self._sockets: list[socket.socket] = []
         self._tasks: dict[asyncio.Task[None], None] = {}
-        self._greeting = asyncio.Lock()
+        self._handshake_lock = asyncio.Lock()
         self._connect = asyncio.get_running_loop().connect_accepted_socket
         self.handshakes = 0
 
@@ -60,7 +65,7 @@ class TlsPort:
             self.close()
             raise
         for listening in self._sockets:
-            self._begin(self._accept(listening))
+            self._spawn(self._accept(listening))
 
     def close(self) -> None:
         """Stop accepting connections. Those that have completed their handshake stay open."""
@@ -69,7 +74,7 @@ class TlsPort:
         for listening in self._sockets:
             listening.close()
 
-    def _begin(self, work: "asyncio._CoroutineLike[None]") -> None:
+    def _spawn(self, work: "asyncio._CoroutineLike[None]") -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks[task] = None
         task.add_done_callback(lambda _: self._tasks.pop(task))
@@ -86,23 +91,23 @@ class TlsPort:
                 accepted.close()
                 continue
             self.handshakes += 1
-            self._begin(self._meet(accepted))
+            self._spawn(self._handshake(accepted))
 
-    async def _meet(self, accepted: socket.socket) -> None:
+    async def _handshake(self, accepted: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         try:
             accepted.setblocking(False)
             async with asyncio.timeout(HANDSHAKE_SECONDS):
-                await _readable(accepted)
-                async with self._greeting:
+                await _wait_readable(accepted)
+                async with self._handshake_lock:
                     handshake = loop.create_task(
                         self._connect(
-                            self._make, accepted, ssl=self._tls,
+                            self._protocol_factory, accepted, ssl=self._tls,
                             ssl_handshake_timeout=HANDSHAKE_SECONDS,
                         )
                     )  # fmt: skip
-                    handshake.add_done_callback(_note_failure)
-                    for _ in range(GREETING_TURNS):
+                    handshake.add_done_callback(_log_failure)
+                    for _ in range(HANDSHAKE_GAP_TURNS):
                         await asyncio.sleep(0)
                 await handshake
         except (OSError, TimeoutError):  # SSLError is an OSError
@@ -112,24 +117,24 @@ class TlsPort:
             self.handshakes -= 1
 
 
-def _note_failure(handshake: "asyncio.Task[object]") -> None:
+def _log_failure(handshake: "asyncio.Task[object]") -> None:
     """Retrieve a handshake's error, even if the task that started it has timed out meanwhile."""
     if not handshake.cancelled() and (error := handshake.exception()) is not None:
         log.debug("a TLS handshake failed: %s", error)
 
 
-async def _readable(accepted: socket.socket) -> None:
+async def _wait_readable(accepted: socket.socket) -> None:
     """Wait until the peer has sent data or closed the connection."""
     loop = asyncio.get_running_loop()
-    there: asyncio.Future[None] = loop.create_future()
+    ready: asyncio.Future[None] = loop.create_future()
 
-    def said() -> None:
-        if not there.done():
-            there.set_result(None)
+    def on_readable() -> None:
+        if not ready.done():
+            ready.set_result(None)
 
-    loop.add_reader(accepted, said)
+    loop.add_reader(accepted, on_readable)
     try:
-        await there
+        await ready
     finally:
         loop.remove_reader(accepted)
 

@@ -46,7 +46,7 @@ FLUSH_SECONDS: Final = 0.001
 class DiskFailed(OSError):
     """A write or sync failed, or followed one that did."""
 
-    ended = False
+    is_reported = False
     """Whether the failure was reported through `on_failure`, which stopped the process."""
 
 
@@ -59,7 +59,7 @@ class _Volume:
 
     def __init__(self) -> None:
         self.base: dict[bytes, bytes] = {}
-        self.journal: list[_Journaled] = []
+        self.journal: list[_JournalEntry] = []
         self.corrupted: dict[bytes, None] = {}  # rows with an invalid checksum
 
     def fold(self) -> None:
@@ -81,15 +81,15 @@ class _Volume:
         return rows
 
 
-class _Journaled:
+class _JournalEntry:
     """A journaled batch, both encoded and as it was passed in, with rows that encode lazily."""
 
-    __slots__ = ("batch", "durable", "handed")
+    __slots__ = ("batch", "durable", "original")
 
     def __init__(
-        self, batch: Sequence[Write], durable: bool, handed: Sequence[tuple[bytes, Any]] = ()
+        self, batch: Sequence[Write], durable: bool, original: Sequence[tuple[bytes, Any]] = ()
     ) -> None:
-        self.batch, self.durable, self.handed = batch, durable, handed
+        self.batch, self.durable, self.original = batch, durable, original
 
     def assert_unchanged(self) -> None:
         """Assert that no lazily encoded row has changed since it was written.
@@ -97,8 +97,8 @@ class _Journaled:
         The simulated disk encodes such rows immediately, but the production disk does so only at
         this point, and would store a different value.
         """
-        for (_, row), (key, made) in zip(self.handed, self.batch, strict=False):
-            assert _octets(row) == made, (
+        for (_, row), (key, encoded) in zip(self.original, self.batch, strict=False):
+            assert _to_bytes(row) == encoded, (
                 f"a lazily encoded row changed after it was written: {key!r}"
             )
 
@@ -118,7 +118,7 @@ class SimDrive:
         self.sync_seconds = SYNC_SECONDS
         """The latency of a sync in virtual seconds. Raise it to simulate a slow disk."""
         self.flush_seconds = FLUSH_SECONDS
-        self.room = inf
+        self.free_bytes = inf
         """Free space in bytes. A larger write fails, but a later, smaller one may succeed."""
         self.syncs = 0  # completed syncs of batches and slots
         self.lost_writes = 0  # batches lost in crashes
@@ -163,14 +163,14 @@ class SimDrive:
     def crash(self) -> None:
         """Simulate a power failure, which invalidates handles and may lose unsynced data."""
         for name, disk in self._disks.items():
-            for batch in disk.die():
-                self._volumes[name].journal.append(_Journaled(batch, durable=False))
-            self._settle(name)
+            for batch in disk.invalidate():
+                self._volumes[name].journal.append(_JournalEntry(batch, durable=False))
+            self._choose_survivors(name)
         for name, slot in self._slots.items():
-            record = slot.die()
+            record = slot.invalidate()
             if record is not None:
                 old = self._records.get(name, b"")
-                left = self._records[name] = self._torn(old, record)
+                left = self._records[name] = self._tear(old, record)
                 self.torn_records += left not in (old, record)
         self._disks, self._slots = {}, {}
 
@@ -180,11 +180,11 @@ class SimDrive:
         Unflushed rows are still lost, because the WAL that holds them is not trusted.
         """
         for name, disk in self._disks.items():
-            for batch in disk.die():
-                self._volumes[name].journal.append(_Journaled(batch, durable=True))
-                self.became_durable(name, batch)
+            for batch in disk.invalidate():
+                self._volumes[name].journal.append(_JournalEntry(batch, durable=True))
+                self.notify_durable(name, batch)
         for name, slot in self._slots.items():
-            record = slot.die()
+            record = slot.invalidate()
             if record is not None:
                 self.store_record(name, record)
         self._disks, self._slots = {}, {}
@@ -205,7 +205,7 @@ class SimDrive:
 
     def heal(self) -> None:
         """Cancel pending injected failures, restore free space and resume stalled operations."""
-        self._fail_next, self.room = False, inf
+        self._fail_next, self.free_bytes = False, inf
         for disk in self._disks.values():
             disk.make_readable()
         waiting, self._stalled = self._stalled, None
@@ -248,7 +248,7 @@ class SimDrive:
         damaged = bytearray(rows[key])
         bit = self._rng.randrange(len(damaged) * 8)
         damaged[bit // 8] ^= 1 << bit % 8
-        volume.journal.append(_Journaled([(key, bytes(damaged))], durable=True))
+        volume.journal.append(_JournalEntry([(key, bytes(damaged))], durable=True))
         volume.fold()
         if name in self._disks:
             self._disks[name].put_visible([(key, bytes(damaged))])
@@ -283,7 +283,7 @@ class SimDrive:
     def visible_bytes(self, name: str) -> int:
         """Return the total size of the keys and values in `visible`."""
         opened = self._disks.get(name)
-        return opened.bytes_held if opened is not None else 0
+        return opened.total_bytes if opened is not None else 0
 
     def admit(self, name: str = "", batch: Sequence[Write] = ()) -> None:
         """Allow a write, or stop the node if a failure is due.
@@ -291,7 +291,7 @@ class SimDrive:
         Raises:
             DiskFailed: The write failed, and the handles are now invalid.
         """
-        full = self.room < inf and not self._fits(batch)
+        full = self.free_bytes < inf and not self._try_reserve(batch)
         if not (self._fail_next or full):
             return
         self._fail_next = False
@@ -299,19 +299,19 @@ class SimDrive:
         error = DiskFailed("no space left on device" if full else "input/output error")
         self.crash()
         if self.on_failure is not None:
-            error.ended = True
+            error.is_reported = True
             self.on_failure(error)
         raise error
 
-    def _fits(self, batch: Sequence[Write]) -> bool:
+    def _try_reserve(self, batch: Sequence[Write]) -> bool:
         """Reserve space for a batch, and return whether there was enough."""
         size = sum([len(key) + len(value or b"") for key, value in batch])
-        if self.room <= 0 or size > self.room:
+        if self.free_bytes <= 0 or size > self.free_bytes:
             return False
-        self.room -= size
+        self.free_bytes -= size
         return True
 
-    def unreadable(self, name: str, key: bytes) -> NoReturn:
+    def fail_read(self, name: str, key: bytes) -> NoReturn:
         """Stop the node because a read failed.
 
         Raises:
@@ -325,47 +325,47 @@ class SimDrive:
         self.on_failure(error)
         raise ProcessEnded(str(error))
 
-    def is_stalled(self, then: Callable[[], None]) -> bool:
-        """Return whether the disk is stalled, and if so, call `then` when it resumes."""
+    def defer_if_stalled(self, callback: Callable[[], None]) -> bool:
+        """Return whether the disk is stalled, and if so, call `callback` when it resumes."""
         if self._stalled is None:
             return False
-        self._stalled.append((then, copy_context()))
+        self._stalled.append((callback, copy_context()))
         return True
 
     @property
-    def fails_quietly(self) -> bool:
+    def has_failure_handler(self) -> bool:
         """Whether failures go to `on_failure`, so that a callback does not need to raise them."""
         return self.on_failure is not None
 
-    def became_durable(self, name: str, batch: Sequence[Write]) -> None:
+    def notify_durable(self, name: str, batch: Sequence[Write]) -> None:
         for watcher in self._watchers:
             watcher(name, batch)
 
     def store_record(self, name: str, record: bytes) -> None:
         self._records[name] = record
-        self.became_durable(name, [(b"", record)])
+        self.notify_durable(name, [(b"", record)])
 
     def record(self, name: str) -> bytes:
         return self._records.get(name, b"")
 
-    def closed(self, name: str) -> None:
+    def on_disk_closed(self, name: str) -> None:
         self._disks.pop(name, None)
 
-    def _settle(self, name: str) -> None:
+    def _choose_survivors(self, name: str) -> None:
         """Choose the prefix of a map's non-durable batches that survives the crash."""
         volume = self._volumes[name]
-        loose = [item for item in volume.journal if not item.durable]
+        unsynced = [item for item in volume.journal if not item.durable]
         # Half of all crashes are the worst case, in which none of them survives.
-        kept = self._rng.randint(0, len(loose)) if loose and self._rng.random() < 0.5 else 0
-        self.lost_writes += len(loose) - kept
-        for item in loose:
+        kept = self._rng.randint(0, len(unsynced)) if unsynced and self._rng.random() < 0.5 else 0
+        self.lost_writes += len(unsynced) - kept
+        for item in unsynced:
             item.assert_unchanged()
-        for item in loose[:kept]:
+        for item in unsynced[:kept]:
             item.durable = True
-            self.became_durable(name, item.batch)
+            self.notify_durable(name, item.batch)
         volume.base, volume.journal = volume.image(), []
 
-    def _torn(self, old: bytes, new: bytes) -> bytes:
+    def _tear(self, old: bytes, new: bytes) -> bytes:
         draw = self._rng.random()
         if draw < 0.4:
             return old
@@ -385,14 +385,14 @@ class DriveImage:
 class SimDisk:
     """One process's handle to a map on its drive. It implements `Disk`."""
 
-    takes_late_rows = True  # but encodes them immediately, so that observers see bytes
+    supports_lazy_rows = True  # but encodes them immediately, so that observers see bytes
     backpressure: "asyncio.Future[None] | None" = None  # no backpressure unless a test sets this
 
     def __init__(self, drive: SimDrive, name: str, volume: _Volume) -> None:
         self._drive, self._name, self._volume = drive, name, volume
         self._rows = SortedRows(dict(volume.base))
-        self._gathered: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
-        self._under_way: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
+        self._queued: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
+        self._in_flight: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
         self._busy = False  # a sync is scheduled or in flight
         self._dead = False
 
@@ -409,30 +409,30 @@ class SimDisk:
         """Return all rows in no particular order, including unreadable ones."""
         return self._rows.all()
 
-    def weigh(self, prefix_bytes: int) -> Mapping[bytes, Sequence[int]]:
+    def usage_by_prefix(self, prefix_bytes: int) -> Mapping[bytes, Sequence[int]]:
         """Return the row count and total size for each key prefix of length `prefix_bytes`.
 
         Sizes include the keys, and unreadable rows are counted too.
         """
-        return self._rows.weigh(prefix_bytes)
+        return self._rows.usage_by_prefix(prefix_bytes)
 
     @property
-    def bytes_held(self) -> int:
+    def total_bytes(self) -> int:
         """The total size of all keys and values."""
         return self._rows.size
 
     def snapshot(self) -> "SimDiskSnapshot":
         """Return a snapshot of the map's current state."""
-        return SimDiskSnapshot(self._rows.share())
+        return SimDiskSnapshot(self._rows.snapshot())
 
     def write(self, batch: Sequence[Write]) -> None:
         """Apply a batch atomically. It is visible now, and durable after a later `flush`."""
         if self._dead:
             return  # a dead process cannot write
-        made = tuple([(key, _octets(value)) for key, value in batch])
-        self._drive.admit(self._name, made)
-        self._rows.put(made)
-        self._volume.journal.append(_Journaled(made, durable=False, handed=batch))
+        encoded = tuple([(key, _to_bytes(value)) for key, value in batch])
+        self._drive.admit(self._name, encoded)
+        self._rows.put(encoded)
+        self._volume.journal.append(_JournalEntry(encoded, durable=False, original=batch))
 
     def sync(self, batch: Sequence[Write]) -> "asyncio.Future[None]":
         """Apply a batch atomically and durably, with group commit.
@@ -444,20 +444,20 @@ class SimDisk:
         future: asyncio.Future[None] = loop.create_future()
         if self._dead:
             return future
-        self._gathered.append((tuple(batch), future))
+        self._queued.append((tuple(batch), future))
         if not self._busy:
             self._busy = True
-            loop.call_soon(self._begin)
+            loop.call_soon(self._start_sync)
         return future
 
     async def flush(self) -> None:
         """Wait until everything written before this call is durable."""
         before = list(self._volume.journal)
-        synced = [future for _, future in (*self._under_way, *self._gathered)]
+        synced = [future for _, future in (*self._in_flight, *self._queued)]
         await asyncio.sleep(self._drive.flush_seconds)
-        over = asyncio.Event()
-        if self._drive.is_stalled(over.set):
-            await over.wait()
+        resumed = asyncio.Event()
+        if self._drive.defer_if_stalled(resumed.set):
+            await resumed.wait()
         if synced:
             await asyncio.shield(synced[-1])
         if self._dead:
@@ -467,26 +467,26 @@ class SimDisk:
             if not item.durable:
                 item.assert_unchanged()
                 item.durable = True
-                self._drive.became_durable(self._name, item.batch)
+                self._drive.notify_durable(self._name, item.batch)
         self._volume.fold()
 
     async def close(self) -> None:
         """Wait for the syncs in flight and close. Unflushed rows are lost, as in a crash."""
-        synced = [future for _, future in (*self._under_way, *self._gathered)]
+        synced = [future for _, future in (*self._in_flight, *self._queued)]
         if synced and not self._dead:
             await asyncio.shield(synced[-1])
         if not self._dead:
             self._dead = True
-            self._drive.closed(self._name)
+            self._drive.on_disk_closed(self._name)
 
     # Methods for the drive
 
-    def die(self) -> list[Sequence[Write]]:
+    def invalidate(self) -> list[Sequence[Write]]:
         """Invalidate the handle, and return the batches whose sync was in flight, in order."""
         self._dead = True
-        under_way = [batch for batch, _ in self._under_way]
-        self._under_way, self._gathered = [], []
-        return under_way
+        in_flight = [batch for batch, _ in self._in_flight]
+        self._in_flight, self._queued = [], []
+        return in_flight
 
     def put_visible(self, batch: Sequence[Write]) -> None:
         self._rows.put(batch)
@@ -494,47 +494,47 @@ class SimDisk:
     def make_unreadable(self, corrupted: dict[bytes, None] | None) -> None:
         """Make reads of these rows, or of any row if `corrupted` is None, stop the node."""
         self._rows = UnreadableRows(
-            self._rows, corrupted, partial(self._drive.unreadable, self._name)
+            self._rows, corrupted, partial(self._drive.fail_read, self._name)
         )
 
     def make_readable(self) -> None:
         """Cancel an injected failure of all reads. Corrupt rows remain unreadable."""
-        if isinstance(self._rows, UnreadableRows) and self._rows.of_any:
+        if isinstance(self._rows, UnreadableRows) and self._rows.fails_all_reads:
             self._rows = self._rows.readable()
             if self._volume.corrupted:
                 self.make_unreadable(self._volume.corrupted)
 
     # One sync at a time
 
-    def _begin(self) -> None:
+    def _start_sync(self) -> None:
         if self._dead:
             return
-        self._under_way, self._gathered = self._gathered, []
+        self._in_flight, self._queued = self._queued, []
         loop = asyncio.get_running_loop()
-        loop.call_later(self._drive.sync_seconds, self._end)
+        loop.call_later(self._drive.sync_seconds, self._finish_sync)
 
-    def _end(self) -> None:
-        if self._dead or self._drive.is_stalled(self._end):
+    def _finish_sync(self) -> None:
+        if self._dead or self._drive.defer_if_stalled(self._finish_sync):
             return
         try:
-            rows = [row for batch, _ in self._under_way for row in batch]
+            rows = [row for batch, _ in self._in_flight for row in batch]
             self._drive.admit(self._name, rows)
         except DiskFailed:
-            if self._drive.fails_quietly:
+            if self._drive.has_failure_handler:
                 return
             raise
-        done, self._under_way = self._under_way, []
+        done, self._in_flight = self._in_flight, []
         self._drive.syncs += 1
         for batch, _ in done:
             self._rows.put(batch)
-            self._volume.journal.append(_Journaled(batch, durable=True))
-            self._drive.became_durable(self._name, batch)
+            self._volume.journal.append(_JournalEntry(batch, durable=True))
+            self._drive.notify_durable(self._name, batch)
         self._volume.fold()
         for _, future in done:
             if not future.done():  # its waiter may have been canceled
                 future.set_result(None)
-        if self._gathered:
-            self._begin()
+        if self._queued:
+            self._start_sync()
         else:
             self._busy = False
 
@@ -580,23 +580,23 @@ class SimSlot:
         if not self._dead:
             self._waiting.append((record, future))
             if len(self._waiting) == 1:
-                loop.call_later(self._drive.sync_seconds, self._end)
+                loop.call_later(self._drive.sync_seconds, self._finish_write)
         return future
 
-    def die(self) -> bytes | None:
+    def invalidate(self) -> bytes | None:
         """Invalidate the handle, and return the record that was being written, if any."""
         self._dead = True
         waiting, self._waiting = self._waiting, []
         return waiting[0][0] if waiting else None
 
-    def _end(self) -> None:
-        if self._dead or self._drive.is_stalled(self._end):
+    def _finish_write(self) -> None:
+        if self._dead or self._drive.defer_if_stalled(self._finish_write):
             return
         record, future = self._waiting[0]
         try:
             self._drive.admit(self._name, [(b"", record)])
         except DiskFailed:
-            if self._drive.fails_quietly:
+            if self._drive.has_failure_handler:
                 return
             raise
         self._waiting.pop(0)
@@ -605,10 +605,10 @@ class SimSlot:
         if not future.done():
             future.set_result(None)
         if self._waiting:
-            asyncio.get_running_loop().call_later(self._drive.sync_seconds, self._end)
+            asyncio.get_running_loop().call_later(self._drive.sync_seconds, self._finish_write)
 
 
-def _octets(value: Any) -> bytes | None:
+def _to_bytes(value: Any) -> bytes | None:
     """Return a row's bytes, encoding it if it is a lazily encoded row."""
     return value if value is None or type(value) is bytes else value.encode()
 

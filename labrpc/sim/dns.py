@@ -12,7 +12,7 @@ from typing import Final, Generic, Protocol, TypeVar
 from labrpc.address_book import AddressBook, Peer
 from labrpc.transport import Address
 
-DOUBT_SECONDS: Final = 5.0
+UNVERIFIED_SECONDS: Final = 5.0
 """How long a connection to a peer that cannot be verified lasts, as in the gRPC transport."""
 
 
@@ -31,7 +31,7 @@ class Resolver(Generic[P]):
         stale: The network's stale records, each mapping a name to the process that now has its old
             IP address.
         process: Returns the process that really has a name, or None if it is down.
-        hung_up: Called whenever the book rejects a peer.
+        on_wrong_peer: Called whenever the book rejects a peer.
     """
 
     def __init__(
@@ -39,30 +39,31 @@ class Resolver(Generic[P]):
         stale: Mapping[Address, Address],
         process: Callable[[Address], P | None],
         book: AddressBook,
-        hung_up: Callable[[], None],
+        on_wrong_peer: Callable[[], None],
     ) -> None:
-        self._stale, self._process, self._book, self._hung_up = stale, process, book, hung_up
+        self._stale, self._process, self._book = stale, process, book
+        self._on_wrong_peer = on_wrong_peer
         self._misdirected: dict[Address, tuple[P, float]] = {}  # with the time of the connection
 
-    def reach(self, to: Address) -> P | None:
+    def resolve(self, to: Address) -> P | None:
         """Return the process that receives what is sent to `to`, or None without a connection."""
         if to not in self._stale and to not in self._misdirected:
             return self._process(to)
         now = asyncio.get_running_loop().time()
         connection = self._misdirected.pop(to, None)
-        if connection is None or self._is_over(to, *connection, now):
+        if connection is None or self._is_closed(to, *connection, now):
             found = self._process(self._stale.get(to, to))
             if found is None or found.address == to:
                 return found
             connection = found, now
         if self._book.mismatch(to, _peer(connection[0])):
-            self._hung_up()
+            self._on_wrong_peer()
             return None
         self._misdirected[to] = connection
         return connection[0]
 
-    def _is_over(self, to: Address, process: P, since: float, now: float) -> bool:
-        expired = now - since >= DOUBT_SECONDS and self._book.is_in_doubt(to, _peer(process))
+    def _is_closed(self, to: Address, process: P, since: float, now: float) -> bool:
+        expired = now - since >= UNVERIFIED_SECONDS and self._book.is_unverified(to, _peer(process))
         return expired or not process.alive
 
 

@@ -53,7 +53,7 @@ class CallFaults(NamedTuple):
 
     arrivals: tuple[float, ...] = (0.0,)
     """The delay in seconds of each copy of the request. Only the first gets a response."""
-    answer: float = 0.0
+    response_delay: float = 0.0
     """The delay of the response in seconds. Later faults do not prevent its arrival."""
 
 
@@ -120,7 +120,7 @@ class LabNetwork:
         self._enabled: dict[Hashable, bool] = {}
         self._connected: dict[Hashable, Hashable] = {}  # end name to server name
         self._servers: dict[Hashable, LabServer | None] = {}
-        self._running: dict[_Running, None] = {}  # calls whose handlers are running
+        self._running: dict[_RunningCall, None] = {}  # calls whose handlers are running
         networks = NETWORKS.get()
         if networks is not None:
             networks.append(self)
@@ -137,7 +137,7 @@ class LabNetwork:
         del self._ends[name]
         del self._enabled[name]
         self._connected.pop(name, None)
-        self._look_for_the_dead()
+        self._schedule_dead_calls()
 
     def connect(self, end: Hashable, server: Hashable) -> None:
         """Bind an endpoint to a server name, regardless of which server has that name now."""
@@ -146,16 +146,16 @@ class LabNetwork:
     def enable(self, end: Hashable, enabled: bool) -> None:
         self._enabled[end] = enabled
         if not enabled:
-            self._look_for_the_dead()
+            self._schedule_dead_calls()
 
     def add_server(self, name: Hashable, server: LabServer) -> None:
         """Install a server, replacing any server of that name."""
         self._servers[name] = server
-        self._look_for_the_dead()
+        self._schedule_dead_calls()
 
     def delete_server(self, name: Hashable) -> None:
         self._servers[name] = None
-        self._look_for_the_dead()
+        self._schedule_dead_calls()
 
     @property
     def servers(self) -> int:
@@ -192,82 +192,82 @@ class LabNetwork:
         server = self._servers.get(server_name) if server_name is not None else None
         if server is None or not self._enabled.get(end.name, False):
             longest = UNREACHABLE_LONG_DELAYS_MS if self.long_delays else UNREACHABLE_DELAYS_MS
-            self._loop.call_later(self._rng.randrange(longest) / 1000, _settle, future, None)
+            self._loop.call_later(self._rng.randrange(longest) / 1000, _resolve, future, None)
             return future
-        running = _Running(
+        running = _RunningCall(
             self, end.name, server_name, server, self.reliable, self.long_reordering, future
         )
-        delay = self._hop()
+        delay = self._hop_delay()
         if not running.reliable:
             delay += self._rng.randrange(UNRELIABLE_DELAYS_MS) / 1000
             if self._rng.randrange(1000) < LOST_IN_1000:
-                self._loop.call_later(delay, _settle, future, None)
+                self._loop.call_later(delay, _resolve, future, None)
                 return future
         if self.call_faults is None:
             self._loop.call_later(delay, running.dispatch, method, body)
             return future
-        (first, *again), running.answer_late = self.call_faults(end.name, method)
+        (first, *again), running.response_delay = self.call_faults(end.name, method)
         self._loop.call_later(delay + first, self._arrive, running, method, body)
         for late in again:
-            self._loop.call_later(delay + late, self._arrive_again, server_name, method, body)
+            self._loop.call_later(delay + late, self._arrive_duplicate, server_name, method, body)
         return future
 
-    def _arrive(self, call: "_Running", method: str, body: bytes) -> None:
+    def _arrive(self, call: "_RunningCall", method: str, body: bytes) -> None:
         """Deliver a request to the server that has the name at the time of arrival."""
         server = self._servers.get(call.server_name)
         if server is None:
-            _settle(call.future, None)
+            _resolve(call.future, None)
         else:
             call.server = server
             call.dispatch(method, body)
 
-    def _arrive_again(self, server_name: Hashable, method: str, body: bytes) -> None:
+    def _arrive_duplicate(self, server_name: Hashable, method: str, body: bytes) -> None:
         """Deliver a duplicate request, and discard its response."""
         server = self._servers.get(server_name)
         if server is not None:
-            answer = server.dispatch(method, body)
-            if isawaitable(answer):
-                asyncio.ensure_future(answer).add_done_callback(_hear)
+            response = server.dispatch(method, body)
+            if isawaitable(response):
+                asyncio.ensure_future(response).add_done_callback(_raise_if_failed)
 
-    def is_dead(self, call: "_Running") -> bool:
+    def is_dead(self, call: "_RunningCall") -> bool:
         return (
             not self._enabled.get(call.end, False)
             or self._servers.get(call.server_name) is not call.server
         )
 
-    def begun(self, call: "_Running") -> None:
+    def on_handler_start(self, call: "_RunningCall") -> None:
         self._running[call] = None
 
-    def ended(self, call: "_Running") -> None:
+    def on_handler_end(self, call: "_RunningCall") -> None:
         self._running.pop(call, None)
 
-    def answered(self, call: "_Running", answer: bytes) -> None:
+    def send_response(self, call: "_RunningCall", response: bytes) -> None:
         """Deliver, delay or drop the response of a handler that has finished."""
         if self.is_dead(call) or (not call.reliable and self._rng.randrange(1000) < LOST_IN_1000):
-            _settle(call.future, None)
-        elif call.answer_late > 0:
-            self._loop.call_later(call.answer_late, self._deliver, call.future, answer)
+            _resolve(call.future, None)
+        elif call.response_delay > 0:
+            self._loop.call_later(call.response_delay, self._deliver, call.future, response)
         elif call.long_reordering and self._rng.randrange(900) < REORDERED_IN_900:
             inner = self._rng.randrange(REORDERED_DELAYS_MS)
             late = (REORDERED_MS_MIN + self._rng.randrange(1 + inner)) / 1000
-            self._loop.call_later(late, self._deliver, call.future, answer)
+            self._loop.call_later(late, self._deliver, call.future, response)
         else:
-            self._loop.call_later(self._hop(), self._deliver_unless_dead, call, answer)
+            self._loop.call_later(self._hop_delay(), self._deliver_unless_dead, call, response)
 
-    def _deliver_unless_dead(self, call: "_Running", answer: bytes) -> None:
+    def _deliver_unless_dead(self, call: "_RunningCall", response: bytes) -> None:
         if self.is_dead(call):
-            _settle(call.future, None)
+            _resolve(call.future, None)
         else:
-            self._deliver(call.future, answer)
+            self._deliver(call.future, response)
 
-    def _deliver(self, future: "asyncio.Future[bytes | None]", answer: bytes) -> None:
-        self.total_bytes += len(answer)
-        _settle(future, answer)
+    def _deliver(self, future: "asyncio.Future[bytes | None]", response: bytes) -> None:
+        self.total_bytes += len(response)
+        _resolve(future, response)
 
-    def _hop(self) -> float:
+    def _hop_delay(self) -> float:
         return self._rng.uniform(HOP_SECONDS_MIN, HOP_SECONDS_MAX)
 
-    def _look_for_the_dead(self) -> None:
+    def _schedule_dead_calls(self) -> None:
         """Schedule each call that has just died to fail at its next poll.
 
         The labs' network polls each waiting call every 100 ms. Only a change to the network can
@@ -276,16 +276,17 @@ class LabNetwork:
         now = self._loop.time()
         for call in self._running:
             if self.is_dead(call):
-                looks = int((now - call.begun_at) / DEAD_POLL_SECONDS) + 1
-                self._loop.call_at(call.begun_at + looks * DEAD_POLL_SECONDS, self._give_up, call)
+                polls = int((now - call.started_at) / DEAD_POLL_SECONDS) + 1
+                next_poll = call.started_at + polls * DEAD_POLL_SECONDS
+                self._loop.call_at(next_poll, self._fail_if_dead, call)
 
-    def _give_up(self, call: "_Running") -> None:
+    def _fail_if_dead(self, call: "_RunningCall") -> None:
         if call in self._running and self.is_dead(call):
-            self.ended(call)
-            _settle(call.future, None)
+            self.on_handler_end(call)
+            _resolve(call.future, None)
 
 
-class _Running:
+class _RunningCall:
     """A call that has passed the initial reachability check."""
 
     def __init__(
@@ -300,39 +301,41 @@ class _Running:
     ) -> None:
         self.network, self.end, self.server_name, self.server = network, end, server_name, server
         self.reliable, self.long_reordering, self.future = reliable, long_reordering, future
-        self.begun_at = 0.0
-        self.answer_late = 0.0
+        self.started_at = 0.0
+        self.response_delay = 0.0
         self.method = ""
 
     def dispatch(self, method: str, body: bytes) -> None:
         self.method = method
-        answer = self.server.dispatch(method, body)
-        if isinstance(answer, bytes) or not isawaitable(answer):
-            self._answer(answer)
+        response = self.server.dispatch(method, body)
+        if isinstance(response, bytes) or not isawaitable(response):
+            self._respond(response)
             return
-        self.begun_at = asyncio.get_running_loop().time()
-        self.network.begun(self)
-        asyncio.ensure_future(answer).add_done_callback(self._ended)
+        self.started_at = asyncio.get_running_loop().time()
+        self.network.on_handler_start(self)
+        asyncio.ensure_future(response).add_done_callback(self._on_handler_done)
 
-    def _ended(self, handled: "asyncio.Future[bytes]") -> None:
-        self.network.ended(self)
+    def _on_handler_done(self, handled: "asyncio.Future[bytes]") -> None:
+        self.network.on_handler_end(self)
         if handled.cancelled():  # the server has stopped, along with its handlers
-            _settle(self.future, None)
+            _resolve(self.future, None)
         elif not self.future.done():
-            self._answer(handled.result())
+            self._respond(handled.result())
 
-    def _answer(self, answer: bytes) -> None:
-        if not isinstance(answer, bytes):  # handlers may be student code
-            raise TypeError(f"the handler of {self.method!r} must return bytes, got {answer!r:.40}")
-        self.network.answered(self, answer)
+    def _respond(self, response: bytes) -> None:
+        if not isinstance(response, bytes):  # handlers may be student code
+            raise TypeError(
+                f"the handler of {self.method!r} must return bytes, got {response!r:.40}"
+            )
+        self.network.send_response(self, response)
 
 
-def _hear(handled: "asyncio.Future[bytes]") -> None:
+def _raise_if_failed(handled: "asyncio.Future[bytes]") -> None:
     """Surface a handler's exception even if nothing awaits its response."""
     if not handled.cancelled():
         handled.result()
 
 
-def _settle(future: "asyncio.Future[bytes | None]", answer: bytes | None) -> None:
+def _resolve(future: "asyncio.Future[bytes | None]", response: bytes | None) -> None:
     if not future.done():  # the caller may have canceled it
-        future.set_result(answer)
+        future.set_result(response)

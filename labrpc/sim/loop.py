@@ -33,7 +33,7 @@ NAMED_TASKS_MAX: Final = 50
 NAMED_FAILURES_MAX: Final = 3
 CANCELLED_TIMERS_MAX: Final = 1000
 """Number of canceled timers above which they are purged from the heap."""
-COLLECT_AFTER: Final = (50_000, 20, 100)
+GC_THRESHOLDS: Final = (50_000, 20, 100)
 """Python's garbage collection thresholds during a run.
 
 Nearly all objects in a run are long-lived, and scanning them repeatedly would take a fifth of its
@@ -62,7 +62,7 @@ class Unhandled(SimulationError):
     """A task or callback raised an exception that nothing handled."""
 
 
-class _Soon(asyncio.Handle):
+class _Handle(asyncio.Handle):
     """A handle that is cheaper to create, because it skips the loop's debug mode check.
 
     `call` is the callback followed by its arguments.
@@ -83,7 +83,7 @@ class _Soon(asyncio.Handle):
 
 
 class _Timer(asyncio.TimerHandle):
-    """The timer equivalent of `_Soon`. It stays on the heap until the loop removes it."""
+    """The timer equivalent of `_Handle`. It stays on the heap until the loop removes it."""
 
     __slots__ = ("call",)
     _repr = _source_traceback = None
@@ -121,15 +121,15 @@ class VirtualLoop(base_events.BaseEventLoop):
         super().__init__()
         self.failures: list[tuple[str, BaseException | None]] = []
         self._now = 0.0
-        self._tasks_born = 0
+        self._tasks_created = 0
         self.events = 0  # callbacks run so far
         self._timers_set = 0
         # Ordered by deadline, then by creation. Tuples are used because they are compared in C.
         self._timers: list[tuple[float, int, Any]] = []
-        self._held_back: dict[str, list[asyncio.Handle]] = {}
+        self._suspended: dict[str, list[asyncio.Handle]] = {}
         self._rates: dict[str, float] = {}
         self.set_task_factory(self._make_task)  # type: ignore[arg-type]
-        self.set_exception_handler(self._note_failure)
+        self.set_exception_handler(self._record_failure)
 
     def time(self) -> float:
         """Return the virtual seconds since the loop started, by the caller's clock (see `skew`)."""
@@ -143,14 +143,14 @@ class VirtualLoop(base_events.BaseEventLoop):
 
     def pause(self, process: str) -> None:
         """Suspend all callbacks of a process, as SIGSTOP does. Its clock keeps running."""
-        self._held_back.setdefault(process, [])
+        self._suspended.setdefault(process, [])
 
     def resume(self, process: str) -> None:
         """Resume a process, and run its suspended callbacks in order."""
-        self._ready.extend(self._held_back.pop(process, ()))
+        self._ready.extend(self._suspended.pop(process, ()))
 
     def is_paused(self, process: str) -> bool:
-        return process in self._held_back
+        return process in self._suspended
 
     def skew(self, rates: Mapping[str, float]) -> None:
         """Set the clock rates of processes. A rate above 1 makes a clock run fast.
@@ -186,12 +186,12 @@ class VirtualLoop(base_events.BaseEventLoop):
         Each iteration runs the ready callbacks, and callbacks that they schedule run in the next
         one. When none is ready, the clock jumps to the next timer.
         """
-        ready, pop, held_back = self._ready, heapq.heappop, self._held_back
+        ready, pop, suspended = self._ready, heapq.heappop, self._suspended
         popleft = ready.popleft
         due = self._now + RESOLUTION_SECONDS
         turns_without_time = 0
         while True:
-            if not ready and not self._stopping and self._jump():
+            if not ready and not self._stopping and self._advance_clock():
                 due, turns_without_time = self._now + RESOLUTION_SECONDS, 0
             timers = self._timers
             turns_without_time += 1
@@ -209,7 +209,7 @@ class VirtualLoop(base_events.BaseEventLoop):
                     ready.append(timer)
             for _ in range(len(ready)):
                 handle = popleft()
-                if handle._cancelled or (held_back and self._hold_back(handle)):
+                if handle._cancelled or (suspended and self._suspend_if_paused(handle)):
                     continue
                 self.events += 1
                 try:  # as `Handle._run` does
@@ -217,14 +217,14 @@ class VirtualLoop(base_events.BaseEventLoop):
                 except (SystemExit, KeyboardInterrupt):
                     raise
                 except BaseException as error:
-                    self._failed(handle, error)
+                    self._report_callback_error(handle, error)
             if self._stopping:
                 return
 
-    def _jump(self) -> bool:
+    def _advance_clock(self) -> bool:
         """Advance the clock to the next timer. Return False if that timer is already due."""
         if self._timer_cancelled_count > CANCELLED_TIMERS_MAX:
-            self._forget_cancelled()
+            self._purge_cancelled()
         timers = self._timers
         while timers and timers[0][2]._cancelled:
             self._timer_cancelled_count -= 1
@@ -239,19 +239,19 @@ class VirtualLoop(base_events.BaseEventLoop):
         self._now = timers[0][0]
         return True
 
-    def _hold_back(self, handle: Any) -> bool:
+    def _suspend_if_paused(self, handle: Any) -> bool:
         """Hold back a handle if its process is paused, and return whether it was held back."""
-        held = self._held_back.get(handle._context.get(PROCESS, ""))
+        held = self._suspended.get(handle._context.get(PROCESS, ""))
         if held is None:
             return False
         held.append(handle)
         return True
 
-    def _failed(self, handle: Any, error: BaseException) -> None:
+    def _report_callback_error(self, handle: Any, error: BaseException) -> None:
         message = f"Exception in callback {handle!r}"
         self.call_exception_handler({"message": message, "exception": error, "handle": handle})
 
-    def _forget_cancelled(self) -> None:
+    def _purge_cancelled(self) -> None:
         kept = []
         for item in self._timers:
             if item[2]._cancelled:
@@ -297,7 +297,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         self, *call: Any, context: Context | None = None
     ) -> asyncio.Handle:
         """Schedule a callback for the next iteration. Callbacks run in FIFO order."""
-        handle = _Soon(call, copy_context() if context is None else context)
+        handle = _Handle(call, copy_context() if context is None else context)
         self._ready.append(handle)
         return handle
 
@@ -336,18 +336,18 @@ class VirtualLoop(base_events.BaseEventLoop):
         work: Coroutine[Any, Any, T],
         context: Context | None = None,
     ) -> "asyncio.Task[T]":
-        self._tasks_born += 1  # asyncio's default names are numbered across all loops in a process
-        name = f"{self._tasks_born}:{getattr(work, '__qualname__', type(work).__name__)}"
+        self._tasks_created += 1  # asyncio's default names are numbered across a process's loops
+        name = f"{self._tasks_created}:{getattr(work, '__qualname__', type(work).__name__)}"
         return asyncio.Task(work, loop=loop, name=name, context=context)
 
     def tasks(self) -> "list[asyncio.Task[Any]]":
         """Return the unfinished tasks in creation order."""
         return sorted(asyncio.all_tasks(self), key=_creation_order)
 
-    def _note_failure(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def _record_failure(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")
         if isinstance(error, asyncio.CancelledError) or (
-            isinstance(error, DiskFailed) and error.ended
+            isinstance(error, DiskFailed) and error.is_reported
         ):
             return  # a simulated process died during a callback, or from a disk failure
         self.failures.append((str(context["message"]), error))
@@ -355,21 +355,21 @@ class VirtualLoop(base_events.BaseEventLoop):
 
     def _describe_waiters(self) -> str:
         tasks = self.tasks()
-        lines = [f"  {task.get_name()} {_where(task)}" for task in tasks[:NAMED_TASKS_MAX]]
+        lines = [f"  {task.get_name()} {_task_location(task)}" for task in tasks[:NAMED_TASKS_MAX]]
         if len(tasks) > NAMED_TASKS_MAX:
             lines.append(f"  and {len(tasks) - NAMED_TASKS_MAX} more")
         return "\n".join(lines) or "  (no task is left)"
 
     # Running a simulation
 
-    def complete(self, main: Coroutine[Any, Any, T]) -> T:
+    def run_main(self, main: Coroutine[Any, Any, T]) -> T:
         """Run until `main` finishes or a failure is unhandled, then cancel the remaining tasks."""
         task = self.create_task(main)
         try:
             self._run(task)
             return task.result()
         finally:
-            self._cancel_the_rest()
+            self._cancel_remaining()
 
     def _run(self, task: "asyncio.Task[Any]") -> None:
         stop: Callable[[object], None] = lambda _: self.stop()  # noqa: E731
@@ -398,10 +398,10 @@ class VirtualLoop(base_events.BaseEventLoop):
             any(handle.call[:1] == (self.create_task,) for handle in self._ready)
             or any(_closes_generator(task) for task in asyncio.all_tasks(self))
         ):
-            self._cancel_the_rest()
+            self._cancel_remaining()
 
-    def _cancel_the_rest(self) -> None:
-        for process in list(self._held_back):
+    def _cancel_remaining(self) -> None:
+        for process in list(self._suspended):
             self.resume(process)  # otherwise its tasks would never see the cancellation
         if rest := self.tasks():
             for task in rest:
@@ -431,10 +431,10 @@ def run(main: Coroutine[Any, Any, T], *, seed: Seed | None = None) -> T:
     """
     gc.freeze()  # so that the final collection scans only the objects from this run
     usual = gc.get_threshold()
-    gc.set_threshold(*COLLECT_AFTER)
+    gc.set_threshold(*GC_THRESHOLDS)
     loop = VirtualLoop()
     try:
-        result = loop.complete(main)
+        result = loop.run_main(main)
         del main
         gc.collect()  # a task that failed in a reference cycle reports only when collected
         loop.finalize_generators()
@@ -467,10 +467,10 @@ def add_failure_notes(
 
 def describe_failure(message: str, cause: BaseException | None) -> str:
     """Describe an unhandled failure by its exception, its location and the loop's message."""
-    return message if cause is None else f"{cause!r}{_place_of(cause)}: {message}"
+    return message if cause is None else f"{cause!r}{_error_location(cause)}: {message}"
 
 
-def _place_of(error: BaseException) -> str:
+def _error_location(error: BaseException) -> str:
     """Return where an exception was raised, skipping library frames if possible."""
     frames = extract_tb(error.__traceback__)
     own = [
@@ -499,7 +499,7 @@ def _creation_order(task: "asyncio.Task[Any]") -> int:
     return int(number) if number.isdigit() else 0
 
 
-def _where(task: "asyncio.Task[Any]") -> str:
+def _task_location(task: "asyncio.Task[Any]") -> str:
     stack = task.get_stack(limit=1)
     if not stack:
         return "(not started, or in native code)"

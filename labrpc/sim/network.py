@@ -34,7 +34,7 @@ REDIAL_SECONDS: Final = 0.1
 PROBE_SECONDS: Final = (0.005, 0.02)
 """The minimum and maximum time that a process takes to confirm that a peer is down."""
 RETRANSMIT_SECONDS_MAX: Final = 1.0
-AT_ONCE_SECONDS_MAX: Final = 0.0005  # shorter transmissions bypass the send queue
+UNQUEUED_SECONDS_MAX: Final = 0.0005  # shorter transmissions bypass the send queue
 GARBAGE_BYTES_MAX: Final = 8
 ENVELOPE_BYTES: Final = 32  # approximate overhead of a call or frame besides its body
 
@@ -85,7 +85,7 @@ HEALTHY: Final = Faults()
 
 
 @dataclass(slots=True)
-class Counts:
+class TrafficCounts:
     """Cumulative traffic counters. Byte counts cover only bodies and frames."""
 
     calls: int = 0
@@ -102,9 +102,9 @@ class _Link:
     """One direction between two processes."""
 
     __slots__ = (
-        "_least",
         "_long",
         "_loss",
+        "_min_delay",
         "_random",
         "_span",
         "cut",
@@ -120,12 +120,12 @@ class _Link:
         self.own_faults = False
         self.cut = False
         self.stalled: list[Callable[[], None]] = []  # requests to send when the link is repaired
-        self.behave(faults)
+        self.set_faults(faults)
 
-    def behave(self, faults: Faults) -> None:
+    def set_faults(self, faults: Faults) -> None:
         """Apply these faults to all later messages."""
         self.faults = faults
-        self._least = faults.delay_seconds_min
+        self._min_delay = faults.delay_seconds_min
         self._span = faults.delay_seconds_max - faults.delay_seconds_min
         self._long, self._loss = faults.long_delay, faults.loss
         self.has_faults = bool(
@@ -133,7 +133,7 @@ class _Link:
         )
         """Whether frames may be truncated, corrupted, reordered or duplicated."""
 
-    def loses(self) -> bool:
+    def should_drop(self) -> bool:
         """Return whether the next message is lost.
 
         The RNG is drawn even on a cut link, so that a cut does not shift later draws.
@@ -141,7 +141,7 @@ class _Link:
         return (self._loss > 0 and self._random() < self._loss) or self.cut
 
     def delay(self) -> float:
-        seconds = self._least + self._span * self._random()
+        seconds = self._min_delay + self._span * self._random()
         if self._long > 0 and self._random() < self._long:
             seconds += self.rng.uniform(0, self.faults.long_delay_seconds_max)
         return seconds
@@ -151,13 +151,13 @@ class SimNetwork:
     """The network that connects the processes of one simulation.
 
     Args:
-        chance: The source of each link's RNG stream.
+        rngs: The source of each link's RNG stream.
         faults: The default for links that have no faults of their own.
     """
 
-    def __init__(self, chance: Chance, faults: Faults = HEALTHY) -> None:
-        self.counts = Counts()
-        self.on_mistake: Callable[[Address, str, Exception], None] | None = None
+    def __init__(self, rngs: Chance, faults: Faults = HEALTHY) -> None:
+        self.counts = TrafficCounts()
+        self.on_handler_error: Callable[[Address, str, Exception], None] | None = None
         """An optional callback for handler exceptions, which are logged in any case."""
         self.on_link: Callable[[Address, Address, bool], None] | None = None
         """An optional callback for each link that is cut (False) or repaired (True)."""
@@ -168,7 +168,7 @@ class SimNetwork:
         """
         self.stale_names: dict[Address, Address] = {}
         """Names for which new connections lead to another process (`dns.py`)."""
-        self._chance = chance
+        self._rngs = rngs
         self._faults = faults
         self.archive: deque[tuple[Address, bytes]] | None = None
         """Recently sent frames, including lost ones, for `replay`. None if recording is off."""
@@ -217,7 +217,7 @@ class SimNetwork:
         """Set the faults of the link from `source` to `target`, or without them, the default."""
         if source is not None and target is not None:
             link = self.link(source, target)
-            link.behave(faults)
+            link.set_faults(faults)
             link.own_faults = True
             return
         if source is not None or target is not None:
@@ -225,16 +225,16 @@ class SimNetwork:
         self._faults = faults
         for link in self._links.values():
             if not link.own_faults:
-                link.behave(faults)
+                link.set_faults(faults)
 
     def cut(self, source: Address, target: Address) -> None:
         """Drop all later messages in one direction. Messages already in flight still arrive."""
-        self._open(source, target, self.link(source, target), False)
+        self._set_link_state(source, target, self.link(source, target), False)
 
     def reconnect(self, source: Address, target: Address) -> None:
-        self._open(source, target, self.link(source, target), True)
+        self._set_link_state(source, target, self.link(source, target), True)
 
-    def _open(self, source: Address, target: Address, link: "_Link", open_: bool) -> None:
+    def _set_link_state(self, source: Address, target: Address, link: "_Link", open_: bool) -> None:
         link.cut = not open_
         if open_:
             stalled, link.stalled = link.stalled, []
@@ -261,11 +261,11 @@ class SimNetwork:
         """Repair every cut link, and reset every link to the default faults."""
         for (source, target), link in self._links.items():
             if link.cut:
-                self._open(source, target, link, True)
+                self._set_link_state(source, target, link, True)
             link.own_faults = False
-            link.behave(self._faults)
+            link.set_faults(self._faults)
 
-    def keep_frames(self, frames_max: int) -> None:
+    def record_frames(self, frames_max: int) -> None:
         """Start recording the most recent `frames_max` frames."""
         if self.archive is None:
             self.archive = deque(maxlen=frames_max)
@@ -283,19 +283,19 @@ class SimNetwork:
     def link(self, source: Address, target: Address) -> _Link:
         link = self._links.get((source, target))
         if link is None:
-            rng = self._chance.rng(f"network/{source}>{target}")
+            rng = self._rngs.rng(f"network/{source}>{target}")
             link = self._links[source, target] = _Link(rng, self._faults)
         return link
 
     def process(self, address: Address) -> "SimTransport | None":
         return self._processes.get(address)
 
-    def closed_by_kernel(self, process: "SimTransport") -> None:
+    def notify_peers_of_exit(self, process: "SimTransport") -> None:
         """Let the peers of a process that has exited notice its closed connections."""
         for peer in self._processes.values():
             peer.probe(process.address, after=process.last_arrival(peer.address))
 
-    def gone(self, process: "SimTransport") -> None:
+    def remove_process(self, process: "SimTransport") -> None:
         del self._processes[process.address]
 
 
@@ -308,15 +308,17 @@ class SimTransport:
         """The context for handlers, so that they belong to this process instead of the sender."""
         self.alive = True
         self.book = AddressBook()
-        self.resolver = Resolver(network.stale_names, network.process, self.book, self._hung_up)
+        self.resolver = Resolver(
+            network.stale_names, network.process, self.book, self._on_wrong_peer
+        )
         self._handlers: dict[str, CallHandler] = {}
         self.frame_handler: FrameHandler | None = None
         """The handler for incoming frames, or None if there is no listener."""
         self._peer_down: PeerDownHandler | None = None
         self._channels: dict[tuple[Address, bool], SimChannel] = {}
-        self._answering: dict[asyncio.Task[None], None] = {}
+        self._handler_tasks: dict[asyncio.Task[None], None] = {}
         self._incoming: dict[_Call, None] = {}  # incoming calls, in flight or being handled
-        self._asking: dict[_Call, None] = {}  # outgoing calls
+        self._outgoing: dict[_Call, None] = {}  # outgoing calls
 
     # The Transport interface
 
@@ -336,14 +338,14 @@ class SimTransport:
         counts.calls_by_method[method] += 1
         counts.call_bytes += len(body)
         call = _Call(self, to, method, body)
-        self._asking[call] = None
+        self._outgoing[call] = None
         call.send()
         expiry = call.loop.call_later(timeout, call.expire, timeout)
         try:
-            return await call.answer
+            return await call.response
         finally:
             expiry.cancel()
-            self._asking.pop(call, None)
+            self._outgoing.pop(call, None)
 
     def channel(self, to: Address, *, bulk: bool = False) -> "SimChannel":
         """See `Transport.channel`."""
@@ -368,17 +370,17 @@ class SimTransport:
         """Stop serving, give running handlers the grace period, and close all connections."""
         if not self.alive:
             return
-        self._leave()
-        if self._answering:
+        self._leave_network()
+        if self._handler_tasks:
             try:
                 async with asyncio.timeout(CLOSE_GRACE_SECONDS):
-                    await asyncio.gather(*self._answering, return_exceptions=True)
+                    await asyncio.gather(*self._handler_tasks, return_exceptions=True)
             except TimeoutError:
                 log.warning(
                     "%s: handlers were still running when the transport closed", self.address
                 )
         self._break_connections()
-        self.network.closed_by_kernel(self)
+        self.network.notify_peers_of_exit(self)
 
     @property
     def channels(self) -> "list[SimChannel]":
@@ -391,8 +393,8 @@ class SimTransport:
         """Stop immediately, canceling running handlers and discarding queues and connections."""
         if not self.alive:
             return
-        self._leave()
-        for task in self._answering:
+        self._leave_network()
+        for task in self._handler_tasks:
             task.cancel()
         self._break_connections()
 
@@ -400,14 +402,14 @@ class SimTransport:
         """Crash, but on a machine that stays up and closes the process's connections."""
         if self.alive:
             self.crash()
-            self.network.closed_by_kernel(self)
+            self.network.notify_peers_of_exit(self)
 
     def reset(self, peer: Address) -> None:
         """Break the connections that this process has opened to `peer`."""
         for (to, _), channel in self._channels.items():
             if to == peer:
                 channel.reset()
-        for call in list(self._asking):
+        for call in list(self._outgoing):
             if call.to == peer:
                 call.fail(Unknown(f"the connection to {peer} was reset"))
 
@@ -425,7 +427,7 @@ class SimTransport:
         if self._peer_down is None or (peer, False) not in self._channels:
             return
         out, back = self.network.link(self.address, peer), self.network.link(peer, self.address)
-        if out.loses() or back.loses():
+        if out.should_drop() or back.should_drop():
             return
         loop = asyncio.get_running_loop()
         seconds = back.delay() + out.delay() + back.delay() + out.rng.uniform(*PROBE_SECONDS)
@@ -436,19 +438,19 @@ class SimTransport:
         if self.alive and self._peer_down is not None:
             self._peer_down(peer)
 
-    def _hung_up(self) -> None:
+    def _on_wrong_peer(self) -> None:
         self.network.counts.wrong_peers += 1
 
-    def _leave(self) -> None:
+    def _leave_network(self) -> None:
         self.alive = False
-        self.network.gone(self)
+        self.network.remove_process(self)
 
     def _break_connections(self) -> None:
         for channel in self._channels.values():
-            channel.disconnected()
+            channel.on_disconnected()
         for call in list(self._incoming):
-            call.broken()
-        for call in list(self._asking):
+            call.send_reset()
+        for call in list(self._outgoing):
             call.fail(Unknown(f"{self.address} has stopped"))
 
     def handle_request(self, call: "_Call") -> None:
@@ -457,14 +459,14 @@ class SimTransport:
         if handler is None:
             call.respond(Refused("UNIMPLEMENTED", f"unknown method {call.method}"))
             return
-        task = asyncio.get_running_loop().create_task(self._answer(call, handler))
-        self._answering[task] = None
-        task.add_done_callback(self._answered)
+        task = asyncio.get_running_loop().create_task(self._run_handler(call, handler))
+        self._handler_tasks[task] = None
+        task.add_done_callback(self._on_handler_done)
 
-    def _answered(self, task: "asyncio.Task[None]") -> None:
-        self._answering.pop(task, None)
+    def _on_handler_done(self, task: "asyncio.Task[None]") -> None:
+        self._handler_tasks.pop(task, None)
 
-    async def _answer(self, call: "_Call", handler: CallHandler) -> None:
+    async def _run_handler(self, call: "_Call", handler: CallHandler) -> None:
         outcome: bytes | RpcError
         try:
             outcome = await handler(call.body)
@@ -474,15 +476,15 @@ class SimTransport:
             outcome = error
         except Exception as error:  # a server bug: log it, and return a generic error
             log.exception("%s: the handler of %s failed", self.address, call.method)
-            if self.alive and self.network.on_mistake is not None:
-                self.network.on_mistake(self.address, call.method, error)
+            if self.alive and self.network.on_handler_error is not None:
+                self.network.on_handler_error(self.address, call.method, error)
             outcome = Refused("INTERNAL", "internal error; see the server's log for details")
         call.respond(outcome)
 
-    def expect(self, call: "_Call") -> None:
+    def add_incoming(self, call: "_Call") -> None:
         self._incoming[call] = None
 
-    def settle(self, call: "_Call") -> None:
+    def remove_incoming(self, call: "_Call") -> None:
         self._incoming.pop(call, None)
 
 
@@ -492,7 +494,7 @@ class _Call:
     def __init__(self, caller: SimTransport, to: Address, method: str, body: bytes) -> None:
         self.caller, self.to, self.method, self.body = caller, to, method, body
         self.loop = asyncio.get_running_loop()
-        self.answer: asyncio.Future[bytes] = self.loop.create_future()
+        self.response: asyncio.Future[bytes] = self.loop.create_future()
         self.certainly_unsent = False
         """Whether the request was lost in a way that the caller sees as a failure to connect."""
         self._server: SimTransport | None = None
@@ -503,23 +505,23 @@ class _Call:
         if link.cut and network.retransmits:
             link.stalled.append(self._retransmit)
             return
-        delay = _carry(link, len(self.body))
-        if link.loses():
+        delay = _transit_time(link, len(self.body))
+        if link.should_drop():
             network.counts.lost += 1
             self.certainly_unsent = link.rng.random() < 0.5
             return
-        server = self.caller.resolver.reach(self.to)
+        server = self.caller.resolver.resolve(self.to)
         if server is None:
             # The peer's machine refuses the connection, and that packet can be lost too.
             back = network.link(self.to, self.caller.address)
             delay += back.delay()
-            if not back.loses():
+            if not back.should_drop():
                 reason = f"nothing is listening at {self.to}"
                 error = Unreachable(reason)
                 self.loop.call_later(delay, self.fail, error, context=self.caller.context)
             return
         self._server = server
-        server.expect(self)
+        server.add_incoming(self)
         self.loop.call_later(delay, self._arrive, context=server.context)
 
     def _retransmit(self) -> None:
@@ -536,29 +538,29 @@ class _Call:
     def respond(self, outcome: bytes | RpcError) -> None:
         """Send the response back to the caller."""
         assert self._server is not None
-        self._server.settle(self)
+        self._server.remove_incoming(self)
         link = self.caller.network.link(self.to, self.caller.address)
         size = len(outcome) if isinstance(outcome, bytes) else 0
-        delay = _carry(link, size)
-        if link.loses():
+        delay = _transit_time(link, size)
+        if link.should_drop():
             self.caller.network.counts.lost += 1
         else:
             self.caller.network.counts.call_bytes += size
             self.loop.call_later(delay, self._deliver, outcome, context=self.caller.context)
 
-    def broken(self) -> None:
+    def send_reset(self) -> None:
         """Send a connection reset from the machine of a server that has died. It may be lost."""
         assert self._server is not None
-        self._server.settle(self)
+        self._server.remove_incoming(self)
         back = self.caller.network.link(self.to, self.caller.address)
         delay = back.delay()
-        if not back.loses():
+        if not back.should_drop():
             error = Unknown(f"the connection to {self.to} was lost")
             self.loop.call_later(delay, self.fail, error, context=self.caller.context)
 
     def fail(self, error: RpcError) -> None:
-        if not self.answer.done():
-            self.answer.set_exception(error)
+        if not self.response.done():
+            self.response.set_exception(error)
 
     def expire(self, timeout: float) -> None:
         """Fail the call because it has timed out."""
@@ -570,8 +572,8 @@ class _Call:
     def _deliver(self, outcome: bytes | RpcError) -> None:
         if isinstance(outcome, RpcError):
             self.fail(outcome)
-        elif not self.answer.done() and self.caller.alive:
-            self.answer.set_result(outcome)
+        elif not self.response.done() and self.caller.alive:
+            self.response.set_result(outcome)
 
 
 class SimChannel:
@@ -612,13 +614,14 @@ class SimChannel:
         seconds = (size + ENVELOPE_BYTES) / faults.bytes_per_second
         free_at = self._free_at
         self._free_at = (free_at if free_at > now else now) + seconds
-        target = source.resolver.reach(self._to)
-        if not queued and seconds < AT_ONCE_SECONDS_MAX:
+        target = source.resolver.resolve(self._to)
+        if not queued and seconds < UNQUEUED_SECONDS_MAX:
             # In the common case the queue is empty and has no waiters, so no timer is needed.
             self._depart(frame, target, self._free_at)
         else:
             self._queued_bytes += size
-            self._loop.call_at(self._free_at, self._left, frame, target, self._free_at, self._epoch)
+            departs = self._free_at
+            self._loop.call_at(departs, self._on_transmitted, frame, target, departs, self._epoch)
         return True
 
     async def drained(self) -> None:
@@ -636,21 +639,23 @@ class SimChannel:
     def reset(self) -> None:
         """Break the connection, and drop frames until it has been reestablished."""
         self._refuses_until = self._loop.time() + REDIAL_SECONDS
-        self.disconnected()
+        self.on_disconnected()
 
-    def disconnected(self) -> None:
+    def on_disconnected(self) -> None:
         """Discard the queue and wake its waiters, because the connection broke."""
         self._epoch += 1
         self._queued_bytes = 0
         self._free_at = 0.0
         self._wake()
 
-    def _left(self, frame: bytes, target: SimTransport | None, departs: float, epoch: int) -> None:
+    def _on_transmitted(
+        self, frame: bytes, target: SimTransport | None, departs: float, epoch: int
+    ) -> None:
         if epoch == self._epoch:
-            self._leave(len(frame))
+            self._dequeue(len(frame))
             self._depart(frame, target, departs)
 
-    def _leave(self, size: int) -> None:
+    def _dequeue(self, size: int) -> None:
         self._queued_bytes -= size
         if self._waiting and self._queued_bytes * 2 < CHANNEL_QUEUED_BYTES_MAX:
             self._wake()
@@ -668,7 +673,7 @@ class SimChannel:
         network = self._source.network
         if network.archive is not None:
             network.archive.append((self._to, frame))
-        if link.loses():
+        if link.should_drop():
             network.counts.lost += 1
             return
         if link.has_faults:
@@ -688,12 +693,12 @@ class SimChannel:
         if faults.truncation > 0 and rng.random() < faults.truncation:
             frame = frame[: rng.randrange(len(frame))]
         if faults.corruption > 0 and rng.random() < faults.corruption:
-            frame = _corrupted(frame, rng)
+            frame = _corrupt(frame, rng)
         context = None if target is None else target.context
         if faults.reordering > 0 and rng.random() < faults.reordering:
             # Delay this frame without delaying those behind it.
-            held_up = arrives + rng.uniform(0, faults.reordering_seconds_max)
-            self._loop.call_at(held_up, self._arrive, frame, target, context=context)
+            delayed = arrives + rng.uniform(0, faults.reordering_seconds_max)
+            self._loop.call_at(delayed, self._arrive, frame, target, context=context)
         else:
             arrives = self._last_arrival = max(arrives, self._last_arrival)
             self._loop.call_at(arrives, self._arrive, frame, target, context=context)
@@ -712,7 +717,7 @@ class SimChannel:
             self._loop.call_soon(self.reset, context=self._source.context)
 
 
-def _corrupted(frame: bytes, rng: Random) -> bytes:
+def _corrupt(frame: bytes, rng: Random) -> bytes:
     """Return the frame with one bit flipped or a few bytes replaced."""
     damaged = bytearray(frame)
     if not damaged:
@@ -726,5 +731,5 @@ def _corrupted(frame: bytes, rng: Random) -> bytes:
     return bytes(damaged)
 
 
-def _carry(link: _Link, size: int) -> float:
+def _transit_time(link: _Link, size: int) -> float:
     return link.delay() + (size + ENVELOPE_BYTES) / link.faults.bytes_per_second

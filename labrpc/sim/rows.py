@@ -11,7 +11,7 @@ Write = tuple[bytes, bytes | None]
 class SortedRows:
     """Rows in key order, which are shared with snapshots and copied on write."""
 
-    _totals: dict[bytes, list[int]] | None = None  # see `weigh`; None until it is called
+    _totals: dict[bytes, list[int]] | None = None  # see `usage_by_prefix`; None until it is called
     _prefix_bytes = 0
 
     def __init__(self, rows: dict[bytes, bytes]) -> None:
@@ -34,7 +34,7 @@ class SortedRows:
         rows = self._rows
         return iter([(key, rows[key]) for key in keys])
 
-    def weigh(self, prefix_bytes: int) -> Mapping[bytes, Sequence[int]]:
+    def usage_by_prefix(self, prefix_bytes: int) -> Mapping[bytes, Sequence[int]]:
         """Return the row count and total size for each key prefix of length `prefix_bytes`.
 
         A shorter key is its own prefix, and sizes include the keys. This does not count as reading
@@ -44,10 +44,10 @@ class SortedRows:
         if self._totals is None or self._prefix_bytes != prefix_bytes:
             self._totals, self._prefix_bytes = {}, prefix_bytes
             for key, row in self._rows.items():
-                self._weighs(key, 1, len(key) + len(row))
+                self._add_usage(key, 1, len(key) + len(row))
         return self._totals
 
-    def _weighs(self, key: bytes, rows: int, size: int) -> None:
+    def _add_usage(self, key: bytes, rows: int, size: int) -> None:
         """Add `rows` and `size` to the totals for this key's prefix."""
         totals, prefix = self._totals, key[: self._prefix_bytes]
         assert totals is not None
@@ -67,7 +67,7 @@ class SortedRows:
     def put(self, batch: Sequence[Write]) -> None:
         if self._shared:
             self._rows, self._keys, self._shared = dict(self._rows), list(self._keys), False
-        rows, keys, size, weighed = self._rows, self._keys, self.size, self._totals is not None
+        rows, keys, size, tracked = self._rows, self._keys, self.size, self._totals is not None
         for key, value in batch:
             before = rows.get(key)
             if value is None:
@@ -75,22 +75,22 @@ class SortedRows:
                     del rows[key]
                     del keys[bisect_left(keys, key)]
                     size -= len(key) + len(before)
-                    if weighed:
-                        self._weighs(key, -1, -len(key) - len(before))
+                    if tracked:
+                        self._add_usage(key, -1, -len(key) - len(before))
                 continue
             if before is None:
                 insort(keys, key)
                 size += len(key) + len(value)
-                if weighed:
-                    self._weighs(key, 1, len(key) + len(value))
+                if tracked:
+                    self._add_usage(key, 1, len(key) + len(value))
             else:
                 size += len(value) - len(before)
-                if weighed and len(value) != len(before):
-                    self._weighs(key, 0, len(value) - len(before))
+                if tracked and len(value) != len(before):
+                    self._add_usage(key, 0, len(value) - len(before))
             rows[key] = value
         self.size = size
 
-    def share(self) -> "SortedRows":
+    def snapshot(self) -> "SortedRows":
         """Return a snapshot that later writes do not affect. It costs O(1) until the next write."""
         view = object.__new__(SortedRows)
         view._rows, view._keys, view.size = self._rows, self._keys, self.size
@@ -134,7 +134,7 @@ class UnreadableRows(SortedRows):
             if self._corrupted is not None:
                 self._corrupted.pop(key, None)
 
-    def share(self) -> "SortedRows":
+    def snapshot(self) -> "SortedRows":
         view = object.__new__(UnreadableRows)
         view._rows, view._keys, view.size = self._rows, self._keys, self.size
         view._shared = self._shared = True
@@ -142,7 +142,7 @@ class UnreadableRows(SortedRows):
         return view
 
     @property
-    def of_any(self) -> bool:
+    def fails_all_reads(self) -> bool:
         return self._corrupted is None
 
     def readable(self) -> SortedRows:

@@ -15,7 +15,15 @@ from typing import Any, Final
 
 from labrpc.sim.labnet import LabNetwork
 from labs.harness.log_reader import LogReader
-from simulator.page.record import RECORDER, End, Kind, Role, Slot, Up, short
+from simulator.page.record import (
+    RECORDER,
+    Kind,
+    MessageResult,
+    ProcessState,
+    Role,
+    Slot,
+    abbreviate,
+)
 
 GROUP: Final = "group 1"
 """The name that the project's own Raft uses for the single group in these labs."""
@@ -70,24 +78,24 @@ class ClusterTracer:
     def ends(self) -> None:
         """Stop recording, so that the teardown is not shown."""
         if self._recorder is not None:
-            self._recorder.over = True
+            self._recorder.finished = True
 
     def link(self, source: int, target: int, open_: bool) -> None:
         if self._recorder is not None:
-            self._recorder.link(self._loop.time(), named(source), named(target), open_)
+            self._recorder.record_link(self._loop.time(), named(source), named(target), open_)
 
     def started(self, number: int, server: Any) -> None:
         if self._recorder is None:
             return
-        self._recorder.up(self._loop.time(), named(number), Up.RUNS)
+        self._recorder.record_process(self._loop.time(), named(number), ProcessState.RUNNING)
         self._lives[number] += 1
         if hasattr(server, "inner"):
             self._logs.forget(number)
             self._asking.pop(number, None)
-            self._recorder.group(GROUP).applied(self._loop.time(), named(number), 0)
+            self._recorder.group(GROUP).record_applied(self._loop.time(), named(number), 0)
 
             def took(index: int, term: int, command: Any) -> None:
-                self._terms[index, short(command)] = term
+                self._terms[index, abbreviate(command)] = term
                 self._logs.taken(server.inner, index, term, command)
                 self._look()
 
@@ -95,7 +103,7 @@ class ClusterTracer:
 
     def crashed(self, number: int) -> None:
         if self._recorder is not None:
-            self._recorder.up(self._loop.time(), named(number), Up.DOWN)
+            self._recorder.record_process(self._loop.time(), named(number), ProcessState.DOWN)
 
     def applied(self, number: int, index: int, command: Any) -> None:
         """Record an applied command, or a snapshot up to `index` if `command` is None."""
@@ -103,16 +111,16 @@ class ClusterTracer:
             return
         now, group, name = self._loop.time(), self._recorder.group(GROUP), named(number)
         self._look()
-        base, slots = group.held(name)
+        base, slots = group.log_of(name)
         if command is None:
             if base < index:
-                group.log(now, name, index, max(index, base + len(slots)) + 1, [])
+                group.record_log(now, name, index, max(index, base + len(slots)) + 1, [])
         # if the log cannot be read, reconstruct it from what is applied
         elif index > base + len(slots):
-            term = self._terms.get((index, short(command)), 0)
+            term = self._terms.get((index, abbreviate(command)), 0)
             base = base if index == base + len(slots) + 1 else index - 1
-            group.log(now, name, base, index, [Slot(term, short(command))])
-        group.applied(now, name, index)
+            group.record_log(now, name, base, index, [Slot(term, abbreviate(command))])
+        group.record_applied(now, name, index)
 
     # Server activity
 
@@ -134,11 +142,11 @@ class ClusterTracer:
             self._asking[source] = term
             self._look()
         kind = Kind.APPEND if leads else Kind.VOTE
-        message = group.sent(self._loop.time(), kind, named(source), named(target), term)
+        message = group.record_message(self._loop.time(), kind, named(source), named(target), term)
 
         def ended(answer: "asyncio.Future[bytes | None]") -> None:
             if not answer.cancelled() and answer.result() is not None:
-                message.end = End.ANSWERED
+                message.end = MessageResult.ANSWERED
                 if leads and self._asking.get(target, term + 1) <= term:
                     del self._asking[target]  # it now follows the winner
             message.ended = self._loop.time()
@@ -160,7 +168,7 @@ class ClusterTracer:
             self._leading[number] = bool(leads)
             asks = self._asking.get(number) == term
             role = Role.LEADER if leads else Role.CANDIDATE if asks else Role.FOLLOWER
-            group.role(now, named(number), role, term)
+            group.record_role(now, named(number), role, term)
             self._look_at_log(now, number, server.inner)
 
     def _look_at_log(self, now: float, number: int, inner: object) -> None:
@@ -169,10 +177,10 @@ class ClusterTracer:
         if seen is None:
             return
         group, name = self._recorder.group(GROUP), named(number)
-        known_base, known = group.held(name)
+        known_base, known = group.log_of(name)
         same, begin = 0, seen.first - known_base - 1
         while same < min(len(seen.slots), len(known) - begin) and (
             begin >= 0 and known[begin + same] == seen.slots[same]
         ):
             same += 1
-        group.log(now, name, seen.base, seen.first + same, seen.slots[same:])
+        group.record_log(now, name, seen.base, seen.first + same, seen.slots[same:])

@@ -32,12 +32,12 @@ FaultChooser = Callable[[Random, bool], CallFaults]
 
 def late_votes(rng: Random, leads: bool) -> CallFaults:
     """Delay RequestVote replies by up to a few election timeouts."""
-    return CallFaults(answer=0.0 if leads or rng.random() < 0.3 else rng.uniform(0.1, 1.6))
+    return CallFaults(response_delay=0.0 if leads or rng.random() < 0.3 else rng.uniform(0.1, 1.6))
 
 
 def late_appends(rng: Random, leads: bool) -> CallFaults:
     """Delay replies to a leader, which may be leading a later term when they arrive."""
-    return CallFaults(answer=rng.uniform(0.1, 2.0) if leads and rng.random() < 0.5 else 0.0)
+    return CallFaults(response_delay=rng.uniform(0.1, 2.0) if leads and rng.random() < 0.5 else 0.0)
 
 
 def old_requests(rng: Random, leads: bool) -> CallFaults:
@@ -204,7 +204,9 @@ async def late_acknowledgement(cluster: RaftCluster) -> None:
     second, *others = [i for i in range(cluster.count) if i != first]
     began = loop.time()
     cluster.set_call_faults(
-        lambda source, leads: CallFaults(answer=HELD_SECONDS if source == first and leads else 0.0)
+        lambda source, leads: CallFaults(
+            response_delay=HELD_SECONDS if source == first and leads else 0.0
+        )
     )
     cluster.partition([first, second])
     for number in range(6):

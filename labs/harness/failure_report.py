@@ -212,7 +212,7 @@ def findings_of(error: BaseException, recorder: Recorder | None) -> list[Finding
 def _leaderless(recorder: Recorder, finding: Finding) -> Finding:
     """Explain why there is no leader: no candidates, split votes, or no candidate winning."""
     for group in recorder.groups.values():
-        terms = group.campaigns(recorder.seconds - ASKED_SECONDS)
+        terms = group.candidates_since(recorder.seconds - ASKED_SECONDS)
         if not terms:
             hint = (
                 f"no server has requested votes for {ASKED_SECONDS:g} s; check that the "
@@ -237,11 +237,11 @@ def _leaderless(recorder: Recorder, finding: Finding) -> Finding:
 def _behind(recorder: Recorder, finding: Finding) -> Finding | None:
     """Explain a lack of agreement by a follower that replies but does not catch up."""
     for group in recorder.groups.values():
-        found = group.behind()
+        found = group.find_lagging()
         if found is not None:
             hint = (
                 f"{found.server} has replied to {found.answered} messages from the leader, "
-                f"{found.leader}, but is still missing {found.lacks} entries. {BACK_STEPS.text}"
+                f"{found.leader}, but is still missing {found.lag} entries. {BACK_STEPS.text}"
             )
             return replace(finding, hint=hint, source=BACK_STEPS.source)
     return None
@@ -287,7 +287,7 @@ def _with(text: str, at: float | None, hint: Hint) -> Finding:
 def _rivals(recorder: Recorder) -> Iterable[Finding]:
     """Yield the first term with two leaders, the root cause of any later failure."""
     for group in recorder.groups.values():
-        for at, term, one, other in group.rivals[:1]:
+        for at, term, one, other in group.double_leaders[:1]:
             first, second = sorted((one, other))
             text = f"servers {_number(first)} and {_number(second)} both lead term {term}"
             yield _with(text, at, VOTES)
@@ -296,8 +296,8 @@ def _rivals(recorder: Recorder) -> Iterable[Finding]:
 def _without_place(recorder: Recorder) -> Iterable[Finding]:
     """Yield the operation that cannot be linearized, which may explain later failures."""
     for span in recorder.operations():
-        if span.blame is Blame.WITHOUT_PLACE:
-            at = recorder.since(span.began if span.ended is None else span.ended)
+        if span.blame is Blame.UNPLACEABLE:
+            at = recorder.elapsed(span.began if span.ended is None else span.ended)
             yield _with(f"{span.client}: {span.text} cannot be linearized", at, ORDER)
 
 

@@ -162,7 +162,7 @@ def spans(calls: Iterable[Call], contradiction: Sequence[object]) -> list[Span]:
     """
     # `began` is a logical time, so it identifies a call.
     blame = {
-        call.began: Blame.CONTRADICTS if number else Blame.WITHOUT_PLACE
+        call.began: Blame.CONTRADICTS if number else Blame.UNPLACEABLE
         for number, call in enumerate(contradiction)
         if isinstance(call, Call)
     }

@@ -9,7 +9,7 @@ any other way is not shown.
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from simulator.page.record import Slot, short
+from simulator.page.record import Slot, abbreviate
 
 PLAIN: Final = (int, float, str, bytes, bool, type(None))
 
@@ -86,7 +86,9 @@ class LogReader:
             offset = self._offset(pairs, last)
         self._reads[number] = _Read(log[:], offset, ours)
         begin = max(ours, same)
-        slots = [Slot(_number(term), short(command)) for term, command in pairs[begin - same :]]
+        slots = [
+            Slot(_number(term), abbreviate(command)) for term, command in pairs[begin - same :]
+        ]
         return LogChange(max(offset + ours - 1, 0), offset + begin, slots)
 
     def forget(self, number: int) -> None:

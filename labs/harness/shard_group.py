@@ -167,7 +167,7 @@ class Group(Generic[S]):
 
     def _must_be_sound(self, server: S) -> None:
         """Fail the test if the replica has stopped itself because of a violated invariant."""
-        because = server.node.host.replicas[self.gid].stopped_because
+        because = server.node.host.replicas[self.gid].stop_reason
         if because is not None:
             raise LabFailure(f"{server.node.name} has stopped: {because}")
 

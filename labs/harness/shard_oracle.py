@@ -39,9 +39,11 @@ class ShardInvariantChecker:
             return
         self._seen[gid] = (index, place)
         before = self._numbers.get(gid, 0)
-        if not before <= machine.number <= before + 1:
-            self._fail(f"S5: group {gid} went from configuration {before} to {machine.number}")
-        self._numbers[gid] = machine.number
+        if not before <= machine.config_number <= before + 1:
+            self._fail(
+                f"S5: group {gid} went from configuration {before} to {machine.config_number}"
+            )
+        self._numbers[gid] = machine.config_number
         for shard, owner in enumerate(self._serving):
             serves = machine.record(ShardId(shard)).phase is Phase.SERVING
             if serves and owner != gid:

@@ -53,22 +53,22 @@ class CompactingMachine:
         finally:
             self._cutting = None
 
-    def stopped(self) -> None:
+    def on_stop(self) -> None:
         if self._cutting is not None:
             self._cutting.cancel()
-        self._inner.stopped()
+        self._inner.on_stop()
 
     def reload(self, rows: Reader) -> None:
         self._inner.reload(rows)
 
-    def leadership_changed(self, leads: bool) -> None:
-        self._inner.leadership_changed(leads)
+    def on_leadership_change(self, is_leader: bool) -> None:
+        self._inner.on_leadership_change(is_leader)
 
-    def snapshot_installed(self, index: Index) -> None:
-        self._inner.snapshot_installed(index)
+    def on_snapshot_installed(self, index: Index) -> None:
+        self._inner.on_snapshot_installed(index)
 
-    def garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
-        return self._inner.garbage(rows, rows_max)
+    def find_garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
+        return self._inner.find_garbage(rows, rows_max)
 
 
 class Measured:

@@ -50,13 +50,14 @@ NUMBER_MAX: Final = 2**56
 second for 1,000 years, and sums of such numbers still fit in 64 bits.
 """
 CONTEXT_BYTES_MAX: Final = 64
-PLACES_MAX: Final = VOTERS_MAX + LEARNERS_MAX
-BEAT_NUMBERS: Final = 6
+MEMBERS_MAX: Final = VOTERS_MAX + LEARNERS_MAX
+HEARTBEAT_BASE_FIELDS: Final = 6
 """Number of fields in a heartbeat or heartbeat reply that carries no piggybacked read."""
-BEAT_FIELDS: Final = 2 + BEAT_NUMBERS
+HEARTBEAT_WIRE_FIELDS: Final = 2 + HEARTBEAT_BASE_FIELDS
 HEARTBEAT, HEARTBEAT_REPLY = 5, 6
 
 _KINDS: Final[dict[int, EntryKind]] = {int(kind): kind for kind in EntryKind}
+_Fields = Sequence[Any]
 
 
 # Memberships and snapshot metadata
@@ -71,13 +72,13 @@ def encode_membership(membership: Membership) -> bytes:
 def decode_membership(data: bytes) -> Membership:
     """Decode the data of a MEMBERSHIP entry, or raise `BadMessage`."""
     try:
-        fields = msgpack.unpackb(data, max_array_len=PLACES_MAX)
+        fields = msgpack.unpackb(data, max_array_len=MEMBERS_MAX)
     except (ValueError, msgpack.UnpackException) as error:
         raise BadMessage(f"not a membership: {type(error).__name__}") from error
-    _, *rest = _array(fields, 7, "membership")
+    _, *rest = _parse_array(fields, 7, "membership")
     if fields[0] != FORMAT:
         raise BadMessage(f"membership of format {fields[0]!r:.20}")
-    return _membership(rest)
+    return _parse_membership(rest)
 
 
 def encode_snapshot_meta(meta: SnapshotMeta) -> tuple[Any, ...]:
@@ -87,11 +88,11 @@ def encode_snapshot_meta(meta: SnapshotMeta) -> tuple[Any, ...]:
 
 def decode_snapshot_meta(fields: Any) -> SnapshotMeta:
     """Decode snapshot metadata, or raise `BadMessage`."""
-    form, index, term, membership = _array(fields, 4, "snapshot meta")
-    if form != FORMAT:
-        raise BadMessage(f"snapshot meta of format {form!r:.20}")
-    last = _entry_id(index, term)
-    return SnapshotMeta(last, _membership(_array(membership, 6, "membership")))
+    version, index, term, membership = _parse_array(fields, 4, "snapshot meta")
+    if version != FORMAT:
+        raise BadMessage(f"snapshot meta of format {version!r:.20}")
+    last = _parse_entry_id(index, term)
+    return SnapshotMeta(last, _parse_membership(_parse_array(membership, 6, "membership")))
 
 
 def _membership_fields(membership: Membership) -> tuple[Any, ...]:
@@ -105,10 +106,10 @@ def _membership_fields(membership: Membership) -> tuple[Any, ...]:
     )
 
 
-def _membership(fields: Sequence[Any]) -> Membership:
-    voters, outgoing, learners = (_members(field) for field in fields[:3])
-    promote, leaving = (_replicas(field) for field in fields[3:5])
-    next_id = _number(fields[5], "next id")
+def _parse_membership(fields: Sequence[Any]) -> Membership:
+    voters, outgoing, learners = (_parse_members(field) for field in fields[:3])
+    promote, leaving = (_parse_replica_ids(field) for field in fields[3:5])
+    next_id = _parse_number(fields[5], "next id")
     if any(member.id >= next_id for member in (*voters, *outgoing, *learners)):
         raise BadMessage("a member's id was never given")
     if any(member in voters or member in outgoing for member in learners):
@@ -116,30 +117,30 @@ def _membership(fields: Sequence[Any]) -> Membership:
     return Membership(voters, outgoing, learners, promote, leaving, ReplicaId(next_id))
 
 
-def _members(fields: Any) -> tuple[Member, ...]:
-    if not isinstance(fields, list | tuple) or len(fields) > PLACES_MAX:
+def _parse_members(fields: Any) -> tuple[Member, ...]:
+    if not isinstance(fields, list | tuple) or len(fields) > MEMBERS_MAX:
         raise BadMessage("malformed members")
     decoded: list[Member] = []
     for field in fields:
-        replica, node, address = _array(field, 3, "member")
+        replica, node, address = _parse_array(field, 3, "member")
         if not (isinstance(node, str) and isinstance(address, str)):
             raise BadMessage("malformed member")
         if len(node) > ADDRESS_CHARACTERS_MAX or len(address) > ADDRESS_CHARACTERS_MAX:
             raise BadMessage("a member's node or address is too long")
-        decoded.append(Member(_replica(replica), NodeId(node), address))
-    _ascending([member.id for member in decoded])
+        decoded.append(Member(_parse_replica_id(replica), NodeId(node), address))
+    _check_ascending([member.id for member in decoded])
     return tuple(decoded)
 
 
-def _replicas(fields: Any) -> tuple[ReplicaId, ...]:
-    if not isinstance(fields, list | tuple) or len(fields) > PLACES_MAX:
+def _parse_replica_ids(fields: Any) -> tuple[ReplicaId, ...]:
+    if not isinstance(fields, list | tuple) or len(fields) > MEMBERS_MAX:
         raise BadMessage("malformed replica ids")
-    replicas = tuple(_replica(field) for field in fields)
-    _ascending(replicas)
+    replicas = tuple(_parse_replica_id(field) for field in fields)
+    _check_ascending(replicas)
     return replicas
 
 
-def _ascending(replicas: list[ReplicaId] | tuple[ReplicaId, ...]) -> None:
+def _check_ascending(replicas: list[ReplicaId] | tuple[ReplicaId, ...]) -> None:
     if any(a >= b for a, b in pairwise(replicas)):
         raise BadMessage("replica ids are not ascending")
 
@@ -159,11 +160,11 @@ def encode_message(message: AnyMessage) -> tuple[Any, ...]:
             return (
                 FORMAT,
                 HEARTBEAT,
-                *(message if message.read_context else message[:BEAT_NUMBERS]),
+                *(message if message.read_context else message[:HEARTBEAT_BASE_FIELDS]),
             )
         case HeartbeatReply():
-            said = message if message.question else message[:BEAT_NUMBERS]
-            return (FORMAT, HEARTBEAT_REPLY, *said)
+            fields = message if message.read_context else message[:HEARTBEAT_BASE_FIELDS]
+            return (FORMAT, HEARTBEAT_REPLY, *fields)
         case RequestVote(source, target, term, last, pre, transfer):
             return (FORMAT, 1, source, target, term, last[0], last[1], pre, transfer)
         case VoteReply():
@@ -182,16 +183,19 @@ def decode_message(fields: Any) -> AnyMessage:
     """Decode and validate a message, or raise `BadMessage`."""
     if not isinstance(fields, (list, tuple)) or len(fields) < 5:
         raise BadMessage("not a message")
-    if len(fields) == BEAT_FIELDS and (beat := decode_beat(fields)) is not None:
+    if (
+        len(fields) == HEARTBEAT_WIRE_FIELDS
+        and (beat := decode_plain_heartbeat(fields)) is not None
+    ):
         return beat
-    form, kind = fields[0], fields[1]
-    if type(form) is not int or form != FORMAT:
-        raise BadMessage(f"message of format {form!r:.20}")
+    version, kind = fields[0], fields[1]
+    if type(version) is not int or version != FORMAT:
+        raise BadMessage(f"message of format {version!r:.20}")
     decoder = _DECODERS.get(kind) if type(kind) is int else None
     if decoder is None:
         raise BadMessage(f"message of unknown kind {kind!r:.20}")
     source, target, term = fields[2:5]
-    for number in (source, target, term):  # `_number`, inlined for speed
+    for number in (source, target, term):  # `_parse_number`, inlined for speed
         if type(number) is not int or not 0 <= number < NUMBER_MAX:
             raise BadMessage(f"replica id or term out of range: {number!r:.20}")
     if source == 0 or target == 0:
@@ -199,50 +203,50 @@ def decode_message(fields: Any) -> AnyMessage:
     return decoder(source, target, Term(term), fields[5:])
 
 
-def _request_vote(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]) -> RequestVote:
-    index, last_term, pre, transfer = _array(rest, 4, "vote request")
-    last = _entry_id(index, last_term)
+def _decode_request_vote(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) -> RequestVote:
+    index, last_term, pre, transfer = _parse_array(rest, 4, "vote request")
+    last = _parse_entry_id(index, last_term)
     if last.term > term:
         raise BadMessage("a candidate's log is ahead of its term")
-    return RequestVote(s, t, term, last, _flag(pre), _flag(transfer))
+    return RequestVote(s, t, term, last, _parse_flag(pre), _parse_flag(transfer))
 
 
-def _vote_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]) -> VoteReply:
-    granted, pre = _array(rest, 2, "vote reply")
-    return VoteReply(s, t, term, _flag(granted), _flag(pre))
+def _decode_vote_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) -> VoteReply:
+    granted, pre = _parse_array(rest, 2, "vote reply")
+    return VoteReply(s, t, term, _parse_flag(granted), _parse_flag(pre))
 
 
-def _append_entries(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]) -> AppendEntries:
-    index, prev_term, commit, flat = _array(rest, 4, "append")
+def _decode_append_entries(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) -> AppendEntries:
+    index, prev_term, commit, flat = _parse_array(rest, 4, "append")
     if _are_numbers(index, prev_term, commit) and (index or not prev_term):
         prev, commit_index = EntryId(index, prev_term), commit
     else:  # slow path: report which field is invalid
-        prev = _entry_id(index, prev_term)
-        commit_index = Index(_number(commit, "commit"))
+        prev = _parse_entry_id(index, prev_term)
+        commit_index = Index(_parse_number(commit, "commit"))
     if not isinstance(flat, (list, tuple)) or len(flat) % 3:
         raise BadMessage("malformed entries")
     entries: list[Entry] = []
-    at, before = prev.index, prev.term
+    last_index, last_term = prev.index, prev.term
     triples = iter(flat)
     for entry_term, kind, data in zip(triples, triples, triples, strict=True):
-        at = Index(at + 1)
+        last_index = Index(last_index + 1)
         # Terms never decrease within a log and never exceed the sender's term.
-        if type(entry_term) is not int or not 0 < entry_term <= term or entry_term < before:
-            raise BadMessage(f"entry {at} has a term out of order")
+        if type(entry_term) is not int or not 0 < entry_term <= term or entry_term < last_term:
+            raise BadMessage(f"entry {last_index} has a term out of order")
         if type(kind) is not int or kind not in _KINDS or type(data) is not bytes:
-            raise BadMessage(f"entry {at} is malformed")
-        before = Term(entry_term)
+            raise BadMessage(f"entry {last_index} is malformed")
+        last_term = Term(entry_term)
         entry_kind = _KINDS[kind]
         if entry_kind is EntryKind.MEMBERSHIP:
             decode_membership(data)  # validate now, so that no log stores a corrupt membership
-        entries.append(Entry(at, before, entry_kind, data))
-    if before > term or at >= NUMBER_MAX:
+        entries.append(Entry(last_index, last_term, entry_kind, data))
+    if last_term > term or last_index >= NUMBER_MAX:
         raise BadMessage("entries reach past their leader")
     return AppendEntries(s, t, term, prev, tuple(entries), commit_index)
 
 
-def _append_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]) -> AppendReply:
-    match_, rejected, index, hint_term = _array(rest, 4, "append reply")
+def _decode_append_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) -> AppendReply:
+    match_, rejected, index, hint_term = _parse_array(rest, 4, "append reply")
     if (
         _are_numbers(match_, rejected, hint_term)
         and type(index) is int
@@ -254,24 +258,24 @@ def _append_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]) -
         s,
         t,
         term,
-        Index(_number(match_, "match")),
-        Index(_number(rejected, "rejected")),
-        _entry_id(index, hint_term),
+        Index(_parse_number(match_, "match")),
+        Index(_parse_number(rejected, "rejected")),
+        _parse_entry_id(index, hint_term),
     )
 
 
-def decode_beat(fields: Sequence[Any]) -> Heartbeat | HeartbeatReply | None:
-    """Decode a heartbeat or heartbeat reply that has `BEAT_FIELDS` fields.
+def decode_plain_heartbeat(fields: Sequence[Any]) -> Heartbeat | HeartbeatReply | None:
+    """Decode a heartbeat or heartbeat reply that has `HEARTBEAT_WIRE_FIELDS` fields.
 
     This is a fast path with inlined checks, because an idle node receives little else. Return None
     if the fields describe another kind of message or are invalid.
     """
-    form, kind, source, target, term, one, other, flag = fields
+    version, kind, source, target, term, one, other, flag = fields
     if not (
-        type(form) is type(kind) is type(source) is type(target) is type(term) is int
+        type(version) is type(kind) is type(source) is type(target) is type(term) is int
         and type(one) is type(other) is int
         and type(flag) is bool
-        and form == FORMAT
+        and version == FORMAT
         and 0 < source < NUMBER_MAX
         and 0 < target < NUMBER_MAX
         and 0 <= term < NUMBER_MAX
@@ -287,76 +291,77 @@ def decode_beat(fields: Sequence[Any]) -> Heartbeat | HeartbeatReply | None:
     return None
 
 
-def _heartbeat(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]) -> Heartbeat:
-    """Decode a heartbeat that confirms a piggybacked read. `decode_beat` handles the others."""
-    commit, token, asks, read_context, at = _array(rest, 5, "heartbeat")
-    commit_index, number = Index(_number(commit, "commit")), _number(token, "token")
-    read_index = Index(_number(at, "index"))
-    return Heartbeat(
-        s, t, term, commit_index, number, _flag(asks), _context(read_context), read_index
-    )
+def _decode_heartbeat(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) -> Heartbeat:
+    """Decode a heartbeat that confirms a piggybacked read (see also `decode_plain_heartbeat`)."""
+    commit, token, urgent, context, at = _parse_array(rest, 5, "heartbeat")
+    commit_index, number = Index(_parse_number(commit, "commit")), _parse_number(token, "token")
+    read_index = Index(_parse_number(at, "index"))
+    is_urgent, read_context = _parse_flag(urgent), _parse_context(context)
+    return Heartbeat(s, t, term, commit_index, number, is_urgent, read_context, read_index)
 
 
-def _heartbeat_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]) -> HeartbeatReply:
-    """Decode a reply that carries a piggybacked read. `decode_beat` handles the others."""
-    token, last, was_requested, question = _array(rest, 4, "heartbeat reply")
-    number, durable = _number(token, "token"), Index(_number(last, "last"))
-    return HeartbeatReply(s, t, term, number, durable, _flag(was_requested), _context(question))
+def _decode_heartbeat_reply(
+    s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields
+) -> HeartbeatReply:
+    """Decode a reply that carries a piggybacked read (see also `decode_plain_heartbeat`)."""
+    token, last, urgent, context = _parse_array(rest, 4, "heartbeat reply")
+    number, durable = _parse_number(token, "token"), Index(_parse_number(last, "last"))
+    return HeartbeatReply(s, t, term, number, durable, _parse_flag(urgent), _parse_context(context))
 
 
-def _install_snapshot(
-    s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]
+def _decode_install_snapshot(
+    s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields
 ) -> InstallSnapshot:
-    (meta,) = _array(rest, 1, "snapshot")
+    (meta,) = _parse_array(rest, 1, "snapshot")
     return InstallSnapshot(s, t, term, decode_snapshot_meta(meta))
 
 
-def _timeout_now(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]) -> TimeoutNow:
-    _array(rest, 0, "hand-over")
+def _decode_timeout_now(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) -> TimeoutNow:
+    _parse_array(rest, 0, "hand-over")
     return TimeoutNow(s, t, term)
 
 
-def _read_request(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]) -> ReadRequest:
-    (context,) = _array(rest, 1, "read request")
-    return ReadRequest(s, t, term, _context(context))
+def _decode_read_request(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) -> ReadRequest:
+    (context,) = _parse_array(rest, 1, "read request")
+    return ReadRequest(s, t, term, _parse_context(context))
 
 
-def _read_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]) -> ReadReply:
-    context, index = _array(rest, 2, "read reply")
-    return ReadReply(s, t, term, _context(context), Index(_number(index, "index")))
+def _decode_read_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) -> ReadReply:
+    context, index = _parse_array(rest, 2, "read reply")
+    return ReadReply(s, t, term, _parse_context(context), Index(_parse_number(index, "index")))
 
 
-_DECODERS: Final[dict[int, Callable[[ReplicaId, ReplicaId, Term, Sequence[Any]], AnyMessage]]] = {
-    1: _request_vote,
-    2: _vote_reply,
-    3: _append_entries,
-    4: _append_reply,
-    HEARTBEAT: _heartbeat,
-    HEARTBEAT_REPLY: _heartbeat_reply,
-    7: _install_snapshot,
-    8: _timeout_now,
-    9: _read_request,
-    10: _read_reply,
+_DECODERS: Final[dict[int, Callable[[ReplicaId, ReplicaId, Term, _Fields], AnyMessage]]] = {
+    1: _decode_request_vote,
+    2: _decode_vote_reply,
+    3: _decode_append_entries,
+    4: _decode_append_reply,
+    HEARTBEAT: _decode_heartbeat,
+    HEARTBEAT_REPLY: _decode_heartbeat_reply,
+    7: _decode_install_snapshot,
+    8: _decode_timeout_now,
+    9: _decode_read_request,
+    10: _decode_read_reply,
 }
 
 
 # Fields
 
 
-def _array(fields: Any, size: int, what: str) -> Sequence[Any]:
+def _parse_array(fields: Any, size: int, what: str) -> Sequence[Any]:
     if not isinstance(fields, (list, tuple)) or len(fields) != size:
         raise BadMessage(f"malformed {what}")
     return fields
 
 
-def _number(value: Any, what: str) -> int:
+def _parse_number(value: Any, what: str) -> int:
     if type(value) is not int or not 0 <= value < NUMBER_MAX:  # `type` also rejects bool
         raise BadMessage(f"{what} out of range: {value!r:.20}")
     return value
 
 
 def _are_numbers(one: Any, two: Any, three: Any) -> bool:
-    """Return whether `_number` would accept all three values."""
+    """Return whether `_parse_number` would accept all three values."""
     return (
         type(one) is type(two) is type(three) is int
         and 0 <= one < NUMBER_MAX
@@ -365,27 +370,27 @@ def _are_numbers(one: Any, two: Any, three: Any) -> bool:
     )
 
 
-def _replica(value: Any) -> ReplicaId:
-    replica = _number(value, "replica id")
+def _parse_replica_id(value: Any) -> ReplicaId:
+    replica = _parse_number(value, "replica id")
     if replica == 0:
         raise BadMessage("nobody is no replica")
     return ReplicaId(replica)
 
 
-def _entry_id(index: Any, term: Any) -> EntryId:
-    at, in_term = _number(index, "index"), _number(term, "term")
+def _parse_entry_id(index: Any, term: Any) -> EntryId:
+    at, in_term = _parse_number(index, "index"), _parse_number(term, "term")
     if at == 0 and in_term != 0:
         raise BadMessage("the place before the first entry has term 0")
     return EntryId(Index(at), Term(in_term))
 
 
-def _flag(value: Any) -> bool:
+def _parse_flag(value: Any) -> bool:
     if type(value) is not bool:
         raise BadMessage("malformed flag")
     return value
 
 
-def _context(value: Any) -> bytes:
+def _parse_context(value: Any) -> bytes:
     if type(value) is not bytes or len(value) > CONTEXT_BYTES_MAX:
         raise BadMessage("malformed read context")
     return value

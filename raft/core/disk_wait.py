@@ -30,11 +30,11 @@ class LeaderDiskWait:
         self._samples: deque[tuple[Index, float]] = deque()
 
     @property
-    def is_settled(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether every entry was durable at the last call of `waited`."""
         return not self._samples
 
-    def waited(self, durable: Index, last: Index, now: float) -> float:
+    def measure(self, durable: Index, last: Index, now: float) -> float:
         """Take a sample and return how many seconds the oldest non-durable entry has waited.
 
         Args:
@@ -63,11 +63,11 @@ class FollowerDiskWait:
 
     def __init__(self, seconds_max: float) -> None:
         self._disk, self._seconds_max = LeaderDiskWait(), seconds_max
-        self._longest = self._at = 0.0
+        self._longest = self._measured_at = 0.0
 
-    def waited(self, durable: Index, last: Index, now: float) -> float:
-        """Like `LeaderDiskWait.waited`, with `durable` as stored on a quorum of followers."""
-        decayed = self._longest * 0.5 ** ((now - self._at) / HALF_LIFE_SECONDS)
-        waited = min(self._disk.waited(durable, last, now), self._seconds_max)
-        self._longest, self._at = max(decayed, waited), now
+    def measure(self, durable: Index, last: Index, now: float) -> float:
+        """Like `LeaderDiskWait.measure`, with `durable` as stored on a quorum of followers."""
+        decayed = self._longest * 0.5 ** ((now - self._measured_at) / HALF_LIFE_SECONDS)
+        waited = min(self._disk.measure(durable, last, now), self._seconds_max)
+        self._longest, self._measured_at = max(decayed, waited), now
         return self._longest

@@ -24,7 +24,7 @@ class Candidacy:
         self.votes: dict[ReplicaId, bool] = {}
 
     @property
-    def waits(self) -> bool:
+    def should_keep_waiting(self) -> bool:
         """Whether to retry in the current term instead of starting a new election.
 
         This is true while no voter has rejected the candidate, so the missing votes are either in
@@ -34,18 +34,18 @@ class Candidacy:
         """
         return not self.pre and all(self.votes.values())
 
-    def ask_again(self, state: State) -> None:
+    def resend_requests(self, state: State) -> None:
         """Resend `RequestVote` in the same term to the voters that have not responded.
 
         A voter that already granted its vote grants it again.
         """
-        for voter in state.voter_config.everyone:
+        for voter in state.voter_config.all_voters:
             if voter != state.id and voter not in self.votes:
                 last = state.log.last
                 request = RequestVote(state.id, voter, state.term, last, False, self.transfer)
                 state.messages.append(request)
 
-    def count(self, state: State, reply: VoteReply) -> VoteResult:
+    def record_vote(self, state: State, reply: VoteReply) -> VoteResult:
         """Record a reply and return the result so far. Only current voters are counted.
 
         A voter's first reply is final, except that a granted pre-vote overrides a rejected one. The
@@ -67,7 +67,7 @@ def request_votes(state: State, *, pre: bool, transfer: bool) -> None:
     durable, like every other vote. A pre-vote is not binding and needs no disk write.
     """
     term = Term(state.term + 1) if pre else state.term
-    for voter in state.voter_config.everyone:
+    for voter in state.voter_config.all_voters:
         if voter != state.id:
             request = RequestVote(state.id, voter, term, state.log.last, pre, transfer)
             state.messages.append(request)
@@ -86,7 +86,7 @@ def has_live_leader(state: State, now: float) -> bool:
         return False
     if state.role is Role.LEADER:
         return True
-    return now - state.heard_at < state.config.election_seconds_min
+    return now - state.last_contact < state.config.election_seconds_min
 
 
 def can_grant_vote(state: State, request: RequestVote) -> bool:
@@ -95,11 +95,11 @@ def can_grant_vote(state: State, request: RequestVote) -> bool:
     The replica does not check whether it or the candidate is a voter, because its view of the
     membership may be out of date (etcd#12359).
     """
-    free = request.term > state.term or state.vote in (NO_REPLICA, request.source)
+    can_vote = request.term > state.term or state.vote in (NO_REPLICA, request.source)
     if request.term == state.term and not request.pre and state.vote == NO_REPLICA:
         # A replica that knows this term's leader must not vote for another candidate in the term.
-        free = state.leader in (NO_REPLICA, request.source)
-    return free and request.last.is_up_to_date_with(state.log.last)
+        can_vote = state.leader in (NO_REPLICA, request.source)
+    return can_vote and request.last.is_up_to_date_with(state.log.last)
 
 
 def handle_vote_request(state: State, request: RequestVote, now: float) -> None:

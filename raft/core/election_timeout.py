@@ -14,7 +14,7 @@ draws its own timeout (Raft, section 5.2).
 from random import Random
 from typing import Final
 
-SECONDS: Final = 10.0
+REDRAW_SECONDS: Final = 10.0
 """Interval at which the shared timeout is redrawn."""
 
 
@@ -25,15 +25,15 @@ class SharedElectionTimeout:
         rng: The node's RNG.
     """
 
-    __slots__ = ("_rng", "_share", "_until")
+    __slots__ = ("_fraction", "_redraw_at", "_rng")
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
-        self._share = 0.0
-        self._until = float("-inf")
+        self._fraction = 0.0
+        self._redraw_at = float("-inf")
 
-    def share(self, now: float) -> float:
+    def fraction(self, now: float) -> float:
         """Return the timeout's position between the minimum and the maximum, in [0, 1)."""
-        if now >= self._until:
-            self._share, self._until = self._rng.random(), now + SECONDS
-        return self._share
+        if now >= self._redraw_at:
+            self._fraction, self._redraw_at = self._rng.random(), now + REDRAW_SECONDS
+        return self._fraction

@@ -17,10 +17,10 @@ every append.
 class EvictableLog(Protocol):
     """The interface that the cache needs from a log."""
 
-    def forget(self, bytes_: int) -> None:
+    def evict(self, bytes_: int) -> None:
         """Evict the oldest durable entries until `bytes_` bytes are freed or none are left.
 
-        The log must report the freed bytes through `EntryCache.shrunk`.
+        The log must report the freed bytes through `EntryCache.release`.
         """
         ...
 
@@ -43,7 +43,7 @@ class EntryCache:
         self._logs: dict[EvictableLog, None] = {}  # least recently appended to first
         self._latest: EvictableLog | None = None
 
-    def grown(self, log: EvictableLog, bytes_: int) -> None:
+    def charge(self, log: EvictableLog, bytes_: int) -> None:
         """Record that `log` cached `bytes_` more bytes, and evict if necessary."""
         self.used += bytes_
         if log is not self._latest:
@@ -51,30 +51,30 @@ class EntryCache:
             self._logs[log] = None
             self._latest = log
         if self.used > self.bytes_max:
-            self.make_room()
+            self.maybe_evict()
 
-    def shrunk(self, bytes_: int) -> None:
+    def release(self, bytes_: int) -> None:
         """Record that a log freed `bytes_` bytes."""
         self.used -= bytes_
 
-    def left(self, log: EvictableLog) -> None:
+    def unregister(self, log: EvictableLog) -> None:
         """Stop tracking `log` and its cached entries."""
         self.used -= log.cached_bytes
         self._logs.pop(log, None)
         if self._latest is log:
             self._latest = None
 
-    def make_room(self) -> None:
+    def maybe_evict(self) -> None:
         """Evict entries if the cache is over its limit.
 
         Also call this when entries become durable.
         """
         if self.used <= self.bytes_max:
             return
-        kept = int(self.bytes_max * EVICTION_TARGET)
+        target = int(self.bytes_max * EVICTION_TARGET)
         for log in list(self._logs):
-            log.forget(self.used - kept)
+            log.evict(self.used - target)
             if not log.cached_bytes and log is not self._latest:
                 del self._logs[log]
-            if self.used <= kept:
+            if self.used <= target:
                 return

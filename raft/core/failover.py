@@ -24,7 +24,7 @@ is behind, its pre-vote fails and the next voter follows one turn later.
 Pre-votes overlap when messages take longer than a turn, for example while two followers connect to
 each other for the first time. If both succeeded, the votes could split and the group would have to
 wait for an election timeout. A replica therefore either grants the other pre-vote and abandons its
-own, or continues and ignores the other (`Failover.yields_to`). It cannot grant and continue,
+own, or continues and ignores the other (`Failover.should_yield_to`). It cannot grant and continue,
 because a late grant also counts toward the sender's next attempt.
 
 This does not rule out a split vote. With five or more voters, two candidates can each get a
@@ -63,17 +63,17 @@ class Failover:
     ) -> None:
         voters = {(voter.node, voter.id) for voter in (*membership.voters, *membership.outgoing)}
         order = [voter for _, voter in sorted(voters) if voter != leader]
-        self._ahead = order[: order.index(id)] if id in order else order
-        self._turn = config.heartbeat_seconds / TURNS_PER_HEARTBEAT
-        self._retry_seconds = self._turn * max(len(order), 1)
-        self.until: Final = now + config.election_seconds_min
+        self._voters_ahead = order[: order.index(id)] if id in order else order
+        self._turn_seconds = config.heartbeat_seconds / TURNS_PER_HEARTBEAT
+        self._retry_seconds = self._turn_seconds * max(len(order), 1)
+        self.expires_at: Final = now + config.election_seconds_min
 
     def first_attempt(self, now: float) -> float:
         """Return when to hold the first pre-vote.
 
         The first voter waits half a turn, so that the others have their reports by then.
         """
-        return now + (len(self._ahead) + 0.5) * self._turn
+        return now + (len(self._voters_ahead) + 0.5) * self._turn_seconds
 
     def next_attempt(self, now: float) -> float:
         """Return when to retry the pre-vote that starts now.
@@ -87,9 +87,9 @@ class Failover:
 
     def attempt_after_grant(self, now: float) -> float:
         """Return the earliest time for a pre-vote that lets another candidate finish first."""
-        return now + (len(self._ahead) + 1) * self._turn
+        return now + (len(self._voters_ahead) + 1) * self._turn_seconds
 
-    def yields_to(self, competitor: RequestVote, last: EntryId) -> bool:
+    def should_yield_to(self, competitor: RequestVote, last: EntryId) -> bool:
         """Return whether to abandon this replica's pre-vote in favor of one that it could grant.
 
         The replica with the better log continues, or the earlier one if the logs are equal.
@@ -97,4 +97,4 @@ class Failover:
         Args:
             last: The last entry of this replica's log.
         """
-        return competitor.last != last or competitor.source in self._ahead
+        return competitor.last != last or competitor.source in self._voters_ahead

@@ -30,7 +30,7 @@ def entry_bytes(entry: Entry) -> int:
 
 
 @dataclass(slots=True)
-class _Save:
+class _PendingSave:
     """An in-flight write of entries up to `last`.
 
     Its entries up to `valid` are still in the log. `valid` decreases if the log is truncated before
@@ -47,7 +47,7 @@ class Log:
     Args:
         start: The snapshot that precedes the log: its last entry ID and its membership.
         read: Reads durable entries that are no longer cached.
-        memory: The shared entry cache, or the size in bytes of a private one.
+        cache: The shared entry cache, or the size in bytes of a private one.
 
     Attributes:
         start: The snapshot that precedes the log. Invariant R7: start <= applied <= commit.
@@ -57,36 +57,36 @@ class Log:
             effect at `start`.
     """
 
-    def __init__(self, start: SnapshotMeta, read: ReadEntries, memory: EntryCache | int) -> None:
+    def __init__(self, start: SnapshotMeta, read: ReadEntries, cache: EntryCache | int) -> None:
         self._read = read
-        self._memory = EntryCache(memory) if isinstance(memory, int) else memory
+        self._shared_cache = EntryCache(cache) if isinstance(cache, int) else cache
         self._cache_bytes = 0
-        self._saves: deque[_Save] = deque()
-        self._begin_at(start)
+        self._saves: deque[_PendingSave] = deque()
+        self._start_at(start)
         self.durable = start.last.index
 
-    def _begin_at(self, start: SnapshotMeta) -> None:
+    def _start_at(self, start: SnapshotMeta) -> None:
         self.start = start
         self.last = start.last
         self.reads = 0
         """Number of calls of `slice`."""
-        self.reads_back = 0
+        self.disk_reads = 0
         """Number of calls of `slice` that had to read from disk."""
         self._cache: list[Entry] = []
         self._cache_first = Index(start.last.index + 1)
-        self._memory.shrunk(self._cache_bytes)
+        self._shared_cache.release(self._cache_bytes)
         self._cache_bytes = 0
         self._run_firsts: list[int] = [start.last.index]  # run k: [firsts[k], firsts[k + 1])
         self._run_terms: list[Term] = [start.last.term]
         self.memberships: list[tuple[Index, Membership]] = [(start.last.index, start.membership)]
-        self._unsaved = Index(start.last.index + 1)
+        self._first_unsaved = Index(start.last.index + 1)
 
     def restore(self, entries: Iterable[Entry]) -> None:
         """Load contiguous, durable entries from the log store at startup."""
         for entry in entries:
             self.append((entry,))
             self.durable = entry.index
-            self._unsaved = Index(entry.index + 1)
+            self._first_unsaved = Index(entry.index + 1)
 
     # Queries
 
@@ -123,7 +123,7 @@ class Log:
         """Return the ID of the entry at `index`. Raises the same errors as `term`."""
         return EntryId(index, self.term(index))
 
-    def holds(self, entry: EntryId) -> bool:
+    def matches(self, entry: EntryId) -> bool:
         """Return whether the log has an entry with this index and term.
 
         If it does, all preceding entries match too (Log Matching).
@@ -133,7 +133,7 @@ class Log:
         """
         return entry.index <= self.last.index and self.term(entry.index) == entry.term
 
-    def last_not_above(self, index: Index, term: Term) -> EntryId:
+    def find_conflict_by_term(self, index: Index, term: Term) -> EntryId:
         """Return the last entry at or before `index` whose term is at most `term`.
 
         This implements fast backtracking by term (Raft (extended), end of section 5.3). If the
@@ -161,7 +161,7 @@ class Log:
         assert lo < hi <= self.last.index + 1, f"[{lo}, {hi}) is not in the log"
         self.reads += 1
         if lo < self._cache_first:
-            self.reads_back += 1
+            self.disk_reads += 1
             found = tuple(self._read(lo, min(hi, self._cache_first), bytes_max))
             assert found, f"the log store lost entry {lo}"
             assert found[0].id == self.id_at(lo), (
@@ -182,8 +182,8 @@ class Log:
 
     def membership_at(self, index: Index) -> Membership:
         """Return the membership in effect at `index`."""
-        place = bisect_right(self.memberships, index, key=lambda item: item[0])
-        return self.memberships[place - 1][1]
+        position = bisect_right(self.memberships, index, key=lambda item: item[0])
+        return self.memberships[position - 1][1]
 
     # Updates
 
@@ -206,7 +206,7 @@ class Log:
         self._cache.extend(entries)
         self._cache_bytes += size
         self.last = EntryId(index, term)
-        self._memory.grown(self, size)
+        self._shared_cache.charge(self, size)
 
     def truncate(self, lo: Index) -> None:
         """Delete the entries from `lo` onward, and revert any membership changes among them."""
@@ -215,7 +215,7 @@ class Log:
         kept = max(0, lo - self._cache_first)
         dropped = sum(entry_bytes(entry) for entry in self._cache[kept:])
         self._cache_bytes -= dropped
-        self._memory.shrunk(dropped)
+        self._shared_cache.release(dropped)
         del self._cache[kept:]
         self._cache_first = min(self._cache_first, lo)
         while self._run_firsts[-1] >= lo:
@@ -225,7 +225,7 @@ class Log:
             self.memberships.pop()
         self.last = before
         self.durable = min(self.durable, before.index)
-        self._unsaved = min(self._unsaved, lo)
+        self._first_unsaved = min(self._first_unsaved, lo)
         for save in self._saves:
             # A later save overwrites the entries from `lo` onward, so this one must not count for
             # them.
@@ -240,8 +240,8 @@ class Log:
         run = bisect_right(self._run_firsts, index) - 1
         del self._run_firsts[:run], self._run_terms[:run]
         self._run_firsts[0] = index
-        place = bisect_right(self.memberships, index, key=lambda item: item[0])
-        del self.memberships[: place - 1]
+        position = bisect_right(self.memberships, index, key=lambda item: item[0])
+        del self.memberships[: position - 1]
         self._drop_cached(max(0, index + 1 - self._cache_first))
         self.start = start
         return start
@@ -250,10 +250,10 @@ class Log:
         """Discard the entire log and restart it after an installed snapshot.
 
         No suffix is kept, because a log that lacks the snapshot's last entry may conflict with the
-        snapshot (hashicorp/raft#697). The new start is not durable until `persisted` reports it.
+        snapshot (hashicorp/raft#697). The new start is not durable until `on_persisted` reports it.
         """
         durable = min(self.durable, Index(start.last.index - 1))
-        self._begin_at(start)
+        self._start_at(start)
         self.durable = durable
         for save in self._saves:
             save.valid = Index(0)
@@ -262,25 +262,25 @@ class Log:
 
     @property
     def has_unsaved(self) -> bool:
-        return self._unsaved <= self.last.index
+        return self._first_unsaved <= self.last.index
 
     def take_unsaved(self) -> tuple[Entry, ...]:
         """Return the entries that are not part of a save yet, and record their save as in flight.
 
         On disk, they replace everything from the first entry's index onward.
         """
-        if self._unsaved > self.last.index:
+        if self._first_unsaved > self.last.index:
             return ()
-        taken = tuple(self._cache[self._unsaved - self._cache_first :])
-        self._unsaved = Index(self.last.index + 1)
-        self._saves.append(_Save(self.last, self.last.index))
+        taken = tuple(self._cache[self._first_unsaved - self._cache_first :])
+        self._first_unsaved = Index(self.last.index + 1)
+        self._saves.append(_PendingSave(self.last, self.last.index))
         return taken
 
-    def note_reset_saved(self) -> None:
+    def begin_reset_save(self) -> None:
         """Record that the save which restarts the log at `start` is in flight."""
-        self._saves.append(_Save(self.start.last, self.start.last.index))
+        self._saves.append(_PendingSave(self.start.last, self.start.last.index))
 
-    def persisted(self, index: Index, term: Term) -> None:
+    def on_persisted(self, index: Index, term: Term) -> None:
         """Record that the save ending at (index, term), and every earlier save, is durable.
 
         A save counts only for those of its entries that have not been replaced since. For example,
@@ -297,7 +297,7 @@ class Log:
             if save.last == end:
                 break
         assert self.durable <= self.last.index
-        self._memory.make_room()
+        self._shared_cache.maybe_evict()
 
     # Entry cache
 
@@ -306,7 +306,7 @@ class Log:
         """The size of the cached entries."""
         return self._cache_bytes
 
-    def forget(self, bytes_: int) -> None:
+    def evict(self, bytes_: int) -> None:
         """Evict the oldest durable entries. See `raft/core/entry_cache.py`."""
         size = count = 0
         for entry in self._cache:
@@ -316,16 +316,16 @@ class Log:
             count += 1
         self._drop_cached(count)
 
-    def let_go(self) -> None:
+    def release_cache(self) -> None:
         """Leave the shared cache and evict all durable entries, once the replica has stopped."""
-        self._memory.left(self)
-        self._memory = EntryCache(0)
-        self._memory.grown(self, self._cache_bytes)
+        self._shared_cache.unregister(self)
+        self._shared_cache = EntryCache(0)
+        self._shared_cache.charge(self, self._cache_bytes)
 
     def _drop_cached(self, count: int) -> None:
         count = min(count, len(self._cache))
         dropped = sum(entry_bytes(entry) for entry in self._cache[:count])
         self._cache_bytes -= dropped
-        self._memory.shrunk(dropped)
+        self._shared_cache.release(dropped)
         del self._cache[:count]
         self._cache_first = Index(self._cache_first + count)

@@ -28,8 +28,8 @@ that the survivor never saw may have assigned them.
 
 def members(membership: Membership) -> dict[ReplicaId, Member]:
     """Return all voters and learners, in ID order."""
-    everyone = (*membership.outgoing, *membership.voters, *membership.learners)
-    return {member.id: member for member in sorted(everyone)}
+    all_members = (*membership.outgoing, *membership.voters, *membership.learners)
+    return {member.id: member for member in sorted(all_members)}
 
 
 def is_change_in_progress(membership: Membership) -> bool:
@@ -37,7 +37,7 @@ def is_change_in_progress(membership: Membership) -> bool:
     return bool(membership.outgoing or membership.promote or membership.leaving)
 
 
-def begin(
+def begin_change(
     membership: Membership,
     *,
     add: Sequence[tuple[NodeId, str]],
@@ -55,9 +55,9 @@ def begin(
         MembershipRefused: Another change is in progress, or this one is invalid.
     """
     if is_change_in_progress(membership):
-        return _cancel(membership, add, remove)
+        return _cancel_change(membership, add, remove)
     known = members(membership)
-    _refuse_unknown(known, remove)
+    _validate_removals(known, remove)
     added = _new_members(membership, add, leaving=frozenset(remove))
     learners = tuple(m for m in membership.learners if m.id not in remove)
     leaving = tuple(m.id for m in membership.voters if m.id in remove)
@@ -75,13 +75,13 @@ def begin(
         raise MembershipRefused(
             f"a group is limited to {VOTERS_MAX} voters and {LEARNERS_MAX} learners"
         )
-    begun = membership._replace(
+    changed = membership._replace(
         learners=(*learners, *added),
         promote=promoted,
         leaving=leaving,
         next_id=ReplicaId(membership.next_id + len(added)),
     )
-    return begun if promoted else enter_joint(begun)
+    return changed if promoted else enter_joint(changed)
 
 
 def enter_joint(membership: Membership) -> Membership:
@@ -106,7 +106,7 @@ def leave_joint(membership: Membership) -> Membership:
     return membership._replace(outgoing=())
 
 
-def _cancel(
+def _cancel_change(
     membership: Membership, add: Sequence[tuple[NodeId, str]], remove: Sequence[ReplicaId]
 ) -> Membership:
     cancels = bool(remove) and not add and all(r in membership.promote for r in remove)
@@ -119,7 +119,7 @@ def _cancel(
     )
 
 
-def _refuse_unknown(known: dict[ReplicaId, Member], remove: Sequence[ReplicaId]) -> None:
+def _validate_removals(known: dict[ReplicaId, Member], remove: Sequence[ReplicaId]) -> None:
     for replica in remove:
         if replica not in known:
             raise MembershipRefused(f"replica {replica} is not a member of the group")

@@ -74,7 +74,7 @@ class Heartbeat(NamedTuple):
     Attributes:
         commit: The commit index, capped at the target's match index.
         token: The number of the heartbeat round, which the reply echoes. 0 means no round.
-        asks: Whether reads are waiting for the reply. If not, the follower may delay the reply by
+        urgent: Whether reads are waiting for the reply. If not, the follower may delay the reply by
             up to one heartbeat interval to batch it with other messages.
         read_context: The context of a piggybacked read that is now confirmed, or empty.
         read_index: The read index for `read_context`.
@@ -85,7 +85,7 @@ class Heartbeat(NamedTuple):
     term: Term
     commit: Index = Index(0)
     token: int = 0
-    asks: bool = False
+    urgent: bool = False
     read_context: bytes = b""
     read_index: Index = Index(0)
 
@@ -96,9 +96,9 @@ class HeartbeatReply(NamedTuple):
     Attributes:
         last: The follower's last durable index. If it is below an index that the follower
             acknowledged in this term, the follower has lost data and the leader stops counting it.
-        was_requested: The heartbeat's `asks` flag.
-        question: The context of a piggybacked read, or empty. The sender never reuses a context for
-            another read. A later heartbeat returns the read index.
+        urgent: The heartbeat's `urgent` flag.
+        read_context: The context of a piggybacked read, or empty. The sender never reuses a context
+            for another read. A later heartbeat returns the read index.
     """
 
     source: ReplicaId
@@ -106,8 +106,8 @@ class HeartbeatReply(NamedTuple):
     term: Term
     token: int = 0
     last: Index = Index(0)
-    was_requested: bool = False
-    question: bytes = b""
+    urgent: bool = False
+    read_context: bytes = b""
 
 
 class InstallSnapshot(NamedTuple):

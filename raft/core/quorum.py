@@ -68,11 +68,11 @@ class VoterConfig(NamedTuple):
         return replica in self.voters or replica in self.outgoing
 
     @property
-    def everyone(self) -> tuple[ReplicaId, ...]:
+    def all_voters(self) -> tuple[ReplicaId, ...]:
         """The union of both voter sets, in ID order."""
         return tuple(sorted({*self.voters, *self.outgoing})) if self.outgoing else self.voters
 
-    def committed(self, acked: Callable[[ReplicaId], int]) -> int:
+    def quorum_acked(self, acked: Callable[[ReplicaId], int]) -> int:
         """Return the highest number acknowledged by a majority of each set, or 0 without voters."""
         if not self.voters:
             return 0
@@ -85,13 +85,13 @@ class VoterConfig(NamedTuple):
         """Return WON with a majority of each set, and LOST once either majority is out of reach."""
         if not self.voters:
             return VoteResult.LOST
-        verdicts = {tally(self.voters, votes)}
+        results = {tally(self.voters, votes)}
         if self.outgoing:
-            verdicts.add(tally(self.outgoing, votes))
-        if VoteResult.LOST in verdicts:
+            results.add(tally(self.outgoing, votes))
+        if VoteResult.LOST in results:
             return VoteResult.LOST
-        return VoteResult.PENDING if VoteResult.PENDING in verdicts else VoteResult.WON
+        return VoteResult.PENDING if VoteResult.PENDING in results else VoteResult.WON
 
-    def agrees(self, holds: Callable[[ReplicaId], bool]) -> bool:
-        """Return whether `holds` is true for a majority of each set."""
-        return self.tally({voter: holds(voter) for voter in self.everyone}) is VoteResult.WON
+    def has_quorum(self, predicate: Callable[[ReplicaId], bool]) -> bool:
+        """Return whether `predicate` is true for a majority of each set."""
+        return self.tally({voter: predicate(voter) for voter in self.all_voters}) is VoteResult.WON

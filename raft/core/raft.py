@@ -45,8 +45,8 @@ from raft.core.messages import (
     VoteReply,
 )
 from raft.core.quorum import VoteResult
-from raft.core.reads import ForwardedReads, Read, answer
-from raft.core.ready import NOTHING, Ready
+from raft.core.reads import ForwardedReads, Read, respond_to_read
+from raft.core.ready import EMPTY_READY, Ready
 from raft.core.replication import handle_append_entries
 from raft.core.snapshots import handle_install_snapshot
 from raft.core.state import State
@@ -88,7 +88,12 @@ class Raft(RaftStatus):
     """
 
     __slots__ = (
-        "__dict__", "_candidacy", "_forwarded", "_install", "_now", "_reported_hard_state",
+        "__dict__",
+        "_candidacy",
+        "_forwarded_reads",
+        "_now",
+        "_pending_snapshot",
+        "_reported_hard_state",
         "dropped",
     )  # fmt: skip
 
@@ -116,33 +121,33 @@ class Raft(RaftStatus):
             )
         )
         self._reported_hard_state = hard_state
-        self._install: SnapshotMeta | None = None  # accepted, but not yet in a `Ready`
+        self._pending_snapshot: SnapshotMeta | None = None  # accepted, but not yet in a `Ready`
         self._candidacy: Candidacy | None = None
-        self._forwarded = ForwardedReads(self._state)
+        self._forwarded_reads = ForwardedReads(self._state)
         self.dropped: Counter[str] = Counter()  # counts invalid messages by reason
         self._now = now  # the latest time passed in by the driver
         self._state.restart_election_timer(now)
-        if self._state.voter_config.everyone == (id,):
-            self._state.election_at = now  # a sole voter campaigns immediately
+        if self._state.voter_config.all_voters == (id,):
+            self._state.election_deadline = now  # a sole voter campaigns immediately
 
     # Timers
 
-    def timeout(self, now: float) -> None:
+    def tick(self, now: float) -> None:
         """Fire any timers that are due. Calls before `deadline` do nothing."""
         self._now = now
         if self._leader is not None:
-            self._leader.timeout(now)
-            self._step_down_if_resigned()
-        elif now >= self._state.election_at and self._state.promotable:
+            self._leader.tick(now)
+            self._maybe_step_down()
+        elif now >= self._state.election_deadline and self._state.promotable:
             if not self._state.config.checks_quorum:
                 self._become_candidate(now, transfer=False)
-            elif self._candidacy is not None and self._candidacy.waits:
-                self._candidacy.ask_again(self._state)
+            elif self._candidacy is not None and self._candidacy.should_keep_waiting:
+                self._candidacy.resend_requests(self._state)
                 self._state.restart_election_timer(now)
             else:
                 self._become_pre_candidate(now)
 
-    def leader_down(self, now: float) -> None:
+    def report_leader_down(self, now: float) -> None:
         """Forget the leader, whose process was reported down, and schedule an early pre-vote.
 
         A false report is safe; `raft/core/failover.py` states the invariant.
@@ -158,7 +163,7 @@ class Raft(RaftStatus):
             return
         self._become_follower(state.term, NO_REPLICA, now)
         state.failover = Failover(state.config, state.log.membership, state.id, leader, now)
-        state.election_at = state.failover.first_attempt(now)
+        state.election_deadline = state.failover.first_attempt(now)
 
     # Messages
 
@@ -176,7 +181,7 @@ class Raft(RaftStatus):
             self._on_request_vote(message, now)
             return
         # Compare terms once, so that the handlers below never see a stale term (section 5.1).
-        if message.term != state.term and not self._settle_term(message, now):
+        if message.term != state.term and not self._handle_term_mismatch(message, now):
             return
         match message:
             case AppendReply():
@@ -185,7 +190,7 @@ class Raft(RaftStatus):
                 self._on_append_entries(message, now)
             case HeartbeatReply():
                 if self._leader is not None:
-                    self._leader.on_heartbeat_reply(message, now)
+                    self._leader.handle_heartbeat_reply(message, now)
             case Heartbeat():
                 self._on_heartbeat(message, now)
             case VoteReply():
@@ -200,11 +205,11 @@ class Raft(RaftStatus):
             case ReadRequest():
                 self._on_read_request(message)
             case ReadReply():
-                self._forwarded.answered(message)
+                self._forwarded_reads.handle_reply(message)
             case _:
                 assert_never(message)
 
-    def _settle_term(self, message: AnyMessage, now: float) -> bool:
+    def _handle_term_mismatch(self, message: AnyMessage, now: float) -> bool:
         """Handle a message whose term differs from ours. Return whether to process it further."""
         state = self._state
         if message.term > state.term:
@@ -242,14 +247,16 @@ class Raft(RaftStatus):
         if state.role is Role.LEADER and not request.pre:
             election.reject_vote_request(state, request)
             return
-        failover = state.failover_at(now)
+        failover = state.active_failover(now)
         if failover is not None and request.pre and election.can_grant_vote(state, request):
-            if failover.yields_to(request, state.log.last):
+            if failover.should_yield_to(request, state.log.last):
                 self._become_follower(state.term, NO_REPLICA, now)
             elif state.role is Role.PRE_CANDIDATE:
                 return  # A grant could let both pre-votes succeed, which would split the votes.
             # The sender may win, so do not compete with it.
-            state.election_at = max(state.election_at, failover.attempt_after_grant(now))
+            state.election_deadline = max(
+                state.election_deadline, failover.attempt_after_grant(now)
+            )
         election.handle_vote_request(state, request, now)
 
     def _on_vote_reply(self, reply: VoteReply, now: float) -> None:
@@ -258,7 +265,7 @@ class Raft(RaftStatus):
             return  # a reply to an earlier campaign
         if reply.pre and reply.granted and reply.term != state.term + 1:
             return
-        match candidacy.count(state, reply):
+        match candidacy.record_vote(state, reply):
             case VoteResult.WON:
                 if candidacy.pre:
                     self._become_candidate(now, transfer=False)
@@ -269,18 +276,18 @@ class Raft(RaftStatus):
             case VoteResult.PENDING:
                 pass
 
-    def _hear(self, leader: ReplicaId, now: float) -> None:
+    def _record_leader_contact(self, leader: ReplicaId, now: float) -> None:
         """Record a message from the current term's leader and reset the election timer."""
         state = self._state
         assert state.role is not Role.LEADER, "two leaders in one term (R1)"
         if state.role is not Role.FOLLOWER or state.leader != leader:
             assert state.leader in (NO_REPLICA, leader), "two leaders in one term (R1)"
             self._become_follower(state.term, leader, now)
-        state.heard_at = now
-        state.wait_for_leader(now)
+        state.last_contact = now
+        state.renew_election_timer(now)
 
     def _on_append_entries(self, append: AppendEntries, now: float) -> None:
-        self._hear(append.source, now)
+        self._record_leader_contact(append.source, now)
         if self._state.installing is None:  # do not reply while a snapshot replaces the log
             handle_append_entries(self._state, append)
 
@@ -290,44 +297,44 @@ class Raft(RaftStatus):
         if reply.match > self._state.log.last.index:
             self.dropped["acknowledges what was never sent"] += 1
             return
-        self._leader.on_append_reply(reply, now)
-        self._step_down_if_resigned()
+        self._leader.handle_append_reply(reply, now)
+        self._maybe_step_down()
 
     def _on_heartbeat(self, heartbeat: Heartbeat, now: float) -> None:
-        self._hear(heartbeat.source, now)
-        self._forwarded.ask_again(now)
+        self._record_leader_contact(heartbeat.source, now)
+        self._forwarded_reads.resend_overdue(now)
         state = self._state
         if heartbeat.read_context:
-            self._forwarded.on_heartbeat_result(heartbeat.read_context, heartbeat.read_index)
+            self._forwarded_reads.on_heartbeat_result(heartbeat.read_context, heartbeat.read_index)
         if state.installing is not None:
             return  # a reply would describe a log that is being replaced
         if heartbeat.commit <= state.log.last.index:  # otherwise this log has lost entries
             state.commit_to(heartbeat.commit)
-        state.messages.append(self._reply(heartbeat))
+        state.messages.append(self._build_heartbeat_reply(heartbeat))
 
-    def _reply(self, beat: Heartbeat) -> HeartbeatReply:
+    def _build_heartbeat_reply(self, beat: Heartbeat) -> HeartbeatReply:
         state, durable = self._state, self._state.log.durable
-        question = self._forwarded.piggybacked
-        said = (state.id, beat.source, state.term, beat.token, durable, beat.asks, question)
-        return tuple.__new__(HeartbeatReply, said)  # three times as fast as the constructor
+        context = self._forwarded_reads.piggybacked
+        fields = (state.id, beat.source, state.term, beat.token, durable, beat.urgent, context)
+        return tuple.__new__(HeartbeatReply, fields)  # three times as fast as the constructor
 
     def _on_install_snapshot(self, install: InstallSnapshot, now: float) -> None:
-        self._hear(install.source, now)
+        self._record_leader_contact(install.source, now)
         if self._state.installing is None and handle_install_snapshot(self._state, install):
-            self._install = install.snapshot
+            self._pending_snapshot = install.snapshot
 
     def _on_read_request(self, request: ReadRequest) -> None:
         read = Read(request.context, request.source)
         if self._leader is not None:
-            self._leader.read(read)
+            self._leader.handle_read(read)
         else:
-            answer(self._state, read, Index(0))
+            respond_to_read(self._state, read, Index(0))
 
     # Driver interface
 
-    def hears(self, voter: ReplicaId, now: float) -> bool:
+    def is_active(self, voter: ReplicaId, now: float) -> bool:
         """Return whether `voter` is responding to this leader. Always true on a non-leader."""
-        return self._leader is None or self._leader.hears(voter, now)
+        return self._leader is None or self._leader.is_active(voter, now)
 
     def propose(self, data: bytes) -> EntryId | None:
         """Append a command to the log and return its entry ID.
@@ -348,11 +355,11 @@ class Raft(RaftStatus):
                 Only one such request can be pending, so a new one rejects the previous one.
         """
         if self._leader is not None:
-            self._leader.read(Read(context, self._state.id))
+            self._leader.handle_read(Read(context, self._state.id))
         elif piggybacked:
-            self._forwarded.piggyback_read(context)
+            self._forwarded_reads.piggyback_read(context)
         else:
-            self._forwarded.ask(context, self._now)
+            self._forwarded_reads.forward(context, self._now)
 
     def change_members(
         self,
@@ -361,7 +368,7 @@ class Raft(RaftStatus):
         remove: Sequence[ReplicaId] = (),
         promote: bool = True,
     ) -> EntryId:
-        """Start a membership change. See `raft.core.membership.begin` for the arguments.
+        """Start a membership change. See `raft.core.membership.begin_change` for the arguments.
 
         Raises:
             NotLeader: This replica is not the leader.
@@ -371,7 +378,7 @@ class Raft(RaftStatus):
             raise NotLeader()
         return self._leader.change_members(add, remove, promote)
 
-    def transfer(self, to: ReplicaId) -> None:
+    def transfer_leadership(self, to: ReplicaId) -> None:
         """Transfer leadership to `to`. Proposals are rejected meanwhile, for at most E.
 
         Raises:
@@ -381,28 +388,28 @@ class Raft(RaftStatus):
             raise NotLeader()
         self._leader.start_transfer(to)
 
-    def persisted(self, index: Index, term: Term) -> None:
+    def on_persisted(self, index: Index, term: Term) -> None:
         """Report that the save ending at (index, term) is durable.
 
         Call this in `Ready` order for each save that contained entries, and for each installed
         snapshot with the ID of its last entry.
         """
         state = self._state
-        state.log.persisted(index, term)
+        state.log.on_persisted(index, term)
         if state.installing is not None and state.log.durable >= state.installing.last.index:
             state.applied = max(state.applied, state.installing.last.index)
             state.installing = None
         if self._leader is not None:
-            self._leader.persisted()
-            self._step_down_if_resigned()
+            self._leader.on_persisted()
+            self._maybe_step_down()
 
     def applied_to(self, index: Index) -> None:
         """Report that the state machine has applied all entries up to `index`."""
         self._state.applied_to(index)
 
-    def hold_back(self, *, on: bool) -> None:
+    def throttle_apply(self, *, on: bool) -> None:
         """Switch apply backpressure on or off. While on, only one page may be unapplied."""
-        self._state.holds_back = on
+        self._state.apply_throttled = on
 
     def compact(self, index: Index) -> SnapshotMeta:
         """Discard the log up to `index` and return its new start for the log store.
@@ -426,33 +433,33 @@ class Raft(RaftStatus):
             state.commit > state.emitted
             or (state.term, state.vote) != self._reported_hard_state
             or state.messages
-            or state.early
+            or state.early_messages
             or state.reads
             or state.send_snapshot
             or state.log.has_unsaved
         )
 
-    def let_go(self) -> None:
+    def release_cache(self) -> None:
         """Release the log's cached entries. Call this when the replica stops."""
-        self._state.log.let_go()
+        self._state.log.release_cache()
 
     def ready(self) -> Ready:
         """Return the effects since the last call. `Ready` defines the order of execution."""
         state = self._state
         if self._leader is not None:
             self._leader.flush()
-        committed = state.take_committed() if state.commit > state.emitted else ()
+        committed = state.next_committed() if state.commit > state.emitted else ()
         hard_state: HardState | None = None
         reported = self._reported_hard_state
         if state.term != reported.term or state.vote != reported.vote:
             hard_state = self._reported_hard_state = HardState(state.term, state.vote)
         if not (committed or hard_state or state.has_effects or state.log.has_unsaved):
-            return NOTHING
-        install, self._install = self._install, None
+            return EMPTY_READY
+        install, self._pending_snapshot = self._pending_snapshot, None
         if install is not None:
-            state.log.note_reset_saved()
+            state.log.begin_reset_save()
         ready = Ready(  # positional arguments are twice as fast as keywords
-            tuple(state.early),
+            tuple(state.early_messages),
             hard_state,
             install,
             state.log.take_unsaved(),
@@ -461,7 +468,7 @@ class Raft(RaftStatus):
             tuple(state.reads),
             tuple(state.send_snapshot),
         )
-        state.forget_effects()
+        state.clear_effects()
         assert install is None or not ready.entries, (
             "entries were appended during a snapshot install"
         )
@@ -472,9 +479,9 @@ class Raft(RaftStatus):
     def _become_follower(self, term: Term, leader: ReplicaId, now: float) -> None:
         state = self._state
         assert term >= state.term, "the term must not decrease (R12)"
-        led, self._leader = self._leader, None
+        leader_state, self._leader = self._leader, None
         self._candidacy = None
-        leader_before = state.leader
+        previous_leader = state.leader
         if state.failover is not None and (term > state.term or leader != NO_REPLICA):
             state.failover = None
             state.restart_election_timer(now)
@@ -482,32 +489,32 @@ class Raft(RaftStatus):
             state.term, state.vote = term, NO_REPLICA
         state.role, state.leader = Role.FOLLOWER, leader
         if leader != NO_REPLICA:
-            state.led_term = term
-        if led is not None:
-            led.reads.refuse_all()
+            state.last_leader_term = term
+        if leader_state is not None:
+            leader_state.reads.reject_all()
             state.restart_election_timer(now)
-        if leader_before != leader:
-            self._forwarded.refuse_all()
+        if previous_leader != leader:
+            self._forwarded_reads.reject_all()
 
     def _become_pre_candidate(self, now: float) -> None:
         """Start a pre-vote, which changes no persistent state (dissertation, section 9.6)."""
         state = self._state
-        self._forwarded.refuse_all()
+        self._forwarded_reads.reject_all()
         # Forget the leader, so that this replica can vote for other candidates (openraft#1796).
         state.role, state.leader = Role.PRE_CANDIDATE, NO_REPLICA
         state.restart_election_timer(now)
-        if (failover := state.failover_at(now)) is not None:
-            state.election_at = min(state.election_at, failover.next_attempt(now))
+        if (failover := state.active_failover(now)) is not None:
+            state.election_deadline = min(state.election_deadline, failover.next_attempt(now))
         self._candidacy = Candidacy(pre=True)
         election.request_votes(state, pre=True, transfer=False)
-        own = VoteReply(state.id, state.id, Term(state.term + 1), granted=True, pre=True)
-        self._on_vote_reply(own, now)
+        own_vote = VoteReply(state.id, state.id, Term(state.term + 1), granted=True, pre=True)
+        self._on_vote_reply(own_vote, now)
 
     def _become_candidate(self, now: float, *, transfer: bool) -> None:
         """Start an election in a new term. The candidate's own vote counts once it is durable."""
         state = self._state
         assert state.role is not Role.LEADER, "a leader cannot become a candidate"
-        self._forwarded.refuse_all()
+        self._forwarded_reads.reject_all()
         state.term = Term(state.term + 1)
         state.vote = state.id
         state.failover = None
@@ -521,7 +528,7 @@ class Raft(RaftStatus):
         state = self._state
         assert state.role is Role.CANDIDATE and state.vote == state.id
         assert state.log.last.term < state.term, "the log already has an entry from the new term"
-        state.role, state.leader, state.led_term = Role.LEADER, state.id, state.term
+        state.role, state.leader, state.last_leader_term = Role.LEADER, state.id, state.term
         self._candidacy = None
         self._leader = self._new_leader(now)
         if state.config.empty_entry_at_start:
@@ -530,6 +537,6 @@ class Raft(RaftStatus):
     def _new_leader(self, now: float) -> Leader:
         return Leader(self._state, now)
 
-    def _step_down_if_resigned(self) -> None:
-        if self._leader is not None and self._leader.resigned is not None:
+    def _maybe_step_down(self) -> None:
+        if self._leader is not None and self._leader.step_down_reason is not None:
             self._become_follower(self._state.term, NO_REPLICA, self._now)

@@ -15,8 +15,8 @@ reads that are pending when it starts. Later reads wait for the next round.
 and after the read arrived, so it had not voted in a later term by then. If the leader and that
 follower form a quorum (two of three voters), no later leader had been elected when the read
 arrived. Every write acknowledged by then was acknowledged by this leader or a predecessor, and is
-therefore at or below this leader's commit index (`Leader.read`). A delayed or duplicated request
-proves the same, because the read still arrived before the request was sent.
+therefore at or below this leader's commit index (`Leader.handle_read`). A delayed or duplicated
+request proves the same, because the read still arrived before the request was sent.
 
 The argument also holds if the voters changed after the request was sent. Voters change only through
 a joint membership, which both the old and the new voters must commit. Any later leader would
@@ -47,71 +47,71 @@ class Read(NamedTuple):
     origin: ReplicaId
 
 
-class Round(NamedTuple):
-    """Reads with read index `at`, confirmed once a quorum acknowledges round `token` or later."""
+class ReadRound(NamedTuple):
+    """Reads at `read_index`, confirmed once a quorum acknowledges round `token` or later."""
 
     token: int
-    at: Index
+    read_index: Index
     reads: list[Read]
 
 
 class LeaderReads:
     """The leader's pending reads. They are discarded when the leader steps down."""
 
-    __slots__ = ("__dict__", "_gathered", "_rounds", "_state", "_waiting")
+    __slots__ = ("__dict__", "_pending_count", "_queued", "_rounds", "_state")
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._gathered: list[Read] = []
-        self._rounds: deque[Round] = deque()
-        self._waiting = 0
+        self._queued: list[Read] = []
+        self._rounds: deque[ReadRound] = deque()
+        self._pending_count = 0
 
     @property
     def is_empty(self) -> bool:
         """Whether no reads are pending."""
-        return not (self._gathered or self._rounds)
+        return not (self._queued or self._rounds)
 
     @property
-    def wants_round(self) -> bool:
+    def needs_round(self) -> bool:
         """Whether to start a round: reads are queued, and no earlier round is in flight."""
-        return bool(self._gathered) and not self._rounds
+        return bool(self._queued) and not self._rounds
 
     @property
-    def wait(self) -> bool:
+    def has_inflight(self) -> bool:
         """Whether any read is waiting for replies to heartbeats that were already sent."""
         return bool(self._rounds)
 
     def add(self, read: Read) -> None:
         """Queue a read, or reject it immediately if `reads_waiting_max` reads are pending."""
-        if self._waiting >= self._state.config.reads_waiting_max:
-            answer(self._state, read, Index(0))
+        if self._pending_count >= self._state.config.reads_waiting_max:
+            respond_to_read(self._state, read, Index(0))
             return
-        self._waiting += 1
-        self._gathered.append(read)
+        self._pending_count += 1
+        self._queued.append(read)
 
-    def start(self, token: int) -> None:
+    def start_round(self, token: int) -> None:
         """Assign the queued reads to heartbeat round `token`, which is about to be sent."""
-        if self._gathered:
-            self._rounds.append(Round(token, self._state.commit, self._gathered))
-            self._gathered = []
+        if self._queued:
+            self._rounds.append(ReadRound(token, self._state.commit, self._queued))
+            self._queued = []
 
     def confirm(self, token: int) -> None:
         """Release the reads of all rounds up to `token`, which a quorum has acknowledged."""
         while self._rounds and self._rounds[0].token <= token:
             round_ = self._rounds.popleft()
-            self._waiting -= len(round_.reads)
+            self._pending_count -= len(round_.reads)
             for read in round_.reads:
-                answer(self._state, read, round_.at)
+                respond_to_read(self._state, read, round_.read_index)
 
-    def refuse_all(self) -> None:
+    def reject_all(self) -> None:
         """Reject all pending reads, which cannot be confirmed after the leader steps down."""
         for round_ in self._rounds:
             for read in round_.reads:
-                answer(self._state, read, Index(0))
-        for read in self._gathered:
-            answer(self._state, read, Index(0))
+                respond_to_read(self._state, read, Index(0))
+        for read in self._queued:
+            respond_to_read(self._state, read, Index(0))
         self._rounds.clear()
-        self._gathered = []
+        self._queued = []
 
 
 class ForwardedReads:
@@ -129,11 +129,11 @@ class ForwardedReads:
         self.piggybacked = b""
 
     @property
-    def waits(self) -> bool:
+    def has_pending(self) -> bool:
         """Whether any `ReadRequest` is unanswered. Piggybacked reads do not count."""
         return bool(self._requested_at)
 
-    def ask(self, context: bytes, now: float) -> None:
+    def forward(self, context: bytes, now: float) -> None:
         """Forward a read to the leader. Reject it if there is no leader or too many are pending."""
         state = self._state
         full = len(self._requested_at) >= state.config.reads_waiting_max
@@ -149,9 +149,9 @@ class ForwardedReads:
             self._state.reads.append(ReadState(self.piggybacked, Index(0)))
         self.piggybacked = context
         if self._state.leader == NO_REPLICA:
-            self.refuse_all()
+            self.reject_all()
 
-    def ask_again(self, now: float) -> None:
+    def resend_overdue(self, now: float) -> None:
         """Resend requests that have been unanswered for `RETRY_HEARTBEATS` intervals.
 
         Duplicates are safe, because either reply is confirmed after the read arrived.
@@ -162,19 +162,19 @@ class ForwardedReads:
                 self._requested_at[context] = now
                 state.messages.append(ReadRequest(state.id, state.leader, state.term, context))
 
-    def answered(self, reply: ReadReply) -> None:
+    def handle_reply(self, reply: ReadReply) -> None:
         """Handle the leader's reply. Duplicate and unsolicited replies are ignored."""
         if reply.context in self._requested_at:
             del self._requested_at[reply.context]
-            self._confirmed(reply.context, reply.index)
+            self._complete_read(reply.context, reply.index)
 
     def on_heartbeat_result(self, context: bytes, index: Index) -> None:
         """Handle the result of a piggybacked read, as delivered by a heartbeat."""
         if context == self.piggybacked:
             self.piggybacked = b""
-            self._confirmed(context, index)
+            self._complete_read(context, index)
 
-    def _confirmed(self, context: bytes, index: Index) -> None:
+    def _complete_read(self, context: bytes, index: Index) -> None:
         """Emit a read's result and advance the commit index toward its read index.
 
         The read index is committed on this term's leader, so the follower may commit as far as its
@@ -182,17 +182,17 @@ class ForwardedReads:
         """
         state = self._state
         state.reads.append(ReadState(context, index))
-        if state.agreed.term == state.term and state.installing is None:
-            state.commit_to(min(index, state.agreed.index, state.log.last.index))
+        if state.leader_match.term == state.term and state.installing is None:
+            state.commit_to(min(index, state.leader_match.index, state.log.last.index))
 
-    def refuse_all(self) -> None:
+    def reject_all(self) -> None:
         """Reject all forwarded reads, because the leader has changed or is unknown."""
         for context in (*self._requested_at, *([self.piggybacked] if self.piggybacked else ())):
             self._state.reads.append(ReadState(context, Index(0)))
         self._requested_at, self.piggybacked = {}, b""
 
 
-def answer(state: State, read: Read, index: Index) -> None:
+def respond_to_read(state: State, read: Read, index: Index) -> None:
     """Deliver the read index to the read's origin. Index 0 rejects the read."""
     if read.origin == state.id:
         state.reads.append(ReadState(read.context, index))

@@ -24,11 +24,11 @@ class Ready(NamedTuple):
 
     The driver must execute them in this order:
 
-    1. Send `early`, which may overlap with step 2. It contains the leader's appends (dissertation,
-       section 10.2.1) and heartbeats, whose term is already durable.
+    1. Send `early_messages`, which may overlap with step 2. It contains the leader's appends
+       (dissertation, section 10.2.1) and heartbeats, whose term is already durable.
     2. Persist `hard_state` and `entries` in one atomic batch. The entries replace any existing ones
        from `entries[0].index` onward. Then install `snapshot`, in separate steps that tolerate a
-       crash at any point (`Replica._install`).
+       crash at any point (`Replica._install_snapshot`).
     3. Send `messages` once step 2 and the saves of all earlier `Ready` values are durable. Votes
        and acknowledgments must never be forgotten after they are sent. Messages that depend
        only on the term wait only for the hard state (`TERM_ONLY` in `raft/host/replica.py`).
@@ -37,7 +37,7 @@ class Ready(NamedTuple):
     5. Serve each of `reads` once the applied index reaches its read index.
     """
 
-    early: tuple[AppendEntries | Heartbeat, ...] = ()
+    early_messages: tuple[AppendEntries | Heartbeat, ...] = ()
     hard_state: HardState | None = None  # None if unchanged
     snapshot: SnapshotMeta | None = None  # the staged snapshot to install; the log restarts there
     entries: tuple[Entry, ...] = ()
@@ -54,5 +54,5 @@ class Ready(NamedTuple):
         return bool(self.hard_state is not None or self.entries or self.snapshot is not None)
 
 
-NOTHING: Final = Ready()
+EMPTY_READY: Final = Ready()
 """The `Ready` returned when there is nothing to do. Drivers can test for it by identity."""

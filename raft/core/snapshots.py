@@ -24,7 +24,7 @@ def handle_install_snapshot(state: State, install: InstallSnapshot) -> bool:
     installs = False
     if snapshot.last.index <= state.commit:
         match = state.commit
-    elif state.log.holds(snapshot.last):
+    elif state.log.matches(snapshot.last):
         state.commit_to(snapshot.last.index)  # a snapshot contains only committed entries
         match = snapshot.last.index
     else:
@@ -37,13 +37,13 @@ def handle_install_snapshot(state: State, install: InstallSnapshot) -> bool:
     return installs
 
 
-def stream_ended(progress: Progress, *, complete: bool, heartbeat_round: int) -> None:
+def handle_snapshot_status(progress: Progress, *, complete: bool, heartbeat_round: int) -> None:
     """Record the end of a snapshot stream to a follower.
 
     A failed stream is retried only after the follower's next response, so that a follower that
     cannot accept the snapshot is not flooded.
     """
-    if progress.sending is not ProgressState.SNAPSHOT:
+    if progress.state is not ProgressState.SNAPSHOT:
         return
     if complete:
         progress.staged_round = heartbeat_round

@@ -25,7 +25,7 @@ from raft.types import (
 )
 
 NEVER: Final = float("inf")
-WAIT_FACTOR_MAX: Final = 16
+BACKOFF_FACTOR_MAX: Final = 16
 """Maximum factor by which failed elections lengthen the election timeout."""
 
 
@@ -40,38 +40,38 @@ class State:
         commit: The commit index. It never decreases.
         emitted: The index of the last entry passed to the driver to be applied.
         applied: The applied index. Invariant R7: applied <= emitted <= commit.
-        heard_at: The event loop time of the last message from the leader of `term`.
-        election_at: The election deadline. A message from the leader or a granted vote resets it.
+        last_contact: The event loop time of the last message from the leader of `term`.
+        election_deadline: A message from the leader or a granted vote resets this deadline.
         failover: The schedule of early pre-votes, if the leader of `term` was reported down.
         slow_disk_at: The last time that this replica, as leader, found its disk to be the
             bottleneck.
-        installing: The snapshot that is replacing the state and log, until `persisted` reports it
-            durable.
-        holds_back: Whether at most one page of emitted entries may be unapplied.
-        agreed: The log is known to match that of the leader of `agreed.term` up to `agreed.index`.
-            This is meaningful only while `agreed.term == term`. It remains true for the whole term,
-            because a leader only appends.
+        installing: The snapshot that is replacing the state and log, until `on_persisted` reports
+            it durable.
+        apply_throttled: Whether at most one page of emitted entries may be unapplied.
+        leader_match: The log is known to match that of the leader of `leader_match.term` up to
+            `leader_match.index`. This is meaningful only while `leader_match.term == term`. It
+            remains true for the whole term, because a leader only appends.
     """
 
     __slots__ = (
         "__dict__",
-        "_counted",
-        "_is_counted",
+        "_cached_membership",
+        "_is_voter",
         "_unapplied",
         "_unapplied_bytes",
         "_voter_config",
-        "agreed",
         "applied",
         "commit",
         "config",
-        "early",
-        "election_at",
+        "early_messages",
+        "election_deadline",
         "emitted",
         "failover",
-        "heard_at",
         "id",
         "installing",
+        "last_contact",
         "leader",
+        "leader_match",
         "log",
         "messages",
         "reads",
@@ -107,34 +107,34 @@ class State:
         self.commit = applied
         self.emitted = applied
         self.applied = applied
-        self.heard_at = -NEVER
-        self.election_at = NEVER
+        self.last_contact = -NEVER
+        self.election_deadline = NEVER
         self.failover: Failover | None = None
-        self.led_term = self.term  # the last term with a known leader
+        self.last_leader_term = self.term  # the last term with a known leader
         self.slow_disk_at = -NEVER
         self.installing: SnapshotMeta | None = None
-        self.agreed = EntryId(Index(0), Term(0))
-        self.holds_back = False
+        self.leader_match = EntryId(Index(0), Term(0))
+        self.apply_throttled = False
 
-        self.early: list[AppendEntries | Heartbeat] = []
+        self.early_messages: list[AppendEntries | Heartbeat] = []
         self.messages: list[AnyMessage] = []
         self.reads: list[ReadState] = []
         self.send_snapshot: list[ReplicaId] = []
 
         self._unapplied: deque[tuple[Index, int]] = deque()  # (last index, bytes) per page
         self._unapplied_bytes = 0
-        self._counted: Membership | None = None
+        self._cached_membership: Membership | None = None
         self._voter_config = VoterConfig(())
-        self._is_counted = False
+        self._is_voter = False
 
     @property
     def voter_config(self) -> VoterConfig:
         """The voters of the latest membership in the log."""
         membership = self.log.membership
-        if membership is not self._counted:
-            self._counted = membership
+        if membership is not self._cached_membership:
+            self._cached_membership = membership
             self._voter_config = VoterConfig.of(membership)
-            self._is_counted = self._voter_config.includes(self.id)
+            self._is_voter = self._voter_config.includes(self.id)
         return self._voter_config
 
     @property
@@ -148,19 +148,19 @@ class State:
         """
         if self.installing is not None:
             return False
-        if self.log.membership is not self._counted:
+        if self.log.membership is not self._cached_membership:
             _ = self.voter_config
-        return self._is_counted or self._may_not_be_removed
+        return self._is_voter or self._is_removal_uncommitted
 
     @property
-    def _may_not_be_removed(self) -> bool:
+    def _is_removal_uncommitted(self) -> bool:
         at = self.log.membership_index
         if at <= self.commit:
             return False
         before = self.log.membership_at(Index(at - 1))
         return VoterConfig.of(before).includes(self.id)
 
-    def wait_for_leader(self, now: float) -> None:
+    def renew_election_timer(self, now: float) -> None:
         """Reset the election timer after a message from the leader.
 
         This uses the node's shared timeout (see `election_timeout.py`).
@@ -170,7 +170,8 @@ class State:
             return
         config = self.config
         span = config.election_seconds_max - config.election_seconds_min
-        self.election_at = now + config.election_seconds_min + self.shared_timeout.share(now) * span
+        fraction = self.shared_timeout.fraction(now)
+        self.election_deadline = now + config.election_seconds_min + fraction * span
 
     def restart_election_timer(self, now: float) -> None:
         """Reset the election timer with a new random timeout to avoid split votes (section 5.2).
@@ -183,15 +184,15 @@ class State:
         config = self.config
         span = config.election_seconds_max - config.election_seconds_min
         wait = config.election_seconds_min + self.rng.random() * span
-        failed_elections = self.term - self.led_term - 1
+        failed_elections = self.term - self.last_leader_term - 1
         if failed_elections > 0 and config.checks_quorum:
-            wait *= min(1 + failed_elections / 2, WAIT_FACTOR_MAX)
-        self.election_at = now + wait
+            wait *= min(1 + failed_elections / 2, BACKOFF_FACTOR_MAX)
+        self.election_deadline = now + wait
 
-    def failover_at(self, now: float) -> Failover | None:
+    def active_failover(self, now: float) -> Failover | None:
         """Return the schedule of early pre-votes, unless there is none or it has expired."""
         failover = self.failover
-        return failover if failover is not None and now < failover.until else None
+        return failover if failover is not None and now < failover.expires_at else None
 
     def commit_to(self, index: Index) -> None:
         """Advance the commit index to `index`. A lower index is ignored."""
@@ -204,15 +205,15 @@ class State:
     @property
     def has_effects(self) -> bool:
         """Whether any message, read result or snapshot request is pending."""
-        return bool(self.messages or self.early or self.reads or self.send_snapshot)
+        return bool(self.messages or self.early_messages or self.reads or self.send_snapshot)
 
-    def forget_effects(self) -> None:
+    def clear_effects(self) -> None:
         """Clear the pending effects after they have been put into a `Ready`."""
-        self.early, self.messages, self.reads, self.send_snapshot = [], [], [], []
+        self.early_messages, self.messages, self.reads, self.send_snapshot = [], [], [], []
 
     # Applying
 
-    def take_committed(self) -> tuple[Entry, ...]:
+    def next_committed(self) -> tuple[Entry, ...]:
         """Return the next size-limited page of entries to apply.
 
         The entries must be committed *and durable on this replica*, so that a crash never leaves
@@ -224,7 +225,8 @@ class State:
         hi = min(hi, self.log.durable)
         if hi <= self.emitted or self.installing is not None:
             return ()
-        if self._unapplied_bytes >= (1 if self.holds_back else self.config.unapplied_bytes_max):
+        bytes_max = 1 if self.apply_throttled else self.config.unapplied_bytes_max
+        if self._unapplied_bytes >= bytes_max:
             return ()
         lo = Index(self.emitted + 1)
         page = self.log.slice(lo, Index(hi + 1), self.config.append_bytes_max)

@@ -46,9 +46,9 @@ class RaftStatus:
         return self._state.leader
 
     @property
-    def heard_at(self) -> float:
+    def last_contact(self) -> float:
         """The event loop time of the last message from the current leader."""
-        return self._state.heard_at
+        return self._state.last_contact
 
     @property
     def commit(self) -> Index:
@@ -71,7 +71,7 @@ class RaftStatus:
     @property
     def lost_replicas(self) -> tuple[ReplicaId, ...]:
         """The followers that lost entries they acknowledged in this term. Empty on a non-leader."""
-        return tuple(p.id for p in self.progress.values() if p.lost)
+        return tuple(p.id for p in self.progress.values() if p.lost_data)
 
     @property
     def uncommitted_bytes(self) -> int:
@@ -87,7 +87,7 @@ class RaftStatus:
         return self._state.slow_disk_at
 
     @property
-    def removed(self) -> bool:
+    def is_removed(self) -> bool:
         """Whether this replica's removal is committed. This is final, because IDs are not reused.
 
         Memberships from before the replica's ID was assigned are ignored. A new replica replays
@@ -113,11 +113,11 @@ class RaftStatus:
         """The event loop time at which `timeout` must next be called, or infinity."""
         if self._leader is not None:
             return self._leader.deadline
-        return self._state.election_at if self._state.promotable else NEVER
+        return self._state.election_deadline if self._state.promotable else NEVER
 
     def is_failing_over(self, now: float) -> bool:
         """Return whether the leader was just reported down, so an early election is expected."""
-        return self._state.failover_at(now) is not None
+        return self._state.active_failover(now) is not None
 
     def successors(self, now: float) -> dict[NodeId, ReplicaId]:
         """Return the voters that could take over immediately, by node. Empty on a non-leader."""

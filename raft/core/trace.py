@@ -31,93 +31,94 @@ from raft.types import NO_REPLICA, Entry, EntryId, Member, Membership, ReplicaId
 ENTRIES_SHOWN_MAX: Final = 8
 
 
-def ready_lines(replica: ReplicaId, ready: Ready) -> Iterator[str]:
+def format_ready(replica: ReplicaId, ready: Ready) -> Iterator[str]:
     """Yield one line per effect of `ready`, in execution order."""
-    for early in ready.early:
-        yield message_line(early)
+    for early in ready.early_messages:
+        yield format_send(early)
     if ready.must_save:
-        yield f"sync  {replica}: {_saved(ready)}"
+        yield f"sync  {replica}: {_format_save(ready)}"
     for message in ready.messages:
-        yield message_line(message)
+        yield format_send(message)
     if ready.committed:
-        yield f"apply {replica}: {entries_text(ready.committed)}"
+        yield f"apply {replica}: {format_entries(ready.committed)}"
     for read in ready.reads:
         outcome = f"index={read.index}" if read.index else "refused"
-        yield f"read  {replica}: {context_text(read.context)} {outcome}"
+        yield f"read  {replica}: {format_context(read.context)} {outcome}"
     for follower in ready.send_snapshot:
         yield f"snap  {replica}->{follower}"
 
 
-def role_line(core: Raft) -> str:
+def format_role(core: Raft) -> str:
     """Format the replica's role, term and leader."""
     leader = "" if core.leader in (NO_REPLICA, core.id) else f" leader={core.leader}"
     return f"role  {core.id}: {core.role.value} term={core.term}{leader}"
 
 
-def message_line(message: AnyMessage) -> str:
+def format_send(message: AnyMessage) -> str:
     """Format a message with its source and target."""
-    return f"send  {message.source}->{message.target} {message_text(message)}"
+    return f"send  {message.source}->{message.target} {format_message(message)}"
 
 
-def message_text(message: AnyMessage) -> str:
+def format_message(message: AnyMessage) -> str:
     """Format a message without its source and target."""
     match message:
         case RequestVote(_, _, term, last, pre, transfer):
             kind = "RequestPreVote" if pre else "RequestVote"
-            return f"{kind} term={term} last={id_text(last)}" + " transfer" * transfer
+            return f"{kind} term={term} last={format_id(last)}" + " transfer" * transfer
         case VoteReply(_, _, term, granted, pre):
             kind = "PreVoteReply" if pre else "VoteReply"
             return f"{kind} term={term} {'granted' if granted else 'refused'}"
         case AppendEntries(_, _, term, prev, entries, commit):
-            shown = entries_text(entries)
-            return f"AppendEntries term={term} prev={id_text(prev)} entries={shown} commit={commit}"
+            shown, after = format_entries(entries), format_id(prev)
+            return f"AppendEntries term={term} prev={after} entries={shown} commit={commit}"
         case AppendReply(_, _, term, match_, rejected, hint):
             if rejected:
-                return f"AppendReply term={term} rejected={rejected} hint={id_text(hint)}"
+                return f"AppendReply term={term} rejected={rejected} hint={format_id(hint)}"
             return f"AppendReply term={term} match={match_}"
-        case Heartbeat(_, _, term, commit, token, asks, read_context, at):
-            answer = f" told={context_text(read_context)} at={at}" if read_context else ""
-            return f"Heartbeat term={term} commit={commit} token={token}" + " asks" * asks + answer
-        case HeartbeatReply(_, _, term, token, last, was_requested, question):
-            asking = f" question={context_text(question)}" if question else ""
+        case Heartbeat(_, _, term, commit, token, urgent, read_context, at):
+            answer = f" told={format_context(read_context)} at={at}" if read_context else ""
+            beat = f"Heartbeat term={term} commit={commit} token={token}"
+            return beat + " asks" * urgent + answer
+        case HeartbeatReply(_, _, term, token, last, was_urgent, piggybacked):
+            read = f" question={format_context(piggybacked)}" if piggybacked else ""
             beat = f"HeartbeatReply term={term} token={token} last={last}"
-            return beat + " asked" * was_requested + asking
+            return beat + " asked" * was_urgent + read
         case InstallSnapshot(_, _, term, snapshot):
-            return f"InstallSnapshot term={term} {snapshot_text(snapshot)}"
+            return f"InstallSnapshot term={term} {format_snapshot(snapshot)}"
         case TimeoutNow(_, _, term):
             return f"TimeoutNow term={term}"
         case ReadRequest(_, _, term, context):
-            return f"ReadRequest term={term} {context_text(context)}"
+            return f"ReadRequest term={term} {format_context(context)}"
         case ReadReply(_, _, term, context, index):
-            return f"ReadReply term={term} {context_text(context)} index={index}"
+            return f"ReadReply term={term} {format_context(context)} index={index}"
         case _:
             assert_never(message)
 
 
-def id_text(entry: EntryId) -> str:
+def format_id(entry: EntryId) -> str:
     """Format an entry ID as `index/term`."""
     return f"{entry.index}/{entry.term}"
 
 
-def entries_text(entries: Sequence[Entry]) -> str:
+def format_entries(entries: Sequence[Entry]) -> str:
     """Format entries as `[1/1 2/1]`. A long list shows only its first, last and length."""
     if len(entries) > ENTRIES_SHOWN_MAX:
-        return f"[{id_text(entries[0].id)} .. {id_text(entries[-1].id)} ({len(entries)})]"
-    return f"[{' '.join(id_text(entry.id) for entry in entries)}]"
+        return f"[{format_id(entries[0].id)} .. {format_id(entries[-1].id)} ({len(entries)})]"
+    return f"[{' '.join(format_id(entry.id) for entry in entries)}]"
 
 
-def snapshot_text(snapshot: SnapshotMeta) -> str:
+def format_snapshot(snapshot: SnapshotMeta) -> str:
     """Format a snapshot's last entry and membership."""
-    return f"last={id_text(snapshot.last)} {membership_text(snapshot.membership)}"
+    return f"last={format_id(snapshot.last)} {format_membership(snapshot.membership)}"
 
 
-def membership_text(membership: Membership) -> str:
+def format_membership(membership: Membership) -> str:
     """Format a membership as `voters=(1 2 3)`, followed by any learners and pending changes."""
-    parts = [f"voters={_ids(membership.voters)}"]
+    parts = [f"voters={_format_ids(membership.voters)}"]
     if membership.outgoing:
-        parts.append(f"outgoing={_ids(membership.outgoing)}")
+        parts.append(f"outgoing={_format_ids(membership.outgoing)}")
     if membership.learners:
-        parts.append(f"learners={_ids(membership.learners)}")
+        parts.append(f"learners={_format_ids(membership.learners)}")
     if membership.promote:
         parts.append(f"promote=({' '.join(map(str, membership.promote))})")
     if membership.leaving:
@@ -125,21 +126,21 @@ def membership_text(membership: Membership) -> str:
     return " ".join(parts)
 
 
-def context_text(context: bytes) -> str:
+def format_context(context: bytes) -> str:
     """Format a read context in hexadecimal."""
     return f"context={context.hex()}"
 
 
-def _ids(members: Sequence[Member]) -> str:
+def _format_ids(members: Sequence[Member]) -> str:
     return f"({' '.join(str(member.id) for member in members)})"
 
 
-def _saved(ready: Ready) -> str:
+def _format_save(ready: Ready) -> str:
     parts = []
     if ready.hard_state is not None:
         parts.append(f"term={ready.hard_state.term} vote={ready.hard_state.vote}")
     if ready.snapshot is not None:
-        parts.append(f"snapshot {snapshot_text(ready.snapshot)}")
+        parts.append(f"snapshot {format_snapshot(ready.snapshot)}")
     if ready.entries:
-        parts.append(f"entries={entries_text(ready.entries)}")
+        parts.append(f"entries={format_entries(ready.entries)}")
     return " ".join(parts)

@@ -21,27 +21,27 @@ from typing import Final, cast
 
 from raft.core.codec import encode_membership
 from raft.disk.log_store import LogStore
-from raft.disk.overlay import LateOverlay, Overlay
-from raft.disk.range_heads import Head, Range, heads
+from raft.disk.overlay import LazyOverlay, Overlay
+from raft.disk.range_heads import Range, RangeHead, heads
 from raft.disk.records import (
     FORMAT,
-    damaged,
+    corruption_error,
     group_key,
     group_of,
     seal,
 )
 from raft.disk.state_rows import (
-    BLANK,
+    INITIAL_PROGRESS,
     PROGRESS,
     PROGRESS_HEAD,
-    Progress,
+    ApplyProgress,
     decode_progress,
     rows_prefix,
     without_prefix,
 )
-from raft.disk.state_snapshots import Capture, Staging
+from raft.disk.state_snapshots import Capture, StagedSnapshot
 from raft.errors import DataUnusable
-from raft.ports import Disk, LateWrite, Reader, SizeEstimator, TakesLateRows, Write
+from raft.ports import Disk, LazyWrite, Reader, SizeEstimator, SupportsLazyRows, Write
 from raft.types import (
     ZERO,
     EntryId,
@@ -66,17 +66,17 @@ class ReplicaData:
         """
         self.gid = gid
         self._disk = disk
-        self._overlay: type[LateOverlay] = (
-            LateOverlay if isinstance(disk, TakesLateRows) else Overlay
+        self._overlay: type[LazyOverlay] = (
+            LazyOverlay if isinstance(disk, SupportsLazyRows) else Overlay
         )
         self._key = group_key(PROGRESS, gid)
         raw = disk.get(self._key)
-        self._born = raw is not None
-        self._progress = BLANK if raw is None else decode_progress(gid, self._key, raw)
+        self._is_initialized = raw is not None
+        self._progress = INITIAL_PROGRESS if raw is None else decode_progress(gid, self._key, raw)
         self._prefix = rows_prefix(gid, self._progress.install)
         self._membership_bytes = encode_membership(self._progress.membership)
-        self._staged: dict[int, Staging] = {}
-        self._flips = False  # whether a snapshot install is being flushed
+        self._staged: dict[int, StagedSnapshot] = {}
+        self._is_switching = False  # whether a snapshot install is being flushed
         self._garbage_from: bytes | None = rows_prefix(gid, 0)
         """The key at which garbage collection resumes, or None if there is no garbage."""
 
@@ -134,20 +134,20 @@ class ReplicaData:
 
     def heads(
         self, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
-    ) -> list[Head]:
+    ) -> list[RangeHead]:
         """Return the first rows of each range. See `raft/disk/range_heads.py`."""
         prefix = self._prefix
-        placed = [(prefix + lo, prefix + hi) for lo, hi in ranges]
-        return heads(self._disk, placed, rows_max, bytes_max, len(prefix) + skip)
+        prefixed = [(prefix + lo, prefix + hi) for lo, hi in ranges]
+        return heads(self._disk, prefixed, rows_max, bytes_max, len(prefix) + skip)
 
-    def overlay(self) -> LateOverlay:
+    def overlay(self) -> LazyOverlay:
         """Return a view for applying entries. Pass its `writes()` to `commit`."""
         return self._overlay(self)
 
     # Writing
 
     def commit(
-        self, rows: Sequence[LateWrite], applied: EntryId, membership: Membership | None
+        self, rows: Sequence[LazyWrite], applied: EntryId, membership: Membership | None
     ) -> None:
         """Write the rows, applied index and membership in one atomic batch.
 
@@ -164,11 +164,13 @@ class ReplicaData:
         )
         if membership is not None:
             self._membership_bytes, members = encode_membership(membership), membership
-        self._progress = Progress(incarnation, install, install_next, applied, installed, members)
+        self._progress = ApplyProgress(
+            incarnation, install, install_next, applied, installed, members
+        )
         prefix = self._prefix
-        batch: list[LateWrite] = [(prefix + key, value) for key, value in rows]
-        batch.append(self._record())
-        self._disk.write(cast(list[Write], batch))  # only a `TakesLateRows` disk gets lazy rows
+        batch: list[LazyWrite] = [(prefix + key, value) for key, value in rows]
+        batch.append(self._progress_write())
+        self._disk.write(cast(list[Write], batch))  # only a `SupportsLazyRows` disk gets lazy rows
 
     async def flush(self) -> Index:
         """Make the applied state durable and return its index as of the start of the flush."""
@@ -176,20 +178,21 @@ class ReplicaData:
         await self._disk.flush()
         return index
 
-    def adopt(self, incarnation: int, membership: Membership) -> None:
+    def bind_incarnation(self, incarnation: int, membership: Membership) -> None:
         """Bind the state to a replica incarnation. Start empty if it belonged to another one.
 
         Args:
             membership: The membership when the replica was created.
         """
-        if self._born and self._progress.incarnation == incarnation:
+        if self._is_initialized and self._progress.incarnation == incarnation:
             return
-        old, self._born = self._progress, True  # another incarnation's rows become garbage
-        self._progress = Progress(
+        old = self._progress  # another incarnation's rows become garbage
+        self._is_initialized = True
+        self._progress = ApplyProgress(
             incarnation, old.install_next, old.install_next + 1, ZERO, ZERO, membership
         )
-        self._switched()
-        self._disk.write([self._record()])
+        self._on_switched()
+        self._disk.write([self._progress_write()])
 
     # Snapshots
 
@@ -197,14 +200,15 @@ class ReplicaData:
         """Return a snapshot of the current state. Close it after use, as it holds disk space."""
         return Capture(self.gid, self._disk.snapshot(), self._progress)
 
-    def stage(self, meta: SnapshotMeta) -> Staging:
+    def stage(self, meta: SnapshotMeta) -> StagedSnapshot:
         """Start receiving a snapshot under a new install number, next to the live rows."""
         number = self._progress.install_next
         self._progress = self._progress._replace(install_next=number + 1)
         # Write this first, so that any staged row that survives a crash has its number reserved.
-        self._disk.write([self._record()])
-        staging = self._staged[number] = Staging(
-            meta, number, rows_prefix(self.gid, number), self._disk, self._flip, self._abort
+        self._disk.write([self._progress_write()])
+        prefix = rows_prefix(self.gid, number)
+        staging = self._staged[number] = StagedSnapshot(
+            meta, number, prefix, self._disk, self._switch_to, self._abort_staging
         )
         return staging
 
@@ -217,7 +221,7 @@ class ReplicaData:
         if self._garbage_from is None:
             return False
         alive = sorted([self._progress.install, *self._staged])
-        for lo, hi in _gaps(self.gid, alive):
+        for lo, hi in _garbage_ranges(self.gid, alive):
             lo = max(lo, self._garbage_from)
             if lo >= hi:
                 continue
@@ -234,38 +238,38 @@ class ReplicaData:
         self._garbage_from = None
         return False
 
-    async def _flip(self, staging: Staging) -> None:
+    async def _switch_to(self, staging: StagedSnapshot) -> None:
         meta = staging.meta
         assert meta.last.index > self.applied.index, f"{meta.last} is older than {self.applied}"
-        flipped = self._progress._replace(
+        switched = self._progress._replace(
             install=staging.number,
             applied=meta.last,
             installed=meta.last,
             membership=meta.membership,
         )
-        self._flips = True  # writing the in-memory record now would undo the switch
-        self._disk.write([self._record_of(flipped, encode_membership(meta.membership))])
+        self._is_switching = True  # writing the in-memory record now would undo the switch
+        self._disk.write([self._encode_progress(switched, encode_membership(meta.membership))])
         await self._disk.flush()
         # Readers see the new rows from here on. The caller resumes in the same event loop callback,
         # so it can reload its in-memory state before any reader runs.
         del self._staged[staging.number]
-        self._progress, self._flips = flipped, False
-        self._switched()
+        self._progress, self._is_switching = switched, False
+        self._on_switched()
 
-    def _abort(self, staging: Staging) -> None:
+    def _abort_staging(self, staging: StagedSnapshot) -> None:
         if self._staged.pop(staging.number, None) is not None:
             self._garbage_from = rows_prefix(self.gid, 0)
 
-    def _switched(self) -> None:
+    def _on_switched(self) -> None:
         self._prefix = rows_prefix(self.gid, self._progress.install)
         self._membership_bytes = encode_membership(self._progress.membership)
         self._garbage_from = rows_prefix(self.gid, 0)
 
-    def _record(self) -> Write:
-        assert not self._flips, "cannot apply or stage during a snapshot install"
-        return self._record_of(self._progress, self._membership_bytes)
+    def _progress_write(self) -> Write:
+        assert not self._is_switching, "cannot apply or stage during a snapshot install"
+        return self._encode_progress(self._progress, self._membership_bytes)
 
-    def _record_of(self, progress: Progress, membership: bytes) -> Write:
+    def _encode_progress(self, progress: ApplyProgress, membership: bytes) -> Write:
         incarnation, install, install_next, applied, installed, _ = progress
         head = PROGRESS_HEAD.pack(FORMAT, incarnation, install, install_next, *applied, *installed)
         return self._key, seal(self._key, head + membership)
@@ -284,7 +288,7 @@ async def reconcile(log_store: LogStore, data: ReplicaData, gid: GroupId) -> Non
         DataUnusable: The log or the state has lost data that the other depends on.
     """
     record, start, last = log_store.record(gid), log_store.start(gid), log_store.last(gid)
-    data.adopt(record.incarnation, start.membership)
+    data.bind_incarnation(record.incarnation, start.membership)
     applied = data.applied
     if applied.index < start.last.index:
         raise DataUnusable(
@@ -295,7 +299,7 @@ async def reconcile(log_store: LogStore, data: ReplicaData, gid: GroupId) -> Non
     if applied.index <= last.index and log_store.term_at(gid, applied.index) == applied.term:
         return
     if data.installed != applied:
-        raise damaged(
+        raise corruption_error(
             f"log database, group {gid}",
             f"entry {applied.index} of term {applied.term} was applied but is not in the log, "
             f"which ends at index {last.index} of term {last.term}",
@@ -307,28 +311,29 @@ class OrphanSweep:
     """Incrementally deletes the data of groups that no longer have a replica on this node.
 
     A group's progress record is deleted with its last rows, never earlier. While the record exists,
-    a new replica of the group can tell that the old rows are not its own (`ReplicaData.adopt`).
+    a new replica of the group can tell that the old rows are not its own
+    (`ReplicaData.bind_incarnation`).
     """
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
         # The key up to which each group's rows are deleted, so the next batch skips their
         # tombstones.
-        self._at: dict[GroupId, bytes] = {}
+        self._cursors: dict[GroupId, bytes] = {}
 
-    def slice(self, held: Collection[GroupId], rows_max: int) -> bool:
-        """Delete up to `rows_max` rows, or 4 MiB, of one group that is not in `held`.
+    def delete_batch(self, hosted: Collection[GroupId], rows_max: int) -> bool:
+        """Delete up to `rows_max` rows, or 4 MiB, of one group that is not in `hosted`.
 
         Returns:
             Whether more garbage may remain.
         """
         for key, _ in self._disk.range(PROGRESS, bytes([PROGRESS[0] + 1])):
             gid = group_of(key)
-            if gid in held:
-                self._at.pop(gid, None)
+            if gid in hosted:
+                self._cursors.pop(gid, None)
                 continue
             keys, size = [], 0
-            lo, hi = self._at.get(gid, rows_prefix(gid, 0)), rows_prefix(GroupId(gid + 1), 0)
+            lo, hi = self._cursors.get(gid, rows_prefix(gid, 0)), rows_prefix(GroupId(gid + 1), 0)
             for row, value in islice(self._disk.range(lo, hi), rows_max):
                 keys.append(row)
                 size += len(value)
@@ -338,15 +343,15 @@ class OrphanSweep:
                 if len(keys) < rows_max:
                     keys.append(key)
             if keys[-1] == key:
-                self._at.pop(gid, None)
+                self._cursors.pop(gid, None)
             else:
-                self._at[gid] = keys[-1]
+                self._cursors[gid] = keys[-1]
             self._disk.write([(row, None) for row in keys])
             return True
         return False
 
 
-def _gaps(gid: GroupId, alive: Sequence[int]) -> Iterator[tuple[bytes, bytes]]:
+def _garbage_ranges(gid: GroupId, alive: Sequence[int]) -> Iterator[tuple[bytes, bytes]]:
     """Yield the group's key ranges outside the install numbers in `alive`, which is sorted."""
     lo = 0
     for number in alive:

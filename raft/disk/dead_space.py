@@ -82,17 +82,17 @@ def segments(tables: Sequence[Table], size: Size) -> Iterator[tuple[bytes, bytes
         return
     end = max(max(table.first, table.last) for table in tables) + b"\0"
     for lo, hi in pairwise([*sorted({table.first for table in tables}), end]):
-        held = size(lo, hi)
-        while held > 2 * SEGMENT_BYTES and lo < (cut := _key_after(lo, hi, size)) < hi:
+        disk_bytes = size(lo, hi)
+        while disk_bytes > 2 * SEGMENT_BYTES and lo < (cut := _find_cut_key(lo, hi, size)) < hi:
             first = size(lo, cut)
             if not first:
                 break
             yield lo, cut, first
-            lo, held = cut, held - first
-        yield lo, hi, held
+            lo, disk_bytes = cut, disk_bytes - first
+        yield lo, hi, disk_bytes
 
 
-def _key_after(lo: bytes, hi: bytes, size: Size) -> bytes:
+def _find_cut_key(lo: bytes, hi: bytes, size: Size) -> bytes:
     """Bisect for the key that is `SEGMENT_BYTES` after `lo` on disk.
 
     Cutting at round keys would be cheaper, but then every sample would start where a shard starts,
@@ -139,9 +139,13 @@ def _compressed_bytes(block: bytearray) -> int:
 
 
 def dead_bytes(
-    lo: bytes, held: int, rows: Iterable[Row], size: Size, stored: Callable[[Sequence[Row]], int]
+    lo: bytes,
+    disk_bytes: int,
+    rows: Iterable[Row],
+    size: Size,
+    stored: Callable[[Sequence[Row]], int],
 ) -> int:
-    """Estimate the dead space of a segment that starts at `lo` and occupies `held` bytes.
+    """Estimate the dead space of a segment that starts at `lo` and occupies `disk_bytes` bytes.
 
     Args:
         rows: The segment's live rows. Only a sample is consumed.
@@ -152,10 +156,10 @@ def dead_bytes(
     for key, value in rows:
         if len(sample) >= SAMPLE_ROWS or sampled >= SAMPLE_BYTES:
             covered = size(lo, key)
-            return held * max(0, covered - stored(sample)) // max(1, covered)
+            return disk_bytes * max(0, covered - stored(sample)) // max(1, covered)
         sample.append((key, value))
         sampled += len(value)
-    return max(0, held - stored(sample))
+    return max(0, disk_bytes - stored(sample))
 
 
 def join_pieces(parts: Iterable[Piece]) -> list[Piece]:

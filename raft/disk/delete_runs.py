@@ -9,7 +9,7 @@ with client deletes, so runs are tracked separately by key prefix.
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from raft.ports import LateWrite
+from raft.ports import LazyWrite
 
 RUN_ROWS_MIN: Final = 20_000
 """A run with this many deletes is *long*, which means that its key range is worth compacting."""
@@ -24,7 +24,7 @@ RUN_PREFIX_BYTES: Final = 20
 """Length of the prefix that the keys of a run share. With a shorter one, a run could span too many
 live rows.
 """
-RUN_PAUSE_SECONDS: Final = 5.0
+RUN_IDLE_SECONDS: Final = 5.0
 """A run ends after this long without a delete."""
 RUNS_MAX: Final = 64
 """Maximum number of tracked runs. Starting another ends the least recently extended one."""
@@ -41,15 +41,15 @@ class DeleteRun:
         self._size = size
         self.lo = self.hi = b""
         self.rows = 0
-        self.whole = True  # whether all rows in the range are believed to be deleted
-        self.last = 0.0  # when the last delete was added
+        self.is_contiguous = True  # whether all rows in the range are believed to be deleted
+        self.last_delete_at = 0.0  # when the last delete was added
 
     def add(self, key: bytes) -> KeyRange | None:
         """Record a delete. If that ends a long run, return the run's range."""
         ended = None
         if not 0 < self.rows < RUN_ROWS_MAX or key <= self.hi:
             ended = self.end()
-            self.lo, self.whole = key, True
+            self.lo, self.is_contiguous = key, True
         self.hi = key
         self.rows += 1
         return ended
@@ -64,7 +64,7 @@ class DeleteRun:
     @property
     def bytes(self) -> int:
         """The size of the deleted rows in the range, or 0 if it may also contain live rows."""
-        return self._size(self.lo, self.hi + b"\0") if self.whole else 0
+        return self._size(self.lo, self.hi + b"\0") if self.is_contiguous else 0
 
 
 class DeleteRuns:
@@ -77,13 +77,13 @@ class DeleteRuns:
     def __len__(self) -> int:
         return len(self._runs)
 
-    def take(self, batch: Sequence[LateWrite], now: float) -> list[KeyRange]:
+    def record(self, batch: Sequence[LazyWrite], now: float) -> list[KeyRange]:
         """Record a batch's deletes and return the ranges of any long runs that end as a result.
 
         A cleanup deletes every row in its range and writes at most a progress record. Clients
         delete individual rows, which may have many live rows between them.
         """
-        whole = is_clean_up(batch)
+        contiguous = is_cleanup_batch(batch)
         ended: list[KeyRange | None] = []
         prefix, run = b"", None
         for key, value in batch:
@@ -97,21 +97,21 @@ class DeleteRuns:
                         ended.append(self._runs.pop(next(iter(self._runs))).end())
                     run = DeleteRun(self._size)
                 self._runs[prefix] = run
-                run.last = now
+                run.last_delete_at = now
             ended.append(run.add(key))
-            run.whole = run.whole and whole
+            run.is_contiguous = run.is_contiguous and contiguous
         if run is not None and run.bytes >= RUN_BYTES_MAX:
             ended.append(run.end())
         return [each for each in ended if each is not None]
 
-    def pause(self, now: float) -> list[KeyRange]:
+    def end_idle(self, now: float) -> list[KeyRange]:
         """End the idle runs and return the ranges of the long ones."""
-        over = [p for p, run in self._runs.items() if run.last + RUN_PAUSE_SECONDS <= now]
-        ended = [self._runs.pop(prefix).end() for prefix in over]
+        idle = [p for p, run in self._runs.items() if run.last_delete_at + RUN_IDLE_SECONDS <= now]
+        ended = [self._runs.pop(prefix).end() for prefix in idle]
         return [each for each in ended if each is not None]
 
 
-def is_clean_up(batch: Sequence[LateWrite]) -> bool:
+def is_cleanup_batch(batch: Sequence[LazyWrite]) -> bool:
     """Return whether a batch contains deletes and at most one put."""
     written = 0
     for _, value in batch:

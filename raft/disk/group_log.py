@@ -12,10 +12,10 @@ from raft.disk.records import (
     START,
     TAIL,
     TOMBSTONE,
+    LogStart,
+    LogTail,
     ReplicaRecord,
-    Start,
-    Tail,
-    damaged,
+    corruption_error,
     decode_hard_state,
     decode_number,
     decode_replica,
@@ -36,12 +36,12 @@ class GroupLog:
     """The in-memory state of one replica's log, including changes that are not yet durable."""
 
     __slots__ = (
-        "before", "hard_state", "loaded", "pending", "record", "start", "swept", "tail", "ticket",
-        "totals", "unswept",
+        "base_total", "hard_state", "loaded", "pending", "record", "start", "swept", "tail",
+        "ticket", "totals", "unswept",
     )  # fmt: skip
 
     def __init__(
-        self, record: ReplicaRecord, hard_state: HardState, start: Start, tail: Tail
+        self, record: ReplicaRecord, hard_state: HardState, start: LogStart, tail: LogTail
     ) -> None:
         self.record = record
         self.hard_state = hard_state
@@ -53,7 +53,7 @@ class GroupLog:
         """Entries that are still being written and may not be on disk, with their chain values."""
         self.totals = array("Q")
         """The cumulative size in bytes at each entry of the log."""
-        self.before = 0
+        self.base_total = 0
         """The cumulative size at the start of the log. Compaction does not reset the sums."""
         self.ticket = 0
         """The ticket of the promise that records the latest durable term and vote."""
@@ -63,25 +63,25 @@ class GroupLog:
     def first(self) -> Index:
         return Index(self.start.meta.last.index + 1)
 
-    def count(self, entries: Sequence[Entry]) -> None:
-        total = self.totals[-1] if self.totals else self.before
+    def add_sizes(self, entries: Sequence[Entry]) -> None:
+        total = self.totals[-1] if self.totals else self.base_total
         for entry in entries:
             total += ENTRY_HEAD_BYTES + len(entry[3])
             self.totals.append(total)
 
-    def drop_front(self, start: Start) -> None:
+    def drop_front(self, start: LogStart) -> None:
         """Move the start of the log to `start`, which must be within the log or at its end."""
         dropped = start.meta.last.index - self.start.meta.last.index
         if dropped:
-            self.before = self.totals[dropped - 1]
+            self.base_total = self.totals[dropped - 1]
             del self.totals[:dropped]
         self.start = start
         self.unswept = self.first
 
-    def drop_all(self, start: Start) -> None:
+    def drop_all(self, start: LogStart) -> None:
         self.unswept = Index(min(self.tail.last.index, start.meta.last.index) + 1)
-        self.start, self.tail = start, Tail(start.meta.last, start.chain)
-        self.totals, self.before = array("Q"), 0
+        self.start, self.tail = start, LogTail(start.meta.last, start.chain)
+        self.totals, self.base_total = array("Q"), 0
         self.pending.clear()
         self.loaded = True
 
@@ -105,7 +105,7 @@ def read_groups(disk: Disk) -> dict[GroupId, GroupLog]:
             decode_tail(gid, disk.get(group_key(TAIL, gid))),
         )
         if group.tail.last.index < group.start.meta.last.index:
-            raise damaged(f"log database, group {gid}", "the log ends before it starts")
+            raise corruption_error(f"log database, group {gid}", "the log ends before it starts")
         for row, _ in disk.range(group_key(ENTRY, gid), entry_key(gid, group.first)):
             group.swept = index_of(row)
             break
@@ -127,7 +127,7 @@ def read_dropped_ranges(disk: Disk) -> dict[GroupId, DroppedLogRange]:
     return tombstones
 
 
-def tombstone(disk: Disk, gid: GroupId) -> ReplicaId:
+def read_tombstone(disk: Disk, gid: GroupId) -> ReplicaId:
     key = group_key(TOMBSTONE, gid)
     raw = disk.get(key)
     if raw is None:

@@ -11,11 +11,11 @@ links, so each database can delete its own link independently.
 
 **Invariant: every reference that can be read points to a complete file.**
 
-- A file and its directory entry are synced before the reference is written to LevelDB (`settle`),
+- A file and its directory entry are synced before the reference is written to LevelDB (`sync`),
   because LevelDB may persist a row at any time.
 - A file is deleted only when no crash can restore its row, that is, once the delete is synced or
-  flushed (`ended`). Deletion also waits for readers that may have seen the row. A *view* is open
-  from the moment a reader takes its snapshot of LevelDB until it has read the last value.
+  flushed (`mark_durable`). Deletion also waits for readers that may have seen the row. A *view* is
+  open from the moment a reader takes its snapshot of LevelDB until it has read the last value.
 - A crash can leave unreferenced files. Each reference is written in the same batch as an *index
   row* that records the file and the key. At startup, the database uses the index to delete unneeded
   files and to detect missing ones.
@@ -39,13 +39,13 @@ from zlib import crc32
 
 from raft import file_checks
 from raft.disk.process import sync_directory
-from raft.disk.records import START_AGAIN
+from raft.disk.records import REJOIN_ADVICE
 from raft.errors import DataUnusable
 
 DIRECTORY: Final = "large"
-MARK: Final = b"\xf1shardkv large\xff\x01"
+REFERENCE_PREFIX: Final = b"\xf1shardkv large\xff\x01"
 """The prefix of a reference. A value with this prefix is stored in a file even if it is short."""
-INDEX: Final = b"\xff" * 33
+INDEX_PREFIX: Final = b"\xff" * 33
 """The key prefix of index rows. It sorts after every key that callers use."""
 DEAD_BYTES_MAX: Final = 64 * 1024 * 1024
 """Flush once obsolete files, which can be deleted only after a flush, reach this size."""
@@ -62,21 +62,21 @@ reference.
 END_BYTES: Final = 256
 """Maximum distance between the end of a linked value and the end of its file."""
 PROBE_BYTES: Final = 32
-LINK_SHARE: Final = 4 / 5
+LINK_FRACTION_MIN: Final = 4 / 5
 """Minimum fraction of a file that a value must occupy to be linked, because a link retains the
 whole file. A batch or a shard transfer chunk puts many values into one file.
 """
-LOOKS_MAX: Final = 4
+COMPARISONS_MAX: Final = 4
 """Maximum number of files compared in full when several start and end like the value."""
-PLACE_BYTES: Final = 28
+SIZE_PREFIX_BYTES: Final = 28
 """Length of the key prefix by which sizes are tracked. In the data database, it identifies one
 generation of a shard.
 """
 
-_PLACE: Final = Struct(">QQQI")  # file number, offset, length, CRC-32
+_LOCATION: Final = Struct(">QQQI")  # file number, offset, length, CRC-32
 _NUMBER: Final = Struct(">Q")
 _NAME: Final = re.compile("[0-9a-f]{16}")
-_HEAD_AT: Final = len(MARK) + _PLACE.size
+_HEAD_AT: Final = len(REFERENCE_PREFIX) + _LOCATION.size
 
 Put = Callable[[bytes, bytes], object]
 Delete = Callable[[bytes], object]
@@ -96,11 +96,11 @@ class Reference(NamedTuple):
     head: bytes = b""
 
     def encode(self) -> bytes:
-        return MARK + _PLACE.pack(*self[:4]) + self.head
+        return REFERENCE_PREFIX + _LOCATION.pack(*self[:4]) + self.head
 
 
 def decode_reference(raw: bytes) -> Reference:
-    number, begin, length, checksum = _PLACE.unpack_from(raw, len(MARK))
+    number, begin, length, checksum = _LOCATION.unpack_from(raw, len(REFERENCE_PREFIX))
     return Reference(number, begin, length, checksum, raw[_HEAD_AT:])
 
 
@@ -123,7 +123,7 @@ class RecentValueFiles:
     def __init__(self) -> None:
         self._files: deque[ValueFile] = deque(maxlen=1024)  # two threads use it, atomically
 
-    def note(self, written: ValueFile) -> None:
+    def add(self, written: ValueFile) -> None:
         """Record a file that has been synced."""
         self._files.append(written)
 
@@ -133,21 +133,21 @@ class RecentValueFiles:
         Returns:
             The offset of those bytes in the file, or None if no file matches or linking fails.
         """
-        length, looks = len(value) - HEAD_BYTES, 0
+        length, compared = len(value) - HEAD_BYTES, 0
         first, last = value[HEAD_BYTES : HEAD_BYTES + PROBE_BYTES], value[-PROBE_BYTES:]
         for file, size, end in reversed(tuple(self._files)):
             at = end.rfind(last)
             begin = size - len(end) + at + PROBE_BYTES - length
-            if at < 0 or begin < 0 or length < size * LINK_SHARE:
+            if at < 0 or begin < 0 or length < size * LINK_FRACTION_MIN:
                 continue
             with contextlib.suppress(OSError):  # the file was deleted
                 if _read(file, begin, len(first)) != first:
                     continue
-                looks += 1
+                compared += 1
                 found = _read(file, begin, length)
                 if len(found) == length and value.endswith(found):
-                    return begin if _link(file, to) else None
-            if looks == LOOKS_MAX:
+                    return begin if _try_link(file, to) else None
+            if compared == COMPARISONS_MAX:
                 break
         return None
 
@@ -160,7 +160,7 @@ class LargeValues:
         index: All index rows.
         source: Files that this database may link.
         sink: Records the files that this database writes.
-        least: The minimum size of a value that is stored in a file.
+        threshold: The minimum size of a value that is stored in a file.
     """
 
     def __init__(
@@ -170,54 +170,55 @@ class LargeValues:
         *,
         source: RecentValueFiles | None,
         sink: RecentValueFiles | None,
-        least: int,
+        threshold: int,
     ) -> None:
         self._directory = path / DIRECTORY
         self._source, self._sink = source, sink
-        self.least = least
-        self.held: dict[bytes, tuple[int, int]] = {}
+        self.threshold = threshold
+        self.files_by_key: dict[bytes, tuple[int, int]] = {}
         """The file number and value size for each key whose value is in a file."""
         self._sizes: dict[bytes, int] = {}  # total value size by key prefix
-        for row, said in index:
-            number, size = _NUMBER.unpack(row[len(INDEX) :])[0], _NUMBER.unpack_from(said)[0]
-            self._hold(said[_NUMBER.size :], number, size)
-        self._made = file_checks.is_dir(self._directory)
-        self.used = self._made
+        for row, record in index:
+            number = _NUMBER.unpack(row[len(INDEX_PREFIX) :])[0]
+            size = _NUMBER.unpack_from(record)[0]
+            self._track(record[_NUMBER.size :], number, size)
+        self._has_directory = file_checks.is_dir(self._directory)
+        self.used = self._has_directory
         """Whether LevelDB may contain references."""
         self._dead: list[int] = []  # files whose rows were overwritten or deleted
         self.dead_bytes = 0
         """The total size of the values in obsolete files."""
-        self._next = 1 + self._find({number for number, _ in self.held.values()})
-        self._open: list[tuple[int, ValueFile]] = []  # files waiting to be synced
-        self._unsettled = False  # whether the directory needs an fsync
-        self._ended: deque[int] = deque()  # obsolete files that no crash can make live again
+        self._next = 1 + self._scan_files({number for number, _ in self.files_by_key.values()})
+        self._unsynced: list[tuple[int, ValueFile]] = []  # files waiting to be synced
+        self._is_directory_dirty = False  # whether the directory needs an fsync
+        self._deletable: deque[int] = deque()  # obsolete files that no crash can make live again
         self._views: dict[int, None] = {}  # open views, oldest first
-        self._views_made = 0
+        self._last_view = 0
         self._waiting: deque[tuple[int, list[int]]] = deque()  # (last view opened, files to delete)
         self._loop: asyncio.AbstractEventLoop | None = None  # set once files are waiting
         self._removals: SimpleQueue[list[int] | None] = SimpleQueue()
         self._remover: Thread | None = None
-        self._removals_begun = self._removals_done = 0  # each is written by one thread
+        self._removals_started = self._removals_done = 0  # each is written by one thread
 
-    # Methods for the writer thread. A value is stored in a file if it has at least `least` bytes or
-    # starts with `MARK`.
+    # Methods for the writer thread. A value is stored in a file if it has at least `threshold`
+    # bytes or starts with `REFERENCE_PREFIX`.
 
     def put(self, key: bytes, value: bytes, put: Put, delete: Delete) -> int:
         """Write a value's file, and add its reference and index row to a batch.
 
-        The caller must call `settle` before writing the batch.
+        The caller must call `sync` before writing the batch.
 
         Returns:
             The number of bytes added to the batch.
         """
-        self.forget(key, delete)
-        if not self._made:
+        self.discard(key, delete)
+        if not self._has_directory:
             self._directory.mkdir(mode=0o700)
             sync_directory(self._directory.parent)
-            self._made = self.used = True
+            self._has_directory = self.used = True
         number = self._next
         self._next += 1
-        file = self._file(number)
+        file = self._file_path(number)
         begin = None
         if self._source is not None and len(value) > HEAD_BYTES:
             begin = self._source.link(value, file)
@@ -226,61 +227,61 @@ class LargeValues:
             self._write(file, value)
         else:
             head = value[:HEAD_BYTES]
-        self._unsettled = True
+        self._is_directory_dirty = True
         content = memoryview(value)[len(head) :]
         reference = Reference(number, begin, len(content), crc32(content), head).encode()
-        said = _NUMBER.pack(len(value)) + key
+        record = _NUMBER.pack(len(value)) + key
         put(key, reference)
-        put(INDEX + _NUMBER.pack(number), said)
-        self._hold(key, number, len(value))
-        return len(reference) + len(said) + len(INDEX)
+        put(INDEX_PREFIX + _NUMBER.pack(number), record)
+        self._track(key, number, len(value))
+        return len(reference) + len(record) + len(INDEX_PREFIX)
 
-    def forget(self, key: bytes, delete: Delete) -> None:
+    def discard(self, key: bytes, delete: Delete) -> None:
         """Delete the index row of a key's file, if any, when the key is overwritten or deleted."""
-        held = self.held.pop(key, None)
+        held = self.files_by_key.pop(key, None)
         if held is not None:
             number, size = held
-            delete(INDEX + _NUMBER.pack(number))
+            delete(INDEX_PREFIX + _NUMBER.pack(number))
             self._dead.append(number)
             self.dead_bytes += size
-            place = key[:PLACE_BYTES]
-            self._sizes[place] -= size
-            if not self._sizes[place]:
-                del self._sizes[place]
+            prefix = key[:SIZE_PREFIX_BYTES]
+            self._sizes[prefix] -= size
+            if not self._sizes[prefix]:
+                del self._sizes[prefix]
 
-    def settle(self) -> None:
+    def sync(self) -> None:
         """Sync the files and directory entries created since the last call."""
-        if self._unsettled:
-            self._sync()
+        if self._is_directory_dirty:
+            self._sync_files()
             sync_directory(self._directory)
-            self._unsettled = False
+            self._is_directory_dirty = False
 
-    def _sync(self) -> None:
-        while self._open:
-            handle, written = self._open.pop()
+    def _sync_files(self) -> None:
+        while self._unsynced:
+            handle, written = self._unsynced.pop()
             try:
                 os.fsync(handle)
             finally:
                 os.close(handle)
             if self._sink is not None:
-                self._sink.note(written)
+                self._sink.add(written)
 
-    def remove_left(self) -> None:
+    def remove_orphans(self) -> None:
         """Delete the files orphaned by a crash now, instead of after the first durable write.
 
         This is for a database whose WAL is not trusted, where each startup rewrites everything that
         was not flushed. A program that opens it only briefly would never flush, and would fill the
         disk.
         """
-        left, self._dead = self._dead, []
+        orphans, self._dead = self._dead, []
         self.dead_bytes = 0
-        if left:
-            self._remove(left)
+        if orphans:
+            self._queue_removal(orphans)
 
-    def ended(self) -> None:
+    def mark_durable(self) -> None:
         """Record that all overwrites and deletes so far are durable."""
         if self._dead:
-            self._ended.extend(self._dead)
+            self._deletable.extend(self._dead)
             self._dead.clear()
             self.dead_bytes = 0
 
@@ -292,10 +293,10 @@ class LargeValues:
         Raises:
             ValueDamaged: The file is missing or corrupt.
         """
-        if not value.startswith(MARK):
+        if not value.startswith(REFERENCE_PREFIX):
             return value
         number, begin, length, checksum, head = decode_reference(value)
-        file = self._file(number)
+        file = self._file_path(number)
         try:
             content = _read(file, begin, length)
         except OSError as error:
@@ -303,26 +304,26 @@ class LargeValues:
         if len(content) != length or crc32(content) != checksum:
             raise ValueDamaged(f"{file}: wrong length or checksum")
         if self._sink is not None:  # entries read from the log at startup will be applied again
-            self._sink.note(_written(file, content))
+            self._sink.add(_describe_file(file, content))
         return head + content if head else content
 
-    def rows(
+    def resolve_rows(
         self, rows: Iterator[tuple[bytes, bytes]], fail: Callable[[BaseException], NoReturn]
     ) -> Iterator[tuple[bytes, bytes]]:
         """Resolve references in `rows`, which must have been opened in this event loop callback."""
-        return _Rows(self, rows, fail) if self.used else rows
+        return _ResolvedRows(self, rows, fail) if self.used else rows
 
     def size(self, lo: bytes, hi: bytes) -> int:
         """Return the approximate size of the files in a key range."""
-        first = lo[:PLACE_BYTES]
+        first = lo[:SIZE_PREFIX_BYTES]
         sizes = self._sizes.copy()  # an atomic copy, because the writer thread modifies it
-        return sum(size for place, size in sizes.items() if first <= place < hi)
+        return sum(size for prefix, size in sizes.items() if first <= prefix < hi)
 
-    def view(self) -> int:
+    def open_view(self) -> int:
         """Open a view, which keeps the files of all current rows until it is closed."""
-        self._views_made += 1
-        self._views[self._views_made] = None
-        return self._views_made
+        self._last_view += 1
+        self._views[self._last_view] = None
+        return self._last_view
 
     def close_view(self, view: int) -> None:
         """Close a view.
@@ -335,23 +336,23 @@ class LargeValues:
             with contextlib.suppress(RuntimeError):  # loop closed: the next startup deletes them
                 self._loop.call_soon_threadsafe(self._remove_unneeded)
 
-    def remove(self) -> None:
-        """Delete the files released by `ended` as soon as no view needs them."""
-        if self._ended:
-            files = [self._ended.popleft() for _ in range(len(self._ended))]
+    def remove_obsolete(self) -> None:
+        """Delete the files released by `mark_durable` as soon as no view needs them."""
+        if self._deletable:
+            files = [self._deletable.popleft() for _ in range(len(self._deletable))]
             self._loop = asyncio.get_running_loop()
-            self._waiting.append((self._views_made, files))  # first, for `close_view` to see
+            self._waiting.append((self._last_view, files))  # first, for `close_view` to see
             self._remove_unneeded()
 
     @property
     def is_removing(self) -> bool:
         """Whether the background thread still has files to delete."""
-        return self._removals_done < self._removals_begun
+        return self._removals_done < self._removals_started
 
     def _remove_unneeded(self) -> None:
-        oldest = next(iter(tuple(self._views)), self._views_made + 1)
+        oldest = next(iter(tuple(self._views)), self._last_view + 1)
         while self._waiting and self._waiting[0][0] < oldest:
-            self._remove(self._waiting.popleft()[1])
+            self._queue_removal(self._waiting.popleft()[1])
 
     def close(self) -> None:
         """Wait for pending file deletions.
@@ -363,67 +364,67 @@ class LargeValues:
         if self._remover is not None:
             self._removals.put(None)
             self._remover.join()
-        while self._open:  # left over from a failed write
-            os.close(self._open.pop()[0])
+        while self._unsynced:  # left over from a failed write
+            os.close(self._unsynced.pop()[0])
 
     # Internals
 
-    def _remove(self, files: list[int]) -> None:
+    def _queue_removal(self, files: list[int]) -> None:
         if self._remover is None:
             name = f"leveldb-{self._directory.parent.name}-large"
-            self._remover = Thread(target=self._unlink, name=name, daemon=True)
+            self._remover = Thread(target=self._run_remover, name=name, daemon=True)
             self._remover.start()
-        self._removals_begun += 1
+        self._removals_started += 1
         self._removals.put(files)
 
-    def _unlink(self) -> None:
+    def _run_remover(self) -> None:
         while (files := self._removals.get()) is not None:
             for number in files:
                 with contextlib.suppress(OSError):  # the next startup retries
-                    self._file(number).unlink()
+                    self._file_path(number).unlink()
             self._removals_done += 1
 
-    def _hold(self, key: bytes, number: int, size: int) -> None:
-        self.held[key] = number, size
-        place = key[:PLACE_BYTES]
-        self._sizes[place] = self._sizes.get(place, 0) + size
+    def _track(self, key: bytes, number: int, size: int) -> None:
+        self.files_by_key[key] = number, size
+        prefix = key[:SIZE_PREFIX_BYTES]
+        self._sizes[prefix] = self._sizes.get(prefix, 0) + size
 
-    def _file(self, number: int) -> Path:
+    def _file_path(self, number: int) -> Path:
         return self._directory / f"{number:016x}"
 
     def _write(self, file: Path, value: bytes) -> None:
-        if len(self._open) >= OPEN_MAX:
-            self._sync()
+        if len(self._unsynced) >= OPEN_MAX:
+            self._sync_files()
         handle = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        self._open.append((handle, _written(file, value)))
+        self._unsynced.append((handle, _describe_file(file, value)))
         left = memoryview(value)
         while left:
             left = left[os.write(handle, left) :]
 
-    def _find(self, needed: set[int]) -> int:
+    def _scan_files(self, needed: set[int]) -> int:
         """Compare the files on disk with the index, and return the highest file number.
 
-        Orphaned files are deleted only after the first durable write, or by `remove_left`. Until
+        Orphaned files are deleted only after the first durable write, or by `remove_orphans`. Until
         then, it may still turn out that LevelDB has lost rows, and an operator can restore its
         files.
 
         Raises:
             DataUnusable: A referenced file is missing.
         """
-        files = self._directory.iterdir() if self._made else ()
+        files = self._directory.iterdir() if self._has_directory else ()
         found = {int(file.name, 16) for file in files if _NAME.fullmatch(file.name)}
         self._dead += sorted(found - needed)
         self.dead_bytes = len(self._dead)  # a lower bound
         if gone := needed - found:
             raise DataUnusable(
-                f"{self._file(min(gone))}: large-value file is missing, along with "
+                f"{self._file_path(min(gone))}: large-value file is missing, along with "
                 f"{len(gone) - 1} others. Restore the files if you have them. Otherwise: "
-                f"{START_AGAIN}"
+                f"{REJOIN_ADVICE}"
             )
         return max(found, default=0)
 
 
-class _Rows:
+class _ResolvedRows:
     """An iterator that resolves references and holds a view for as long as it exists."""
 
     def __init__(
@@ -433,9 +434,9 @@ class _Rows:
         fail: Callable[[BaseException], NoReturn],
     ) -> None:
         self._large, self._rows, self._fail = large, rows, fail
-        self._view = large.view()
+        self._view = large.open_view()
 
-    def __iter__(self) -> "_Rows":
+    def __iter__(self) -> "_ResolvedRows":
         return self
 
     def __next__(self) -> tuple[bytes, bytes]:
@@ -449,11 +450,11 @@ class _Rows:
         self._large.close_view(self._view)
 
 
-def _written(file: Path, value: bytes) -> ValueFile:
+def _describe_file(file: Path, value: bytes) -> ValueFile:
     return ValueFile(file, len(value), value[-END_BYTES:])
 
 
-def _link(file: Path, to: Path) -> bool:
+def _try_link(file: Path, to: Path) -> bool:
     """Create a hard link. Return False if that fails, as across disks or at the link limit."""
     try:
         os.link(file, to)

@@ -44,54 +44,54 @@ from typing import Final, NoReturn
 import plyvel
 
 from raft import file_checks
-from raft.disk.delete_runs import is_clean_up
+from raft.disk.delete_runs import is_cleanup_batch
 from raft.disk.large_values import (
     DEAD_BYTES_MAX,
     DEAD_SECONDS,
-    MARK,
+    REFERENCE_PREFIX,
     LargeValues,
     RecentValueFiles,
     ValueDamaged,
 )
 from raft.disk.leveldb_files import (
-    NOTES,
-    OWNER,
+    INFO_LOG,
+    LOCK_FILE,
     allow_info_log_rotation,
-    is_data,
-    lock,
+    is_database_file,
+    lock_file,
     rotate_info_log,
-    set_logs_aside,
-    without_torn_end,
+    set_wal_aside,
+    truncate_torn_tail,
 )
 from raft.disk.leveldb_options import DATA_OPTIONS, LOG_OPTIONS, MIB, LevelDBOptions
 from raft.disk.leveldb_reclaim import Reclaimer
 from raft.disk.leveldb_rows import (
-    BEYOND,
+    KEYSPACE_END,
     LevelDBSnapshot,
-    head_of,
     index_rows,
+    read_head,
     rows_between,
     rows_from,
 )
 from raft.disk.leveldb_space import DatabaseParts, DatabaseSpace
-from raft.disk.preallocation import RECORD_BYTES, WalPreallocator, newest_log
+from raft.disk.preallocation import RECORD_BYTES, WalPreallocator, newest_wal
 from raft.disk.process import (
     OnFailure,
     abort_process,
     error_text,
-    failure,
     lower_thread_priority,
     open_files_hint,
     release_lock,
     sync_directory,
+    to_storage_error,
 )
-from raft.disk.range_heads import Head, Range, first_rows
-from raft.disk.records import START_AGAIN
-from raft.disk.worker import Worker, settle
-from raft.disk.write_buffer import MISSING, Batch, WriteBuffer, merged
+from raft.disk.range_heads import Range, RangeHead, first_rows
+from raft.disk.records import REJOIN_ADVICE
+from raft.disk.worker import Worker, resolve_future
+from raft.disk.write_buffer import MISSING, Batch, WriteBuffer, merge_writes
 from raft.errors import DataUnusable, StorageFailed
 from raft.histogram import Histogram
-from raft.ports import LateWrite, Write
+from raft.ports import LazyWrite, Write
 
 __all__ = ["DATA_OPTIONS", "LOG_OPTIONS", "LevelDB", "LevelDBOptions"]
 
@@ -99,7 +99,7 @@ RUN_BATCH_MIN: Final = 100
 """A batch is scanned for runs of deletes if it is a cleanup or has at least this many rows."""
 BUFFER_BYTES_MAX: Final = 8 * MIB
 """Buffered writes are submitted to LevelDB when they reach this size."""
-BUFFER_BEHIND_MAX: Final = 4 * BUFFER_BYTES_MAX
+QUEUED_BYTES_MAX: Final = 4 * BUFFER_BYTES_MAX
 """Backpressure starts when this many bytes are queued for LevelDB, and ends at half as many."""
 RANGE_ROWS: Final = 16
 """A range scan has to check every buffered row. If there are more than this, the buffer is
@@ -116,7 +116,7 @@ SLOW_MISS_SECONDS: Final = 0.0002
 """An iterator that takes longer than this to find that a key is missing has probably skipped
 tombstones.
 """
-MISS_SHARE: Final = 0.001
+MISS_FRACTION_MAX: Final = 0.001
 """After a slow miss, `DB.get` is used long enough to keep slow misses below this fraction of the
 time.
 """
@@ -138,13 +138,13 @@ class LevelDB:
     database must use only `sync` or only `write`, because the order between the two is undefined.
     """
 
-    takes_late_rows = True  # `WriteBuffer` encodes them on demand
+    supports_lazy_rows = True  # `WriteBuffer` encodes them on demand
 
     def __init__(
         self,
         path: Path,
         options: LevelDBOptions,
-        owner: int,
+        lock_fd: int,
         on_failure: OnFailure,
         create: bool,
         source: RecentValueFiles | None = None,
@@ -152,7 +152,7 @@ class LevelDB:
     ) -> None:
         """Use `open` or `create`, which check the directory and lock it first."""
         self.path = path
-        self._owner = owner
+        self._lock_fd = lock_fd
         self._on_failure = on_failure
         self._failed: BaseException | None = None
         self._db = plyvel.DB(
@@ -170,13 +170,13 @@ class LevelDB:
         )
         try:
             sync_directory(path)  # LevelDB does not do this after renaming CURRENT
-            allow_info_log_rotation(path / NOTES)
+            allow_info_log_rotation(path / INFO_LOG)
             self._large = LargeValues(
                 path,
                 index_rows(self._db, path),
                 source=source,
                 sink=sink,
-                least=maxsize if options.compression else options.large_bytes,
+                threshold=maxsize if options.compression else options.large_bytes,
             )
         except BaseException:
             self._db.close()  # a retained exception would keep this object and LevelDB's lock alive
@@ -185,31 +185,31 @@ class LevelDB:
         self._reader_timer: asyncio.TimerHandle | None = None
         self._reader_from = inf if options.bloom_filter_bits else 0.0
         """Until this time, point reads use `DB.get`. Iterators do not use Bloom filters."""
-        self._counted_from = self._busy_at = perf_counter()  # see `_count_rows`
-        self._counted = 0
+        self._window_start = self._busy_at = perf_counter()  # see `_count_rows`
+        self._window_rows = 0
         self._worker = Worker(f"leveldb-{path.name}")
-        self._room = WalPreallocator(path)
+        self._preallocator = WalPreallocator(path)
         self._buffer = WriteBuffer()
-        self._yields = False
-        self._behind = 0  # bytes queued for the writer thread
+        self._priority_lowered = False
+        self._queued_bytes = 0  # bytes queued for the writer thread
         self.backpressure: asyncio.Future[None] | None = None
-        self._reclaimer = Reclaimer(path, self._db, self._worker, self._hand_over, self._job)
+        self._reclaimer = Reclaimer(path, self._db, self._worker, self._submit_buffer, self._guard)
         self.space: Final = self._make_space(options)
         """Measures and frees the space of deleted rows."""
-        self._gathered: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
-        self._under_way: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
+        self._queued_syncs: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
+        self._in_flight: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
         self._scheduled = False
         self._flush: asyncio.Future[None] | None = None  # the running flush
         self._flush_next: asyncio.Future[None] | None = None  # the flush that follows it
         self._idle: asyncio.Future[None] | None = None  # `close` waits for it
         self._dead_timer: asyncio.TimerHandle | None = None
-        self.when_large: Callable[[], object] | None = None
+        self.on_large_value: Callable[[], object] | None = None
         """Called once, when a batch from `write` is first stored while large-value files exist."""
         self.syncs: Final = Histogram()
         """The latency of synced batches."""
-        self.reads_of_memory = 0
+        self.buffer_reads = 0
         """The number of point reads served from the write buffer."""
-        self.reads_of_tables = 0
+        self.table_reads = 0
         """The number of point reads that went to LevelDB."""
 
     def _make_space(self, options: LevelDBOptions) -> DatabaseSpace:
@@ -221,9 +221,9 @@ class LevelDB:
                 self._large,
                 self._worker,
                 self._reclaimer,
-                guarded=self._job,
-                buffered=lambda: self._buffer.bytes + self._behind,
-                hand_over=self._hand_over,
+                guarded=self._guard,
+                buffered=lambda: self._buffer.bytes + self._queued_bytes,
+                submit_buffer=self._submit_buffer,
                 close_reader=self._close_reader,
                 flush=self.flush,
             )
@@ -248,15 +248,15 @@ class LevelDB:
         try:
             path.mkdir(parents=True, exist_ok=True)
             sync_directory(path.parent)
-            held = [file.name for file in sorted(path.iterdir()) if is_data(file)]
+            existing = [file.name for file in sorted(path.iterdir()) if is_database_file(file)]
         except OSError as error:
             raise DataUnusable(f"{path}: cannot be created: {error_text(error)}") from error
-        if held:
+        if existing:
             raise DataUnusable(
-                f"{path}: already contains a database ({held[0]}); nothing was changed. Choose "
+                f"{path}: already contains a database ({existing[0]}); nothing was changed. Choose "
                 "an empty directory."
             )
-        return cls._locked(path, options, on_failure, create=True)
+        return cls._lock_and_open(path, options, on_failure, create=True)
 
     @classmethod
     def open(
@@ -291,14 +291,14 @@ class LevelDB:
             raise DataUnusable(
                 f"{path / 'CURRENT'}: file is missing, so the directory is not a database or "
                 "is damaged. If the node was never initialized, do that first. Otherwise: "
-                f"{START_AGAIN}"
+                f"{REJOIN_ADVICE}"
             )
-        return cls._locked(
+        return cls._lock_and_open(
             path, options, on_failure, create=False, trust_log=trust_log, written=written
         )
 
     @classmethod
-    def _locked(
+    def _lock_and_open(
         cls,
         path: Path,
         options: LevelDBOptions,
@@ -308,32 +308,32 @@ class LevelDB:
         trust_log: bool = True,
         written: RecentValueFiles | None = None,
     ) -> "LevelDB":
-        owner = lock(path / OWNER)
+        lock_fd = lock_file(path / LOCK_FILE)
         source, sink = (None, written) if trust_log else (written, None)
         try:
             if not trust_log:
-                set_logs_aside(path)
-                opened = cls(path, options, owner, on_failure, create, source, sink)
-                opened._large.remove_left()
+                set_wal_aside(path)
+                opened = cls(path, options, lock_fd, on_failure, create, source, sink)
+                opened._large.remove_orphans()
                 return opened
             try:
-                return cls(path, options, owner, on_failure, create, source, sink)
+                return cls(path, options, lock_fd, on_failure, create, source, sink)
             except plyvel.CorruptionError as damage:
                 if create:
                     raise
-                with without_torn_end(path, damage):
-                    return cls(path, options, owner, on_failure, create, source, sink)
+                with truncate_torn_tail(path, damage):
+                    return cls(path, options, lock_fd, on_failure, create, source, sink)
         except (plyvel.Error, OSError) as error:
-            release_lock(owner)
+            release_lock(lock_fd)
             reason = open_files_hint(error) or (
                 "Check free space and write permissions. If files are damaged or missing: "
-                f"{START_AGAIN}"
+                f"{REJOIN_ADVICE}"
             )
             raise DataUnusable(
                 f"{path}: LevelDB cannot open the database: {error_text(error)}. {reason}"
             ) from error
         except BaseException:
-            release_lock(owner)
+            release_lock(lock_fd)
             raise
 
     @property
@@ -346,36 +346,36 @@ class LevelDB:
     def get(self, key: bytes) -> bytes | None:
         value: bytes | None = self._buffer.get(key)
         if value is not MISSING:
-            self.reads_of_memory += 1
+            self.buffer_reads += 1
             return value
-        self.reads_of_tables += 1
-        begun = perf_counter()
+        self.table_reads += 1
+        started = perf_counter()
         try:
-            if begun < self._reader_from or begun > self._busy_at + QUIET_SECONDS:
+            if started < self._reader_from or started > self._busy_at + QUIET_SECONDS:
                 self._close_reader()  # it would keep compacted tables on disk
-                held: bytes | None = self._db.get(key, None, verify_checksums=True)
-                return held if held is None else self._large.read(held)
+                stored: bytes | None = self._db.get(key, None, verify_checksums=True)
+                return stored if stored is None else self._large.read(stored)
             rows = self._reader or self._open_reader()
             rows.seek(key)
             if rows.valid() and rows.key() == key:
                 value = rows.value()
-                return self._large.read(value) if value >= MARK else value
-            if perf_counter() - begun > SLOW_MISS_SECONDS:
-                self._note_slow_miss(rows, key)
+                return self._large.read(value) if value >= REFERENCE_PREFIX else value
+            if perf_counter() - started > SLOW_MISS_SECONDS:
+                self._check_slow_miss(rows, key)
         except (plyvel.Error, ValueDamaged) as error:
             self._fail(error)
         return None
 
-    def _note_slow_miss(self, rows: "plyvel.RawIterator", key: bytes) -> None:
+    def _check_slow_miss(self, rows: "plyvel.RawIterator", key: bytes) -> None:
         """Check whether a slow miss was caused by tombstones, and if so, use `DB.get` for a while.
 
         The thread may only have been preempted or waiting for the disk, so the seek is timed again.
         """
-        begun = perf_counter()
+        started = perf_counter()
         rows.seek(key)
-        took = perf_counter() - begun
+        took = perf_counter() - started
         if took > SLOW_MISS_SECONDS:
-            self._reader_from = begun + took / MISS_SHARE
+            self._reader_from = started + took / MISS_FRACTION_MAX
 
     def _open_reader(self) -> "plyvel.RawIterator":
         """Open an iterator over LevelDB's current contents.
@@ -385,11 +385,11 @@ class LevelDB:
         """
         if self._reader_timer is None:
             loop = asyncio.get_running_loop()
-            self._reader_timer = loop.call_later(READER_SECONDS, self._renew_reader)
+            self._reader_timer = loop.call_later(READER_SECONDS, self._expire_reader)
         self._reader = self._db.raw_iterator(verify_checksums=True, fill_cache=True)
         return self._reader
 
-    def _renew_reader(self) -> None:
+    def _expire_reader(self) -> None:
         self._reader_timer = None
         self._close_reader()
 
@@ -403,15 +403,15 @@ class LevelDB:
     ) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the rows with `lo <= key < hi`, as they are at the time of the call."""
         self._prepare_scan()
-        writes = self._buffer.written(lo, hi)
+        writes = self._buffer.writes_in(lo, hi)
         rows = rows_between(
             self._db, lo, hi, reverse=reverse, fill_cache=True, fail=self._fail, large=self._large
         )
-        return merged(rows, writes[::-1] if reverse else writes, reverse) if writes else rows
+        return merge_writes(rows, writes[::-1] if reverse else writes, reverse) if writes else rows
 
     def heads(
         self, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
-    ) -> list[Head]:
+    ) -> list[RangeHead]:
         """Return the first rows of each range. See `raft/disk/range_heads.py`.
 
         One LevelDB iterator serves all ranges. `range` would create two for each, which costs more
@@ -422,7 +422,8 @@ class LevelDB:
         self._prepare_scan()
         writes: list[Write] = []
         if not self._buffer.is_empty:
-            writes = self._buffer.written(min(lo for lo, _ in ranges), max(hi for _, hi in ranges))
+            start, stop = min(lo for lo, _ in ranges), max(hi for _, hi in ranges)
+            writes = self._buffer.writes_in(start, stop)
         keys = [key for key, _ in writes]
         found = []
         try:
@@ -434,13 +435,15 @@ class LevelDB:
                     at = bisect_left(keys, lo) if writes else 0
                     if at < len(keys) and keys[at] < hi:
                         newer = writes[at : bisect_left(keys, hi)]
-                        rows = self._large.rows(rows_from(raw, lo, hi), self._fail)
-                        rows = merged(rows, newer, reverse=False)
+                        rows = self._large.resolve_rows(rows_from(raw, lo, hi), self._fail)
+                        rows = merge_writes(rows, newer, reverse=False)
                         head = first_rows(rows, rows_max, bytes_max, skip)
                     else:
-                        head = head_of(raw, lo, hi, rows_max, bytes_max, skip)
-                        if self._large.used and any(v.startswith(MARK) for _, v in head.rows):
-                            rows = self._large.rows(rows_from(raw, lo, hi), self._fail)
+                        head = read_head(raw, lo, hi, rows_max, bytes_max, skip)
+                        if self._large.used and any(
+                            v.startswith(REFERENCE_PREFIX) for _, v in head.rows
+                        ):
+                            rows = self._large.resolve_rows(rows_from(raw, lo, hi), self._fail)
                             head = first_rows(rows, rows_max, bytes_max, skip)
                     bytes_max -= head.size
                     found.append(head)
@@ -459,12 +462,12 @@ class LevelDB:
         """
         few = len(self._buffer.batches) < BATCHES_WAITING
         if len(self._buffer) > (RANGE_ROWS if few else RANGE_ROWS_BUSY):
-            self._hand_over()
+            self._submit_buffer()
 
     def snapshot(self) -> "LevelDBSnapshot":
-        self._hand_over()
+        self._submit_buffer()
         self._reclaimer.snapshots += 1
-        view = self._large.view()
+        view = self._large.open_view()
 
         def closed() -> None:
             self._reclaimer.snapshots -= 1
@@ -476,40 +479,40 @@ class LevelDB:
 
     # Writing
 
-    def write(self, batch: Sequence[LateWrite]) -> None:
+    def write(self, batch: Sequence[LazyWrite]) -> None:
         """Apply a batch atomically. It is visible immediately and durable after a later `flush`."""
-        assert not self._under_way and not self._gathered, "cannot mix write() and sync()"
-        self._check()
+        assert not self._in_flight and not self._queued_syncs, "cannot mix write() and sync()"
+        self._raise_if_failed()
         self._buffer.put(batch)
         self._count_rows(len(batch))
-        if len(batch) >= RUN_BATCH_MIN or is_clean_up(batch):
-            self._reclaimer.note(batch)
+        if len(batch) >= RUN_BATCH_MIN or is_cleanup_batch(batch):
+            self._reclaimer.track_deletes(batch)
         if self._buffer.bytes >= BUFFER_BYTES_MAX:
-            self._hand_over()
+            self._submit_buffer()
         if self._large.used and self._dead_timer is None:  # a file may have become obsolete
             loop = asyncio.get_running_loop()
             self._dead_timer = loop.call_later(DEAD_SECONDS, self._flush_on_timer)
-        if self._behind >= BUFFER_BEHIND_MAX and self.backpressure is None:
+        if self._queued_bytes >= QUEUED_BYTES_MAX and self.backpressure is None:
             self.backpressure = asyncio.get_running_loop().create_future()
 
     def _count_rows(self, rows: int) -> None:
         """Track the last time that more than `QUIET_ROWS` were written in `QUIET_SECONDS`."""
         now = perf_counter()
-        if now > self._counted_from + QUIET_SECONDS:
-            self._counted_from, self._counted = now, 0
-        self._counted += rows
-        if self._counted > QUIET_ROWS:
+        if now > self._window_start + QUIET_SECONDS:
+            self._window_start, self._window_rows = now, 0
+        self._window_rows += rows
+        if self._window_rows > QUIET_ROWS:
             self._busy_at = now
 
     def sync(self, batch: Sequence[Write]) -> "asyncio.Future[None]":
         """Apply a batch atomically and durably, sharing the fsync with concurrent calls."""
-        self._check()
+        self._raise_if_failed()
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()
-        self._gathered.append((batch, future))
-        if not self._scheduled and not self._under_way:
+        self._queued_syncs.append((batch, future))
+        if not self._scheduled and not self._in_flight:
             self._scheduled = True
-            loop.call_soon(self._begin)
+            loop.call_soon(self._start_sync)
         return future
 
     def size(self, lo: bytes, hi: bytes) -> int:
@@ -527,7 +530,7 @@ class LevelDB:
         All calls made during a flush share the next one. A flush runs on the writer thread, because
         it writes and syncs whole tables.
         """
-        self._check()
+        self._raise_if_failed()
         if self._flush is None:
             self._flush = self._begin_flush()
             shared = self._flush
@@ -547,48 +550,51 @@ class LevelDB:
         if self._dead_timer is not None:
             self._dead_timer.cancel()
         await self._reclaimer.close()
-        if self._busy:
+        if self._is_busy:
             self._idle = asyncio.get_running_loop().create_future()
             await self._idle
         self._worker.stop()
         self._close_reader()
         if self._reader_timer is not None:
             self._reader_timer.cancel()
-        self._room.give_back()
+        self._preallocator.release()
         self._large.close()
         self._db.close()
-        release_lock(self._owner)
+        release_lock(self._lock_fd)
 
     # Synced writes: one batch at a time, on the writer thread
 
     @property
-    def waiting(self) -> int:
+    def pending_syncs(self) -> int:
         """The number of `sync` batches that are not yet durable."""
-        return len(self._gathered) + len(self._under_way)
+        return len(self._queued_syncs) + len(self._in_flight)
 
-    def _begin(self) -> None:
+    def _start_sync(self) -> None:
         self._scheduled = False
-        if self._under_way or not self._gathered:
+        if self._in_flight or not self._queued_syncs:
             return
-        self._under_way, self._gathered = self._gathered, []
-        batches = [batch for batch, _ in self._under_way]
-        self._worker.submit(lambda: self._job(lambda: self._put(batches)), self._synced)
+        self._in_flight, self._queued_syncs = self._queued_syncs, []
+        batches = [batch for batch, _ in self._in_flight]
+        self._worker.submit(
+            lambda: self._guard(lambda: self._write_synced(batches)), self._on_synced
+        )
 
-    def _put(self, batches: Sequence[Sequence[Write]]) -> None:
+    def _write_synced(self, batches: Sequence[Sequence[Write]]) -> None:
         joined = self._db.write_batch(sync=True)
         put, delete, large = joined.put, joined.delete, self._large
         size, deletes = RECORD_BYTES, 0
-        begun = perf_counter()
+        started = perf_counter()
         for batch in batches:
             for key, value in batch:
                 size += len(key) + RECORD_BYTES
                 if value is not None and (
-                    len(value) >= large.least or (value >= MARK and value.startswith(MARK))
+                    len(value) >= large.threshold
+                    or (value >= REFERENCE_PREFIX and value.startswith(REFERENCE_PREFIX))
                 ):
                     size += large.put(key, value, put, delete)
                     continue
-                if large.held:
-                    large.forget(key, delete)
+                if large.files_by_key:
+                    large.discard(key, delete)
                 if value is None:
                     delete(key)
                     deletes += 1
@@ -596,53 +602,54 @@ class LevelDB:
                     size += len(value)
                     put(key, value)
         self._reclaimer.deletes += deletes
-        large.settle()
+        large.sync()
         self.space.written += size
-        self._room.take(size)
+        self._preallocator.reserve(size)
         joined.write()
-        large.ended()
-        self.syncs.observe(perf_counter() - begun)
+        large.mark_durable()
+        self.syncs.observe(perf_counter() - started)
 
-    def _synced(self, error: BaseException | None) -> None:
-        done, self._under_way = self._under_way, []
+    def _on_synced(self, error: BaseException | None) -> None:
+        done, self._in_flight = self._in_flight, []
         self._close_reader()
-        self._large.remove()
+        self._large.remove_obsolete()
         for _, future in done:
-            settle(future, error)
+            resolve_future(future, error)
         if error is not None:
-            gathered, self._gathered = self._gathered, []
+            gathered, self._queued_syncs = self._queued_syncs, []
             for _, future in gathered:
-                settle(future, error)
-        elif self._gathered:
-            self._begin()
+                resolve_future(future, error)
+        elif self._queued_syncs:
+            self._start_sync()
         self._notify_closer()
 
     # Buffered writes and flushes
 
-    def _hand_over(self) -> None:
+    def _submit_buffer(self) -> None:
         """Submit the buffered rows to the writer thread as one batch, after the earlier ones."""
         size = self._buffer.bytes
         batch = self._buffer.freeze()
         if batch is not None:
-            self._behind += size
+            self._queued_bytes += size
             self.space.written += size
             self._worker.submit(
-                lambda: self._job(lambda: self._tell(batch)),
-                lambda error: self._batch_finished(batch, size, error),
+                lambda: self._guard(lambda: self._write_unsynced(batch)),
+                lambda error: self._on_batch_written(batch, size, error),
             )
 
-    def _tell(self, batch: Batch) -> None:
+    def _write_unsynced(self, batch: Batch) -> None:
         joined = self._db.write_batch()
         put, delete, large = joined.put, joined.delete, self._large
         deletes = 0
         for number, (key, value) in enumerate(batch.items(), 1):
             if value is not None and (
-                len(value) >= large.least or (value >= MARK and value.startswith(MARK))
+                len(value) >= large.threshold
+                or (value >= REFERENCE_PREFIX and value.startswith(REFERENCE_PREFIX))
             ):
                 large.put(key, value, put, delete)
                 continue
-            if large.held:
-                large.forget(key, delete)
+            if large.files_by_key:
+                large.discard(key, delete)
             if value is None:
                 delete(key)
                 deletes += 1
@@ -651,99 +658,99 @@ class LevelDB:
             if number % _YIELD_ROWS == 0:
                 sleep(0)
         self._reclaimer.deletes += deletes
-        large.settle()
+        large.sync()
         joined.write()
 
-    def _batch_finished(self, batch: Batch, size: int, error: BaseException | None) -> None:
+    def _on_batch_written(self, batch: Batch, size: int, error: BaseException | None) -> None:
         """Handle a finished batch. A failed one stays readable, and the next write raises."""
-        self._behind -= size
+        self._queued_bytes -= size
         if error is None:
-            self._buffer.forget(batch)
+            self._buffer.drop_batch(batch)
             self._close_reader()
-            if self._large.used and self.when_large is not None:
-                tell, self.when_large = self.when_large, None
-                tell()
+            if self._large.used and self.on_large_value is not None:
+                callback, self.on_large_value = self.on_large_value, None
+                callback()
             self._flush_obsolete_files(DEAD_BYTES_MAX)
-        if self.backpressure is not None and self._behind <= BUFFER_BEHIND_MAX // 2:
+        if self.backpressure is not None and self._queued_bytes <= QUEUED_BYTES_MAX // 2:
             backpressure, self.backpressure = self.backpressure, None
-            settle(backpressure, None)
+            resolve_future(backpressure, None)
         self._notify_closer()
 
-    def _flush_obsolete_files(self, least: int) -> None:
-        """Flush if at least `least` bytes of obsolete files are waiting for a flush."""
-        may = self._flush is None and self._failed is None and not self._db.closed
-        if may and self._large.dead_bytes >= least:
+    def _flush_obsolete_files(self, bytes_min: int) -> None:
+        """Flush if at least `bytes_min` bytes of obsolete files are waiting for a flush."""
+        can_flush = self._flush is None and self._failed is None and not self._db.closed
+        if can_flush and self._large.dead_bytes >= bytes_min:
             self._flush = self._begin_flush()
 
     def _flush_on_timer(self) -> None:
         """Submit the buffer, which reveals the obsolete files, and then flush if there are any."""
         self._dead_timer = None
-        self._hand_over()
+        self._submit_buffer()
         self._worker.submit(lambda: None, lambda _: self._flush_obsolete_files(1))
 
     def _begin_flush(self) -> "asyncio.Future[None]":
-        self._hand_over()
+        self._submit_buffer()
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._worker.submit(lambda: self._job(self._compact), self._flushed)
+        self._worker.submit(lambda: self._guard(self._flush_memtable), self._on_flushed)
         return future
 
-    def _compact(self) -> None:
+    def _flush_memtable(self) -> None:
         # `compact_range` flushes the memtable for any range, and then compacts the tables in the
         # range, which is empty here. It does not report errors. If a table could not be written,
         # LevelDB stores the error and raises it on the next write. If the next WAL file could not
         # be created, nothing was flushed, and the only sign is that there is no new WAL file.
-        before = newest_log(self.path)
-        self._db.compact_range(start=BEYOND, stop=BEYOND)
+        before = newest_wal(self.path)
+        self._db.compact_range(start=KEYSPACE_END, stop=KEYSPACE_END)
         self._db.write_batch().write()
-        if newest_log(self.path) == before:
+        if newest_wal(self.path) == before:
             os.close(os.open(self.path, os.O_RDONLY | os.O_CLOEXEC))  # may raise the actual cause
             raise OSError("LevelDB could not create a new write-ahead log; check free disk space")
-        self._large.ended()
-        rotate_info_log(self.path / NOTES)
-        if not self._yields:  # LevelDB's background thread exists only once it has had work
-            self._yields = True
+        self._large.mark_durable()
+        rotate_info_log(self.path / INFO_LOG)
+        if not self._priority_lowered:  # LevelDB starts its background thread only when it has work
+            self._priority_lowered = True
             with contextlib.suppress(OSError):  # not a storage failure
                 lower_thread_priority()
 
-    def _flushed(self, error: BaseException | None) -> None:
+    def _on_flushed(self, error: BaseException | None) -> None:
         done, self._flush = self._flush, None
         assert done is not None
-        self._large.remove()
-        settle(done, error)
+        self._large.remove_obsolete()
+        resolve_future(done, error)
         following, self._flush_next = self._flush_next, None
         if following is not None and error is not None:
-            settle(following, error)
+            resolve_future(following, error)
         elif following is not None:
             self._flush = following
-            self._hand_over()
-            self._worker.submit(lambda: self._job(self._compact), self._flushed)
+            self._submit_buffer()
+            self._worker.submit(lambda: self._guard(self._flush_memtable), self._on_flushed)
         self._notify_closer()
 
     @property
-    def _busy(self) -> bool:
-        telling = bool(self._buffer.batches) and self._failed is None
-        return bool(self._gathered or self._under_way or telling or self._flush is not None)
+    def _is_busy(self) -> bool:
+        writing = bool(self._buffer.batches) and self._failed is None
+        return bool(self._queued_syncs or self._in_flight or writing or self._flush is not None)
 
     def _notify_closer(self) -> None:
-        if self._idle is not None and not self._busy:
-            settle(self._idle, None)
+        if self._idle is not None and not self._is_busy:
+            resolve_future(self._idle, None)
 
     # Failure handling
 
-    def _job(self, work: Callable[[], None]) -> None:
+    def _guard(self, work: Callable[[], None]) -> None:
         """Run `work` on a worker thread, and call `on_failure` on that thread if it fails."""
-        self._check()
+        self._raise_if_failed()
         try:
             work()
         except BaseException as error:
             self._fail(error)
 
-    def _check(self) -> None:
+    def _raise_if_failed(self) -> None:
         if self._failed is not None:
             raise StorageFailed(f"{self.path}: unusable after an earlier failure: {self._failed}")
 
     def _fail(self, error: BaseException) -> NoReturn:
         self._failed = error
-        storage_error = failure(self.path, error)
+        storage_error = to_storage_error(self.path, error)
         self._on_failure(storage_error)
         raise storage_error from error

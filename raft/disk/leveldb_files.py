@@ -38,27 +38,27 @@ from typing import Final
 import plyvel
 
 from raft import file_checks
-from raft.disk.preallocation import newest_log
-from raft.disk.process import error_text, holder, register_lock, sync_directory
+from raft.disk.preallocation import newest_wal
+from raft.disk.process import describe_lock_holder, error_text, register_lock, sync_directory
 from raft.errors import DataInUse, DataUnusable
 
 log = logging.getLogger("raft.disk.leveldb")
 
-OWNER: Final = "OWNER"
+LOCK_FILE: Final = "OWNER"
 """The file that is locked while a database is open. Its content is unused."""
 SET_ASIDE: Final = "set-aside"
-NOTES: Final = "LOG"
-NOTES_BYTES_MAX: Final = 1024 * 1024
+INFO_LOG: Final = "LOG"
+INFO_LOG_BYTES_MAX: Final = 1024 * 1024
 
 
-def allow_info_log_rotation(notes: Path) -> None:
+def allow_info_log_rotation(info_log: Path) -> None:
     """Put LevelDB's info log (`LOG`) into append mode, so that it can be truncated while open.
 
     The file grows by about 1 KB per flush, and LevelDB rotates it only at startup. Without append
     mode, LevelDB would continue at its old offset after a truncation and leave a hole.
     """
     with contextlib.suppress(OSError):  # without /proc, the file keeps growing
-        own = notes.stat()
+        own = info_log.stat()
         for file in Path("/proc/self/fd").iterdir():
             with contextlib.suppress(OSError):  # another thread closed the descriptor
                 number = int(file.name)
@@ -67,37 +67,37 @@ def allow_info_log_rotation(notes: Path) -> None:
                     fcntl.fcntl(number, fcntl.F_SETFL, flags | os.O_APPEND)
 
 
-def rotate_info_log(notes: Path) -> None:
+def rotate_info_log(info_log: Path) -> None:
     """Copy `LOG` to `LOG.old` and truncate it, if it has grown too large."""
     with contextlib.suppress(OSError):  # an operator may have moved the file
-        if notes.stat().st_size > NOTES_BYTES_MAX:
-            shutil.copyfile(notes, notes.with_name("LOG.old"))
-            os.truncate(notes, 0)
+        if info_log.stat().st_size > INFO_LOG_BYTES_MAX:
+            shutil.copyfile(info_log, info_log.with_name("LOG.old"))
+            os.truncate(info_log, 0)
 
 
-def lock(path: Path) -> int:
+def lock_file(path: Path) -> int:
     """Lock a file for as long as the returned descriptor is open.
 
     An flock belongs to one open file. A second attempt therefore fails even in the same process.
     Unlike LevelDB's own lock, it also survives when another descriptor for the file is closed.
     """
     try:
-        owner = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
         raise DataUnusable(f"{path}: cannot be opened: {error_text(error)}") from error
     try:
-        fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
-        by = holder(owner)
-        os.close(owner)
+        by = describe_lock_holder(fd)
+        os.close(fd)
         if not isinstance(error, BlockingIOError):
             raise DataUnusable(f"{path}: cannot be locked: {error_text(error)}") from error
         raise DataInUse(f"{path.parent}: in use by {by}; stop that process first") from error
-    register_lock(owner)
-    return owner
+    register_lock(fd)
+    return fd
 
 
-def set_logs_aside(path: Path) -> None:
+def set_wal_aside(path: Path) -> None:
     """Move a database's WAL files to a subdirectory, deleting those moved there last time."""
     aside = path / SET_ASIDE
     aside.mkdir(exist_ok=True)
@@ -110,35 +110,35 @@ def set_logs_aside(path: Path) -> None:
 
 
 @contextlib.contextmanager
-def without_torn_end(path: Path, damage: "plyvel.CorruptionError") -> Iterator[None]:
+def truncate_torn_tail(path: Path, damage: "plyvel.CorruptionError") -> Iterator[None]:
     """Truncate the WAL's last record for the duration of the context, if it is torn.
 
     The truncation is kept if the block succeeds, meaning that the database opened without the
     record. If the block fails, or a torn write does not explain the corruption, the WAL is left as
     it was.
     """
-    newest = newest_log(path)
-    whole = newest.read_bytes() if newest is not None else b""
-    end = torn_tail_offset(whole)
+    newest = newest_wal(path)
+    content = newest.read_bytes() if newest is not None else b""
+    end = torn_tail_offset(content)
     if newest is None or end is None:
         raise damage
     aside = path / SET_ASIDE
     aside.mkdir(exist_ok=True)
     shutil.copy2(newest, aside / newest.name)
-    _cut(newest, end)
+    _truncate(newest, end)
     try:
         yield
     except BaseException:
-        _put_back(newest, end, whole[end:])
+        _restore_tail(newest, end, content[end:])
         raise
     log.warning(
         "the last record of %s was torn by a power failure and never acknowledged; truncated "
         "%d bytes and saved the original log in %s",
-        newest, len(whole) - end, aside,
+        newest, len(content) - end, aside,
     )  # fmt: skip
 
 
-def _cut(file: Path, end: int) -> None:
+def _truncate(file: Path, end: int) -> None:
     handle = os.open(file, os.O_WRONLY | os.O_CLOEXEC)
     try:
         os.ftruncate(handle, end)
@@ -147,7 +147,7 @@ def _cut(file: Path, end: int) -> None:
         os.close(handle)
 
 
-def _put_back(file: Path, at: int, data: bytes) -> None:
+def _restore_tail(file: Path, at: int, data: bytes) -> None:
     """Restore the end of a file from offset `at`, without touching the earlier bytes."""
     handle = os.open(file, os.O_WRONLY | os.O_CLOEXEC)
     try:
@@ -157,7 +157,7 @@ def _put_back(file: Path, at: int, data: bytes) -> None:
         os.close(handle)
 
 
-def is_data(path: Path) -> bool:
+def is_database_file(path: Path) -> bool:
     """Return whether a file belongs to a database that was fully created or written to."""
     if path.name == "CURRENT" or path.suffix in (".ldb", ".sst"):
         return True
@@ -170,13 +170,13 @@ SECTOR_BYTES: Final = 512
 PART_BYTES_MIN: Final = 4
 """Fewer zeros than this at a sector boundary or at the end of a record may be genuine data."""
 _HEAD: Final = Struct("<IHB")
-_WHOLE, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
+_FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
 
 
 def torn_tail_offset(log: bytes) -> int | None:
     """Return the offset at which to truncate a corrupt WAL, or None if it is not a torn write."""
     at = 0
-    begun: int | None = None  # the start of a record whose last fragment has not been seen
+    record_start: int | None = None  # the start of a record whose last fragment has not been seen
     last = (0, 0)  # the start and end of the last complete record
     while at + _HEAD.size <= len(log):
         block_end = at - at % BLOCK_BYTES + BLOCK_BYTES
@@ -190,15 +190,15 @@ def torn_tail_offset(log: bytes) -> int | None:
             continue
         if kind > _LAST or end > block_end:
             return None
-        if kind == _WHOLE:
-            last, begun = (at, end), None
+        if kind == _FULL:
+            last, record_start = (at, end), None
         elif kind == _FIRST:
-            begun = at
-        elif kind == _LAST and begun is not None:
-            last, begun = (begun, end), None
+            record_start = at
+        elif kind == _LAST and record_start is not None:
+            last, record_start = (record_start, end), None
         at = end
-    if begun is not None:
-        return begun
+    if record_start is not None:
+        return record_start
     start, end = last
     if log.count(0, end) < len(log) - end:
         return end  # the rest belongs to a record whose start was not written

@@ -18,24 +18,24 @@ from typing import Final
 
 import plyvel
 
-from raft.disk.delete_runs import RUN_PAUSE_SECONDS, DeleteRuns
+from raft.disk.delete_runs import RUN_IDLE_SECONDS, DeleteRuns
 from raft.disk.leveldb_options import MIB
 from raft.disk.range_splitting import split_range
 from raft.disk.worker import Job, Worker
-from raft.ports import LateWrite
+from raft.ports import LazyWrite
 
 log = logging.getLogger("raft.disk.leveldb")
 
 PIECE_BYTES: Final = 64 * MIB
 """The amount that `reclaim` compacts at a time. `close` waits for the current piece."""
-RECLAIM_SHARE: Final = 0.1
+RECLAIM_TIME_FRACTION: Final = 0.1
 """Maximum fraction of the time that `reclaim` may run."""
 RECLAIM_FREE_BYTES: Final = 384 * MIB
 """Free space that `reclaim` needs before it compacts a piece, or 1.25 times the size of all tables
 if that is less. LevelDB writes new tables before it deletes the old ones, and the first piece
 always rewrites all of the newest tables.
 """
-LAST: Final = b"\xff" * 32
+KEY_MAX: Final = b"\xff" * 32
 """An upper bound on all keys except the index rows of large values, which are small."""
 
 
@@ -44,7 +44,7 @@ class Reclaimer:
 
     Args:
         writer: The database's writer thread.
-        hand_over: Submits the write buffer to `writer`.
+        submit_buffer: Submits the write buffer to `writer`.
         guarded: Runs a job on a thread, and fails the database if the job fails.
     """
 
@@ -53,14 +53,14 @@ class Reclaimer:
         path: Path,
         db: "plyvel.DB",
         writer: Worker,
-        hand_over: Callable[[], None],
+        submit_buffer: Callable[[], None],
         guarded: Callable[[Job], None],
     ) -> None:
         self._path = path
         self._db = db
         self._writer = writer
-        self._hand_over = hand_over
-        self._guarded = guarded
+        self._submit_buffer = submit_buffer
+        self._run_guarded = guarded
         self._runs = DeleteRuns(self.size)
         self._runs_timer: asyncio.TimerHandle | None = None
         self._worker: Worker | None = None
@@ -78,13 +78,13 @@ class Reclaimer:
         size: int = self._db.approximate_size(lo, hi)
         return size
 
-    def note(self, batch: Sequence[LateWrite]) -> None:
+    def track_deletes(self, batch: Sequence[LazyWrite]) -> None:
         """Check a written batch for runs of deletes."""
         loop = asyncio.get_running_loop()
-        for lo, hi in self._runs.take(batch, loop.time()):
-            self._give_back(lo, hi)
+        for lo, hi in self._runs.record(batch, loop.time()):
+            self._schedule_compaction(lo, hi)
         if self._runs and self._runs_timer is None:
-            self._runs_timer = loop.call_later(RUN_PAUSE_SECONDS, self._end_runs)
+            self._runs_timer = loop.call_later(RUN_IDLE_SECONDS, self._end_runs)
 
     async def close(self) -> None:
         """Stop starting compactions and wait for the current one."""
@@ -96,21 +96,21 @@ class Reclaimer:
 
     def _end_runs(self) -> None:
         loop = asyncio.get_running_loop()
-        for lo, hi in self._runs.pause(loop.time()):
-            self._give_back(lo, hi)
+        for lo, hi in self._runs.end_idle(loop.time()):
+            self._schedule_compaction(lo, hi)
         self._runs_timer = None
         if self._runs:
-            self._runs_timer = loop.call_later(RUN_PAUSE_SECONDS, self._end_runs)
+            self._runs_timer = loop.call_later(RUN_IDLE_SECONDS, self._end_runs)
 
-    def _give_back(self, lo: bytes, hi: bytes) -> None:
+    def _schedule_compaction(self, lo: bytes, hi: bytes) -> None:
         """Compact a range to free its deleted rows, once the deletes have reached LevelDB."""
-        self._hand_over()
-        self._writer.submit(lambda: None, lambda _: self._tidy(lo, hi))
+        self._submit_buffer()
+        self._writer.submit(lambda: None, lambda _: self._start_compaction(lo, hi))
 
-    def _tidy(self, lo: bytes, hi: bytes) -> None:
+    def _start_compaction(self, lo: bytes, hi: bytes) -> None:
         if not self._closing:
             compact = partial(self._compact_piece, lo, hi)
-            self.compaction_worker().submit(lambda: self._guarded(compact), _ignore_result)
+            self.compaction_worker().submit(lambda: self._run_guarded(compact), _ignore_result)
 
     @property
     def is_closing(self) -> bool:
@@ -137,35 +137,35 @@ class Reclaimer:
         """
         if self._reclaiming or self._closing or perf_counter() < self._reclaim_from:
             return
-        if not self._may_rewrite():
+        if not self._can_rewrite():
             return
-        self._hand_over()
+        self._submit_buffer()
         if self.deletes == self._reclaimed:
             return
         self._reclaiming, self._reclaimed = True, self.deletes
         log.info("compacting to reclaim deleted space", extra={"database": self._path.name})
-        begun = perf_counter()
+        started = perf_counter()
 
         def done(_: BaseException | None) -> None:
             self._reclaiming = False
             now = perf_counter()
-            self._reclaim_from = now + (now - begun) / RECLAIM_SHARE
+            self._reclaim_from = now + (now - started) / RECLAIM_TIME_FRACTION
 
         def begin(_: BaseException | None) -> None:
             if self._closing:
                 self._reclaiming = False
             else:
-                self.compaction_worker().submit(lambda: self._guarded(self._compact_all), done)
+                self.compaction_worker().submit(lambda: self._run_guarded(self._compact_all), done)
 
         self._writer.submit(lambda: None, begin)  # runs after the submitted batches
 
-    def _may_rewrite(self) -> bool:
-        needed = min(RECLAIM_FREE_BYTES, self.size(b"", LAST) * 5 // 4)
+    def _can_rewrite(self) -> bool:
+        needed = min(RECLAIM_FREE_BYTES, self.size(b"", KEY_MAX) * 5 // 4)
         return not self.snapshots and shutil.disk_usage(self._path).free >= needed
 
     def _compact_all(self) -> None:
-        for lo, hi in split_range(b"", LAST, self.size, PIECE_BYTES):
-            if self._closing or not self._may_rewrite():
+        for lo, hi in split_range(b"", KEY_MAX, self.size, PIECE_BYTES):
+            if self._closing or not self._can_rewrite():
                 break
             self._db.compact_range(start=lo, stop=hi)
 

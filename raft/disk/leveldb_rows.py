@@ -6,15 +6,15 @@ from typing import Final, NoReturn
 
 import plyvel
 
-from raft.disk.large_values import INDEX, LargeValues, ValueDamaged
+from raft.disk.large_values import INDEX_PREFIX, LargeValues, ValueDamaged
 from raft.disk.process import error_text
-from raft.disk.range_heads import Head
-from raft.disk.records import START_AGAIN
-from raft.disk.write_buffer import MISSING, Batch, find, merged, written
+from raft.disk.range_heads import RangeHead
+from raft.disk.records import REJOIN_ADVICE
+from raft.disk.write_buffer import MISSING, Batch, find_in_batches, merge_writes, writes_in_batches
 from raft.errors import DataUnusable
 
 OnError = Callable[[BaseException], NoReturn]
-BEYOND: Final = INDEX + b"\xff" * 16
+KEYSPACE_END: Final = INDEX_PREFIX + b"\xff" * 16
 """An upper bound on all keys, including index rows."""
 
 
@@ -32,14 +32,14 @@ def rows_between(
     try:
         raw = db.raw_iterator(verify_checksums=True, fill_cache=fill_cache)
         if reverse:
-            return large.rows(_backwards(raw, lo, hi, fail), fail)
+            return large.resolve_rows(_scan_backward(raw, lo, hi, fail), fail)
         rows = db.iterator(start=lo, stop=hi, verify_checksums=True, fill_cache=fill_cache)
-        return large.rows(_forwards(rows, raw, lo, fail), fail)
+        return large.resolve_rows(_scan_forward(rows, raw, lo, fail), fail)
     except plyvel.Error as error:
         fail(error)
 
 
-def _forwards(
+def _scan_forward(
     rows: "plyvel.Iterator", raw: "plyvel.RawIterator", lo: bytes, fail: OnError
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield rows in key order, and fail if any cannot be read.
@@ -73,26 +73,26 @@ def index_rows(db: "plyvel.DB", path: Path) -> Iterator[tuple[bytes, bytes]]:
     """Yield all index rows of large values.
 
     A file without an index row is deleted, so none may be skipped. This therefore uses a raw
-    iterator (see `_forwards`).
+    iterator (see `_scan_forward`).
 
     Raises:
         DataUnusable: An index row is corrupt.
     """
     raw = db.raw_iterator(verify_checksums=True)
     try:
-        yield from rows_from(raw, INDEX, BEYOND)
+        yield from rows_from(raw, INDEX_PREFIX, KEYSPACE_END)
     except plyvel.CorruptionError as damage:
         raise DataUnusable(
             f"{path}: the index of large values is damaged: {error_text(damage)}. No file was "
-            f"changed. {START_AGAIN}"
+            f"changed. {REJOIN_ADVICE}"
         ) from damage
     finally:
         raw.close()
 
 
-def head_of(
+def read_head(
     raw: "plyvel.RawIterator", lo: bytes, hi: bytes, rows_max: int, bytes_max: int, skip: int
-) -> Head:
+) -> RangeHead:
     """Do `first_rows(rows_from(...), ...)` twice as fast. Listings call this for every shard."""
     rows: list[tuple[bytes, bytes]] = []
     size = 0
@@ -105,12 +105,12 @@ def head_of(
         rows.append((key[skip:], value))
         size += len(value)
         if len(rows) >= rows_max or size >= bytes_max:
-            return Head(rows, False, size)
+            return RangeHead(rows, False, size)
         raw.next()
-    return Head(rows, True, size)
+    return RangeHead(rows, True, size)
 
 
-def _backwards(
+def _scan_backward(
     raw: "plyvel.RawIterator", lo: bytes, hi: bytes, fail: OnError
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield rows in descending key order.
@@ -141,27 +141,27 @@ class LevelDBSnapshot:
         snapshot: "plyvel.Snapshot",
         batches: Sequence[Batch],
         fail: Callable[[BaseException], NoReturn],
-        closed: Callable[[], None],
+        on_close: Callable[[], None],
         large: LargeValues,
     ) -> None:
         self._snapshot, self._batches, self._fail = snapshot, batches, fail
         self._large = large
-        self._closed: Callable[[], None] | None = closed
+        self._on_close: Callable[[], None] | None = on_close
 
     def get(self, key: bytes) -> bytes | None:
-        value = find(self._batches, key)
+        value = find_in_batches(self._batches, key)
         if value is not MISSING:
             return value
         try:
-            held: bytes | None = self._snapshot.get(key, None, verify_checksums=True)
-            return held if held is None else self._large.read(held)
+            stored: bytes | None = self._snapshot.get(key, None, verify_checksums=True)
+            return stored if stored is None else self._large.read(stored)
         except (plyvel.Error, ValueDamaged) as error:
             self._fail(error)
 
     def range(
         self, lo: bytes, hi: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        writes = sorted(written(self._batches, lo, hi).items())
+        writes = sorted(writes_in_batches(self._batches, lo, hi).items())
         rows = rows_between(
             self._snapshot,
             lo,
@@ -171,10 +171,10 @@ class LevelDBSnapshot:
             fail=self._fail,
             large=self._large,
         )
-        return merged(rows, writes[::-1] if reverse else writes, reverse) if writes else rows
+        return merge_writes(rows, writes[::-1] if reverse else writes, reverse) if writes else rows
 
     def close(self) -> None:
         self._snapshot.close()
-        closed, self._closed = self._closed, None
-        if closed is not None:
-            closed()
+        on_close, self._on_close = self._on_close, None
+        if on_close is not None:
+            on_close()

@@ -22,8 +22,8 @@ from raft.disk.large_values import LargeValues
 from raft.disk.leveldb_files import SET_ASIDE
 from raft.disk.leveldb_options import MIB, LevelDBOptions
 from raft.disk.leveldb_reclaim import Reclaimer
-from raft.disk.leveldb_rows import BEYOND
-from raft.disk.worker import Job, Worker, settle
+from raft.disk.leveldb_rows import KEYSPACE_END
+from raft.disk.worker import Job, Worker, resolve_future
 from raft.errors import RaftError
 
 SPARE_BYTES: Final = 16 * MIB
@@ -39,7 +39,7 @@ class CompactionDeferred(RaftError):
     """A compaction would be useless or could fill the disk now. The message says why."""
 
 
-class Survey(NamedTuple):
+class SpaceEstimate(NamedTuple):
     """The pieces of a database in key order, and the CPU time that it took to measure them."""
 
     pieces: Sequence[Piece]
@@ -59,7 +59,7 @@ class DatabaseParts(NamedTuple):
     """Runs a job on a thread, and fails the database if the job fails."""
     buffered: Callable[[], int]
     """Returns the size of the writes that have not reached LevelDB yet."""
-    hand_over: Callable[[], None]
+    submit_buffer: Callable[[], None]
     close_reader: Callable[[], None]
     flush: Callable[[], Awaitable[None]]
 
@@ -79,7 +79,7 @@ class DatabaseSpace:
         return self._parts.large.dead_bytes
 
     async def check_free_space(self) -> None:
-        """Check that `catch_up` and a flush fit on the disk. A failed write ends the process.
+        """Check that `drain_buffer` and a flush fit on the disk. A failed write ends the process.
 
         Raises:
             CompactionDeferred: The disk has too little free space.
@@ -87,9 +87,9 @@ class DatabaseSpace:
         needed = 2 * self._parts.buffered() + FLUSH_SPARE_BYTES  # once in the WAL, once in a table
         _defer_if_missing(await self._run(self._parts.writer, partial(self._missing_bytes, needed)))
 
-    async def catch_up(self) -> None:
+    async def drain_buffer(self) -> None:
         """Pass the buffered writes to LevelDB, so that measurements include them."""
-        self._parts.hand_over()
+        self._parts.submit_buffer()
         await self._run(self._parts.writer, lambda: None)
 
     async def flush(self) -> None:
@@ -103,7 +103,8 @@ class DatabaseSpace:
         if parts.large.dead_bytes:
             await parts.flush()  # only this kind of flush releases large-value files
         else:  # not on the writer thread, where it would delay the fsyncs of the Raft log
-            await self._in_background(partial(parts.db.compact_range, start=BEYOND, stop=BEYOND))
+            flush = partial(parts.db.compact_range, start=KEYSPACE_END, stop=KEYSPACE_END)
+            await self._in_background(flush)
         while parts.large.is_removing:  # noqa: ASYNC110 - the thread does not notify the loop
             await asyncio.sleep(UNLINK_POLL_SECONDS)
 
@@ -117,9 +118,9 @@ class DatabaseSpace:
 
         await self._run(self._parts.writer, discard)
 
-    async def survey(self) -> Survey:
+    async def estimate(self) -> SpaceEstimate:
         """Estimate the dead space of every piece of the tables."""
-        return await self._in_background(self._survey)
+        return await self._in_background(self._estimate)
 
     async def compact(self, piece: Piece) -> int:
         """Rewrite a piece without its dead rows, and return by how many bytes the tables shrank.
@@ -145,10 +146,10 @@ class DatabaseSpace:
         parts.close_reader()
 
         def compact() -> int:
-            parts.db.compact_range(start=BEYOND, stop=BEYOND)  # a flush, which adds a table
-            before = self._size(b"", BEYOND)  # a table may extend far beyond the piece
+            parts.db.compact_range(start=KEYSPACE_END, stop=KEYSPACE_END)  # flushes, adding a table
+            before = self._size(b"", KEYSPACE_END)  # a table may extend far beyond the piece
             parts.db.compact_range(start=lo, stop=hi)
-            return max(0, before - self._size(b"", BEYOND))
+            return max(0, before - self._size(b"", KEYSPACE_END))
 
         return await self._in_background(compact)
 
@@ -182,8 +183,8 @@ class DatabaseSpace:
     def _tables(self) -> list[Table]:
         return dead_space.parse_tables(self._parts.db.get_property(b"leveldb.sstables") or b"")
 
-    def _survey(self) -> Survey:
-        parts, begun = self._parts, thread_time()
+    def _estimate(self) -> SpaceEstimate:
+        parts, started = self._parts, thread_time()
         stored = partial(
             dead_space.stored_bytes,
             block_bytes=parts.options.block_bytes,
@@ -193,14 +194,15 @@ class DatabaseSpace:
         raw = parts.db.raw_iterator(verify_checksums=True, fill_cache=False)
         try:
             raw.seek_to_first()
-            for lo, hi, held in dead_space.segments(self._tables(), self._size):
+            for lo, hi, disk_bytes in dead_space.segments(self._tables(), self._size):
                 if parts.reclaimer.is_closing:
                     break
-                dead = dead_space.dead_bytes(lo, held, _advance(raw, lo, hi), self._size, stored)
-                found.append(Piece((lo,), hi, held, dead))
+                rows = _scan_next_range(raw, lo, hi)
+                dead = dead_space.dead_bytes(lo, disk_bytes, rows, self._size, stored)
+                found.append(Piece((lo,), hi, disk_bytes, dead))
         finally:
             raw.close()
-        return Survey(dead_space.join_pieces(found), thread_time() - begun)
+        return SpaceEstimate(dead_space.join_pieces(found), thread_time() - started)
 
     async def _in_background(self, work: Callable[[], T]) -> T:
         return await self._run(self._parts.reclaimer.compaction_worker(), work)
@@ -209,7 +211,7 @@ class DatabaseSpace:
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         results: list[T] = []
         job = partial(self._parts.guarded, lambda: results.append(work()))
-        thread.submit(job, partial(settle, done))
+        thread.submit(job, partial(resolve_future, done))
         await done
         return results[0]
 
@@ -222,7 +224,7 @@ def _defer_if_missing(missing_bytes: int) -> None:
         )
 
 
-def _advance(raw: "plyvel.RawIterator", lo: bytes, hi: bytes) -> Iterator[Row]:
+def _scan_next_range(raw: "plyvel.RawIterator", lo: bytes, hi: bytes) -> Iterator[Row]:
     """Yield the rows of a range that follows the iterator's previous range.
 
     The iterator never seeks backward, so it skips a long run of tombstones only once.

@@ -34,7 +34,7 @@ from raft.disk.group_log import (
     GroupLog,
     read_dropped_ranges,
     read_groups,
-    tombstone,
+    read_tombstone,
 )
 from raft.disk.leveldb_options import LARGE_BYTES
 from raft.disk.promise import (
@@ -43,7 +43,7 @@ from raft.disk.promise import (
     PromiseWriter,
     ReplicaPromise,
     find_promise,
-    no_promise,
+    missing_promise_error,
 )
 from raft.disk.records import (
     BOOT_KEY,
@@ -51,19 +51,19 @@ from raft.disk.records import (
     ENTRY,
     HARD_STATE,
     IDENTITY_KEY,
+    MARKER_BASE,
+    MARKER_LARGE,
+    REJOIN_ADVICE,
     REPLICA,
-    SIGN,
-    SIGN_LARGE,
     START,
-    START_AGAIN,
     TAIL,
     TOMBSTONE,
     WRITE_NUMBER_KEY,
+    LogStart,
+    LogTail,
     NodeIdentity,
     ReplicaRecord,
-    Start,
-    Tail,
-    damaged,
+    corruption_error,
     decode_entry,
     decode_identity,
     decode_number,
@@ -74,14 +74,15 @@ from raft.disk.records import (
     encode_replica,
     encode_start,
     encode_tail,
+    entry_error,
     entry_key,
-    entry_link,
-    first_link,
+    extend_chain,
     flags_of,
     group_key,
     index_of,
-    link,
-    sign_of,
+    initial_chain,
+    marker_of,
+    peek_entry,
 )
 from raft.errors import Compacted, DataUnusable, RaftError, StorageFailed
 from raft.ports import Disk, Slot, Write
@@ -140,12 +141,12 @@ class LogStore:
         self._disk = disk
         self._promise_writer = promise_writer
         self._groups = groups
-        self._number = write_number
+        self._write_number = write_number
         self._outstanding: dict[asyncio.Future[None], asyncio.Future[None]] = {}
         """Maps the future of each unfinished save to the sync that it waits for."""
         self._dropped: dict[GroupId, ReplicaId] = {}  # tombstones that may not be durable yet
         self._dropped_ranges = read_dropped_ranges(disk)
-        self._sign = sign_of(disk.get(IDENTITY_KEY) or bytes(5))
+        self._format_marker = marker_of(disk.get(IDENTITY_KEY) or bytes(5))
         self._flags = flags_of(disk.get(IDENTITY_KEY) or bytes(5))
 
     # Creating, opening and closing
@@ -159,10 +160,10 @@ class LogStore:
         """
         found = find_promise(slots)
         has_promises = found.promise is not None and found.promise.promises
-        if has_promises or found.whole == 2 or found.damaged == 2 or read_groups(disk):
+        if has_promises or found.valid == 2 or found.damaged == 2 or read_groups(disk):
             raise DataUnusable(
                 "the log database or promise file already contains a node's data; nothing was "
-                f"changed. If the node cannot be opened: {START_AGAIN}"
+                f"changed. If the node cannot be opened: {REJOIN_ADVICE}"
             )
         rows: list[Write] = [
             (IDENTITY_KEY, encode_identity(identity)),
@@ -196,9 +197,9 @@ class LogStore:
         if promise is None:
             if stored is None and not found.written:
                 raise DataUnusable("log database: not initialized; create the node first")
-            raise no_promise()
+            raise missing_promise_error()
         if stored is None:
-            raise damaged(
+            raise corruption_error(
                 "log database",
                 f"it is empty, but this directory was used by node {promise.identity.node}",
             )
@@ -206,7 +207,7 @@ class LogStore:
         what = "log database, write number"
         number = decode_number(what, WRITE_NUMBER_KEY, disk.get(WRITE_NUMBER_KEY))
         if number < promise.write_number:
-            raise damaged(
+            raise corruption_error(
                 "log database",
                 f"it ends at write {number}, but the promise file records write "
                 f"{promise.write_number}, so the log was truncated or replaced by an older copy",
@@ -222,38 +223,38 @@ class LogStore:
                 (WRITE_NUMBER_KEY, encode_number(WRITE_NUMBER_KEY, number)),
             ]
         )
-        promise_writer = _promise_writer(slots, found, promise.identity, groups, number)
+        promise_writer = _restore_promise_writer(slots, found, promise.identity, groups, number)
         await promise_writer.write_now()
         return cls(disk, promise_writer, promise.identity, groups, number, boot)
 
-    async def put_up_sign(self, sign: int = SIGN, flags: int = 0) -> None:
-        """Raise the directory's format marker to at least `sign`, and add `flags`.
+    async def raise_format_marker(self, marker: int = MARKER_BASE, flags: int = 0) -> None:
+        """Raise the directory's format marker to at least `marker`, and add `flags`.
 
         Older versions then report that they are too old before they read any data. They would fail
         on that data in any case.
         """
-        if self._sign < sign or flags & ~self._flags:
+        if self._format_marker < marker or flags & ~self._flags:
             self._flags |= flags
-            await self._disk.sync([self._signed(max(sign, self._sign))])
+            await self._disk.sync([self._set_format_marker(max(marker, self._format_marker))])
 
     @property
-    def sign(self) -> int:
+    def format_marker(self) -> int:
         """The directory's current format marker."""
-        return self._sign
+        return self._format_marker
 
-    def sign_large(self) -> None:
+    def mark_large_values(self) -> None:
         """Start writing the format marker for large values.
 
         A large entry sets the marker itself, but a large value can also arrive in a snapshot or
         grow through small appends.
         """
-        if self._sign < SIGN_LARGE:
+        if self._format_marker < MARKER_LARGE:
             with contextlib.suppress(StorageFailed):  # already reported through `on_failure`
-                self._disk.sync([self._signed(SIGN_LARGE)])
+                self._disk.sync([self._set_format_marker(MARKER_LARGE)])
 
-    def _signed(self, sign: int) -> Write:
-        self._sign = sign
-        return IDENTITY_KEY, encode_identity(self.identity, sign | self._flags)
+    def _set_format_marker(self, marker: int) -> Write:
+        self._format_marker = marker
+        return IDENTITY_KEY, encode_identity(self.identity, marker | self._flags)
 
     async def close(self) -> None:
         """Wait for in-flight saves and write the final promise.
@@ -294,7 +295,7 @@ class LogStore:
         """Return the highest ID of the group's former replicas on this node, or 0 if none."""
         if gid in self._dropped:
             return self._dropped[gid]
-        return tombstone(self._disk, gid)
+        return read_tombstone(self._disk, gid)
 
     def create_replica(
         self, record: ReplicaRecord, start: SnapshotMeta, hard_state: HardState | None = None
@@ -316,8 +317,8 @@ class LogStore:
             )
         state = hard_state if hard_state is not None else HardState()
         assert state.term >= start.last.term, "the term is below the log's last term"
-        first = Start(start, first_link(record.uuid, start.last))
-        group = GroupLog(record, state, first, Tail(start.last, first.chain))
+        first = LogStart(start, initial_chain(record.uuid, start.last))
+        group = GroupLog(record, state, first, LogTail(start.last, first.chain))
         group.loaded = True
         self._groups[gid] = group
         rows: list[Write] = [
@@ -328,7 +329,7 @@ class LogStore:
         ]
         if gid in self._dropped_ranges:
             # Delete the old entries in this batch, or they would mix with the new ones.
-            rows += self._swept(gid, None)
+            rows += self._sweep_dropped(gid, None)
         return self._sync(group, rows, state)
 
     def drop_replica(self, gid: GroupId) -> "asyncio.Future[None]":
@@ -357,16 +358,16 @@ class LogStore:
         rows: list[Write] = []
         for gid in list(self._dropped_ranges):
             if len(rows) < rows_max:
-                rows += self._swept(gid, rows_max - len(rows))
+                rows += self._sweep_dropped(gid, rows_max - len(rows))
         for group in self._groups.values():
             if len(rows) < rows_max:
-                self._sweep(group, rows, rows_max - len(rows))
+                self._sweep_compacted(group, rows, rows_max - len(rows))
         if not rows:
             return False
         self._sync(None, rows, None)
         return True
 
-    def _swept(self, gid: GroupId, rows_max: int | None) -> list[Write]:
+    def _sweep_dropped(self, gid: GroupId, rows_max: int | None) -> list[Write]:
         """Return the next deletes for a dropped range. The last batch also deletes its record.
 
         Args:
@@ -436,7 +437,7 @@ class LogStore:
         """
         group = self._groups[gid]
         assert not group.pending, "cannot load a log with pending writes"
-        return SavedLog(group.record, group.hard_state, group.start.meta, self._entries(group))
+        return SavedLog(group.record, group.hard_state, group.start.meta, self._load_entries(group))
 
     def save(
         self, gid: GroupId, hard_state: HardState | None, entries: Sequence[Entry]
@@ -462,7 +463,7 @@ class LogStore:
             rows.append((group_key(HARD_STATE, gid), encode_hard_state(gid, hard_state)))
         if entries:
             self._append(group, entries, rows)
-        self._sweep(group, rows)
+        self._sweep_compacted(group, rows)
         return self._sync(group, rows, hard_state, entries)
 
     def reset(self, gid: GroupId, start: SnapshotMeta) -> "asyncio.Future[None]":
@@ -478,17 +479,17 @@ class LogStore:
         # later.
         above = max(group.swept, start.last.index + 1)
         rows = _deletes(gid, above, group.tail.last.index + 1)
-        group.drop_all(Start(start, first_link(group.record.uuid, start.last)))
+        group.drop_all(LogStart(start, initial_chain(group.record.uuid, start.last)))
         rows.append((group_key(START, gid), encode_start(gid, group.start)))
         rows.append((group_key(TAIL, gid), encode_tail(gid, group.tail)))
         raised = None
         if group.hard_state.term < start.last.term:
             raised = group.hard_state = HardState(start.last.term, NO_REPLICA)
             rows.append((group_key(HARD_STATE, gid), encode_hard_state(gid, raised)))
-        self._sweep(group, rows)
+        self._sweep_compacted(group, rows)
         return self._sync(group, rows, raised)
 
-    def cut(self, gid: GroupId, start: SnapshotMeta) -> "asyncio.Future[None]":
+    def compact(self, gid: GroupId, start: SnapshotMeta) -> "asyncio.Future[None]":
         """Compact the log up to and including `start.last`, which must be in the log.
 
         The effects of these entries must already be durable in the data database's tables.
@@ -497,9 +498,9 @@ class LogStore:
         assert group.start.meta.last.index <= start.last.index <= group.tail.last.index
         term, chain = self._link_at(group, start.last.index)
         assert term == start.last.term, f"{start.last} is not in this log, which has term {term}"
-        group.drop_front(Start(start, chain))
+        group.drop_front(LogStart(start, chain))
         rows: list[Write] = [(group_key(START, gid), encode_start(gid, group.start))]
-        self._sweep(group, rows)
+        self._sweep_compacted(group, rows)
         return self._sync(group, rows, None)
 
     def read(self, gid: GroupId, lo: Index, hi: Index, bytes_max: int) -> tuple[Entry, ...]:
@@ -526,9 +527,7 @@ class LogStore:
                     stored = self._disk.range(entry_key(gid, index), entry_key(gid, hi))
                 key, raw = next(stored, (b"", b""))
                 if key != entry_key(gid, index):
-                    raise damaged(
-                        f"log database, group {gid}, entry {index}", "the entry is missing"
-                    )
+                    raise entry_error(gid, index, "the entry is missing")
                 assert chain is not None
                 item = decode_entry(gid, index, raw, chain)
             else:
@@ -555,22 +554,22 @@ class LogStore:
     def bytes(self, gid: GroupId) -> int:
         """Return the log's size: the term, index and data of each entry, plus the hard state."""
         group = self._groups[gid]
-        held = group.totals[-1] - group.before if group.totals else 0
-        return held + HARD_STATE_BYTES
+        stored = group.totals[-1] - group.base_total if group.totals else 0
+        return stored + HARD_STATE_BYTES
 
-    def floor(self, gid: GroupId, entries_max: int, bytes_max: int) -> Index:
+    def tail_start(self, gid: GroupId, entries_max: int, bytes_max: int) -> Index:
         """Return the lowest index after which the rest of the log fits within both limits."""
         group = self._groups[gid]
         totals = group.totals
-        surplus = (totals[-1] if totals else group.before) - bytes_max
-        dropped = 0 if group.before >= surplus else bisect_left(totals, surplus) + 1
+        surplus = (totals[-1] if totals else group.base_total) - bytes_max
+        dropped = 0 if group.base_total >= surplus else bisect_left(totals, surplus) + 1
         return Index(max(group.first - 1 + dropped, group.tail.last.index - entries_max))
 
     def bytes_up_to(self, gid: GroupId, index: Index) -> int:
         """Return how many bytes compacting up to and including `index` would free."""
         group = self._groups[gid]
         cut = index - (group.first - 1)
-        return group.totals[cut - 1] - group.before if cut else 0
+        return group.totals[cut - 1] - group.base_total if cut else 0
 
     # Internals
 
@@ -588,19 +587,19 @@ class LogStore:
         expected = first
         for entry in entries:
             assert entry.index == expected and entry.term >= term, f"{entry.id} is out of order"
-            chain = link(chain, entry)
+            chain = extend_chain(chain, entry)
             record = encode_entry(entry, chain)
             rows.append((entry_key(gid, expected), record))
-            if len(record) >= LARGE_BYTES and self._sign < SIGN_LARGE:
-                rows.append(self._signed(SIGN_LARGE))
+            if len(record) >= LARGE_BYTES and self._format_marker < MARKER_LARGE:
+                rows.append(self._set_format_marker(MARKER_LARGE))
             group.pending[expected] = (entry, chain)
             term = entry.term
             expected = Index(expected + 1)
-        group.count(entries)
+        group.add_sizes(entries)
         for index in range(expected, last + 1):
             rows.append((entry_key(gid, index), None))
             group.pending.pop(Index(index), None)
-        group.tail = Tail(entries[-1].id, chain)
+        group.tail = LogTail(entries[-1].id, chain)
         rows.append((group_key(TAIL, gid), encode_tail(gid, group.tail)))
 
     def _link_at(self, group: GroupLog, index: Index) -> tuple[Term, Raw]:
@@ -615,12 +614,12 @@ class LogStore:
         if item is not None:
             return item[0].term, item[1]
         gid = group.record.gid
-        return entry_link(gid, index, self._disk.get(entry_key(gid, index)))
+        return peek_entry(gid, index, self._disk.get(entry_key(gid, index)))
 
-    def _entries(self, group: GroupLog) -> Iterator[Entry]:
+    def _load_entries(self, group: GroupLog) -> Iterator[Entry]:
         gid, chain, expected = group.record.gid, group.start.chain, group.first
         term = group.start.meta.last.term
-        group.totals, group.before, group.loaded = array("Q"), 0, False
+        group.totals, group.base_total, group.loaded = array("Q"), 0, False
         last = group.tail.last.index
         for key, raw in self._disk.range(
             entry_key(gid, expected), group_key(ENTRY, GroupId(gid + 1))
@@ -628,29 +627,31 @@ class LogStore:
             index = index_of(key)
             if index != expected:
                 what = f"log database, group {gid}, entry {expected}"
-                raise damaged(
+                raise corruption_error(
                     what,
                     f"the entry is missing (the next one is {index}, and the log ends at {last})",
                 )
             entry, chain = decode_entry(gid, index, raw, chain)
             if entry.term < term:
-                raise damaged(f"log database, group {gid}, entry {index}", "the term decreases")
+                raise entry_error(gid, index, "the term decreases")
             term, expected = entry.term, Index(expected + 1)
-            group.count((entry,))
+            group.add_sizes((entry,))
             yield entry
-        if Tail(EntryId(Index(expected - 1), term), chain) != group.tail:
-            raise damaged(
+        if LogTail(EntryId(Index(expected - 1), term), chain) != group.tail:
+            raise corruption_error(
                 f"log database, group {gid}, entry {expected}",
                 f"the log ends before this entry, but it was written up to index {last}",
             )
         if term > group.hard_state.term:
-            raise damaged(
+            raise corruption_error(
                 f"log database, group {gid}, term and vote",
                 f"the stored term is {group.hard_state.term}, but entry {last} has term {term}",
             )
         group.loaded = True
 
-    def _sweep(self, group: GroupLog, rows: list[Write], rows_max: int = SWEEP_ROWS_MAX) -> None:
+    def _sweep_compacted(
+        self, group: GroupLog, rows: list[Write], rows_max: int = SWEEP_ROWS_MAX
+    ) -> None:
         """Append deletes for up to `rows_max` compacted entries to `rows`."""
         lo, hi = group.swept, min(group.unswept, group.swept + rows_max)
         if lo < hi:
@@ -668,15 +669,15 @@ class LogStore:
         *,
         dropped: bool = False,
     ) -> "asyncio.Future[None]":
-        self._number += 1
-        rows.append((WRITE_NUMBER_KEY, encode_number(WRITE_NUMBER_KEY, self._number)))
+        self._write_number += 1
+        rows.append((WRITE_NUMBER_KEY, encode_number(WRITE_NUMBER_KEY, self._write_number)))
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         synced = self._outstanding[done] = self._disk.sync(rows)
-        save = _Save(self._number, group, hard_state, entries, dropped, done)
-        synced.add_done_callback(partial(self._synced, save))
+        save = _Save(self._write_number, group, hard_state, entries, dropped, done)
+        synced.add_done_callback(partial(self._on_synced, save))
         return done
 
-    def _synced(self, save: "_Save", synced: "asyncio.Future[None]") -> None:
+    def _on_synced(self, save: "_Save", synced: "asyncio.Future[None]") -> None:
         done, group = save.done, save.group
         error = synced.exception()
         if error is not None:
@@ -685,28 +686,28 @@ class LogStore:
                 done.set_exception(error)
             return
         if group is None:  # a sweep changes no term or vote
-            self._promise_writer.synced(save.number)
+            self._promise_writer.on_log_synced(save.number)
             del self._outstanding[done]
-            self._promise_writer.when(0, done)
+            self._promise_writer.resolve_when_durable(0, done)
             return
         for entry in save.entries:
             pending = group.pending.get(entry.index)
             if pending is not None and pending[0] is entry:
                 del group.pending[entry.index]
-        self._promise_writer.synced(save.number)
+        self._promise_writer.on_log_synced(save.number)
         if save.hard_state is not None:
             group.ticket = self._promise_writer.record_vote(
                 group.record.gid, group.record.replica, save.hard_state
             )
         elif save.dropped:
-            group.ticket = self._promise_writer.forget(group.record.gid)
+            group.ticket = self._promise_writer.remove_replica(group.record.gid)
         if group.ticket <= self._promise_writer.written:
             del self._outstanding[done]
         else:
-            done.add_done_callback(self._settled)
-        self._promise_writer.when(group.ticket, done)
+            done.add_done_callback(self._on_save_done)
+        self._promise_writer.resolve_when_durable(group.ticket, done)
 
-    def _settled(self, done: "asyncio.Future[None]") -> None:
+    def _on_save_done(self, done: "asyncio.Future[None]") -> None:
         self._outstanding.pop(done, None)
 
 
@@ -729,7 +730,7 @@ def _check_identity(
     stored: NodeIdentity, promised: NodeIdentity, expected: NodeIdentity | None
 ) -> None:
     if stored != promised:
-        raise damaged(
+        raise corruption_error(
             "log database",
             f"it belongs to node {stored.node} of cluster {stored.cluster.hex()}, but the "
             f"promise file belongs to node {promised.node} of cluster "
@@ -748,25 +749,25 @@ def _check_promised_votes(disk: Disk, groups: dict[GroupId, GroupLog], promise: 
     for gid, replica, promised in promise.promises:
         group = groups.get(gid)
         if group is None or group.record.replica != replica:
-            if tombstone(disk, gid) >= replica:
+            if read_tombstone(disk, gid) >= replica:
                 continue  # the replica was dropped after the promise was written
-            raise damaged(
+            raise corruption_error(
                 f"log database, group {gid}",
                 f"replica {replica} is missing, but the promise file records it at term "
                 f"{promised.term}",
             )
-        held = group.hard_state
-        if held.term < promised.term or (
-            held.term == promised.term and promised.vote not in (NO_REPLICA, held.vote)
+        stored = group.hard_state
+        if stored.term < promised.term or (
+            stored.term == promised.term and promised.vote not in (NO_REPLICA, stored.vote)
         ):
-            raise damaged(
+            raise corruption_error(
                 f"log database, group {gid}, term and vote",
-                f"the record has term {held.term}, vote {held.vote}, but the promise file has "
+                f"the record has term {stored.term}, vote {stored.vote}, but the promise file has "
                 f"term {promised.term}, vote {promised.vote}",
             )
 
 
-def _promise_writer(
+def _restore_promise_writer(
     slots: Slots,
     found: PromiseSlots,
     identity: NodeIdentity,

@@ -9,7 +9,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from raft.ports import LateWrite, Write
+from raft.ports import LazyWrite, Write
 
 LEAF_ROWS_MAX: Final = 256
 
@@ -17,7 +17,7 @@ LEAF_ROWS_MAX: Final = 256
 class MemoryDisk:
     """An ordered map in memory. Writes are complete when the call returns."""
 
-    takes_late_rows = True
+    supports_lazy_rows = True
     backpressure: "asyncio.Future[None] | None" = None
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ class MemoryDisk:
         self._is_shared = True
         return MemoryView(self._view.bounds, self._view.leaves)
 
-    def write(self, batch: Sequence[LateWrite]) -> None:
+    def write(self, batch: Sequence[LazyWrite]) -> None:
         if self._is_shared:
             self._view = MemoryView(self._view.bounds.copy(), self._view.leaves.copy())
             self._generation += 1
@@ -63,7 +63,7 @@ class MemoryDisk:
 
     def _put(self, key: bytes, value: bytes) -> None:
         at = self._view.index_of(key)
-        leaf = self._writable(at)
+        leaf = self._writable_leaf(at)
         if key not in leaf.rows:
             insort(leaf.keys, key)
         leaf.rows[key] = value
@@ -78,12 +78,12 @@ class MemoryDisk:
         at = self._view.index_of(key)
         if key not in self._view.leaves[at].rows:
             return
-        leaf = self._writable(at)
+        leaf = self._writable_leaf(at)
         del leaf.rows[key], leaf.keys[bisect_left(leaf.keys, key)]
         if not leaf.keys and at > 0:
             del self._view.bounds[at], self._view.leaves[at]
 
-    def _writable(self, at: int) -> "_Leaf":
+    def _writable_leaf(self, at: int) -> "_Leaf":
         leaf = self._view.leaves[at]
         if leaf.generation != self._generation:
             leaf = _Leaf(leaf.keys.copy(), leaf.rows.copy(), self._generation)
@@ -111,8 +111,8 @@ class MemoryView:
     def range(
         self, lo: bytes, hi: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        places = range(self.index_of(lo), self.index_of(hi) + 1)
-        return _scan(self.leaves, places[::-1] if reverse else places, lo, hi, reverse)
+        positions = range(self.index_of(lo), self.index_of(hi) + 1)
+        return _scan(self.leaves, positions[::-1] if reverse else positions, lo, hi, reverse)
 
     def close(self) -> None:
         """Release the rows, so that overwritten ones can be freed."""
@@ -143,9 +143,9 @@ class _Leaf:
 
 
 def _scan(
-    leaves: list[_Leaf], places: range, lo: bytes, hi: bytes, reverse: bool
+    leaves: list[_Leaf], positions: range, lo: bytes, hi: bytes, reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
-    for at in places:
+    for at in positions:
         leaf = leaves[at]
         keys = leaf.keys[bisect_left(leaf.keys, lo) : bisect_left(leaf.keys, hi)]
         for key in reversed(keys) if reverse else keys:

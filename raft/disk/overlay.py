@@ -7,19 +7,19 @@ example, the second of two appends to a key builds on the first (safeguard H07).
 from collections.abc import Iterator, Sequence
 from typing import cast
 
-from raft.disk.write_buffer import MISSING, materialize, merged
-from raft.ports import LateRow, LateWrite, Reader, Write
+from raft.disk.write_buffer import MISSING, materialize, merge_writes
+from raft.ports import LazyRow, LazyWrite, Reader, Write
 
 
-class LateOverlay:
-    """Buffers writes on top of a reader, for a disk that implements `TakesLateRows`."""
+class LazyOverlay:
+    """Buffers writes on top of a reader, for a disk that implements `SupportsLazyRows`."""
 
     __slots__ = ("_base", "_get", "_rows")
 
     def __init__(self, base: Reader) -> None:
         self._base = base
         self._get = base.get
-        self._rows: dict[bytes, bytes | LateRow | None] = {}  # None marks a delete
+        self._rows: dict[bytes, bytes | LazyRow | None] = {}  # None marks a delete
 
     def get(self, key: bytes) -> bytes | None:
         value = self._rows.get(key, MISSING)
@@ -28,7 +28,7 @@ class LateOverlay:
     def put(self, key: bytes, value: bytes) -> None:
         self._rows[key] = value
 
-    def put_late(self, key: bytes, row: LateRow) -> None:
+    def put_lazy(self, key: bytes, row: LazyRow) -> None:
         self._rows[key] = row
 
     def delete(self, key: bytes) -> None:
@@ -43,19 +43,19 @@ class LateOverlay:
         if not keys:
             return stored
         keys.sort(reverse=reverse)
-        return merged(stored, [(key, materialize(self._rows[key])) for key in keys], reverse)
+        return merge_writes(stored, [(key, materialize(self._rows[key])) for key in keys], reverse)
 
-    def writes(self) -> Sequence[LateWrite]:
+    def writes(self) -> Sequence[LazyWrite]:
         """Return the last write of each key. They form one atomic batch, so order is irrelevant."""
         return list(self._rows.items())
 
 
-class Overlay(LateOverlay):
+class Overlay(LazyOverlay):
     """An overlay that works with any disk, because it encodes lazy rows immediately."""
 
     __slots__ = ()
 
-    def put_late(self, key: bytes, row: LateRow) -> None:
+    def put_lazy(self, key: bytes, row: LazyRow) -> None:
         self._rows[key] = row.encode()
 
     def writes(self) -> list[Write]:

@@ -40,7 +40,7 @@ the end of the zeros early and extends the file itself until more are written.
 _DESCRIPTORS: Final = Path("/proc/self/fd")
 
 
-def newest_log(path: Path) -> Path | None:
+def newest_wal(path: Path) -> Path | None:
     """Return the newest WAL file in a LevelDB directory, or None. Raises OSError."""
     return max(file_checks.entries(path, ".log"), key=lambda file: int(file.stem), default=None)
 
@@ -51,23 +51,23 @@ class WalPreallocator:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._left = 0  # approximate preallocated bytes remaining
-        self._works: bool | None = None  # whether preallocation is safe; None until checked
+        self._supported: bool | None = None  # whether preallocation is safe; None until checked
 
-    def take(self, size: int) -> None:
+    def reserve(self, size: int) -> None:
         """Preallocate more space if the next batch needs it. Call this before each write.
 
         Args:
             size: The batch's approximate size in the WAL, in bytes.
         """
         self._left -= size
-        if self._left < 0 and self._works is not False:
+        if self._left < 0 and self._supported is not False:
             self._left = PREALLOCATE_BYTES
-            self._make()
+            self._preallocate()
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         """Truncate the unused space after the last record, before the database is closed."""
         try:
-            newest = newest_log(self._path) if self._works else None
+            newest = newest_wal(self._path) if self._supported else None
         except OSError as error:  # The database must still close. A crash leaves the zeros too.
             log.warning("cannot release the preallocated WAL space in %s: %s", self._path, error)
             return
@@ -75,14 +75,14 @@ class WalPreallocator:
         if newest is not None and own is not None:
             os.truncate(newest, os.lseek(own, 0, os.SEEK_CUR))
 
-    def _make(self) -> None:
-        newest = newest_log(self._path)
+    def _preallocate(self) -> None:
+        newest = newest_wal(self._path)
         if newest is None:
             return
-        if self._works is None:
+        if self._supported is None:
             own = _descriptor_of(newest)
-            self._works = own is not None and not fcntl.fcntl(own, fcntl.F_GETFL) & os.O_APPEND
-            if not self._works:
+            self._supported = own is not None and not fcntl.fcntl(own, fcntl.F_GETFL) & os.O_APPEND
+            if not self._supported:
                 log.info("cannot preallocate %s; each fsync will wait for the journal", newest)
                 return
         handle = os.open(newest, os.O_WRONLY | os.O_CLOEXEC)

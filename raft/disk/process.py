@@ -19,7 +19,7 @@ from threading import Thread
 from threading import enumerate as threads
 from typing import Final, NoReturn
 
-from raft.disk.records import START_AGAIN
+from raft.disk.records import REJOIN_ADVICE
 from raft.errors import OutOfFiles, StorageFailed
 
 EXIT_STATUS: Final = StorageFailed.exit_status
@@ -34,15 +34,15 @@ def abort_process(error: BaseException) -> NoReturn:
     text = str(error) if isinstance(error, StorageFailed) else f"{type(error).__name__}: {error}"
     line = f"storage failed, exiting: {text}\n".encode(errors="backslashreplace")
 
-    def tell() -> None:
+    def write_message() -> None:
         with contextlib.suppress(OSError):  # a closed stderr must not prevent the exit
             os.write(2, line)
 
     # Write from a thread, because stderr may be a full pipe or a file on the hung disk.
     with contextlib.suppress(RuntimeError):  # raised if no thread can be started
-        telling = Thread(target=tell, daemon=True)
-        telling.start()
-        telling.join(EXIT_MESSAGE_SECONDS)
+        writer = Thread(target=write_message, daemon=True)
+        writer.start()
+        writer.join(EXIT_MESSAGE_SECONDS)
     os._exit(error.exit_status if isinstance(error, StorageFailed) else EXIT_STATUS)
 
 
@@ -55,19 +55,19 @@ def error_text(error: BaseException) -> str:
     return str(error)
 
 
-def failure(path: Path, error: BaseException) -> StorageFailed:
+def to_storage_error(path: Path, error: BaseException) -> StorageFailed:
     """Build a `StorageFailed` that gives the path, the underlying error and the remedy."""
     text = f"{path}: {type(error).__name__}: {error_text(error)}"
     if reason := open_files_hint(error):
         return OutOfFiles(f"{text}. {reason}")
     return StorageFailed(
         f"{text}. If the disk is full or failing, fix that and restart the node. If files are "
-        f"damaged or missing: {START_AGAIN}"
+        f"damaged or missing: {REJOIN_ADVICE}"
     )
 
 
-_OF_THIS_PROCESS: Final = os.strerror(errno.EMFILE)
-_OF_THE_SYSTEM: Final = os.strerror(errno.ENFILE)
+_EMFILE_TEXT: Final = os.strerror(errno.EMFILE)
+_ENFILE_TEXT: Final = os.strerror(errno.ENFILE)
 
 
 def open_files_hint(error: BaseException) -> str:
@@ -75,15 +75,15 @@ def open_files_hint(error: BaseException) -> str:
 
     LevelDB reports only the OS message, without an errno.
     """
-    said = error.args[0] if error.args and isinstance(error.args[0], bytes) else str(error)
-    text = said.decode(errors="replace") if isinstance(said, bytes) else said
+    message = error.args[0] if error.args and isinstance(error.args[0], bytes) else str(error)
+    text = message.decode(errors="replace") if isinstance(message, bytes) else message
     number = error.errno if isinstance(error, OSError) else None
-    if number == errno.ENFILE or _OF_THE_SYSTEM in text:
+    if number == errno.ENFILE or _ENFILE_TEXT in text:
         return (
             "The system-wide limit on open files (fs.file-max) was reached. Nothing is "
             "damaged. Find the processes that hold the files, then restart this one"
         )
-    if number == errno.EMFILE or _OF_THIS_PROCESS in text:
+    if number == errno.EMFILE or _EMFILE_TEXT in text:
         allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         return (
             f"This process reached its limit of {allowed} open files. Nothing is damaged. "
@@ -92,24 +92,24 @@ def open_files_hint(error: BaseException) -> str:
     return ""
 
 
-_held: Final[set[int]] = set()
+_lock_fds: Final[set[int]] = set()
 _LOCKS: Final = Path("/proc/locks")
 
 
 def register_lock(handle: int) -> None:
     """Register a locked descriptor, so that forked children close it."""
-    _held.add(handle)
+    _lock_fds.add(handle)
 
 
 def release_lock(handle: int) -> None:
     """Unlock and close a descriptor. This is a no-op in a forked child, which has closed it."""
-    if handle in _held:
-        _held.remove(handle)
+    if handle in _lock_fds:
+        _lock_fds.remove(handle)
         fcntl.flock(handle, fcntl.LOCK_UN)  # closing is not enough; a new child may share the file
         os.close(handle)
 
 
-def holder(handle: int) -> str:
+def describe_lock_holder(handle: int) -> str:
     """Describe the holder of a file's lock for an error message, such as `process 4711`.
 
     Return `another process` if the OS does not reveal it, as for a process in another container.
@@ -127,12 +127,12 @@ def holder(handle: int) -> str:
     return "another process"
 
 
-def _close_all() -> None:
-    while _held:
-        os.close(_held.pop())
+def _close_locks() -> None:
+    while _lock_fds:
+        os.close(_lock_fds.pop())
 
 
-os.register_at_fork(after_in_child=_close_all)
+os.register_at_fork(after_in_child=_close_locks)
 
 
 BACKGROUND_NICE: Final = 10
@@ -157,14 +157,14 @@ def lower_thread_priority() -> None:
         return
     python = {str(thread.native_id) for thread in threads()}
     nice = max(os.getpriority(os.PRIO_PROCESS, 0), BACKGROUND_NICE)
-    names = {_name(task) for task in python | {str(os.getpid())}}
+    names = {_thread_name(task) for task in python | {str(os.getpid())}}
     for task in _TASKS.iterdir():
-        if task.name not in python and _name(task.name) in names:
+        if task.name not in python and _thread_name(task.name) in names:
             with contextlib.suppress(OSError):  # the thread has exited, or permission was denied
                 os.setpriority(os.PRIO_PROCESS, int(task.name), nice)
 
 
-def _name(task: str) -> bytes | None:
+def _thread_name(task: str) -> bytes | None:
     """Return a thread's name, or None if it has exited.
 
     The name is not decoded, because the kernel truncates it to 15 bytes.

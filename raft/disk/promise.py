@@ -15,8 +15,8 @@ Three rules ensure that a healthy node always passes this check:
 2. A new promise goes to the slot that does not hold the newest valid one. If a power failure tears
    that write, the other slot remains valid.
 3. A message that carries a new term or vote waits for the promise that records them. Messages about
-   entries do not wait. The promise that covers the entries is written within `FOLLOWS_SECONDS`, or
-   when the store is closed.
+   entries do not wait. The promise that covers the entries is written within `PROMISE_LAG_SECONDS`,
+   or when the store is closed.
 """
 
 import asyncio
@@ -27,13 +27,13 @@ from zlib import crc32
 
 import msgpack
 
-from raft.disk.records import CLUSTER_BYTES, NUMBER_MAX, START_AGAIN, USE_NEWER, NodeIdentity
+from raft.disk.records import CLUSTER_BYTES, NUMBER_MAX, REJOIN_ADVICE, UPGRADE_ADVICE, NodeIdentity
 from raft.errors import DataUnusable
 from raft.ports import Slot
 from raft.types import GroupId, HardState, NodeId, ReplicaId, Term
 
 FORMAT: Final = 1
-FOLLOWS_SECONDS: Final = 0.1
+PROMISE_LAG_SECONDS: Final = 0.1
 """Maximum time by which the promise may lag behind synced entries."""
 
 _HEAD: Final = Struct(">4sII")  # magic, body length, body checksum; the same in all formats
@@ -88,7 +88,7 @@ def decode_promise(raw: bytes) -> Promise | None:
     if body[0] != FORMAT:
         raise DataUnusable(
             f"promise: the file has format {body[0]}, but this version reads format {FORMAT}. "
-            f"{USE_NEWER}"
+            f"{UPGRADE_ADVICE}"
         )
     try:
         sequence, cluster, node, write_number, promises = msgpack.unpackb(body[1:])
@@ -117,32 +117,32 @@ class PromiseSlots(NamedTuple):
 
     promise: Promise | None  # the newest valid promise, if any
     slot: int  # the slot that holds it; the next promise goes to the other one
-    whole: int  # the number of slots with a valid promise
+    valid: int  # the number of slots with a valid promise
     damaged: int  # the number of non-empty slots without one
 
     @property
     def written(self) -> bool:
         """Whether either slot was ever written."""
-        return self.whole + self.damaged > 0
+        return self.valid + self.damaged > 0
 
 
 def find_promise(slots: Sequence[Slot]) -> PromiseSlots:
     """Read both slots and choose the newer valid promise."""
     raws = [slot.read() for slot in slots]
-    best, at, whole = None, 1, 0
+    best, at, valid = None, 1, 0
     for number, raw in enumerate(raws):
         promise = decode_promise(raw)
         if promise is not None:
-            whole += 1
+            valid += 1
             if best is None or promise.sequence > best.sequence:
                 best, at = promise, number
-    return PromiseSlots(best, at, whole, sum(1 for raw in raws if raw) - whole)
+    return PromiseSlots(best, at, valid, sum(1 for raw in raws if raw) - valid)
 
 
-def no_promise() -> DataUnusable:
+def missing_promise_error() -> DataUnusable:
     return DataUnusable(
         "promise: both slots are damaged or missing, so the log cannot be checked for lost "
-        f"writes. {START_AGAIN}"
+        f"writes. {REJOIN_ADVICE}"
     )
 
 
@@ -170,48 +170,48 @@ class PromiseWriter:
         # The tickets of the last promise started and of the last durable one.
         self._sequence = found.promise.sequence if found.promise is not None else 0
         self._written = self._sequence
-        self._named = 0  # the write number in the last promise started
-        self._covered = 0  # the write number in the last durable promise
+        self._started_write_number = 0  # the write number in the last promise started
+        self._promised_write_number = 0  # the write number in the last durable promise
         self._durable = write_number
         self._promises: dict[GroupId, bytes] = {}
         self._waiting: list[tuple[int, asyncio.Future[None]]] = []
         self._writing: asyncio.Future[None] | None = None
         self._soon: asyncio.Handle | None = None  # starts a promise without delay
-        self._later: asyncio.TimerHandle | None = None  # starts one within `FOLLOWS_SECONDS`
-        self._again = False  # whether another must follow the one being written
+        self._later: asyncio.TimerHandle | None = None  # starts one within `PROMISE_LAG_SECONDS`
+        self._needs_another = False  # whether another must follow the one being written
 
     @property
     def written(self) -> int:
         """The ticket of the last durable promise."""
         return self._written
 
-    def synced(self, write_number: int) -> None:
+    def on_log_synced(self, write_number: int) -> None:
         """Record that the log is durable up to `write_number`, and schedule a promise for it."""
         self._durable = write_number
-        if self._later is None and self._soon is None and not self._again:
+        if self._later is None and self._soon is None and not self._needs_another:
             loop = asyncio.get_running_loop()
-            self._later = loop.call_later(FOLLOWS_SECONDS, self._begin)
+            self._later = loop.call_later(PROMISE_LAG_SECONDS, self._start_write)
 
     def record_vote(self, gid: GroupId, replica: ReplicaId, state: HardState) -> int:
         """Include a durable term and vote in the next promise, and return its ticket."""
         self._promises[gid] = encode_replica_promise(gid, replica, state)
-        return self._next()
+        return self._schedule_write()
 
-    def forget(self, gid: GroupId) -> int:
+    def remove_replica(self, gid: GroupId) -> int:
         """Omit a replica from future promises, once its removal is durable in the log.
 
         Returns:
             The ticket of the first promise without it.
         """
         self._promises.pop(gid, None)
-        return self._next()
+        return self._schedule_write()
 
     def restore(self, promises: Iterable[ReplicaPromise]) -> None:
         """Initialize the terms and votes from the log database at startup."""
-        for vow in promises:
-            self._promises[vow.gid] = encode_replica_promise(*vow)
+        for promise in promises:
+            self._promises[promise.gid] = encode_replica_promise(*promise)
 
-    def when(self, ticket: int, done: "asyncio.Future[None]") -> None:
+    def resolve_when_durable(self, ticket: int, done: "asyncio.Future[None]") -> None:
         """Resolve `done` once promise `ticket` is durable. Waiters are resolved in call order."""
         if ticket <= self._written:
             _resolve(done)
@@ -221,13 +221,13 @@ class PromiseWriter:
     async def write_now(self) -> None:
         """Write a promise with everything recorded so far, and wait until it is durable."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.when(self._next(), done)
+        self.resolve_when_durable(self._schedule_write(), done)
         await done
 
     async def close(self) -> None:
         """Write a final promise if the latest one is out of date, then stop."""
-        under_way = self._writing is not None or self._soon is not None
-        if under_way or self._covered < self._durable:
+        in_flight = self._writing is not None or self._soon is not None
+        if in_flight or self._promised_write_number < self._durable:
             await self.write_now()
         self.abandon()
 
@@ -237,35 +237,35 @@ class PromiseWriter:
             if timer is not None:
                 timer.cancel()
 
-    def _next(self) -> int:
+    def _schedule_write(self) -> int:
         """Schedule another promise and return its ticket."""
         if self._writing is not None:
-            self._again = True
+            self._needs_another = True
         elif self._soon is None:
             # Run after the pending callbacks, so that replicas that vote together share one write.
-            self._soon = asyncio.get_running_loop().call_soon(self._begin)
+            self._soon = asyncio.get_running_loop().call_soon(self._start_write)
         return self._sequence + 1
 
-    def _begin(self) -> None:
+    def _start_write(self) -> None:
         if self._writing is not None:  # the timer fired during another write
-            self._later, self._again = None, True
+            self._later, self._needs_another = None, True
             return
         self.abandon()
-        self._soon, self._later, self._again = None, None, False
+        self._soon, self._later, self._needs_another = None, None, False
         self._sequence += 1
         self._slot = 1 - self._slot
-        self._named = self._durable
+        self._started_write_number = self._durable
         record = encode_promise(
-            self._sequence, self._identity, self._named, self._promises.values()
+            self._sequence, self._identity, self._started_write_number, self._promises.values()
         )
         self._writing = self._slots[self._slot].write(record)
-        self._writing.add_done_callback(self._done)
+        self._writing.add_done_callback(self._on_written)
 
-    def _done(self, writing: "asyncio.Future[None]") -> None:
+    def _on_written(self, writing: "asyncio.Future[None]") -> None:
         self._writing = None
         error = writing.exception()
         if error is None:
-            self._written, self._covered = self._sequence, self._named
+            self._written, self._promised_write_number = self._sequence, self._started_write_number
         waiting, self._waiting = self._waiting, []
         for ticket, done in waiting:
             if error is not None:
@@ -275,8 +275,8 @@ class PromiseWriter:
                 _resolve(done)
             else:
                 self._waiting.append((ticket, done))
-        if self._again and error is None:
-            self._begin()
+        if self._needs_another and error is None:
+            self._start_write()
 
 
 def _resolve(done: "asyncio.Future[None]") -> None:

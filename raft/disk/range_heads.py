@@ -9,11 +9,11 @@ Range = tuple[bytes, bytes]
 """The bounds of the half-open range `lo <= key < hi`."""
 
 
-class Head(NamedTuple):
+class RangeHead(NamedTuple):
     """The first rows of a range."""
 
     rows: list[tuple[bytes, bytes]]
-    ended: bool
+    is_complete: bool
     """Whether the range is known to have no more rows."""
     size: int
     """The total size of the values in `rows`, in bytes."""
@@ -24,14 +24,14 @@ class HeadReader(Protocol):
 
     def heads(
         self, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
-    ) -> list[Head]:
+    ) -> list[RangeHead]:
         """See the module-level function `heads`."""
         ...
 
 
 def heads(
     reader: Reader, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
-) -> list[Head]:
+) -> list[RangeHead]:
     """Return the first rows of each range, all read from the same state.
 
     Args:
@@ -54,7 +54,7 @@ def heads(
 
 def first_rows(
     rows: Iterator[tuple[bytes, bytes]], rows_max: int, bytes_max: int, skip: int
-) -> Head:
+) -> RangeHead:
     """Return the first rows of one range. The first row is included regardless of its size."""
     taken: list[tuple[bytes, bytes]] = []
     size = 0
@@ -62,5 +62,5 @@ def first_rows(
         taken.append((key[skip:], value))
         size += len(value)
         if len(taken) >= rows_max or size >= bytes_max:
-            return Head(taken, False, size)
-    return Head(taken, True, size)
+            return RangeHead(taken, False, size)
+    return RangeHead(taken, True, size)

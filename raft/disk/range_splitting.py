@@ -15,20 +15,20 @@ def split_range(
     Args:
         size: Returns the approximate size of a range in bytes.
     """
-    waiting = [(_number(lo), _number(hi))]
+    waiting = [(_key_to_int(lo), _key_to_int(hi))]
     while waiting:
         first, end = waiting.pop()
-        held = size(_key(first), _key(end))
-        if held > bytes_max and end - first > 1:
+        range_bytes = size(_int_to_key(first), _int_to_key(end))
+        if range_bytes > bytes_max and end - first > 1:
             middle = (first + end) // 2
             waiting += [(middle, end), (first, middle)]
-        elif held:
-            yield _key(first), _key(end)
+        elif range_bytes:
+            yield _int_to_key(first), _int_to_key(end)
 
 
-def _number(key: bytes) -> int:
+def _key_to_int(key: bytes) -> int:
     return int.from_bytes(key[:KEY_BYTES].ljust(KEY_BYTES, b"\0"))
 
 
-def _key(number: int) -> bytes:
+def _int_to_key(number: int) -> bytes:
     return number.to_bytes(KEY_BYTES).rstrip(b"\0")

@@ -65,14 +65,14 @@ CLUSTER_BYTES: Final = 16
 UUID_BYTES: Final = 16
 NUMBER_MAX: Final = 2**63 - 1
 KINDS: Final = tuple(EntryKind)
-SIGN: Final = 2
+MARKER_BASE: Final = 2
 """The format marker of a directory whose logs an older version cannot read. It is stored
 as the format of the identity record, which an older version reads first, so that it fails with a
 helpful error.
 """
-SIGN_LARGE: Final = 3
+MARKER_LARGE: Final = 3
 """The format marker of a directory that stores large values in files (`large_values.py`)."""
-SIGN_ACCESS: Final = 4
+MARKER_ACCESS: Final = 4
 """The format marker of a cluster with users, for which an older version would skip
 authentication.
 """
@@ -89,11 +89,11 @@ DROPPED_RANGE: Final = b"g"
 APPLICATION: Final = b"k"
 """The key prefix for application data that must be synced. This package never reads it."""
 
-START_AGAIN: Final = (
+REJOIN_ADVICE: Final = (
     "This node can no longer vote safely: remove its replicas from their groups, then add it "
     "again with an empty data directory and a new ID."
 )
-USE_NEWER: Final = "Start the newer version that wrote it."
+UPGRADE_ADVICE: Final = "Start the newer version that wrote it."
 
 _U64: Final = Struct(">Q")
 _ENTRY_KEY: Final = Struct(">cQQ")
@@ -123,14 +123,14 @@ class ReplicaRecord(NamedTuple):
     incarnation: int
 
 
-class Start(NamedTuple):
+class LogStart(NamedTuple):
     """The start of a log: the preceding entry, its membership and its chain value."""
 
     meta: SnapshotMeta
     chain: bytes
 
 
-class Tail(NamedTuple):
+class LogTail(NamedTuple):
     """The end of a log: its last entry and chain value."""
 
     last: EntryId
@@ -177,20 +177,24 @@ def unseal(what: str, key: bytes, raw: bytes | None, newest: int = FORMAT) -> by
         DataUnusable: The record is missing, corrupt, stored under the wrong key, or too new.
     """
     if raw is None:
-        raise damaged(what, "the record is missing")
+        raise corruption_error(what, "the record is missing")
     body = raw[4:]
     if len(raw) < 5 or crc32(body, crc32(key)) != int.from_bytes(raw[:4], "big"):
-        raise damaged(what, "the checksum does not match")
+        raise corruption_error(what, "the checksum does not match")
     if not FORMAT <= body[0] <= newest:
         raise DataUnusable(
             f"{what}: the record has format {body[0]}, but this version reads format {newest}. "
-            f"{USE_NEWER}"
+            f"{UPGRADE_ADVICE}"
         )
     return body
 
 
-def damaged(what: str, why: str) -> DataUnusable:
-    return DataUnusable(f"{what}: {why}. {START_AGAIN}")
+def corruption_error(what: str, why: str) -> DataUnusable:
+    return DataUnusable(f"{what}: {why}. {REJOIN_ADVICE}")
+
+
+def entry_error(gid: GroupId, index: int, why: str) -> DataUnusable:
+    return corruption_error(f"log database, group {gid}, entry {index}", why)
 
 
 def seal_fields(key: bytes, fields: Sequence[object], version: int = FORMAT) -> bytes:
@@ -205,11 +209,12 @@ def unseal_fields(
     try:
         fields = msgpack.unpackb(body[1:], use_list=True)
     except (ValueError, msgpack.UnpackException) as error:
-        raise damaged(what, f"the record is not valid msgpack ({type(error).__name__})") from error
+        why = f"the record is not valid msgpack ({type(error).__name__})"
+        raise corruption_error(what, why) from error
     if not isinstance(fields, list) or [type(field) for field in fields] != list(types):
-        raise damaged(what, "the fields have unexpected types")
+        raise corruption_error(what, "the fields have unexpected types")
     if any(type(field) is int and not 0 <= field <= NUMBER_MAX for field in fields):
-        raise damaged(what, "a number is out of range")
+        raise corruption_error(what, "a number is out of range")
     return fields
 
 
@@ -220,7 +225,7 @@ def encode_identity(identity: NodeIdentity, version: int = FORMAT) -> bytes:
     """Encode the identity record.
 
     Args:
-        version: The format marker (see `SIGN`) that keeps older versions from opening the
+        version: The format marker (see `MARKER_BASE`) that keeps older versions from opening the
             directory. The rest of the record is the same for all markers.
     """
     assert len(identity.cluster) == CLUSTER_BYTES and identity.node, (
@@ -231,14 +236,14 @@ def encode_identity(identity: NodeIdentity, version: int = FORMAT) -> bytes:
 
 def decode_identity(raw: bytes | None) -> NodeIdentity:
     what = "log database, node identity"
-    newest = SIGN_ACCESS | (0 if raw is None or len(raw) < 5 else flags_of(raw))
+    newest = MARKER_ACCESS | (0 if raw is None or len(raw) < 5 else flags_of(raw))
     cluster, node = unseal_fields(what, IDENTITY_KEY, raw, (bytes, str), newest=newest)
     if len(cluster) != CLUSTER_BYTES or not node:
-        raise damaged(what, "the cluster ID is not 16 bytes long, or the node ID is empty")
+        raise corruption_error(what, "the cluster ID is not 16 bytes long, or the node ID is empty")
     return NodeIdentity(cluster, NodeId(node))
 
 
-def sign_of(raw: bytes) -> int:
+def marker_of(raw: bytes) -> int:
     """Return the format marker of an identity record that was already validated."""
     return raw[4] & ~FLAG_LEVEL_5
 
@@ -255,10 +260,10 @@ def encode_number(key: bytes, number: int) -> bytes:
 def decode_number(what: str, key: bytes, raw: bytes | None) -> int:
     body = unseal(what, key, raw)
     if len(body) != 9:
-        raise damaged(what, "the record has the wrong length")
+        raise corruption_error(what, "the record has the wrong length")
     number: int = _U64.unpack_from(body, 1)[0]
     if number > NUMBER_MAX:
-        raise damaged(what, "the number is out of range")
+        raise corruption_error(what, "the number is out of range")
     return number
 
 
@@ -274,7 +279,7 @@ def decode_replica(key: bytes, raw: bytes) -> ReplicaRecord:
     what = f"log database, replica record {key.hex()}"
     gid, uuid, replica, incarnation = unseal_fields(what, key, raw, (int, bytes, int, int))
     if group_key(REPLICA, gid) != key or len(uuid) != UUID_BYTES or replica == 0:
-        raise damaged(what, "invalid group ID, UUID or replica ID")
+        raise corruption_error(what, "invalid group ID, UUID or replica ID")
     return ReplicaRecord(GroupId(gid), GroupUuid(uuid), ReplicaId(replica), incarnation)
 
 
@@ -286,74 +291,74 @@ def decode_hard_state(gid: GroupId, raw: bytes | None) -> HardState:
     what = f"log database, group {gid}, term and vote"
     body = unseal(what, group_key(HARD_STATE, gid), raw)
     if len(body) != _HARD_STATE.size:
-        raise damaged(what, "the record has the wrong length")
+        raise corruption_error(what, "the record has the wrong length")
     _, term, vote = _HARD_STATE.unpack(body)
     if term > NUMBER_MAX or vote > NUMBER_MAX:
-        raise damaged(what, "the term or the vote is out of range")
+        raise corruption_error(what, "the term or the vote is out of range")
     return HardState(Term(term), ReplicaId(vote))
 
 
-def encode_start(gid: GroupId, start: Start) -> bytes:
+def encode_start(gid: GroupId, start: LogStart) -> bytes:
     index, term = start.meta.last
     return seal_fields(
         group_key(START, gid), (index, term, encode_membership(start.meta.membership), start.chain)
     )
 
 
-def decode_start(gid: GroupId, raw: bytes | None) -> Start:
+def decode_start(gid: GroupId, raw: bytes | None) -> LogStart:
     what = f"log database, group {gid}, start of the log"
     index, term, members, chain = unseal_fields(
         what, group_key(START, gid), raw, (int, int, bytes, bytes)
     )
     if len(chain) != CHAIN_BYTES:
-        raise damaged(what, "the chain value has the wrong length")
-    meta = SnapshotMeta(EntryId(Index(index), Term(term)), stored_membership(what, members))
-    return Start(meta, chain)
+        raise corruption_error(what, "the chain value has the wrong length")
+    meta = SnapshotMeta(EntryId(Index(index), Term(term)), decode_stored_membership(what, members))
+    return LogStart(meta, chain)
 
 
-def encode_tail(gid: GroupId, tail: Tail) -> bytes:
+def encode_tail(gid: GroupId, tail: LogTail) -> bytes:
     (index, term), chain = tail
     return seal(group_key(TAIL, gid), _TAIL.pack(FORMAT, 0, term, chain, index))
 
 
-def decode_tail(gid: GroupId, raw: bytes | None) -> Tail:
+def decode_tail(gid: GroupId, raw: bytes | None) -> LogTail:
     what = f"log database, group {gid}, end of the log"
     body = unseal(what, group_key(TAIL, gid), raw)
     if len(body) != _TAIL.size:
-        raise damaged(what, "the record has the wrong length")
+        raise corruption_error(what, "the record has the wrong length")
     _, _, term, chain, index = _TAIL.unpack(body)
     if term > NUMBER_MAX or index > NUMBER_MAX:
-        raise damaged(what, "the index or the term is out of range")
-    return Tail(EntryId(index, term), chain)
+        raise corruption_error(what, "the index or the term is out of range")
+    return LogTail(EntryId(index, term), chain)
 
 
 @lru_cache(maxsize=64)  # the same few memberships are read repeatedly
-def stored_membership(what: str, encoded: bytes) -> Membership:
+def decode_stored_membership(what: str, encoded: bytes) -> Membership:
     try:
         return decode_membership(encoded)
     except BadMessage as error:
-        raise damaged(what, f"cannot decode the membership ({error})") from error
+        raise corruption_error(what, f"cannot decode the membership ({error})") from error
 
 
 # Entries and the hash chain
 
 
-def first_link(uuid: GroupUuid, start: EntryId) -> bytes:
+def initial_chain(uuid: GroupUuid, start: EntryId) -> bytes:
     """Return the initial chain value for a log of group `uuid` that starts after `start`."""
     return blake2b(_START_LINK.pack(uuid, *start), digest_size=CHAIN_BYTES).digest()
 
 
-def link(previous: bytes, entry: Entry, form: int | None = None) -> bytes:
+def extend_chain(previous: bytes, entry: Entry, version: int | None = None) -> bytes:
     """Return the chain value of an entry whose predecessor has the value `previous`.
 
     Args:
-        form: The entry's storage format, or None for the one that `encode_entry` would use.
+        version: The entry's storage format, or None for the one that `encode_entry` would use.
     """
     index, term, kind, data = entry
-    if form is None:
-        form = FORMAT if len(data) < LARGE_BYTES else LARGE_ENTRY
-    if form == LARGE_ENTRY:
-        whole = _LARGE_LINK.pack(previous, index, term, kind, form, len(data), crc32(data))
+    if version is None:
+        version = FORMAT if len(data) < LARGE_BYTES else LARGE_ENTRY
+    if version == LARGE_ENTRY:
+        whole = _LARGE_LINK.pack(previous, index, term, kind, version, len(data), crc32(data))
         return blake2b(whole, digest_size=CHAIN_BYTES).digest()
     chain = blake2b(_LINK.pack(previous, index, term, kind), digest_size=CHAIN_BYTES)
     chain.update(data)
@@ -361,16 +366,16 @@ def link(previous: bytes, entry: Entry, form: int | None = None) -> bytes:
 
 
 def encode_entry(entry: Entry, chain: bytes) -> bytes:
-    form = FORMAT if len(entry[3]) < LARGE_BYTES else LARGE_ENTRY
-    return _ENTRY_HEAD.pack(form, entry[2], entry[1], chain) + entry[3]
+    version = FORMAT if len(entry[3]) < LARGE_BYTES else LARGE_ENTRY
+    return _ENTRY_HEAD.pack(version, entry[2], entry[1], chain) + entry[3]
 
 
-def entry_link(gid: GroupId, index: int, raw: bytes | None) -> tuple[Term, bytes]:
+def peek_entry(gid: GroupId, index: int, raw: bytes | None) -> tuple[Term, bytes]:
     """Return a stored entry's term and chain value without verifying them."""
     if raw is None:
-        raise damaged(f"log database, group {gid}, entry {index}", "the record is missing")
+        raise entry_error(gid, index, "the record is missing")
     if len(raw) < _ENTRY_HEAD_BYTES:
-        raise damaged(f"log database, group {gid}, entry {index}", "the record is too short")
+        raise entry_error(gid, index, "the record is too short")
     _, _, term, chain = _ENTRY_HEAD.unpack_from(raw)
     return term, chain
 
@@ -383,19 +388,18 @@ def decode_entry(
     Raises:
         DataUnusable: The entry is missing, corrupt, too new, or does not follow `previous`.
     """
-    term, chain = entry_link(gid, index, raw)
+    term, chain = peek_entry(gid, index, raw)
     assert raw is not None
-    form, kind = raw[0], raw[1]
-    if form > LARGE_ENTRY:
+    version, kind = raw[0], raw[1]
+    if version > LARGE_ENTRY:
         raise DataUnusable(
-            f"log database, group {gid}, entry {index}: the entry has format {form} (or is "
-            f"damaged), but this version reads format {LARGE_ENTRY}. {USE_NEWER} Otherwise: "
-            f"{START_AGAIN}"
+            f"log database, group {gid}, entry {index}: the entry has format {version} (or is "
+            f"damaged), but this version reads format {LARGE_ENTRY}. {UPGRADE_ADVICE} Otherwise: "
+            f"{REJOIN_ADVICE}"
         )
-    if form < FORMAT or kind >= len(KINDS) or term > NUMBER_MAX:
-        what = f"log database, group {gid}, entry {index}"
-        raise damaged(what, "the format, kind or term is out of range")
+    if version < FORMAT or kind >= len(KINDS) or term > NUMBER_MAX:
+        raise entry_error(gid, index, "the format, kind or term is out of range")
     entry = Entry(index, term, KINDS[kind], raw[_ENTRY_HEAD_BYTES:])
-    if link(previous, entry, form) != chain:
-        raise damaged(f"log database, group {gid}, entry {index}", "the hash chain breaks here")
+    if extend_chain(previous, entry, version) != chain:
+        raise entry_error(gid, index, "the hash chain breaks here")
     return entry, chain

@@ -8,12 +8,12 @@ from raft.disk.process import (
     OnFailure,
     abort_process,
     error_text,
-    failure,
     open_files_hint,
     sync_directory,
+    to_storage_error,
 )
-from raft.disk.records import START_AGAIN
-from raft.disk.worker import Worker, settle
+from raft.disk.records import REJOIN_ADVICE
+from raft.disk.worker import Worker, resolve_future
 from raft.errors import DataUnusable, StorageFailed
 
 
@@ -44,7 +44,7 @@ class FileSlot:
         except FileNotFoundError:
             return b""
         except OSError as error:
-            reason = open_files_hint(error) or START_AGAIN
+            reason = open_files_hint(error) or REJOIN_ADVICE
             raise DataUnusable(
                 f"{self.path}: cannot be read: {error_text(error)}. {reason}"
             ) from error
@@ -52,7 +52,9 @@ class FileSlot:
     def write(self, record: bytes) -> "asyncio.Future[None]":
         """Replace the record. The worker performs writes in order."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._worker.submit(lambda: self._replace(record), lambda error: settle(future, error))
+        self._worker.submit(
+            lambda: self._replace(record), lambda error: resolve_future(future, error)
+        )
         return future
 
     def close(self) -> None:
@@ -77,6 +79,6 @@ class FileSlot:
                 os.fsync(self._file)
         except BaseException as error:
             self._failed = error
-            storage_error = failure(self.path, error)
+            storage_error = to_storage_error(self.path, error)
             self._on_failure(storage_error)
             raise storage_error from error

@@ -1,7 +1,7 @@
 """The key layout of the data database, and the progress record of each replica.
 
 key                            value
-a <gid>                        the replica's progress record (`Progress`)
+a <gid>                        the replica's progress record (`ApplyProgress`)
 d <gid> <install> <row key>    a row of its state machine
 """
 
@@ -9,17 +9,17 @@ from collections.abc import Iterator
 from struct import Struct
 from typing import Final, NamedTuple
 
-from raft.disk.records import NUMBER_MAX, damaged, stored_membership, unseal
+from raft.disk.records import NUMBER_MAX, corruption_error, decode_stored_membership, unseal
 from raft.types import ZERO, EntryId, GroupId, Index, Membership, Term
 
 PROGRESS, ROWS = b"a", b"d"
 
 PROGRESS_HEAD: Final = Struct(">B7Q")
-"""The format byte and the numeric fields of a `Progress`. The membership follows them."""
+"""The format byte and the numeric fields of an `ApplyProgress`. The membership follows them."""
 _ROWS_KEY: Final = Struct(">cQQ")
 
 
-class Progress(NamedTuple):
+class ApplyProgress(NamedTuple):
     """A replica's applied index and related metadata, written with every batch.
 
     Invariant: `install < install_next`, and no row has an install number of `install_next` or
@@ -35,29 +35,29 @@ class Progress(NamedTuple):
     membership: Membership  # as of `applied`
 
 
-BLANK: Final = Progress(0, 0, 1, ZERO, ZERO, Membership())
+INITIAL_PROGRESS: Final = ApplyProgress(0, 0, 1, ZERO, ZERO, Membership())
 
 
 def rows_prefix(gid: GroupId, install: int) -> bytes:
     return _ROWS_KEY.pack(ROWS, gid, install)
 
 
-def decode_progress(gid: GroupId, key: bytes, raw: bytes) -> Progress:
+def decode_progress(gid: GroupId, key: bytes, raw: bytes) -> ApplyProgress:
     what = f"data database, group {gid}, progress"
     body = unseal(what, key, raw)
     if len(body) < PROGRESS_HEAD.size:
-        raise damaged(what, "the record is too short")
+        raise corruption_error(what, "the record is too short")
     _, *numbers = PROGRESS_HEAD.unpack_from(body)
     if max(numbers) > NUMBER_MAX or numbers[1] >= numbers[2]:
-        raise damaged(what, "a number is out of range")
+        raise corruption_error(what, "a number is out of range")
     incarnation, install, install_next, index, term, installed_index, installed_term = numbers
-    return Progress(
+    return ApplyProgress(
         incarnation,
         install,
         install_next,
         EntryId(Index(index), Term(term)),
         EntryId(Index(installed_index), Term(installed_term)),
-        stored_membership(what, body[PROGRESS_HEAD.size :]),
+        decode_stored_membership(what, body[PROGRESS_HEAD.size :]),
     )
 
 

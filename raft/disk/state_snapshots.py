@@ -9,7 +9,13 @@ from zlib import crc32
 import msgpack
 
 from raft.disk.records import group_key
-from raft.disk.state_rows import PROGRESS, Progress, decode_progress, rows_prefix, without_prefix
+from raft.disk.state_rows import (
+    PROGRESS,
+    ApplyProgress,
+    decode_progress,
+    rows_prefix,
+    without_prefix,
+)
 from raft.errors import BadChunk
 from raft.ports import Disk, DiskSnapshot, Reader
 from raft.types import GroupId, SnapshotMeta
@@ -30,13 +36,13 @@ class Capture:
     final chunk adds the count and a digest of all rows, so an incomplete stream is never accepted.
     """
 
-    def __init__(self, gid: GroupId, rows: DiskSnapshot, now: Progress) -> None:
+    def __init__(self, gid: GroupId, rows: DiskSnapshot, current: ApplyProgress) -> None:
         self._rows = rows
         key = group_key(PROGRESS, gid)
         raw = rows.get(key)
         # Read the progress from the disk snapshot, because it was written atomically with the rows.
         # A replica that has never written anything has no record and is in its initial state.
-        progress = now if raw is None else decode_progress(gid, key, raw)
+        progress = current if raw is None else decode_progress(gid, key, raw)
         self.meta = SnapshotMeta(progress.applied, progress.membership)
         self._lo = rows_prefix(gid, progress.install)
         self._hi = rows_prefix(gid, progress.install + 1)
@@ -55,19 +61,19 @@ class Capture:
         for key, value in self._rows.range(self._lo, self._hi):
             if pack and size + len(key) - skip + len(value) > bytes_max:
                 body = msgpack.packb(pack)
-                yield self._chunk(before, body)
+                yield self._encode_chunk(before, body)
                 before, digest = before + len(pack) // 2, _digest(digest, body)
                 pack, size = [], 0
             pack += (key[skip:], value)
             size += len(key) - skip + len(value)
         body = msgpack.packb(pack)
         end = _CHUNK_END.pack(before + len(pack) // 2, _digest(digest, body))
-        yield self._chunk(before, body, end)
+        yield self._encode_chunk(before, body, end)
 
     def close(self) -> None:
         self._rows.close()
 
-    def _chunk(self, before: int, body: bytes, end: bytes = b"") -> bytes:
+    def _encode_chunk(self, before: int, body: bytes, end: bytes = b"") -> bytes:
         rest = _CHUNK.pack(0, CHUNK_FORMAT, bool(end), *self.meta.last, before)[4:] + end + body
         return crc32(rest).to_bytes(4, "big") + rest
 
@@ -90,7 +96,7 @@ class _PrefixReader:
         )
 
 
-class Staging:
+class StagedSnapshot:
     """An incoming snapshot, stored next to the live rows. Created by `ReplicaData.stage`."""
 
     def __init__(
@@ -99,18 +105,18 @@ class Staging:
         number: int,
         prefix: bytes,
         disk: Disk,
-        flip: "Callable[[Staging], Coroutine[object, object, None]]",
-        abort: "Callable[[Staging], None]",
+        switch_to: "Callable[[StagedSnapshot], Coroutine[object, object, None]]",
+        abort: "Callable[[StagedSnapshot], None]",
     ) -> None:
         self.meta, self.number = meta, number
         self.complete = False
         """Whether the final chunk has arrived and the whole stream is verified."""
         self._prefix, self._disk = prefix, disk
-        self._flip, self._abort = flip, abort
+        self._switch_to, self._abort = switch_to, abort
         self._rows = 0
         self._last_key: bytes | None = None
         self._digest = _NO_DIGEST
-        self._over = False
+        self._is_finished = False
 
     def add(self, chunk: bytes) -> None:
         """Verify and store the next chunk.
@@ -119,15 +125,15 @@ class Staging:
             BadChunk: The chunk is corrupt, out of order or from another snapshot. Nothing was
                 changed.
         """
-        if self._over or self.complete:
+        if self._is_finished or self.complete:
             raise BadChunk("the snapshot is already complete or was aborted")
-        final, before, body, end = self._opened(chunk)
+        final, before, body, end = self._parse_chunk(chunk)
         if before != self._rows:
             raise BadChunk(
                 f"chunk is out of order: it starts after {before} rows, but {self._rows} were "
                 "received"
             )
-        rows = self._unpacked(body)
+        rows = self._parse_rows(body)
         count, digest = self._rows + len(rows), _digest(self._digest, body)
         if final and end != _CHUNK_END.pack(count, digest):
             raise BadChunk(
@@ -141,30 +147,34 @@ class Staging:
 
     async def install(self) -> None:
         """Make the staged rows the replica's state. The change is durable on return."""
-        assert self.complete and not self._over, "the snapshot is incomplete or no longer staged"
-        self._over = True
-        await self._flip(self)
+        assert self.complete and not self._is_finished, (
+            "the snapshot is incomplete or no longer staged"
+        )
+        self._is_finished = True
+        await self._switch_to(self)
 
     def abort(self) -> None:
         """Abandon the snapshot. Its staged rows become garbage."""
-        if not self._over:
-            self._over = True
+        if not self._is_finished:
+            self._is_finished = True
             self._abort(self)
 
-    def _opened(self, chunk: bytes) -> tuple[bool, int, bytes, bytes]:
+    def _parse_chunk(self, chunk: bytes) -> tuple[bool, int, bytes, bytes]:
         if len(chunk) < _CHUNK.size:
             raise BadChunk("chunk is shorter than its header")
-        checksum, form, final, index, term, before = _CHUNK.unpack_from(chunk)
+        checksum, version, final, index, term, before = _CHUNK.unpack_from(chunk)
         if crc32(memoryview(chunk)[4:]) != checksum:
             raise BadChunk("chunk checksum does not match")
-        if form != CHUNK_FORMAT:
-            raise BadChunk(f"chunk has format {form}, but this version reads format {CHUNK_FORMAT}")
+        if version != CHUNK_FORMAT:
+            raise BadChunk(
+                f"chunk has format {version}, but this version reads format {CHUNK_FORMAT}"
+            )
         if (index, term) != self.meta.last or final > 1:
             raise BadChunk(f"chunk belongs to snapshot {index}/{term}, not to {self.meta.last}")
         split = _CHUNK.size + (_CHUNK_END.size if final else 0)
         return bool(final), before, chunk[split:], chunk[_CHUNK.size : split]
 
-    def _unpacked(self, body: bytes) -> list[tuple[bytes, bytes]]:
+    def _parse_rows(self, body: bytes) -> list[tuple[bytes, bytes]]:
         try:
             fields = msgpack.unpackb(body, use_list=True)
         except (ValueError, msgpack.UnpackException) as error:

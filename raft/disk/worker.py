@@ -41,7 +41,7 @@ class Worker:
                 loop.call_soon_threadsafe(done, error)
 
 
-def settle(future: "asyncio.Future[None]", error: BaseException | None) -> None:
+def resolve_future(future: "asyncio.Future[None]", error: BaseException | None) -> None:
     """Resolve `future` with a job's outcome. This is typically called from a `Done` callback."""
     if future.done():  # the waiter may have been canceled
         return

@@ -12,7 +12,7 @@ database lookup. There are two invariants:
 
 Range scans and snapshots hold on to frozen batches, which are immutable.
 
-A value may be a `raft.ports.LateRow`, which is encoded on demand. Readers always get bytes, and
+A value may be a `raft.ports.LazyRow`, which is encoded on demand. Readers always get bytes, and
 encoding for the database happens on its writer thread.
 """
 
@@ -21,11 +21,11 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Final, cast
 
-from raft.ports import LateRow, LateWrite, Write
+from raft.ports import LazyRow, LazyWrite, Write
 
-LATE_BYTES: Final = 1024
+LAZY_ROW_BYTES: Final = 1024
 """The size assumed for a lazy row, which is not encoded yet."""
-LOOKS_UNSORTED: Final = 8
+SCANS_BEFORE_SORT: Final = 8
 """A batch is sorted after this many range lookups. Sorting costs as much as a few full scans, and
 most batches are written before then.
 """
@@ -38,12 +38,12 @@ class Batch:
     Lazy rows are encoded when they are read. A value of None marks a delete.
     """
 
-    __slots__ = ("_keys", "_looks", "_rows")
+    __slots__ = ("_keys", "_rows", "_scans")
 
-    def __init__(self, rows: dict[bytes, bytes | LateRow | None]) -> None:
+    def __init__(self, rows: dict[bytes, bytes | LazyRow | None]) -> None:
         self._rows = rows
         self._keys: list[bytes] | None = None  # sorted keys, built after enough range lookups
-        self._looks = 0
+        self._scans = 0
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -56,11 +56,11 @@ class Batch:
         for key, value in self._rows.items():
             yield key, value if value is None or type(value) is bytes else materialize(value)
 
-    def written(self, lo: bytes, hi: bytes) -> dict[bytes, bytes | None]:
+    def writes_in(self, lo: bytes, hi: bytes) -> dict[bytes, bytes | None]:
         """Return the rows with `lo <= key < hi`, in no particular order."""
         if self._keys is None:
-            self._looks += 1
-            if self._looks < LOOKS_UNSORTED:
+            self._scans += 1
+            if self._scans < SCANS_BEFORE_SORT:
                 return {
                     key: materialize(value) for key, value in self._rows.items() if lo <= key < hi
                 }
@@ -75,7 +75,7 @@ class WriteBuffer:
     __slots__ = ("_batches", "_rows", "bytes")
 
     def __init__(self) -> None:
-        self._rows: dict[bytes, bytes | LateRow | None] = {}
+        self._rows: dict[bytes, bytes | LazyRow | None] = {}
         self._batches: tuple[Batch, ...] = ()  # newest first
         self.bytes = 0
         """The size of the buffered keys and values."""
@@ -94,7 +94,7 @@ class WriteBuffer:
         """The frozen batches, newest first."""
         return self._batches
 
-    def put(self, batch: Sequence[LateWrite]) -> None:
+    def put(self, batch: Sequence[LazyWrite]) -> None:
         """Buffer the writes of a batch, in order."""
         rows = self._rows
         size = self.bytes
@@ -105,11 +105,11 @@ class WriteBuffer:
             elif type(old) is bytes:
                 size -= len(old)
             elif old is not None:
-                size -= LATE_BYTES
+                size -= LAZY_ROW_BYTES
             if type(value) is bytes:
                 size += len(value)
             elif value is not None:
-                size += LATE_BYTES
+                size += LAZY_ROW_BYTES
             rows[key] = value
         self.bytes = size
 
@@ -117,12 +117,12 @@ class WriteBuffer:
         """Return the latest value, None if the key is deleted, or `MISSING` if it is not held."""
         value = self._rows.get(key, MISSING)
         if value is MISSING and self._batches:
-            value = find(self._batches, key)
+            value = find_in_batches(self._batches, key)
         return value if type(value) is bytes else materialize(value)
 
-    def written(self, lo: bytes, hi: bytes) -> list[Write]:
+    def writes_in(self, lo: bytes, hi: bytes) -> list[Write]:
         """Return a new sorted list of the writes with `lo <= key < hi`."""
-        found = written(self._batches, lo, hi) if self._batches else {}
+        found = writes_in_batches(self._batches, lo, hi) if self._batches else {}
         found.update((key, materialize(row)) for key, row in self._rows.items() if lo <= key < hi)
         return [(key, found[key]) for key in sorted(found)]
 
@@ -136,20 +136,20 @@ class WriteBuffer:
         self.bytes = 0
         return batch
 
-    def forget(self, batch: Batch) -> None:
+    def drop_batch(self, batch: Batch) -> None:
         """Drop the oldest frozen batch, which the database now contains."""
         assert self._batches[-1] is batch, "batches must be written in order"
         self._batches = self._batches[:-1]
 
 
-def materialize(value: bytes | LateRow | None) -> bytes | None:
+def materialize(value: bytes | LazyRow | None) -> bytes | None:
     """Encode `value` if it is a lazy row, and return it unchanged otherwise."""
     if value is None or type(value) is bytes:
         return value
-    return cast(LateRow, value).encode()
+    return cast(LazyRow, value).encode()
 
 
-def find(batches: Sequence[Batch], key: bytes) -> bytes | None:
+def find_in_batches(batches: Sequence[Batch], key: bytes) -> bytes | None:
     """Like `WriteBuffer.get`, for batches ordered newest first."""
     for batch in batches:
         value = batch.get(key)
@@ -158,15 +158,15 @@ def find(batches: Sequence[Batch], key: bytes) -> bytes | None:
     return MISSING
 
 
-def written(batches: Sequence[Batch], lo: bytes, hi: bytes) -> dict[bytes, bytes | None]:
+def writes_in_batches(batches: Sequence[Batch], lo: bytes, hi: bytes) -> dict[bytes, bytes | None]:
     """Return the rows with `lo <= key < hi` in batches ordered newest first."""
     found: dict[bytes, bytes | None] = {}
     for batch in reversed(batches):
-        found.update(batch.written(lo, hi))
+        found.update(batch.writes_in(lo, hi))
     return found
 
 
-def merged(
+def merge_writes(
     stored: Iterator[tuple[bytes, bytes]], writes: Sequence[Write], reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
     """Merge stored rows with writes, both sorted the same way. Writes take precedence."""

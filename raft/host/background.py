@@ -8,11 +8,11 @@ from typing import Any, Final
 
 Work = Coroutine[Any, Any, None]
 
-PAUSE_SECONDS: Final = 1.0
-PAUSE_SECONDS_MAX: Final = 60.0
+BACKOFF_SECONDS: Final = 1.0
+BACKOFF_SECONDS_MAX: Final = 60.0
 
 
-def start_background_task(work: Work, without_it: str) -> "asyncio.Task[None]":
+def start_background_task(work: Work, on_failure: str) -> "asyncio.Task[None]":
     """Run `work` in a new task. The caller must keep the task and cancel it at shutdown.
 
     A failed task only stores its exception, so the node would silently continue without it. The
@@ -20,44 +20,44 @@ def start_background_task(work: Work, without_it: str) -> "asyncio.Task[None]":
     and fails a simulated run.
 
     Args:
-        without_it: The message to report on failure. It should say what no longer happens.
+        on_failure: The message to report on failure. It should say what no longer happens.
     """
     task = asyncio.get_running_loop().create_task(work)
-    task.add_done_callback(partial(_tell, without_it))
+    task.add_done_callback(partial(_report_failure, on_failure))
     return task
 
 
-def start_supervised_task(begin: Callable[[], Work], without_it: str) -> "asyncio.Task[None]":
+def start_supervised_task(factory: Callable[[], Work], on_failure: str) -> "asyncio.Task[None]":
     """Start a long-running background task that restarts with backoff after a failure.
 
     A single error must not end a periodic job. For example, a log that is never compacted again
     would fill the disk days later.
     """
-    work = _supervise(begin, without_it)
+    work = _supervise(factory, on_failure)
     with contextlib.suppress(AttributeError):  # a compiled coroutine cannot be renamed
-        setattr(work, "__qualname__", begin.__qualname__)  # noqa: B010  (no coroutine's type has it)
-    return start_background_task(work, without_it)
+        setattr(work, "__qualname__", factory.__qualname__)  # noqa: B010  (no coroutine's type has it)
+    return start_background_task(work, on_failure)
 
 
 async def cancel_and_wait(*tasks: "asyncio.Task[Any] | None") -> None:
     """Cancel the tasks and wait for them to finish. None values are ignored."""
-    begun = [task for task in tasks if task is not None]
-    for task in begun:
+    started = [task for task in tasks if task is not None]
+    for task in started:
         task.cancel()
-    await asyncio.gather(*begun, return_exceptions=True)
+    await asyncio.gather(*started, return_exceptions=True)
 
 
-async def _supervise(begin: Callable[[], Work], without_it: str) -> None:
-    pause = PAUSE_SECONDS
-    while (error := await _failure(begin())) is not None:
-        message = f"{without_it}; retrying in {pause:g} s"
+async def _supervise(factory: Callable[[], Work], on_failure: str) -> None:
+    pause = BACKOFF_SECONDS
+    while (error := await _run_catching(factory())) is not None:
+        message = f"{on_failure}; retrying in {pause:g} s"
         # Omit the task. Python 3.12 would try to enter its context, which is already active.
         asyncio.get_running_loop().call_exception_handler({"message": message, "exception": error})
         await asyncio.sleep(pause)
-        pause = min(2 * pause, PAUSE_SECONDS_MAX)
+        pause = min(2 * pause, BACKOFF_SECONDS_MAX)
 
 
-async def _failure(work: Work) -> Exception | None:
+async def _run_catching(work: Work) -> Exception | None:
     """Run `work` and return its exception, or None.
 
     This lets the caller avoid awaiting inside `except`, which `tests/test_compiled.py` forbids.
@@ -69,8 +69,8 @@ async def _failure(work: Work) -> Exception | None:
     return None
 
 
-def _tell(without_it: str, task: "asyncio.Task[None]") -> None:
+def _report_failure(on_failure: str, task: "asyncio.Task[None]") -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
         task.get_loop().call_exception_handler(
-            {"message": without_it, "exception": error, "task": task}
+            {"message": on_failure, "exception": error, "task": task}
         )

@@ -14,9 +14,9 @@ import asyncio
 from typing import Final, Protocol
 
 from raft.host.group_commit import GroupCommit
-from raft.host.sender import TIMER_SECONDS
+from raft.host.sender import TIMER_SLACK_SECONDS
 
-CROWD_MIN: Final = 6
+BUSY_REQUESTS_MIN: Final = 6
 """The node is busy if a round completed and queued this many requests in total."""
 
 
@@ -36,7 +36,7 @@ class Batcher:
         self._queued = 0
         self._round: set[Group] = set()  # the groups whose entries of this round are in flight
         self._answered = 0
-        self._is_crowded = False
+        self._is_busy = False
         self._release_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
 
@@ -50,37 +50,37 @@ class Batcher:
         self._queued += 1
         if self._release_scheduled:
             return False
-        is_free = is_idle and not (self._is_crowded and self._round)
+        is_free = is_idle and not (self._is_busy and self._round)
         if is_free and self._queued >= self._policy.expected:
             self.release_soon()
         elif self._timer is None:
-            self._limit_hold()
+            self._release_when_due()
         return not self._release_scheduled
 
-    def proposed(self, group: Group, now: float, is_quick: bool) -> None:
+    def on_proposed(self, group: Group, now: float, is_fast: bool) -> None:
         """Record an entry. Other groups wait for it only if its group has been fast lately."""
-        self._policy.proposed(now)
-        if is_quick:
+        self._policy.on_proposed(now)
+        if is_fast:
             self._round.add(group)
 
-    def applied(self, group: Group, now: float, answered: int) -> None:
+    def on_applied(self, group: Group, now: float, answered: int) -> None:
         """Record that a group applied its last in-flight entry, which held `answered` requests."""
         self._round.discard(group)
         self._answered += answered
-        is_crowded = self._answered + self._queued >= CROWD_MIN
-        if self._round and (is_crowded or self._is_crowded):
-            self._is_crowded = True
+        is_busy = self._answered + self._queued >= BUSY_REQUESTS_MIN
+        if self._round and (is_busy or self._is_busy):
+            self._is_busy = True
             return
-        self._is_crowded = is_crowded
-        self._policy.applied(now, self._answered if is_crowded else answered, self._queued)
+        self._is_busy = is_busy
+        self._policy.on_applied(now, self._answered if is_busy else answered, self._queued)
         if not self._policy.expected:
             self.release_soon()  # before the replies, so that the followers work meanwhile
             return
         if self._timer is not None:
             self._timer.cancel()  # the deadline may now be earlier
-        self._limit_hold()
+        self._release_when_due()
 
-    def _limit_hold(self) -> None:
+    def _release_when_due(self) -> None:
         """Release the held requests if their deadline has arrived, or set a timer for it.
 
         A release does not cancel the timer, which then finds a later deadline or no requests.
@@ -89,8 +89,8 @@ class Batcher:
         if not self._waiting:
             return
         deadline = self._policy.deadline
-        if deadline - self._loop.time() > TIMER_SECONDS / 2:
-            self._timer = self._loop.call_at(deadline, self._limit_hold)
+        if deadline - self._loop.time() > TIMER_SLACK_SECONDS / 2:
+            self._timer = self._loop.call_at(deadline, self._release_when_due)
         else:
             self.release_soon()
 
@@ -103,7 +103,7 @@ class Batcher:
     def release(self) -> None:
         """Start a round: let every group propose what it has queued."""
         waiting, self._waiting = self._waiting, {}
-        self._policy.closed(self._queued)
+        self._policy.on_batch_closed(self._queued)
         self._release_scheduled = False
         self._queued = self._answered = 0
         self._round.clear()

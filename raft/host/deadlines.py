@@ -11,36 +11,36 @@ from itertools import count
 from typing import Final, Generic, TypeVar
 
 NEVER: Final = float("inf")
-Sleeper = TypeVar("Sleeper")
+Item = TypeVar("Item")
 
 
-class Deadlines(Generic[Sleeper]):
+class DeadlineQueue(Generic[Item]):
     """One recorded deadline per item, at or before its actual deadline."""
 
     def __init__(self) -> None:
-        self._noted: dict[Sleeper, float] = {}
-        self._queue: list[tuple[float, int, Sleeper]] = []  # may contain superseded items
-        self._numbers = count()  # breaks ties in insertion order
+        self._scheduled: dict[Item, float] = {}
+        self._queue: list[tuple[float, int, Item]] = []  # may contain superseded items
+        self._sequence = count()  # breaks ties in insertion order
 
     @property
-    def first(self) -> float:
+    def earliest(self) -> float:
         """The earliest deadline in the queue, or infinity if it is empty."""
         return self._queue[0][0] if self._queue else NEVER
 
-    def covers(self, sleeper: Sleeper, deadline: float) -> bool:
-        """Return whether `sleeper` is already due at or before `deadline`."""
-        return self._noted.get(sleeper, NEVER) <= deadline
+    def is_due_by(self, item: Item, deadline: float) -> bool:
+        """Return whether `item` is already due at or before `deadline`."""
+        return self._scheduled.get(item, NEVER) <= deadline
 
-    def note(self, sleeper: Sleeper, deadline: float) -> None:
-        """Record a deadline for `sleeper`, unless an earlier one is already recorded."""
-        if deadline < self._noted.get(sleeper, NEVER):
-            self._noted[sleeper] = deadline
-            heappush(self._queue, (deadline, next(self._numbers), sleeper))
+    def schedule(self, item: Item, deadline: float) -> None:
+        """Record a deadline for `item`, unless an earlier one is already recorded."""
+        if deadline < self._scheduled.get(item, NEVER):
+            self._scheduled[item] = deadline
+            heappush(self._queue, (deadline, next(self._sequence), item))
 
-    def take(self, now: float) -> Iterator[Sleeper]:
+    def pop_due(self, now: float) -> Iterator[Item]:
         """Remove and yield each item whose recorded deadline has arrived."""
         while self._queue and self._queue[0][0] <= now:
-            deadline, _, sleeper = heappop(self._queue)
-            if self._noted.get(sleeper) == deadline:
-                del self._noted[sleeper]
-                yield sleeper
+            deadline, _, item = heappop(self._queue)
+            if self._scheduled.get(item) == deadline:
+                del self._scheduled[item]
+                yield item

@@ -23,9 +23,9 @@ from zlib import crc32
 import msgpack
 
 from raft.core.codec import (
-    BEAT_FIELDS,
-    decode_beat,
+    HEARTBEAT_WIRE_FIELDS,
     decode_message,
+    decode_plain_heartbeat,
     decode_snapshot_meta,
     encode_message,
     encode_snapshot_meta,
@@ -73,7 +73,7 @@ class FrameCodec:
     def pack(self, envelopes: list[Envelope]) -> bytes:
         self.frames_packed += 1
         self.envelopes_packed += len(envelopes)
-        items = [_encode(envelope) for envelope in envelopes]
+        items = [_encode_envelope(envelope) for envelope in envelopes]
         packed: bytes = self._packer.pack(
             (FORMAT, self._cluster, self._node, self._address, self.has_disk_space(), items)
         )
@@ -104,11 +104,11 @@ class FrameCodec:
             and type(items) is list
         ):
             raise BadMessage("frame with a malformed sender")
-        envelopes = [_decode(item) for item in items]
+        envelopes = [_decode_envelope(item) for item in items]
         return tuple.__new__(Frame, (node, address, envelopes, has_disk_space))
 
 
-def _encode(envelope: Envelope) -> tuple[Any, ...]:
+def _encode_envelope(envelope: Envelope) -> tuple[Any, ...]:
     gid, uuid, content, traces = envelope
     if isinstance(content, SnapshotChunk):
         fields: Any = (*content[:5], encode_snapshot_meta(content.meta), content.data, content.done)
@@ -120,7 +120,7 @@ def _encode(envelope: Envelope) -> tuple[Any, ...]:
     return (gid, uuid, MESSAGE, encode_message(content))
 
 
-def _decode(item: Any) -> Envelope:
+def _decode_envelope(item: Any) -> Envelope:
     size = len(item) if type(item) is list else 0
     if size == 4:
         gid, uuid, kind, fields = item
@@ -131,8 +131,8 @@ def _decode(item: Any) -> Envelope:
     if type(gid) is not int or not 0 <= gid <= NUMBER_MAX or type(uuid) is not bytes:
         raise BadMessage("malformed parcel header")
     if kind == MESSAGE:
-        if size == 4 and type(fields) is list and len(fields) == BEAT_FIELDS:
-            beat = decode_beat(fields)
+        if size == 4 and type(fields) is list and len(fields) == HEARTBEAT_WIRE_FIELDS:
+            beat = decode_plain_heartbeat(fields)
             if beat is not None:  # the common case
                 return tuple.__new__(Envelope, (gid, uuid, beat, ()))
         traces = _decode_traces(item[4]) if size == 5 else ()

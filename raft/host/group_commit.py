@@ -23,7 +23,7 @@ overlaps with the next one, and the second rule is then not used.
 """
 RETURN_ROUNDS: Final = 3
 """Maximum wait for answered clients to return, in replication rounds."""
-RETURN_SHARE: Final = 0.8
+RETURN_FRACTION: Final = 0.8
 """A wait is a miss if less than this fraction of the answered clients returned. Unrelated arrivals
 at a steady rate reach only `RETURN_ROUNDS / (RETURN_ROUNDS + 1)`.
 """
@@ -45,18 +45,18 @@ class GroupCommit:
     def __init__(self) -> None:
         self.expected = 0
         self.deadline = -inf
-        self._enough = 0.0  # queued requests that make the current wait a success
+        self._success_threshold = 0.0  # queued requests that make the current wait a success
         self._proposed_at = 0.0
         self._round_seconds = 0.0  # a moving average
         self._penalty = 0
-        self._rounds_off = 0
+        self._suspended_rounds = 0
 
-    def proposed(self, now: float) -> None:
+    def on_proposed(self, now: float) -> None:
         """Record that an entry was appended to the log."""
         self._proposed_at = now
         self.deadline = now + HOLD_SECONDS
 
-    def applied(self, now: float, answered: int, queued: int) -> None:
+    def on_applied(self, now: float, answered: int, queued: int) -> None:
         """Record that the last in-flight entry was applied, and start waiting for its clients.
 
         Args:
@@ -67,20 +67,20 @@ class GroupCommit:
         if seconds >= HOLD_SECONDS:
             return
         self._round_seconds += (seconds - self._round_seconds) / 8
-        if self._rounds_off:
-            self._rounds_off -= 1
+        if self._suspended_rounds:
+            self._suspended_rounds -= 1
         elif queued + answered > 1:
             self.expected = queued + answered
-            self._enough = queued + RETURN_SHARE * answered
+            self._success_threshold = queued + RETURN_FRACTION * answered
             self.deadline = now + min(RETURN_ROUNDS * self._round_seconds, HOLD_SECONDS)
 
-    def closed(self, queued: int) -> None:
+    def on_batch_closed(self, queued: int) -> None:
         """Record that a batch of `queued` requests is being proposed."""
         if not self.expected:
             return
         self.expected = 0
-        if queued >= self._enough:
+        if queued >= self._success_threshold:
             self._penalty = max(self._penalty - 1, 0)
         else:
             self._penalty = min(self._penalty + MISS_PENALTY, PENALTY_MAX)
-            self._rounds_off = max(self._penalty - PENALTY_TOLERATED, 0)
+            self._suspended_rounds = max(self._penalty - PENALTY_TOLERATED, 0)

@@ -28,7 +28,7 @@ from raft.disk.leveldb_options import LARGE_BYTES
 from raft.disk.log_store import LogStore, ReplicaRecord
 from raft.errors import BadMessage, DataUnusable
 from raft.host.background import start_supervised_task
-from raft.host.deadlines import NEVER, Deadlines
+from raft.host.deadlines import NEVER, DeadlineQueue
 from raft.host.envelope import Envelope
 from raft.host.frames import FrameCodec
 from raft.host.quiescence import QuiescentRaft
@@ -55,32 +55,32 @@ log = logging.getLogger("raft.host")
 GARBAGE_ROWS_MAX: Final = 1_000
 GARBAGE_PAUSE_SECONDS: Final = 0.01
 """Minimum pause between two batches of `Host.collect_garbage`."""
-REASONS_MAX: Final = 64
+DROP_REASONS_MAX: Final = 64
 """Maximum number of distinct reasons for which dropped frames are counted. Beyond it, undecodable
 frames are counted as "malformed".
 """
 SENDER_MISMATCH: Final = "said in another node's name"
-BEHIND_SECONDS_MAX: Final = 5.0
+APPLY_STALL_SECONDS_MAX: Final = 5.0
 """The node transfers its leaderships if backpressure from the data disk has blocked all applies for
 this long.
 """
 HOUSEKEEPING_SECONDS: Final = 0.5
-CLEANING_SECONDS: Final = 0.05
+GC_SECONDS_MAX: Final = 0.05
 """Maximum time spent on garbage collection per housekeeping pass."""
-SLICES_MAX: Final = 20
+GC_BATCHES_MAX: Final = 20
 """Maximum number of garbage collection batches per housekeeping pass."""
 STREAM_DOUBLINGS_MAX: Final = 6
 """Each aborted snapshot stream doubles the log retention limit for the next one, up to this many
 times.
 """
-LARGE_TIMES: Final = 8
+LARGE_LOG_FACTOR: Final = 8
 """Factor by which a log of large entries may exceed the size limit.
 
 Large entries are stored in files that the data database shares (`raft/disk/large_values.py`), so
 they use extra space only if a key was overwritten. Without this allowance, a follower that is
 unavailable for a few seconds during a file upload would need a full snapshot.
 """
-WORTH: Final = 4
+MIN_GAIN_DIVISOR: Final = 4
 """A log is compacted only if that removes at least `1 / WORTH` of its limit."""
 
 
@@ -89,8 +89,8 @@ class CompactionConfig:
     """Thresholds for Raft log compaction.
 
     When a log exceeds either limit, the host flushes the data database and discards the log's
-    prefix. It does so only if enough can be discarded (`WORTH`), because each flush writes tables
-    that LevelDB must later compact.
+    prefix. It does so only if enough can be discarded (`MIN_GAIN_DIVISOR`), because each flush
+    writes tables that LevelDB must later compact.
     """
 
     log_bytes_max: int = 32 * 1024 * 1024
@@ -140,10 +140,10 @@ class Host:
     ) -> None:
         self.node, self.address = node, address
         self.replicas: dict[GroupId, Replica] = {}
-        self.entry_memory: Final = EntryCache(config.cache_bytes_max)
+        self.entry_cache: Final = EntryCache(config.cache_bytes_max)
         """The entry cache shared by the logs of all replicas."""
         self.dropped: Counter[str] = Counter()  # dropped envelopes and frames, by reason
-        self._places: dict[GroupId, tuple[Membership, dict[ReplicaId, NodeId]]] = {}
+        self._member_nodes: dict[GroupId, tuple[Membership, dict[ReplicaId, NodeId]]] = {}
         self._log_store = log_store
         self._data_disk = data_disk
         self._sender = sender
@@ -160,11 +160,11 @@ class Host:
         self._apply_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = NEVER  # uvloop's handle for a timer that is already due has no `when`
-        self._deadlines: Deadlines[Replica] = Deadlines()
+        self._deadlines: DeadlineQueue[Replica] = DeadlineQueue()
         self._closed = False
         self._dropping: dict[GroupId, None] = {}  # drops that are not yet durable
         self._full_nodes: dict[NodeId, None] = {}  # nodes that last reported a full disk
-        self._orphans = True  # whether the data disk may hold data of dropped replicas
+        self._may_have_orphans = True  # whether the data disk may hold data of dropped replicas
         self._sweep = OrphanSweep(data_disk)
         self._housekeeper = start_supervised_task(
             self._run_housekeeping,
@@ -207,11 +207,13 @@ class Host:
         """The total number of messages in the frames counted by `frames_sent`."""
         return self._codec.envelopes_packed
 
-    async def put_up_sign(self, flags: int = 0) -> None:
-        """Raise the data directory's format marker. See `LogStore.put_up_sign`."""
-        await self._log_store.put_up_sign(flags=flags)
+    async def raise_format_marker(self, flags: int = 0) -> None:
+        """Raise the data directory's format marker. See `LogStore.raise_format_marker`."""
+        await self._log_store.raise_format_marker(flags=flags)
 
-    async def found_group(self, gid: GroupId, uuid: GroupUuid, incarnation: int) -> ReplicaRecord:
+    async def bootstrap_group(
+        self, gid: GroupId, uuid: GroupUuid, incarnation: int
+    ) -> ReplicaRecord:
         """Bootstrap a group with this node as its only voter.
 
         The caller must have generated and persisted `uuid` in response to an explicit command. All
@@ -238,17 +240,17 @@ class Host:
             self.dropped.update(replica.core.dropped)
         self._dropping[gid] = None
         dropped = self._log_store.drop_replica(gid)
-        dropped.add_done_callback(partial(self._dropped, gid))
+        dropped.add_done_callback(partial(self._on_replica_dropped, gid))
         await asyncio.shield(dropped)  # canceling the caller must not cancel the drop
 
-    def _dropped(self, gid: GroupId, dropped: "asyncio.Future[None]") -> None:
+    def _on_replica_dropped(self, gid: GroupId, dropped: "asyncio.Future[None]") -> None:
         """Start deleting a replica's data, now that the drop is durable.
 
         If deletion started earlier, a crash could persist it but lose the drop, leaving a log
         without the state that it builds on.
         """
         self._dropping.pop(gid, None)
-        self._orphans, self._sweep = True, OrphanSweep(self._data_disk)
+        self._may_have_orphans, self._sweep = True, OrphanSweep(self._data_disk)
 
     async def recreate_group(self, gid: GroupId, uuid: GroupUuid) -> ReplicaRecord:
         """Make this node's replica the only voter of a recovered group with a new `uuid`.
@@ -281,7 +283,7 @@ class Host:
         await reconcile(self._log_store, data, gid)
         assert gid not in self.replicas, f"the replica of group {gid} is already running"
         saved = self._log_store.load(gid)
-        log_ = Log(saved.start, self._reader(gid), self.entry_memory)
+        log_ = Log(saved.start, self._entry_reader(gid), self.entry_cache)
         log_.restore(saved.entries)
         applied = data.applied.index
         if not saved.start.last.index <= applied <= log_.last.index:
@@ -315,7 +317,7 @@ class Host:
         self._wake(replica)
         return replica
 
-    def _reader(self, gid: GroupId) -> Callable[[Index, Index, int], Sequence[Entry]]:
+    def _entry_reader(self, gid: GroupId) -> Callable[[Index, Index, int], Sequence[Entry]]:
         return lambda lo, hi, bytes_max: self._log_store.read(gid, lo, hi, bytes_max)
 
     # Incoming messages
@@ -332,7 +334,7 @@ class Host:
             frame = self._codec.unpack(data)
         except BadMessage as error:
             reason = str(error)  # may quote untrusted input
-            self.dropped[reason if len(self.dropped) < REASONS_MAX else "malformed"] += 1
+            self.dropped[reason if len(self.dropped) < DROP_REASONS_MAX else "malformed"] += 1
             return
         if authenticated_as and frame.node != authenticated_as:
             self.dropped[SENDER_MISMATCH] += 1
@@ -342,12 +344,12 @@ class Host:
         elif self._full_nodes:
             self._full_nodes.pop(frame.node, None)
         for envelope in frame.envelopes:
-            if authenticated_as and not self._may_come_from(envelope, authenticated_as):
+            if authenticated_as and not self._is_valid_sender(envelope, authenticated_as):
                 self.dropped[SENDER_MISMATCH] += 1
             else:
                 self.deliver(envelope, frame.address)
 
-    def _may_come_from(self, envelope: Envelope, node: str) -> bool:
+    def _is_valid_sender(self, envelope: Envelope, node: str) -> bool:
         """Return whether the message's source replica could be on `node`.
 
         Only the committed membership is trusted, because an ID in an entry that is later truncated
@@ -359,10 +361,10 @@ class Host:
         if replica is None or replica.uuid != uuid:
             return True  # `deliver` will drop it
         membership = replica.core.log.membership_at(replica.core.commit)
-        known = self._places.get(gid)
+        known = self._member_nodes.get(gid)
         if known is None or known[0] is not membership:
-            places = {id: member.node for id, member in members(membership).items()}
-            known = self._places[gid] = (membership, places)
+            nodes = {id: member.node for id, member in members(membership).items()}
+            known = self._member_nodes[gid] = (membership, nodes)
         return known[1].get(content.source, node) == node
 
     def deliver(self, envelope: Envelope, address: str) -> None:
@@ -374,20 +376,20 @@ class Host:
         elif replica.uuid != uuid:
             self.dropped["another group's uuid"] += 1
         else:
-            replica.take(content, address, traces)
+            replica.receive(content, address, traces)
 
-    def peer_down(self, address: str) -> None:
+    def on_peer_down(self, address: str) -> None:
         """Start early elections in the groups that the process at `address` led until it died."""
         for replica in self.replicas.values():
-            replica.peer_down(address)
+            replica.on_peer_down(address)
 
     # Free disk space
 
-    def watch_disk(self, has_disk_space: Callable[[], bool]) -> None:
+    def set_disk_space_check(self, has_disk_space: Callable[[], bool]) -> None:
         """Set the check for free disk space, whose result is sent to peers in every frame."""
         self._codec.has_disk_space = has_disk_space
 
-    def has_room(self, gid: GroupId) -> bool:
+    def quorum_has_space(self, gid: GroupId) -> bool:
         """Return whether a quorum of the group's voters is responsive and has free disk space.
 
         A commit needs the disks of a quorum, and a node exits when its disk is full. A leader that
@@ -408,8 +410,8 @@ class Host:
             or (member.node == self.node and not self._codec.has_disk_space())
         }
         now = self._loop.time()
-        return VoterConfig.of(core.membership).agrees(
-            lambda voter: voter not in full and core.hears(voter, now)
+        return VoterConfig.of(core.membership).has_quorum(
+            lambda voter: voter not in full and core.is_active(voter, now)
         )
 
     # Turns and timers
@@ -422,22 +424,23 @@ class Host:
     def _schedule_turn(self) -> None:
         if not self._turn_scheduled and not self._closed:
             self._turn_scheduled = True
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self._run_turn)
 
-    def _turn(self) -> None:
+    def _run_turn(self) -> None:
         self._turn_scheduled = False
         if self._closed:
             return
         due, self._due = self._due, {}
         for replica in due:
-            replica.turn()
+            replica.run_turn()
             deadline = replica.core.deadline
-            if not self._deadlines.covers(replica, deadline) and replica.stopped_because is None:
-                self._deadlines.note(replica, self._look_at(deadline, self._loop.time()))
+            if not self._deadlines.is_due_by(replica, deadline) and replica.stop_reason is None:
+                check_at = self._next_check_time(deadline, self._loop.time())
+                self._deadlines.schedule(replica, check_at)
         self._sender.flush()
-        self._arm()
+        self._arm_timer()
         for replica in due:
-            if replica.may_apply:
+            if replica.should_apply:
                 self._applying[replica] = None
         self._schedule_apply()
 
@@ -454,27 +457,27 @@ class Host:
             if backpressure is None:
                 self._loop.call_soon(self._apply_turn)
             else:
-                self._hold_back(on=True)
+                self._throttle_apply(on=True)
                 backpressure.add_done_callback(lambda _: self._resume_applying())
-                self._loop.call_later(BEHIND_SECONDS_MAX, self._still_behind, backpressure)
+                self._loop.call_later(APPLY_STALL_SECONDS_MAX, self._check_stall, backpressure)
 
-    def _hold_back(self, *, on: bool) -> None:
+    def _throttle_apply(self, *, on: bool) -> None:
         """Switch apply backpressure for all groups.
 
         The per-group limit on unapplied entries is too high in total for hundreds of groups.
         """
         for replica in self.replicas.values():
-            replica.core.hold_back(on=on)
+            replica.core.throttle_apply(on=on)
 
     def _resume_applying(self) -> None:
-        self._hold_back(on=False)
+        self._throttle_apply(on=False)
         self._apply_turn()
 
-    def _still_behind(self, backpressure: "asyncio.Future[None]") -> None:
+    def _check_stall(self, backpressure: "asyncio.Future[None]") -> None:
         """Transfer leaderships if applies are still blocked, because clients get no responses."""
         if not (self._closed or backpressure.done()):
-            self.hand_over()
-            self._loop.call_later(BEHIND_SECONDS_MAX, self._still_behind, backpressure)
+            self.transfer_leaderships()
+            self._loop.call_later(APPLY_STALL_SECONDS_MAX, self._check_stall, backpressure)
 
     def _apply_turn(self) -> None:
         """Apply one batch on each replica that has committed entries.
@@ -486,15 +489,15 @@ class Host:
             return
         applying, self._applying = self._applying, {}
         for replica in applying:
-            if replica.may_apply:
+            if replica.should_apply:
                 replica.apply()
-                if replica.may_apply:
+                if replica.should_apply:
                     self._applying[replica] = None
         self._schedule_apply()
 
-    def _arm(self) -> None:
+    def _arm_timer(self) -> None:
         """Set the timer for the earliest deadline, unless it already fires by then."""
-        deadline = self._deadlines.first
+        deadline = self._deadlines.earliest
         if deadline >= self._timer_at:
             return
         if self._timer is not None:
@@ -507,24 +510,24 @@ class Host:
         if self._closed:
             return
         now = max(self._loop.time(), due_at)  # timers can fire early by the clock's resolution
-        for replica in self._deadlines.take(now):
-            if replica.stopped_because is not None:
+        for replica in self._deadlines.pop_due(now):
+            if replica.stop_reason is not None:
                 continue
-            deadline = replica.timeout(now)
+            deadline = replica.tick(now)
             if now < deadline < NEVER:  # otherwise its turn records the next deadline
-                self._deadlines.note(replica, self._look_at(deadline, now))
+                self._deadlines.schedule(replica, self._next_check_time(deadline, now))
         self._schedule_turn()  # the turn sends the heartbeats
-        self._arm()
+        self._arm_timer()
 
-    def _look_at(self, deadline: float, now: float) -> float:
+    def _next_check_time(self, deadline: float, now: float) -> float:
         """Return when to check `deadline`: at the node's last heartbeat time before it.
 
         By then the deadline has usually been postponed, so an idle node wakes only for heartbeats.
         """
         if deadline == NEVER:
             return NEVER
-        every = self._config.heartbeat_seconds
-        beat = floor(deadline / every) * every
+        interval = self._config.heartbeat_seconds
+        beat = floor(deadline / interval) * interval
         return beat if now < beat < deadline else deadline
 
     # Housekeeping
@@ -534,13 +537,13 @@ class Host:
         while True:
             await asyncio.sleep(HOUSEKEEPING_SECONDS)
             for replica in self.replicas.values():
-                self._bound_streams(replica)
-            if any(self._log_is_long(replica) for replica in self.replicas.values()):
+                self._limit_snapshot_backlog(replica)
+            if any(self._should_compact(replica) for replica in self.replicas.values()):
                 await self.compact()
             self._log_store.sweep(GARBAGE_ROWS_MAX)  # only once, because it costs an fsync
-            until = self._loop.time() + CLEANING_SECONDS
-            for _ in range(SLICES_MAX):
-                if self._data_disk.backpressure is not None or not self._clean_up():
+            until = self._loop.time() + GC_SECONDS_MAX
+            for _ in range(GC_BATCHES_MAX):
+                if self._data_disk.backpressure is not None or not self._collect_garbage_batch():
                     break
                 if self._loop.time() >= until:
                     break
@@ -550,37 +553,37 @@ class Host:
         """Delete all garbage now, pausing after each batch for as long as the batch took."""
         more = True
         while more and not self._closed:
-            begun = self._loop.time()
+            started = self._loop.time()
             more = self._log_store.sweep(GARBAGE_ROWS_MAX)
-            more = self._data_disk.backpressure is not None or self._clean_up() or more
-            await asyncio.sleep(max(self._loop.time() - begun, GARBAGE_PAUSE_SECONDS))
+            more = self._data_disk.backpressure is not None or self._collect_garbage_batch() or more
+            await asyncio.sleep(max(self._loop.time() - started, GARBAGE_PAUSE_SECONDS))
 
-    def _clean_up(self) -> bool:
+    def _collect_garbage_batch(self) -> bool:
         """Delete one batch of each kind of garbage, and return whether more may remain."""
         more = False
         for replica in list(self.replicas.values()):
             more = replica.collect_garbage(GARBAGE_ROWS_MAX) or more
             if isinstance(replica.store, ReplicaData):
                 more = replica.store.collect_garbage(GARBAGE_ROWS_MAX) or more
-        if self._orphans:
+        if self._may_have_orphans:
             held = {record.gid: None for record in self.records()} | self._dropping
-            self._orphans = self._sweep.slice(held, GARBAGE_ROWS_MAX)
-        return more or self._orphans
+            self._may_have_orphans = self._sweep.delete_batch(held, GARBAGE_ROWS_MAX)
+        return more or self._may_have_orphans
 
-    def _log_is_long(self, replica: Replica) -> bool:
-        if replica.stopped_because is not None:
+    def _should_compact(self, replica: Replica) -> bool:
+        if replica.stop_reason is not None:
             return False
         gid, config = replica.gid, self._compaction
         start, last = replica.core.log.start.last.index, replica.core.log.last.index
         bytes_max = self._log_bytes_max(replica)
         if last - start <= config.log_entries_max and self._log_store.bytes(gid) <= bytes_max:
             return False
-        end = min(replica.applied, self._keep_from(replica))
+        end = min(replica.applied, self._compaction_limit(replica))
         if replica.transfers.floor is not None:
             end = min(end, replica.transfers.floor)
         return end > start and (
-            end - start >= config.log_entries_max // WORTH
-            or self._log_store.bytes_up_to(gid, end) >= bytes_max // WORTH
+            end - start >= config.log_entries_max // MIN_GAIN_DIVISOR
+            or self._log_store.bytes_up_to(gid, end) >= bytes_max // MIN_GAIN_DIVISOR
         )
 
     def _log_bytes_max(self, replica: Replica) -> int:
@@ -588,43 +591,43 @@ class Host:
         entries = replica.core.log.last.index - replica.core.log.start.last.index
         are_large = self._log_store.bytes(replica.gid) >= max(entries, 1) * LARGE_BYTES
         # On a nearly full disk, deletes must free space, but the log also links to their files.
-        times = LARGE_TIMES if are_large and self._codec.has_disk_space() else 1
-        return self._compaction.log_bytes_max * times
+        factor = LARGE_LOG_FACTOR if are_large and self._codec.has_disk_space() else 1
+        return self._compaction.log_bytes_max * factor
 
-    def _bound_streams(self, replica: Replica) -> None:
+    def _limit_snapshot_backlog(self, replica: Replica) -> None:
         floor, gid = replica.transfers.floor, replica.gid
-        if floor is None or replica.stopped_because is not None:
+        if floor is None or replica.stop_reason is not None:
             return
         # A leader that just stepped down no longer knows the follower's progress, so the log may
         # already be compacted past the start of the stream.
         kept = max(floor, self._log_store.start(gid).last.index)
-        behind = self._log_store.bytes(gid) - self._log_store.bytes_up_to(gid, kept)
+        backlog = self._log_store.bytes(gid) - self._log_store.bytes_up_to(gid, kept)
         # A retry starts from scratch, so with the same limit no stream would ever finish. The limit
         # is not raised if the disk is nearly full.
-        more = (
-            min(replica.transfers.given_up, STREAM_DOUBLINGS_MAX)
+        doublings = (
+            min(replica.transfers.abort_count, STREAM_DOUBLINGS_MAX)
             if self._codec.has_disk_space()
             else 0
         )
-        if behind > self._compaction.snapshot_log_bytes_max << more:
-            replica.give_up_snapshots(floor)
+        if backlog > self._compaction.snapshot_log_bytes_max << doublings:
+            replica.abort_snapshots(floor)
 
-    def _keep_from(self, replica: Replica) -> Index:
+    def _compaction_limit(self, replica: Replica) -> Index:
         """Return the highest index that may be compacted once it is durably applied."""
         bytes_max = self._log_bytes_max(replica) // 2
-        return self._log_store.floor(replica.gid, self._compaction.keep_entries, bytes_max)
+        return self._log_store.tail_start(replica.gid, self._compaction.keep_entries, bytes_max)
 
     async def compact(self) -> None:
         """Flush the data once for all groups, then compact each log up to its flushed index."""
-        noted = [(replica, replica.applied) for replica in self.replicas.values()]
+        applied = [(replica, replica.applied) for replica in self.replicas.values()]
         await self._data_disk.flush()
-        for replica, durable in noted:
-            if replica.stopped_because is None:
-                replica.compact(durable, self._keep_from(replica))
+        for replica, durable in applied:
+            if replica.stop_reason is None:
+                replica.compact(durable, self._compaction_limit(replica))
 
     # Shutdown
 
-    def hand_over(self, avoid: Collection[str] = ()) -> None:
+    def transfer_leaderships(self, avoid: Collection[str] = ()) -> None:
         """Start transferring every leadership on this node. The caller must check for completion.
 
         Where possible, all leaderships go to the same up-to-date node, because groups with the same
@@ -638,22 +641,22 @@ class Host:
         led = [
             replica
             for replica in self.replicas.values()
-            if replica.leads and replica.core.transfer_target == NO_REPLICA
+            if replica.is_leader and replica.core.transfer_target == NO_REPLICA
         ]
-        able = [(replica, replica.core.successors(now)) for replica in led]
-        count = Counter(node for _, nodes in able for node in nodes)
-        for replica, nodes in able:
+        candidates = [(replica, replica.core.successors(now)) for replica in led]
+        count = Counter(node for _, nodes in candidates for node in nodes)
+        for replica, nodes in candidates:
             best = max(nodes, key=lambda node: (node not in avoid, count[node], node), default=None)
             to = replica.core.best_successor() if best is None else nodes[best]
             if to is not None:
-                replica.transfer(to)
+                replica.transfer_leadership(to)
 
-    def stop(self, because: str = "the node is stopping") -> None:
+    def stop(self, reason: str = "the node is stopping") -> None:
         """Stop all replicas immediately. Saves that are in flight may still complete."""
         self._closed = True
         self._housekeeper.cancel()
         if self._timer is not None:
             self._timer.cancel()
         for replica in self.replicas.values():
-            replica.stop(because)
+            replica.stop(reason)
         self._sender.close()

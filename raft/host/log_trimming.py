@@ -18,7 +18,7 @@ TAIL_BYTES: Final = 128 * 1024
 """A trimmed log keeps a tail within both limits, so that a lagging follower needs no snapshot even
 if this replica becomes the leader later.
 """
-WORTH_BYTES: Final = 512 * 1024
+TRIM_BYTES_MIN: Final = 512 * 1024
 """A log is trimmed only if that removes this much, because trimming costs a flush."""
 
 
@@ -39,41 +39,41 @@ class LogTrimmer:
         self._replicas = replicas
         self._log_store = log_store
         self._flush = flush
-        self._seen: dict[GroupId, Index] = {}  # each log's last index at the previous call
+        self._last_indexes: dict[GroupId, Index] = {}  # each log's last index at the previous call
 
-    async def trim(self, *, busy_too: bool = False) -> None:
+    async def trim(self, *, include_busy: bool = False) -> None:
         """Trim the logs of the idle groups, or of all groups.
 
         Invariant: a log is cut only up to an index that was applied before a completed flush began.
         """
-        running = [one for one in self._replicas.values() if one.stopped_because is None]
+        running = [one for one in self._replicas.values() if one.stop_reason is None]
         cuts = [
             (replica, end)
             for replica in running
-            if (busy_too or self._is_idle(replica)) and (end := self._end(replica))
+            if (include_busy or self._is_idle(replica)) and (end := self._trim_index(replica))
         ]
-        self._seen = {replica.gid: self._log_store.last(replica.gid).index for replica in running}
+        self._last_indexes = {one.gid: self._log_store.last(one.gid).index for one in running}
         if cuts:
             await self._flush()
         for replica, end in cuts:
-            if replica.stopped_because is None:
+            if replica.stop_reason is None:
                 replica.compact(end, end)
 
     def _is_idle(self, replica: Replica) -> bool:
         gid, store = replica.gid, self._log_store
-        seen = self._seen.get(gid)
+        seen = self._last_indexes.get(gid)
         if seen is None or not store.start(gid).last.index <= seen <= store.last(gid).index:
             return False
         return store.bytes(gid) - store.bytes_up_to(gid, seen) < IDLE_BYTES
 
-    def _end(self, replica: Replica) -> Index | None:
+    def _trim_index(self, replica: Replica) -> Index | None:
         """Return the index up to which the log should be cut, or None if that frees too little.
 
         A leader keeps what any follower lacks, because a snapshot costs far more than the log.
         """
         gid, store = replica.gid, self._log_store
         matches = [one.match for id, one in replica.core.progress.items() if id != replica.id]
-        end = min(replica.applied, store.floor(gid, TAIL_ENTRIES, TAIL_BYTES), *matches)
-        if end <= store.start(gid).last.index or store.bytes_up_to(gid, end) < WORTH_BYTES:
+        end = min(replica.applied, store.tail_start(gid, TAIL_ENTRIES, TAIL_BYTES), *matches)
+        if end <= store.start(gid).last.index or store.bytes_up_to(gid, end) < TRIM_BYTES_MIN:
             return None
         return end

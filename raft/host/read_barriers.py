@@ -17,7 +17,7 @@ from raft.host.quiescence import QuiescentRaft
 from raft.host.staleness import Staleness
 from raft.types import Index, Member, Role
 
-READS_LATE_SECONDS: Final = 0.01  # timers can fire early by the clock's resolution
+TIMER_SLACK_SECONDS: Final = 0.01  # timers can fire early by the clock's resolution
 
 Reads = list["asyncio.Future[None]"]
 
@@ -32,8 +32,18 @@ class ReadBarriers:
     """
 
     __slots__ = (
-        "_context_prefix", "_core", "_expire_at", "_leader", "_loop", "_number", "_timer", "_wake",
-        "in_flight", "ready", "staleness", "waiting",
+        "_context_counter",
+        "_context_prefix",
+        "_core",
+        "_expire_at",
+        "_leader",
+        "_loop",
+        "_timer",
+        "_wake",
+        "in_flight",
+        "ready",
+        "staleness",
+        "waiting",
     )  # fmt: skip
 
     def __init__(
@@ -48,7 +58,7 @@ class ReadBarriers:
         self._leader = leader
         self._loop = asyncio.get_running_loop()
         self._context_prefix = boot.to_bytes(8, "big")
-        self._number = 0
+        self._context_counter = 0
         self._expire_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self.waiting: Reads = []
@@ -59,9 +69,9 @@ class ReadBarriers:
         """Confirmed reads waiting for their read index to be applied."""
         self.staleness = Staleness()
 
-    def ask(self) -> None:
+    def maybe_start_round(self) -> None:
         """Start the next round if reads are waiting and no round is in flight."""
-        if self.in_flight and not self._round_was_lost():
+        if self.in_flight and not self._maybe_expire_round():
             return
         if not self.waiting:
             return
@@ -76,21 +86,21 @@ class ReadBarriers:
             self._expire_at = self._loop.time() + seconds
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer = self._loop.call_at(self._expire_at + READS_LATE_SECONDS, self._wake)
+            self._timer = self._loop.call_at(self._expire_at + TIMER_SLACK_SECONDS, self._wake)
 
     def new_context(self) -> bytes:
         """Return a read context that this replica has never used, even before a restart."""
-        self._number += 1
-        return self._context_prefix + self._number.to_bytes(8, "big")
+        self._context_counter += 1
+        return self._context_prefix + self._context_counter.to_bytes(8, "big")
 
-    def stay_fresh(self, now: float) -> None:
+    def refresh_staleness(self, now: float) -> None:
         """Piggyback a read index request on heartbeats, to support bounded-staleness reads."""
         if self._core.config.checks_quorum and self._core.role is not Role.LEADER:
             context = self.new_context()
             self.staleness.record_request(context, now, piggybacked=True)
             self._core.read_index(context, piggybacked=True)
 
-    def _round_was_lost(self) -> bool:
+    def _maybe_expire_round(self) -> bool:
         """Fail a follower's round if it has timed out, and return whether it did.
 
         A leader's own rounds need no timeout, because they fail when it steps down.
@@ -104,9 +114,9 @@ class ReadBarriers:
                     future.set_exception(Unavailable("the leader did not confirm the read in time"))
         return True
 
-    def confirmed(self, read: ReadState, applied: Index) -> None:
+    def handle_read_state(self, read: ReadState, applied: Index) -> None:
         """Handle the result of a round. Index 0 is a rejection."""
-        self.staleness.answered(read, applied)
+        self.staleness.record_result(read, applied)
         futures = self.in_flight.pop(read.context, None)
         if futures is None:
             return
@@ -116,13 +126,13 @@ class ReadBarriers:
                     future.set_exception(NotLeader(self._leader()))
         else:
             self.ready.append((read.index, futures))
-            self.serve(applied)
+            self.release_up_to(applied)
         if self.waiting:
             self._wake()
 
-    def serve(self, applied: Index) -> None:
+    def release_up_to(self, applied: Index) -> None:
         """Release the reads whose read index is at most `applied`."""
-        self.staleness.applied(applied)
+        self.staleness.on_applied(applied)
         waiting: list[tuple[Index, Reads]] = []
         for index, futures in self.ready:
             if index > applied:

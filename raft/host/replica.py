@@ -3,16 +3,16 @@
 These ordering rules keep the replica safe wherever the process crashes:
 
 1. Hard state and entries are durable before any message that depends on them is sent. Votes and
-   append acknowledgments wait for the preceding save (`_send_promises`), and so does a candidate's
-   vote for itself, which is a message too. A leader's appends may overlap with its own save
-   (dissertation, section 10.2.1), because the leader counts itself only in `persisted`.
+   append acknowledgments wait for the preceding save (`_send_when_durable`), and so does a
+   candidate's vote for itself, which is a message too. A leader's appends may overlap with its own
+   save (dissertation, section 10.2.1), because the leader counts itself only in `on_persisted`.
 2. A save is one atomic batch, including any truncation and the entries that replace the truncated
-   ones. `persisted` identifies it by (index, term), and entries that were replaced in the meantime
-   do not count as durable.
+   ones. `on_persisted` identifies it by (index, term), and entries that were replaced in the
+   meantime do not count as durable.
 3. `committed` contains only locally durable entries. They are applied once and in order, and their
    writes are stored atomically with the applied index and the membership.
 4. A failed save terminates the process (see `Disk`). An exception in a group's core or state
-   machine stops only that replica, and `stopped_because` gives the reason.
+   machine stops only that replica, and `stop_reason` gives the reason.
 
 The core keeps running while saves are in flight. The driver uses event loop callbacks and creates
 no task per operation.
@@ -39,7 +39,7 @@ from raft.core.messages import (
     ReadRequest,
     TimeoutNow,
 )
-from raft.core.ready import NOTHING, Ready
+from raft.core.ready import EMPTY_READY, Ready
 from raft.disk.log_store import LogStore, ReplicaRecord
 from raft.errors import NotLeader, ReplicaStopped, StopReplica
 from raft.host.envelope import Envelope
@@ -74,16 +74,16 @@ APPLY_BYTES_MAX: Final = 64 * 1024
 """Limit on the data applied per event loop iteration, though at least one entry is applied. This is
 about 200 writes, or 1 to 2 ms. Heartbeats, acknowledgments and responses are sent between batches.
 """
-AGE_BEATS: Final = 13
+IDLE_AGE_HEARTBEATS: Final = 13
 """Maximum number of heartbeats between two staleness confirmations on an idle follower."""
-SILENT_TIMEOUTS: Final = 3
+LEADER_LOST_TIMEOUTS: Final = 3
 """Number of election timeouts without a message after which the leader is considered lost."""
-APPLY_BEHIND_MAX: Final = 64
+APPLY_LAG_MAX: Final = 64
 """A follower that lags by this many entries applies them even while a save is in flight. An entry
 batches the commands that arrived in one iteration of the leader's event loop, so under load this
 lag is at most 0.1 s.
 """
-LAST_SLICES_MAX: Final = 16
+FINAL_BATCHES_MAX: Final = 16
 """Maximum number of batches (about 3,000 writes in total) applied synchronously when leadership is
 lost. An overloaded node may have megabytes left, and applying them all would stall every group on
 the node.
@@ -110,30 +110,30 @@ class Replica:
     __slots__ = (
         "__dict__",
         "_addresses",
-        "_addresses_of",
-        "_awaited",
+        "_cached_membership",
+        "_capture_waiters",
         "_committed",
         "_hard_state_save",
         "_installing",
         "_last_save",
-        "_learned",
-        "_led",
-        "_led_until",
+        "_leader_until",
         "_log_store",
         "_loop",
         "_machine",
+        "_seen_addresses",
         "_sender",
         "_tasks",
         "_tracer",
         "_wake",
+        "_was_leader",
         "core",
+        "elections_won",
         "gid",
         "id",
         "reads",
         "record",
-        "stopped_because",
+        "stop_reason",
         "store",
-        "times_led",
         "transfers",
         "uuid",
     )  # fmt: skip
@@ -155,7 +155,7 @@ class Replica:
         self.gid, self.uuid, self.id = record.gid, record.uuid, record.replica
         self.core = core
         self.store = store
-        self.stopped_because: str | None = None
+        self.stop_reason: str | None = None
         self._tracer = tracer
         self._log_store = log_store
         self._machine = machine
@@ -163,23 +163,23 @@ class Replica:
         self._wake = wake
         self._loop = asyncio.get_running_loop()
         self._committed: deque[Entry] = deque()
-        self._awaited: list[tuple[bytes, Callable[[Capture], None]]] = []
+        self._capture_waiters: list[tuple[bytes, Callable[[Capture], None]]] = []
         self._last_save: asyncio.Future[None] | None = None
         self._hard_state_save: asyncio.Future[None] | None = None
-        self._led = False
-        self._led_until = -inf
-        self.times_led = 0
+        self._was_leader = False
+        self._leader_until = -inf
+        self.elections_won = 0
         """The number of times this replica has become leader since it started."""
-        self._learned: dict[ReplicaId, str] = {}  # the source address of each replica's last frame
+        self._seen_addresses: dict[ReplicaId, str] = {}  # the source of each replica's last frame
         self._addresses: dict[ReplicaId, str] = {}  # addresses from the membership
-        self._addresses_of: Membership | None = None
+        self._cached_membership: Membership | None = None
         self._installing: asyncio.Task[None] | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}  # strong references, in creation order
         wake_self = partial(wake, self)
         self.reads = ReadBarriers(core, boot, wake_self, lambda: self.leader)
         self.transfers = SnapshotTransfers(
             self.gid, self.id, core, store, boot,
-            post=self._post_chunk, wake=wake_self, guarded=self._guarded, spawn=self._spawn,
+            post=self._send_chunk, wake=wake_self, guarded=self._run_guarded, spawn=self._spawn,
         )  # fmt: skip
         try:
             machine.reload(store.reader)
@@ -189,9 +189,9 @@ class Replica:
     # Status
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this replica believes it is the leader. Only a read barrier confirms it."""
-        return self.core.role is Role.LEADER and self.stopped_because is None
+        return self.core.role is Role.LEADER and self.stop_reason is None
 
     @property
     def leader(self) -> Member | None:
@@ -199,16 +199,16 @@ class Replica:
         return self.member(self.core.leader) if self.core.leader != NO_REPLICA else None
 
     @property
-    def hears_leader(self) -> bool:
+    def has_leader_contact(self) -> bool:
         """Whether this replica is the leader or has recently received a message from it.
 
         Checking `leader` is not enough, because a non-voter never campaigns and so never forgets
         its leader.
         """
         core = self.core
-        if self.stopped_because is not None or core.leader == NO_REPLICA:
+        if self.stop_reason is not None or core.leader == NO_REPLICA:
             return False
-        silent_at = core.heard_at + SILENT_TIMEOUTS * core.config.election_seconds_max
+        silent_at = core.last_contact + LEADER_LOST_TIMEOUTS * core.config.election_seconds_max
         return core.role is Role.LEADER or self._loop.time() < silent_at
 
     @property
@@ -224,16 +224,16 @@ class Replica:
         return self.reads.staleness.age(self._loop.time())
 
     @property
-    def behind_seconds(self) -> float:
+    def lag_seconds(self) -> float:
         """The replication lag in seconds, or 0 if this replica is the leader or is keeping up.
 
         This is `age` minus the normal age of an idle follower, which refreshes it only
         occasionally.
         """
-        if self.leads:
+        if self.is_leader:
             return 0.0
-        natural = AGE_BEATS * self.core.config.heartbeat_seconds
-        return max(0.0, min(self.age, self._loop.time() - self._led_until) - natural)
+        idle_age = IDLE_AGE_HEARTBEATS * self.core.config.heartbeat_seconds
+        return max(0.0, min(self.age, self._loop.time() - self._leader_until) - idle_age)
 
     @property
     def installing(self) -> bool:
@@ -259,11 +259,11 @@ class Replica:
         Raises:
             Overloaded: Too much data is uncommitted.
         """
-        if self.stopped_because is not None or not self._led:
+        if self.stop_reason is not None or not self._was_leader:
             return None
-        placed = self.core.propose(data)
+        entry_id = self.core.propose(data)
         self._wake(self)
-        return placed
+        return entry_id
 
     def read_barrier(self) -> "asyncio.Future[None]":
         """Return a future that resolves once all previously acknowledged writes are applied here.
@@ -275,14 +275,14 @@ class Replica:
         - `ReplicaStopped` if this replica has stopped.
         """
         future: asyncio.Future[None] = self._loop.create_future()
-        if self.stopped_because is not None:
-            future.set_exception(ReplicaStopped(self.stopped_because))
+        if self.stop_reason is not None:
+            future.set_exception(ReplicaStopped(self.stop_reason))
         else:
             self.reads.waiting.append(future)
             self._wake(self)
         return future
 
-    def capture_after(self, data: bytes, take: Callable[[Capture], None]) -> Callable[[], None]:
+    def capture_after(self, data: bytes, callback: Callable[[Capture], None]) -> Callable[[], None]:
         """Capture the state once, right after the next entry whose data equals `data` is applied.
 
         A committed index always identifies the same entry, so replicas that wait for the same entry
@@ -290,20 +290,20 @@ class Replica:
         a replica never applies the entry if it stops or skips it by installing a snapshot.
 
         Args:
-            take: Called with the capture in the callback that applied the entry. It must close the
-                capture.
+            callback: Called with the capture in the callback that applied the entry. It must close
+                the capture.
 
         Returns:
             A function that cancels the wait.
         """
-        waiting = (data, take)
-        self._awaited.append(waiting)
+        waiting = (data, callback)
+        self._capture_waiters.append(waiting)
 
-        def end() -> None:
-            if waiting in self._awaited:
-                self._awaited.remove(waiting)
+        def cancel() -> None:
+            if waiting in self._capture_waiters:
+                self._capture_waiters.remove(waiting)
 
-        return end
+        return cancel
 
     def change_members(
         self,
@@ -316,113 +316,113 @@ class Replica:
         Raises:
             NotLeader, MembershipRefused: Nothing was proposed.
         """
-        if not self.leads:
+        if not self.is_leader:
             raise NotLeader(self.leader)
-        placed = self.core.change_members(add=add, remove=remove)
+        entry_id = self.core.change_members(add=add, remove=remove)
         self._wake(self)
-        return placed
+        return entry_id
 
-    def transfer(self, to: ReplicaId) -> None:
+    def transfer_leadership(self, to: ReplicaId) -> None:
         """Transfer leadership to another voter.
 
         Raises:
             NotLeader, TransferRefused: The transfer was not started.
         """
-        if not self.leads:  # a stopped replica's core may still be leader, but can send nothing
+        if not self.is_leader:  # a stopped replica's core may still be leader, but can send nothing
             raise NotLeader()
-        self.core.transfer(to)
+        self.core.transfer_leadership(to)
         self._wake(self)
 
     # Host interface
 
-    def take(
+    def receive(
         self,
         content: AnyMessage | SnapshotChunk | ChunkReply,
         address: str,
         traces: Traces = (),
     ) -> None:
         """Process a message from another replica of the group."""
-        if self.stopped_because is not None:
+        if self.stop_reason is not None:
             return
         if content.target != self.id or content.source == self.id:
             return
-        self._learned[content.source] = address
+        self._seen_addresses[content.source] = address
         if self._tracer is not None:
-            self._tracer.taken(content, traces)
+            self._tracer.on_receive(content, traces)
         try:
             if isinstance(content, APPENDS):  # the common case under load
                 self.core.step(content, self._loop.time())
             elif isinstance(content, Heartbeat):
-                self._take_heartbeat(content, address, self._loop.time())
+                self._handle_heartbeat(content, address, self._loop.time())
                 return
             elif isinstance(content, HeartbeatReply):
-                if self.core.hear(content, self._loop.time()):
+                if self.core.try_idle_reply(content, self._loop.time()):
                     return
                 self.core.step(content, self._loop.time())
             elif isinstance(content, SnapshotChunk):
                 if self._installing is None:
-                    self.transfers.take(content)
+                    self.transfers.receive_chunk(content)
             elif isinstance(content, ChunkReply):
-                self.transfers.answered(content)
+                self.transfers.handle_reply(content)
             elif not isinstance(content, InstallSnapshot):  # only the local driver may step it
                 self.core.step(content, self._loop.time())
         except Exception as error:
             self._stop_on_error(error)
         self._wake(self)
 
-    def _take_heartbeat(self, heartbeat: Heartbeat, address: str, now: float) -> None:
+    def _handle_heartbeat(self, heartbeat: Heartbeat, address: str, now: float) -> None:
         """Process a heartbeat. An idle replica replies to `address` without waiting for a turn.
 
         This is safe because the reply depends on the term but not on entries that are being saved
-        (see `_send_promises`).
+        (see `_send_when_durable`).
         """
-        reply = None if self._saving_hard_state else self.core.answer(heartbeat, now)
+        reply = None if self._is_saving_hard_state else self.core.try_idle_heartbeat(heartbeat, now)
         if reply is None:
             self.core.step(heartbeat, now)
         else:
-            traces = () if self._tracer is None else self._tracer.sending(reply)
+            traces = () if self._tracer is None else self._tracer.on_send(reply)
             self._sender.post(address, Envelope(self.gid, self.uuid, reply, traces))
         reads = self.reads
-        if reads.staleness.is_due(now):
-            reads.stay_fresh(now)
-        if reply is None or heartbeat.asks or reads.in_flight:
+        if reads.staleness.is_refresh_due(now):
+            reads.refresh_staleness(now)
+        if reply is None or heartbeat.urgent or reads.in_flight:
             self._wake(self)
 
-    def peer_down(self, address: str) -> None:
+    def on_peer_down(self, address: str) -> None:
         """Start an early election if the process at `address`, which is down, was the leader."""
-        if self.stopped_because is None and self._address(self.core.leader) == address:
-            self._guarded(partial(self.core.leader_down, self._loop.time()))
+        if self.stop_reason is None and self._address_of(self.core.leader) == address:
+            self._run_guarded(partial(self.core.report_leader_down, self._loop.time()))
             self._wake(self)
 
-    def timeout(self, now: float) -> float:
+    def tick(self, now: float) -> float:
         """Fire the core's timer if it is due, and return the next deadline.
 
         An idle leader sends its heartbeats without waiting for a turn.
         """
         core = self.core
         try:
-            beats = core.beat(now)
+            beats = core.try_idle_tick(now)
             if beats is not None:
                 for beat in beats:
-                    self._post(beat)
+                    self._send(beat)
             elif core.deadline <= now:
                 self._wake(self)
-                core.timeout(now)
+                core.tick(now)
         except Exception as error:
             self._stop_on_error(error)
         return core.deadline
 
-    def turn(self) -> None:
+    def run_turn(self) -> None:
         """Execute all effects that the core has produced since the last turn."""
-        if self.stopped_because is not None:
+        if self.stop_reason is not None:
             return
         try:
-            self._turn()
+            self._drain_ready()
         except Exception as error:
             self._stop_on_error(error)
 
     @property
-    def may_apply(self) -> bool:
+    def should_apply(self) -> bool:
         """Whether committed entries are waiting and should be applied now.
 
         A follower normally finishes its save first. The leader is waiting for the acknowledgment,
@@ -433,18 +433,18 @@ class Replica:
         steady load, saves run back to back, so a follower that waited for a gap would never apply.
         It could not compact its log, and would be slow to take over as leader.
         """
-        if not self._committed or self._installing is not None or self.stopped_because is not None:
+        if not self._committed or self._installing is not None or self.stop_reason is not None:
             return False
         return (
-            not self._saving
+            not self._is_saving
             or self.core.role is Role.LEADER
             or bool(self.reads.ready)
-            or self.core.commit - self.applied >= APPLY_BEHIND_MAX
+            or self.core.commit - self.applied >= APPLY_LAG_MAX
         )
 
     def apply(self) -> None:
         """Apply one batch of committed entries."""
-        self._guarded(self._apply_some)
+        self._run_guarded(self._apply_batch)
 
     def compact(self, durable: Index, keep_from: Index) -> None:
         """Compact the log up to `durable`, keeping entries after `keep_from` for slow followers.
@@ -453,17 +453,17 @@ class Replica:
         `durable` (redisraft#43 lost data by violating this). Entries that an in-flight snapshot's
         follower will need are also kept.
         """
-        self._guarded(partial(self._compact, durable, keep_from))
+        self._run_guarded(partial(self._compact, durable, keep_from))
 
     def _compact(self, durable: Index, keep_from: Index) -> None:
-        index = self.transfers.may_cut(min(durable, keep_from))
+        index = self.transfers.limit_compaction(min(durable, keep_from))
         if index > self.core.log.start.last.index:
             start = self.core.compact(Index(index))
-            self._log_store.cut(self.gid, start)
+            self._log_store.compact(self.gid, start)
 
-    def give_up_snapshots(self, floor: Index) -> None:
-        """Abort the snapshots that retain the log from `floor`. See `SnapshotTransfers.give_up`."""
-        self._guarded(partial(self.transfers.give_up, floor))
+    def abort_snapshots(self, floor: Index) -> None:
+        """Abort the snapshot transfers that retain the log from `floor`."""
+        self._run_guarded(partial(self.transfers.abort_streams, floor))
 
     def collect_garbage(self, rows_max: int) -> bool:
         """Delete one batch of data that the state machine will never read again.
@@ -473,10 +473,10 @@ class Replica:
         Returns:
             Whether more garbage may remain.
         """
-        if self.stopped_because is not None or self._installing is not None:
+        if self.stop_reason is not None or self._installing is not None:
             return False
         try:
-            deletes = self._machine.garbage(self.store.reader, rows_max)
+            deletes = self._machine.find_garbage(self.store.reader, rows_max)
             if deletes:
                 self.store.commit(deletes, self.store.applied, None)
             return bool(deletes)
@@ -484,24 +484,24 @@ class Replica:
             self._stop_on_error(error)
             return False
 
-    def stop(self, because: str) -> None:
+    def stop(self, reason: str) -> None:
         """Stop the replica. It sends, saves and applies nothing afterward."""
-        if self.stopped_because is not None:
+        if self.stop_reason is not None:
             return
-        self.stopped_because = because
+        self.stop_reason = reason
         for task in list(self._tasks):
             task.cancel()
-        self.reads.stop(ReplicaStopped(because))
-        self.core.let_go()
-        self._machine.stopped()
+        self.reads.stop(ReplicaStopped(reason))
+        self.core.release_cache()
+        self._machine.on_stop()
 
     # Executing effects
 
-    def _guarded(self, act: Callable[[], object]) -> None:
-        if self.stopped_because is not None:
+    def _run_guarded(self, action: Callable[[], object]) -> None:
+        if self.stop_reason is not None:
             return
         try:
-            act()
+            action()
         except Exception as error:
             self._stop_on_error(error)
 
@@ -510,110 +510,110 @@ class Replica:
         log.error("group %d: replica %d stopped", self.gid, self.id, exc_info=error)
         self.stop(f"{type(error).__name__}: {error}")
 
-    def _turn(self) -> None:
+    def _drain_ready(self) -> None:
         reads = self.reads
         if reads.waiting or reads.in_flight:
-            reads.ask()
-        reads_back = self.core.log.reads_back
-        while self._installing is None and (ready := self.core.ready()) is not NOTHING:
-            self._carry_out(ready)
+            reads.maybe_start_round()
+        disk_reads = self.core.log.disk_reads
+        while self._installing is None and (ready := self.core.ready()) is not EMPTY_READY:
+            self._handle_ready(ready)
             if self.core.is_quiet:
                 break  # the common case, and cheaper than another `ready()`
-            if self.core.log.reads_back > reads_back:
+            if self.core.log.disk_reads > disk_reads:
                 self._wake(self)  # let other replicas run between two pages read from disk
                 break
         transfers = self.transfers
         if self._installing is None and transfers.receiver.staged is not None:
             transfers.receiver.abort()  # the core did not need the snapshot
         if transfers.streams:
-            transfers.end_stale()
-        if (self.core.role is Role.LEADER) is not self._led:
-            self._note_leadership()
+            transfers.close_obsolete()
+        if (self.core.role is Role.LEADER) is not self._was_leader:
+            self._on_leadership_change()
 
-    def _carry_out(self, ready: Ready) -> None:
+    def _handle_ready(self, ready: Ready) -> None:
         """Execute one `Ready` according to the ordering rules in the module docstring."""
-        for append in ready.early:
-            self._post(append)
+        for append in ready.early_messages:
+            self._send(append)
         if ready.must_save:
             saved = self._log_store.save(self.gid, ready.hard_state, ready.entries)
             self._last_save = saved
             if self._tracer is not None:
-                self._tracer.saving(ready.entries, saved)
+                self._tracer.on_save(ready.entries, saved)
             if ready.hard_state is not None:
                 self._hard_state_save = saved
         if ready.snapshot is not None:
-            self._installing = self._spawn(self._install(ready, ready.snapshot))
+            self._installing = self._spawn(self._install_snapshot(ready, ready.snapshot))
         elif ready.must_save:
             last = ready.entries[-1].id if ready.entries else None
-            saved.add_done_callback(partial(self._saved, ready.messages, last))
+            saved.add_done_callback(partial(self._on_saved, ready.messages, last))
         else:
-            self._send_promises(ready.messages)
+            self._send_when_durable(ready.messages)
         self._committed.extend(ready.committed)
         if self._tracer is not None:
-            self._tracer.committed(ready.committed)
+            self._tracer.on_committed(ready.committed)
         for read in ready.reads:
-            self.reads.confirmed(read, self.applied)
+            self.reads.handle_read_state(read, self.applied)
         for follower in ready.send_snapshot:
             self.transfers.send(follower)
 
-    def _saved(
+    def _on_saved(
         self,
         messages: Sequence[AnyMessage],
         last: EntryId | None,
         saved: "asyncio.Future[None]",
     ) -> None:
-        if self.stopped_because is not None or saved.cancelled():
+        if self.stop_reason is not None or saved.cancelled():
             return
         saved.result()  # a failed save has already terminated the process
         if last is not None:
-            self._guarded(partial(self.core.persisted, last.index, last.term))
+            self._run_guarded(partial(self.core.on_persisted, last.index, last.term))
         for message in messages:
-            self._post(message)
+            self._send(message)
         self._wake(self)
 
-    def _send_promises(self, messages: Sequence[AnyMessage]) -> None:
+    def _send_when_durable(self, messages: Sequence[AnyMessage]) -> None:
         """Send the messages of a `Ready` that has no save, once the earlier saves allow it."""
         if not messages:
             return
         held: list[AnyMessage] = []
-        saving, voting = self._saving, self._saving_hard_state
+        saving, voting = self._is_saving, self._is_saving_hard_state
         durable = self.core.log.durable
         for message in messages:
             # A leadership transfer caused by a slow disk must not wait for that disk, and a read
             # must not wait for unrelated writes.
-            waits = saving and (voting or not isinstance(message, TERM_ONLY))
+            must_wait = saving and (voting or not isinstance(message, TERM_ONLY))
             # A save may have completed without the core knowing yet. A heartbeat processed in that
             # window (uvloop reads sockets first) gets a reply with a lower index than this
             # acknowledgment, and the leader would treat that as data loss
-            # (`Replication.take_heartbeat_reply`).
-            if waits or (isinstance(message, AppendReply) and message.match > durable):
+            # (`Replication.handle_heartbeat_reply`).
+            if must_wait or (isinstance(message, AppendReply) and message.match > durable):
                 held.append(message)
             else:
-                self._post(message)
+                self._send(message)
         if held:
             assert self._last_save is not None
-            self._last_save.add_done_callback(partial(self._saved, held, None))
+            self._last_save.add_done_callback(partial(self._on_saved, held, None))
 
     @property
-    def _saving(self) -> bool:
+    def _is_saving(self) -> bool:
         return self._last_save is not None and not self._last_save.done()
 
     @property
-    def _saving_hard_state(self) -> bool:
+    def _is_saving_hard_state(self) -> bool:
         return self._hard_state_save is not None and not self._hard_state_save.done()
 
-    def _post(self, message: AnyMessage) -> None:
+    def _send(self, message: AnyMessage) -> None:
         if message.target == self.id:
-            self._guarded(partial(self.core.step, message, self._loop.time()))
+            self._run_guarded(partial(self.core.step, message, self._loop.time()))
             self._wake(self)
             return
-        address = self._address(message.target)
+        address = self._address_of(message.target)
         if address is not None:
-            traces = () if self._tracer is None else self._tracer.sending(message)
+            traces = () if self._tracer is None else self._tracer.on_send(message)
             envelope = (self.gid, self.uuid, message, traces)
             self._sender.post(address, tuple.__new__(Envelope, envelope))
 
-    def _address(self, replica: ReplicaId) -> str | None:
+    def _address_of(self, replica: ReplicaId) -> str | None:
         """Return the address that `replica` last sent from, or else its address in the membership.
 
         The current membership may be uncommitted. An entry that a new leader is about to truncate
@@ -621,35 +621,35 @@ class Replica:
         that trusted the entry would send its replies to the wrong node, so the leader could never
         replace the entry. This rule also finds nodes whose address has changed.
         """
-        heard = self._learned.get(replica)
-        if heard is not None:
-            return heard
-        return self._named_addresses().get(replica)
+        seen = self._seen_addresses.get(replica)
+        if seen is not None:
+            return seen
+        return self._member_addresses().get(replica)
 
-    def _named_addresses(self) -> dict[ReplicaId, str]:
+    def _member_addresses(self) -> dict[ReplicaId, str]:
         membership = self.core.membership
-        if membership is not self._addresses_of:
-            everyone = (*membership.outgoing, *membership.learners, *membership.voters)
-            self._addresses = {member.id: member.address for member in everyone}
-            self._addresses_of = membership
+        if membership is not self._cached_membership:
+            all_members = (*membership.outgoing, *membership.learners, *membership.voters)
+            self._addresses = {member.id: member.address for member in all_members}
+            self._cached_membership = membership
         return self._addresses
 
-    def find(self, node: NodeId, address: str) -> None:
+    def override_address(self, node: NodeId, address: str) -> None:
         """Override the membership's address for `node`.
 
         The override lasts until that node's replica sends a message or the membership changes.
         """
-        named = self._named_addresses()
+        addresses = self._member_addresses()
         for member in members(self.core.membership).values():
             if member.node == node:
-                named[member.id] = address
+                addresses[member.id] = address
 
     # Applying
 
-    def _apply_some(self) -> None:
+    def _apply_batch(self) -> None:
         entries: list[Entry] = []
         size = 0
-        awaited = [data for data, _ in self._awaited] if self._awaited else ()
+        awaited = [data for data, _ in self._capture_waiters] if self._capture_waiters else ()
         while self._committed and len(entries) < APPLY_ENTRIES_MAX and size < APPLY_BYTES_MAX:
             entry = self._committed.popleft()
             entries.append(entry)
@@ -668,38 +668,38 @@ class Replica:
         if awaited and last.data in awaited:
             self._deliver_captures(last.data)
         self.core.applied_to(last.index)
-        self.transfers.receiver.reached(last.index)
-        self.reads.serve(self.applied)
+        self.transfers.receiver.abort_if_obsolete(last.index)
+        self.reads.release_up_to(self.applied)
         if self.core.commit > last.index:
             self._wake(self)  # applying freed the core's window, and more entries are waiting
 
     def _deliver_captures(self, data: bytes) -> None:
-        callbacks = [take for awaited, take in self._awaited if awaited == data]
-        self._awaited = [waiting for waiting in self._awaited if waiting[0] != data]
-        for take in callbacks:
-            take(self.store.capture())
+        callbacks = [callback for awaited, callback in self._capture_waiters if awaited == data]
+        self._capture_waiters = [waiting for waiting in self._capture_waiters if waiting[0] != data]
+        for callback in callbacks:
+            callback(self.store.capture())
 
-    def _note_leadership(self) -> None:
-        if self._led:  # give clients of committed entries a result instead of `OutcomeUnknown`
-            for _ in range(LAST_SLICES_MAX):
+    def _on_leadership_change(self) -> None:
+        if self._was_leader:  # give clients of committed entries a result, not `OutcomeUnknown`
+            for _ in range(FINAL_BATCHES_MAX):
                 if self._committed and self._installing is None:
-                    self._apply_some()
-        self._led = not self._led
-        self.times_led += self._led
-        self._led_until = self._loop.time()
-        words = "became leader" if self._led else "lost leadership"
-        log.info("group %d: replica %d %s, term %d", self.gid, self.id, words, self.core.term)
-        self._machine.leadership_changed(self._led)
+                    self._apply_batch()
+        self._was_leader = not self._was_leader
+        self.elections_won += self._was_leader
+        self._leader_until = self._loop.time()
+        event = "became leader" if self._was_leader else "lost leadership"
+        log.info("group %d: replica %d %s, term %d", self.gid, self.id, event, self.core.term)
+        self._machine.on_leadership_change(self._was_leader)
 
     # Snapshots
 
-    def _post_chunk(self, content: SnapshotChunk | ChunkReply) -> None:
-        address = self._address(content.target)
-        if address is not None and self.stopped_because is None:
+    def _send_chunk(self, content: SnapshotChunk | ChunkReply) -> None:
+        address = self._address_of(content.target)
+        if address is not None and self.stop_reason is None:
             self._sender.post(address, Envelope(self.gid, self.uuid, content))
             self._wake(self)
 
-    async def _install(self, ready: Ready, meta: SnapshotMeta) -> None:
+    async def _install_snapshot(self, ready: Ready, meta: SnapshotMeta) -> None:
         """Replace the state and the log with the staged snapshot, tolerating a crash at any point.
 
         1. One batch switches the data, applied index and membership, and is made durable.
@@ -716,28 +716,28 @@ class Replica:
         """
         await self.transfers.receiver.claim().install()
         self._machine.reload(self.store.reader)
-        self._machine.snapshot_installed(meta.last.index)
+        self._machine.on_snapshot_installed(meta.last.index)
         await asyncio.shield(self._log_store.reset(self.gid, meta))
         while self._committed and self._committed[0].index <= meta.last.index:
             self._committed.popleft()
         self._installing = None
-        self._guarded(partial(self._installed, ready, meta))
+        self._run_guarded(partial(self._finish_install, ready, meta))
 
-    def _installed(self, ready: Ready, meta: SnapshotMeta) -> None:
+    def _finish_install(self, ready: Ready, meta: SnapshotMeta) -> None:
         self.core.applied_to(meta.last.index)
-        self.core.persisted(*meta.last)
+        self.core.on_persisted(*meta.last)
         for message in ready.messages:
-            self._post(message)
-        self.reads.serve(self.applied)
+            self._send(message)
+        self.reads.release_up_to(self.applied)
         self._wake(self)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         task: asyncio.Task[None] = self._loop.create_task(work)
         self._tasks[task] = None
-        task.add_done_callback(self._reap)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _reap(self, task: "asyncio.Task[None]") -> None:
+    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
         self._tasks.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error("group %d: replica %d stopped", self.gid, self.id, exc_info=error)

@@ -24,8 +24,8 @@ from raft.ports import Outbox
 FRAME_BYTES_MAX: Final = 1024 * 1024
 MESSAGE_BYTES: Final = 64  # approximate size of a message without entries
 ENTRY_BYTES: Final = 24  # approximate overhead per entry
-TIMER_SECONDS: Final = 0.001  # timers can fire early by the clock's resolution
-BARE_MESSAGES_MAX: Final = FRAME_BYTES_MAX // MESSAGE_BYTES  # entry-less messages per frame
+TIMER_SLACK_SECONDS: Final = 0.001  # timers can fire early by the clock's resolution
+SMALL_MESSAGES_MAX: Final = FRAME_BYTES_MAX // MESSAGE_BYTES  # entry-less messages per frame
 
 
 class Sender(Protocol):
@@ -64,7 +64,7 @@ class FrameSender:
         content = envelope.content
         if isinstance(content, AppendEntries):
             self._entries.setdefault(address, []).append(envelope)
-        elif isinstance(content, HeartbeatReply) and not content.was_requested:
+        elif isinstance(content, HeartbeatReply) and not content.urgent:
             self._hold(address, envelope)
         elif isinstance(content, SnapshotChunk):
             self._send(address, [envelope], bulk=True)
@@ -79,32 +79,32 @@ class FrameSender:
         loop = asyncio.get_running_loop()
         self._held[address], self._held_since[address] = [envelope], loop.time()
         if self._held_timer is None:
-            self._held_timer = loop.call_later(self._hold_seconds, self._release)
+            self._held_timer = loop.call_later(self._hold_seconds, self._release_held)
 
-    def _release(self) -> None:
+    def _release_held(self) -> None:
         """Send the held replies whose time is up, and set a timer for the rest."""
         self._held_timer = None
         loop = asyncio.get_running_loop()
         since_all, hold = self._held_since, self._hold_seconds
-        late = loop.time() - hold + TIMER_SECONDS
+        late = loop.time() - hold + TIMER_SLACK_SECONDS
         for address in [a for a, since in since_all.items() if since <= late]:
-            self._urgent.setdefault(address, []).extend(self._take_held(address))
-        if since_all:  # these are due more than `TIMER_SECONDS` from now
-            self._held_timer = loop.call_at(min(since_all.values()) + hold, self._release)
+            self._urgent.setdefault(address, []).extend(self._pop_held(address))
+        if since_all:  # these are due more than `TIMER_SLACK_SECONDS` from now
+            self._held_timer = loop.call_at(min(since_all.values()) + hold, self._release_held)
         self.flush()
 
-    def _take_held(self, address: str) -> list[Envelope]:
+    def _pop_held(self, address: str) -> list[Envelope]:
         del self._held_since[address]
         return self._held.pop(address)
 
-    def _forget_timer(self) -> None:
+    def _cancel_timer(self) -> None:
         if self._held_timer is not None:
             self._held_timer.cancel()
             self._held_timer = None
 
     def close(self) -> None:
         """Discard the held replies and cancel their timer."""
-        self._forget_timer()
+        self._cancel_timer()
         self._held.clear()
         self._held_since.clear()
 
@@ -115,23 +115,23 @@ class FrameSender:
         entries, self._entries = self._entries, {}
         if self._held:
             for address in [a for a in self._held if a in urgent or a in entries]:
-                urgent.setdefault(address, []).extend(self._take_held(address))
+                urgent.setdefault(address, []).extend(self._pop_held(address))
             if not self._held:
-                self._forget_timer()  # the common case: all were sent with this node's heartbeats
+                self._cancel_timer()  # the common case: all were sent with this node's heartbeats
         for address, envelopes in entries.items():
             urgent.setdefault(address, []).extend(envelopes)
         for address, envelopes in urgent.items():
-            bare = address not in entries and len(envelopes) <= BARE_MESSAGES_MAX
+            bare = address not in entries and len(envelopes) <= SMALL_MESSAGES_MAX
             if bare or len(envelopes) == 1:
                 self._send(address, envelopes, bulk=False)
             else:
-                self._send_all(address, envelopes)
+                self._send_in_frames(address, envelopes)
 
-    def _send_all(self, address: str, envelopes: list[Envelope]) -> None:
+    def _send_in_frames(self, address: str, envelopes: list[Envelope]) -> None:
         batch: list[Envelope] = []
         size = 0
         for envelope in envelopes:
-            cost = _cost(envelope)
+            cost = _estimate_size(envelope)
             if batch and size + cost > FRAME_BYTES_MAX:
                 self._send(address, batch, bulk=False)
                 batch, size = [], 0
@@ -144,7 +144,7 @@ class FrameSender:
             self.dropped += 1
 
 
-def _cost(envelope: Envelope) -> int:
+def _estimate_size(envelope: Envelope) -> int:
     content = envelope.content
     if isinstance(content, AppendEntries):
         return MESSAGE_BYTES + sum(len(entry.data) + ENTRY_BYTES for entry in content.entries)

@@ -32,7 +32,7 @@ There is one row per session instead of one per result. The row holds as many re
 pipelines commands, and those commands arrive in the same entry, so one put covers them all.
 
 A session's row changes with every command and is rarely read, so it is encoded lazily
-(`raft.ports.LateRow`). The digest, which is most of a session's cost, is computed only when a retry
+(`raft.ports.LazyRow`). The digest, which is most of a session's cost, is computed only when a retry
 needs it or the row is written to the database.
 """
 
@@ -46,7 +46,7 @@ from typing import Final, NamedTuple, Protocol
 from raft.errors import StopReplica
 from raft.ports import Reader, Rows
 
-ANSWER_BYTES_MAX: Final = 64
+RESULT_BYTES_MAX: Final = 64
 DIGEST_BYTES: Final = 8
 WINDOW: Final = 64
 """Default limit on the unacknowledged commands in one session."""
@@ -88,7 +88,7 @@ class Encodable(Protocol):
     """A result that can serialize itself."""
 
     def encode(self) -> bytes:
-        """Return a deterministic encoding of at most `ANSWER_BYTES_MAX` bytes."""
+        """Return a deterministic encoding of at most `RESULT_BYTES_MAX` bytes."""
         ...
 
 
@@ -96,13 +96,13 @@ Command = bytes | Digestible
 """A command's digest, or a command that computes it on demand. The value stays in memory until the
 client acknowledges it, so pass the digest of a large command.
 """
-Answer = bytes | Encodable
+Result = bytes | Encodable
 
 
 class Recorded(NamedTuple):
     """The stored result of a command that was already applied. It may be a rejection."""
 
-    answer: bytes
+    result: bytes
 
 
 Outcome = Verdict | Recorded
@@ -139,7 +139,7 @@ class SessionTable:
     All state is in the rows passed to each call, but the table caches what it has read and written.
     To keep the cache valid, no other code may modify these rows, and the table's writes must not be
     discarded (a replica whose apply fails stops permanently). After a snapshot or a shard migration
-    replaces the rows, create a new table or call `forget`.
+    replaces the rows, create a new table or call `clear_cache`.
 
     The caller's codec must ensure that `session`, `seq` and `floor` are in [0, 2**64).
     """
@@ -152,23 +152,23 @@ class SessionTable:
         self.window = window
         self.sessions_max = sessions_max
         self._cached: dict[int, _Session] = {}  # by session number, oldest first
-        self._counted: tuple[int, int] | None = None  # the cached counter row
+        self._cached_counter: tuple[int, int] | None = None  # the cached counter row
 
-    def forget(self) -> None:
+    def clear_cache(self) -> None:
         """Clear the cache after the rows were replaced."""
         self._cached.clear()
-        self._counted = None
+        self._cached_counter = None
 
     def open(self, rows: Rows) -> int | None:
         """Open a session and return its number, starting from 1.
 
         If the table is full, return None and change nothing, including the counter.
         """
-        counter, alive = self._counter(rows)
-        if alive >= self.sessions_max:
+        counter, open_count = self._read_counter(rows)
+        if open_count >= self.sessions_max:
             return None
         number = counter + 1
-        self._count(rows, number, alive + 1)
+        self._write_counter(rows, number, open_count + 1)
         rows.put(self._key(number), _FLOOR.pack(_FORMAT, 1))
         return number
 
@@ -179,12 +179,12 @@ class SessionTable:
         that returns with such a session is told that it expired, and never collides with another
         client's session of the same number.
         """
-        counter, alive = self._counter(rows)
-        self._count(rows, counter + numbers, alive)
+        counter, open_count = self._read_counter(rows)
+        self._write_counter(rows, counter + numbers, open_count)
 
     def opened_since(self, rows: Reader, session: int) -> int:
         """Return how many session numbers were assigned or skipped after `session`."""
-        return self._counter(rows)[0] - session
+        return self._read_counter(rows)[0] - session
 
     def check(self, rows: Reader, session: int, seq: int, floor: int, command: Command) -> Outcome:
         """Decide how to handle command `seq` of `session`, without changing any rows.
@@ -200,9 +200,9 @@ class SessionTable:
             floor = state.floor
         if seq < floor:
             return Verdict.STALE
-        record = state.answers.get(seq)
+        record = state.results.get(seq)
         if record is not None:
-            data = _encoded(record)
+            data = _encode_record(record)
             if data[9:17] != _digest_of(command):
                 return Verdict.REUSED
             return Recorded(data[17:])
@@ -211,7 +211,7 @@ class SessionTable:
         return _FRESH
 
     def record(
-        self, rows: Rows, session: int, seq: int, floor: int, command: Command, answer: Answer
+        self, rows: Rows, session: int, seq: int, floor: int, command: Command, result: Result
     ) -> None:
         """Store the final result of a command that `check` found fresh in the same rows.
 
@@ -222,10 +222,10 @@ class SessionTable:
         state = self._cached.get(session) or self._load(rows, session)
         assert state is not None, session
         state.raise_floor(floor)
-        answers = state.answers
-        assert seq not in answers, f"session {session}: command {seq} was not fresh"
-        answers[seq] = [(seq, command, answer)]
-        rows.put_late(state.key, _SessionRow(state.floor, (*answers.values(),)))
+        results = state.results
+        assert seq not in results, f"session {session}: command {seq} was not fresh"
+        results[seq] = [(seq, command, result)]
+        rows.put_lazy(state.key, _SessionRow(state.floor, (*results.values(),)))
 
     def acknowledge(self, rows: Rows, session: int, floor: int) -> None:
         """Raise the session's floor to `floor` and discard the results below it.
@@ -235,7 +235,7 @@ class SessionTable:
         state = self._load(rows, session)
         if state is not None and floor > state.floor:
             state.raise_floor(floor)
-            rows.put_late(state.key, _SessionRow(state.floor, (*state.answers.values(),)))
+            rows.put_lazy(state.key, _SessionRow(state.floor, (*state.results.values(),)))
 
     def drop(self, rows: Rows, session: int, *, idle_since: int | None = None) -> bool:
         """Delete a session permanently. Return False if it does not exist or is no longer idle.
@@ -244,19 +244,21 @@ class SessionTable:
         shard, whose table is migrating.
 
         Args:
-            idle_since: The sequence number that `survey` reported when the session was found idle.
-                None drops the session unconditionally, as when its client closes it.
+            idle_since: The sequence number that `scan_activity` reported when the session was found
+                idle. None drops the session unconditionally, as when its client closes it.
         """
         state = self._load(rows, session)
         if state is None or (idle_since is not None and state.last != idle_since):
             return False
-        counter, alive = self._counter(rows)
+        counter, open_count = self._read_counter(rows)
         rows.delete(self._key(session))
-        self._count(rows, counter, alive - 1)
+        self._write_counter(rows, counter, open_count - 1)
         self._cached.pop(session, None)
         return True
 
-    def survey(self, rows: Reader, after: int = 0, seen: int = 0) -> Iterator[tuple[int, int]]:
+    def scan_activity(
+        self, rows: Reader, after: int = 0, seen: int = 0
+    ) -> Iterator[tuple[int, int]]:
         """Yield each session above `after`, in order, with the highest sequence number it has used.
 
         A session that shows the same number after the expiry time has been idle. The leader then
@@ -270,38 +272,38 @@ class SessionTable:
         """
         found = rows.range(self._key(after + 1), self._key(2**64 - 1))
         for key, row in islice(found, max(0, self.count(rows) - seen)):
-            yield _NUMBER.unpack(key[len(self.prefix) :])[0], _decode(key, row).last
+            yield _NUMBER.unpack(key[len(self.prefix) :])[0], _decode_session(key, row).last
 
     def digests(self, rows: Reader, session: int) -> tuple[bytes, ...]:
         """Return the digests of the commands whose results the session still stores."""
         state = self._load(rows, session)
-        records = () if state is None else state.answers.values()
-        return tuple([_encoded(record)[9:17] for record in records])
+        records = () if state is None else state.results.values()
+        return tuple([_encode_record(record)[9:17] for record in records])
 
     def count(self, rows: Reader) -> int:
         """Return the number of open sessions."""
-        return self._counter(rows)[1]
+        return self._read_counter(rows)[1]
 
     def _key(self, session: int) -> bytes:
         return self.prefix + _NUMBER.pack(session)
 
-    def _counter(self, rows: Reader) -> tuple[int, int]:
+    def _read_counter(self, rows: Reader) -> tuple[int, int]:
         """Return the highest session number assigned and the number of open sessions."""
-        if self._counted is not None:
-            return self._counted
+        if self._cached_counter is not None:
+            return self._cached_counter
         key = self._key(0)
         row = rows.get(key)
         if row is None:
             return 0, 0
         if len(row) != _COUNTER.size or row[0] != _FORMAT:
             raise SessionRowDamaged(key, row)
-        _, counter, alive = _COUNTER.unpack(row)
-        self._counted = counter, alive
-        return counter, alive
+        _, counter, open_count = _COUNTER.unpack(row)
+        self._cached_counter = counter, open_count
+        return counter, open_count
 
-    def _count(self, rows: Rows, counter: int, alive: int) -> None:
-        rows.put(self._key(0), _COUNTER.pack(_FORMAT, counter, alive))
-        self._counted = counter, alive
+    def _write_counter(self, rows: Rows, counter: int, open_count: int) -> None:
+        rows.put(self._key(0), _COUNTER.pack(_FORMAT, counter, open_count))
+        self._cached_counter = counter, open_count
 
     def _load(self, rows: Reader, session: int) -> "_Session | None":
         state = self._cached.get(session)
@@ -311,47 +313,47 @@ class SessionTable:
         row = rows.get(key) if session else None  # row 0 holds the counter
         if row is None:
             return None
-        state = _decode(key, row)
+        state = _decode_session(key, row)
         if len(self._cached) >= _CACHED_MAX:
             del self._cached[next(iter(self._cached))]
         self._cached[session] = state
         return state
 
 
-_Record = list[bytes | tuple[int, Command, Answer]]
+_Record = list[bytes | tuple[int, Command, Result]]
 """A one-element list holding either an encoded record or the (seq, command, result) to encode it
 from. Successive versions of a row share these lists, so each record is encoded only once.
 """
 
 
 class _Session:
-    """A decoded session row. `answers` maps sequence numbers to records, in the order applied."""
+    """A decoded session row. `results` maps sequence numbers to records, in the order applied."""
 
-    __slots__ = ("answers", "floor", "key")
+    __slots__ = ("floor", "key", "results")
 
-    def __init__(self, key: bytes, floor: int, answers: dict[int, _Record]) -> None:
+    def __init__(self, key: bytes, floor: int, results: dict[int, _Record]) -> None:
         self.key = key  # the row's key
         self.floor = floor  # never decreases
-        self.answers = answers  # invariant: floor <= seq < floor + window
+        self.results = results  # invariant: floor <= seq < floor + window
 
     @property
     def last(self) -> int:
         """The highest sequence number used. Every one below the floor was used or abandoned."""
-        return max(self.answers, default=self.floor - 1)
+        return max(self.results, default=self.floor - 1)
 
     def raise_floor(self, floor: int) -> None:
         if floor <= self.floor:
             return
-        if floor - self.floor <= len(self.answers):
+        if floor - self.floor <= len(self.results):
             for seq in range(self.floor, floor):
-                self.answers.pop(seq, None)
+                self.results.pop(seq, None)
         else:
-            self.answers = {seq: answer for seq, answer in self.answers.items() if seq >= floor}
+            self.results = {seq: result for seq, result in self.results.items() if seq >= floor}
         self.floor = floor
 
 
 class _SessionRow:
-    """A session's row after one command, encoded on demand. See `raft.ports.LateRow`."""
+    """A session's row after one command, encoded on demand. See `raft.ports.LazyRow`."""
 
     __slots__ = ("_floor", "_records")
 
@@ -360,16 +362,16 @@ class _SessionRow:
         self._records = records
 
     def encode(self) -> bytes:
-        return _FLOOR.pack(_FORMAT, self._floor) + b"".join(map(_encoded, self._records))
+        return _FLOOR.pack(_FORMAT, self._floor) + b"".join(map(_encode_record, self._records))
 
 
-def _encoded(record: _Record) -> bytes:
-    made = record[0]
-    if isinstance(made, bytes):
-        return made
-    seq, command, answer = made
-    data = answer if isinstance(answer, bytes) else answer.encode()
-    assert len(data) <= ANSWER_BYTES_MAX, answer
+def _encode_record(record: _Record) -> bytes:
+    content = record[0]
+    if isinstance(content, bytes):
+        return content
+    seq, command, result = content
+    data = result if isinstance(result, bytes) else result.encode()
+    assert len(data) <= RESULT_BYTES_MAX, result
     data = _RECORD.pack(seq, len(data), _digest_of(command)) + data
     record[0] = data  # safe in any thread, because all compute the same bytes
     return data
@@ -381,11 +383,11 @@ def _digest_of(command: Command) -> bytes:
     return digest
 
 
-def _decode(key: bytes, row: bytes) -> _Session:
+def _decode_session(key: bytes, row: bytes) -> _Session:
     if len(row) < _FLOOR.size or row[0] != _FORMAT:
         raise SessionRowDamaged(key, row)
     floor: int = _FLOOR.unpack_from(row)[1]
-    answers: dict[int, _Record] = {}
+    results: dict[int, _Record] = {}
     at = _FLOOR.size
     while at < len(row):
         end = at + _RECORD.size
@@ -393,8 +395,8 @@ def _decode(key: bytes, row: bytes) -> _Session:
             raise SessionRowDamaged(key, row)
         seq, length, _ = _RECORD.unpack_from(row, at)
         end += length
-        if end > len(row) or seq < floor or seq in answers:
+        if end > len(row) or seq < floor or seq in results:
             raise SessionRowDamaged(key, row)
-        answers[seq] = [row[at:end]]
+        results[seq] = [row[at:end]]
         at = end
-    return _Session(key, floor, answers)
+    return _Session(key, floor, results)

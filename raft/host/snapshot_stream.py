@@ -7,7 +7,7 @@ it is staged (`InstallSnapshot`). The sender and receiver in this module move th
   acknowledges a duplicate again, and rejects any other, which ends the stream. Lost, duplicated or
   reordered frames can therefore cause a retry but never a gap.
 - The sender keeps one chunk in flight, resends it after `reply_seconds`, and gives up after
-  `REPEATS_MAX` timeouts. The core then probes the follower and starts over if necessary.
+  `CHUNK_ATTEMPTS_MAX` timeouts. The core then probes the follower and starts over if necessary.
 - A receiver stages at most one snapshot. Only a newer stream can replace it.
 
 Source: Raft (extended), section 7 (figure 13), with explicit acknowledgment of each chunk.
@@ -17,11 +17,11 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from raft.ports import Capture, Staging, StateStore
+from raft.ports import Capture, StagedSnapshot, StateStore
 from raft.types import Index, ReplicaId, SnapshotMeta, Term
 
 CHUNK_BYTES_MAX: Final = 256 * 1024
-REPEATS_MAX: Final = 5
+CHUNK_ATTEMPTS_MAX: Final = 5
 
 
 class SnapshotChunk(NamedTuple):
@@ -38,12 +38,12 @@ class SnapshotChunk(NamedTuple):
 
 
 class ChunkReply(NamedTuple):
-    """A chunk's acknowledgment. `expects` is the next chunk number, or -1 to abort the stream."""
+    """A chunk's acknowledgment. `next_chunk` is the chunk expected, or -1 to abort the stream."""
 
     source: ReplicaId
     target: ReplicaId
     stream: int
-    expects: int
+    next_chunk: int
 
 
 class SnapshotReceiver:
@@ -57,12 +57,12 @@ class SnapshotReceiver:
     def __init__(self, store: StateStore) -> None:
         self._store = store
         self._stream: tuple[Term, int] = (Term(0), 0)  # the newest stream started
-        self._expects = 0
+        self._next_chunk = 0
         self._last = Index(0)  # the last index of the snapshot being staged
-        self._staging: Staging | None = None
+        self._staging: StagedSnapshot | None = None
         self.staged: SnapshotMeta | None = None  # complete, awaiting the core's decision
 
-    def take(self, chunk: SnapshotChunk) -> int:
+    def receive_chunk(self, chunk: SnapshotChunk) -> int:
         """Stage a chunk and return the next expected number, or -1 to reject the stream.
 
         Raises:
@@ -75,23 +75,23 @@ class SnapshotReceiver:
             self.abort()
             self._stream, self._staging = stream, self._store.stage(chunk.meta)
             self._last = chunk.meta.last.index
-        if chunk.number < self._expects:
-            return self._expects
-        if chunk.number > self._expects or self._staging is None:
+        if chunk.number < self._next_chunk:
+            return self._next_chunk
+        if chunk.number > self._next_chunk or self._staging is None:
             return -1
         self._staging.add(chunk.data)
-        self._expects += 1
+        self._next_chunk += 1
         if chunk.done:
             self.staged = chunk.meta
-        return self._expects
+        return self._next_chunk
 
-    def claim(self) -> Staging:
+    def claim(self) -> StagedSnapshot:
         """Return the fully staged snapshot and pass its ownership to the caller."""
         assert self._staging is not None and self.staged is not None
         staging, self._staging, self.staged = self._staging, None, None
         return staging
 
-    def reached(self, applied: Index) -> None:
+    def abort_if_obsolete(self, applied: Index) -> None:
         """Abort a partial snapshot if the log has already been applied up to its last index.
 
         Its sender may have abandoned it long ago, and its rows use disk space.
@@ -102,7 +102,7 @@ class SnapshotReceiver:
     def abort(self) -> None:
         """Discard the staged snapshot, if any."""
         staging, self._staging = self._staging, None
-        self._expects, self.staged = 0, None
+        self._next_chunk, self.staged = 0, None
         if staging is not None:
             staging.abort()
 
@@ -138,7 +138,7 @@ class SnapshotSender:
                     source, target, term, stream, self._number, capture.meta, data,
                     done=following is None,
                 )  # fmt: skip
-                if not await self._deliver(chunk, post):
+                if not await self._send_chunk(chunk, post):
                     return False
                 data = following
                 self._number += 1
@@ -146,23 +146,25 @@ class SnapshotSender:
         finally:
             capture.close()
 
-    async def _deliver(self, chunk: SnapshotChunk, post: Callable[[SnapshotChunk], None]) -> bool:
-        for _ in range(REPEATS_MAX):
+    async def _send_chunk(
+        self, chunk: SnapshotChunk, post: Callable[[SnapshotChunk], None]
+    ) -> bool:
+        for _ in range(CHUNK_ATTEMPTS_MAX):
             self._reply = asyncio.get_running_loop().create_future()
             post(chunk)
             try:
                 # Before Python 3.12, `wait_for` could swallow the stream's cancellation.
                 async with asyncio.timeout(self._reply_seconds):
-                    expects = await self._reply
+                    next_chunk = await self._reply
             except TimeoutError:
                 continue
-            return expects == chunk.number + 1
+            return next_chunk == chunk.number + 1
         return False
 
-    def answered(self, reply: ChunkReply) -> None:
+    def handle_reply(self, reply: ChunkReply) -> None:
         """Handle the receiver's reply. Replies to earlier chunks or streams are ignored."""
-        waits = self._reply
-        if waits is None or waits.done() or reply.stream != self.stream:
+        future = self._reply
+        if future is None or future.done() or reply.stream != self.stream:
             return
-        if reply.expects in (-1, self._number + 1):
-            waits.set_result(reply.expects)
+        if reply.next_chunk in (-1, self._number + 1):
+            future.set_result(reply.next_chunk)

@@ -16,7 +16,7 @@ from raft.core.messages import InstallSnapshot
 from raft.errors import BadChunk
 from raft.host.quiescence import QuiescentRaft
 from raft.host.snapshot_stream import (
-    REPEATS_MAX,
+    CHUNK_ATTEMPTS_MAX,
     ChunkReply,
     SnapshotChunk,
     SnapshotReceiver,
@@ -56,8 +56,20 @@ class SnapshotTransfers:
     """
 
     __slots__ = (
-        "__dict__", "_core", "_gid", "_guarded", "_id", "_loop", "_post", "_spawn", "_store",
-        "_wake", "given_up", "receiver", "stream_number", "streams",
+        "__dict__",
+        "_core",
+        "_gid",
+        "_id",
+        "_loop",
+        "_post",
+        "_run_guarded",
+        "_spawn",
+        "_store",
+        "_wake",
+        "abort_count",
+        "receiver",
+        "stream_number",
+        "streams",
     )  # fmt: skip
 
     def __init__(
@@ -77,13 +89,13 @@ class SnapshotTransfers:
         self._core = core
         self._store = store
         self._post, self._wake = post, wake
-        self._guarded, self._spawn = guarded, spawn
+        self._run_guarded, self._spawn = guarded, spawn
         self._loop = asyncio.get_running_loop()
         self.receiver = SnapshotReceiver(store)
         self.streams: dict[ReplicaId, Stream] = {}
         """The outgoing streams, by follower."""
-        self.given_up = 0
-        """The number of streams aborted by `give_up` since one last completed."""
+        self.abort_count = 0
+        """The number of streams aborted by `abort_streams` since one last completed."""
         self.stream_number = boot << 32
         """The number of the latest stream. No earlier process of this node used a higher one."""
 
@@ -109,14 +121,14 @@ class SnapshotTransfers:
         The core requests this once each time the follower needs a snapshot, so any existing stream
         to that follower is obsolete.
         """
-        self._end(follower)
+        self._close_stream(follower)
         config = self._core.config
         sender = SnapshotSender(config.snapshot_reply_seconds, config.snapshot_chunk_bytes_max)
         stream = Stream(sender, self._core.term, floor=self._store.applied.index)
         self.streams[follower] = stream
-        stream.task = self._spawn(self._run(follower, stream))
+        stream.task = self._spawn(self._run_stream(follower, stream))
 
-    async def _run(self, follower: ReplicaId, stream: Stream) -> None:
+    async def _run_stream(self, follower: ReplicaId, stream: Stream) -> None:
         capture = self._store.capture()
         last = capture.meta.last
         self.stream_number += 1
@@ -129,50 +141,50 @@ class SnapshotTransfers:
         )  # fmt: skip
         if self.streams.get(follower) is stream:
             stream.sent = complete
-            self.given_up = 0 if complete else self.given_up
+            self.abort_count = 0 if complete else self.abort_count
             if not complete:
                 del self.streams[follower]
             if self._core.term == stream.term:
-                self._guarded(partial(self._core.report_snapshot, follower, complete))
+                self._run_guarded(partial(self._core.report_snapshot, follower, complete))
         self._wake()
 
-    def answered(self, reply: ChunkReply) -> None:
+    def handle_reply(self, reply: ChunkReply) -> None:
         """Pass a follower's chunk reply to its stream."""
         stream = self.streams.get(reply.source)
         if stream is not None:
-            stream.sender.answered(reply)
+            stream.sender.handle_reply(reply)
 
-    def may_cut(self, index: Index) -> Index:
+    def limit_compaction(self, index: Index) -> Index:
         """Return the highest index up to `index` that can be compacted despite active streams."""
         for follower, stream in list(self.streams.items()):
             if stream.sent and self._match(follower) >= index:
-                self._end(follower)  # the entries it still needs are retained anyway
+                self._close_stream(follower)  # the entries it still needs are retained anyway
         floor = self.floor
         return index if floor is None else min(index, floor)
 
-    def give_up(self, floor: Index) -> None:
+    def abort_streams(self, floor: Index) -> None:
         """Abort the streams whose followers need the log from `floor` or earlier.
 
         The core then probes those followers again.
         """
-        self.given_up += 1
+        self.abort_count += 1
         for follower, stream in list(self.streams.items()):
             if max(stream.floor, self._match(follower) if stream.sent else 0) <= floor:
                 log.warning(
                     "group %d: aborting the snapshot to replica %d to limit log growth, "
                     "because the transfer is slower than the group's writes", self._gid, follower,
                 )  # fmt: skip
-                self._end(follower)
+                self._close_stream(follower)
                 self._core.report_snapshot(follower, ok=False)
         self._wake()
 
-    def end_stale(self) -> None:
+    def close_obsolete(self) -> None:
         """End obsolete streams, which hold disk space and prevent log compaction."""
         for follower, stream in list(self.streams.items()):
-            if self._is_over(follower, stream):
-                self._end(follower)
+            if self._is_obsolete(follower, stream):
+                self._close_stream(follower)
 
-    def _is_over(self, follower: ReplicaId, stream: Stream) -> bool:
+    def _is_obsolete(self, follower: ReplicaId, stream: Stream) -> bool:
         """Return whether a stream is obsolete.
 
         That is the case if the term has changed or the leader no longer tracks the follower. A
@@ -181,42 +193,43 @@ class SnapshotTransfers:
         progress = self._core.progress.get(follower)
         if progress is None or stream.term != self._core.term:
             return True
-        timeout = REPEATS_MAX * self._core.config.snapshot_reply_seconds
+        timeout = CHUNK_ATTEMPTS_MAX * self._core.config.snapshot_reply_seconds
         return stream.sent and (
-            progress.match >= self._core.commit or self._loop.time() - progress.heard > timeout
+            progress.match >= self._core.commit
+            or self._loop.time() - progress.last_contact > timeout
         )
 
-    def _end(self, follower: ReplicaId) -> None:
+    def _close_stream(self, follower: ReplicaId) -> None:
         stream = self.streams.pop(follower, None)
         if stream is not None and stream.task is not None:
             stream.task.cancel()
 
     # Receiving
 
-    def take(self, chunk: SnapshotChunk) -> None:
+    def receive_chunk(self, chunk: SnapshotChunk) -> None:
         """Stage a chunk, and pass the snapshot to the core once it is complete."""
         if chunk.term < self._core.term:
             return
         if self.receiver.staged is not None:
             return  # the core has already decided, and the next turn will act on it
         try:
-            expects = self.receiver.take(chunk)
+            next_chunk = self.receiver.receive_chunk(chunk)
         except BadChunk as error:
             log.warning(
                 "group %d: rejected a snapshot from replica %d: %s", self._gid, chunk.source, error
             )
             self.receiver.abort()
-            expects = -1
-        reply = ChunkReply(self._id, chunk.source, chunk.stream, expects)
+            next_chunk = -1
+        reply = ChunkReply(self._id, chunk.source, chunk.stream, next_chunk)
         backpressure = self._store.backpressure
         if backpressure is None:
             self._post(reply)
         else:  # backpressure: delay the reply until the disk has caught up
-            backpressure.add_done_callback(lambda _: self._guarded(partial(self._post, reply)))
+            backpressure.add_done_callback(lambda _: self._run_guarded(partial(self._post, reply)))
         self._offer_staged(chunk)
 
     def _offer_staged(self, last: SnapshotChunk) -> None:
         """Step `InstallSnapshot` if this chunk completed the snapshot."""
         if self.receiver.staged is not None:
-            whole = InstallSnapshot(last.source, self._id, last.term, self.receiver.staged)
-            self._guarded(partial(self._core.step, whole, self._loop.time()))
+            message = InstallSnapshot(last.source, self._id, last.term, self.receiver.staged)
+            self._run_guarded(partial(self._core.step, message, self._loop.time()))

@@ -42,7 +42,7 @@ class Staleness:
         """Return an upper bound on the applied state's age in seconds, or infinity if unknown."""
         return (now - self._as_of) / (1 - RATE_DRIFT)
 
-    def is_due(self, now: float) -> bool:
+    def is_refresh_due(self, now: float) -> bool:
         """Return whether it is time for the next piggybacked request."""
         return self._piggybacked is None and now >= self._refresh_at
 
@@ -53,7 +53,7 @@ class Staleness:
             self._piggybacked = context
             self._refresh_at = now + REFRESH_SECONDS
 
-    def answered(self, read: ReadState, applied: Index) -> None:
+    def record_result(self, read: ReadState, applied: Index) -> None:
         """Record the result of a request. Index 0 is a rejection."""
         if read.context == self._piggybacked:
             self._piggybacked = None
@@ -67,7 +67,7 @@ class Staleness:
             if len(self._confirmed) > CONFIRMED_MAX:
                 del self._confirmed[::2]  # safe to thin out: later confirmations supersede these
 
-    def applied(self, index: Index) -> None:
+    def on_applied(self, index: Index) -> None:
         """Record that the state machine has applied all entries up to `index`."""
         if self._confirmed:
             waiting = []

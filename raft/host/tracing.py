@@ -28,30 +28,32 @@ Traces = tuple[tuple[Index, str], ...]
 class EntryTracer(Protocol):
     """Observes one replica's entries. Its methods must not block or raise."""
 
-    def placed(self, id: EntryId, commands: Sequence[bytes]) -> None:
+    def on_proposed(self, id: EntryId, commands: Sequence[bytes]) -> None:
         """Record that this replica, as leader, appended the commands as one entry."""
         ...
 
-    def sending(self, message: "AnyMessage") -> Traces:
+    def on_send(self, message: "AnyMessage") -> Traces:
         """Record an outgoing message and return its traced entries."""
         ...
 
-    def taken(self, content: "AnyMessage | SnapshotChunk | ChunkReply", traces: Traces) -> None:
+    def on_receive(
+        self, content: "AnyMessage | SnapshotChunk | ChunkReply", traces: Traces
+    ) -> None:
         """Record an incoming message and the traces that its sender attached."""
         ...
 
-    def saving(self, entries: Sequence[Entry], saved: "asyncio.Future[None]") -> None:
+    def on_save(self, entries: Sequence[Entry], saved: "asyncio.Future[None]") -> None:
         """Record that entries are being written. `saved` resolves when they are durable."""
         ...
 
-    def committed(self, entries: Sequence[Entry]) -> None:
+    def on_committed(self, entries: Sequence[Entry]) -> None:
         """Record that entries are committed, locally durable and waiting to be applied."""
         ...
 
-    def applying(self, entries: Sequence[Entry]) -> None: ...
+    def before_apply(self, entries: Sequence[Entry]) -> None: ...
 
-    def applied(self, entries: Sequence[Entry]) -> None: ...
+    def after_apply(self, entries: Sequence[Entry]) -> None: ...
 
-    def abandoned(self, because: str) -> None:
+    def on_abandoned(self, reason: str) -> None:
         """Record that this replica will not learn the outcome of the entries it proposed."""
         ...

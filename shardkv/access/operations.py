@@ -28,7 +28,7 @@ from collections.abc import Sequence
 from typing import assert_never
 
 from shardkv.access.permissions import DELETE_PREFIX, READ, WRITE, KeyPermissions
-from shardkv.access.rules import denial_message, require_permission
+from shardkv.access.rules import denial_error, require_permission
 from shardkv.file_errors import FileDamaged
 from shardkv.protocol.commands import (
     Addition,
@@ -54,20 +54,20 @@ from shardkv.protocol.files import decode_record, is_chunk_key, is_record_key
 from shardkv.protocol.kv import Get, Operation, Proposal
 
 
-def authorize_operation(reach: KeyPermissions, operation: Operation) -> None:
+def authorize_operation(permissions: KeyPermissions, operation: Operation) -> None:
     """Raise `NotAllowed` if the user lacks permission for one of the operation's keys."""
     if isinstance(operation, Proposal):
-        _expect_command(reach, operation.command)
+        _authorize_command(permissions, operation.command)
     elif isinstance(operation, Get):
-        authorize_read(reach, operation.key)
+        authorize_read(permissions, operation.key)
     else:
-        require_permission(reach, READ, operation.key)
+        require_permission(permissions, READ, operation.key)
 
 
-def authorize_read(reach: KeyPermissions, key: bytes) -> None:
+def authorize_read(permissions: KeyPermissions, key: bytes) -> None:
     """Raise `NotAllowed` if the user may not read a key. Chunks still need their record checked."""
-    if not (reach.reads and is_chunk_key(key)):
-        require_permission(reach, READ, key)
+    if not (permissions.reads and is_chunk_key(key)):
+        require_permission(permissions, READ, key)
 
 
 def replaced_record(command: ClientRequest) -> Mutation | None:
@@ -77,56 +77,56 @@ def replaced_record(command: ClientRequest) -> Mutation | None:
     return None
 
 
-def may_write_file(reach: KeyPermissions, record: bytes) -> bool:
+def may_write_file(permissions: KeyPermissions, record: bytes) -> bool:
     """Return whether a value is the record of a file that the user may write."""
     try:
-        return reach.may_write(decode_record(record).key)
+        return permissions.may_write(decode_record(record).key)
     except FileDamaged:
         return False
 
 
-def _expect_command(reach: KeyPermissions, command: ClientRequest) -> None:
+def _authorize_command(permissions: KeyPermissions, command: ClientRequest) -> None:
     match command:
         case Mutation():
-            if not _puts_record(reach, command):
-                require_permission(reach, WRITE, command.key)
+            if not _puts_record(permissions, command):
+                require_permission(permissions, WRITE, command.key)
         case HintedWrite():
-            require_permission(reach, WRITE, command.key)
+            require_permission(permissions, WRITE, command.key)
         case Batch():
-            _expect_part(reach, (), command.writes)
+            _authorize_transaction(permissions, (), command.writes)
         case DeleteRange():
-            require_permission(reach, DELETE_PREFIX, command.prefix)
+            require_permission(permissions, DELETE_PREFIX, command.prefix)
         case Commit():
             for part in command.parts:
-                _expect_part(reach, part.checks, part.writes)
+                _authorize_transaction(permissions, part.checks, part.writes)
         case Prepare():
-            _expect_part(reach, command.checks, command.writes)
+            _authorize_transaction(permissions, command.checks, command.writes)
         case RenewTtls():
             ttls = command.ttls or (None,) * len(command.keys)
             for (key, _), ttl in zip(command.keys, ttls, strict=True):
-                keeps = reach.reads if ttl is None else ttl == 0 and reach.writes
+                keeps = permissions.reads if ttl is None else ttl == 0 and permissions.writes
                 if not (keeps and is_chunk_key(key)):
-                    require_permission(reach, WRITE, key)
+                    require_permission(permissions, WRITE, key)
         case OpenSession() | OpenSessionFor() | Finish() | Settle() | Forget():
             pass  # these have no keys; `shardkv/server/authorization.py` checks their sessions
         case _:
             assert_never(command)
-    if not reach.reads:  # a user without any key permission must not append to a log
-        raise denial_message(reach.name, "read or write any key")
+    if not permissions.reads:  # a user without any key permission must not append to a log
+        raise denial_error(permissions.name, "read or write any key")
 
 
-def _expect_part(
-    reach: KeyPermissions, checks: Sequence[Check], writes: Sequence[BatchWrite | Addition]
+def _authorize_transaction(
+    permissions: KeyPermissions, checks: Sequence[Check], writes: Sequence[BatchWrite | Addition]
 ) -> None:
     for check in checks:
-        if not (check.kind is CheckKind.VERSION and _is_of_a_file(check.key)):
-            require_permission(reach, READ, check.key)
+        if not (check.kind is CheckKind.VERSION and _is_file_key(check.key)):
+            require_permission(permissions, READ, check.key)
     for write in writes:
-        if not (reach.writes and _puts_chunk(write)):
-            require_permission(reach, WRITE, write.key)
+        if not (permissions.writes and _puts_chunk(write)):
+            require_permission(permissions, WRITE, write.key)
 
 
-def _is_of_a_file(key: bytes) -> bool:
+def _is_file_key(key: bytes) -> bool:
     return is_chunk_key(key) or is_record_key(key)
 
 
@@ -140,10 +140,10 @@ def _puts_chunk(write: BatchWrite | Addition) -> bool:
     )
 
 
-def _puts_record(reach: KeyPermissions, write: Mutation) -> bool:
+def _puts_record(permissions: KeyPermissions, write: Mutation) -> bool:
     return (
         write.op is Op.PUT
         and write.if_version is not None
         and is_record_key(write.key)
-        and may_write_file(reach, write.value)
+        and may_write_file(permissions, write.value)
     )

@@ -44,8 +44,8 @@ WAITING_MAX: Final = 16
 CACHED_MAX: Final = 1024
 """Maximum number of credentials in each of the two caches."""
 
-Aside = Callable[[Callable[[], Credential]], Awaitable[Credential]]
-Source = tuple[bytes, str]
+RunInThread = Callable[[Callable[[], Credential]], Awaitable[Credential]]
+GuessSource = tuple[bytes, str]
 """The HMAC of a user name, and the network that guesses for this user come from."""
 
 T = TypeVar("T")
@@ -56,20 +56,20 @@ class PasswordChecker:
     """Check passwords at a bounded cost, and throttle guessing.
 
     Args:
-        aside: Runs a function in a thread.
+        run_in_thread: Runs a function in a thread.
         now: Returns monotonic time in seconds.
         key: Random bytes for the HMACs.
     """
 
-    def __init__(self, aside: Aside, now: Callable[[], float], key: bytes) -> None:
-        self._aside, self._now, self._key = aside, now, key
+    def __init__(self, run_in_thread: RunInThread, now: Callable[[], float], key: bytes) -> None:
+        self._run_in_thread, self._now, self._key = run_in_thread, now, key
         self._guesses = GuessCounters()
         self._counted: dict[tuple[bytes, str], None] = {}
         # There are two caches so that a flood of wrong passwords cannot evict the correct ones.
         self._confirmed: dict[bytes, Credential] = {}
         self._unconfirmed: dict[bytes, Credential] = {}
         self._hashing: dict[bytes, asyncio.Task[Credential]] = {}
-        self._turn = asyncio.Lock()
+        self._hash_lock = asyncio.Lock()
 
     async def check(
         self,
@@ -92,20 +92,20 @@ class PasswordChecker:
             TooManyLogins: The address sent too many wrong passwords; this one was not checked.
             Overloaded: Too many passwords are waiting to be hashed.
         """
-        *earlier, last = tokens.password_spellings(password)
+        *earlier, last = tokens.password_variants(password)
         for spelling in earlier:
             with suppress(NotLoggedIn):
                 if (result := await self._check(name, spelling, salt, address, verify)) is not None:
                     return result
         return await self._check(name, last, salt, address, verify)
 
-    def source(self, name: str, address: str) -> Source:
+    def source(self, name: str, address: str) -> GuessSource:
         """Return the key under which guesses for this user from this address are counted."""
         return self._digest(name.encode()), network_of(address)
 
-    def is_throttled(self, source: Source) -> bool:
+    def is_throttled(self, source: GuessSource) -> bool:
         """Return whether `check` would reject every password from this source now."""
-        return self._guesses.wait(source, self._now()) > 0
+        return self._guesses.retry_after(source, self._now()) > 0
 
     async def _check(
         self,
@@ -116,15 +116,17 @@ class PasswordChecker:
         verify: Callable[[Credential], Awaitable[T]],
     ) -> T:
         user, network = source = self.source(name, address)
-        if seconds := self._guesses.wait(source, self._now()):
+        if seconds := self._guesses.retry_after(source, self._now()):
             raise TooManyLogins(name, network, max(1.0, round(seconds)))
         tag = self._digest(user + self._digest(salt) + password.encode())
         credential = self._confirmed.get(tag)
         if credential is None:
-            self._count(source, tag)
+            self._count_guess(source, tag)
             if not is_valid_login(name, password):
                 raise WrongLogin
-            credential = self._unconfirmed.get(tag) or await self._hashed(tag, name, password, salt)
+            credential = self._unconfirmed.get(tag) or await self._shared_hash(
+                tag, name, password, salt
+            )
         try:
             result = await verify(credential)
         except NotLoggedIn:
@@ -139,43 +141,44 @@ class PasswordChecker:
     def _digest(self, data: bytes) -> bytes:
         return hmac.digest(self._key, data, "sha256")
 
-    def _count(self, source: Source, tag: bytes) -> None:
+    def _count_guess(self, source: GuessSource, tag: bytes) -> None:
         attempt = tag, source[1]
         if attempt not in self._counted:
             self._guesses.add(source, self._now())
-        _store(self._counted, attempt, None, COUNTED_MAX)
+        _lru_put(self._counted, attempt, None, COUNTED_MAX)
 
-    def _reject(self, source: Source, tag: bytes, credential: Credential) -> None:
-        self._count(source, tag)
+    def _reject(self, source: GuessSource, tag: bytes, credential: Credential) -> None:
+        self._count_guess(source, tag)
         self._confirmed.pop(tag, None)
-        _store(self._unconfirmed, tag, credential, CACHED_MAX)
+        _lru_put(self._unconfirmed, tag, credential, CACHED_MAX)
 
-    def _confirm(self, source: Source, tag: bytes, credential: Credential) -> None:
+    def _confirm(self, source: GuessSource, tag: bytes, credential: Credential) -> None:
         attempt = tag, source[1]
         if attempt in self._counted:
             del self._counted[attempt]
             self._guesses.refund(source)
         self._unconfirmed.pop(tag, None)
-        _store(self._confirmed, tag, credential, CACHED_MAX)
+        _lru_put(self._confirmed, tag, credential, CACHED_MAX)
 
-    async def _hashed(self, tag: bytes, name: str, password: str, salt: bytes) -> Credential:
+    async def _shared_hash(self, tag: bytes, name: str, password: str, salt: bytes) -> Credential:
         """Derive a credential. Concurrent requests with the same password share the work."""
         work = self._hashing.get(tag)
         if work is None:
             if len(self._hashing) > WAITING_MAX:
                 raise Overloaded(f"{WAITING_MAX} passwords are already waiting to be checked")
             work = self._hashing[tag] = asyncio.create_task(self._hash(tag, name, password, salt))
-            work.add_done_callback(partial(self._hash_done, tag))
+            work.add_done_callback(partial(self._on_hash_done, tag))
         # Without the shield, a disconnecting client would let the next hash start immediately.
         return await asyncio.shield(work)
 
     async def _hash(self, tag: bytes, name: str, password: str, salt: bytes) -> Credential:
-        async with self._turn:
-            credential = await self._aside(lambda: tokens.derive_credential(name, password, salt))
-        _store(self._unconfirmed, tag, credential, CACHED_MAX)
+        derive = partial(tokens.derive_credential, name, password, salt)
+        async with self._hash_lock:
+            credential = await self._run_in_thread(derive)
+        _lru_put(self._unconfirmed, tag, credential, CACHED_MAX)
         return credential
 
-    def _hash_done(self, tag: bytes, work: asyncio.Task[Credential]) -> None:
+    def _on_hash_done(self, tag: bytes, work: asyncio.Task[Credential]) -> None:
         del self._hashing[tag]
         if not work.cancelled():
             work.exception()  # Mark it as retrieved: every waiting client may have disconnected.
@@ -185,17 +188,17 @@ class GuessCounters:
     """A leaky bucket of guesses for each source."""
 
     def __init__(self) -> None:
-        self._empty_at: dict[Source, float] = {}
+        self._empty_at: dict[GuessSource, float] = {}
 
     def __len__(self) -> int:
         return len(self._empty_at)
 
-    def wait(self, source: Source, now: float) -> float:
+    def retry_after(self, source: GuessSource, now: float) -> float:
         """Return the seconds until the next guess is allowed, or 0 if it is allowed now."""
         backlog = self._empty_at.get(source, now) - now
         return max(0.0, backlog - (GUESSES_MAX - 1) * GUESS_SECONDS)
 
-    def add(self, source: Source, now: float) -> None:
+    def add(self, source: GuessSource, now: float) -> None:
         """Count one guess."""
         empty_at = self._empty_at
         if source not in empty_at and len(empty_at) >= SOURCES_MAX:
@@ -203,7 +206,7 @@ class GuessCounters:
             del empty_at[min(empty_at, key=empty_at.__getitem__)]
         empty_at[source] = max(empty_at.get(source, now), now) + GUESS_SECONDS
 
-    def refund(self, source: Source) -> None:
+    def refund(self, source: GuessSource) -> None:
         """Refund one guess."""
         if source in self._empty_at:
             self._empty_at[source] -= GUESS_SECONDS
@@ -230,7 +233,7 @@ def network_of(address: str) -> str:
     return str(mapped or ip_network((ip, 64), strict=False))
 
 
-def _store(cache: dict[K, T], key: K, value: T, size_max: int) -> None:
+def _lru_put(cache: dict[K, T], key: K, value: T, size_max: int) -> None:
     """Insert or refresh an entry, and evict the least recently used one if the cache is full."""
     cache.pop(key, None)
     if len(cache) >= size_max:

@@ -27,8 +27,8 @@ ALL: Final = b""
 """The prefix that matches every key."""
 CHANNELS: Final = b"\0\xffpub{"
 """The prefix that precedes the channel name in the key of a pub/sub message."""
-_APART: Final = (HIDDEN, CHANNELS)
-_KEPT_FOR: Final = (b"/lock/", INFIX, b"/copy/")
+_SPECIAL_PREFIXES: Final = (HIDDEN, CHANNELS)
+_DERIVED_KEY_SUFFIXES: Final = (b"/lock/", INFIX, b"/copy/")
 """The suffixes that follow the hash tag in keys stored on behalf of the name in that tag."""
 _TAGS_MAX: Final = 2
 """Maximum nesting of hash tags. Data stored on behalf of the key `{a}` is under `{{a}}`."""
@@ -46,7 +46,7 @@ class KeyPermissions(NamedTuple):
     writes: tuple[bytes, ...]
 
     def may_read(self, key: bytes) -> bool:
-        return _covers(self.reads, key, whole=True) or _begins_channels(self.reads, key)
+        return _covers(self.reads, key, whole=True) or _is_channel_prefix(self.reads, key)
 
     def may_write(self, key: bytes) -> bool:
         return _covers(self.writes, key, whole=True)
@@ -56,17 +56,17 @@ class KeyPermissions(NamedTuple):
 
         Lists are never filtered: they are either allowed or denied as a whole.
         """
-        if _may_become(prefix, _APART):
+        if _partly_overlaps(prefix, _SPECIAL_PREFIXES):
             return ALL in self.reads
-        return _covers(self.reads, prefix, whole=False) or _begins_channels(self.reads, prefix)
+        return _covers(self.reads, prefix, whole=False) or _is_channel_prefix(self.reads, prefix)
 
     def may_delete_prefix(self, prefix: bytes) -> bool:
         """Return whether all keys with this prefix may be written."""
-        if _may_become(prefix, _APART):
+        if _partly_overlaps(prefix, _SPECIAL_PREFIXES):
             return ALL in self.writes
         return _covers(self.writes, prefix, whole=False)
 
-    def may_keep(self, key: bytes) -> bool:
+    def may_write_hinted(self, key: bytes) -> bool:
         """Return whether a key and its siblings may be written, as a hinted write requires."""
         return self.may_write(key) and self.may_write(sibling_prefix(key) or key)
 
@@ -74,13 +74,13 @@ class KeyPermissions(NamedTuple):
 class RequiredPermission(NamedTuple):
     """A type of permission on a key or prefix, with the verb that describes it in errors."""
 
-    may: Callable[[KeyPermissions, bytes], bool]
-    what: str
+    is_granted: Callable[[KeyPermissions, bytes], bool]
+    verb: str
 
 
 READ: Final = RequiredPermission(KeyPermissions.may_read, "read")
 WRITE: Final = RequiredPermission(KeyPermissions.may_write, "write")
-KEEP: Final = RequiredPermission(KeyPermissions.may_keep, "write")
+HINTED_WRITE: Final = RequiredPermission(KeyPermissions.may_write_hinted, "write")
 LIST: Final = RequiredPermission(KeyPermissions.may_list, "list keys with prefix")
 DELETE_PREFIX: Final = RequiredPermission(
     KeyPermissions.may_delete_prefix, "delete keys with prefix"
@@ -92,7 +92,8 @@ def unrestricted_prefixes(prefixes: tuple[bytes, ...]) -> tuple[bytes, ...]:
     return tuple(
         prefix
         for prefix in prefixes
-        if prefix == ALL or not (prefix.startswith(_APART) or _may_become(prefix, _APART))
+        if prefix == ALL
+        or not (prefix.startswith(_SPECIAL_PREFIXES) or _partly_overlaps(prefix, _SPECIAL_PREFIXES))
     )
 
 
@@ -110,7 +111,7 @@ def _covers(prefixes: tuple[bytes, ...], key: bytes, *, whole: bool) -> bool:
         return _covers_name(prefixes, name, whole=whole)
     if _covers_name(prefixes, key, whole=whole):
         return True
-    owner = _list_of(key)
+    owner = _list_name(key)
     return owner is not None and _covers_name(prefixes, owner, whole=True)
 
 
@@ -119,7 +120,7 @@ def _channel_and_stamp(key: bytes) -> bytes:
     return key[len(CHANNELS) :].removeprefix(b"\0")
 
 
-def _begins_channels(prefixes: tuple[bytes, ...], key: bytes) -> bool:
+def _is_channel_prefix(prefixes: tuple[bytes, ...], key: bytes) -> bool:
     """Return whether `key` is a prefix of the messages of covered channels, such as `{t1}:`.
 
     The text after its last brace is not a stamp, so no message of the channel `{t1` has this
@@ -133,7 +134,7 @@ def _begins_channels(prefixes: tuple[bytes, ...], key: bytes) -> bool:
     return not is_stamp and _covers_name(prefixes, text, whole=False)
 
 
-def _list_of(key: bytes) -> bytes | None:
+def _list_name(key: bytes) -> bytes | None:
     """Return the list name in `{name}/list/...`, which may contain balanced braces.
 
     The text after `/list/` is ignored, so all keys that start with `key` have the same name.
@@ -157,11 +158,13 @@ def _covers_name(prefixes: tuple[bytes, ...], key: bytes, *, whole: bool) -> boo
         tag, end, rest = key[1:].partition(b"}")
         if not end or not key.startswith(b"{"):
             return False
-        is_kept = rest.startswith(_KEPT_FOR) or (not whole and _may_become(rest, _KEPT_FOR))
-        key = tag if is_kept else tag + rest
+        is_derived = rest.startswith(_DERIVED_KEY_SUFFIXES) or (
+            not whole and _partly_overlaps(rest, _DERIVED_KEY_SUFFIXES)
+        )
+        key = tag if is_derived else tag + rest
     return key.startswith(prefixes)
 
 
-def _may_become(beginning: bytes, others: tuple[bytes, ...]) -> bool:
+def _partly_overlaps(beginning: bytes, others: tuple[bytes, ...]) -> bool:
     """Return whether some, but not all, keys with this prefix start with one of `others`."""
     return any(other != beginning and other.startswith(beginning) for other in others)

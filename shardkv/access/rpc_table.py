@@ -87,9 +87,9 @@ RPCS: Final[Mapping[str, Rpc]] = {
     ranges.COUNT: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     change_feed.CHANGE_FEED: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     locks.QUEUE: Rpc(AccessRule.KEYS, Startup.DEFERRED),
-    hinted_handoff.KEEP: Rpc(AccessRule.KEYS, Startup.DEFERRED),
-    hinted_handoff.KEEP_2: Rpc(AccessRule.KEYS, Startup.DEFERRED),
-    hinted_handoff.ABOUT: Rpc(AccessRule.USER, Startup.DEFERRED),
+    hinted_handoff.HINT: Rpc(AccessRule.KEYS, Startup.DEFERRED),
+    hinted_handoff.HINT_2: Rpc(AccessRule.KEYS, Startup.DEFERRED),
+    hinted_handoff.HINT_STATUS: Rpc(AccessRule.USER, Startup.DEFERRED),
     usage.SCAN: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     usage.HOT: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     # The shard map and the controller
@@ -101,7 +101,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     ctrl.CHANGE: Rpc(AccessRule.OPERATE, Startup.DEFERRED, audited=True),
     ctrl.ACCESS: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     # Users
-    access.WHO: Rpc(AccessRule.OPEN, Startup.ANSWERED),
+    access.WHO_AM_I: Rpc(AccessRule.OPEN, Startup.ANSWERED),
     access.VERSION: Rpc(AccessRule.USER, Startup.ANSWERED),
     access.CALLERS: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
     access.TABLE: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
@@ -111,14 +111,14 @@ RPCS: Final[Mapping[str, Rpc]] = {
     admin.LOAD: Rpc(AccessRule.USER, Startup.ANSWERED),
     admin.HEALTH: Rpc(AccessRule.USER, Startup.DEFERRED),
     admin.BALANCE: Rpc(AccessRule.USER, Startup.DEFERRED),
-    feature_levels.SPEAKS: Rpc(AccessRule.USER, Startup.DEFERRED),
+    feature_levels.FORMAT_QUERY: Rpc(AccessRule.USER, Startup.DEFERRED),
     events.EVENTS: Rpc(AccessRule.USER, Startup.UNREGISTERED),
     events.RECENT_EVENTS: Rpc(AccessRule.USER, Startup.UNREGISTERED),
-    load_history.PAST: Rpc(AccessRule.USER, Startup.UNREGISTERED),
+    load_history.LOAD_HISTORY: Rpc(AccessRule.USER, Startup.UNREGISTERED),
     admin.STORAGE: Rpc(AccessRule.USER, Startup.ANSWERED),
     # Monitoring that reveals keys or paths
-    data_directories.HOMES: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
-    alarms.TROUBLES: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
+    data_directories.DATA_DIRECTORIES: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
+    alarms.ALARMS: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
     locks.LOCKS: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
     # Membership and self-healing
     admin.CREATE_GROUP: Rpc(
@@ -135,13 +135,13 @@ RPCS: Final[Mapping[str, Rpc]] = {
     usage.SIZES: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     admin.BEAT: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     admin.BEAT_2: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
-    admin.SILENT: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
+    admin.SILENT_NODES: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     # Disk space
     compaction.COMPACT: Rpc(
         AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.Nothing
     ),
     # Backup
-    backup.STILL: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
+    backup.PAUSE_TRANSACTIONS: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.OPEN: Rpc(
         AccessRule.BACKUP, Startup.DEFERRED, audited=True, request=backup.OpenSnapshot
     ),
@@ -152,10 +152,10 @@ RPCS: Final[Mapping[str, Rpc]] = {
     # Replica verification
     verify.BEGIN: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     verify.MARK: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
-    verify.ASK: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
+    verify.PROGRESS: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     verify.CONDEMN: Rpc(AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=verify.Condemn),
     # Recovery
-    recovery.LEFT: Rpc(AccessRule.OPERATE, Startup.UNREGISTERED),
+    recovery.SURVIVOR: Rpc(AccessRule.OPERATE, Startup.UNREGISTERED),
     recovery.SHARD_STATES: Rpc(AccessRule.OPERATE, Startup.UNREGISTERED),
     recovery.RECREATE_GROUP: Rpc(
         AccessRule.OPERATE, Startup.UNREGISTERED, audited=True, request=recovery.RecreateGroup
@@ -165,7 +165,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     ),
     # Shard migration and sessions
     migration.PULL: Rpc(AccessRule.OPERATE, Startup.DEFERRED, nodes_only=True),
-    migration.SETTLED: Rpc(AccessRule.OPERATE, Startup.DEFERRED, nodes_only=True),
+    migration.TAKEOVER: Rpc(AccessRule.OPERATE, Startup.DEFERRED, nodes_only=True),
     session_owners.OWNER: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
 }
 

@@ -34,7 +34,7 @@ class AccessRule(Enum):
     OPERATE = "the operate permission"
 
 
-def check(rule: AccessRule | None, user: User) -> None:
+def check_access(rule: AccessRule | None, user: User) -> None:
     """Check that a user meets a call's access rule. Permissions on keys are checked separately.
 
     Args:
@@ -44,34 +44,34 @@ def check(rule: AccessRule | None, user: User) -> None:
         NotLoggedIn: The call is not allowed without authentication.
         NotAllowed: The user lacks the required permission.
     """
-    if user.operates or rule is AccessRule.OPEN:
+    if user.is_operator or rule is AccessRule.OPEN:
         return
     if user.name == ANYBODY and (
-        rule in (None, AccessRule.OPERATE, AccessRule.BACKUP) or not user.reach.reads
+        rule in (None, AccessRule.OPERATE, AccessRule.BACKUP) or not user.permissions.reads
     ):
         raise NotLoggedIn
     if rule is None or rule is AccessRule.OPERATE:
-        raise denial_message(user.name, "operate this cluster")
-    if not user.backs_up and rule is AccessRule.BACKUP:
-        raise denial_message(user.name, "back up this cluster")
+        raise denial_error(user.name, "operate this cluster")
+    if not user.can_back_up and rule is AccessRule.BACKUP:
+        raise denial_error(user.name, "back up this cluster")
 
 
 def is_allowed(rule: AccessRule | None, user: User) -> bool:
-    """Return whether the user passes `check`."""
+    """Return whether the user passes `check_access`."""
     try:
-        check(rule, user)
+        check_access(rule, user)
     except NotAllowed:
         return False
     return True
 
 
-def require_permission(reach: KeyPermissions, need: RequiredPermission, key: bytes) -> None:
+def require_permission(permissions: KeyPermissions, need: RequiredPermission, key: bytes) -> None:
     """Raise `NotAllowed` if the user lacks a permission on a key or prefix."""
-    if not need.may(reach, key):
-        raise denial_message(reach.name, need.what, key)
+    if not need.is_granted(permissions, key):
+        raise denial_error(permissions.name, need.verb, key)
 
 
-def denial_message(user: str, what: str, key: bytes | None = None) -> NotAllowed:
+def denial_error(user: str, what: str, key: bytes | None = None) -> NotAllowed:
     """Return the error for a denied action. It reveals nothing that is not in the request.
 
     Args:
@@ -110,11 +110,11 @@ def parse_denial(why: str) -> NotAllowed:
     return next(known, NotAllowed(why))
 
 
-def from_rpc_refusal(said: Refused) -> NotAllowed | None:
+def from_rpc_refusal(refusal: Refused) -> NotAllowed | None:
     """Reconstruct the error from an RPC rejection, or return None if it is not an access denial."""
-    if said.code == _DENIED:
-        return NotAllowed(said.message)
-    if said.code != _UNAUTHENTICATED:
+    if refusal.code == _DENIED:
+        return NotAllowed(refusal.message)
+    if refusal.code != _UNAUTHENTICATED:
         return None
-    error = parse_denial(said.message)
-    return error if isinstance(error, NotLoggedIn) else NotLoggedIn(said.message)
+    error = parse_denial(refusal.message)
+    return error if isinstance(error, NotLoggedIn) else NotLoggedIn(refusal.message)

@@ -26,7 +26,7 @@ from shardkv.access.permissions import ALL as ALL
 from shardkv.access.permissions import KeyPermissions
 from shardkv.access.tokens import SALT_BYTES, SECRET_BYTES, Credential
 from shardkv.errors import BadCommand, InvalidArgument
-from shardkv.protocol.fields import array, each, name, raw, whole
+from shardkv.protocol.fields import array, blob, list_of, string, uint
 
 ANYBODY: Final = "anybody"
 TABLE_BYTES_MAX: Final = ACCESS_BYTES_MAX
@@ -71,7 +71,7 @@ class User(NamedTuple):
     """A user with permissions and credentials. Write permission implies read permission."""
 
     name: str
-    operates: bool = False
+    is_operator: bool = False
     """Whether the user has every permission."""
     reads: tuple[bytes, ...] = ()
     """The readable key prefixes. An empty prefix covers every key."""
@@ -79,7 +79,7 @@ class User(NamedTuple):
     certificates: tuple[str, ...] = ()
     """The certificate names that authenticate as this user. They must match exactly."""
     secrets: tuple[StoredSecret, ...] = ()
-    backs_up: bool = False
+    can_back_up: bool = False
     """Whether the user may take backups, which contain all data, without being an operator."""
 
     @property
@@ -92,13 +92,15 @@ class User(NamedTuple):
         return bool(self.certificates or self.secrets)
 
     @property
-    def reach(self) -> KeyPermissions:
+    def permissions(self) -> KeyPermissions:
         """The user's effective permissions on keys."""
-        return _reach(self.name, self.reads, (ALL,) if self.operates else self.writes)
+        return _key_permissions(self.name, self.reads, (ALL,) if self.is_operator else self.writes)
 
 
 @lru_cache(1024)  # Every HTTP and typed gRPC request of a limited user needs it.
-def _reach(name: str, reads: tuple[bytes, ...], writes: tuple[bytes, ...]) -> KeyPermissions:
+def _key_permissions(
+    name: str, reads: tuple[bytes, ...], writes: tuple[bytes, ...]
+) -> KeyPermissions:
     return KeyPermissions(name, tuple(dict.fromkeys((*writes, *reads))), writes)
 
 
@@ -117,7 +119,8 @@ class UserTable(NamedTuple):
     def format(self) -> int:
         """The oldest format that can represent the table."""
         is_extended = any(
-            user.backs_up or any(secret.expires for secret in user.secrets) for user in self.users
+            user.can_back_up or any(secret.expires for secret in user.secrets)
+            for user in self.users
         )
         return 2 if is_extended else 1
 
@@ -135,7 +138,7 @@ class UserTable(NamedTuple):
         return self._replace(users=tuple(user for user in self.users if user.name != gone))
 
 
-OPEN: Final = UserTable(b"", (User(ANYBODY, operates=True),))
+OPEN: Final = UserTable(b"", (User(ANYBODY, is_operator=True),))
 """The table in effect while a cluster has none stored: authentication is off."""
 
 
@@ -156,17 +159,17 @@ class UserIndex:
     @property
     def is_open(self) -> bool:
         """Whether unauthenticated clients have every permission."""
-        return self.table.anybody.operates
+        return self.table.anybody.is_operator
 
     @property
     def is_protected(self) -> bool:
         """Whether unauthenticated clients have no permissions."""
         return self.table.anybody[1:] == User("")[1:]
 
-    def called(self, name: str) -> User | None:
+    def by_name(self, name: str) -> User | None:
         return self._by_name.get(name)
 
-    def shown(self, credential: Credential) -> User | None:
+    def by_credential(self, credential: Credential) -> User | None:
         """Return the user that a credential belongs to, even if it has expired, or None."""
         found = self.match(credential)
         return None if found is None else found[0]
@@ -179,7 +182,7 @@ class UserIndex:
         same = [one for one in kept if tokens.digest_matches(one.digest, credential.secret)]
         return (user, same[0]) if user is not None and same else None
 
-    def named(self, certificate: Iterable[str]) -> User | None:
+    def by_certificate(self, certificate: Iterable[str]) -> User | None:
         """Return the user that has one of these certificate names, or None."""
         found = (self._by_certificate.get(name) for name in certificate)
         return next((user for user in found if user is not None), None)
@@ -196,7 +199,7 @@ def check_table(table: UserTable) -> None:
         raise InvalidArgument(f"user names must be unique, and {ANYBODY} must be first")
     if table.anybody.may_log_in:
         raise InvalidArgument(f"{ANYBODY} is the unauthenticated user and cannot have credentials")
-    if table.anybody.backs_up:
+    if table.anybody.can_back_up:
         raise InvalidArgument(
             f"{ANYBODY} is the unauthenticated user and cannot have the backup permission; run "
             "`shardkv user add NAME --backup --token FILE`"
@@ -204,7 +207,8 @@ def check_table(table: UserTable) -> None:
     certificates = [name for user in table.users for name in user.certificates]
     if len(set(certificates)) != len(certificates):
         raise InvalidArgument("a certificate name must not belong to more than one user")
-    if not any(user.operates and (user.may_log_in or user.name == ANYBODY) for user in table.users):
+    operators = [user for user in table.users if user.is_operator]
+    if not any(user.may_log_in or user.name == ANYBODY for user in operators):
         raise InvalidArgument(
             "this change would leave no user who can operate the cluster; first run `shardkv "
             "user add NAME --operate --password`"
@@ -218,7 +222,7 @@ def encode_table(table: UserTable) -> bytes:
     users = [
         [
             user.name,
-            (_OPERATES if user.operates else 0) | (_BACKS_UP if user.backs_up else 0),
+            (_OPERATES if user.is_operator else 0) | (_BACKS_UP if user.can_back_up else 0),
             list(user.reads),
             list(user.writes),
             list(user.certificates),
@@ -249,7 +253,7 @@ def decode_table(data: bytes) -> UserTable:
         raise BadCommand("the user table is not valid msgpack") from error
     if type(row) is not list or len(row) != 3 or row[0] not in (1, 2):
         raise BadCommand("the user table has an unsupported format")
-    table = UserTable(raw("salt", SALT_BYTES)(row[1]), _users(row[0])(row[2]))
+    table = UserTable(blob("salt", SALT_BYTES)(row[1]), _users_decoder(row[0])(row[2]))
     check_table(table)
     return table
 
@@ -279,18 +283,18 @@ def _secret(kind: int, digest: bytes, expires: int = 0) -> StoredSecret:
     return StoredSecret(SecretKind(kind), digest, expires)
 
 
-def _users(version: int) -> Callable[[object], tuple[User, ...]]:
+def _users_decoder(version: int) -> Callable[[object], tuple[User, ...]]:
     """Return the decoder for the users of a table in this format."""
-    prefixes = each("prefixes", raw("prefix", PREFIX_BYTES_MAX), 0, PREFIXES_MAX)
-    expiry = () if version == 1 else (whole("expires", 0, TIME_MAX),)
-    secret = array(_secret, whole("kind", 1, max(SecretKind)), raw("digest", SECRET_BYTES), *expiry)
+    prefixes = list_of("prefixes", blob("prefix", PREFIX_BYTES_MAX), 0, PREFIXES_MAX)
+    expiry = () if version == 1 else (uint("expires", 0, TIME_MAX),)
+    secret = array(_secret, uint("kind", 1, max(SecretKind)), blob("digest", SECRET_BYTES), *expiry)
     user = array(
         _user,
-        name("name"),
-        whole("flags", 0, _OPERATES if version == 1 else _OPERATES | _BACKS_UP),
+        string("name"),
+        uint("flags", 0, _OPERATES if version == 1 else _OPERATES | _BACKS_UP),
         prefixes,
         prefixes,
-        each("certificate names", name("certificate name"), 0, CERTIFICATE_NAMES_MAX),
-        each("secrets", secret, 0, SECRETS_MAX),
+        list_of("certificate names", string("certificate name"), 0, CERTIFICATE_NAMES_MAX),
+        list_of("secrets", secret, 0, SECRETS_MAX),
     )
-    return each("users", user, 1, USERS_MAX)
+    return list_of("users", user, 1, USERS_MAX)

@@ -27,7 +27,7 @@ PASSWORD_CHARACTERS_MIN: Final = 12
 PASSWORD_CHARACTERS_MAX: Final = 1024
 NAME_CHARACTERS_MAX: Final = 63
 _NAME: Final = re.compile(rf"[a-z0-9_-]{{1,{NAME_CHARACTERS_MAX}}}")
-_SECRET_MARK_BYTES: Final = 8
+_FINGERPRINT_BYTES: Final = 8
 _MARK: Final = "skv1"
 _SCRYPT: Final = {"n": 2**14, "r": 8, "p": 5}
 """One of the scrypt settings that OWASP recommends. It takes 16 MiB and about 0.2 s."""
@@ -54,7 +54,7 @@ class Credential(NamedTuple):
         return f"{_MARK}.{self.name}.{encoded}"
 
     @property
-    def shown(self) -> bytes:
+    def wire_form(self) -> bytes:
         """The credential as it is sent in the native protocol's handshake."""
         return TOKEN_SCHEME + self.token.encode()
 
@@ -76,7 +76,7 @@ def check_name(name: str) -> str:
     return name
 
 
-def read_token(text: str) -> Credential | None:
+def parse_token(text: str) -> Credential | None:
     """Parse a token. Return None if it is invalid, since an exception might leak it to a log."""
     mark, _, rest = text.lstrip(BOM).strip().partition(".")
     name, _, encoded = rest.partition(".")
@@ -90,7 +90,7 @@ def read_token(text: str) -> Credential | None:
 
 
 def explain_invalid_token(text: str) -> str:
-    """Explain why `read_token` rejects a text, without quoting it."""
+    """Explain why `parse_token` rejects a text, without quoting it."""
     text = text.lstrip(BOM).strip()
     if text.startswith(f"{_MARK}."):
         return "the token is truncated, or contains or is followed by other characters"
@@ -109,7 +109,7 @@ def plain_node_secret(secret: bytes) -> bytes:
     return secret
 
 
-def node_secret_spellings(secret: bytes) -> tuple[bytes, ...]:
+def node_secret_variants(secret: bytes) -> tuple[bytes, ...]:
     """Return the forms that a node secret takes when its file is saved in different ways.
 
     A node authenticates with the bytes of its own file, because that is all that a 0.3.0 node with
@@ -135,8 +135,8 @@ def node_proof(secret: bytes, cluster: bytes, sender: str, target: str) -> bytes
 
     It is valid only for the dialed address, and does not reveal the secret.
     """
-    said = b"\0".join((b"shardkv node", cluster, sender.encode(), target.encode()))
-    return NODE_SCHEME + hmac.digest(secret, said, "sha256")
+    message = b"\0".join((b"shardkv node", cluster, sender.encode(), target.encode()))
+    return NODE_SCHEME + hmac.digest(secret, message, "sha256")
 
 
 def derive_credential(name: str, password: str, salt: bytes) -> Credential:
@@ -151,7 +151,7 @@ def derive_credential(name: str, password: str, salt: bytes) -> Credential:
     return Credential(name, secret)
 
 
-def password_spellings(password: str) -> tuple[str, ...]:
+def password_variants(password: str) -> tuple[str, ...]:
     """Return the passwords to try, in order, for a text that may have been read from a file.
 
     No stored password ends with a line break. A password that 0.3.0 read from a file with a BOM
@@ -189,4 +189,4 @@ def secret_fingerprint(secret: bytes) -> bytes:
     """
     if not secret:
         return b""
-    return hashlib.sha256(plain_node_secret(secret)).digest()[:_SECRET_MARK_BYTES]
+    return hashlib.sha256(plain_node_secret(secret)).digest()[:_FINGERPRINT_BYTES]

@@ -28,15 +28,15 @@ from shardkv.settings.values import ConfigError
 
 log = logging.getLogger("shardkv.access")
 ADMIN: Final = "admin"
-ASK_SECONDS: Final = 2.0
-NO_NODE: Final = (
+RPC_SECONDS: Final = 2.0
+NODE_AUTH_REQUIRED: Final = (
     "this cluster requires authentication, so a node must prove its identity: give it the "
     "node secret (node_secret_file: a copy of node.secret from another node's directory), or "
     "a certificate that covers the host of another node"
 )
 
 
-def admin_password(file: Path) -> str:
+def read_admin_password(file: Path) -> str:
     """Return the password in `admin_password_file`.
 
     Raises:
@@ -48,11 +48,15 @@ def admin_password(file: Path) -> str:
         raise
     except InvalidArgument as error:
         why = str(error)
-    raise ConfigError(f"admin_password_file: {secret_files.name_of(file)}: {why}")
+    raise ConfigError(f"admin_password_file: {secret_files.display_name(file)}: {why}")
 
 
 async def enable_initial_auth(
-    client: ControllerClient, file: Path | None, draw: Callable[[int], bytes], *, deadline: float
+    client: ControllerClient,
+    file: Path | None,
+    random_bytes: Callable[[int], bytes],
+    *,
+    deadline: float,
 ) -> None:
     """Restrict access to the user `admin`, with the password in `file`.
 
@@ -60,7 +64,7 @@ async def enable_initial_auth(
     or a user table.
 
     Args:
-        draw: Returns the given number of random bytes.
+        random_bytes: Returns the given number of random bytes.
 
     Raises:
         ConfigError: The file has no valid password.
@@ -72,19 +76,19 @@ async def enable_initial_auth(
     view = await client.newest(timeout=deadline - loop.time())
     if view.config.number or (await client.access(timeout=deadline - loop.time())).version:
         return
-    salt = draw(tokens.SALT_BYTES)
-    if invisible := secret_files.invisible_part(admin_password(file)):
+    salt = random_bytes(tokens.SALT_BYTES)
+    if invisible := secret_files.describe_invisible(read_admin_password(file)):
         log.warning("admin_password_file: %s", invisible)
     made = await loop.run_in_executor(
-        None, tokens.derive_credential, ADMIN, admin_password(file), salt
+        None, tokens.derive_credential, ADMIN, read_admin_password(file), salt
     )
     stored = StoredSecret(SecretKind.PASSWORD, tokens.digest_of(made.secret))
-    table = UserTable(salt, (User(ANYBODY), User(ADMIN, operates=True, secrets=(stored,))))
+    table = UserTable(salt, (User(ANYBODY), User(ADMIN, is_operator=True, secrets=(stored,))))
     with suppress(AccessChanged):  # An earlier attempt succeeded, but its reply was lost.
         await client.set_access(encode_table(table), expected=0, timeout=deadline - loop.time())
 
 
-async def check_joining(
+async def check_join_auth(
     transport: Transport, address: str, found: ClusterInfo, *, proves: bool
 ) -> None:
     """Check that the cluster will authenticate a new node. No response counts as success.
@@ -99,9 +103,10 @@ async def check_joining(
         ConfigError: The new node lacks valid credentials.
     """
     if found.salt and not proves:  # Only a cluster with a user table has a salt.
-        raise ConfigError(NO_NODE)
+        raise ConfigError(NODE_AUTH_REQUIRED)
     try:
-        await transport.call(Address(address), TABLE, b"", timeout=ASK_SECONDS)
+        await transport.call(Address(address), TABLE, b"", timeout=RPC_SECONDS)
     except RpcError as error:
         if isinstance(error, Refused) and from_rpc_refusal(error) is not None:
-            raise ConfigError(f"{NO_NODE}; {address} rejected this node's credentials") from None
+            message = f"{NODE_AUTH_REQUIRED}; {address} rejected this node's credentials"
+            raise ConfigError(message) from None

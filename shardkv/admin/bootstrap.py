@@ -18,8 +18,8 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
 from shardkv.limits import COPIES
-from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen, leader_of
-from shardkv.util.text import name_of, named
+from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Statuses, leader_of
+from shardkv.util.text import group_name, with_verb
 
 
 def too_few_voters_warning(voters: int, nodes: int) -> str:
@@ -46,13 +46,13 @@ def under_replication_warning(gid: int, copies: int, replication_factor: int, no
         nodes: The number of nodes that hold or could hold a replica.
     """
     if not replication_factor and copies < min(COPIES, nodes):
-        found = f"{name_of(gid)} has {copies} of {COPIES} replicas"
+        found = f"{group_name(gid)} has {copies} of {COPIES} replicas"
         return (
             f"{found} because no replication factor is set: `shardkv ctl copies {COPIES}` sets it"
         )
     if copies >= replication_factor:
         return ""
-    found = f"{name_of(gid)} has {copies} of {replication_factor} replicas"
+    found = f"{group_name(gid)} has {copies} of {replication_factor} replicas"
     if nodes < replication_factor:
         return (
             f"{found}: add {replication_factor - nodes} node{'s'[: replication_factor - nodes > 1]}"
@@ -103,7 +103,7 @@ class Complete(NamedTuple):
 BootstrapStep: TypeAlias = BootstrapGroup | AddMembers | RemoveLearners | Wait | Complete
 
 
-def next_step(spec: GroupSpec, seen: Seen) -> BootstrapStep:
+def next_step(spec: GroupSpec, seen: Statuses) -> BootstrapStep:
     """Return the next bootstrap step for one group."""
     answered = {node: status for node, status in seen.items() if status is not None}
     silent = [node for node in spec.nodes if node not in answered]
@@ -118,20 +118,20 @@ def next_step(spec: GroupSpec, seen: Seen) -> BootstrapStep:
     leader, group = found
     if group.outgoing:
         return Wait(f"group {spec.gid} is changing its voters")
-    orphans, filling, missing = _sorted_out(spec, group, answered)
+    orphans, filling, missing = _classify_nodes(spec, group, answered)
     if orphans:
         return RemoveLearners(spec.gid, leader, tuple(orphans))
     if filling:
-        return Wait(f"{named(filling, 'is', 'are')} catching up in group {spec.gid}")
+        return Wait(f"{with_verb(filling, 'is', 'are')} catching up in group {spec.gid}")
     if not missing:
         return Complete()
     reachable = tuple(node for node in missing if node in answered)
     if not reachable:
-        return Wait(named(missing, "is not responding", "are not responding"))
+        return Wait(with_verb(missing, "is not responding", "are not responding"))
     return AddMembers(spec.gid, leader, reachable)
 
 
-def _sorted_out(
+def _classify_nodes(
     spec: GroupSpec, group: ReplicaStatus, answered: Mapping[str, NodeStatus]
 ) -> tuple[list[int], list[str], list[str]]:
     """Return the learners without a replica, the nodes catching up, and the non-member nodes."""

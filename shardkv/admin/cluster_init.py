@@ -16,7 +16,7 @@ from typing import IO, Final
 
 from labrpc.errors import AddressInUse, CannotListen
 from raft.core.membership import VOTERS_MAX
-from raft.disk.process import holder
+from raft.disk.process import describe_lock_holder
 from raft.errors import DataInUse, DataUnusable
 from shardctrler.types import CONTROLLER
 from shardkv import limits
@@ -146,7 +146,7 @@ class DirectoryLock:
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
-            by = holder(self._file.fileno())
+            by = describe_lock_holder(self._file.fileno())
             self._file.close()
             if error.errno not in (errno.EWOULDBLOCK, errno.EAGAIN):
                 raise
@@ -158,7 +158,7 @@ class DirectoryLock:
         self._file.close()
 
 
-def prepare(plan: ClusterOptions) -> ClusterFile:
+def prepare_cluster(plan: ClusterOptions) -> ClusterFile:
     """Return the cluster in the directory, creating it and its node directories if necessary.
 
     Raises:
@@ -194,12 +194,12 @@ def prepare(plan: ClusterOptions) -> ClusterFile:
         check_ports(requested)
     else:
         requested = new_cluster_file(plan, secrets.token_hex(16))
-        check_vacant(plan.data)
+        check_directory_empty(plan.data)
         check_ports(requested)
         cluster_file.replace_file(unfinished, requested.render())
-    secret = node_secret.shared_by(plan.data / name for name in requested.nodes)
+    secret = node_secret.find_or_generate(plan.data / name for name in requested.nodes)
     for name, place in requested.nodes.items():
-        make_node(plan.data / name, name, place, requested, secret, plan.keep_writes)
+        ensure_node_directory(plan.data / name, name, place, requested, secret, plan.keep_writes)
     unfinished.rename(existing)
     cluster_file.sync_directory(plan.data)
     return requested
@@ -221,7 +221,7 @@ def check_hinted_handoff(plan: ClusterOptions, found: ClusterFile) -> None:
             )
 
 
-def check_vacant(directory: Path) -> None:
+def check_directory_empty(directory: Path) -> None:
     """Raise `DataUnusable` if the directory for a new cluster contains unrelated files."""
     if node_directory.exists(directory):
         raise DataUnusable(
@@ -252,10 +252,11 @@ def with_actual_directories(found: ClusterFile, data: Path) -> ClusterFile:
 
 def with_actual_addresses(found: ClusterFile) -> ClusterFile:
     """Return the cluster with the addresses that are currently in its nodes' settings files."""
-    return replace(found, nodes={name: _as_set(place) for name, place in found.nodes.items()})
+    nodes = {name: _as_configured(place) for name, place in found.nodes.items()}
+    return replace(found, nodes=nodes)
 
 
-def _as_set(place: NodeEntry) -> NodeEntry:
+def _as_configured(place: NodeEntry) -> NodeEntry:
     """Return the entry with the addresses from the node's settings file.
 
     If the settings are unreadable, the entry is unchanged; the node reports the error when it
@@ -286,19 +287,19 @@ def check_owner(directory: Path, name: str, cluster: str) -> None:
 def ensure_node_secret(nodes: Iterable[Path]) -> None:
     """Write the shared node secret to nodes that were created without one by an older version."""
     directories = list(nodes)
-    secret = node_secret.shared_by(directories)
+    secret = node_secret.find_or_generate(directories)
     for directory in directories:
         if not node_secret.read(directory):
             node_secret.write(directory, secret)
 
 
-def make_node(
+def ensure_node_directory(
     directory: Path,
     name: str,
     place: NodeEntry,
     requested: ClusterFile,
     secret: bytes,
-    keeps: tuple[str, ...] = (),
+    hinted_prefixes: tuple[str, ...] = (),
 ) -> None:
     """Create a node's directory unless it already exists."""
     if node_directory.exists(directory):
@@ -313,7 +314,7 @@ def make_node(
             "http": place.http,
             "seeds": requested.endpoints,
             "shards": requested.shards,
-            **({"keep_writes": keeps} if keeps else {}),
+            **({"keep_writes": hinted_prefixes} if hinted_prefixes else {}),
         },
         secret=secret,
     )

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from labrpc.errors import Refused, RpcError, Unknown
 from labrpc.transport import Transport
 from shardkv.admin.operator import UnknownNode
-from shardkv.diagnosis.ask_nodes import answer_of
+from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.protocol.admin import BadAdmin
 from shardkv.protocol.compaction import COMPACT, Compacted
 
@@ -42,14 +42,14 @@ async def compact_nodes(
             raise UnknownNode(node, known)
     for node in dict.fromkeys(nodes or known):
         try:
-            sizes = await answer_of(transport, addresses[node], COMPACT, Compacted, seconds=seconds)
+            sizes = await call_node(transport, addresses[node], COMPACT, Compacted, seconds=seconds)
         except (RpcError, BadAdmin) as error:
-            yield NodeCompaction(node, None, _explain(error))
+            yield NodeCompaction(node, None, _describe_error(error))
         else:
             yield NodeCompaction(node, sizes, sizes.incomplete)
 
 
-def _explain(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     if isinstance(error, Refused) and error.code == "UNIMPLEMENTED":
         return "the node cannot compact on request; upgrade it to 0.4.0 or later"
     if isinstance(error, Unknown):

@@ -14,7 +14,7 @@ from raft.core.membership import VOTERS_MAX
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.assignment import join_command
 from shardctrler.client import ControllerClient
-from shardctrler.commands import Answer, Change, Code, Join, JoiningGroup, Leave
+from shardctrler.commands import Change, Code, CommandResult, Join, JoiningGroup, Leave
 from shardctrler.errors import ChangeRefused, ConfigChanged, error_of
 from shardctrler.machine import dry_run
 from shardctrler.types import (
@@ -33,16 +33,16 @@ from shardkv.admin.operator import UnknownNode as UnknownNode
 from shardkv.errors import ShardKVError, Unfinished
 from shardkv.limits import COPIES
 from shardkv.protocol import fields
-from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen, leader_of
+from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Statuses, leader_of
 from shardkv.server.cluster_level import record_first_level
 from shardkv.settings.table import ConfigError
 
 PAUSE_SECONDS: Final = 0.05
 STATES_SECONDS: Final = 2.0
 """The minimum time that the controller gets to report the node states."""
-NODES_OF_GROUP_MAX: Final = VOTERS_MAX
+NODES_PER_GROUP_MAX: Final = VOTERS_MAX
 GID_MAX: Final = fields.GID_MAX
-SHARDS_OF_GROUP: Final = 5
+SHARDS_PER_GROUP: Final = 5
 """The recommended minimum of shards per group, which keeps each within 20% above the mean."""
 
 
@@ -82,9 +82,9 @@ async def join_initial_groups(
     view = await client.newest(timeout=left)
     if view.config.number > 0 or not initial_groups:
         return
-    seen = await operator.grow(initial_groups, deadline=deadline)
-    groups = [joining(spec, seen, operator.nodes) for spec in initial_groups]
-    await client.let_grow(True, timeout=deadline - asyncio.get_running_loop().time())
+    seen = await operator.bootstrap_groups(initial_groups, deadline=deadline)
+    groups = [join_request(spec, seen, operator.nodes) for spec in initial_groups]
+    await client.set_auto_grow(True, timeout=deadline - asyncio.get_running_loop().time())
     await record_first_level(client, operator.transport, operator.nodes)
     await client.set_node_states(  # No older release has drained a node of this cluster.
         lambda _: {}, migrated=True, timeout=deadline - asyncio.get_running_loop().time()
@@ -95,7 +95,7 @@ async def join_initial_groups(
         return  # Another process finished the bootstrap.
 
 
-async def join(
+async def join_groups(
     client: ControllerClient,
     transport: Transport,
     specs: Sequence[GroupSpec],
@@ -128,7 +128,7 @@ async def join(
         raise ConfigError("a group is listed more than once")
     for spec in specs:
         check_join(spec, view, nodes, few_copies=few_copies)
-    specs = missing(specs, view)
+    specs = unjoined_groups(specs, view)
     if not specs:
         progress(
             "nothing to do: the groups have already joined"
@@ -143,7 +143,9 @@ async def join(
         left = max(deadline - asyncio.get_running_loop().time(), STATES_SECONDS)
         check_targets((await client.newest(timeout=left)).directory, addresses)
 
-    seen = await operator.grow(specs, deadline=deadline, progress=progress, check=check_states)
+    seen = await operator.bootstrap_groups(
+        specs, deadline=deadline, progress=progress, check=check_states
+    )
     await check_states()  # A drain that starts after this read sees the new groups.
     # Do this before the join, after which self-healing enforces the replication factor.
     if few_copies:
@@ -151,12 +153,12 @@ async def join(
         few = {spec.gid: len(spec.nodes) for spec in specs}
         await client.set_replication_factor(
             lambda said: said._replace(
-                own={**said.own}
+                overrides={**said.overrides}
                 | {gid: n for gid, n in few.items() if n < (said.of(gid) or COPIES)}
             ),
             timeout=deadline - asyncio.get_running_loop().time(),
         )
-    groups = Join(tuple([joining(spec, seen, nodes) for spec in specs]))
+    groups = Join(tuple([join_request(spec, seen, nodes) for spec in specs]))
     return await _publish_join(client, groups, expect, deadline)
 
 
@@ -176,7 +178,7 @@ async def _publish_join(
                 raise
 
 
-async def leave(
+async def remove_groups(
     client: ControllerClient,
     gids: Sequence[int],
     *,
@@ -191,7 +193,7 @@ async def leave(
     """
     loop = asyncio.get_running_loop()
     view = await client.newest(timeout=deadline - loop.time())
-    groups = remaining(gids, view)
+    groups = remaining_groups(gids, view)
     if not groups:
         progress(
             "nothing to do: the groups have already left"
@@ -206,7 +208,7 @@ def few_shards_warning(shards: int, groups: int) -> str:
     The groups' shard counts differ by at most 1, which is significant when each group has few.
     """
     least, rest = divmod(shards, groups)
-    if shards >= SHARDS_OF_GROUP * groups:
+    if shards >= SHARDS_PER_GROUP * groups:
         return ""
     most = least + bool(rest)
     parts = f"{least}, and one more group would make the distribution uneven"
@@ -215,16 +217,16 @@ def few_shards_warning(shards: int, groups: int) -> str:
     return (
         f"{shards} shards are too few to balance {groups} groups well: each group owns "
         f"{parts}. The shard count is fixed when a cluster is created; allow at least "
-        f"{SHARDS_OF_GROUP} per group (`--shards`)"
+        f"{SHARDS_PER_GROUP} per group (`--shards`)"
     )
 
 
-def missing(specs: Sequence[GroupSpec], view: View) -> list[GroupSpec]:
+def unjoined_groups(specs: Sequence[GroupSpec], view: View) -> list[GroupSpec]:
     """Return the groups that have not joined yet."""
     return [spec for spec in specs if GroupId(spec.gid) not in view.config.groups]
 
 
-def remaining(gids: Sequence[int], view: View) -> list[GroupId]:
+def remaining_groups(gids: Sequence[int], view: View) -> list[GroupId]:
     """Return the groups that have not left yet, including those that never existed."""
     config, known = view.config.groups, view.directory.groups
     return [GroupId(gid) for gid in gids if gid in config or gid not in known]
@@ -234,8 +236,8 @@ def check_join(spec: GroupSpec, view: View, nodes: Mapping[str, str], *, few_cop
     """Raise an error if the group cannot join as specified."""
     if len(dict.fromkeys(spec.nodes)) != len(spec.nodes):
         raise ConfigError(f"group {spec.gid}: a node is listed more than once")
-    if not 1 <= len(spec.nodes) <= NODES_OF_GROUP_MAX:
-        raise ConfigError(f"group {spec.gid}: must have 1 to {NODES_OF_GROUP_MAX} nodes")
+    if not 1 <= len(spec.nodes) <= NODES_PER_GROUP_MAX:
+        raise ConfigError(f"group {spec.gid}: must have 1 to {NODES_PER_GROUP_MAX} nodes")
     for node in spec.nodes:
         if node not in nodes:
             raise UnknownNode(node, sorted(nodes))
@@ -254,7 +256,7 @@ def check_join(spec: GroupSpec, view: View, nodes: Mapping[str, str], *, few_cop
         raise TooFewCopies(spec.gid, risk)
 
 
-def joining(spec: GroupSpec, seen: Seen, nodes: Mapping[str, str]) -> JoiningGroup:
+def join_request(spec: GroupSpec, seen: Statuses, nodes: Mapping[str, str]) -> JoiningGroup:
     """Return the join request for a complete group, with the UUID from its bootstrap."""
     found = leader_of(spec.gid, seen)
     assert found is not None, "a complete group must have a leader"
@@ -274,7 +276,7 @@ def config_with_current_members(view: View) -> ShardConfig:
 
 
 async def wait_for_groups(client: ControllerClient, operator: Operator, *, deadline: float) -> None:
-    """Wait until `incomplete` reports nothing, so that each of the operator's nodes can serve.
+    """Wait until `unready_reasons` reports nothing, so that each of the operator's nodes can serve.
 
     Raises:
         Unfinished: The deadline passed. The message lists what is missing.
@@ -285,7 +287,7 @@ async def wait_for_groups(client: ControllerClient, operator: Operator, *, deadl
         ours = tuple(operator.nodes)
         others = {str(node): found.client for node, found in view.directory.nodes.items()}
         seen = await operator.with_nodes(others).observe()
-        missing = incomplete(view, seen, ours)
+        missing = unready_reasons(view, seen, ours)
         if not missing:
             return
         if loop.time() > deadline:
@@ -293,7 +295,7 @@ async def wait_for_groups(client: ControllerClient, operator: Operator, *, deadl
         await asyncio.sleep(PAUSE_SECONDS)
 
 
-def incomplete(view: View, seen: Seen, ours: Sequence[str]) -> list[str]:
+def unready_reasons(view: View, seen: Statuses, ours: Sequence[str]) -> list[str]:
     """Return the reasons why the cluster is not fully ready.
 
     The controller group or a joined group is not ready if it has no leader, its leader has no
@@ -317,31 +319,31 @@ def incomplete(view: View, seen: Seen, ours: Sequence[str]) -> list[str]:
         for member in group.voters:
             if member.node not in ours:
                 continue
-            if not _runs(seen[member.node], group):
+            if not _is_running_replica(seen[member.node], group):
                 missing.append(f"the replica of group {gid} on {member.node} is not running")
-            elif not _follows(seen[member.node], gid, leader):
+            elif not _follows_leader(seen[member.node], gid, leader):
                 missing.append(
                     f"the replica of group {gid} on {member.node} has not heard from its leader yet"
                 )
     for node in ours:
         if NodeId(node) not in view.directory.nodes:
             missing.append(f"{node} is not registered")
-        elif not _has_heard(seen[node], view):
+        elif not _has_current_view(seen[node], view):
             missing.append(f"{node} has not received configuration {view.config.number} yet")
     return missing
 
 
-def _runs(status: NodeStatus | None, group: ReplicaStatus) -> bool:
+def _is_running_replica(status: NodeStatus | None, group: ReplicaStatus) -> bool:
     replica = status.replica(group.gid) if status is not None else None
     return replica is not None and replica.uuid == group.uuid and not replica.stopped
 
 
-def _follows(status: NodeStatus | None, gid: int, leader: str) -> bool:
+def _follows_leader(status: NodeStatus | None, gid: int, leader: str) -> bool:
     replica = status.replica(gid) if status is not None else None
     return replica is not None and replica.leader == leader
 
 
-def _has_heard(status: NodeStatus | None, view: View) -> bool:
+def _has_current_view(status: NodeStatus | None, view: View) -> bool:
     """Return whether a node knows the view's configuration and the address of every other node."""
     if status is None or status.config_number < view.config.number:
         return False
@@ -374,7 +376,7 @@ def endpoints_of(addresses: Sequence[str]) -> list[Address]:
     return [Address(address) for address in addresses]
 
 
-Moves = Mapping[tuple[GroupId, GroupId], tuple[ShardId, ...]]
+ShardMoves = Mapping[tuple[GroupId, GroupId], tuple[ShardId, ...]]
 """The shards that move, in ascending order, keyed by old and new owner (0 if unassigned)."""
 
 
@@ -387,14 +389,14 @@ def preview_config(view: View, change: Change) -> ShardConfig:
     if change in (Join(()), Leave(())):
         return view.config
     outcome = dry_run(view, join_command(view, change) if isinstance(change, Join) else change)
-    if isinstance(outcome, Answer):
+    if isinstance(outcome, CommandResult):
         error = error_of(outcome)
         assert error is not None, outcome
         raise error
     return outcome.config
 
 
-def joined(view: View, specs: Sequence[GroupSpec], *, few_copies: bool = False) -> Join:
+def preview_join(view: View, specs: Sequence[GroupSpec], *, few_copies: bool = False) -> Join:
     """Return the `Join` for the groups that have not joined yet, for use in a preview.
 
     A group that does not exist gets a placeholder UUID.
@@ -406,7 +408,7 @@ def joined(view: View, specs: Sequence[GroupSpec], *, few_copies: bool = False) 
     groups = []
     for spec in specs:
         check_join(spec, view, nodes, few_copies=few_copies)
-    for spec in missing(specs, view):
+    for spec in unjoined_groups(specs, view):
         record = view.directory.groups.get(GroupId(spec.gid))
         uuid = GroupUuid(b"not yet born" + spec.gid.to_bytes(4, "big"))
         members = tuple(GroupMember(NodeId(node), nodes[node]) for node in spec.nodes)
@@ -416,7 +418,7 @@ def joined(view: View, specs: Sequence[GroupSpec], *, few_copies: bool = False) 
     return Join(tuple(groups))
 
 
-def moves(before: ShardConfig, after: ShardConfig) -> Moves:
+def shard_moves(before: ShardConfig, after: ShardConfig) -> ShardMoves:
     """Return the shards whose owner differs between two configurations."""
     found: dict[tuple[GroupId, GroupId], list[ShardId]] = {}
     for shard, (old, new) in enumerate(zip(before.shards, after.shards, strict=True)):

@@ -42,7 +42,7 @@ def out_of_service(directory: Directory) -> frozenset[str]:
     return frozenset(node for node, state in states.items() if state is not NodeState.ACTIVE)
 
 
-def cordoning(directory: Directory, nodes: Sequence[str]) -> dict[str, NodeState]:
+def states_after_cordon(directory: Directory, nodes: Sequence[str]) -> dict[str, NodeState]:
     """Return the states that `ctl cordon` gives to the nodes. It never cancels a drain.
 
     Raises:
@@ -55,7 +55,7 @@ def cordoning(directory: Directory, nodes: Sequence[str]) -> dict[str, NodeState
     }
 
 
-def uncordoning(directory: Directory, nodes: Sequence[str]) -> dict[str, NodeState]:
+def states_after_uncordon(directory: Directory, nodes: Sequence[str]) -> dict[str, NodeState]:
     """Return the states that `ctl uncordon` gives to the nodes.
 
     Raises:
@@ -65,7 +65,7 @@ def uncordoning(directory: Directory, nodes: Sequence[str]) -> dict[str, NodeSta
     return dict.fromkeys(nodes, NodeState.ACTIVE)
 
 
-def migrating(directory: Directory, emptied: Iterable[str]) -> dict[str, NodeState]:
+def states_after_migration(directory: Directory, emptied: Iterable[str]) -> dict[str, NodeState]:
     """Return the states that the migration from a release without node states assigns.
 
     Releases up to 0.3.0 treated every node that had lost all its replicas as drained. The migration

@@ -15,15 +15,15 @@ from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardctrler.node_states import NodeState, record_of, state_of, states_in
 from shardctrler.types import CONTROLLER, RETIRED, Directory
 from shardkv.admin.bootstrap import Complete, Wait
-from shardkv.admin.cordons import check_registered, migrating
+from shardkv.admin.cordons import check_registered, states_after_migration
 from shardkv.admin.drain_steps import (
     AwaitingReplicas,
     Observation,
+    describe_moves,
     moves_in_flight,
     next_drain_step,
-    outline_moves,
     planned_moves,
-    still_draining,
+    still_draining_advice,
 )
 from shardkv.admin.operator import (
     PAUSE_SECONDS,
@@ -33,15 +33,15 @@ from shardkv.admin.operator import (
     ProgressReporter,
 )
 from shardkv.admin.replica_moves import MemberChange, Refuse, ReplicaMoveStep, groups_of, groups_on
-from shardkv.admin.replica_placement import place
+from shardkv.admin.replica_placement import place_of
 from shardkv.errors import Unfinished
-from shardkv.protocol.admin import Seen, leader_of
+from shardkv.protocol.admin import Statuses, leader_of
 
 CONTROLLER_SECONDS: Final = 10.0
 """The timeout of one request to the controller."""
 ELECTION_SECONDS: Final = 5.0
 """How long a drain waits for a leaderless group before it refuses to start."""
-UNFILLED_SECONDS: Final = 5.0
+MISSING_REPLICA_SECONDS: Final = 5.0
 """How long a learner may lack its replica before the drain removes it."""
 WAIT_SECONDS: Final = 0.2
 
@@ -71,10 +71,10 @@ class Drain:
         self._reporter = ProgressReporter(progress)
         self._clock = asyncio.get_running_loop().time
         self._operator = Operator(transport, {})
-        self._unfilled_since: dict[AwaitingReplicas, float] = {}
+        self._missing_since: dict[AwaitingReplicas, float] = {}
         self._moves = _MoveLog(self._nodes)
 
-    async def outline(self) -> list[str]:
+    async def describe_plan(self) -> list[str]:
         """Describe what `run` would do, without changing anything.
 
         This raises the same errors as the initial checks of `run`.
@@ -85,7 +85,7 @@ class Drain:
             for node in self._nodes
             if not cluster.states[node].must_be_empty
         ]
-        return [*marks, *outline_moves(moves, cluster.seen)]
+        return [*marks, *describe_moves(moves, cluster.seen)]
 
     async def run(self) -> dict[str, dict[int, str]]:
         """Return once the nodes are empty and recorded as drained.
@@ -102,19 +102,19 @@ class Drain:
             shardctrler.errors.ShardCtrlerError: the controller did not record the drain.
         """
         await self._plan()
-        await self._client.set_node_states(self._starting, timeout=CONTROLLER_SECONDS)
+        await self._client.set_node_states(self._draining_states, timeout=CONTROLLER_SECONDS)
         while True:
             try:
                 failure = await self._advance()
             except ControllerUnavailable as error:
                 failure = f"the controller is unavailable: {error}"
-                self._reporter.waits(failure)
+                self._reporter.report_wait(failure)
             if failure is None:
                 return self._moves.moved
             if self._clock() > self._deadline:
                 raise Unfinished(
                     f"timed out: {failure or 'replicas are being moved'}; "
-                    f"{still_draining(self._nodes)}"
+                    f"{still_draining_advice(self._nodes)}"
                 )
             await asyncio.sleep(WAIT_SECONDS if failure else PAUSE_SECONDS)
 
@@ -127,10 +127,10 @@ class Drain:
             if not isinstance(moves, Refuse):
                 return moves, cluster
             if not moves.busy or self._clock() >= until:
-                raise self._refusal(moves, cluster)
+                raise self._refusal_error(moves, cluster)
             await asyncio.sleep(WAIT_SECONDS)
 
-    def _starting(self, directory: Directory) -> dict[str, NodeState]:
+    def _draining_states(self, directory: Directory) -> dict[str, NodeState]:
         check_registered(directory, self._nodes)
         pending = [node for node in self._nodes if not state_of(directory, node).must_be_empty]
         return dict.fromkeys(pending, NodeState.DRAINING)
@@ -142,33 +142,34 @@ class Drain:
             if node not in directory.nodes or not cluster.states[node].must_be_empty:
                 what = "uncordoned" if node in directory.nodes else "forgotten"
                 others = [n for n in self._nodes if cluster.states.get(n) is NodeState.DRAINING]
-                rest = f"; {still_draining(others)}" if others else ""
+                rest = f"; {still_draining_advice(others)}" if others else ""
                 raise ChangeAborted(f"the drain was canceled because {node} was {what}{rest}")
-        step = self._after_grace(next_drain_step(self._nodes, cluster))
+        step = self._apply_grace_period(next_drain_step(self._nodes, cluster))
         match step:
             case Complete():
-                return None if await self._finish(directory) else ""
+                return None if await self._mark_drained(directory) else ""
             case Refuse():
-                raise self._refusal(step, cluster)
+                raise self._refusal_error(step, cluster)
             case Wait(reason):
-                self._reporter.waits(reason)
+                self._reporter.report_wait(reason)
                 return reason
-        self._reporter.takes(step)
+        self._reporter.report_step(step)
         try:
-            return await self._operator.attempt(step, cluster.seen)
+            return await self._operator.try_step(step, cluster.seen)
         # The leader has newer state, which the next observation will show.
         except MembersRefused as error:
-            self._reporter.waits(str(error))
+            self._reporter.report_wait(str(error))
             return str(error)
 
-    def _after_grace(self, step: ReplicaMoveStep | AwaitingReplicas) -> ReplicaMoveStep:
+    def _apply_grace_period(self, step: ReplicaMoveStep | AwaitingReplicas) -> ReplicaMoveStep:
         if not isinstance(step, AwaitingReplicas):
             return step
-        if self._clock() - self._unfilled_since.setdefault(step, self._clock()) >= UNFILLED_SECONDS:
-            return step.strike
-        return Wait(f"a replica of group {step.strike.gid} is being created")
+        waited = self._clock() - self._missing_since.setdefault(step, self._clock())
+        if waited >= MISSING_REPLICA_SECONDS:
+            return step.removal
+        return Wait(f"a replica of group {step.removal.gid} is being created")
 
-    async def _finish(self, observed: Directory) -> bool:
+    async def _mark_drained(self, observed: Directory) -> bool:
         """Record the nodes as drained, unless their states have changed since they were seen empty.
         Return whether all of them are drained now."""
 
@@ -179,9 +180,9 @@ class Drain:
         directory = await self._client.set_node_states(decide, timeout=CONTROLLER_SECONDS)
         return all(state_of(directory, node) is NodeState.DRAINED for node in self._nodes)
 
-    def _refusal(self, refusal: Refuse, cluster: Observation) -> MembersRefused:
+    def _refusal_error(self, refusal: Refuse, cluster: Observation) -> MembersRefused:
         draining = [node for node in self._nodes if cluster.states[node] is NodeState.DRAINING]
-        rest = still_draining(draining) if draining else "nothing was changed"
+        rest = still_draining_advice(draining) if draining else "nothing was changed"
         return MembersRefused(f"{refusal.reason}; {rest}")
 
     async def _observe(self) -> tuple[Directory, Observation]:
@@ -190,8 +191,8 @@ class Drain:
         clients = {str(node): addresses.client for node, addresses in directory.nodes.items()}
         operator = self._operator = Operator(self._transport, clients)
         seen = await operator.observe()
-        beats, dead = await asyncio.gather(operator.beats(), operator.dead_nodes())
-        self._moves.note(seen)
+        beats, dead = await asyncio.gather(operator.fetch_heartbeats(), operator.dead_nodes())
+        self._moves.observe(seen)
         emptied = [node for node, beat in beats.items() if not (beat.new or groups_on(node, seen))]
         recorded = {
             int(gid): [str(member.node) for member in record.members]
@@ -200,9 +201,9 @@ class Drain:
         }
         return directory, Observation(
             seen,
-            states_in(directory) | migrating(directory, emptied),
+            states_in(directory) | states_after_migration(directory, emptied),
             {CONTROLLER: [], **recorded},
-            {node: place(beat.location, beat.work.machine) for node, beat in beats.items()},
+            {node: place_of(beat.location, beat.work.machine) for node, beat in beats.items()},
             full=[node for node, beat in beats.items() if not beat.beat.has_disk_space],
             dead=dead,
         )
@@ -216,7 +217,7 @@ class _MoveLog:
         self._voters: dict[int, list[str]] = {}
         self._in_flight: dict[tuple[int, str], str] = {}
 
-    def note(self, seen: Seen) -> None:
+    def observe(self, seen: Statuses) -> None:
         for gid in groups_of(seen):
             found = leader_of(gid, seen)
             if found is None or found[1].outgoing:
@@ -224,14 +225,14 @@ class _MoveLog:
             voters = [member.node for member in found[1].voters]
             before = self._voters.get(gid, voters)
             arrived = [node for node in voters if node not in before]
-            for away in [node for node in before if node not in voters]:
+            for old in [node for node in before if node not in voters]:
                 if not arrived:
                     break
-                expected = self._in_flight.get((gid, away), "")
+                expected = self._in_flight.get((gid, old), "")
                 to = expected if expected in arrived else arrived[0]
                 arrived.remove(to)
                 for node, went in self.moved.items():
-                    if away in (node, went.get(gid)):
+                    if old in (node, went.get(gid)):
                         went[gid] = to
             self._voters[gid] = voters
-            self._in_flight |= {(gid, away): to for away, to in moves_in_flight(found[1]).items()}
+            self._in_flight |= {(gid, old): to for old, to in moves_in_flight(found[1]).items()}

@@ -15,21 +15,21 @@ from shardkv.admin.replica_moves import (
     MemberChange,
     Refuse,
     ReplicaMoveStep,
+    describe_change,
     groups_of,
     groups_on,
     next_step,
-    outline,
     title,
 )
 from shardkv.admin.replica_placement import Place, added_closeness
-from shardkv.protocol.admin import ReplicaStatus, Seen, leader_of
-from shardkv.util.text import named
+from shardkv.protocol.admin import ReplicaStatus, Statuses, leader_of
+from shardkv.util.text import with_verb
 
 
 class Observation(NamedTuple):
     """What a drain knows about the cluster at one moment."""
 
-    seen: Seen
+    seen: Statuses
     states: Mapping[str, NodeState]
     recorded: Mapping[int, Sequence[str]] = MappingProxyType({})
     """The voters of each group according to the controller, which may lag behind the group."""
@@ -47,7 +47,7 @@ class AwaitingReplicas(NamedTuple):
     takes the step.
     """
 
-    strike: RemoveLearners
+    removal: RemoveLearners
 
 
 def next_drain_step(
@@ -73,12 +73,12 @@ def next_drain_step(
             return step
     if steps:
         return min(steps, key=lambda step: isinstance(step, Refuse))
-    return _last_wait(nodes, cluster)
+    return _wait_for_removals(nodes, cluster)
 
 
 def planned_moves(nodes: Sequence[str], cluster: Observation) -> tuple[MemberChange, ...] | Refuse:
     """Return the moves that would empty the nodes if nothing else changed, or why they cannot."""
-    load = _load(cluster)
+    load = _replica_counts(cluster)
     moves: list[MemberChange] = []
     for gid in _groups_to_leave(nodes, cluster):
         found = leader_of(gid, cluster.seen)
@@ -89,26 +89,26 @@ def planned_moves(nodes: Sequence[str], cluster: Observation) -> tuple[MemberCha
             return Refuse(reason, busy=True)
         leader, group = found
         voters = [member.node for member in group.voters]
-        for away, arriving in moves_in_flight(group).items():
+        for source, arriving in moves_in_flight(group).items():
             if not _must_not_vote(arriving, nodes, cluster):
-                voters = [arriving if node == away else node for node in voters]
-                moves += [MemberChange(gid, (arriving,), (away,))] if away in nodes else []
-        for away in _departure_order(nodes, voters, leader, cluster):
-            to = _target(away, voters, gid, nodes, cluster, load)
+                voters = [arriving if node == source else node for node in voters]
+                moves += [MemberChange(gid, (arriving,), (source,))] if source in nodes else []
+        for source in _departure_order(nodes, voters, leader, cluster):
+            to = _choose_target(source, voters, gid, nodes, cluster, load)
             if isinstance(to, Refuse):
                 return to
-            move = MemberChange(gid, (to,), (away,))
+            move = MemberChange(gid, (to,), (source,))
             if not _is_changing(group) and isinstance(
                 step := next_step(move, cluster.seen), Refuse
             ):
                 return step
-            voters = [to if node == away else node for node in voters]
+            voters = [to if node == source else node for node in voters]
             load[to] += 1
             moves.append(move)
     return tuple(moves)
 
 
-def outline_moves(moves: Sequence[MemberChange], seen: Seen) -> list[str]:
+def describe_moves(moves: Sequence[MemberChange], seen: Statuses) -> list[str]:
     """Describe planned moves for `--dry-run`."""
     lines: list[str] = []
     started: set[int] = set()
@@ -116,7 +116,7 @@ def outline_moves(moves: Sequence[MemberChange], seen: Seen) -> list[str]:
         if move.gid in started or isinstance(next_step(move, seen), Refuse):
             lines.append(f"{title(move.gid)}: then move {move.departing[0]} to {move.arriving[0]}")
         else:
-            lines += outline(move, seen)
+            lines += describe_change(move, seen)
         started.add(move.gid)
     return lines
 
@@ -159,19 +159,19 @@ def _group_step(
         return RemoveLearners(gid, leader, idle)
     else:
         voters = [member.node for member in group.voters]
-        away = _departure_order(nodes, voters, leader, cluster)[0]
-        to = _target(away, voters, gid, nodes, cluster, _load(cluster))
+        source = _departure_order(nodes, voters, leader, cluster)[0]
+        to = _choose_target(source, voters, gid, nodes, cluster, _replica_counts(cluster))
         if isinstance(to, Refuse):
             return to
         if not _is_running(to, cluster):
             return Wait(f"{to}, the target for the replica of {title(gid)}, is not responding")
         avoid = {node for node, state in cluster.states.items() if state is not NodeState.ACTIVE}
-        step = next_step(MemberChange(gid, (to,), (away,)), seen, avoid)
+        step = next_step(MemberChange(gid, (to,), (source,)), seen, avoid)
     # The remaining rejections, such as too few live voters, can clear when a node restarts.
     return Wait(step.reason) if isinstance(step, Refuse) else step
 
 
-def _last_wait(nodes: Sequence[str], cluster: Observation) -> Wait | Complete:
+def _wait_for_removals(nodes: Sequence[str], cluster: Observation) -> Wait | Complete:
     """Wait until the removals are committed and the running nodes have deleted their replicas."""
     for node in nodes:
         status = cluster.seen.get(node)
@@ -195,15 +195,15 @@ def _departure_order(
     return sorted(departing, key=lambda node: (_is_running(node, cluster), node == leader, node))
 
 
-def _target(
-    away: str,
+def _choose_target(
+    source: str,
     voters: Sequence[str],
     gid: int,
     nodes: Sequence[str],
     cluster: Observation,
     load: Mapping[str, int],
 ) -> str | Refuse:
-    """Choose the node that replaces `away`.
+    """Choose the node that replaces `source`.
 
     The best node shares the fewest failure domains with the remaining voters; ties go to the node
     with the fewest replicas. A node that is not running yet is chosen only if there is no other, or
@@ -213,10 +213,10 @@ def _target(
     eligible = [
         node
         for node in others
-        if _is_eligible(node, nodes, cluster) and not _holds_former(node, gid, cluster)
+        if _is_eligible(node, nodes, cluster) and not _has_superseded_replica(node, gid, cluster)
     ]
     if not eligible:
-        return _no_target(away, gid, others, nodes, cluster)
+        return _no_target_refusal(source, gid, others, nodes, cluster)
     staying = [cluster.places.get(node, ()) for node in voters if node not in nodes]
 
     def near(node: str) -> int:
@@ -224,13 +224,13 @@ def _target(
 
     eligible.sort(key=lambda node: (near(node), load[node], node))
     ready = [node for node in eligible if _is_running(node, cluster)]
-    if ready and near(ready[0]) <= max(near(away), near(eligible[0])):
+    if ready and near(ready[0]) <= max(near(source), near(eligible[0])):
         return ready[0]
     return eligible[0]
 
 
-def _no_target(
-    away: str, gid: int, others: Sequence[str], nodes: Sequence[str], cluster: Observation
+def _no_target_refusal(
+    source: str, gid: int, others: Sequence[str], nodes: Sequence[str], cluster: Observation
 ) -> Refuse:
     reasons = []
     for node in others:
@@ -248,16 +248,16 @@ def _no_target(
     idle = [n for n in others if n not in nodes and cluster.states[n] is not NodeState.ACTIVE]
     uncordon = f"run `shardkv ctl uncordon {idle[0]}`, " if idle else ""
     return Refuse(
-        f"no node can take the replica of {title(gid)} on {away}: {why}. To proceed, "
+        f"no node can take the replica of {title(gid)} on {source}: {why}. To proceed, "
         f"{uncordon}add a node (`shardkv init --join`), or drop the replica (`shardkv ctl "
-        f"remove-replica {gid} {away} --few-copies`)"
+        f"remove-replica {gid} {source} --few-copies`)"
     )
 
 
-def still_draining(nodes: Sequence[str]) -> str:
+def still_draining_advice(nodes: Sequence[str]) -> str:
     """Return the advice for nodes whose drain has not finished."""
     return (
-        f"{named(nodes, 'is', 'are')} still draining: run the command again to wait, or cancel "
+        f"{with_verb(nodes, 'is', 'are')} still draining: run the command again to wait, or cancel "
         f"with `shardkv ctl uncordon {' '.join(nodes)}`"
     )
 
@@ -281,7 +281,7 @@ def _is_running(node: str, cluster: Observation) -> bool:
     return status is not None and status.state == "running"
 
 
-def _holds_former(node: str, gid: int, cluster: Observation) -> bool:
+def _has_superseded_replica(node: str, gid: int, cluster: Observation) -> bool:
     status = cluster.seen[node]
     replica = None if status is None else status.replica(gid)
     return replica is not None and replica.superseded
@@ -297,6 +297,6 @@ def _is_stalled(group: ReplicaStatus, cluster: Observation) -> bool:
     return not all(_is_running(node, cluster) for node in arriving)
 
 
-def _load(cluster: Observation) -> Counter[str]:
+def _replica_counts(cluster: Observation) -> Counter[str]:
     seen = cluster.seen
     return Counter({node: len(status.replicas) for node, status in seen.items() if status})

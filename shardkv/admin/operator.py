@@ -7,7 +7,7 @@ observed state.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, TypeVar
 
 from labrpc.errors import Refused, RpcError
@@ -25,7 +25,7 @@ from shardkv.admin.bootstrap import (
 )
 from shardkv.admin.replica_moves import BeginChange, MoveLeader, Refuse
 from shardkv.admin.replica_moves import ReplicaMoveStep as MovingStep
-from shardkv.diagnosis.ask_nodes import answer_of, ask
+from shardkv.diagnosis.ask_nodes import call_node, try_call
 from shardkv.errors import ShardKVError, Unfinished
 from shardkv.protocol import admin
 from shardkv.protocol.admin import (
@@ -41,7 +41,7 @@ from shardkv.protocol.admin import (
     MembersChanging,
     NodeStatus,
     Nothing,
-    Seen,
+    Statuses,
     Transfer,
     leader_of,
 )
@@ -53,7 +53,7 @@ STATUS_SECONDS: Final = 1.0
 """The timeout after which a node that has not returned its status counts as unresponsive."""
 STEP_SECONDS: Final = 5.0
 PAUSE_SECONDS: Final = 0.05
-TELL_SECONDS: Final = 1.0
+REPORT_SECONDS: Final = 1.0
 """The minimum interval between "waiting" lines, since catch-up progress changes constantly."""
 
 AnyStep = BootstrapStep | MovingStep
@@ -81,27 +81,27 @@ class UnknownNode(ShardKVError):
 class ProgressReporter:
     """A progress reporter that drops repeated lines and rate-limits "waiting" lines.
 
-    At most one such line is reported every `TELL_SECONDS`. The first one is delayed as well,
+    At most one such line is reported every `REPORT_SECONDS`. The first one is delayed as well,
     because a new group is electing its first leader then, and a line about that would look like a
     failure.
     """
 
     def __init__(self, progress: Callable[[str], None]) -> None:
         self._progress = progress
-        self._describe_step, self._reported_at = "", asyncio.get_running_loop().time()
+        self._last_reason, self._reported_at = "", asyncio.get_running_loop().time()
         self._step: AnyStep | None = None
 
-    def takes(self, step: AnyStep) -> None:
+    def report_step(self, step: AnyStep) -> None:
         """Report a step, unless it is a retry of the previous one."""
         if step != self._step:
             self._step = step
             self._progress(_describe_step(step))
 
-    def waits(self, reason: str) -> None:
+    def report_wait(self, reason: str) -> None:
         """Report what the command is waiting for."""
         now = asyncio.get_running_loop().time()
-        if reason and reason != self._describe_step and now - self._reported_at >= TELL_SECONDS:
-            self._describe_step, self._reported_at = reason, now
+        if reason and reason != self._last_reason and now - self._reported_at >= REPORT_SECONDS:
+            self._last_reason, self._reported_at = reason, now
             self._progress(f"waiting: {reason}")
 
 
@@ -128,16 +128,16 @@ class Operator:
         """Return an operator that also queries these nodes."""
         return Operator(self._transport, {**more, **self.nodes})
 
-    async def observe(self) -> Seen:
+    async def observe(self) -> Statuses:
         """Fetch the status of every node."""
-        answers = await asyncio.gather(*(self._status(*place) for place in self.nodes.items()))
+        answers = await asyncio.gather(*(self._fetch_status(*node) for node in self.nodes.items()))
         self._seen = dict(zip(self.nodes, answers, strict=True))
         return self._seen
 
-    async def beats(self) -> dict[str, FullBeat]:
+    async def fetch_heartbeats(self) -> dict[str, FullBeat]:
         """Fetch the location and free space of the nodes that responded to the last `observe`."""
         names = [name for name, status in self._seen.items() if status is not None]
-        answers = await asyncio.gather(*[self._beat(name) for name in names])
+        answers = await asyncio.gather(*[self._fetch_heartbeat(name) for name in names])
         return {name: full for name, full in zip(names, answers, strict=True) if full is not None}
 
     async def dead_nodes(self) -> frozenset[str]:
@@ -147,18 +147,18 @@ class Operator:
         if not silent or found is None:
             return frozenset()
         to = self.nodes[found[0]]
-        report = await ask(self._transport, to, HEALTH, HealthReport, seconds=STATUS_SECONDS)
+        report = await try_call(self._transport, to, HEALTH, HealthReport, seconds=STATUS_SECONDS)
         nodes = report.nodes if report is not None else ()
         return frozenset(one.node for one in nodes if one.health == "dead" and one.node in silent)
 
-    async def _beat(self, node: str) -> FullBeat | None:
-        return await ask(
+    async def _fetch_heartbeat(self, node: str) -> FullBeat | None:
+        return await try_call(
             self._transport, self.nodes[node], BEAT_2, FullBeat, seconds=STATUS_SECONDS
         )
 
-    async def _status(self, node: str, to: str) -> NodeStatus | None:
+    async def _fetch_status(self, node: str, to: str) -> NodeStatus | None:
         try:
-            status = await self._ask(to, admin.STATUS, Nothing(), NodeStatus, STATUS_SECONDS)
+            status = await self._call(to, admin.STATUS, Nothing(), NodeStatus, STATUS_SECONDS)
         except (RpcError, admin.BadAdmin) as error:
             log.debug("no status from %s: %s", to, error)
             return None
@@ -167,14 +167,14 @@ class Operator:
         log.debug("node %s now has the address of node %s (%s)", status.node, node, to)
         return None
 
-    async def grow(
+    async def bootstrap_groups(
         self,
         specs: Sequence[GroupSpec],
         *,
         deadline: float,
         progress: Callable[[str], None] = log.info,
         check: Callable[[], Awaitable[None]] | None = None,
-    ) -> Seen:
+    ) -> Statuses:
         """Execute bootstrap steps until every group has all its voters.
 
         Args:
@@ -188,17 +188,17 @@ class Operator:
         Raises:
             Unavailable: The deadline passed. The message says what was still pending.
         """
-        telling = ProgressReporter(progress)
+        reporter = ProgressReporter(progress)
         while True:
             seen = await self.observe()
             steps = [next_step(spec, seen) for spec in specs]
             if all(isinstance(step, Complete) for step in steps):
                 return seen
-            failures = await asyncio.gather(*(self.attempt(step, seen) for step in steps))
+            failures = await asyncio.gather(*(self.try_step(step, seen) for step in steps))
             if check is not None and any(failures):
                 await check()
             waiting = "; ".join(step.reason for step in steps if isinstance(step, Wait))
-            telling.waits(waiting)
+            reporter.report_wait(waiting)
             if asyncio.get_running_loop().time() > deadline:
                 failed = [
                     f"group {spec.gid}: {failure}"
@@ -211,7 +211,7 @@ class Operator:
 
     async def run_plan(
         self,
-        decide: Callable[[Seen], MovingStep],
+        decide: Callable[[Statuses], MovingStep],
         *,
         deadline: float,
         progress: Callable[[str], None] = log.info,
@@ -228,7 +228,7 @@ class Operator:
                 takes precedence.
             Unavailable: The deadline passed. The message says what was still pending.
         """
-        telling = ProgressReporter(progress)
+        reporter = ProgressReporter(progress)
         failure = ""
         while True:
             seen = await self.observe()
@@ -240,10 +240,10 @@ class Operator:
                     raise ChangeAborted(reason) if busy else MembersRefused(reason)
                 case Wait(reason):
                     failure = reason
-                    telling.waits(reason)
+                    reporter.report_wait(reason)
                 case _:
-                    telling.takes(step)
-                    failure = await self.attempt(step, seen) or failure
+                    reporter.report_step(step)
+                    failure = await self.try_step(step, seen) or failure
             if asyncio.get_running_loop().time() > deadline:
                 raise Unfinished(
                     f"timed out: {failure or 'the change is still in progress'}; steps that "
@@ -251,19 +251,21 @@ class Operator:
                 )
             await asyncio.sleep(PAUSE_SECONDS)
 
-    async def execute_concurrently(self, decide: Callable[[Seen], Sequence[MovingStep]]) -> None:
+    async def execute_concurrently(
+        self, decide: Callable[[Statuses], Sequence[MovingStep]]
+    ) -> None:
         """Observe the cluster once and execute all the resulting steps concurrently.
 
         Raises:
             MembersRefused: A leader rejected a step. The other steps were still executed.
         """
         seen = await self.observe()
-        steps = [self.attempt(step, seen) for step in decide(seen)]
+        steps = [self.try_step(step, seen) for step in decide(seen)]
         for outcome in await asyncio.gather(*steps, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome
 
-    async def attempt(self, step: AnyStep, seen: Seen) -> str:
+    async def try_step(self, step: AnyStep, seen: Statuses) -> str:
         """Execute one step. If it fails, the next observation shows whether it took effect.
 
         Returns:
@@ -274,7 +276,7 @@ class Operator:
                 change or leadership transfer.
         """
         try:
-            await self._take(step, seen)
+            await self._execute_step(step, seen)
         except Refused as error:
             log.info("step %s: %s", step, error)
             if error.code == "FAILED_PRECONDITION" and isinstance(step, BeginChange | MoveLeader):
@@ -285,46 +287,46 @@ class Operator:
             return str(error)
         return ""
 
-    async def _take(self, step: AnyStep, seen: Seen) -> None:
+    async def _execute_step(self, step: AnyStep, seen: Statuses) -> None:
         match step:
             case BootstrapGroup(gid, node):
                 await self._bootstrap_group(gid, node, seen)
             case AddMembers(gid, leader, nodes):
-                await self._change(gid, leader, nodes, (), seen)
+                await self._change_members(gid, leader, nodes, (), seen)
             case BeginChange(gid, leader, add, remove):
-                await self._change(gid, leader, add, remove, seen)
+                await self._change_members(gid, leader, add, remove, seen)
             case RemoveLearners(gid, leader, replicas):
-                await self._change(gid, leader, (), replicas, seen, learners=True)
+                await self._change_members(gid, leader, (), replicas, seen, learners=True)
             case MoveLeader(gid, leader, _, replica):
-                transfer = Transfer(gid, self._uuid(gid, seen), replica)
-                await self._ask(self.nodes[leader], admin.TRANSFER, transfer, Done)
+                transfer = Transfer(gid, self._group_uuid(gid, seen), replica)
+                await self._call(self.nodes[leader], admin.TRANSFER, transfer, Done)
             case Wait() | Complete() | Refuse():
                 pass
 
-    async def _bootstrap_group(self, gid: int, node: str, seen: Seen) -> None:
+    async def _bootstrap_group(self, gid: int, node: str, seen: Statuses) -> None:
         status = seen[node]
         assert status is not None, "the bootstrap node must have responded"
         create = CreateGroup(gid, status.boot)
-        await self._ask(self.nodes[node], admin.CREATE_GROUP, create, GroupCreated)
+        await self._call(self.nodes[node], admin.CREATE_GROUP, create, GroupCreated)
 
-    async def _change(
+    async def _change_members(
         self,
         gid: int,
         leader: str,
         nodes: Sequence[str],
         remove: Sequence[int],
-        seen: Seen,
+        seen: Statuses,
         *,
         learners: bool = False,
     ) -> None:
         """Start a membership change and create an empty replica for each ID the leader assigns."""
-        uuid = self._uuid(gid, seen)
+        uuid = self._group_uuid(gid, seen)
         known = [(node, status) for node in nodes if (status := seen[node]) is not None]
         add = tuple((node, status.peer) for node, status in known)
         change = ChangeMembers(gid, uuid, add, tuple(remove), int(learners))
-        added = await self._ask(self.nodes[leader], admin.CHANGE_MEMBERS, change, MembersChanging)
+        added = await self._call(self.nodes[leader], admin.CHANGE_MEMBERS, change, MembersChanging)
         creations = [
-            self._ask(
+            self._call(
                 self.nodes[node],
                 admin.CREATE_REPLICA,
                 CreateReplica(gid, uuid, replica, status.boot),
@@ -338,20 +340,20 @@ class Operator:
                     raise outcome
                 log.info("failed to create a replica of group %d: %s", gid, outcome)
 
-    def _uuid(self, gid: int, seen: Seen) -> bytes:
+    def _group_uuid(self, gid: int, seen: Statuses) -> bytes:
         found = leader_of(gid, seen)
         assert found is not None, "the step must come from a leader's status"
         return found[1].uuid
 
-    async def _ask(
+    async def _call(
         self,
         to: str,
         method: str,
-        question: tuple[object, ...],
+        request: tuple[object, ...],
         answer: type[Answer],
         timeout: float = STEP_SECONDS,
     ) -> Answer:
-        return await answer_of(self._transport, to, method, answer, question, seconds=timeout)
+        return await call_node(self._transport, to, method, answer, request, seconds=timeout)
 
 
 def _describe_step(step: AnyStep) -> str:
@@ -368,11 +370,6 @@ def _describe_step(step: AnyStep) -> str:
             return f"group {gid}: removing learner {numbers}"
         case _:
             return str(step)
-
-
-def complete(specs: Iterable[GroupSpec], seen: Seen) -> bool:
-    """Return whether every group has all its voters."""
-    return all(isinstance(next_step(spec, seen), Complete) for spec in specs)
 
 
 def is_mismatch(error: RpcError) -> bool:

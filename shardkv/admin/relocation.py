@@ -31,26 +31,26 @@ from shardkv.admin.operator import (
 from shardkv.admin.replica_moves import (
     MemberChange,
     Refuse,
+    describe_change,
+    describe_transfer,
     fragile_groups,
     groups_of,
     groups_on,
+    next_health_wait,
     next_step,
     next_transfer,
-    next_wait,
-    outline,
-    outline_transfer,
     title,
 )
 from shardkv.errors import Unavailable, Unfinished
-from shardkv.protocol.admin import ReplicaStatus, Seen, leader_of
+from shardkv.protocol.admin import ReplicaStatus, Statuses, leader_of
 
-Say = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 
 REPORTED_SECONDS: Final = 5.0
 """How long leaders may take to report their membership to the controller."""
 REPLICATION_FACTOR_SECONDS: Final = 2.0
 """The minimum time that the controller gets to record a replication factor."""
-LOOK_SECONDS: Final = 5.0
+GROUP_WAIT_SECONDS: Final = 5.0
 """How long to keep polling for a group that no node has reported."""
 
 
@@ -73,7 +73,7 @@ class Relocation:
         recorded: Mapping[int, Sequence[str]],
         *,
         deadline: float,
-        progress: Say,
+        progress: ProgressCallback,
         factors: ReplicationFactors = ReplicationFactors(),  # noqa: B008  (a value)
         directory: Directory = Directory(),  # noqa: B008  (a value)
     ) -> None:
@@ -86,24 +86,24 @@ class Relocation:
         self._directory = directory
 
     @classmethod
-    async def prepared(
+    async def create(
         cls,
         client: ControllerClient,
         transport: Transport,
         *,
-        reaching: float,
+        timeout: float,
         deadline: float,
-        progress: Say,
+        progress: ProgressCallback,
     ) -> "Relocation":
         """Create a `Relocation` for all currently registered nodes.
 
         Args:
-            reaching: The timeout for the controller's response, in seconds.
+            timeout: The timeout for the controller's response, in seconds.
 
         Raises:
             shardctrler.errors.Unavailable: The controller did not respond.
         """
-        directory = (await client.newest(timeout=reaching)).directory
+        directory = (await client.newest(timeout=timeout)).directory
         places = {str(node): found.client for node, found in directory.nodes.items()}
         operator = Operator(transport, places)
         recorded = {CONTROLLER: ()} | {
@@ -121,7 +121,9 @@ class Relocation:
             directory=directory,
         )
 
-    async def replacements(self, old: str, new: str, gid: int | None = None) -> list[MemberChange]:
+    async def plan_replacement(
+        self, old: str, new: str, gid: int | None = None
+    ) -> list[MemberChange]:
         """Return the changes that move all replicas of `old`, or that of group `gid`, to `new`.
 
         There is one change per group that has a replica on `old`, with the controller first. If
@@ -134,14 +136,14 @@ class Relocation:
         """
         self._check_known(old, new)
         gids = set(self._recorded)
-        seen = await self._look_at({gid} & gids if gid is not None else gids)
+        seen = await self._observe_groups({gid} & gids if gid is not None else gids)
         held = [on for on in groups_on(old, seen) if gid in (None, on)]
         changes = [MemberChange(on, (new,), (old,)) for on in held]
         if old != new:
             return changes
         return [change for change in changes if not isinstance(next_step(change, seen), Complete)]
 
-    async def vacated(self, node: str) -> None:
+    async def mark_vacated(self, node: str) -> None:
         """Record that a node was fully replaced, so that it is not refilled before it is stopped.
 
         A node that is down stays active, so rebalancing gives it replicas again if it returns.
@@ -153,13 +155,13 @@ class Relocation:
             )
             await record_vacated(self._client, node, timeout=left)
 
-    async def carry_out(self, changes: Sequence[MemberChange]) -> None:
+    async def apply_changes(self, changes: Sequence[MemberChange]) -> None:
         """Apply the changes in order, after validating all of them against the current state.
 
         Raises:
             UnknownNode, MembersRefused, Unavailable: A change failed. Earlier changes stay applied.
         """
-        await self.outline(changes)
+        await self.describe_changes(changes)
         avoid = out_of_service(self._directory)
         for change in changes:
             if not change.arriving:
@@ -202,25 +204,25 @@ class Relocation:
         )
         self._progress(f"{title(gid)}: the replication factor is now {self._factors.of(gid)}")
 
-    async def transfer(self, gid: int, node: str) -> None:
+    async def transfer_leadership(self, gid: int, node: str) -> None:
         """Transfer the leadership of a group to a node.
 
         Raises:
             UnknownNode, MembersRefused: The request is invalid.
             Unavailable: The deadline passed.
         """
-        await self.outline_leader_transfer(gid, node)
+        await self.describe_transfer(gid, node)
         await self._operator.run_plan(
             lambda seen: next_transfer(gid, node, seen),
             deadline=self._deadline,
             progress=self._progress,
         )
 
-    async def outline_leader_transfer(self, gid: int, node: str) -> list[str]:
-        """Describe what `transfer` would do, without changing anything.
+    async def describe_transfer(self, gid: int, node: str) -> list[str]:
+        """Describe what `transfer_leadership` would do, without changing anything.
 
         Raises:
-            UnknownNode, MembersRefused: `transfer` would raise this error.
+            UnknownNode, MembersRefused: `transfer_leadership` would raise this error.
         """
         self._check_known(node)
         seen = await self._operator.observe()
@@ -230,13 +232,13 @@ class Relocation:
             raise MembersRefused(step.reason)
         if not isinstance(step, Complete):
             check_targets(self._directory, [node])
-        return outline_transfer(gid, node, seen)
+        return describe_transfer(gid, node, seen)
 
-    async def outline(self, changes: Sequence[MemberChange]) -> list[str]:
-        """Describe what `carry_out` would do, without changing anything.
+    async def describe_changes(self, changes: Sequence[MemberChange]) -> list[str]:
+        """Describe what `apply_changes` would do, without changing anything.
 
         Raises:
-            UnknownNode, MembersRefused: `carry_out` would raise this error.
+            UnknownNode, MembersRefused: `apply_changes` would raise this error.
         """
         for change in changes:
             self._check_known(*change.arriving, *change.departing)
@@ -248,9 +250,9 @@ class Relocation:
                 raise ChangeAborted(step.reason) if step.busy else MembersRefused(step.reason)
             if not isinstance(step, Complete):
                 check_targets(self._directory, change.arriving)
-        return [line for change in changes for line in outline(change, seen)]
+        return [line for change in changes for line in describe_change(change, seen)]
 
-    async def whole(self) -> tuple[int, ...]:
+    async def wait_until_healthy(self) -> tuple[int, ...]:
         """Wait until every node responds and all voters of every group are running and caught up.
 
         Returns:
@@ -267,9 +269,9 @@ class Relocation:
                 self._progress(last := line)
 
         while True:
-            until = min(self._deadline, clock() + LOOK_SECONDS)
+            until = min(self._deadline, clock() + GROUP_WAIT_SECONDS)
             try:
-                await self._operator.run_plan(next_wait, deadline=until, progress=progress)
+                await self._operator.run_plan(next_health_wait, deadline=until, progress=progress)
             except Unfinished:
                 if until == self._deadline:
                     raise
@@ -285,7 +287,7 @@ class Relocation:
             return  # The caller also waits for the controller.
         self._operator = self._operator.with_nodes({str(n): at.client for n, at in nodes.items()})
 
-    async def forgotten(self, node: str) -> bool:
+    async def forget_node(self, node: str) -> bool:
         """Unregister a permanently lost node, and return whether it was registered.
 
         Raises:
@@ -338,12 +340,12 @@ class Relocation:
                 )
         return True
 
-    async def _look_at(self, gids: Collection[int]) -> Seen:
+    async def _observe_groups(self, gids: Collection[int]) -> Statuses:
         """Return an observation in which some node reports on each of these groups.
 
         This keeps a slow node from being mistaken for one that holds no replicas.
         """
-        until = min(self._deadline, asyncio.get_running_loop().time() + LOOK_SECONDS)
+        until = min(self._deadline, asyncio.get_running_loop().time() + GROUP_WAIT_SECONDS)
         while True:
             seen = await self._operator.observe()
             unseen = sorted(set(gids) - set(groups_of(seen)))
@@ -356,7 +358,7 @@ class Relocation:
                 )
             await asyncio.sleep(PAUSE_SECONDS)
 
-    def _check_group(self, gid: int, seen: Seen) -> None:
+    def _check_group(self, gid: int, seen: Statuses) -> None:
         if gid not in self._recorded and gid not in groups_of(seen):
             raise MembersRefused(f"group {gid} does not exist")
 

@@ -23,8 +23,8 @@ from raft.core.membership import VOTERS_MAX
 from shardctrler.types import CONTROLLER
 from shardkv.admin.bootstrap import Complete, RemoveLearners, Wait, too_few_voters_warning
 from shardkv.limits import COPIES
-from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus, Seen, leader_of
-from shardkv.util.text import named
+from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus, Statuses, leader_of
+from shardkv.util.text import with_verb
 
 LAG_ENTRIES_MAX: Final = 1_000
 """The number of committed entries that a replica may lack and still count as caught up.
@@ -86,7 +86,7 @@ class Refuse(NamedTuple):
 ReplicaMoveStep: TypeAlias = BeginChange | MoveLeader | RemoveLearners | Wait | Complete | Refuse
 
 
-def next_step(change: MemberChange, seen: Seen, avoid: Collection[str] = ()) -> ReplicaMoveStep:
+def next_step(change: MemberChange, seen: Statuses, avoid: Collection[str] = ()) -> ReplicaMoveStep:
     """Return the next step for one change.
 
     Args:
@@ -96,18 +96,18 @@ def next_step(change: MemberChange, seen: Seen, avoid: Collection[str] = ()) -> 
     """
     found = leader_of(change.gid, seen)
     if found is None:
-        return _without_leader(change.gid, seen)
+        return _leaderless_step(change.gid, seen)
     leader, group = found
     if group.outgoing:
         return Wait(f"group {change.gid} is changing its voters")
     if group.membership_at > group.commit:
         return Wait(f"group {change.gid} is committing a membership change")
     if group.promote or group.leaving:
-        return _under_way(change, leader, group, seen)
-    refusal = _impossible(change, group, seen)
+        return _in_flight_step(change, leader, group, seen)
+    refusal = _refusal_for(change, group, seen)
     if refusal is not None:
         return refusal
-    missing, leaving = _missing(change, group, seen), _leaving(change, group, seen)
+    missing, leaving = _nodes_to_add(change, group, seen), _voters_to_remove(change, group, seen)
     idle = [m.replica for m in group.learners if m.node in (*change.arriving, *change.departing)]
     if idle:  # These learners will never be promoted. Remove them; arriving nodes are added again.
         return RemoveLearners(change.gid, leader, tuple(idle))
@@ -119,22 +119,22 @@ def next_step(change: MemberChange, seen: Seen, avoid: Collection[str] = ()) -> 
         successor = _successor(preferred, group, seen) or _successor(staying, group, seen)
         if successor is not None:
             return MoveLeader(change.gid, leader, successor.node, successor.replica)
-    if former := [node for node in missing if _holds_former(node, group, seen)]:
+    if former := [node for node in missing if _has_superseded_replica(node, group, seen)]:
         return Refuse(
             f"{former[0]} holds a stopped replica of a superseded group {change.gid}; run "
             f"`shardkv ctl retire {change.gid} {former[0]} --cluster ID` to delete the replica "
             "and its data"
         )
-    if waits := [reason for node in missing if (reason := _not_ready(node, group, seen))]:
+    if waits := [reason for node in missing if (reason := _unready_reason(node, group, seen))]:
         return Wait("; ".join(waits))
     return BeginChange(change.gid, leader, missing, tuple(member.replica for member in leaving))
 
 
-def next_transfer(gid: int, node: str, seen: Seen) -> ReplicaMoveStep:
+def next_transfer(gid: int, node: str, seen: Statuses) -> ReplicaMoveStep:
     """Return the next step toward making `node` the group's leader."""
     found = leader_of(gid, seen)
     if found is None:
-        return _without_leader(gid, seen)
+        return _leaderless_step(gid, seen)
     leader, group = found
     if leader == node:
         return Complete()
@@ -150,7 +150,7 @@ def next_transfer(gid: int, node: str, seen: Seen) -> ReplicaMoveStep:
     return MoveLeader(gid, leader, node, target.replica)
 
 
-def outline_transfer(gid: int, node: str, seen: Seen) -> list[str]:
+def describe_transfer(gid: int, node: str, seen: Statuses) -> list[str]:
     """Describe the steps of a leadership transfer for `--dry-run`."""
     match next_transfer(gid, node, seen):
         case MoveLeader(_, leader, to, _):
@@ -162,14 +162,14 @@ def outline_transfer(gid: int, node: str, seen: Seen) -> list[str]:
             return [f"{title(gid)}: nothing to do"]
 
 
-def next_wait(seen: Seen) -> ReplicaMoveStep:
+def next_health_wait(seen: Statuses) -> ReplicaMoveStep:
     """Return what keeps the cluster from being fully healthy, or `Complete` if nothing does.
 
     After `Complete`, any single node may be stopped.
     """
     silent = [node for node, status in seen.items() if status is None or status.state != "running"]
     if silent:
-        return Wait(named(silent, "is not responding", "are not responding"))
+        return Wait(with_verb(silent, "is not responding", "are not responding"))
     for gid in groups_of(seen):
         found = leader_of(gid, seen)
         if found is None:
@@ -178,21 +178,21 @@ def next_wait(seen: Seen) -> ReplicaMoveStep:
         if group.outgoing or group.promote or group.leaving:
             return Wait(f"group {gid} is changing its membership")
         for member in group.voters:
-            held = _held(member.node, gid, seen)
+            held = _replica_on(member.node, gid, seen)
             if held is None or not _is_intact(member, group, seen):
                 return Wait(f"the replica of group {gid} on {member.node} is not running")
             if held.applied + LAG_ENTRIES_MAX < group.commit:
-                return Wait(_progress(member, group, seen))
+                return Wait(_describe_catch_up(member, group, seen))
     return Complete()
 
 
-def fragile_groups(seen: Seen) -> tuple[int, ...]:
+def fragile_groups(seen: Statuses) -> tuple[int, ...]:
     """Return the groups with one or two voters, which lose their quorum when one node is down."""
     led = ((gid, leader_of(gid, seen)) for gid in groups_of(seen))
     return tuple(gid for gid, found in led if found is not None and len(found[1].voters) < COPIES)
 
 
-def groups_on(node: str, seen: Seen) -> tuple[int, ...]:
+def groups_on(node: str, seen: Statuses) -> tuple[int, ...]:
     """Return the groups that have a voter or learner on a node, with the controller first.
 
     Membership comes from each group's leader or, if there is none, from any replica that responded.
@@ -206,20 +206,10 @@ def groups_on(node: str, seen: Seen) -> tuple[int, ...]:
     return tuple(found)
 
 
-def groups_of(seen: Seen) -> tuple[int, ...]:
+def groups_of(seen: Statuses) -> tuple[int, ...]:
     """Return the sorted IDs of the groups on the responding nodes, ignoring superseded replicas."""
     replicas = [r for status in seen.values() if status is not None for r in status.replicas]
     return tuple(sorted({replica.gid for replica in replicas if not replica.superseded}))
-
-
-def check_quorum_risk(voters: Sequence[MemberStatus], group: ReplicaStatus, seen: Seen) -> str:
-    """Return why these voters would not form a live quorum, or "" if they would.
-
-    Args:
-        voters: The voters that remain.
-        group: The status of the leader's replica.
-    """
-    return quorum_risk(len(voters), sum(_is_intact(member, group, seen) for member in voters))
 
 
 def quorum_risk(voters: int, alive: int) -> str:
@@ -238,14 +228,14 @@ def title(gid: int) -> str:
     return "the controller (group 0)" if gid == CONTROLLER else f"group {gid}"
 
 
-def _without_leader(gid: int, seen: Seen) -> ReplicaMoveStep:
+def _leaderless_step(gid: int, seen: Statuses) -> ReplicaMoveStep:
     if gid in groups_of(seen) or None in seen.values():
         return Wait(f"group {gid} has no leader")
     return Refuse(f"group {gid} does not exist")
 
 
-def _under_way(
-    change: MemberChange, leader: str, group: ReplicaStatus, seen: Seen
+def _in_flight_step(
+    change: MemberChange, leader: str, group: ReplicaStatus, seen: Statuses
 ) -> ReplicaMoveStep:
     """Return the next step while a membership change is waiting for its learners.
 
@@ -278,18 +268,18 @@ def _under_way(
         # Never create these replicas again: before losing its data, one may have acknowledged
         # entries.
         return RemoveLearners(change.gid, leader, orphans)
-    return Wait("; ".join(_progress(member, group, seen) for member in filling))
+    return Wait("; ".join(_describe_catch_up(member, group, seen) for member in filling))
 
 
-def _impossible(change: MemberChange, group: ReplicaStatus, seen: Seen) -> Refuse | None:
+def _refusal_for(change: MemberChange, group: ReplicaStatus, seen: Statuses) -> Refuse | None:
     """Return why the change must not start, or None if it may."""
     voters = {member.node for member in group.voters}
     there = voters | {member.node for member in group.learners}
     for node in (*change.arriving, *change.departing):
         if node not in seen and node not in there:
             return Refuse(f"unknown node {node}")
-    missing = _missing(change, group, seen)
-    leaving = {member.node for member in _leaving(change, group, seen)}
+    missing = _nodes_to_add(change, group, seen)
+    leaving = {member.node for member in _voters_to_remove(change, group, seen)}
     if change.arriving and not missing and leaving:
         names = ", ".join(change.arriving)
         return Refuse(
@@ -323,7 +313,7 @@ def _impossible(change: MemberChange, group: ReplicaStatus, seen: Seen) -> Refus
     return None
 
 
-def _missing(change: MemberChange, group: ReplicaStatus, seen: Seen) -> tuple[str, ...]:
+def _nodes_to_add(change: MemberChange, group: ReplicaStatus, seen: Statuses) -> tuple[str, ...]:
     """Return the arriving nodes that have no voter or have lost its data."""
     voters = {member.node: member for member in group.voters}
     return tuple(
@@ -334,7 +324,9 @@ def _missing(change: MemberChange, group: ReplicaStatus, seen: Seen) -> tuple[st
     )
 
 
-def _leaving(change: MemberChange, group: ReplicaStatus, seen: Seen) -> tuple[MemberStatus, ...]:
+def _voters_to_remove(
+    change: MemberChange, group: ReplicaStatus, seen: Statuses
+) -> tuple[MemberStatus, ...]:
     """Return the voters to remove. A node that is also arriving counts only if it lost its data."""
     return tuple(
         member
@@ -344,9 +336,9 @@ def _leaving(change: MemberChange, group: ReplicaStatus, seen: Seen) -> tuple[Me
     )
 
 
-def _is_intact(member: MemberStatus, group: ReplicaStatus, seen: Seen) -> bool:
+def _is_intact(member: MemberStatus, group: ReplicaStatus, seen: Statuses) -> bool:
     """Return whether a member's replica is running and still has everything it acknowledged."""
-    replica = _held(member.node, group.gid, seen)
+    replica = _replica_on(member.node, group.gid, seen)
     return (
         replica is not None
         and (replica.replica, replica.uuid) == (member.replica, group.uuid)
@@ -355,26 +347,26 @@ def _is_intact(member: MemberStatus, group: ReplicaStatus, seen: Seen) -> bool:
     )
 
 
-def _replicas(gid: int, seen: Seen) -> list[ReplicaStatus]:
+def _replicas(gid: int, seen: Statuses) -> list[ReplicaStatus]:
     found = (status.replica(gid) for status in seen.values() if status is not None)
     return [replica for replica in found if replica is not None]
 
 
-def _held(node: str, gid: int, seen: Seen) -> ReplicaStatus | None:
+def _replica_on(node: str, gid: int, seen: Statuses) -> ReplicaStatus | None:
     status = seen.get(node)
     return None if status is None else status.replica(gid)
 
 
-def _is_orphan(member: MemberStatus, group: ReplicaStatus, seen: Seen) -> bool:
+def _is_orphan(member: MemberStatus, group: ReplicaStatus, seen: Statuses) -> bool:
     """Return whether a member's node responds but never created the replica or has lost it."""
     if seen.get(member.node) is None:
         return False
-    held = _held(member.node, group.gid, seen)
+    held = _replica_on(member.node, group.gid, seen)
     return held is None or (held.replica, held.uuid) != (member.replica, group.uuid)
 
 
-def _progress(member: MemberStatus, group: ReplicaStatus, seen: Seen) -> str:
-    held = _held(member.node, group.gid, seen)
+def _describe_catch_up(member: MemberStatus, group: ReplicaStatus, seen: Statuses) -> str:
+    held = _replica_on(member.node, group.gid, seen)
     if held is None:
         return f"{member.node} is not responding and has not caught up in group {group.gid}"
     if held.stopped:
@@ -385,7 +377,7 @@ def _progress(member: MemberStatus, group: ReplicaStatus, seen: Seen) -> str:
     )
 
 
-def _not_ready(node: str, group: ReplicaStatus, seen: Seen) -> str:
+def _unready_reason(node: str, group: ReplicaStatus, seen: Statuses) -> str:
     """Return why a node cannot accept a replica now, or "" if it can."""
     status: NodeStatus | None = seen.get(node)
     if status is None or status.state != "running":
@@ -395,19 +387,19 @@ def _not_ready(node: str, group: ReplicaStatus, seen: Seen) -> str:
     return ""
 
 
-def _holds_former(node: str, group: ReplicaStatus, seen: Seen) -> bool:
-    held = _held(node, group.gid, seen)
+def _has_superseded_replica(node: str, group: ReplicaStatus, seen: Statuses) -> bool:
+    held = _replica_on(node, group.gid, seen)
     return held is not None and held.superseded
 
 
 def _successor(
-    staying: Sequence[MemberStatus], group: ReplicaStatus, seen: Seen
+    staying: Sequence[MemberStatus], group: ReplicaStatus, seen: Statuses
 ) -> MemberStatus | None:
     """Return the live remaining voter with the highest applied index, breaking ties by name."""
     best: tuple[int, MemberStatus] | None = None
     for member in sorted(staying, key=lambda member: member.node):
         if _is_intact(member, group, seen):
-            held = _held(member.node, group.gid, seen)
+            held = _replica_on(member.node, group.gid, seen)
             assert held is not None, "a live member must have a replica"
             if best is None or held.applied > best[0]:
                 best = (held.applied, member)
@@ -421,7 +413,7 @@ def _named(members: Sequence[MemberStatus]) -> str:
 # Previews for `--dry-run`
 
 
-def outline(change: MemberChange, seen: Seen) -> list[str]:
+def describe_change(change: MemberChange, seen: Statuses) -> list[str]:
     """Describe the steps of a change for `--dry-run`, assuming that each succeeds."""
     found = leader_of(change.gid, seen)
     step = next_step(change, seen)
@@ -442,13 +434,13 @@ def outline(change: MemberChange, seen: Seen) -> list[str]:
         case MoveLeader(_, leader, to, _):
             assert found is not None, "a leadership transfer requires a leader"
             lines = [f"{name}: transfer leadership from {leader} to {to}"]
-            return [*lines, *_outline(change, found[1], name)]
+            return [*lines, *_describe_change_steps(change, found[1], name)]
         case BeginChange():
             assert found is not None, "a membership change requires a leader"
-            return _outline(change, found[1], name)
+            return _describe_change_steps(change, found[1], name)
 
 
-def _outline(change: MemberChange, group: ReplicaStatus, name: str) -> list[str]:
+def _describe_change_steps(change: MemberChange, group: ReplicaStatus, name: str) -> list[str]:
     voters = {member.node for member in group.voters}
     renewed = sorted(set(change.arriving) & set(change.departing))
     missing = [node for node in change.arriving if node not in voters or node in renewed]

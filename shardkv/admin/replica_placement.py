@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 Place: TypeAlias = tuple[str, ...]
 """A node's failure domains from widest to narrowest, or () if unknown."""
 DEPTH_MAX: Final = 8
-_PAIRS: Final = 64
+_LEVEL_WEIGHT_RATIO: Final = 64
 """The weight ratio between adjacent levels of the hierarchy.
 
 It exceeds the number of pairs in any group, so one more pair that shares a region outweighs any
@@ -23,7 +23,7 @@ number of additional pairs that share a zone.
 """
 
 
-def place(location: str, machine: str) -> Place:
+def place_of(location: str, machine: str) -> Place:
     """Return the place of a node.
 
     Args:
@@ -42,7 +42,8 @@ def common_depth(one: Place, other: Place) -> int:
 
 
 _WEIGHTS: Final = tuple(
-    sum(_PAIRS ** (DEPTH_MAX - 1 - at) for at in range(depth)) for depth in range(DEPTH_MAX + 1)
+    sum(_LEVEL_WEIGHT_RATIO ** (DEPTH_MAX - 1 - at) for at in range(depth))
+    for depth in range(DEPTH_MAX + 1)
 )
 """The weight of a pair of replicas, indexed by their common depth."""
 
@@ -89,10 +90,10 @@ def pick_spread_nodes(
     """
     chosen: list[str] = []
     left, there = dict(nodes), list(beside)
-    crowds = Counter(within for place in nodes.values() for within in _around(place))
+    crowds = Counter(within for place in nodes.values() for within in _enclosing_domains(place))
 
     def lonely(place: Place) -> list[int]:
-        return [-crowds[within] for within in _around(place)]
+        return [-crowds[within] for within in _enclosing_domains(place)]
 
     while left and len(chosen) < count:
         best = min(
@@ -103,6 +104,6 @@ def pick_spread_nodes(
     return tuple(chosen)
 
 
-def _around(place: Place) -> list[Place]:
+def _enclosing_domains(place: Place) -> list[Place]:
     """Return the failure domains that contain a place: its region, its zone, and so on."""
     return [place[: depth + 1] for depth in range(len(place))]

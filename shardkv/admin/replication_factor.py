@@ -29,8 +29,8 @@ from shardkv.admin.cordons import out_of_service
 from shardkv.admin.operator import Operator
 from shardkv.admin.replica_moves import MemberChange
 from shardkv.limits import COPIES
-from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen, leader_of
-from shardkv.util.text import named
+from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Statuses, leader_of
+from shardkv.util.text import with_verb
 
 
 def desired_replication(directory: Directory) -> ReplicationFactors:
@@ -39,8 +39,8 @@ def desired_replication(directory: Directory) -> ReplicationFactors:
     The default does not apply to a single-node cluster, which is assumed to be intentional.
     """
     said = replication_factors_in(directory)
-    is_unset = not said.every and auto_grow_enabled(directory) and len(directory.nodes) > 1
-    return said._replace(every=COPIES) if is_unset else said
+    is_unset = not said.default and auto_grow_enabled(directory) and len(directory.nodes) > 1
+    return said._replace(default=COPIES) if is_unset else said
 
 
 def under_replication_warnings(
@@ -90,7 +90,7 @@ def spare_node_advice(view: View | None, statuses: Sequence[NodeStatus]) -> str:
     taken = [gid for gid in view.directory.groups if not is_metadata_record(gid)]
     example = f"{max(taken, default=0) + 1}={','.join(nodes)}"
     return (
-        f"{named(idle, 'has', 'have')} no replicas and will replace a node that fails; "
+        f"{with_verb(idle, 'has', 'have')} no replicas and will replace a node that fails; "
         f"to assign shards now, run `shardkv ctl join {example}`"
     )
 
@@ -131,7 +131,7 @@ async def record_initial_replication(
         shardctrler.errors.ShardCtrlerError: The controller is unavailable or rejected the request.
     """
     view = await client.newest(timeout=timeout)
-    if replication_factors_in(view.directory).every:
+    if replication_factors_in(view.directory).default:
         return True
     nodes = {str(node): found.client for node, found in view.directory.nodes.items()}
     seen = await operator.with_nodes(nodes).observe()
@@ -140,15 +140,17 @@ async def record_initial_replication(
         return False
     initial = initial_replication(copies, requested, initial_nodes)
     await client.set_replication_factor(
-        lambda said: (
-            said if said.every else ReplicationFactors(requested, {**initial.own, **said.own})
+        lambda old: (
+            old
+            if old.default
+            else ReplicationFactors(requested, {**initial.overrides, **old.overrides})
         ),
         timeout=timeout,
     )
     return True
 
 
-def voter_counts(gids: Iterable[int], seen: Seen) -> dict[int, int] | None:
+def voter_counts(gids: Iterable[int], seen: Statuses) -> dict[int, int] | None:
     """Return each group's voter count, or None if a group is leaderless or changing membership."""
     copies = {}
     for gid in gids:
@@ -179,12 +181,13 @@ def factors_after_change(gid: int, copies: int, factors: ReplicationFactors) -> 
     A per-group override is raised to the new replica count, and is dropped once that count reaches
     the cluster-wide factor.
     """
-    if not 0 < factors.own.get(gid, 0) < copies:
+    if not 0 < factors.overrides.get(gid, 0) < copies:
         return factors
-    if copies < factors.every:
+    if copies < factors.default:
         return _with_factor(factors, gid, copies)
-    return factors._replace(own={of: count for of, count in factors.own.items() if of != gid})
+    others = {of: count for of, count in factors.overrides.items() if of != gid}
+    return factors._replace(overrides=others)
 
 
 def _with_factor(factors: ReplicationFactors, gid: int, copies: int) -> ReplicationFactors:
-    return factors._replace(own={**factors.own, gid: copies})
+    return factors._replace(overrides={**factors.overrides, gid: copies})

@@ -14,9 +14,9 @@ from typing import NamedTuple
 from shardctrler.replication_factor import replication_factors_in
 from shardctrler.types import RETIRED, Directory
 from shardkv.admin.bootstrap import Complete, Wait
-from shardkv.admin.replica_moves import Refuse, groups_of, groups_on, next_wait, title
+from shardkv.admin.replica_moves import Refuse, groups_of, groups_on, next_health_wait, title
 from shardkv.limits import COPIES
-from shardkv.protocol.admin import Seen, leader_of
+from shardkv.protocol.admin import Statuses, leader_of
 
 
 class StatefulSet(NamedTuple):
@@ -30,7 +30,7 @@ class StatefulSet(NamedTuple):
         found = re.fullmatch(rf"{re.escape(self.name)}-(0|[1-9][0-9]*)", node)
         return None if found is None else int(found[1])
 
-    def removed(self, nodes: Iterable[str]) -> list[str]:
+    def removed_nodes(self, nodes: Iterable[str]) -> list[str]:
         """Return the nodes that have no pod after the rollout, in ordinal order."""
         ordinals = {self.ordinal(node) or 0 for node in nodes}
         return [f"{self.name}-{at}" for at in sorted(ordinals) if at >= self.pods]
@@ -39,7 +39,7 @@ class StatefulSet(NamedTuple):
 class Observation(NamedTuple):
     """The result of querying all nodes once."""
 
-    seen: Seen
+    seen: Statuses
     """The status of each node that responded, is registered, or is a member of a group."""
     directory: Directory | None
     """The controller's newest directory that any node has; None if no node has one."""
@@ -49,8 +49,8 @@ class Observation(NamedTuple):
 
 def check_removal(target: StatefulSet, found: Observation) -> Refuse | None:
     """Reject a rollout that would leave a replica or a hinted write without a pod."""
-    removed = target.removed(found.seen)
-    held = {node: what for node in removed if (what := _held_by(node, found))}
+    removed = target.removed_nodes(found.seen)
+    held = {node: what for node in removed if (what := _describe_held_data(node, found))}
     if not held:
         return None
     needed = (target.ordinal(list(held)[-1]) or 0) + 1
@@ -62,7 +62,7 @@ def check_removal(target: StatefulSet, found: Observation) -> Refuse | None:
     )
 
 
-def _held_by(node: str, found: Observation) -> str:
+def _describe_held_data(node: str, found: Observation) -> str:
     gids = set(groups_on(node, found.seen))
     if found.directory is not None:
         # A leader knows its members best. The directory also covers groups that are entirely down.
@@ -79,7 +79,7 @@ def _held_by(node: str, found: Observation) -> str:
     return " and ".join(held)
 
 
-def started_first(target: StatefulSet, seen: Seen) -> list[str]:
+def nodes_started_first(target: StatefulSet, seen: Statuses) -> list[str]:
     """Return the known nodes that are down and that the rollout starts before it stops any pod."""
     ordinals = {node: at for node in seen if (at := target.ordinal(node)) is not None}
     kept = {node: at for node, at in ordinals.items() if at < target.pods}
@@ -89,19 +89,19 @@ def started_first(target: StatefulSet, seen: Seen) -> list[str]:
 
 def check_health(target: StatefulSet, found: Observation) -> Wait | Complete:
     """Report what must recover before the rolling update may begin."""
-    pending = started_first(target, found.seen)
+    pending = nodes_started_first(target, found.seen)
     exempt = {gid for node in pending for gid in groups_on(node, found.seen)}
-    ignored = {*pending, *target.removed(found.seen)}
+    ignored = {*pending, *target.removed_nodes(found.seen)}
     rest = {
         node: status
         and status._replace(replicas=tuple(r for r in status.replicas if r.gid not in exempt))
         for node, status in found.seen.items()
         if node not in ignored
     }
-    step = next_wait(rest)
+    step = next_health_wait(rest)
     if isinstance(step, Wait):
         return step
-    if found.directory is not None and not replication_factors_in(found.directory).every:
+    if found.directory is not None and not replication_factors_in(found.directory).default:
         # The replication factor is recorded as the last step of a bootstrap or a restore.
         for gid in groups_of(rest):
             leader = leader_of(gid, rest)

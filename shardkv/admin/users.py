@@ -47,9 +47,9 @@ from shardkv.access.table import (
     encode_table,
 )
 from shardkv.access.tokens import Credential
-from shardkv.datadir.access_file import users_of
+from shardkv.datadir.access_file import decode_users
 from shardkv.datadir.node_secret import FILE as SECRET_FILE
-from shardkv.diagnosis.survey import ask_all
+from shardkv.diagnosis.survey import call_all
 from shardkv.errors import InvalidArgument, Unavailable, Unfinished
 from shardkv.protocol import access
 from shardkv.protocol.access import AccessStatus, ConnectedClients, TokenUsage
@@ -57,26 +57,26 @@ from shardkv.util.text import quoted
 
 NODES_SECONDS: Final = 5.0
 """How long a change waits for all nodes to respond beforehand, and to receive it afterward."""
-LOOK_SECONDS: Final = 0.05
-RACES_MAX: Final = 100
+POLL_SECONDS: Final = 0.05
+CAS_ATTEMPTS_MAX: Final = 100
 CLOCK_SKEW_SECONDS: Final = 300
 """A token that expires this soon is not relied on: the nodes' clocks may be ahead of ours."""
 
-Edit: TypeAlias = Callable[[UserTable], UserTable]
+TableEdit: TypeAlias = Callable[[UserTable], UserTable]
 """A table edit. It may be called more than once, and raises `InvalidArgument` if not applicable."""
 
 
 class UserPermissions(NamedTuple):
     """A user's permissions. The prefix `ALL` matches every key."""
 
-    operates: bool = False
+    is_operator: bool = False
     reads: tuple[bytes, ...] = ()
     writes: tuple[bytes, ...] = ()
-    backs_up: bool = False
+    can_back_up: bool = False
 
 
 NO_PERMISSIONS: Final = UserPermissions()
-ALL_PERMISSIONS: Final = UserPermissions(operates=True)
+ALL_PERMISSIONS: Final = UserPermissions(is_operator=True)
 ALL_KEYS: Final = UserPermissions(writes=(ALL,))
 
 
@@ -121,7 +121,10 @@ def with_permissions(table: UserTable, name: str, permissions: UserPermissions) 
     user = require_user(table, name)
     return table.with_user(
         user._replace(
-            operates=permissions.operates, reads=reads, writes=writes, backs_up=permissions.backs_up
+            is_operator=permissions.is_operator,
+            reads=reads,
+            writes=writes,
+            can_back_up=permissions.can_back_up,
         )
     )
 
@@ -143,7 +146,7 @@ def with_token(table: UserTable, token: Credential, expires: int = 0) -> UserTab
         expires: The token's expiry time in seconds since the epoch, or 0 for never.
     """
     user = require_user(table, token.name)
-    new = _stored(SecretKind.TOKEN, token)._replace(expires=expires)
+    new = _stored_secret(SecretKind.TOKEN, token)._replace(expires=expires)
     return _with_secrets(table, user, (*user.secrets, new))
 
 
@@ -189,7 +192,7 @@ def with_password(table: UserTable, name: str, password: str | None) -> UserTabl
     kept = [secret for secret in user.secrets if secret.kind is not SecretKind.PASSWORD]
     if password is not None:
         made = tokens.derive_credential(name, tokens.check_password(password), table.salt)
-        kept.append(_stored(SecretKind.PASSWORD, made))
+        kept.append(_stored_secret(SecretKind.PASSWORD, made))
     return _with_secrets(table, user, kept)
 
 
@@ -200,7 +203,7 @@ def require_user(table: UserTable, name: str) -> User:
     return user
 
 
-def _stored(kind: SecretKind, credential: Credential) -> StoredSecret:
+def _stored_secret(kind: SecretKind, credential: Credential) -> StoredSecret:
     return StoredSecret(kind, tokens.digest_of(credential.secret))
 
 
@@ -214,22 +217,22 @@ def _with_secrets(table: UserTable, user: User, held: Iterable[StoredSecret]) ->
     return table.with_user(user)
 
 
-def operable_until(table: UserTable, *, by_certificate: bool) -> float:
+def operator_access_until(table: UserTable, *, by_certificate: bool) -> float:
     """Return the time at which the last credential of an operator expires, or 0 if there is none.
 
     Args:
         by_certificate: Whether a client can authenticate with a certificate.
     """
-    operators = [user for user in table.users if user.operates]
-    if table.anybody.operates or (by_certificate and any(one.certificates for one in operators)):
+    operators = [user for user in table.users if user.is_operator]
+    if table.anybody.is_operator or (by_certificate and any(one.certificates for one in operators)):
         return math.inf
     return max((_valid_until(secret) for one in operators for secret in one.secrets), default=0)
 
 
 # Node compatibility checks
 
-Said: TypeAlias = AccessStatus | RpcError
-Answers: TypeAlias = Mapping[str, Said]
+NodeResponse: TypeAlias = AccessStatus | RpcError
+Answers: TypeAlias = Mapping[str, NodeResponse]
 """Each registered node's response to `access.version`, by node name."""
 
 
@@ -240,33 +243,33 @@ def check_nodes(answers: Answers, table: UserTable) -> None:
         InvalidArgument: A node is too old, or a node or the operators could not authenticate.
         Unfinished: A node did not respond.
     """
-    if older := [node for node, said in answers.items() if _is_older(said)]:
-        does = "runs an older version; upgrade it" if len(older) == 1 else _RUN_OLDER
+    if older := [node for node, reply in answers.items() if _is_old_version(reply)]:
+        does = "runs an older version; upgrade it" if len(older) == 1 else _UPGRADE_ADVICE
         raise InvalidArgument(f"{', '.join(older)} {does} first")
-    heard = {node: said for node, said in answers.items() if isinstance(said, AccessStatus)}
-    if silent := [node for node in answers if node not in heard]:
+    statuses = {node: reply for node, reply in answers.items() if isinstance(reply, AccessStatus)}
+    if silent := [node for node in answers if node not in statuses]:
         raise Unfinished(
             f"nothing was changed: this change requires every node, but {', '.join(silent)} "
             "did not respond. Start any node that is down, or run `shardkv ctl forget` if it "
             "is permanently lost"
         )
-    _check_secrets(heard)
-    by_secret = any(user.operates and user.secrets for user in table.users)
-    by_certificate = all(said.asks_certificates for said in heard.values())
-    if not (table.anybody.operates or by_secret or by_certificate):
+    _check_secrets(statuses)
+    by_secret = any(user.is_operator and user.secrets for user in table.users)
+    by_certificate = all(reply.requires_certificates for reply in statuses.values())
+    if not (table.anybody.is_operator or by_secret or by_certificate):
         raise InvalidArgument(
             "no operator could log in: the operators have only certificates, and the nodes do "
             "not request client certificates; run `shardkv user password NAME` first"
         )
 
 
-_RUN_OLDER: Final = "run an older version; upgrade them"
+_UPGRADE_ADVICE: Final = "run an older version; upgrade them"
 
 
-def _check_secrets(heard: Mapping[str, AccessStatus]) -> None:
-    if all(said.asks_certificates for said in heard.values()):
+def _check_secrets(statuses: Mapping[str, AccessStatus]) -> None:
+    if all(reply.requires_certificates for reply in statuses.values()):
         return
-    marks = [said.secret_mark for said in heard.values() if said.secret_mark]
+    marks = [reply.secret_fingerprint for reply in statuses.values() if reply.secret_fingerprint]
     if not marks:
         raise InvalidArgument(
             "the nodes could not authenticate each other; write the same secret (`openssl "
@@ -274,8 +277,8 @@ def _check_secrets(heard: Mapping[str, AccessStatus]) -> None:
             "node_secret_file, then restart the nodes one at a time"
         )
     usual = max(marks, key=marks.count)
-    if others := [node for node, said in heard.items() if said.secret_mark != usual]:
-        model = next(node for node in heard if node not in others)
+    if others := [node for node, reply in statuses.items() if reply.secret_fingerprint != usual]:
+        model = next(node for node in statuses if node not in others)
         raise InvalidArgument(
             f"{', '.join(others)} could not authenticate to the other nodes; copy "
             f"{SECRET_FILE} from the directory of {model} to each node listed, and restart it"
@@ -307,7 +310,7 @@ class UserAdmin:
     Its methods also raise the errors of `ControllerClient`.
 
     Args:
-        draw: Returns the given number of random bytes.
+        random_bytes: Returns the given number of random bytes.
         wall_clock: Returns the time in seconds since the epoch. By default, no token counts as
             expired.
     """
@@ -316,23 +319,23 @@ class UserAdmin:
         self,
         transport: Transport,
         controller: ControllerClient,
-        draw: Callable[[int], bytes],
+        random_bytes: Callable[[int], bytes],
         wall_clock: Callable[[], float] = lambda: 0,
     ) -> None:
-        self._transport, self._controller, self._draw = transport, controller, draw
+        self._transport, self._controller, self._random_bytes = transport, controller, random_bytes
         self._wall_clock = wall_clock
 
     async def users(self) -> UserIndex:
         """Return the newest table, using a linearizable read."""
-        return users_of(await self._controller.access())
+        return decode_users(await self._controller.access())
 
-    async def dry_run(self, edit: Edit) -> UserIndex:
+    async def dry_run(self, edit: TableEdit) -> UserIndex:
         """Validate an edit as `change` would, and return the unchanged table."""
         before = await self.users()
-        await self._prepared(before, edit, await self._nodes())
+        await self._prepare_table(before, edit, await self._node_addresses())
         return before
 
-    async def change(self, edit: Edit) -> UserChangeResult:
+    async def change(self, edit: TableEdit) -> UserChangeResult:
         """Apply an edit to the table and wait for all nodes to receive the result.
 
         Raises:
@@ -340,10 +343,10 @@ class UserAdmin:
                 was changed.
             Unavailable: Nothing was changed.
         """
-        nodes = await self._nodes()
-        for _ in range(RACES_MAX):
+        nodes = await self._node_addresses()
+        for _ in range(CAS_ATTEMPTS_MAX):
             before = await self.users()
-            table = await self._prepared(before, edit, nodes)
+            table = await self._prepare_table(before, edit, nodes)
             version = before.version
             if table != before.table:
                 try:
@@ -353,34 +356,34 @@ class UserAdmin:
                 except AccessChanged:
                     continue
                 version = stored.version
-            lagging = await self._spread(version, nodes) if version else ()
+            lagging = await self._wait_for_version(version, nodes) if version else ()
             return UserChangeResult(UserIndex(version, table), lagging)
         raise Unavailable("the user table kept being changed concurrently; retry the command")
 
-    async def connected(self) -> dict[str, ConnectedClients | RpcError]:
+    async def connected_clients(self) -> dict[str, ConnectedClients | RpcError]:
         """Return the clients connected to each registered node over the native protocol."""
-        nodes = await self._nodes()
-        said = await ask_all(
+        nodes = await self._node_addresses()
+        reply = await call_all(
             self._transport, list(nodes.values()), access.CALLERS, ConnectedClients
         )
-        return {node: said[address] for node, address in nodes.items()}
+        return {node: reply[address] for node, address in nodes.items()}
 
     async def last_used(self) -> LastUsed:
         """Collect the last-use times of tokens from all registered nodes."""
-        return await self._last_used(await self._nodes())
+        return await self._last_used(await self._node_addresses())
 
     async def _last_used(self, nodes: Mapping[str, str]) -> LastUsed:
-        answers = await ask_all(self._transport, list(nodes.values()), access.USAGE, TokenUsage)
+        answers = await call_all(self._transport, list(nodes.values()), access.USAGE, TokenUsage)
         times: dict[bytes, int] = {}
         older: list[str] = []
         silent: list[str] = []
         for node, address in nodes.items():
-            said = answers[address]
-            if isinstance(said, TokenUsage):
-                for token, seconds in said.last_used:
+            reply = answers[address]
+            if isinstance(reply, TokenUsage):
+                for token, seconds in reply.last_used:
                     times[token] = max(seconds, times.get(token, 0))
             else:
-                (older if _is_older(said) else silent).append(node)
+                (older if _is_old_version(reply) else silent).append(node)
         return LastUsed(times, tuple(older), tuple(silent))
 
     async def _check_format_2(self, nodes: Mapping[str, str]) -> None:
@@ -389,14 +392,14 @@ class UserAdmin:
         until = loop.time() + NODES_SECONDS
         found = await self._last_used(nodes)
         while found.silent and loop.time() < until:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             found = await self._last_used(nodes)
         needs = (
             "nothing was changed: expiring tokens and the backup permission require every node "
             "to support them, but"
         )
         if found.older:
-            does = "runs an older version; upgrade it" if len(found.older) == 1 else _RUN_OLDER
+            does = "runs an older version; upgrade it" if len(found.older) == 1 else _UPGRADE_ADVICE
             raise InvalidArgument(f"{needs} {', '.join(found.older)} {does} first")
         if found.silent:
             raise Unfinished(
@@ -404,16 +407,20 @@ class UserAdmin:
                 "down, or run `shardkv ctl forget` if it is permanently lost"
             )
 
-    async def _prepared(self, before: UserIndex, edit: Edit, nodes: Mapping[str, str]) -> UserTable:
-        salt = before.table.salt or self._draw(tokens.SALT_BYTES)
+    async def _prepare_table(
+        self, before: UserIndex, edit: TableEdit, nodes: Mapping[str, str]
+    ) -> UserTable:
+        salt = before.table.salt or self._random_bytes(tokens.SALT_BYTES)
         table = edit(before.table._replace(salt=salt))
         if not before.version and table.users == OPEN.users:
             return before.table  # Do not create a table that only restates the default.
         check_table(table)
         # A node that cannot decode the table would reject all clients.
         decode_table(encode_table(table))
-        if not before.version or (before.is_open and not table.anybody.operates):
-            answers = await self._heard(nodes, _is_answer, lambda said: all(map(_is_answer, said)))
+        if not before.version or (before.is_open and not table.anybody.is_operator):
+            answers = await self._poll_nodes(
+                nodes, _has_responded, lambda reply: all(map(_has_responded, reply))
+            )
             check_nodes(answers, table)
         if table.format > before.table.format:
             await self._check_format_2(nodes)
@@ -428,13 +435,14 @@ class UserAdmin:
         If they are locked out already, any change that does not make it worse is allowed.
         """
         needed = self._wall_clock() + CLOCK_SKEW_SECONDS
-        if operable_until(after, by_certificate=False) >= needed:
+        if operator_access_until(after, by_certificate=False) >= needed:
             return
-        answers = await ask_all(self._transport, list(nodes.values()), access.VERSION, AccessStatus)
+        addresses = list(nodes.values())
+        answers = await call_all(self._transport, addresses, access.VERSION, AccessStatus)
         asks = any(
-            isinstance(one, AccessStatus) and one.asks_certificates for one in answers.values()
+            isinstance(one, AccessStatus) and one.requires_certificates for one in answers.values()
         )
-        was, will_be = (operable_until(one, by_certificate=asks) for one in (before, after))
+        was, will_be = (operator_access_until(one, by_certificate=asks) for one in (before, after))
         if will_be < min(was, needed):
             raise InvalidArgument(
                 "this change would leave no operator who can log in: the remaining credentials "
@@ -443,12 +451,12 @@ class UserAdmin:
                 "--operate --password`"
             )
 
-    async def _nodes(self) -> dict[str, str]:
+    async def _node_addresses(self) -> dict[str, str]:
         """Return the client address of each registered node, by name."""
         nodes = (await self._controller.newest()).directory.nodes
         return {str(node): at.client for node, at in nodes.items()}
 
-    async def _spread(self, version: int, nodes: Mapping[str, str]) -> tuple[str, ...]:
+    async def _wait_for_version(self, version: int, nodes: Mapping[str, str]) -> tuple[str, ...]:
         """Wait for all nodes to reach a table version, and return those that time out.
 
         The change may lock out the caller, in which case a rejection shows that a node has the new
@@ -456,44 +464,44 @@ class UserAdmin:
         using an older table.
         """
 
-        def has_it(said: Said) -> bool:
-            return isinstance(said, AccessStatus) and said.version >= version
+        def has_it(reply: NodeResponse) -> bool:
+            return isinstance(reply, AccessStatus) and reply.version >= version
 
-        def is_over(said: Collection[Said]) -> bool:
-            return all(map(has_it, said)) or all(map(_is_refusal, said))
+        def should_stop(reply: Collection[NodeResponse]) -> bool:
+            return all(map(has_it, reply)) or all(map(_is_refusal, reply))
 
-        answers = await self._heard(nodes, has_it, is_over)
+        answers = await self._poll_nodes(nodes, has_it, should_stop)
         is_new = has_it if any(map(has_it, answers.values())) else _is_refusal
-        return tuple(node for node, said in answers.items() if not is_new(said))
+        return tuple(node for node, reply in answers.items() if not is_new(reply))
 
-    async def _heard(
+    async def _poll_nodes(
         self,
         nodes: Mapping[str, str],
-        is_final: Callable[[Said], bool],
-        is_over: Callable[[Collection[Said]], bool],
+        is_final: Callable[[NodeResponse], bool],
+        should_stop: Callable[[Collection[NodeResponse]], bool],
     ) -> Answers:
-        """Poll each node until its response `is_final`, `is_over` holds, or time runs out."""
+        """Poll each node until its response `is_final`, `should_stop` holds, or time runs out."""
         loop = asyncio.get_running_loop()
         until = loop.time() + NODES_SECONDS
-        answers: dict[str, Said] = {}
+        answers: dict[str, NodeResponse] = {}
         while True:
             left = [node for node in nodes if node not in answers or not is_final(answers[node])]
-            said = await ask_all(
+            reply = await call_all(
                 self._transport, [nodes[n] for n in left], access.VERSION, AccessStatus
             )
-            answers |= {node: said[nodes[node]] for node in left}
-            if is_over(answers.values()) or loop.time() >= until:
+            answers |= {node: reply[nodes[node]] for node in left}
+            if should_stop(answers.values()) or loop.time() >= until:
                 return answers
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
 
-def _is_older(said: Said) -> bool:
-    return isinstance(said, Refused) and said.code == "UNIMPLEMENTED"
+def _is_old_version(reply: NodeResponse) -> bool:
+    return isinstance(reply, Refused) and reply.code == "UNIMPLEMENTED"
 
 
-def _is_answer(said: Said) -> bool:
-    return isinstance(said, AccessStatus) or _is_older(said)
+def _has_responded(reply: NodeResponse) -> bool:
+    return isinstance(reply, AccessStatus) or _is_old_version(reply)
 
 
-def _is_refusal(said: Said) -> bool:
-    return isinstance(said, Refused) and from_rpc_refusal(said) is not None
+def _is_refusal(reply: NodeResponse) -> bool:
+    return isinstance(reply, Refused) and from_rpc_refusal(reply) is not None

@@ -13,7 +13,7 @@ from labrpc.transport import Transport
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.last_backup import record_backup_command
-from shardkv.diagnosis.ask_nodes import answer_of
+from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.protocol.admin import BadAdmin, Nothing, rpc_handler
 from shardkv.protocol.backup import DONE
 
@@ -42,7 +42,7 @@ async def report_completion(transport: Transport, nodes: Iterable[str]) -> str:
     why = ""
     for address in nodes:
         try:
-            await answer_of(transport, address, DONE, Nothing, seconds=RECORD_SECONDS + 1)
+            await call_node(transport, address, DONE, Nothing, seconds=RECORD_SECONDS + 1)
         except (RpcError, BadAdmin) as error:
             if not (isinstance(error, Refused) and error.code == "UNIMPLEMENTED"):
                 why = with_address(address, error)

@@ -37,15 +37,15 @@ from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER, View
 from shardkv.admin.operator import Operator
 from shardkv.backup.rows import BackupDamaged, Contents, RowReader, check_cut
-from shardkv.diagnosis.ask_nodes import answer_of
+from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import ShardKVError
 from shardkv.protocol import admin
-from shardkv.protocol.admin import BadAdmin, ReplicaStatus, Seen
+from shardkv.protocol.admin import BadAdmin, ReplicaStatus, Statuses
 from shardkv.protocol.backup import (
     CLOSE,
     NEXT,
     OPEN,
-    STILL,
+    PAUSE_TRANSACTIONS,
     CloseSnapshot,
     LeaderState,
     NextChunk,
@@ -60,7 +60,7 @@ CLOSE_SECONDS: Final = 1.0
 PAUSE_SECONDS: Final = 0.1
 TRANSACTION_PAUSE_SECONDS: Final = 2.0
 """How long groups pause new cross-group transactions, unless they are resumed earlier."""
-LEVEL_OVER_GROUPS: Final = 3
+CROSS_GROUP_TXN_LEVEL: Final = 3
 """The lowest feature level that supports cross-group transactions."""
 CUTS_MAX: Final = 3
 """The number of cuts after which a failed read no longer resets the wait deadline."""
@@ -130,7 +130,7 @@ class BackupCreator:
         self._whole = True  # whether cross-group transactions are possible
         self.bytes = 0  # bytes read for the current cut
 
-    async def take(self, sink: ChunkSink, *, settle_seconds: float) -> ConsistentCut:
+    async def read_cut(self, sink: ChunkSink, *, settle_seconds: float) -> ConsistentCut:
         """Read a consistent cut of all groups into `sink`.
 
         Args:
@@ -151,11 +151,11 @@ class BackupCreator:
             try:
                 view = await self._controller.newest()
                 seen = await self._observe(view)
-                paused = await self._stand_still(view, seen, TRANSACTION_PAUSE_SECONDS)
-                self._whole = any(one.level >= LEVEL_OVER_GROUPS for one in paused.values())
+                paused = await self._pause_transactions(view, seen, TRANSACTION_PAUSE_SECONDS)
+                self._whole = any(one.level >= CROSS_GROUP_TXN_LEVEL for one in paused.values())
                 await self._open_all(view, seen, sources)
                 self._check_settled(view, sources)
-                if self._whole and await self._stand_still(view, seen, 0.0) != paused:
+                if self._whole and await self._pause_transactions(view, seen, 0.0) != paused:
                     raise _TryAgain("cross-group transactions were in flight")
                 cuts, reads = cuts + 1, True
                 contents = await self._read_all(view, sources, sink)
@@ -186,23 +186,28 @@ class BackupCreator:
 
     # The cut
 
-    async def _stand_still(
-        self, view: View, seen: Seen, seconds: float
+    async def _pause_transactions(
+        self, view: View, seen: Statuses, seconds: float
     ) -> dict[GroupId, LeaderState]:
         """Pause cross-group transactions (0 seconds resumes) and return each leader's state."""
-        requests = [self._stand(seen, gid, seconds) for gid in view.config.groups]
+        requests = [self._pause_group(seen, gid, seconds) for gid in view.config.groups]
         return dict(zip(view.config.groups, await asyncio.gather(*requests), strict=True))
 
-    async def _stand(self, seen: Seen, gid: GroupId, seconds: float) -> LeaderState:
+    async def _pause_group(self, seen: Statuses, gid: GroupId, seconds: float) -> LeaderState:
         for node, status in seen.items():
             replica = None if status is None else status.replica(gid)
             if replica is None or not replica.leads:
                 continue
-            question = PauseTransactions(gid, int(seconds * 1000))
+            request = PauseTransactions(gid, int(seconds * 1000))
             to = Address(self._addresses[node])
             try:
-                paused = await answer_of(
-                    self._transport, to, STILL, LeaderState, question, seconds=CALL_SECONDS
+                paused = await call_node(
+                    self._transport,
+                    to,
+                    PAUSE_TRANSACTIONS,
+                    LeaderState,
+                    request,
+                    seconds=CALL_SECONDS,
                 )
             except Refused as refusal:
                 if refusal.code == "UNIMPLEMENTED":  # An older leader has no such transactions.
@@ -216,18 +221,18 @@ class BackupCreator:
                     f"shard {shard} of group {gid} is waiting for shard {home} to resolve a "
                     "transaction"
                 )
-            if paused.unsettled:
-                raise _TryAgain(f"{paused.unsettled} shards of group {gid} are migrating")
+            if paused.migrating:
+                raise _TryAgain(f"{paused.migrating} shards of group {gid} are migrating")
             return paused
         raise _TryAgain(f"group {gid} has no leader")
 
     async def _open_all(
-        self, view: View, seen: Seen, sources: dict[GroupId, SnapshotSource]
+        self, view: View, seen: Statuses, sources: dict[GroupId, SnapshotSource]
     ) -> None:
         for turn, gid in enumerate((CONTROLLER, *view.config.groups)):
-            sources[gid] = await self._open(view, seen, gid, turn)
+            sources[gid] = await self._open_snapshot(view, seen, gid, turn)
 
-    async def _observe(self, view: View) -> Seen:
+    async def _observe(self, view: View) -> Statuses:
         addresses = {
             str(node): found.client for node, found in view.directory.nodes.items() if found.client
         }
@@ -237,19 +242,19 @@ class BackupCreator:
         self._addresses = addresses
         return await Operator(self._transport, addresses).observe()
 
-    async def _open(
-        self, view: View, seen: Seen, gid: GroupId, turn: int, bad: Sequence[Address] = ()
+    async def _open_snapshot(
+        self, view: View, seen: Statuses, gid: GroupId, turn: int, bad: Sequence[Address] = ()
     ) -> SnapshotSource:
         """Pin a snapshot of a group, preferably on a follower."""
         uuid = b"" if gid == CONTROLLER else view.config.groups[gid].uuid
-        found = candidates(seen, gid, uuid, turn)
+        found = snapshot_candidates(seen, gid, uuid, turn)
         last = "no replica responded"
         for node, nodes in found:
             to = Address(self._addresses[node])
             if to in bad:
                 continue
             try:
-                opened = await answer_of(
+                opened = await call_node(
                     self._transport,
                     to,
                     OPEN,
@@ -270,7 +275,7 @@ class BackupCreator:
                 raise _TryAgain(
                     f"group {gid} is at configuration {opened.number} instead of {number}"
                 )
-            for shard, phase, other in opened.unsettled:
+            for shard, phase, other in opened.migrating:
                 raise _TryAgain(
                     f"shard {shard} of group {gid} is migrating (phase {phase}, peer group {other})"
                 )
@@ -282,7 +287,7 @@ class BackupCreator:
     ) -> dict[GroupId, Contents]:
         self.bytes = 0
         reading = [
-            asyncio.get_running_loop().create_task(self._read(view, sources, gid, sink))
+            asyncio.get_running_loop().create_task(self._read_group(view, sources, gid, sink))
             for gid in sources
         ]
         try:
@@ -290,7 +295,7 @@ class BackupCreator:
         finally:
             await cancel_and_wait(*reading)
 
-    async def _read(
+    async def _read_group(
         self, view: View, sources: dict[GroupId, SnapshotSource], gid: GroupId, sink: ChunkSink
     ) -> Contents:
         """Read one group. If its node fails, start over with another replica."""
@@ -298,7 +303,7 @@ class BackupCreator:
         while True:
             source = sources[gid]
             try:
-                contents = await self._stream(source, sink)
+                contents = await self._stream_snapshot(source, sink)
                 self._progress(
                     f"group {gid}: {contents.rows} rows up to entry {source.opened.index}, from "
                     f"{source.opened.node}"
@@ -312,18 +317,18 @@ class BackupCreator:
                         f"{source.opened.node} failed while its snapshot was being read"
                     ) from None
             seen = await self._observe(view)
-            other = await self._open(view, seen, gid, len(bad), bad)
+            other = await self._open_snapshot(view, seen, gid, len(bad), bad)
             sources[gid] = other
             self._check_settled(view, {gid: other})
 
-    async def _stream(self, source: SnapshotSource, sink: ChunkSink) -> Contents:
+    async def _stream_snapshot(self, source: SnapshotSource, sink: ChunkSink) -> Contents:
         gid, opened = source.gid, source.opened
         reader = RowReader(gid, EntryId(Index(opened.index), Term(opened.term)))
         sink.begin(gid)
         number = 0
         while not reader.complete:
-            chunk = await self._chunk(source, number)
-            await self._rate.take(len(chunk))
+            chunk = await self._fetch_chunk(source, number)
+            await self._rate.acquire(len(chunk))
             reader.add(chunk)
             sink.add(gid, chunk)
             self.bytes += len(chunk)
@@ -331,7 +336,7 @@ class BackupCreator:
         sink.end(gid)
         return reader.contents
 
-    async def _chunk(self, source: SnapshotSource, number: int) -> bytes:
+    async def _fetch_chunk(self, source: SnapshotSource, number: int) -> bytes:
         """Fetch a chunk, retrying once if there is no response. The node caches its last chunk."""
         body = admin.encode(NextChunk(source.opened.stream, number))
         try:
@@ -347,8 +352,8 @@ class BackupCreator:
         await asyncio.gather(*closes, return_exceptions=True)  # Unclosed streams expire.
 
 
-def candidates(
-    seen: Seen, gid: GroupId, uuid: bytes, turn: int
+def snapshot_candidates(
+    seen: Statuses, gid: GroupId, uuid: bytes, turn: int
 ) -> list[tuple[str, tuple[str, ...]]]:
     """Return the nodes that can supply a group's snapshot, best first, each with the voter list.
 

@@ -33,7 +33,7 @@ from shardkv.backup.create import BackupFailed, ConsistentCut
 from shardkv.backup.manifest import GroupFile, Manifest, file_name
 from shardkv.backup.rows import BackupDamaged, Contents, RowReader, check_cut
 from shardkv.datadir.cluster_file import sync_directory
-from shardkv.settings.backup_settings import Carried
+from shardkv.settings.backup_settings import BackupSettings
 from shardkv.settings.table import ConfigError
 from shardkv.util.text import quoted
 from shardkv.version import __version__
@@ -95,19 +95,19 @@ class BackupWriter:
 
     def __init__(self, directory: Path, *, staging: str = "") -> None:
         directory = self._directory = check_target(directory)
-        self._aside = directory.with_name(staging or directory.name + PARTIAL)
+        self._staging = directory.with_name(staging or directory.name + PARTIAL)
         self._rotated_as = directory.name if staging else ""
-        self._is_whole = False
-        if file_checks.is_symlink(self._aside):
-            raise ConfigError(f"{quoted(str(self._aside))} is a symbolic link; remove it")
-        self._aside.mkdir(mode=0o700, exist_ok=True)
+        self._is_committed = False
+        if file_checks.is_symlink(self._staging):
+            raise ConfigError(f"{quoted(str(self._staging))} is a symbolic link; remove it")
+        self._staging.mkdir(mode=0o700, exist_ok=True)
         self._leftovers()  # Check before locking, which creates a file there.
-        self._lock = _locked(self._aside)
+        self._lock = _lock_staging(self._staging)
         self._files: dict[GroupId, IO[bytes]] = {}
         self._hashes: dict[GroupId, hashlib._Hash] = {}
         self._sizes: dict[GroupId, int] = {}
         try:
-            self._clear()
+            self._remove_leftovers()
         except BaseException:
             os.close(self._lock)
             raise
@@ -122,14 +122,14 @@ class BackupWriter:
         old = self._files.pop(gid, None)
         if old is not None:
             old.close()
-        self._files[gid] = (self._aside / file_name(gid)).open("wb")
+        self._files[gid] = (self._staging / file_name(gid)).open("wb")
         self._hashes[gid], self._sizes[gid] = hashlib.sha256(), 0
-        self._put(gid, HEADER)
+        self._write(gid, HEADER)
 
     def add(self, gid: GroupId, chunk: bytes) -> None:
         """Append a chunk to a group's file."""
-        self._put(gid, _LENGTH.pack(len(chunk)))
-        self._put(gid, chunk)
+        self._write(gid, _LENGTH.pack(len(chunk)))
+        self._write(gid, chunk)
 
     def end(self, gid: GroupId) -> None:
         """Flush and fsync a group's file."""
@@ -137,13 +137,18 @@ class BackupWriter:
         file.flush()
         os.fsync(file.fileno())
 
-    def _put(self, gid: GroupId, data: bytes) -> None:
+    def _write(self, gid: GroupId, data: bytes) -> None:
         self._files[gid].write(data)
         self._hashes[gid].update(data)
         self._sizes[gid] += len(data)
 
     def finish(
-        self, cut: ConsistentCut, *, cluster: bytes, made: str, settings: Carried | None = None
+        self,
+        cut: ConsistentCut,
+        *,
+        cluster: bytes,
+        made: str,
+        settings: BackupSettings | None = None,
     ) -> Manifest:
         """Write the manifest and rename the directory, which commits the backup."""
         for file in self._files.values():
@@ -161,17 +166,17 @@ class BackupWriter:
             rotated_as=self._rotated_as,
         )
         # An earlier cut may have included a group that has since left.
-        for path in self._aside.iterdir():
+        for path in self._staging.iterdir():
             if _ROWS_FILE.fullmatch(path.name) and all(path.name != one.name for one in groups):
                 path.unlink()
-        with (self._aside / manifests.NAME).open("wb") as file:
+        with (self._staging / manifests.NAME).open("wb") as file:
             file.write(manifests.encode(manifest))
             file.flush()
             os.fsync(file.fileno())
-        sync_directory(self._aside)
+        sync_directory(self._staging)
         check_target(self._directory)
-        self._aside.rename(self._directory)  # This fails if the target is not empty.
-        self._is_whole = True
+        self._staging.rename(self._directory)  # This fails if the target is not empty.
+        self._is_committed = True
         sync_directory(self._directory.parent)
         # Unlock only now. Another process would treat an unlocked DIR.partial as stale and empty
         # it.
@@ -197,22 +202,22 @@ class BackupWriter:
 
     def abandon(self) -> None:
         """Remove everything that was written, unless the backup is already committed."""
-        if self._is_whole:
+        if self._is_committed:
             (self._directory / LOCK).unlink(missing_ok=True)
             return
         for file in self._files.values():
             with contextlib.suppress(OSError):  # The disk is full, which was already reported.
                 file.close()
-        self._clear()
+        self._remove_leftovers()
         for name in (manifests.NAME, LOCK):
-            (self._aside / name).unlink(missing_ok=True)
-        self._aside.rmdir()
+            (self._staging / name).unlink(missing_ok=True)
+        self._staging.rmdir()
         os.close(self._lock)
 
-    def _clear(self) -> None:
+    def _remove_leftovers(self) -> None:
         """Remove the files of an earlier attempt."""
         for name in self._leftovers():
-            (self._aside / name).unlink()
+            (self._staging / name).unlink()
 
     def _leftovers(self) -> list[str]:
         """Return the names of the files that an earlier attempt left, other than the lock.
@@ -220,31 +225,31 @@ class BackupWriter:
         Raises:
             BackupFailed: The temporary directory contains anything else.
         """
-        names = sorted(path.name for path in self._aside.iterdir())
+        names = sorted(path.name for path in self._staging.iterdir())
         # A writer removes the lock file only after it has renamed the directory.
         if manifests.NAME in names and LOCK not in names:
             raise BackupFailed(
-                f"{quoted(str(self._aside))} is a complete backup, but this backup needs that "
+                f"{quoted(str(self._staging))} is a complete backup, but this backup needs that "
                 "name for its temporary directory; rename it"
             )
         for name in names:
             if name not in (LOCK, manifests.NAME) and not _ROWS_FILE.fullmatch(name):
                 raise BackupFailed(
-                    f"{quoted(str(self._aside / name))} is not part of a backup; remove "
-                    f"{quoted(self._aside.name)}"
+                    f"{quoted(str(self._staging / name))} is not part of a backup; remove "
+                    f"{quoted(self._staging.name)}"
                 )
         return [name for name in names if name != LOCK]
 
 
-def _locked(aside: Path) -> int:
-    handle = os.open(aside / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+def _lock_staging(staging: Path) -> int:
+    handle = os.open(staging / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     try:
         fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         os.close(handle)
         if error.errno not in (errno.EWOULDBLOCK, errno.EAGAIN):
             raise
-        raise DataInUse(f"{aside}: another process is writing a backup there") from error
+        raise DataInUse(f"{staging}: another process is writing a backup there") from error
     return handle
 
 
@@ -262,7 +267,7 @@ def read_manifest(directory: Path) -> Manifest:
         raise BackupDamaged(f"{quoted(str(directory))}: not a directory, so not a backup")
     path = directory / manifests.NAME
     try:
-        with _opened(path) as file:
+        with _open_regular_file(path) as file:
             data = file.read(manifests.MANIFEST_BYTES_MAX + 1)
     except FileNotFoundError:
         raise BackupDamaged(
@@ -286,7 +291,7 @@ def verify(
     contents = {}
     for group in manifest.groups:
         reader = RowReader(GroupId(group.gid), EntryId(Index(group.index), Term(group.term)))
-        for chunk in chunks(directory, group):
+        for chunk in read_chunks(directory, group):
             if reader.complete:
                 raise BackupDamaged(f"{group.name}: unexpected data after the last chunk")
             reader.add(chunk)
@@ -308,7 +313,7 @@ def verify(
     return manifest, contents
 
 
-def chunks(directory: Path, group: GroupFile) -> Iterator[bytes]:
+def read_chunks(directory: Path, group: GroupFile) -> Iterator[bytes]:
     """Yield the chunks of one file. The file's hash is checked only after the last chunk.
 
     Raises:
@@ -316,7 +321,7 @@ def chunks(directory: Path, group: GroupFile) -> Iterator[bytes]:
     """
     path = directory / group.name
     try:
-        file = _opened(path)
+        file = _open_regular_file(path)
     except FileNotFoundError:
         raise BackupDamaged(f"{group.name}: missing") from None
     with file:
@@ -342,7 +347,7 @@ def chunks(directory: Path, group: GroupFile) -> Iterator[bytes]:
             raise BackupDamaged(f"{group.name}: damaged: the hash does not match the manifest")
 
 
-def _opened(path: Path) -> IO[bytes]:
+def _open_regular_file(path: Path) -> IO[bytes]:
     """Open a regular file, rejecting symbolic links."""
     try:
         handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)

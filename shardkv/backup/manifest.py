@@ -17,7 +17,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from shardkv.backup.rows import BackupDamaged
-from shardkv.settings.backup_settings import Carried
+from shardkv.settings.backup_settings import BackupSettings
 
 NAME: Final = "manifest"
 FORMAT: Final = 1
@@ -65,7 +65,7 @@ class Manifest:
     config: int  # the configuration number of the cut
     groups: tuple[GroupFile, ...]  # the controller first, then by group ID
     nodes: int = 0  # the cluster's node count; 0 if the backup's version did not record it
-    settings: Carried | None = None  # None if the backup's version did not record them
+    settings: BackupSettings | None = None  # None if the backup's version did not record them
     rotated_as: str = ""  # the name that `backup --keep` gave it; "" if it must never be pruned
 
 
@@ -107,33 +107,33 @@ def decode(data: bytes) -> Manifest:
     if hashlib.sha256(body).hexdigest().encode() != words[2]:
         raise BackupDamaged("the manifest is damaged: its hash does not match")
     try:
-        return _checked(json.loads(body))
+        return _parse_manifest(json.loads(body))
     except (KeyError, TypeError, ValueError) as error:
         raise BackupDamaged(f"the manifest has invalid fields: {error}") from error
 
 
-def _checked(content: dict[str, Any]) -> Manifest:
+def _parse_manifest(content: dict[str, Any]) -> Manifest:
     rows = content["groups"]
     if not isinstance(rows, list) or not rows:
         raise TypeError("groups must be a list")
-    groups = tuple(_group(row) for row in rows)
+    groups = tuple(_parse_group(row) for row in rows)
     gids = [group.gid for group in groups]
     if gids[0] != 0 or gids != sorted(set(gids)):
         raise ValueError("groups must be in ascending order, starting with the controller")
     return Manifest(
-        version=_text(content["version"]),
-        made=_text(content["made"]),
-        cluster=_hex(content["cluster"], _HEX_32),
-        nshards=_number(content["nshards"], 1),
-        config=_number(content["config"]),
+        version=_parse_text(content["version"]),
+        made=_parse_text(content["made"]),
+        cluster=_parse_hex(content["cluster"], _HEX_32),
+        nshards=_parse_number(content["nshards"], 1),
+        config=_parse_number(content["config"]),
         groups=groups,
-        nodes=_number(content.get("nodes", 0)),
-        settings=_settings(content["settings"]) if "settings" in content else None,
-        rotated_as=_text(content["rotated_as"]) if "rotated_as" in content else "",
+        nodes=_parse_number(content.get("nodes", 0)),
+        settings=_parse_settings(content["settings"]) if "settings" in content else None,
+        rotated_as=_parse_text(content["rotated_as"]) if "rotated_as" in content else "",
     )
 
 
-def _settings(content: object) -> Carried:
+def _parse_settings(content: object) -> BackupSettings:
     if not isinstance(content, dict):
         raise TypeError("settings must be an object")
     for key, items in content.items():
@@ -142,38 +142,38 @@ def _settings(content: object) -> Carried:
     return {key: tuple(items) for key, items in content.items()}
 
 
-def _group(row: dict[str, Any]) -> GroupFile:
+def _parse_group(row: dict[str, Any]) -> GroupFile:
     nodes = row["nodes"]
     if not isinstance(nodes, list):
         raise TypeError("nodes must be a list")
     return GroupFile(
-        gid=_number(row["gid"]),
-        uuid=_hex(row["uuid"], _HEX_32),
-        index=_number(row["index"]),
-        term=_number(row["term"]),
-        newest_term=_number(row["newest_term"]),
-        nodes=tuple(_text(node) for node in nodes),
-        rows=_number(row["rows"]),
-        keys=_number(row["keys"]),
-        sessions=_number(row["sessions"]),
-        bytes=_number(row["bytes"]),
-        sha256=_hex(row["sha256"], _HEX_64),
+        gid=_parse_number(row["gid"]),
+        uuid=_parse_hex(row["uuid"], _HEX_32),
+        index=_parse_number(row["index"]),
+        term=_parse_number(row["term"]),
+        newest_term=_parse_number(row["newest_term"]),
+        nodes=tuple(_parse_text(node) for node in nodes),
+        rows=_parse_number(row["rows"]),
+        keys=_parse_number(row["keys"]),
+        sessions=_parse_number(row["sessions"]),
+        bytes=_parse_number(row["bytes"]),
+        sha256=_parse_hex(row["sha256"], _HEX_64),
     )
 
 
-def _number(value: object, least: int = 0) -> int:
-    if type(value) is not int or not least <= value <= _NUMBER_MAX:
+def _parse_number(value: object, minimum: int = 0) -> int:
+    if type(value) is not int or not minimum <= value <= _NUMBER_MAX:
         raise ValueError(f"a number is out of range: {value!r:.32}")
     return value
 
 
-def _text(value: object) -> str:
+def _parse_text(value: object) -> str:
     if not isinstance(value, str) or len(value) > 256:
         raise TypeError("a string is missing or too long")
     return value
 
 
-def _hex(value: object, shape: re.Pattern[str]) -> str:
+def _parse_hex(value: object, shape: re.Pattern[str]) -> str:
     if not isinstance(value, str) or not shape.fullmatch(value):
         raise ValueError(f"invalid hexadecimal value: {value!r:.64}")
     return value

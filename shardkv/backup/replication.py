@@ -83,7 +83,7 @@ async def complete_restore(
     reported = ""
     while True:
         try:
-            await _attempt(plan, client, transport)
+            await _try_plan(plan, client, transport)
             break
         except (ShardKVError, ShardCtrlerError) as error:
             if str(error) != reported:
@@ -95,7 +95,7 @@ async def complete_restore(
     log.info("the restore is complete: every group has all its replicas")
 
 
-async def _attempt(plan: RestorePlan, client: ControllerClient, transport: Transport) -> None:
+async def _try_plan(plan: RestorePlan, client: ControllerClient, transport: Transport) -> None:
     registered = (await client.newest(timeout=ATTEMPT_SECONDS)).directory.nodes
     operator = Operator(transport, {str(node): at.client for node, at in registered.items()})
     # A node that will never start can be forgotten. Healing then places the missing replicas.
@@ -103,13 +103,14 @@ async def _attempt(plan: RestorePlan, client: ControllerClient, transport: Trans
         GroupSpec(gid, tuple(node for node in nodes if node in registered))
         for gid, nodes in plan.groups
     ]
-    # `grow` would create a missing group from scratch, in place of the restored one.
+    # `bootstrap_groups` would create a missing group from scratch, in place of the restored one.
     running = groups_of(await operator.observe())
     for gid, nodes in plan.groups:
         if gid not in running:
             raise Unfinished(f"waiting for {nodes[0]}, whose directory has the data of group {gid}")
-    await operator.grow(groups, deadline=asyncio.get_running_loop().time() + ATTEMPT_SECONDS)
+    deadline = asyncio.get_running_loop().time() + ATTEMPT_SECONDS
+    await operator.bootstrap_groups(groups, deadline=deadline)
     await client.set_replication_factor(
         lambda _: ReplicationFactors(plan.replication_factor), timeout=ATTEMPT_SECONDS
     )
-    await client.let_grow(plan.grows, timeout=ATTEMPT_SECONDS)
+    await client.set_auto_grow(plan.grows, timeout=ATTEMPT_SECONDS)

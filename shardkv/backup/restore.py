@@ -79,8 +79,8 @@ from shardkv.admin.cluster_init import (
     NODES_MAX,
     REPLICAS_DEFAULT,
     ClusterOptions,
+    ensure_node_directory,
     group_specs,
-    make_node,
     new_cluster_file,
 )
 from shardkv.backup import files
@@ -95,23 +95,23 @@ from shardkv.errors import InvalidArgument
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.settings import backup_settings, sources, values
 from shardkv.settings.table import ConfigError
-from shardkv.statemachine.epochs import EPOCH, epoch_start
+from shardkv.statemachine.epochs import EPOCH_SIZE, epoch_start
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import (
     CONFIG_KEY,
     RECORDS,
     SESSIONS,
     VERSIONS,
+    copy_prefix,
+    decode_level,
     decode_record,
     encode_config_row,
     encode_versions,
-    level_in,
-    prefix_of,
     record_shard,
 )
 from shardkv.util.text import quoted, shown
 
-RESTORING: Final = "restoring.lock"
+RESTORE_LOCK: Final = "restoring.lock"
 BOOTSTRAP_NODE: Final = ReplicaId(1)
 
 
@@ -138,7 +138,7 @@ class GroupBootstrap:
 
 
 def restore_to(
-    directory: Path, data: Path, shape: RestoreOptions, progress: Callable[[str], None]
+    directory: Path, data: Path, options: RestoreOptions, progress: Callable[[str], None]
 ) -> ClusterFile:
     """Atomically create the cluster directory `data` from the backup in `directory`.
 
@@ -147,34 +147,34 @@ def restore_to(
 
     Raises:
         BackupDamaged: The backup is damaged. Nothing was written.
-        ConfigError, BackupFailed: `data` or `shape` is invalid, or the disk is full or failing.
+        ConfigError, BackupFailed: `data` or `options` is invalid, or the disk is full or failing.
             Nothing is left behind.
         DataInUse: Another process is restoring to the same path.
     """
     data = check_target(data)
     manifest, contents = files.verify(directory, progress)
     access = contents[CONTROLLER].access
-    users = _users(access)
+    users = _decode_users(access)
     old = contents[CONTROLLER].directory
-    file = _planned(manifest, data, shape, old)
-    settings = _settings(manifest, progress)
-    aside = data.with_name(data.name + files.PARTIAL)
-    lock = _made_aside(aside)
+    file = _plan_cluster(manifest, data, options, old)
+    settings = _restored_settings(manifest, progress)
+    staging = data.with_name(data.name + files.PARTIAL)
+    lock = _prepare_staging(staging)
     try:
-        _fill(directory, manifest, file, aside, settings, progress)
+        _populate_nodes(directory, manifest, file, staging, settings, progress)
         plan = RestorePlan(group_specs(file), file.copies, auto_grow_enabled(old))
-        plan.write(aside / file.controller[0])
+        plan.write(staging / file.controller[0])
         if access.version:
             for name in file.nodes:
-                access_file.write(aside / name, access)
-        (aside / cluster_file.GROWING).touch()
-        file.write(aside)
+                access_file.write(staging / name, access)
+        (staging / cluster_file.GROWING).touch()
+        file.write(staging)
         check_target(data)
-        (aside / RESTORING).unlink()
-        aside.rename(data)
+        (staging / RESTORE_LOCK).unlink()
+        staging.rename(data)
         cluster_file.sync_directory(data.parent)
     except BaseException as error:
-        shutil.rmtree(aside, ignore_errors=True)
+        shutil.rmtree(staging, ignore_errors=True)
         if isinstance(error, StorageFailed):
             raise BackupFailed(
                 f"the disk holding {quoted(str(data.parent))} is full or failing; nothing was "
@@ -192,15 +192,15 @@ def restore_to(
     return file
 
 
-def _users(access: Access) -> UserIndex:
+def _decode_users(access: Access) -> UserIndex:
     """Decode the user table, or raise `BackupDamaged`, since nodes would reject every client."""
     try:
-        return access_file.users_of(access)
+        return access_file.decode_users(access)
     except InvalidArgument as error:
         raise BackupDamaged(f"cannot read the backup's user table: {error}") from error
 
 
-def _settings(manifest: Manifest, progress: Callable[[str], None]) -> Mapping[str, object]:
+def _restored_settings(manifest: Manifest, progress: Callable[[str], None]) -> Mapping[str, object]:
     """Return the settings for the new nodes, and report them. Raises BackupDamaged."""
     if manifest.settings is None:
         progress(
@@ -210,7 +210,7 @@ def _settings(manifest: Manifest, progress: Callable[[str], None]) -> Mapping[st
         )
         return {}
     try:
-        settings = backup_settings.checked(manifest.settings)
+        settings = backup_settings.validate_settings(manifest.settings)
     except (ValueError, ConfigError) as error:
         raise BackupDamaged(f"the settings in the manifest are invalid: {error}") from error
     for key, items in manifest.settings.items():
@@ -219,23 +219,23 @@ def _settings(manifest: Manifest, progress: Callable[[str], None]) -> Mapping[st
     return settings
 
 
-def _planned(
+def _plan_cluster(
     manifest: Manifest,
     data: Path,
-    shape: RestoreOptions,
+    options: RestoreOptions,
     old: Directory = Directory(),  # noqa: B008  (a value)
 ) -> ClusterFile:
-    """Lay out the new cluster, following the old one wherever `shape` leaves a choice."""
+    """Lay out the new cluster, following the old one wherever `options` leaves a choice."""
     gids = [group.gid for group in manifest.groups if group.gid]
-    names = _names(manifest, shape, old)
-    factor = shape.replicas or replication_factors_in(old).every or REPLICAS_DEFAULT
+    names = _choose_node_names(manifest, options, old)
+    factor = options.replicas or replication_factors_in(old).default or REPLICAS_DEFAULT
     plan = ClusterOptions(
         data=data,
         nodes=len(names),
         groups=len(gids),
-        replicas=shape.replicas or min(factor, len(names)),
+        replicas=options.replicas or min(factor, len(names)),
         shards=manifest.nshards,
-        base_port=shape.base_port,
+        base_port=options.base_port,
     )
     file = new_cluster_file(plan, secrets.token_hex(16))
     name_of = dict(zip(file.nodes, names, strict=True))
@@ -243,7 +243,7 @@ def _planned(
     for group, planned in zip(manifest.groups, group_specs(file), strict=True):
         nodes = [name_of[node] for node in planned.nodes]
         # A group that was given more voters than the replication factor keeps that number.
-        extra = 0 if shape.replicas else max(0, len(group.nodes) - len(nodes))
+        extra = 0 if options.replicas else max(0, len(group.nodes) - len(nodes))
         members[group.gid] = (*nodes, *[name for name in names if name not in nodes][:extra])
     places = {
         name: replace(place, data=str(data / name), log=str(data / name / node_directory.LOG_FILE))
@@ -253,21 +253,23 @@ def _planned(
     return replace(file, nodes=places, controller=controller, groups=members, copies=factor)
 
 
-def _names(manifest: Manifest, shape: RestoreOptions, old: Directory) -> tuple[str, ...]:
+def _choose_node_names(
+    manifest: Manifest, options: RestoreOptions, old: Directory
+) -> tuple[str, ...]:
     """Choose the new nodes' names. Raises ConfigError if they are invalid."""
-    if shape.names is not None:
-        if shape.nodes not in (None, len(shape.names)):
+    if options.names is not None:
+        if options.nodes not in (None, len(options.names)):
             raise ConfigError(
-                f"--nodes {shape.nodes} conflicts with the {len(shape.names)} names in "
+                f"--nodes {options.nodes} conflicts with the {len(options.names)} names in "
                 "--names; omit --nodes"
             )
-        if len(set(shape.names)) < len(shape.names) or len(shape.names) > NODES_MAX:
+        if len(set(options.names)) < len(options.names) or len(options.names) > NODES_MAX:
             raise ConfigError(f"--names must list at most {NODES_MAX} names, each only once")
-        names = shape.names
+        names = options.names
     else:
         voters = {node for group in manifest.groups for node in group.nodes}
         known = set(map(str, old.nodes)) or voters
-        count = shape.nodes or manifest.nodes or max(len(known), 1)
+        count = options.nodes or manifest.nodes or max(len(known), 1)
         if count > len(known) or all(re.fullmatch(r"n[0-9]+", name) for name in known):
             return tuple(f"n{number}" for number in range(1, count + 1))
         names = tuple(sorted(known, key=lambda name: (len(name), name))[:count])
@@ -283,54 +285,54 @@ def _names(manifest: Manifest, shape: RestoreOptions, old: Directory) -> tuple[s
     return names
 
 
-def _made_aside(aside: Path) -> int:
+def _prepare_staging(staging: Path) -> int:
     """Create or empty the temporary directory, lock it, and return the lock's file descriptor."""
-    if file_checks.is_symlink(aside) or (
-        file_checks.exists(aside) and not file_checks.exists(aside / RESTORING)
+    if file_checks.is_symlink(staging) or (
+        file_checks.exists(staging) and not file_checks.exists(staging / RESTORE_LOCK)
     ):
         raise BackupFailed(
-            f"{quoted(str(aside))} already exists and is not an unfinished restore; remove it"
+            f"{quoted(str(staging))} already exists and is not an unfinished restore; remove it"
         )
-    aside.mkdir(mode=0o700, exist_ok=True)
-    lock = os.open(aside / RESTORING, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    staging.mkdir(mode=0o700, exist_ok=True)
+    lock = os.open(staging / RESTORE_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         os.close(lock)
         if error.errno not in (errno.EWOULDBLOCK, errno.EAGAIN):
             raise
-        raise DataInUse(f"{aside}: another process is restoring there") from error
-    for path in aside.iterdir():
+        raise DataInUse(f"{staging}: another process is restoring there") from error
+    for path in staging.iterdir():
         if file_checks.is_dir(path):
             shutil.rmtree(path)
-        elif path.name != RESTORING:
+        elif path.name != RESTORE_LOCK:
             path.unlink()
     return lock
 
 
-def _fill(
+def _populate_nodes(
     directory: Path,
     manifest: Manifest,
     file: ClusterFile,
-    aside: Path,
+    staging: Path,
     settings: Mapping[str, object],
     progress: Callable[[str], None],
 ) -> None:
-    secret = node_secret.shared_by(())
+    secret = node_secret.find_or_generate(())
     for name, place in file.nodes.items():
-        make_node(aside / name, name, place, file, secret)
-        own = aside / name / node_directory.SETTINGS_FILE
+        ensure_node_directory(staging / name, name, place, file, secret)
+        own = staging / name / node_directory.SETTINGS_FILE
         if settings:
             carried_over = sources.render(settings, "Settings restored from the backup.")
             cluster_file.replace_file(own, own.read_text("utf-8") + carried_over)
-        cluster_file.replace_file(aside / name / cluster_file.RESTORED, "")
+        cluster_file.replace_file(staging / name / cluster_file.RESTORED, "")
     bootstraps = {
         GroupId(gid): _group_bootstrap(GroupId(gid), nodes[0], file)
         for gid, nodes in ((0, file.controller), *file.groups.items())
     }
     infos = {
-        gid: GroupInfo(birth.record.uuid, (_as_first_member(birth, file),))
-        for gid, birth in bootstraps.items()
+        gid: GroupInfo(bootstrap.record.uuid, (_as_first_member(bootstrap, file),))
+        for gid, bootstrap in bootstraps.items()
         if gid != CONTROLLER
     }
     nodes = {
@@ -340,8 +342,8 @@ def _fill(
     # The controller comes first: its newest configuration goes into every group's rows.
     newest: ShardConfig | None = None
     for group in manifest.groups:
-        birth = bootstraps[GroupId(group.gid)]
-        identity = NodeIdentity(bytes.fromhex(file.cluster), birth.first_member.node)
+        bootstrap = bootstraps[GroupId(group.gid)]
+        identity = NodeIdentity(bytes.fromhex(file.cluster), bootstrap.first_member.node)
 
         def rewrite(rows: Rows, gid: int = group.gid) -> None:
             nonlocal newest
@@ -353,15 +355,15 @@ def _fill(
 
         asyncio.run(
             _create_replica_in(
-                aside / birth.first_member.node,
+                staging / bootstrap.first_member.node,
                 identity,
-                birth,
+                bootstrap,
                 group,
-                files.chunks(directory, group),
+                files.read_chunks(directory, group),
                 rewrite,
             )
         )
-        progress(f"group {group.gid}: {group.rows} rows on {birth.first_member.node}")
+        progress(f"group {group.gid}: {group.rows} rows on {bootstrap.first_member.node}")
 
 
 def _group_bootstrap(gid: GroupId, node: str, file: ClusterFile) -> GroupBootstrap:
@@ -371,14 +373,14 @@ def _group_bootstrap(gid: GroupId, node: str, file: ClusterFile) -> GroupBootstr
     return GroupBootstrap(record, Member(BOOTSTRAP_NODE, NodeId(node), file.nodes[node].peer))
 
 
-def _as_first_member(birth: GroupBootstrap, file: ClusterFile) -> GroupMember:
-    return GroupMember(birth.first_member.node, file.nodes[birth.first_member.node].client)
+def _as_first_member(bootstrap: GroupBootstrap, file: ClusterFile) -> GroupMember:
+    return GroupMember(bootstrap.first_member.node, file.nodes[bootstrap.first_member.node].client)
 
 
 async def _create_replica_in(
     directory: Path,
     identity: NodeIdentity,
-    birth: GroupBootstrap,
+    bootstrap: GroupBootstrap,
     group: GroupFile,
     chunks: Iterable[bytes],
     rewrite: Callable[[Rows], None],
@@ -389,7 +391,7 @@ async def _create_replica_in(
         last = EntryId(Index(group.index), Term(group.term))
         term = Term(max(group.newest_term, group.term) + 1)
         await create_first_replica(
-            databases.log_store, databases.data_disk, birth, last, term, chunks, rewrite
+            databases.log_store, databases.data_disk, bootstrap, last, term, chunks, rewrite
         )
     finally:
         await databases.close()
@@ -398,7 +400,7 @@ async def _create_replica_in(
 async def create_first_replica(
     log_store: LogStore,
     data_disk: Disk,
-    birth: GroupBootstrap,
+    bootstrap: GroupBootstrap,
     last: EntryId,
     term: Term,
     chunks: Iterable[bytes],
@@ -413,9 +415,9 @@ async def create_first_replica(
         term: The replica's term, which must exceed every term of the original group.
         rewrite: Modifies the rows before they become visible.
     """
-    meta = SnapshotMeta(last, birth.membership)
-    data = ReplicaData(data_disk, birth.record.gid)
-    data.adopt(birth.record.incarnation, birth.membership)
+    meta = SnapshotMeta(last, bootstrap.membership)
+    data = ReplicaData(data_disk, bootstrap.record.gid)
+    data.bind_incarnation(bootstrap.record.incarnation, bootstrap.membership)
     staging = data.stage(meta)
     for chunk in chunks:
         staging.add(chunk)
@@ -426,7 +428,7 @@ async def create_first_replica(
     rewrite(rows)
     data.commit(rows.writes(), data.applied, None)
     await data.flush()
-    await log_store.create_replica(birth.record, meta, HardState(term))
+    await log_store.create_replica(bootstrap.record, meta, HardState(term))
 
 
 def rewrite_group(rows: Rows, config: ShardConfig) -> None:
@@ -441,14 +443,14 @@ def rewrite_group(rows: Rows, config: ShardConfig) -> None:
     """
     before = rows.get(CONFIG_KEY)
     if before is not None:
-        level_in(before)  # rejects rows of a newer format than this version reads
+        decode_level(before)  # rejects rows of a newer format than this version reads
     # This version creates every node of the new cluster, so all of them read the newest format.
     rows.put(CONFIG_KEY, encode_config_row(encode_config(config), NEWEST_FORMAT))
-    drawn = int.from_bytes(blake2b(encode_config(config), digest_size=8).digest()) % (EPOCH // 2)
-    begins = epoch_start(config.number) + EPOCH + drawn
+    digest = blake2b(encode_config(config), digest_size=8).digest()
+    start = epoch_start(config.number) + EPOCH_SIZE + int.from_bytes(digest) % (EPOCH_SIZE // 2)
     for key, row in list(rows.range(*RECORDS)):
         record = decode_record(key, row)
         if record.phase is not Phase.ABSENT:
-            prefix = prefix_of(record_shard(key), record.generation)
+            prefix = copy_prefix(record_shard(key), record.generation)
             SessionTable(prefix + SESSIONS).skip(rows, SESSIONS_SKIPPED)
-            rows.put(prefix + VERSIONS, encode_versions(begins, begins, begins))
+            rows.put(prefix + VERSIONS, encode_versions(start, start, start))

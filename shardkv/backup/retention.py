@@ -154,7 +154,7 @@ def _check_no_other_files(path: Path, manifest: Manifest) -> None:
 def _check_contents(path: Path, manifest: Manifest) -> None:
     """Raise `BackupDamaged` unless every file has the size and hash that the manifest records."""
     for group in manifest.groups:
-        for _ in files.chunks(path, group):
+        for _ in files.read_chunks(path, group):
             pass
 
 

@@ -8,7 +8,7 @@ chunk is therefore detected even if the file's hash matches the manifest.
 from collections.abc import Sequence
 from typing import Final, NamedTuple, cast
 
-from raft.disk.state_snapshots import Staging
+from raft.disk.state_snapshots import StagedSnapshot
 from raft.errors import BadChunk
 from raft.ports import Disk, Write
 from raft.types import EntryId, GroupId, NodeId, SnapshotMeta
@@ -38,15 +38,15 @@ from shardkv.statemachine.rows import (
     RECORDS,
     SESSIONS,
     RowDamaged,
-    copy_of,
+    copy_prefix,
     decode_config_row,
     decode_record,
-    prefix_of,
+    parse_copy_key,
     record_shard,
 )
 from shardkv.types import Generation
 
-_PREFIX_BYTES: Final = len(prefix_of(ShardId(0), Generation(0)))
+_PREFIX_BYTES: Final = len(copy_prefix(ShardId(0), Generation(0)))
 _CONTROLLER_CONFIGS: Final = (b"c", b"d")
 _SESSION_KEY_BYTES: Final = 8
 
@@ -76,8 +76,8 @@ class RowReader:
 
     def __init__(self, gid: GroupId, last: EntryId) -> None:
         self.gid = gid
-        self._last_chunk = Staging(
-            SnapshotMeta(last), 0, b"", cast(Disk, self), _never, lambda _: None
+        self._staging = StagedSnapshot(
+            SnapshotMeta(last), 0, b"", cast(Disk, self), _reject_install, lambda _: None
         )
         self._rows = self._keys = self._sessions = 0
         self._config: ShardConfig | None = None
@@ -85,12 +85,12 @@ class RowReader:
         self._groups: dict[GroupId, GroupRecord] = {}
         self._nodes: dict[NodeId, NodeAddresses] = {}
         self._phases: list[tuple[ShardId, Phase]] = []
-        self._live: dict[ShardId, Generation] = {}
+        self._live_generations: dict[ShardId, Generation] = {}
 
     @property
     def complete(self) -> bool:
         """Whether the last chunk has arrived and all chunks are consistent."""
-        return self._last_chunk.complete
+        return self._staging.complete
 
     @property
     def contents(self) -> Contents:
@@ -108,12 +108,12 @@ class RowReader:
             BackupDamaged: The chunk is damaged, out of order, or from another snapshot.
         """
         try:
-            self._last_chunk.add(chunk)
+            self._staging.add(chunk)
         except (BadChunk, BadConfig, RowDamaged) as error:
             raise BackupDamaged(f"group {self.gid}: {error}") from error
 
     def write(self, batch: Sequence[Write]) -> None:
-        """Record the rows of one chunk. `Staging` calls this after verifying them."""
+        """Record the rows of one chunk. `StagedSnapshot` calls this after verifying them."""
         for key, row in batch:
             assert row is not None
             self._rows += 1
@@ -137,10 +137,10 @@ class RowReader:
             record = decode_record(key, row)
             if record.phase is not Phase.ABSENT:
                 self._phases.append((record_shard(key), record.phase))
-                self._live[record_shard(key)] = record.generation
+                self._live_generations[record_shard(key)] = record.generation
         elif COPIES[0] <= key < COPIES[1]:
-            shard, generation = copy_of(key)
-            if self._live.get(shard) != generation:
+            shard, generation = parse_copy_key(key)
+            if self._live_generations.get(shard) != generation:
                 return  # The row is awaiting garbage collection.
             kind, rest = key[_PREFIX_BYTES : _PREFIX_BYTES + 1], key[_PREFIX_BYTES + 1 :]
             self._keys += kind == DATA
@@ -187,5 +187,5 @@ def check_cut(contents: dict[GroupId, Contents]) -> None:
         raise BackupDamaged(f"shards {list(parked)} are not assigned to any group")
 
 
-async def _never(_: Staging) -> None:
+async def _reject_install(_: StagedSnapshot) -> None:
     raise AssertionError("a snapshot that is only being read must not be installed")

@@ -27,7 +27,7 @@ from shardkv.protocol.backup import (
     CLOSE,
     NEXT,
     OPEN,
-    STILL,
+    PAUSE_TRANSACTIONS,
     CloseSnapshot,
     LeaderState,
     MigratingShard,
@@ -55,15 +55,15 @@ class Groups(Protocol):
         """
         ...
 
-    def at_config(self, gid: GroupId) -> int:
+    def latest_config_number(self, gid: GroupId) -> int:
         """Return a group's applied configuration number, or the controller's newest."""
         ...
 
-    def unsettled(self, gid: GroupId) -> tuple[MigratingShard, ...]:
+    def migrating_shards(self, gid: GroupId) -> tuple[MigratingShard, ...]:
         """Return the shards that are migrating to or from the group."""
         ...
 
-    async def stand_still(self, gid: GroupId, seconds: float) -> LeaderState | None:
+    async def pause_transactions(self, gid: GroupId, seconds: float) -> LeaderState | None:
         """Pause cross-group transactions (`transaction_pause.py`), or return None if not leader.
 
         Raises:
@@ -105,33 +105,33 @@ class BackupService:
 
     def serve(self, transport: Transport) -> None:
         """Register the RPC handlers."""
-        transport.serve(STILL, rpc_handler(PauseTransactions, self._still))
-        transport.serve(OPEN, rpc_handler(OpenSnapshot, self._open))
-        transport.serve(NEXT, rpc_handler(NextChunk, self._next))
-        transport.serve(CLOSE, rpc_handler(CloseSnapshot, self._close))
+        transport.serve(PAUSE_TRANSACTIONS, rpc_handler(PauseTransactions, self._handle_pause))
+        transport.serve(OPEN, rpc_handler(OpenSnapshot, self._handle_open))
+        transport.serve(NEXT, rpc_handler(NextChunk, self._handle_next_chunk))
+        transport.serve(CLOSE, rpc_handler(CloseSnapshot, self._handle_close))
 
     def close(self) -> None:
         """Release all snapshots."""
         for number in list(self._streams):
-            self._let_go(number)
+            self._release_stream(number)
 
-    async def _still(self, question: PauseTransactions) -> LeaderState:
-        gid = GroupId(question.gid)
+    async def _handle_pause(self, request: PauseTransactions) -> LeaderState:
+        gid = GroupId(request.gid)
         try:
             async with asyncio.timeout(BARRIER_SECONDS):
-                paused = await self._groups.stand_still(gid, question.ms / 1000)
+                paused = await self._groups.pause_transactions(gid, request.ms / 1000)
         except (RaftError, TimeoutError) as error:
             raise Refused("UNAVAILABLE", f"group {gid}: {str(error) or 'timed out'}") from None
         if paused is None:
             raise Refused("UNAVAILABLE", f"this node is not the leader of group {gid}")
         return paused
 
-    async def _open(self, question: OpenSnapshot) -> SnapshotOpened:
-        gid = GroupId(question.gid)
+    async def _handle_open(self, request: OpenSnapshot) -> SnapshotOpened:
+        gid = GroupId(request.gid)
         replica = self._host.replicas.get(gid)
-        if replica is None or replica.stopped_because is not None:
+        if replica is None or replica.stop_reason is not None:
             raise Refused("NOT_FOUND", f"this node has no running replica of group {gid}")
-        if question.uuid not in (b"", replica.record.uuid):
+        if request.uuid not in (b"", replica.record.uuid):
             raise Refused(
                 "FAILED_PRECONDITION", f"this node's replica of group {gid} has a different UUID"
             )
@@ -145,12 +145,12 @@ class BackupService:
                 await self._groups.read_barrier(gid)
         except (RaftError, TimeoutError) as error:
             raise Refused("UNAVAILABLE", f"group {gid}: {str(error) or 'timed out'}") from None
-        if self._host.replicas.get(gid) is not replica or replica.stopped_because is not None:
+        if self._host.replicas.get(gid) is not replica or replica.stop_reason is not None:
             raise Refused("UNAVAILABLE", f"the replica of group {gid} has stopped")
         # Nothing is awaited from here on, so all fields of the reply describe the same instant.
         capture = replica.store.capture()
         number = self._rng.getrandbits(62)
-        timer = asyncio.get_running_loop().call_later(IDLE_SECONDS, self._let_go, number)
+        timer = asyncio.get_running_loop().call_later(IDLE_SECONDS, self._release_stream, number)
         self._streams[number] = _Stream(capture, timer)
         index, term = capture.meta.last
         return SnapshotOpened(
@@ -160,37 +160,37 @@ class BackupService:
             index,
             term,
             replica.core.term,
-            self._groups.at_config(gid),
-            self._groups.unsettled(gid),
+            self._groups.latest_config_number(gid),
+            self._groups.migrating_shards(gid),
         )
 
-    async def _next(self, question: NextChunk) -> bytes:
-        stream = self._streams.get(question.stream)
+    async def _handle_next_chunk(self, request: NextChunk) -> bytes:
+        stream = self._streams.get(request.stream)
         if stream is None:
             raise Refused(
                 "NOT_FOUND", "unknown stream: it was closed or expired, or the node restarted"
             )
-        if question.number == stream.number + 1:
+        if request.number == stream.number + 1:
             chunk = next(stream.chunks, None)
             if chunk is None:
                 raise Refused("OUT_OF_RANGE", "the last chunk was already sent")
-            stream.number, stream.chunk = question.number, chunk
-        elif question.number != stream.number:
+            stream.number, stream.chunk = request.number, chunk
+        elif request.number != stream.number:
             raise Refused(
                 "FAILED_PRECONDITION",
                 f"chunk requested out of order; the last one sent was {stream.number}",
             )
         stream.timer.cancel()
         stream.timer = asyncio.get_running_loop().call_later(
-            IDLE_SECONDS, self._let_go, question.stream
+            IDLE_SECONDS, self._release_stream, request.stream
         )
         return stream.chunk
 
-    async def _close(self, question: CloseSnapshot) -> SnapshotClosed:
-        self._let_go(question.stream)
+    async def _handle_close(self, request: CloseSnapshot) -> SnapshotClosed:
+        self._release_stream(request.stream)
         return SnapshotClosed()
 
-    def _let_go(self, number: int) -> None:
+    def _release_stream(self, number: int) -> None:
         stream = self._streams.pop(number, None)
         if stream is not None:
             stream.timer.cancel()

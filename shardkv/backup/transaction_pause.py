@@ -15,10 +15,10 @@ PARTICIPANTS_SECONDS: Final = 1.0
 
 Resolution takes milliseconds unless a client has died.
 """
-LOOK_SECONDS: Final = 0.01
+POLL_SECONDS: Final = 0.01
 
 
-async def stand_still(server: GroupServer, seconds: float) -> LeaderState | None:
+async def pause_transactions(server: GroupServer, seconds: float) -> LeaderState | None:
     """Pause transactions and return the leader's state once it has no prepared participant.
 
     After `PARTICIPANTS_SECONDS`, the state is returned with the remaining participants. The result
@@ -28,21 +28,22 @@ async def stand_still(server: GroupServer, seconds: float) -> LeaderState | None
         RaftError: A quorum did not confirm this replica's leadership.
     """
     loop = asyncio.get_running_loop()
-    until = loop.time() + PARTICIPANTS_SECONDS
-    server.proposal_filter.stand_still(seconds)
+    deadline = loop.time() + PARTICIPANTS_SECONDS
+    server.proposal_filter.pause_transactions(seconds)
     while True:
         await server.rsm.read()
-        if not server.rsm.leads:
+        if not server.rsm.is_leader:
             return None
         machine = server.machine
-        waiting = tuple([PendingParticipant(shard, id_.home) for shard, id_, _ in machine.parts()])
-        if not waiting or loop.time() > until:
+        prepared = machine.prepared_parts()
+        waiting = tuple([PendingParticipant(shard, id_.home) for shard, id_, _ in prepared])
+        if not waiting or loop.time() > deadline:
             return LeaderState(
                 machine.level,
                 server.replica.core.term,
-                machine.number,
-                machine.unsettled_count,
-                machine.parts_made,
+                machine.config_number,
+                machine.migrating_count,
+                machine.parts_prepared,
                 waiting[:100],
             )
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)

@@ -17,22 +17,22 @@ from shardkv.backup import files, retention
 from shardkv.backup.completion import report_completion
 from shardkv.backup.create import CALL_SECONDS, BackupCreator
 from shardkv.backup.manifest import Manifest
-from shardkv.cli.connection import ClusterConnection, controller
-from shardkv.cli.hinted_writes import not_backed_up, prefixes_of
+from shardkv.cli.connection import ClusterConnection, connect_controller
+from shardkv.cli.hinted_writes import backup_warnings, prefixes_of
 from shardkv.cli.options import single_option
 from shardkv.cli.request import (
+    BoundedInt,
     PathType,
     Request,
     Seconds,
-    WholeNumber,
     cluster_options,
     print_json,
     run,
 )
-from shardkv.diagnosis.ask_nodes import ask
+from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.protocol.backup import SETTINGS, NodeSettings
-from shardkv.protocol.hinted_handoff import ABOUT, HintQueueStatus
-from shardkv.settings.backup_settings import Carried, merged
+from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
+from shardkv.settings.backup_settings import BackupSettings, merge_settings
 from shardkv.util.backoff import RateLimit
 
 MIB: Final = 1024 * 1024
@@ -59,7 +59,7 @@ Examples:
 @click.argument("words", nargs=-1, required=True, metavar="[verify] DIR")
 @click.option(
     "--rate",
-    type=WholeNumber(1, RATE_MAX),
+    type=BoundedInt(1, RATE_MAX),
     default=RATE_DEFAULT,
     show_default=True,
     metavar="MIB",
@@ -75,7 +75,7 @@ Examples:
 )
 @single_option(
     "--keep",
-    type=WholeNumber(1, KEEP_MAX),
+    type=BoundedInt(1, KEEP_MAX),
     metavar="COUNT",
     help="Write a timestamped backup inside DIR, then delete all but the newest COUNT.",
 )
@@ -111,68 +111,70 @@ def backup(
         if keep is not None:
             raise click.UsageError("--keep cannot be combined with `verify`")
         retention.check_single_backup(directory)
-        _print(request, directory, files.verify(directory, _tell)[0])
+        _print_summary(request, directory, files.verify(directory, _report)[0])
         return
     if keep is None:
         writer = files.BackupWriter(directory.absolute())
     else:
         writer = retention.start_backup(directory.absolute(), time.time())
     try:
-        manifest, pruned = run(_take(request, writer, rate, wait, keep))
+        manifest, pruned = run(_take_backup(request, writer, rate, wait, keep))
     except BaseException:
         writer.abandon()
         raise
     place = directory if keep is None else directory / writer.directory.name
-    _print(request, place, manifest, pruned)
+    _print_summary(request, place, manifest, pruned)
 
 
-async def _take(
+async def _take_backup(
     request: Request, writer: files.BackupWriter, rate: int, wait: float, keep: int | None
 ) -> tuple[Manifest, retention.Pruned | None]:
     os.nice(NICENESS)
-    async with controller(request, "backup") as (client, reached):
-        reached.needs_backup_permission()
-        for line in await not_backed_up(reached):
-            _tell(line)
-        settings = await _settings_of(reached)
-        creator = BackupCreator(reached.transport, client, RateLimit(rate * MIB), _tell)
-        watch = asyncio.get_running_loop().create_task(_watch(creator))
+    async with connect_controller(request, "backup") as (client, conn):
+        conn.require_backup_permission()
+        for line in await backup_warnings(conn):
+            _report(line)
+        settings = await _fetch_settings(conn)
+        creator = BackupCreator(conn.transport, client, RateLimit(rate * MIB), _report)
+        watch = asyncio.get_running_loop().create_task(_report_bytes_read(creator))
         try:
-            cut = await creator.take(writer, settle_seconds=wait)
+            cut = await creator.read_cut(writer, settle_seconds=wait)
             made = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-            manifest = writer.finish(cut, cluster=reached.cluster, made=made, settings=settings)
+            manifest = writer.finish(cut, cluster=conn.cluster, made=made, settings=settings)
         finally:
             await cancel_and_wait(watch)
         # The backup is complete, so later problems are only warnings. A scheduler would retry a
         # failure, and each retry would replace one more old backup with a copy of the present.
         pruned = None if keep is None else await _prune(writer.directory, keep)
-        nodes = dict.fromkeys((*(one.to for one in cut.sources.values()), *reached.addresses))
+        nodes = dict.fromkeys((*(one.to for one in cut.sources.values()), *conn.addresses))
         if pruned is not None and pruned.failed:
             why = "pruning failed; fix that, or the backup alerts will fire"
         else:
-            why = await report_completion(reached.transport, nodes)
+            why = await report_completion(conn.transport, nodes)
         if why:
-            _tell(f"the backup is complete, but its time was not recorded for monitoring: {why}")
+            _report(f"the backup is complete, but its time was not recorded for monitoring: {why}")
         return manifest, pruned
 
 
 async def _prune(newest: Path, keep: int) -> retention.Pruned:
     pruned = await asyncio.to_thread(retention.prune, newest, keep)
     for line in (*pruned.skipped, *pruned.failed):
-        _tell(line)
+        _report(line)
     return pruned
 
 
-async def _settings_of(reached: ClusterConnection) -> Carried | None:
+async def _fetch_settings(conn: ClusterConnection) -> BackupSettings | None:
     """Fetch the settings that a restore carries over, or None if no node reports any."""
-    found = await reached.survey()
+    found = await conn.survey()
     nodes = {status.client: name for name, status in found.seen.items() if status is not None}
 
-    async def settings_at(to: str) -> tuple[Carried | None, Carried | None]:
-        reply = await ask(reached.transport, to, SETTINGS, NodeSettings, seconds=CALL_SECONDS)
+    async def settings_at(to: str) -> tuple[BackupSettings | None, BackupSettings | None]:
+        reply = await try_call(conn.transport, to, SETTINGS, NodeSettings, seconds=CALL_SECONDS)
         if reply is not None:
             return dict(reply.items), None
-        about = await ask(reached.transport, to, ABOUT, HintQueueStatus, seconds=CALL_SECONDS)
+        about = await try_call(
+            conn.transport, to, HINT_STATUS, HintQueueStatus, seconds=CALL_SECONDS
+        )
         return None, None if about is None else {"keep_writes": prefixes_of([about])}
 
     answers = await asyncio.gather(*map(settings_at, nodes))
@@ -180,37 +182,37 @@ async def _settings_of(reached: ClusterConnection) -> Carried | None:
     partial = [one for _, one in answers if one is not None]
     if not full:
         recorded = "only keep_writes is" if partial else "no settings are"
-        _tell(
+        _report(
             f"{recorded} recorded: nodes older than version 0.4.0 do not report their other "
             "settings"
         )
     elif any(one != full[0] for one in full):
-        _tell(
+        _report(
             "the nodes have different settings; `backup verify --json` shows which ones were "
             "recorded"
         )
     if not full and not partial:
         return None
     # An older node contributes its prefixes but does not influence the other settings.
-    common = merged(full)
-    return merged([common, *({**common, **one} for one in partial)])
+    common = merge_settings(full)
+    return merge_settings([common, *({**common, **one} for one in partial)])
 
 
-async def _watch(creator: BackupCreator) -> None:
+async def _report_bytes_read(creator: BackupCreator) -> None:
     """Report the number of bytes read, once per second."""
     said = 0
     while True:
         await asyncio.sleep(PROGRESS_SECONDS)
         if creator.bytes != said:
             said = creator.bytes
-            _tell(f"{said / MIB:.0f} MiB")
+            _report(f"{said / MIB:.0f} MiB")
 
 
-def _tell(line: str) -> None:
+def _report(line: str) -> None:
     click.echo(f"shardkv backup: {line}", err=True)
 
 
-def _print(
+def _print_summary(
     request: Request, directory: Path, manifest: Manifest, pruned: retention.Pruned | None = None
 ) -> None:
     total = sum(group.bytes for group in manifest.groups)
@@ -268,7 +270,7 @@ Examples:
 )
 @click.option(
     "--nodes",
-    type=WholeNumber(1, NODES_MAX),
+    type=BoundedInt(1, NODES_MAX),
     help="Number of nodes. [default: as in the old cluster]",
 )
 @click.option(
@@ -279,13 +281,13 @@ Examples:
 )
 @click.option(
     "--replicas",
-    type=WholeNumber(1, REPLICAS_MAX),
+    type=BoundedInt(1, REPLICAS_MAX),
     help="Replication factor (voters per group). [default: as in the old cluster, or "
     "--nodes if that is smaller]",
 )
 @click.option(
     "--base-port",
-    type=WholeNumber(1024, 65000),
+    type=BoundedInt(1024, 65000),
     help="First port of the first node. Each node uses 3 consecutive ports, and nodes are "
     f"10 ports apart. [default: {BASE_PORT_DEFAULT}]",
 )

@@ -2,7 +2,7 @@
 
 Each client sends its next request as soon as it receives a response. Every latency is recorded, so
 percentiles are exact. `bench/` runs the same workloads against other stores, and
-`Measurements.read` parses the output of those load generators.
+`Measurements.from_json` parses the output of those load generators.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol
 import click
 
 from shardkv.cli.options import single_option
-from shardkv.cli.request import Request, Seconds, WholeNumber, cluster_options, print_json
+from shardkv.cli.request import BoundedInt, Request, Seconds, cluster_options, print_json
 from shardkv.errors import ShardKVError
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.settings import sources
@@ -45,7 +45,7 @@ class ValueGenerator:
         self._size = size
         self._random = rng.random
 
-    def draw(self) -> bytes:
+    def next_value(self) -> bytes:
         begin = int(self._random() * self.SPREAD)
         return self._block[begin : begin + self._size]
 
@@ -86,7 +86,7 @@ class Measurements:
     """CPU time that the load generator used during the measurement."""
 
     @classmethod
-    def read(cls, text: str) -> "Measurements":
+    def from_json(cls, text: str) -> "Measurements":
         """Parse the JSON object printed by a load generator."""
         fields = json.loads(text)
         return cls(
@@ -97,11 +97,11 @@ class Measurements:
             fields["cpu_seconds"],
         )
 
-    def write(self) -> str:
+    def to_json(self) -> str:
         return json.dumps(asdict(self))
 
     @classmethod
-    def together(cls, parts: Sequence["Measurements"]) -> "Measurements":
+    def combine(cls, parts: Sequence["Measurements"]) -> "Measurements":
         """Combine the results of load generators that ran concurrently."""
         began = min(part.began for part in parts)
         ended = max(part.began + part.seconds for part in parts)
@@ -149,7 +149,7 @@ class BenchSummary:
     def as_dict(self) -> dict[str, float]:
         return {name: round(value, 3) for name, value in asdict(self).items()}
 
-    def line(self) -> str:
+    def format_row(self) -> str:
         """Format the summary as a table row that matches `HEADING`."""
         return (
             f"{self.per_second:9,.0f}/s {self.p50_ms:8.2f} {self.p90_ms:8.2f} "
@@ -165,12 +165,12 @@ HEADING: Final = (
 async def fill(store: Store, load: Workload, rng: Random) -> None:
     """Write every key once, so that gets do not miss."""
     values = ValueGenerator(rng, load.value_bytes)
-    room = FILL_BYTES_IN_FLIGHT // max(load.value_bytes, 1)
-    in_flight = max(1, min(FILL_IN_FLIGHT, room))
+    capacity = FILL_BYTES_IN_FLIGHT // max(load.value_bytes, 1)
+    in_flight = max(1, min(FILL_IN_FLIGHT, capacity))
 
     async def some(first: int) -> None:
         for number in range(first, load.keys, in_flight):
-            await store.put(_key(load, number), values.draw())
+            await store.put(_key(load, number), values.next_value())
 
     await asyncio.gather(*(some(first) for first in range(in_flight)))
 
@@ -189,15 +189,15 @@ async def measure(store: Store, load: Workload, rng: Random) -> Measurements:
     begun = clock()
     until = begun + load.seconds
 
-    async def client(chance: Random) -> None:
+    async def client(client_rng: Random) -> None:
         nonlocal errors
         while (started := clock()) < until:
-            key = _key(load, chance.randrange(load.keys))
+            key = _key(load, client_rng.randrange(load.keys))
             try:
-                if chance.random() < load.gets:
+                if client_rng.random() < load.gets:
                     await store.get(key)
                 else:
-                    await store.put(key, values.draw())
+                    await store.put(key, values.next_value())
             except ShardKVError:
                 errors += 1
             else:
@@ -246,7 +246,7 @@ Examples:
 )
 @click.option(
     "--clients",
-    type=WholeNumber(1, CLIENTS_MAX),
+    type=BoundedInt(1, CLIENTS_MAX),
     multiple=True,
     metavar="N",
     help="Number of concurrent operations; can be repeated.  [default: 1, 10, 100]",
@@ -265,17 +265,17 @@ Examples:
     show_default=True,
     help="Fraction of operations that are linearizable gets.",
 )
-@click.option("--keys", type=WholeNumber(1, KEYS_MAX), default=10_000, show_default=True)
+@click.option("--keys", type=BoundedInt(1, KEYS_MAX), default=10_000, show_default=True)
 @click.option(
     "--size",
-    type=WholeNumber(0, VALUE_BYTES_MAX),
+    type=BoundedInt(0, VALUE_BYTES_MAX),
     default=256,
     show_default=True,
     help="Value size in bytes.",
 )
 @click.option(
     "--processes",
-    type=WholeNumber(1, PROCESSES_MAX),
+    type=BoundedInt(1, PROCESSES_MAX),
     default=1,
     show_default=True,
     help="Number of client processes that generate the load.",
@@ -321,7 +321,8 @@ def bench(
         for number in clients or (1, 10, 100)
     ]
     if raw:
-        sys.stdout.write(_run(_one(request, loads[0], fills=False, waits=True)).write() + "\n")
+        measured = _run(_run_in_process(request, loads[0], fills=False, waits=True))
+        sys.stdout.write(measured.to_json() + "\n")
         return
     figures = []
     if not request.as_json:
@@ -329,7 +330,7 @@ def bench(
     for at, load in enumerate(loads):
         fills = at == 0 and gets > 0 and not no_fill
         if processes == 1:
-            measured = _run(_one(request, load, fills=fills))
+            measured = _run(_run_in_process(request, load, fills=fills))
         else:
             measured = _run(_several(request, load, processes, fills=fills))
         found = BenchSummary.of(measured)
@@ -343,7 +344,7 @@ def bench(
             }
         )
         if not request.as_json:
-            click.echo(f"{load.clients:6d} in flight{found.line()}")
+            click.echo(f"{load.clients:6d} in flight{found.format_row()}")
     if request.as_json:
         print_json({"gets": gets, "keys": keys, "bytes": size, "figures": figures})
 
@@ -360,7 +361,7 @@ def _run(work: "Coroutine[Any, Any, Measurements]") -> "Measurements":
         raise Failure(Exit.UNKNOWN, "interrupted", "Interrupted") from None
 
 
-async def _one(
+async def _run_in_process(
     request: Request, load: "Workload", *, fills: bool, waits: bool = False
 ) -> "Measurements":
     """Generate load from this process.
@@ -405,7 +406,7 @@ async def _several(
     ]  # fmt: skip
     # Use the environment, not arguments: a TLS key may be given as text, and other users on the
     # machine can see arguments.
-    same_cluster = request.for_commands()
+    same_cluster = request.child_env()
     children = [
         await asyncio.create_subprocess_exec(
             *command,
@@ -421,7 +422,7 @@ async def _several(
     try:
         timeout = load.seconds + request.timeout + LATE_SECONDS
         async with asyncio.timeout(timeout):
-            await asyncio.gather(*(_line(child) for child in children))
+            await asyncio.gather(*(_read_line(child) for child in children))
             for child in children:
                 assert child.stdin is not None
                 child.stdin.write(b"\n")
@@ -437,10 +438,10 @@ async def _several(
         raise ShardKVError("the cluster rejected the client processes; see their errors above")
     if any(child.returncode for child in children):
         raise Unavailable("a client process failed; see its error above")
-    return Measurements.together([Measurements.read(out.decode()) for out, _ in printed])
+    return Measurements.combine([Measurements.from_json(out.decode()) for out, _ in printed])
 
 
-async def _line(child: asyncio.subprocess.Process) -> bytes:
+async def _read_line(child: asyncio.subprocess.Process) -> bytes:
     """Read the next line from a client process; the result is empty if it has exited."""
     assert child.stdout is not None
     return await child.stdout.readline()

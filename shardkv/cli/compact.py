@@ -30,9 +30,9 @@ def compact(request: Request, nodes: tuple[str, ...]) -> None:
     """
 
     async def work() -> list[NodeCompaction]:
-        async with connect_cluster(request, "ctl") as reached:
-            reached.needs_operator()
-            survey = await reached.survey()
+        async with connect_cluster(request, "ctl") as conn:
+            conn.require_operator()
+            survey = await conn.survey()
             addresses = {
                 node: survey.clients[node] for node in survey.seen if node in survey.clients
             }
@@ -40,10 +40,10 @@ def compact(request: Request, nodes: tuple[str, ...]) -> None:
             if not addresses:
                 raise Unavailable("no node responded, so nothing was compacted")
             outcomes = []
-            async for one in compact_nodes(reached.transport, addresses, nodes, request.timeout):
+            async for one in compact_nodes(conn.transport, addresses, nodes, request.timeout):
                 outcomes.append(one)
                 if not request.as_json:
-                    click.echo(_line(one))
+                    click.echo(_format_outcome(one))
             return outcomes
 
     report = compaction_report(run(work()))
@@ -55,7 +55,7 @@ def compact(request: Request, nodes: tuple[str, ...]) -> None:
         raise SystemExit(3)
 
 
-def _line(outcome: NodeCompaction) -> str:
+def _format_outcome(outcome: NodeCompaction) -> str:
     node, sizes, error = outcome
     if sizes is None:
         return f"{node}: not compacted: {error}"

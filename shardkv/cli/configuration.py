@@ -17,21 +17,21 @@ from shardkv.admin import configuration
 from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.replication_factor import desired_replication
-from shardkv.cli.connection import controller
+from shardkv.cli.connection import connect_controller
 from shardkv.cli.options import Switch
 from shardkv.cli.request import (
+    BoundedInt,
     Request,
-    WholeNumber,
     cluster_options,
     few_copies_option,
     print_json,
     run,
 )
 from shardkv.protocol.admin import leader_of
-from shardkv.util.text import name_of, quoted
+from shardkv.util.text import group_name, quoted
 
 
-class _Group(click.ParamType[GroupSpec]):
+class _GroupSpecType(click.ParamType[GroupSpec]):
     name = "group"
 
     def convert(
@@ -66,7 +66,9 @@ Examples:
   shardkv ctl join 3=n4,n5,n6 --dry-run
 """
 )
-@click.argument("groups", nargs=-1, required=True, type=_Group(), metavar="GID=NODE,NODE,...")
+@click.argument(
+    "groups", nargs=-1, required=True, type=_GroupSpecType(), metavar="GID=NODE,NODE,..."
+)
 @_dry_run_option
 @few_copies_option
 @cluster_options
@@ -81,20 +83,22 @@ def join(request: Request, groups: tuple[GroupSpec, ...], dry_run: bool, few_cop
     it again to finish.
     """
     if dry_run:
-        _preview(request, lambda view: configuration.joined(view, groups, few_copies=few_copies))
+        _preview(
+            request, lambda view: configuration.preview_join(view, groups, few_copies=few_copies)
+        )
         return
 
     async def work() -> ConfigNumber:
         deadline = asyncio.get_running_loop().time() + request.timeout
-        async with controller(request, "ctl") as (client, reached):
-            reached.needs_operator()
-            return await configuration.join(
+        async with connect_controller(request, "ctl") as (client, conn):
+            conn.require_operator()
+            return await configuration.join_groups(
                 client,
-                reached.transport,
+                conn.transport,
                 groups,
                 few_copies=few_copies,
                 deadline=deadline,
-                progress=_tell("join"),
+                progress=_progress_printer("join"),
             )
 
     _print_number(request, run(work(), write=True))
@@ -107,7 +111,7 @@ Examples:
   shardkv ctl leave 1 --dry-run
 """
 )
-@click.argument("gids", nargs=-1, required=True, type=WholeNumber(0, GID_MAX), metavar="GID...")
+@click.argument("gids", nargs=-1, required=True, type=BoundedInt(0, GID_MAX), metavar="GID...")
 @_dry_run_option
 @cluster_options
 def leave(request: Request, gids: tuple[int, ...], dry_run: bool) -> None:
@@ -116,14 +120,14 @@ def leave(request: Request, gids: tuple[int, ...], dry_run: bool) -> None:
     The nodes keep running a group until its shards have migrated. The group can join again later.
     """
     if dry_run:
-        _preview(request, lambda view: Leave(tuple(configuration.remaining(gids, view))))
+        _preview(request, lambda view: Leave(tuple(configuration.remaining_groups(gids, view))))
         return
 
     async def work() -> ConfigNumber:
-        async with controller(request, "ctl") as (client, _):
+        async with connect_controller(request, "ctl") as (client, _):
             deadline = asyncio.get_running_loop().time() + request.timeout
-            return await configuration.leave(
-                client, gids, deadline=deadline, progress=_tell("leave")
+            return await configuration.remove_groups(
+                client, gids, deadline=deadline, progress=_progress_printer("leave")
             )
 
     _print_number(request, run(work(), write=True))
@@ -136,8 +140,8 @@ Examples:
   shardkv ctl move 17 2 --dry-run
 """
 )
-@click.argument("shard", type=WholeNumber(0, 2**31 - 1))
-@click.argument("gid", type=WholeNumber(0, GID_MAX))
+@click.argument("shard", type=BoundedInt(0, 2**31 - 1))
+@click.argument("gid", type=BoundedInt(0, GID_MAX))
 @_dry_run_option
 @cluster_options
 def move(request: Request, shard: int, gid: int, dry_run: bool) -> None:
@@ -148,7 +152,7 @@ def move(request: Request, shard: int, gid: int, dry_run: bool) -> None:
         return
 
     async def work() -> ConfigNumber:
-        async with controller(request, "ctl") as (client, _):
+        async with connect_controller(request, "ctl") as (client, _):
             return await client.move(ShardId(shard), GroupId(gid), timeout=request.timeout)
 
     _print_number(request, run(work(), write=True))
@@ -161,13 +165,13 @@ Examples:
   shardkv ctl query 3 --json
 """
 )
-@click.argument("number", required=False, type=WholeNumber(0, 2**63 - 1))
+@click.argument("number", required=False, type=BoundedInt(0, 2**63 - 1))
 @cluster_options
 def query(request: Request, number: int | None) -> None:
     """Show which group owns each shard, in the latest configuration or in configuration NUMBER."""
 
     async def work() -> ShardConfig:
-        async with controller(request, "ctl") as (client, _):
+        async with connect_controller(request, "ctl") as (client, _):
             if number is not None:
                 return await client.config(ConfigNumber(number), timeout=request.timeout)
             return configuration.config_with_current_members(
@@ -181,7 +185,7 @@ def query(request: Request, number: int | None) -> None:
         sys.stdout.write(_as_text(config))
 
 
-def _tell(command: str) -> Callable[[str], None]:
+def _progress_printer(command: str) -> Callable[[str], None]:
     return lambda line: click.echo(f"shardkv ctl {command}: {line}", err=True)
 
 
@@ -189,12 +193,12 @@ def _preview(request: Request, change: Callable[[View], Change]) -> None:
     """Print the effect of a change, or fail if the controller would reject it."""
 
     async def work() -> tuple[ShardConfig, ShardConfig]:
-        async with controller(request, "ctl") as (client, _):
+        async with connect_controller(request, "ctl") as (client, _):
             view = await client.newest(timeout=request.timeout)
             return view.config, configuration.preview_config(view, change(view))
 
     before, after = run(work())
-    moved = configuration.moves(before, after)
+    moved = configuration.shard_moves(before, after)
     if request.as_json:
         pairs = [
             {"from": old, "to": new, "shards": list(shards)} for (old, new), shards in moved.items()
@@ -206,13 +210,13 @@ def _preview(request: Request, change: Callable[[View], Change]) -> None:
         return
     lines = [f"config {after.number} would have {len(after.groups)} groups"]
     lines += [
-        f"shards {ranges(shards)}: from {_named(old)} to {_named(new)}"
+        f"shards {format_ranges(shards)}: from {_group_name(old)} to {_group_name(new)}"
         for (old, new), shards in moved.items()
     ]
     sys.stdout.write("\n".join(lines) + "\n")
 
 
-def _named(gid: GroupId) -> str:
+def _group_name(gid: GroupId) -> str:
     return f"group {gid}" if gid else "no group"
 
 
@@ -242,14 +246,14 @@ def _as_text(config: ShardConfig) -> str:
     lines = [f"config {config.number}: {len(config.shards)} shards, {len(config.groups)} groups"]
     for gid, group in config.groups.items():
         nodes = ",".join(str(member.node) for member in group.members)
-        lines.append(f"group {gid} on {nodes}: shards {ranges(config.shards_of(gid))}")
+        lines.append(f"group {gid} on {nodes}: shards {format_ranges(config.shards_of(gid))}")
     parked = config.shards_of(GroupId(0))
     if parked:
-        lines.append(f"no group: shards {ranges(parked)}")
+        lines.append(f"no group: shards {format_ranges(parked)}")
     return "\n".join(lines) + "\n"
 
 
-def ranges(numbers: tuple[int, ...]) -> str:
+def format_ranges(numbers: tuple[int, ...]) -> str:
     """Format ascending numbers as ranges, such as `0-3 7 9-10`, or `none` if there are none."""
     parts: list[list[int]] = []
     for number in numbers:
@@ -269,9 +273,9 @@ Examples:
   shardkv ctl copies 1 --group 5     # override it for group 5
 """
 )
-@click.argument("number", required=False, type=WholeNumber(1, VOTERS_MAX))
+@click.argument("number", required=False, type=BoundedInt(1, VOTERS_MAX))
 @click.option(
-    "--group", type=WholeNumber(0, GID_MAX), metavar="GID", help="Apply only to this group."
+    "--group", type=BoundedInt(0, GID_MAX), metavar="GID", help="Apply only to this group."
 )
 @click.option(
     "--dry-run",
@@ -288,7 +292,7 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
     """
 
     async def work() -> tuple[ReplicationFactors, dict[int, int | None]]:
-        async with controller(request, "ctl") as (client, reached):
+        async with connect_controller(request, "ctl") as (client, conn):
             if number is not None and not dry_run:
                 await client.set_replication_factor(
                     lambda said: updated_replication_factors(said, number, group),
@@ -301,7 +305,7 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
                 factors = updated_replication_factors(
                     replication_factors_in(view.directory), number, group
                 )  # the new value, even in a dry run
-            seen = (await reached.survey()).seen
+            seen = (await conn.survey()).seen
             gids = [gid for gid in (CONTROLLER, *view.config.groups) if group in (None, gid)]
             leaders = {int(gid): leader_of(gid, seen) for gid in gids}
             return factors, {
@@ -312,13 +316,13 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
     factors, there = run(work(), write=number is not None and not dry_run)
     if request.as_json:
         groups = {str(gid): {"copies": n, "wished": factors.of(gid)} for gid, n in there.items()}
-        print_json({"wished": factors.every, "groups": groups})
+        print_json({"wished": factors.default, "groups": groups})
         return
     for gid, count in there.items():
         desired = factors.of(gid)
         has = "has no leader" if count is None else f"has {count} replica{'s' * (count != 1)}"
         words = f"replication factor {desired}" if desired else "replication factor not set"
-        sys.stdout.write(f"{name_of(gid)} {has}, {words}\n")
+        sys.stdout.write(f"{group_name(gid)} {has}, {words}\n")
 
 
 def updated_replication_factors(
@@ -327,7 +331,7 @@ def updated_replication_factors(
     """Return the replication factors after setting `number` for one group, or for all if None."""
     if group is None:
         return ReplicationFactors(number)
-    return said._replace(own={**said.own, group: number})
+    return said._replace(overrides={**said.overrides, group: number})
 
 
 @click.command(
@@ -356,9 +360,9 @@ def growth(request: Request, when: str | None, dry_run: bool) -> None:
     """
 
     async def work() -> bool:
-        async with controller(request, "ctl") as (client, _):
+        async with connect_controller(request, "ctl") as (client, _):
             if when is not None and not dry_run:
-                await client.let_grow(when == "auto", timeout=request.timeout)
+                await client.set_auto_grow(when == "auto", timeout=request.timeout)
             view = await client.newest(timeout=request.timeout)
             return auto_grow_enabled(view.directory) if when is None else when == "auto"
 

@@ -19,12 +19,12 @@ from labrpc.transport import Address
 from shardctrler.client import ControllerClient
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
 from shardctrler.errors import Unavailable as ControllerUnavailable
-from shardkv.access.rules import denial_message, from_rpc_refusal
-from shardkv.cli.request import Request, all_down, known_locations
+from shardkv.access.rules import denial_error, from_rpc_refusal
+from shardkv.cli.request import Request, known_locations, unreachable_error
 from shardkv.client.credentials import Login, credential_for, fetch_identity, with_stored_spelling
 from shardkv.client.discovery import find_cluster
 from shardkv.datadir import node_secret
-from shardkv.diagnosis.survey import STATUS_SECONDS, Survey, ask_all, survey
+from shardkv.diagnosis.survey import STATUS_SECONDS, Survey, call_all, survey
 from shardkv.errors import OutcomeUnknown, Unavailable, Unfinished, unavailable
 from shardkv.protocol import admin
 from shardkv.protocol.access import Identity
@@ -41,22 +41,23 @@ class ClusterConnection:
     transport: GrpcTransport
     addresses: tuple[str, ...]
     cluster: bytes  # cluster ID
-    who: Identity | None = None
+    identity: Identity | None = None
     """The authenticated user, or None if the caller acts as a node or its identity is unknown."""
 
-    def needs_operator(self) -> None:
+    def require_operator(self) -> None:
         """Raise `NotAllowed` early if the user is not an operator.
 
         The nodes enforce permissions regardless, but a rejection in the middle of an operation
         would look like a node failure.
         """
-        if self.who is not None and not self.who.operates:
-            raise denial_message(self.who.name, "operate this cluster")
+        if self.identity is not None and not self.identity.is_operator:
+            raise denial_error(self.identity.name, "operate this cluster")
 
-    def needs_backup_permission(self) -> None:
-        """Like `needs_operator`, but the backup permission is also sufficient."""
-        if self.who is not None and not (self.who.operates or self.who.backs_up):
-            raise denial_message(self.who.name, "back up this cluster")
+    def require_backup_permission(self) -> None:
+        """Like `require_operator`, but the backup permission is also sufficient."""
+        identity = self.identity
+        if identity is not None and not (identity.is_operator or identity.can_back_up):
+            raise denial_error(identity.name, "back up this cluster")
 
     async def survey(self) -> Survey:
         """Query the status of every node once. Raises NotAllowed; see `check_authenticated`."""
@@ -65,9 +66,9 @@ class ClusterConnection:
             check_authenticated(found.silent.values())
         return found
 
-    async def why(self) -> str:
+    async def outage_reason(self) -> str:
         """Return the reason that the cluster is unavailable, or "" if none is known."""
-        return (await self._survey()).why()
+        return (await self._survey()).outage_reason()
 
     async def _survey(self) -> Survey:
         return await survey(self.transport, self.addresses, known_locations(self.addresses))
@@ -79,8 +80,8 @@ def check_authenticated(answers: Iterable[object]) -> None:
     Raises:
         NotAllowed: The caller's permissions were revoked after it connected.
     """
-    for said in answers:
-        if isinstance(said, Refused) and (error := from_rpc_refusal(said)) is not None:
+    for reply in answers:
+        if isinstance(reply, Refused) and (error := from_rpc_refusal(reply)) is not None:
             raise error
 
 
@@ -94,51 +95,51 @@ class _ConnectionOptions(NamedTuple):
     node_secret: bytes = b""
 
 
-def _as_node(request: Request, directory: Path) -> _ConnectionOptions:
+def _node_credentials(request: Request, directory: Path) -> _ConnectionOptions:
     """Return options that authenticate as the node in `directory`, which has full access.
 
     Uses the node's secret and certificate. Raises ConfigError or DataUnusable.
     """
     from shardkv.datadir import node_directory  # Imported lazily because it loads LevelDB.
-    from shardkv.node.auth.node_tls import files_of
+    from shardkv.node.auth.node_tls import tls_files_of
 
     if not node_directory.exists(directory):
         raise ConfigError(f"--as-node: {directory} is not a node directory, such as data/n1")
     file = directory / sources.SETTINGS_FILE
     settings = sources.load(environment=sources.environment(), file=file).config
-    known = (settings.client, *node_directory.remembered_endpoints(directory))
+    known = (settings.client, *node_directory.load_endpoints(directory))
     addresses = request.addresses() if request.endpoints else tuple(dict.fromkeys(known))
     secret = node_secret.read(directory, settings.node_secret_file)
     return _ConnectionOptions(
-        settings.node, addresses, files_of(settings) or request.tls(), None, secret
+        settings.node, addresses, tls_files_of(settings) or request.tls(), None, secret
     )
 
 
-def _secret_instead(login: Login, found: ClusterInfo) -> bytes:
+def _fallback_node_secret(login: Login, found: ClusterInfo) -> bytes:
     """Return the node secret if the environment names its file and no user is logged in, else b"".
 
     This lets administrative commands work inside a node's container, and when the cluster admits
     only nodes. Raises ConfigError.
     """
     file = sources.environment().get(sources.variable("node_secret_file"), OFF)
-    if is_off(file) or login.kept is None or login.saved_file(found) is not None:
+    if is_off(file) or login.saved_path is None or login.saved_file(found) is not None:
         return b""
     return node_secret.read(Path(), Path(file))
 
 
-async def _found(request: Request, addresses: Sequence[str], tls: Tls | None) -> ClusterInfo:
+async def _discover(request: Request, addresses: Sequence[str], tls: Tls | None) -> ClusterInfo:
     try:
         return await find_cluster(
-            addresses, timeout=request.timeout, tls=tls, again=request.retries_connect
+            addresses, timeout=request.timeout, tls=tls, retry=request.retries_connect
         )
     except Unavailable as error:
-        raise all_down(addresses, error) from error
+        raise unreachable_error(addresses, error) from error
 
 
-async def find(request: Request) -> ClusterInfo:
+async def discover_cluster(request: Request) -> ClusterInfo:
     """Fetch the cluster information that is available without authentication."""
     files = request.tls()
-    return await _found(request, request.addresses(), files.dialling() if files else None)
+    return await _discover(request, request.addresses(), files.dialling() if files else None)
 
 
 @asynccontextmanager
@@ -153,7 +154,7 @@ async def connect_cluster(
         login: Credentials to use instead of those in the request.
     """
     if request.as_node is not None:
-        caller = _as_node(request, request.as_node)
+        caller = _node_credentials(request, request.as_node)
     else:
         caller = _ConnectionOptions(
             name, request.addresses(), request.tls(), login or request.login()
@@ -162,8 +163,8 @@ async def connect_cluster(
     tls = caller.files.dialling() if caller.files is not None else None
     if caller.login is not None:
         caller.login.check(addresses, tls)
-    found = await _found(request, addresses, tls)
-    if caller.login is not None and (secret := _secret_instead(caller.login, found)):
+    found = await _discover(request, addresses, tls)
+    if caller.login is not None and (secret := _fallback_node_secret(caller.login, found)):
         caller = caller._replace(login=None, node_secret=secret)
     if caller.login is not None:
         login = await with_stored_spelling(caller.login, found, tls, addresses, STATUS_SECONDS)
@@ -171,22 +172,22 @@ async def connect_cluster(
     else:
         shown = node_secret.proof(caller.node_secret, found.cluster, caller.name)
     transport = GrpcTransport(found.cluster, caller.name, tls=tls, credential=shown)
-    reached = ClusterConnection(transport, addresses, found.cluster)
+    conn = ClusterConnection(transport, addresses, found.cluster)
     try:
         if shown is not None and caller.login is not None:
-            reached = replace(
-                reached, who=await fetch_identity(transport, addresses, STATUS_SECONDS)
+            conn = replace(
+                conn, identity=await fetch_identity(transport, addresses, STATUS_SECONDS)
             )
-        yield reached
+        yield conn
     except Unfinished:  # Its message already says what is pending.
         raise
     except (Unavailable, ControllerUnavailable) as error:
-        why = await reached.why()
+        why = await conn.outage_reason()
         if not why:
             raise
         raise unavailable(why) from error
     except (OutcomeUnknown, ChangeUnknown) as error:
-        why = await reached.why()
+        why = await conn.outage_reason()
         if not why:
             raise
         raise type(error)(f"the change may have been applied: {why}") from error
@@ -195,32 +196,32 @@ async def connect_cluster(
 
 
 @asynccontextmanager
-async def controller(
+async def connect_controller(
     request: Request, name: str
 ) -> AsyncIterator[tuple[ControllerClient, ClusterConnection]]:
     """Connect to a cluster for the duration of the block, and yield a controller client."""
-    async with connect_cluster(request, name) as reached:
+    async with connect_cluster(request, name) as conn:
         client = ControllerClient(
-            reached.transport,
-            [Address(address) for address in reached.addresses],
+            conn.transport,
+            [Address(address) for address in conn.addresses],
             SystemRandom(),
             timeout_seconds=request.timeout,
         )
         try:
-            yield client, reached
+            yield client, conn
         finally:
             await client.close()
 
 
-async def statuses(
+async def fetch_statuses(
     transport: GrpcTransport, addresses: Sequence[str]
 ) -> dict[str, NodeStatus | RpcError]:
     """Query the status of all addresses concurrently, for at most `STATUS_SECONDS`."""
-    return await ask_all(transport, addresses, admin.STATUS, NodeStatus)
+    return await call_all(transport, addresses, admin.STATUS, NodeStatus)
 
 
-async def loads(
+async def fetch_loads(
     transport: GrpcTransport, addresses: Sequence[str]
 ) -> dict[str, NodeLoad | RpcError]:
     """Query the load counters of all addresses concurrently."""
-    return await ask_all(transport, addresses, LOAD, NodeLoad)
+    return await call_all(transport, addresses, LOAD, NodeLoad)

@@ -23,7 +23,7 @@ def delete_selected(
         raise click.UsageError(str(error)) from None
     if dry_run:
         count = run(_count(request, keys))
-        print_result(request, {"would_delete": count}, f"would delete {_keys(count)}\n")
+        print_result(request, {"would_delete": count}, f"would delete {_format_key_count(count)}\n")
         return
     deleted = 0
 
@@ -48,9 +48,9 @@ def delete_selected(
             error.deleted = None  # The message below has the count.
         end = report_for(error)
         least = "at least " if end.status is Exit.UNKNOWN else ""
-        message = f"stopped after deleting {least}{_keys(deleted)}: {end.message}"
+        message = f"stopped after deleting {least}{_format_key_count(deleted)}: {end.message}"
         raise Failure(end.status, message, end.code, "run the command again to continue") from None
-    print_result(request, {"deleted": deleted}, f"deleted {_keys(deleted)}\n")
+    print_result(request, {"deleted": deleted}, f"deleted {_format_key_count(deleted)}\n")
 
 
 def delete_and_report(request: Request, names: Sequence[bytes]) -> None:
@@ -74,5 +74,5 @@ async def _count(request: Request, keys: KeyRange) -> int:
         return await keys.count_in(store, None)
 
 
-def _keys(count: int) -> str:
+def _format_key_count(count: int) -> str:
     return "1 key" if count == 1 else f"{count} keys"

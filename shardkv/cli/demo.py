@@ -42,7 +42,7 @@ from raft.host.background import cancel_and_wait
 from shardkv import aio
 from shardkv.admin.operator import Operator
 from shardkv.cli.failures import Exit
-from shardkv.cli.request import PathType, WholeNumber
+from shardkv.cli.request import BoundedInt, PathType
 from shardkv.client.clerk import Clerk
 from shardkv.datadir import cluster_file
 from shardkv.datadir.cluster_file import ClusterFile
@@ -50,10 +50,10 @@ from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError
 from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.process.run import loop_factory
 from shardkv.process.up import START_SECONDS
-from shardkv.protocol.admin import ReplicaStatus, Seen, leader_of
+from shardkv.protocol.admin import ReplicaStatus, Statuses, leader_of
 from shardkv.routing import SlotRouting
 from shardkv.settings import sources, tls, values
-from shardkv.settings.shared import check_for_all
+from shardkv.settings.shared import check_shareable
 from shardkv.settings.values import ConfigError
 from shardkv.transactions import Add, AtLeast
 from shardkv.types import Put, Row
@@ -119,7 +119,7 @@ class Accounts:
             self._transfer(self._clerks[number % len(self._clerks)], Random(number))
             for number in range(CLIENTS)
         ]
-        return [*clients, self._look()]
+        return [*clients, self._audit_loop()]
 
     async def _transfer(self, clerk: Clerk, rng: Random) -> None:
         while not self._stopping():
@@ -136,7 +136,7 @@ class Accounts:
                 self.unknown += 1  # applied atomically or not at all
             await asyncio.sleep(TRANSFER_PAUSE_SECONDS)
 
-    async def _look(self) -> None:
+    async def _audit_loop(self) -> None:
         while not self._stopping():
             await self.check()
             await asyncio.sleep(SNAPSHOT_PAUSE_SECONDS)
@@ -184,7 +184,7 @@ STEP_SECONDS: Final = 600.0
 QUIET_SECONDS: Final = 20.0
 """Interval between messages that say what the demo is waiting for."""
 POLL_SECONDS: Final = 0.05
-ROOM_BYTES: Final = 1_500_000_000
+DISK_BYTES_MAX: Final = 1_500_000_000
 """Upper bound on the cluster's disk usage."""
 COUNTER: Final = b"counter.log"
 FILES: Final = b"lib/"
@@ -242,7 +242,7 @@ class Cluster:
         self._base_port = base_port
         self._up: asyncio.subprocess.Process | None = None
         self._nodes: dict[str, int] = {}  # name -> pid
-        self._by_hand: list[asyncio.subprocess.Process] = []
+        self._extra_nodes: list[asyncio.subprocess.Process] = []
         self._joined: list[str] = []
         self._reader: asyncio.Task[None] | None = None
 
@@ -299,7 +299,7 @@ class Cluster:
     async def restart(self, node: str) -> None:
         """Start one node with the command that `up` prints when a node exits."""
         process = await _shardkv("node", "--data", str(self.directory / node))
-        self._by_hand.append(process)
+        self._extra_nodes.append(process)
         self._nodes[node] = process.pid
 
     async def kill_all(self) -> None:
@@ -309,25 +309,25 @@ class Cluster:
         for pid in (*self._nodes.values(), self._up.pid):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        await self._gone()
+        await self._wait_for_exit()
 
     async def stop(self) -> int:
         """Stop all processes with SIGINT and return the exit status of `up`."""
         if self._up is None:
             return 0
-        for process in (*self._by_hand, self._up):
+        for process in (*self._extra_nodes, self._up):
             with suppress(ProcessLookupError):
                 process.send_signal(signal.SIGINT)
-        return await self._gone()
+        return await self._wait_for_exit()
 
-    async def _gone(self) -> int:
+    async def _wait_for_exit(self) -> int:
         assert self._up is not None
-        for process in self._by_hand:
+        for process in self._extra_nodes:
             await process.wait()
         status = await self._up.wait()
         if self._reader is not None:
             await self._reader
-        self._by_hand, self._nodes, self._up = [], {}, None
+        self._extra_nodes, self._nodes, self._up = [], {}, None
         return status
 
 
@@ -356,7 +356,7 @@ def node_environment() -> dict[str, str]:
     named = environment.get("SHARDKV_CONFIG")
     file = PathType().convert(named, None, None) if named else None
     given = sources.collect(environment=environment, file=file)
-    if check_for_all(file, environment) not in (None, SHARDS):
+    if check_shareable(file, environment) not in (None, SHARDS):
         raise ConfigError(f"{given['shards'].where}: the demo uses {SHARDS} shards; remove it")
     if "admin_password_file" in given and not values.is_off(given["admin_password_file"].joined):
         raise ConfigError(
@@ -396,9 +396,9 @@ class Workload:
 
     async def start(self) -> None:
         await self.accounts.open()
-        work = [self._passes(), *(self._append(number) for number in range(APPENDERS))]
+        work = [self._write_passes(), *(self._append(number) for number in range(APPENDERS))]
         work += self.accounts.work()
-        work += [self._probe(shard, key) for shard, key in a_key_of_each_shard().items()]
+        work += [self._probe(shard, key) for shard, key in key_per_shard().items()]
         self._tasks = [asyncio.create_task(one) for one in work]
 
     async def stop(self) -> None:
@@ -417,7 +417,7 @@ class Workload:
             if task.done():
                 task.result()
 
-    async def _passes(self) -> None:
+    async def _write_passes(self) -> None:
         """Write all files repeatedly and concurrently, finishing each pass before the next."""
         while not self._stopping:
             waiting = iter(self.files.contents.items())
@@ -457,7 +457,7 @@ class Workload:
             await asyncio.sleep(PROBE_PAUSE_SECONDS)
 
 
-def a_key_of_each_shard() -> dict[int, bytes]:
+def key_per_shard() -> dict[int, bytes]:
     """Return a key in each shard, by shard number."""
     routing, keys, number = SlotRouting(SHARDS), dict[int, bytes](), 0
     while len(keys) < SHARDS:
@@ -470,9 +470,9 @@ def a_key_of_each_shard() -> dict[int, bytes]:
 class Demo:
     """The demo scenario. `say` receives one line for each step."""
 
-    def __init__(self, cluster: Cluster, say: Callable[[str], None]) -> None:
+    def __init__(self, cluster: Cluster, report: Callable[[str], None]) -> None:
         self._cluster = cluster
-        self._say = say
+        self._report = report
         self._began = time.monotonic()
 
     async def run(self) -> None:
@@ -483,9 +483,9 @@ class Demo:
         """
         contents = source_files()
         size = sum(map(len, contents.values()))
-        self._tell(f"{len(contents):,} source files from Python's standard library, {size:,} bytes")
+        self._log(f"{len(contents):,} source files from Python's standard library, {size:,} bytes")
         await self._cluster.start()
-        self._tell(f"ready: {INITIAL_NODES} nodes, with one group that owns all {SHARDS} shards")
+        self._log(f"ready: {INITIAL_NODES} nodes, with one group that owns all {SHARDS} shards")
         file = self._cluster.file
         files = tls.of_environment(sources.environment())
         async with AsyncExitStack() as stack:
@@ -510,7 +510,7 @@ class Demo:
             await load.accounts.check()
         rate = load.operations / load.seconds
         written = sum(len(contents[key]) * n for key, n in load.files.acknowledged.items())
-        self._say("")
+        self._report("")
         figures = {
             "files": f"{len(contents):,}, {size:,} bytes",
             "written": f"{load.files.passes} passes, {written:,} bytes",
@@ -521,8 +521,8 @@ class Demo:
             "unavailable": f"{unavailable:.2f} s at most for any shard during migration",
         }
         for name, figure in figures.items():
-            self._say(f"{name:<16} {figure}")
-        self._say(
+            self._report(f"{name:<16} {figure}")
+        self._report(
             f"verified {len(contents):,} files, {appends:,} appends: nothing lost, nothing "
             "duplicated"
         )
@@ -536,55 +536,55 @@ class Demo:
         """
         loop = asyncio.get_running_loop()
         # The cluster waits before it rebalances, so n4 joins as soon as the workload runs.
-        self._tell("a fourth node joins; the cluster rebalances automatically")
+        self._log("a fourth node joins; the cluster rebalances automatically")
         await self._cluster.grow(INITIAL_NODES + 1)
         began = loop.time()
         await self._wait_for_shares(operator, load, INITIAL_NODES + 1)
         unavailable = load.probes.longest(began)
-        self._tell(f"{load.operations / load.seconds:,.0f} writes per second so far")
-        outage = await self._kill_a_leader(operator, load)
+        self._log(f"{load.operations / load.seconds:,.0f} writes per second so far")
+        outage = await self._kill_leader(operator, load)
         began = loop.time()
-        self._tell("two more nodes join")
+        self._log("two more nodes join")
         await self._cluster.grow(NODES)
         config = await self._wait_for_shares(operator, load, NODES)
         await self._ctl("leave", "1")
-        await self._settled(operator, load, config + 1)
+        await self._wait_for_migration(operator, load, config + 1)
         unavailable = max(unavailable, load.probes.longest(began))
-        self._tell("group 1 has left and holds no shards")
+        self._log("group 1 has left and holds no shards")
         await self._wait_for_passes(load)
         await self._cluster.kill_all()
-        self._tell("kill -9 of all processes at the same time")
+        self._log("kill -9 of all processes at the same time")
         await self._cluster.start()
-        self._tell("the cluster has restarted and is ready")
+        self._log("the cluster has restarted and is ready")
         await self._wait_for_passes(load)
         return outage, unavailable
 
-    async def _kill_a_leader(self, operator: Operator, load: Workload) -> float:
+    async def _kill_leader(self, operator: Operator, load: Workload) -> float:
         """Kill and later restart the leader of group 1, and return the downtime in seconds."""
 
         async def led() -> tuple[str, ReplicaStatus] | None:  # None during an election
             return leader_of(1, await operator.observe())
 
-        node, group = await self._until("group 1 to elect a leader", led, load)
+        node, group = await self._wait_until("group 1 to elect a leader", led, load)
         shards = frozenset(shard.shard for shard in group.shards if shard.phase == "serving")
         killed = asyncio.get_running_loop().time()
         self._cluster.kill(node)
-        self._tell(f"kill -9 of {node}, the leader of group 1")
+        self._log(f"kill -9 of {node}, the leader of group 1")
 
         async def served() -> bool:
             return shards <= {shard for shard, begun, _ in load.probes.done if begun > killed}
 
-        await self._until("failover to complete", served, load)
+        await self._wait_until("failover to complete", served, load)
         outage = load.probes.longest(killed, shards)
-        self._tell(f"all shards of group 1 are available again after {outage:.2f} s")
+        self._log(f"all shards of group 1 are available again after {outage:.2f} s")
         await self._wait_for_passes(load)
         await self._cluster.restart(node)
 
         async def is_back() -> bool:
             return has_caught_up(node, await operator.observe())
 
-        await self._until(f"{node} to catch up", is_back, load)
-        self._tell(f"{node} has restarted and caught up")
+        await self._wait_until(f"{node} to catch up", is_back, load)
+        self._log(f"{node} has restarted and caught up")
         return outage
 
     async def _verify(self, clerk: Clerk, load: Workload) -> int:
@@ -596,7 +596,7 @@ class Demo:
 
     async def _ctl(self, *arguments: str) -> None:
         """Run a `shardkv ctl` command as a subprocess, retrying on timeout."""
-        self._tell(f"shardkv ctl {' '.join(arguments)}")
+        self._log(f"shardkv ctl {' '.join(arguments)}")
         endpoints = ",".join(self._cluster.file.endpoints)
         deadline = time.monotonic() + STEP_SECONDS
         while True:
@@ -607,25 +607,25 @@ class Demo:
                 return
             if status != Exit.UNKNOWN or time.monotonic() > deadline:
                 raise DemoFailed(f"`shardkv ctl {' '.join(arguments)}` failed")
-            self._tell("... timed out; retrying, which is safe")
+            self._log("... timed out; retrying, which is safe")
 
     async def _wait_for_shares(self, operator: Operator, load: Workload, size: int) -> int:
         """Wait until `size` nodes hold even shares, and return the configuration's number."""
 
-        async def even() -> Seen | None:
+        async def even() -> Statuses | None:
             seen = await operator.observe()
             return seen if is_even(size, seen) else None
 
-        seen = await self._until(f"{size} nodes to hold even shares", even, load)
+        seen = await self._wait_until(f"{size} nodes to hold even shares", even, load)
         shares = ", ".join(f"{node} {n}" for node, n in sorted(shards_by_node(seen).items()))
-        self._tell(f"every node has its share of the {SHARDS} shards' replicas: {shares}")
+        self._log(f"every node has its share of the {SHARDS} shards' replicas: {shares}")
         return newest_config(seen)
 
-    async def _settled(self, operator: Operator, load: Workload, config: int) -> None:
+    async def _wait_for_migration(self, operator: Operator, load: Workload, config: int) -> None:
         async def settled() -> bool:
             return has_settled(config, await operator.observe())
 
-        await self._until(f"the migration to configuration {config} to finish", settled, load)
+        await self._wait_until(f"the migration to configuration {config} to finish", settled, load)
 
     async def _wait_for_passes(self, load: Workload) -> None:
         """Wait until the current pass over the files completes."""
@@ -634,27 +634,29 @@ class Demo:
         async def done() -> bool:
             return load.files.passes > before
 
-        await self._until("another pass", done, load)
+        await self._wait_until("another pass", done, load)
 
-    async def _until(self, what: str, look: Callable[[], Awaitable[T | None]], load: Workload) -> T:
-        """Poll `look` and return its first truthy result."""
+    async def _wait_until(
+        self, what: str, poll: Callable[[], Awaitable[T | None]], load: Workload
+    ) -> T:
+        """Call `poll` until it returns a truthy result, and return that."""
         began = reported_at = time.monotonic()
-        while not (found := await look()):
+        while not (found := await poll()):
             load.check()
             now = time.monotonic()
             if now - began > STEP_SECONDS:
                 raise DemoFailed(f"timed out after {STEP_SECONDS:g} s waiting for {what}")
             if now - reported_at > QUIET_SECONDS:
                 reported_at = now
-                self._tell(f"... waiting for {what}")
+                self._log(f"... waiting for {what}")
             await asyncio.sleep(POLL_SECONDS)
         return found
 
-    def _tell(self, line: str) -> None:
-        self._say(f"[{time.monotonic() - self._began:5.1f} s] {line}")
+    def _log(self, line: str) -> None:
+        self._report(f"[{time.monotonic() - self._began:5.1f} s] {line}")
 
 
-def has_caught_up(node: str, seen: Seen) -> bool:
+def has_caught_up(node: str, seen: Statuses) -> bool:
     """Return whether a node's replicas are all within 100 entries of the commit index."""
     status = seen[node]
     if status is None or not status.replicas:
@@ -666,7 +668,7 @@ def has_caught_up(node: str, seen: Seen) -> bool:
     return True
 
 
-def has_settled(config: int, seen: Seen) -> bool:
+def has_settled(config: int, seen: Statuses) -> bool:
     """Return whether every group has finished migrating to `config` and all shards are served."""
     serving = 0
     for gid in _data_groups(seen):
@@ -680,7 +682,7 @@ def has_settled(config: int, seen: Seen) -> bool:
     return serving == SHARDS
 
 
-def is_even(size: int, seen: Seen) -> bool:
+def is_even(size: int, seen: Statuses) -> bool:
     """Return whether `size` nodes hold even shares of the shards, and no shard is migrating."""
     shares = shards_by_node(seen)
     return (
@@ -690,23 +692,23 @@ def is_even(size: int, seen: Seen) -> bool:
     )
 
 
-def shards_by_node(seen: Seen) -> Counter[str]:
+def shards_by_node(seen: Statuses) -> Counter[str]:
     """Return the number of shards in the groups in which each node votes."""
     return Counter(
         voter.node for group in _leaders(seen) for voter in group.voters for _ in group.shards
     )
 
 
-def newest_config(seen: Seen) -> int:
+def newest_config(seen: Statuses) -> int:
     """Return the number of the newest configuration that a group has applied."""
     return max((group.config_number for group in _leaders(seen)), default=0)
 
 
-def _leaders(seen: Seen) -> list[ReplicaStatus]:
+def _leaders(seen: Statuses) -> list[ReplicaStatus]:
     return [found[1] for gid in _data_groups(seen) if (found := leader_of(gid, seen))]
 
 
-def _data_groups(seen: Seen) -> set[int]:
+def _data_groups(seen: Statuses) -> set[int]:
     return {replica.gid for status in seen.values() if status for replica in status.replicas} - {0}
 
 
@@ -766,19 +768,19 @@ def check_counter(log: bytes, appended: list[int], unknown: set[tuple[int, int]]
     return len(lines)
 
 
-def run(*, base_port: int, keep: Path | None, say: Callable[[str], None]) -> int:
+def run(*, base_port: int, keep: Path | None, report: Callable[[str], None]) -> int:
     """Run the demo and return the exit status, which is 0 only if every check passed."""
     if keep is not None and file_checks.is_dir(keep) and any(keep.iterdir()):
-        say(f"FAILED: {keep} is not empty; the demo needs an empty directory for a new cluster")
+        report(f"FAILED: {keep} is not empty; the demo needs an empty directory for a new cluster")
         return 1
     directory = (keep or Path(tempfile.mkdtemp(prefix="shardkv-demo-"))).absolute()
     outcome = "kept" if keep else "deleted at the end"
-    say(f"{NODES} nodes in {directory}: up to {ROOM_BYTES / 1e9:g} GB, {outcome}")
+    report(f"{NODES} nodes in {directory}: up to {DISK_BYTES_MAX / 1e9:g} GB, {outcome}")
     disk = shutil.disk_usage(
         next(one for one in (directory, *directory.parents) if file_checks.exists(one))
     )
-    if disk.free < ROOM_BYTES + disk.total / 20:  # Nodes reject writes below 5% free space.
-        say(
+    if disk.free < DISK_BYTES_MAX + disk.total / 20:  # Nodes reject writes below 5% free space.
+        report(
             f"FAILED: only {disk.free / 1e9:.1f} GB of disk space is free; choose another "
             "location with --keep DIR"
         )
@@ -794,7 +796,7 @@ def run(*, base_port: int, keep: Path | None, say: Callable[[str], None]) -> int
     stays = True
     try:
         with asyncio.Runner(loop_factory=loop_factory()) as runner:
-            status = runner.run(_run(directory, base_port, say))
+            status = runner.run(_run(directory, base_port, report))
         was_initialized = file_checks.exists(directory / cluster_file.NAME)
         stays = keep is not None or (status != 0 and was_initialized)
     except KeyboardInterrupt:  # An interrupted run leaves nothing to investigate.
@@ -802,26 +804,26 @@ def run(*, base_port: int, keep: Path | None, say: Callable[[str], None]) -> int
         raise
     finally:
         if stays:
-            say(f"data and logs are kept in {directory}: {_bytes_in(directory) / 1e9:.1f} GB")
+            report(f"data and logs are kept in {directory}: {_disk_usage(directory) / 1e9:.1f} GB")
         else:
             shutil.rmtree(directory)
     return status
 
 
-def _bytes_in(directory: Path) -> int:
+def _disk_usage(directory: Path) -> int:
     """Return the disk usage of a directory tree."""
     return sum(path.lstat().st_blocks * 512 for path in directory.rglob("*"))
 
 
-async def _run(directory: Path, base_port: int, say: Callable[[str], None]) -> int:
+async def _run(directory: Path, base_port: int, report: Callable[[str], None]) -> int:
     cluster = Cluster(directory, base_port)
     try:
-        await Demo(cluster, say).run()
+        await Demo(cluster, report).run()
         status = await cluster.stop()
         if status != 0:
             raise DemoFailed(f"`shardkv up` exited with status {status}")
     except (DemoFailed, SumChanged, ShardKVError) as error:
-        say(f"FAILED: {error}")
+        report(f"FAILED: {error}")
         return 1
     finally:
         await cluster.kill_all()
@@ -829,7 +831,7 @@ async def _run(directory: Path, base_port: int, say: Callable[[str], None]) -> i
 
 
 @click.command(epilog="Example: shardkv demo --keep ./demo-data")
-@click.option("--base-port", type=WholeNumber(1024, 65000), default=7900, show_default=True)
+@click.option("--base-port", type=BoundedInt(1024, 65000), default=7900, show_default=True)
 @click.option(
     "--keep",
     type=click.Path(path_type=Path),
@@ -846,4 +848,4 @@ def demo(base_port: int, keep: Path | None) -> int:
     Exits with status 0 only if no write was lost or duplicated.
     """
     node_environment()  # Reject unusable settings before anything is created.
-    return run(base_port=base_port, keep=keep, say=click.echo)
+    return run(base_port=base_port, keep=keep, report=click.echo)

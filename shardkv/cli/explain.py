@@ -18,11 +18,11 @@ from labrpc.transport import Transport
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId
 from shardkv.admin.replication_factor import spare_node_advice
-from shardkv.cli.connection import connect_cluster, controller
+from shardkv.cli.connection import connect_cluster, connect_controller
 from shardkv.cli.request import Request, cluster_options, print_json, run
 from shardkv.diagnosis.balance import balance_json, fetch_balance, format_peaks, notes_not_in
 from shardkv.diagnosis.controller_reports import fetch_report
-from shardkv.diagnosis.shard_availability import not_served
+from shardkv.diagnosis.shard_availability import describe_unserved
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import (
     HEALTH,
@@ -32,11 +32,11 @@ from shardkv.protocol.admin import (
     NodeHealth,
     NodeStatus,
     ReplicaStatus,
-    Seen,
+    Statuses,
     leader_of,
 )
 from shardkv.routing import SlotRouting
-from shardkv.util.text import name_of, named, quoted
+from shardkv.util.text import group_name, quoted, with_verb
 
 LAG_ENTRIES: Final = 100
 """Members that lag by more than this many entries are mentioned in explanations."""
@@ -70,7 +70,7 @@ class NoSuchThing(Exception):
     """The shard, group or node does not exist. The message lists the valid ones."""
 
 
-def parse(text: str) -> Target:
+def parse_target(text: str) -> Target:
     """Parse the target of `ctl explain`.
 
     `s12` is a shard, `g3` or `3` is a group (0 is the controller), `key:user/1` is a key, and
@@ -100,7 +100,7 @@ class Explainer:
 
     def __init__(
         self,
-        seen: Seen,
+        seen: Statuses,
         config: ShardConfig | None,
         report: HealthReport | None,
         gids: tuple[int, ...] = (),
@@ -120,23 +120,23 @@ class Explainer:
         """
         match target.kind:
             case "shard":
-                return self._shard(target)
+                return self._explain_shard(target)
             case "key":
-                return self._key(target)
+                return self._explain_key(target)
             case "group":
-                return self._group(target)
+                return self._explain_group(target)
             case _:
-                return self._node(target)
+                return self._explain_node(target)
 
     # Keys and shards
 
-    def _key(self, target: Target) -> Explanation:
+    def _explain_key(self, target: Target) -> Explanation:
         """Explain the shard that owns a key, without checking whether the key exists."""
         key = os.fsencode(target.name)  # the same encoding that `put` uses
         if not key:
             raise NoSuchThing("the key must not be empty; use key:NAME")
         shard = SlotRouting(self._nshards())(key)
-        found = self._shard(Target("shard", str(shard)))
+        found = self._explain_shard(Target("shard", str(shard)))
         return found._replace(lines=(f"the key {quoted(key)} belongs to this shard", *found.lines))
 
     def _nshards(self) -> int:
@@ -148,10 +148,10 @@ class Explainer:
             raise NoSuchThing("cannot determine the number of shards because no node is responding")
         return known
 
-    def _shard(self, target: Target) -> Explanation:
+    def _explain_shard(self, target: Target) -> Explanation:
         config, shard = self._config, target.number
         if config is None:
-            return self._without_config(target)
+            return self._explain_without_config(target)
         if shard >= len(config.shards):
             raise NoSuchThing(
                 f"shard {shard} does not exist; valid shards are 0 to {len(config.shards) - 1}"
@@ -186,11 +186,11 @@ class Explainer:
                 lines.append(f"group {gid}, led by {leader}, serves the shard")
             case "arriving":
                 assert held is not None
-                served = self._source_serves(held.other, shard)
+                served = self._source_serves(held.peer, shard)
                 lines.append(
-                    f"the shard is migrating from group {held.other} (stage: {held.progress}); "
+                    f"the shard is migrating from group {held.peer} (stage: {held.progress}); "
                     "until the transfer completes, "
-                    + (f"group {held.other} serves it" if served else "it is unavailable")
+                    + (f"group {held.peer} serves it" if served else "it is unavailable")
                 )
             case "absent":
                 lines.append(
@@ -210,7 +210,7 @@ class Explainer:
             one.shard == shard and one.phase in ("serving", "moving") for one in found[1].shards
         )
 
-    def _without_config(self, target: Target) -> Explanation:
+    def _explain_without_config(self, target: Target) -> Explanation:
         """Locate a shard from the group leaders' statuses when the controller is unavailable."""
         holding = {
             gid: shard.phase
@@ -231,7 +231,7 @@ class Explainer:
         gids = {replica.gid for status in answered for replica in status.replicas}
         return sorted(gids | {*self._known, *(self._config.groups if self._config else ())})
 
-    def _group(self, target: Target) -> Explanation:
+    def _explain_group(self, target: Target) -> Explanation:
         gid = target.number
         holders = [node for node, status in self._seen.items() if status and status.replica(gid)]
         if gid not in self._gids():
@@ -244,7 +244,7 @@ class Explainer:
             lines = [f"responding replicas: {', '.join(holders) or 'none'}"]
             silent = [node for node, status in self._seen.items() if status is None]
             if silent:
-                lines.append(named(silent, "is not responding", "are not responding"))
+                lines.append(with_verb(silent, "is not responding", "are not responding"))
             lines.append(
                 "the group has no leader; a majority of its voters must be up and able to "
                 "reach each other"
@@ -268,15 +268,16 @@ class Explainer:
                     f"the group is idle; run `shardkv ctl join {gid}={nodes}` to assign shards "
                     "to it"
                 )
-        lines += [f"next: {self._report.step}"] if self._concerns(gid) and self._report else []
+        if self._is_in_next_step(gid) and self._report:
+            lines.append(f"next: {self._report.step}")
         state = "degraded" if problems else "whole"
         return Explanation(target, state, not problems, where, (*lines, *problems))
 
     def _outage(self, gid: int) -> list[str]:
         return [self._outages[gid]] if self._outages.get(gid) else []
 
-    def _concerns(self, gid: int) -> bool:
-        return self._report is not None and _names(self._report.step, name_of(gid))
+    def _is_in_next_step(self, gid: int) -> bool:
+        return self._report is not None and _mentions(self._report.step, group_name(gid))
 
     def _group_problems(self, gid: int, leader: str, group: ReplicaStatus) -> list[str]:
         """Return one line for each problem of a group."""
@@ -295,9 +296,9 @@ class Explainer:
         for member in group.voters:
             lines += self._member_problems(gid, leader, group, member)
         if self._report is not None:
-            name = name_of(gid)
+            name = group_name(gid)
             lines += [
-                line for line in self._report.why if line.startswith(name) and _names(line, name)
+                line for line in self._report.why if line.startswith(name) and _mentions(line, name)
             ]
         return lines
 
@@ -311,7 +312,7 @@ class Explainer:
                 "quorum"
             ]
         if status is None:
-            return [self._silence(member.node)]
+            return [self._describe_unresponsive(member.node)]
         replica = status.replica(gid)
         if replica is None or replica.replica != member.replica:
             return [f"{member.node} is not running its replica"]
@@ -324,7 +325,7 @@ class Explainer:
 
     # Nodes
 
-    def _node(self, target: Target) -> Explanation:
+    def _explain_node(self, target: Target) -> Explanation:
         node = target.name
         status, health = self._seen.get(node), self._health.get(node)
         if node not in self._seen and health is None:
@@ -338,12 +339,12 @@ class Explainer:
         lines = [f"member of groups {', '.join(map(str, member_of)) or 'none'}"]
         problems = []
         if status is not None:
-            where |= {"client": status.client, "leads": _leads(status)}
+            where |= {"client": status.client, "leads": _led_gids(status)}
             lines.insert(0, f"{status.state}, pid {status.pid}, clients connect at {status.client}")
-            lines.append(f"leads groups {', '.join(map(str, _leads(status))) or 'none'}")
+            lines.append(f"leads groups {', '.join(map(str, _led_gids(status))) or 'none'}")
             problems += self._replica_problems(status, member_of)
         else:
-            problems.append(self._silence(node))
+            problems.append(self._describe_unresponsive(node))
         if health is None:
             problems.append(
                 "; ".join(
@@ -364,16 +365,16 @@ class Explainer:
                 problems.append(
                     "free disk space is below free_percent_min, so the node rejects client writes"
                 )
-            if not health.quick:
+            if not health.is_disk_fast:
                 problems.append(
                     "the disk has recently been slow, so no leadership is transferred to this node"
                 )
         if self._report is not None:
-            lines += [f"next: {self._report.step}"] if _names(self._report.step, node) else []
+            lines += [f"next: {self._report.step}"] if _mentions(self._report.step, node) else []
             problems += [
                 line
                 for line in self._report.why
-                if _names(line, node) and not line.startswith(node)
+                if _mentions(line, node) and not line.startswith(node)
             ]
         healthy = not problems and state == "alive"
         return Explanation(target, state, healthy, where, (*lines, *problems))
@@ -408,7 +409,7 @@ class Explainer:
                 )
         return lines
 
-    def _silence(self, node: str) -> str:
+    def _describe_unresponsive(self, node: str) -> str:
         health = self._health.get(node)
         if health is None or self._report is None:
             return f"{node} is not responding"
@@ -426,7 +427,7 @@ class Explainer:
         return text
 
 
-def _leads(status: NodeStatus) -> list[int]:
+def _led_gids(status: NodeStatus) -> list[int]:
     return [replica.gid for replica in status.replicas if replica.leads]
 
 
@@ -434,20 +435,20 @@ def _named(members: tuple[MemberStatus, ...]) -> str:
     return ", ".join(member.node for member in members)
 
 
-def _names(line: str, node: str) -> bool:
+def _mentions(line: str, node: str) -> bool:
     """Return whether a line mentions a node or group as a whole word, so n1 does not match n10."""
     return re.search(rf"(?<![\w-]){re.escape(node)}(?![\w-])", line) is not None
 
 
 HEALTH_SECONDS: Final = 1.0
-NEW_LEADER_LOOKS: Final = 4
+PLAN_ATTEMPTS: Final = 4
 """Attempts to fetch the plan, because a new controller leader first has to poll all nodes."""
 UNSERVED: Final = ("unserved", "leaderless", "unknown")
 """States that mean that the target is unavailable or its state is unknown."""
 CONFIG_SECONDS: Final = 3.0
 
 
-async def health_report(transport: Transport, seen: Seen) -> HealthReport | None:
+async def fetch_health_report(transport: Transport, seen: Statuses) -> HealthReport | None:
     """Fetch the controller leader's view of node health.
 
     Returns None if the controller has no leader or the leader does not respond.
@@ -476,17 +477,17 @@ def plan(request: Request) -> None:
     """
 
     async def work() -> tuple[Survey, HealthReport | None, BalanceReport | None, list[str]]:
-        async with connect_cluster(request, "ctl") as reached:
-            for _ in range(NEW_LEADER_LOOKS):
-                found = await reached.survey()
+        async with connect_cluster(request, "ctl") as conn:
+            for _ in range(PLAN_ATTEMPTS):
+                found = await conn.survey()
                 report, balance = await asyncio.gather(
-                    health_report(reached.transport, found.seen),
-                    fetch_balance(reached.transport, found.seen),
+                    fetch_health_report(conn.transport, found.seen),
+                    fetch_balance(conn.transport, found.seen),
                 )
                 if report is not None or leader_of(CONTROLLER, found.seen) is None:
                     break
                 await asyncio.sleep(HEALTH_SECONDS)
-            faults = await not_served(reached.transport, found.config, found.seen)
+            faults = await describe_unserved(conn.transport, found.config, found.seen)
             return found, report, balance, faults
 
     found, report, balance, faults = run(work())
@@ -508,7 +509,8 @@ def explain_missing_plan(found: Survey) -> str:
     """Return the reason that no self-healing plan is available."""
     outage = next((one for one in found.outages if one.gid == CONTROLLER), None)
     if outage is not None and not outage.leader:
-        return f"the controller has no leader, so self-healing is paused; {found.why(CONTROLLER)}"
+        reason = found.outage_reason(CONTROLLER)
+        return f"the controller has no leader, so self-healing is paused; {reason}"
     leader = leader_of(CONTROLLER, found.seen)
     name = outage.leader if outage is not None else leader[0] if leader is not None else ""
     if not name:
@@ -533,12 +535,12 @@ def explain(request: Request, target: str) -> None:
 
     Exits with status 1 if the target does not exist, is unavailable or is in an unknown state.
     """
-    wanted = parse(target)
+    wanted = parse_target(target)
 
     async def work() -> Explanation:
-        async with controller(request, "ctl") as (client, reached):
-            survey = await reached.survey()
-            report = await health_report(reached.transport, survey.seen)
+        async with connect_controller(request, "ctl") as (client, conn):
+            survey = await conn.survey()
+            report = await fetch_health_report(conn.transport, survey.seen)
             config: ShardConfig | None = None
             try:
                 config = (await client.newest(timeout=min(CONFIG_SECONDS, request.timeout))).config
@@ -546,7 +548,7 @@ def explain(request: Request, target: str) -> None:
                 config = None  # The explanation reports this.
             last = survey.config if config is None else config
             gids = tuple(map(int, last.groups)) if last is not None else ()
-            outages = {outage.gid: survey.why(outage.gid) for outage in survey.outages}
+            outages = {outage.gid: survey.outage_reason(outage.gid) for outage in survey.outages}
             return Explainer(survey.seen, config, report, gids, outages).explain(wanted)
 
     try:
@@ -579,7 +581,7 @@ def health_json(report: HealthReport) -> Mapping[str, Any]:
                 "health": node.health,
                 "silent_seconds": node.silent_ms / 1000,
                 "roomy": bool(node.has_disk_space),
-                "quick": bool(node.quick),
+                "quick": bool(node.is_disk_fast),
                 "leads": node.leads,
                 "replicas": node.replicas,
             }
@@ -608,7 +610,7 @@ def format_disk_problem(report: HealthReport, node: str) -> tuple[str, ...]:
     if found is None:
         return ()
     full = () if found.has_disk_space else ("disk full",)
-    return full if found.quick else (*full, "disk slow")
+    return full if found.is_disk_fast else (*full, "disk slow")
 
 
 def plan_lines(report: HealthReport, balance: BalanceReport | None) -> list[str]:

@@ -43,7 +43,7 @@ from shardkv.interchange.rows import ExportResult
 from shardkv.interchange.writers import FORMAT_OF_SUFFIX, WRITERS
 from shardkv.limits import MIB
 from shardkv.protocol.lists import Listed
-from shardkv.util.output_files import STANDARD_OUTPUT, Output, is_stream, open_file, writing
+from shardkv.util.output_files import STANDARD_OUTPUT, Output, descriptor_of, is_stream, open_output
 from shardkv.util.text import shown, text_fields
 
 if TYPE_CHECKING:
@@ -82,13 +82,13 @@ class ExportWriter:
         self._place = place
         self._prefix = prefix
         self._digest = blake2b(digest_size=16)
-        self._gathered = bytearray()
+        self._buffer = bytearray()
         self._out: Output | None = None
-        self._is_whole = False
+        self._is_finished = False
 
     def __enter__(self) -> "ExportWriter":
         place = self._place
-        self._out = writing(place) if is_stream(place) else _NewFile(Path(place))
+        self._out = open_output(place) if is_stream(place) else _NewFile(Path(place))
         self._write(
             {"shardkv": KIND, "format": self._format, **text_fields("prefix", self._prefix)}
         )
@@ -113,27 +113,27 @@ class ExportWriter:
         line = canonical_line(fields)
         self._digest.update(line)
         self.bytes += len(line)
-        self._gathered += line
+        self._buffer += line
 
     @property
     def is_full(self) -> bool:
         """Whether enough data is buffered to flush."""
-        return len(self._gathered) >= MIB
+        return len(self._buffer) >= MIB
 
     def flush_rows(self) -> None:
         """Write the buffered lines. This may block on the disk or on a pipe's reader."""
         assert self._out is not None, "the writer must be used in a with block"
-        gathered, self._gathered = self._gathered, bytearray()
+        gathered, self._buffer = self._buffer, bytearray()
         self._out.write(gathered)
 
     def finish(self) -> None:
         """Write the last line and publish the file. This may block, like `flush_rows`."""
         assert self._out is not None, "the writer must be used in a with block"
-        if not self._is_whole:
+        if not self._is_finished:
             self._write({"end": True, "rows": self.rows, "digest": self._digest.hexdigest()})
             self.flush_rows()
             self._out.finish()
-            self._is_whole = True
+            self._is_finished = True
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         assert self._out is not None, "the writer must be used in a with block"
@@ -154,15 +154,15 @@ class _NewFile(Output):
         # For messages, which would truncate a long absolute path.
         self._display_path = directory / NAME
         self._partial = PARTIAL + secrets.token_hex(4)
-        self._made = False
+        self._created_directory = False
         with contextlib.suppress(FileExistsError):
             self._path.mkdir(0o700)
-            self._made = True
+            self._created_directory = True
         self._directory = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         self._file: BinaryIO | None = None
         try:
             if _exists(NAME, self._directory):
-                raise self._already()
+                raise self._exists_error()
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
             handle = os.open(self._partial, flags, 0o600, dir_fd=self._directory)
             self._file = os.fdopen(handle, "wb", buffering=0)
@@ -183,8 +183,8 @@ class _NewFile(Output):
         try:
             self._rename_into_place(here)
         except FileExistsError:
-            raise self._already() from None
-        self._made = False
+            raise self._exists_error() from None
+        self._created_directory = False
         os.fsync(here)
 
     def _rename_into_place(self, here: int) -> None:
@@ -210,11 +210,11 @@ class _NewFile(Output):
                 os.unlink(self._partial, dir_fd=self._directory)
             os.close(self._directory)
             self._directory = -1
-        if self._made:
+        if self._created_directory:
             with contextlib.suppress(OSError):  # Another process has put a file there.
                 self._path.rmdir()
 
-    def _already(self) -> Exception:
+    def _exists_error(self) -> Exception:
         return refused(f"{shown(str(self._display_path))} already exists; choose another directory")
 
 
@@ -298,13 +298,13 @@ def export(
                 f"--format {meant} to write a file",
                 err=True,
             )
-    if open_file(to) != 1:
+    if descriptor_of(to) != 1:
         _print_summary(request, run(work))
         return
     try:
         summary = run(work)
     except OSError as error:
-        raise output.lost(error) from error
+        raise output.lost_output_error(error) from error
     with redirect_stdout(sys.stderr):
         _print_summary(request, summary)
 

@@ -79,7 +79,7 @@ class FencedClerk:
         once: bytes | None = None,
         timeout: float | None = None,
     ) -> Version:
-        _unnamed(idempotency_key, once)
+        _reject_idempotency_key(idempotency_key, once)
         return await self._fenced.put(key, value, ttl=ttl, if_version=if_version, timeout=timeout)
 
     async def append(
@@ -91,7 +91,7 @@ class FencedClerk:
         idempotency_key: bytes | None = None,
         once: bytes | None = None,
     ) -> Version:
-        _unnamed(idempotency_key, once)
+        _reject_idempotency_key(idempotency_key, once)
         return await self._fenced.append(key, value, ttl=ttl)
 
     async def delete(
@@ -103,7 +103,7 @@ class FencedClerk:
         once: bytes | None = None,
         timeout: float | None = None,
     ) -> None:
-        _unnamed(idempotency_key, once)
+        _reject_idempotency_key(idempotency_key, once)
         await self._fenced.delete(key, if_version=if_version, timeout=timeout)
 
     async def write_or_keep(self, key: bytes, value: bytes | None) -> HintedWriteResult:
@@ -123,7 +123,7 @@ class FencedClerk:
         idempotency_key: bytes | None = None,
         once: bytes | None = None,
     ) -> Sequence[Version]:
-        _unnamed(idempotency_key, once)
+        _reject_idempotency_key(idempotency_key, once)
         return await self._fenced.batch(operations)
 
     async def expire(self, key: bytes, ttl: float) -> bool:
@@ -131,13 +131,13 @@ class FencedClerk:
 
         Unlike `Clerk.expire`, this changes the key's version.
         """
-        return await self._live(key, ttl)
+        return await self._rewrite_with_ttl(key, ttl)
 
     async def persist(self, key: bytes) -> bool:
         """Remove the TTL by rewriting the key, like `expire`."""
-        return await self._live(key, None)
+        return await self._rewrite_with_ttl(key, None)
 
-    async def _live(self, key: bytes, ttl: float | None) -> bool:
+    async def _rewrite_with_ttl(self, key: bytes, ttl: float | None) -> bool:
         while True:
             row = await self._clerk.get_row(key)
             if row.value is None:
@@ -161,7 +161,7 @@ class FencedClerk:
         return await self._fenced.txn(checks, writes)
 
 
-def _unnamed(idempotency_key: bytes | None, once: bytes | None) -> None:
+def _reject_idempotency_key(idempotency_key: bytes | None, once: bytes | None) -> None:
     if idempotency_key is not None or once is not None:
         raise InvalidArgument(
             "--idempotency-key (--request-id) cannot be used under `shardkv lock`"

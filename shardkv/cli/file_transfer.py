@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raft import file_checks
 from shardkv.errors import ValueTooLong
 from shardkv.limits import KEY_BYTES_MAX, KIB, VALUE_BYTES_MAX
-from shardkv.util.output_files import LOOK_SECONDS, writing
+from shardkv.util.output_files import POLL_SECONDS, open_output
 from shardkv.util.text import shown
 
 if TYPE_CHECKING:
@@ -36,14 +36,14 @@ class Skipped(NamedTuple):
 
     name: str
     """The name, formatted for display."""
-    why: str
+    reason: str
     kind: str
     """The category under which it is grouped in the summary."""
     is_lost: bool = True
     """Whether it had contents that should have been written."""
 
     def __str__(self) -> str:
-        return f"'{self.name}': {self.why}"
+        return f"'{self.name}': {self.reason}"
 
 
 def skipped_for(name: bytes, error: Exception) -> Skipped:
@@ -122,7 +122,7 @@ def progress(
         yield lambda size: bar.advance(task, size)
 
 
-async def copy_in(
+async def upload_file(
     files: "Files",
     path: Path,
     key: bytes,
@@ -149,7 +149,7 @@ async def copy_in(
             return out.size
 
 
-async def copy_stream_in(
+async def upload_stream(
     files: "Files", handle: int, key: bytes, seconds: float | None = None
 ) -> int:
     """Upload from an open pipe, device or file until EOF, and return the number of bytes.
@@ -164,7 +164,7 @@ async def copy_stream_in(
     wanted = True
 
     def piece() -> bytes:
-        while not coming.poll(LOOK_SECONDS * 1000):
+        while not coming.poll(POLL_SECONDS * 1000):
             if not wanted:  # Otherwise this thread would block process exit until data arrives.
                 return b""
         return os.read(handle, PIECE_BYTES)
@@ -178,10 +178,10 @@ async def copy_stream_in(
         wanted = False
 
 
-async def copy_out(
+async def download_file(
     source: "FileReader", to: str | Path, moved: Callable[[int], None] = lambda _: None
 ) -> None:
-    """Download an open file to a path with `output_files.writing`.
+    """Download an open file to a path with `output_files.open_output`.
 
     Errors from the store are propagated.
 
@@ -191,7 +191,7 @@ async def copy_out(
     Raises:
         OSError: The destination cannot be written.
     """
-    out = writing(to)
+    out = open_output(to)
     try:
         while piece := await source.read(PIECE_BYTES):
             await asyncio.to_thread(out.write, piece)

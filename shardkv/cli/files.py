@@ -14,13 +14,13 @@ from shardkv.cli import output
 from shardkv.cli.file_transfer import (
     PIECE_BYTES,
     Skipped,
-    copy_in,
-    copy_out,
-    copy_stream_in,
+    download_file,
     progress,
     run_workers,
     skipped_for,
     summarize_skipped,
+    upload_file,
+    upload_stream,
     walk,
 )
 from shardkv.cli.main import LazyGroup
@@ -34,14 +34,14 @@ from shardkv.cli.request import (
 )
 from shardkv.errors import KeyTooLong
 from shardkv.limits import KIB, MIB
-from shardkv.util.output_files import STANDARD_OUTPUT, is_stream, open_file
+from shardkv.util.output_files import STANDARD_OUTPUT, descriptor_of, is_stream
 from shardkv.util.text import shown, text_fields
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
     from shardkv.client.recipes.files import FileInfo
 
-AT_ONCE: Final = 6
+CONCURRENCY: Final = 6
 """Number of concurrent transfers. Each large file has a few MiB in flight."""
 STEP_SECONDS: Final = 60.0
 """Default `--timeout`, which applies to each step, such as one chunk of a file."""
@@ -68,7 +68,7 @@ COMMANDS: Final = {
     "files",
     cls=LazyGroup,
     table=COMMANDS,
-    meant={
+    suggestions={
         **dict.fromkeys(("delete", "del", "remove"), "rm"),
         **dict.fromkeys(("cat", "download"), "get"),
         "list": "ls",
@@ -125,17 +125,18 @@ def put(request: Request, source: str, prefix: str) -> None:
         print_result(request, {"files": 1, "bytes": size, "skipped": []}, f"1 file, {size} bytes\n")
         return
     if file_checks.is_dir(place):
-        jobs = _below(place, start, skipped)
+        jobs = _upload_jobs(place, start, skipped)
     elif file_checks.exists(place):
         jobs = [Job(start + os.fsencode(place.name), place, place.stat().st_size)]
     else:
         raise usage_error(f"{shown(source)}: no such file or directory")
-    _tell(request, *run(_all(request, jobs, _put_one, skipped), write=True), skipped)
+    totals = run(_transfer_all(request, jobs, _put_one, skipped), write=True)
+    _print_summary(request, *totals, skipped)
     if any(one.is_lost for one in skipped):
         raise refused("some files were not uploaded")
 
 
-def _below(directory: Path, start: bytes, skipped: list[Skipped]) -> list[Job]:
+def _upload_jobs(directory: Path, start: bytes, skipped: list[Skipped]) -> list[Job]:
     unread: list[OSError] = []
     jobs = []
     for path in sorted(walk(directory, unread.append)):
@@ -151,11 +152,11 @@ def _below(directory: Path, start: bytes, skipped: list[Skipped]) -> list[Job]:
 
 async def _put_stream(request: Request, handle: int, key: bytes) -> int:
     async with request.store(writes=True) as kv:
-        return await copy_stream_in(kv.files, handle, key, request.timeout)
+        return await upload_stream(kv.files, handle, key, request.timeout)
 
 
 async def _put_one(kv: "Clerk", job: Job, seconds: float, moved: Callable[[int], None]) -> int:
-    return await copy_in(kv.files, job.path, job.key, seconds, moved)
+    return await upload_file(kv.files, job.path, job.key, seconds, moved)
 
 
 @click.command(
@@ -190,18 +191,19 @@ def get(request: Request, key: str, to: str | None, escaped: bool) -> None:
             raise usage_error(
                 "standard output is a terminal; specify a PATH or redirect the output"
             )
-        if to is None or open_file(to) == 1:
+        if to is None or descriptor_of(to) == 1:
             run(_get_stream(request, name))
             return
         path = Path(to)
         if to.endswith("/") or file_checks.is_dir(path):
             path /= os.fsdecode(name.rpartition(b"/")[2])
-        _tell(request, *run(_all(request, [Job(name, path, 0)], _get_one, [])), [])
+        totals = run(_transfer_all(request, [Job(name, path, 0)], _get_one, []))
+        _print_summary(request, *totals, [])
         return
     if to in (None, STANDARD_OUTPUT):
         raise usage_error("a destination directory is required to download a prefix")
     skipped: list[Skipped] = []
-    _tell(request, *run(_get_below(request, name, Path(to), skipped)), skipped)
+    _print_summary(request, *run(_download_prefix(request, name, Path(to), skipped)), skipped)
     if skipped:
         raise refused("some files were not downloaded")
 
@@ -209,12 +211,12 @@ def get(request: Request, key: str, to: str | None, escaped: bool) -> None:
 async def _get_stream(request: Request, key: bytes) -> None:
     async with request.store() as kv, kv.files.open(key, timeout=request.timeout) as source:
         try:
-            await copy_out(source, STANDARD_OUTPUT)
+            await download_file(source, STANDARD_OUTPUT)
         except OSError as error:
-            raise output.lost(error) from error
+            raise output.lost_output_error(error) from error
 
 
-async def _get_below(
+async def _download_prefix(
     request: Request, prefix: bytes, directory: Path, skipped: list[Skipped]
 ) -> tuple[int, int]:
     jobs: list[Job] = []
@@ -227,17 +229,17 @@ async def _get_below(
             else:
                 path = directory.joinpath(*[os.fsdecode(part) for part in parts])
                 jobs.append(Job(info.key, path, info.size))
-    return await _all(request, jobs, _get_one, skipped)
+    return await _transfer_all(request, jobs, _get_one, skipped)
 
 
 async def _get_one(kv: "Clerk", job: Job, seconds: float, moved: Callable[[int], None]) -> int:
     async with kv.files.open(job.key, timeout=seconds) as source:
         job.path.parent.mkdir(parents=True, exist_ok=True)
-        await copy_out(source, job.path, moved)
+        await download_file(source, job.path, moved)
         return source.size
 
 
-async def _all(
+async def _transfer_all(
     request: Request,
     jobs: list[Job],
     copy: Callable[["Clerk", Job, float, Callable[[int], None]], Any],
@@ -266,11 +268,11 @@ async def _all(
 
     async with request.store(writes=copy is _put_one) as kv:
         with progress(sum(job.size for job in jobs), in_bytes=True) as moved:
-            await run_workers(lambda: worker(kv, moved), min(len(jobs), AT_ONCE))
+            await run_workers(lambda: worker(kv, moved), min(len(jobs), CONCURRENCY))
     return done, size
 
 
-def _tell(request: Request, done: int, size: int, skipped: list[Skipped]) -> None:
+def _print_summary(request: Request, done: int, size: int, skipped: list[Skipped]) -> None:
     facts = {"files": done, "bytes": size, "skipped": [str(one) for one in skipped]}
     what = "file" if done == 1 else "files"
     print_result(request, facts, f"{done} {what}, {size} bytes\n")
@@ -332,6 +334,6 @@ def rm(request: Request, keys: tuple[str, ...], escaped: bool) -> None:
     print_result(request, {"deleted": True}, "")
 
 
-assert AT_ONCE * 12 * PIECE_BYTES <= 48 * MIB, (
+assert CONCURRENCY * 12 * PIECE_BYTES <= 48 * MIB, (
     "concurrent uploads must fit in the client's in-flight limit"
 )

@@ -12,7 +12,7 @@ import click
 
 from shardkv.util.text import quoted
 
-COMMANDS_MEANT: Final = {
+COMMAND_SUGGESTIONS: Final = {
     **dict.fromkeys(("set", "write", "store", "update"), "put"),
     **dict.fromkeys(("insert", "setnx"), "put KEY VALUE --if-version 0"),
     "setex": "put KEY VALUE --ttl SECONDS",
@@ -65,7 +65,7 @@ COMMANDS_MEANT: Final = {
 }
 """Commands of other stores, and their equivalents. An entry with quotes is printed verbatim."""
 
-CTL_COMMANDS_MEANT: Final = {
+CTL_COMMAND_SUGGESTIONS: Final = {
     **dict.fromkeys(("status", "members"), "shardkv status"),
     **dict.fromkeys(("defrag", "vacuum"), "compact"),
     "add-node": "shardkv init --join",
@@ -86,11 +86,11 @@ def _each(names: Iterable[str], hint: str) -> dict[str, str]:
     return dict.fromkeys(names, hint)
 
 
-def _from_a_file(command: str) -> dict[str, str]:
+def _stdin_hints(command: str) -> dict[str, str]:
     return _each(_INPUT, f"to read the value from a file, run `shardkv {command} KEY - < FILE`")
 
 
-_OF_COMMAND: Final[Mapping[str, Mapping[str, str]]] = {
+_HINTS_BY_COMMAND: Final[Mapping[str, Mapping[str, str]]] = {
     "delete": _each(
         _BY_PREFIX,
         "to delete every key with a prefix, run `shardkv delete --prefix PREFIX`",
@@ -98,10 +98,10 @@ _OF_COMMAND: Final[Mapping[str, Mapping[str, str]]] = {
     "files rm": _each(_BY_PREFIX, "rm takes exact keys; `shardkv files ls PREFIX` lists them"),
     "get": _each(_BY_PREFIX, "to read keys by prefix, run `shardkv list PREFIX --values`")
     | _each((*_OUTPUT, "--file"), "to save the value, run `shardkv get KEY > FILE`"),
-    "put": _from_a_file("put")
+    "put": _stdin_hints("put")
     | _each(("--nx", "--if-absent"), "`--if-version 0` writes only if the key does not exist"),
-    "append": _from_a_file("append"),
-    "merge": _from_a_file("merge"),
+    "append": _stdin_hints("append"),
+    "merge": _stdin_hints("merge"),
     "list": _each(("--from",), "`--start KEY` starts at KEY, and `--after KEY` starts after it")
     | _each(("--to", "--until"), "`--end KEY` stops before KEY"),
     "restore": _each(_DIRECTORY, "the backup is the argument DIR, and --data is the destination"),
@@ -151,9 +151,9 @@ _EQUIVALENTS: Final[Mapping[str, tuple[str, ...]]] = {
 """Options of other programs, and their equivalents. The first one that the command has is used."""
 
 
-def unknown_command(name: str, known: Iterable[str], meant: Mapping[str, str]) -> str:
+def unknown_command(name: str, known: Iterable[str], suggestions: Mapping[str, str]) -> str:
     """Return the error message for a command that does not exist."""
-    suggestion = meant.get(name.lower()) or corrected(name, known)
+    suggestion = suggestions.get(name.lower()) or correct_typo(name, known)
     if suggestion and "'" not in suggestion:
         suggestion = f"'{suggestion}'"
     hint = f"; did you mean {suggestion}?" if suggestion else ""
@@ -163,7 +163,7 @@ def unknown_command(name: str, known: Iterable[str], meant: Mapping[str, str]) -
 def for_option(name: str, context: click.Context) -> str | None:
     """Return what to use instead of an option that the command does not have, if that is known."""
     command = context.command_path.partition(" ")[2]
-    if hint := _OF_COMMAND.get(command, {}).get(name):
+    if hint := _HINTS_BY_COMMAND.get(command, {}).get(name):
         return hint
     params = context.command.params
     words = [one.make_metavar(context) for one in params if isinstance(one, click.Argument)]
@@ -182,7 +182,7 @@ def for_option(name: str, context: click.Context) -> str | None:
             metavar = options[other].metavar
             return f"did you mean '{other}'?" + (f" It takes {metavar}" if metavar else "")
     typed = name.removeprefix("--") if name.startswith("--") else ""
-    other = corrected(typed, [one[2:] for one in options if one.startswith("--")])
+    other = correct_typo(typed, [one[2:] for one in options if one.startswith("--")])
     if other and (typed, other) not in _NOT_TYPOS:
         return f"did you mean '--{other}'?"
     return None
@@ -199,7 +199,7 @@ _NOT_TYPOS: Final = frozenset(
 """Pairs of options in which one names a thing and the other counts things."""
 
 
-def corrected(typed: str, known: Iterable[str]) -> str:
+def correct_typo(typed: str, known: Iterable[str]) -> str:
     """Return the only known word of which `typed` is a misspelling, or an empty string."""
     words = list(known)
     typed = typed.lower().replace("_", "-")

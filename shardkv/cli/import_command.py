@@ -19,11 +19,11 @@ from raft import file_checks
 from shardkv.cli.file_transfer import (
     NothingToWrite,
     Skipped,
-    copy_in,
     progress,
     run_workers,
     skipped_for,
     summarize_skipped,
+    upload_file,
     walk,
 )
 from shardkv.cli.options import single_option
@@ -39,7 +39,7 @@ from shardkv.interchange.native import (
 from shardkv.interchange.omissions import Omission, warnings_for
 from shardkv.interchange.redis_segments import CollectionSurvey
 from shardkv.interchange.rows import ImportOptions, MalformedFile, UnknownFormat
-from shardkv.interchange.source import Source, check_export, rereadable
+from shardkv.interchange.source import Source, check_export, open_rereadable
 from shardkv.interchange.writers import WRITERS
 from shardkv.limits import MIB, VALUE_BYTES_MAX
 from shardkv.types import Version
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
 FILES_IN_FLIGHT_MAX: Final = 128
 BYTES_IN_FLIGHT_MAX: Final = 16 * MIB
-LONG_AT_ONCE: Final = 4
+LARGE_UPLOADS_MAX: Final = 4
 """Number of concurrent uploads of files over 1 MiB. Each has a few MiB in flight."""
 
 
@@ -144,7 +144,7 @@ def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
     """
     from shardkv.cli.failures import refused, usage_error
 
-    source = Path("/dev/stdin") if place == "-" else _written_by_export(Path(place))
+    source = Path("/dev/stdin") if place == "-" else _resolve_export_path(Path(place))
     if place != "-" and not file_checks.exists(source):
         raise usage_error(f"{shown(place)}: no such directory or export file")
     options = ImportOptions(**layout)
@@ -155,11 +155,11 @@ def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
         tally = run(_import(request, source, os.fsencode(prefix)), write=True)
     else:
         what = "keys"
-        with rereadable(0 if place == "-" else source) as file:
+        with open_rereadable(0 if place == "-" else source) as file:
             if starts_with_header(file, options):
                 work = _import_export(request, source, file, os.fsencode(prefix), options)
             else:
-                rows = _validated(source, file, os.fsencode(prefix), options)
+                rows = _validate_source(source, file, os.fsencode(prefix), options)
                 work = _import_rows(request, source, rows, os.fsencode(prefix), options)
             tally = run(work, write=True)
     _warn(warnings_for(tally.omitted))
@@ -186,7 +186,7 @@ def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
         raise refused(f"import incomplete: {lost} {what} could not be written")
 
 
-def _written_by_export(source: Path) -> Path:
+def _resolve_export_path(source: Path) -> Path:
     """Return the export file in `source` if it is an export directory, else `source` itself."""
     from shardkv.cli.export_command import NAME, PARTIAL, is_export
 
@@ -220,14 +220,14 @@ async def _import_export(
     except MalformedFile as error:
         raise refused(f"{shown(str(source))}: {error}; nothing was written") from None
     async with request.store(writes=True) as store:
-        with _refusing(source):
+        with _report_malformed(source):
             writer = await prepare_import(store, export, prefix, options)
         with progress(export.rows) as advance:
             return await put_rows(store, read_export(file), prefix, advance, store.files, writer)
 
 
 @contextmanager
-def _refusing(source: Path) -> Iterator[None]:
+def _report_malformed(source: Path) -> Iterator[None]:
     """Report a file that is found to be malformed before anything is written."""
     from shardkv.cli.failures import Exit, Failure
 
@@ -242,13 +242,13 @@ def _refusing(source: Path) -> Iterator[None]:
         raise Failure(Exit.REFUSED, message, MalformedFile.__name__) from None
 
 
-def _validated(source: Path, file: BinaryIO, prefix: bytes, options: ImportOptions) -> Source:
+def _validate_source(source: Path, file: BinaryIO, prefix: bytes, options: ImportOptions) -> Source:
     """Check a whole CSV or JSON file, and print the assumptions that were needed to read it."""
     from shardkv.cli.failures import usage_error
 
     assumptions: list[str] = []
     try:
-        with _refusing(source):
+        with _report_malformed(source):
             rows = Source(file, source.name, prefix, options, assumptions.append)
     except InvalidArgument as error:
         raise usage_error(str(error)) from None
@@ -267,7 +267,7 @@ async def _import_rows(
     from shardkv.client.import_export import Importer, duplicates_warning, prepare_import
 
     async with request.store(writes=True) as store:
-        with _refusing(source):
+        with _report_malformed(source):
             writer = await prepare_import(store, rows, prefix, options)
         if rows.duplicates:
             _warn([duplicates_warning(rows)])
@@ -275,7 +275,7 @@ async def _import_rows(
         with progress(rows.rows) as advance:
             importer = Importer(store, writer, advance)
             try:
-                with _reporting(lambda: f"{importer.progress()}. A write failed"):
+                with _with_progress_in_errors(lambda: f"{importer.progress()}. A write failed"):
                     await importer.write(rows)
             except asyncio.CancelledError:
                 click.echo(f"shardkv import: {importer.progress()}", err=True)
@@ -308,7 +308,7 @@ async def put_rows(
 
     importer = writer or RowImporter(store, prefix, CollectionSurvey())
     tally = ImportProgress(omitted=importer.omitted)
-    room = _ByteSemaphore(BYTES_IN_FLIGHT_MAX)
+    semaphore = _ByteSemaphore(BYTES_IN_FLIGHT_MAX)
     started = time.monotonic()
 
     whole = asyncio.Lock()  # A file's parts are consecutive and must go to one worker.
@@ -337,23 +337,24 @@ async def put_rows(
                 if row is None:
                     return
                 key, value = row[0], row[1]
-                await room.take(len(value))  # Under the lock, so that the writes start in order.
+                # Acquire under the lock, so that the writes start in order.
+                await semaphore.acquire(len(value))
             try:
                 if await importer.put(key, value, ttl_of(row)):
                     tally.files += 1
                     tally.bytes += len(value)
             finally:
-                await room.give_back(len(value))
+                await semaphore.release(len(value))
             advance(1)
 
-    with _counted(tally):
+    with _with_written_count(tally):
         await run_workers(worker, FILES_IN_FLIGHT_MAX)
     tally.seconds = time.monotonic() - started
     return tally
 
 
-def _counted(tally: ImportProgress) -> AbstractContextManager[None]:
-    return _reporting(
+def _with_written_count(tally: ImportProgress) -> AbstractContextManager[None]:
+    return _with_progress_in_errors(
         lambda: (
             f"{tally.files} keys were written, and possibly a few more that were in flight, "
             "before a write failed"
@@ -362,7 +363,7 @@ def _counted(tally: ImportProgress) -> AbstractContextManager[None]:
 
 
 @contextmanager
-def _reporting(written: Callable[[], str]) -> Iterator[None]:
+def _with_progress_in_errors(written: Callable[[], str]) -> Iterator[None]:
     """Add the import's progress to any error from the store.
 
     Raises:
@@ -395,21 +396,21 @@ async def put_files(
     """
     tally = ImportProgress()
     waiting = iter(paths)
-    alone = asyncio.Semaphore(LONG_AT_ONCE)
-    room = _ByteSemaphore(BYTES_IN_FLIGHT_MAX)
+    alone = asyncio.Semaphore(LARGE_UPLOADS_MAX)
+    semaphore = _ByteSemaphore(BYTES_IN_FLIGHT_MAX)
     started = time.monotonic()
 
     async def worker() -> None:
         for file in waiting:  # The iterator is shared, so each file goes to one worker.
             key = prefix + os.fsencode(file.relative_to(directory))
             try:
-                if files is not None and _is_long(file):
+                if files is not None and _is_large_file(file):
                     async with alone:
-                        size = await copy_in(files, file, key)
+                        size = await upload_file(files, file, key)
                 else:
                     data = read_file(file)
                     size = len(data)
-                    async with room.for_bytes(size):
+                    async with semaphore.reserve(size):
                         await store.put(key, data)
             except (OSError, KeyTooLong, ValueTooLong) as error:
                 tally.skipped.append(skipped_for(os.fsencode(file.relative_to(directory)), error))
@@ -418,13 +419,13 @@ async def put_files(
                 tally.bytes += size
             advance(1)
 
-    with _counted(tally):
+    with _with_written_count(tally):
         await run_workers(worker, FILES_IN_FLIGHT_MAX)
     tally.seconds = time.monotonic() - started
     return tally
 
 
-def _is_long(file: Path) -> bool:
+def _is_large_file(file: Path) -> bool:
     """Return whether a path is a regular file that is too large for a value."""
     facts = file.stat()
     return stat.S_ISREG(facts.st_mode) and facts.st_size > VALUE_BYTES_MAX
@@ -452,35 +453,35 @@ def read_file(file: Path) -> bytes:
 
 
 class _ByteSemaphore:
-    """A limit on the bytes in flight. `for_bytes` waits until there is enough capacity."""
+    """A limit on the bytes in flight. `reserve` waits until there is enough capacity."""
 
     def __init__(self, bytes_max: int) -> None:
         self._free = bytes_max
         self._changed = asyncio.Condition()
 
-    def for_bytes(self, size: int) -> "_Reservation":
+    def reserve(self, size: int) -> "_Reservation":
         return _Reservation(self, size)
 
-    async def take(self, size: int) -> None:
+    async def acquire(self, size: int) -> None:
         async with self._changed:
             await self._changed.wait_for(lambda: self._free >= size)
             self._free -= size
 
-    async def give_back(self, size: int) -> None:
+    async def release(self, size: int) -> None:
         async with self._changed:
             self._free += size
             self._changed.notify_all()
 
 
 class _Reservation:
-    def __init__(self, room: _ByteSemaphore, size: int) -> None:
-        self._room, self._size = room, size
+    def __init__(self, semaphore: _ByteSemaphore, size: int) -> None:
+        self._semaphore, self._size = semaphore, size
 
     async def __aenter__(self) -> None:
-        await self._room.take(self._size)
+        await self._semaphore.acquire(self._size)
 
     async def __aexit__(self, *_: object) -> None:
-        await self._room.give_back(self._size)
+        await self._semaphore.release(self._size)
 
 
 assert VALUE_BYTES_MAX <= BYTES_IN_FLIGHT_MAX, "the largest value must fit in the in-flight limit"

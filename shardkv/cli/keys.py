@@ -22,9 +22,9 @@ from shardkv.cli.options import (
 )
 from shardkv.cli.ranges import explain_empty, optional_key, range_options
 from shardkv.cli.request import (
+    BoundedInt,
     Request,
     Seconds,
-    WholeNumber,
     cluster_options,
     print_json,
     print_result,
@@ -52,7 +52,7 @@ T = TypeVar("T")
 IN_FLIGHT_MAX: Final = 128
 """Maximum number of concurrent deletes."""
 
-_named = single_option(
+_idempotency_key_option = single_option(
     "--idempotency-key",
     "--request-id",
     "request_id",
@@ -113,12 +113,12 @@ Examples:
 @click.argument("value", type=click.UNPROCESSED)
 @single_option(
     "--if-version",
-    type=WholeNumber(0, INTEGER_MAX),
+    type=BoundedInt(0, INTEGER_MAX),
     metavar="N",
     help="Write only if the key is at version N; 0 means that the key must not exist.",
 )
 @ttl_option
-@_named
+@_idempotency_key_option
 @escaped_option
 @hinted_handoff_option
 @cluster_options
@@ -171,7 +171,7 @@ Examples:
 @click.argument("key", type=click.UNPROCESSED)
 @click.argument("value", type=click.UNPROCESSED)
 @ttl_option
-@_named
+@_idempotency_key_option
 @escaped_option
 @write_options
 @cluster_options
@@ -248,7 +248,7 @@ def get(
             raise click.UsageError(
                 "--all reads from the leader and cannot be combined with --consistency or --ttl"
             )
-        _print_all(request, name, _as_typed(key, escaped))
+        _print_with_siblings(request, name, _shell_key(key, escaped))
         return
 
     async def work() -> Row | Living:
@@ -279,7 +279,7 @@ def get(
     else:  # Binary output could leave the terminal unusable.
         size = f"{len(row.value)} bytes of binary data"
         click.echo(
-            f"shardkv get: {size} not shown; use `shardkv get {_as_typed(key, escaped)} > FILE`",
+            f"shardkv get: {size} not shown; use `shardkv get {_shell_key(key, escaped)} > FILE`",
             err=True,
         )
     sys.stdout.buffer.flush()
@@ -287,30 +287,31 @@ def get(
 
 def _redis_commands(value: bytes) -> list[str] | None:
     """Return the commands that build a Redis structure, or None for any other value."""
-    from shardkv.redis.data.values import lines  # Only binary values on a terminal need this.
+    # Only binary values on a terminal need this import.
+    from shardkv.redis.data.values import describe_value
 
-    return lines(value)
+    return describe_value(value)
 
 
-def _print_all(request: Request, name: bytes, typed: str) -> None:
+def _print_with_siblings(request: Request, name: bytes, typed: str) -> None:
     """Print a key and its siblings.
 
     Args:
         typed: The key as it should appear in a suggested command.
     """
     from shardkv.cli.failures import not_found
-    from shardkv.client.siblings import siblings
+    from shardkv.client.siblings import read_siblings
 
-    found = run(_with_store(request, lambda kv: siblings(kv, name)))
+    found = run(_with_store(request, lambda kv: read_siblings(kv, name)))
     own = Listed(key=name, version=found.row.version, value=found.row.value)
     if own.value is None and not found.copies:
         raise not_found(name)
     if request.as_json:
-        copies = [_fields(copy) | _deletion(copy) for copy in found.copies]
-        print_json({"own": _fields(own), "copies": copies, "seen": found.seen})
+        copies = [_row_fields(copy) | _deletion_field(copy) for copy in found.copies]
+        print_json({"own": _row_fields(own), "copies": copies, "seen": found.seen})
         return
     for row in found.copies if own.value is None else (own, *found.copies):
-        _print(row, as_json=False)
+        _print_row(row, as_json=False)
     if found.copies:
         sys.stdout.flush()
         for copy in found.copies:
@@ -322,7 +323,7 @@ def _print_all(request: Request, name: bytes, typed: str) -> None:
         click.echo(f"to resolve the conflict, run: shardkv merge {words}", err=True)
 
 
-def _as_typed(key: str, escaped: bool) -> str:
+def _shell_key(key: str, escaped: bool) -> str:
     """Return the words that name the same key in a suggested command."""
     return "--escaped " * escaped + "-- " * key.startswith("-") + shlex.quote(key)
 
@@ -358,11 +359,11 @@ Examples:
 @click.option("--report", is_flag=True, help="Print whether each KEY existed.")
 @single_option(
     "--if-version",
-    type=WholeNumber(0, INTEGER_MAX),
+    type=BoundedInt(0, INTEGER_MAX),
     metavar="N",
     help="Delete only if the key is at version N. Requires a single KEY.",
 )
-@_named
+@_idempotency_key_option
 @escaped_option
 @hinted_handoff_option
 @cluster_options
@@ -434,7 +435,7 @@ def delete(
         else:
             await kv.delete(name, if_version=if_version, once=_name_bytes(request_id))
 
-    run(_with_store(request, lambda kv: _each(names, partial(delete_one, kv))), write=True)
+    run(_with_store(request, lambda kv: _delete_each(names, partial(delete_one, kv))), write=True)
     if by := ", ".join(sorted(hint_nodes - {""})):
         print_result(request, {"deleted": True, "kept_by": by}, f"kept on {by}\n")
     else:
@@ -486,7 +487,7 @@ def merge(
     print_result(request, {"version": version, "merged": count}, text)
 
 
-async def _each(names: Sequence[bytes], delete: Callable[[bytes], Awaitable[None]]) -> None:
+async def _delete_each(names: Sequence[bytes], delete: Callable[[bytes], Awaitable[None]]) -> None:
     """Delete keys concurrently, and start no more deletes after the first failure.
 
     Raises:
@@ -546,11 +547,11 @@ def value_bytes(text: str) -> bytes:
     except OSError as error:
         raise refused(f"cannot read standard input: {error.strerror}") from error
     if len(data) > VALUE_BYTES_MAX:
-        raise ValueTooLong(max(len(data), _size_of_input()))
+        raise ValueTooLong(max(len(data), _stdin_size()))
     return data
 
 
-def _size_of_input() -> int:
+def _stdin_size() -> int:
     """Return the size of the file redirected to standard input, or 0 if it is not a file."""
     try:
         return os.fstat(sys.stdin.fileno()).st_size
@@ -578,9 +579,7 @@ Examples:
 """,
 )
 @click.argument("prefix", default="", type=click.UNPROCESSED)
-@click.option(
-    "--limit", type=WholeNumber(1, INTEGER_MAX), metavar="N", help="Print at most N keys."
-)
+@click.option("--limit", type=BoundedInt(1, INTEGER_MAX), metavar="N", help="Print at most N keys.")
 @click.option("--after", type=click.UNPROCESSED, metavar="KEY", help="Resume a listing after KEY.")
 @range_options
 @click.option("--reverse", is_flag=True, help="List in descending order.")
@@ -654,7 +653,7 @@ def list_(
                     after=above, limit=limit, values=values, **how,
                 )  # fmt: skip
             async for row in rows:
-                _print(row, request.as_json)
+                _print_row(row, request.as_json)
                 count += 1
             if is_whole and not everything:
                 sys.stdout.flush()
@@ -665,18 +664,18 @@ def list_(
         explain_empty("list", prefix, low, high)
 
 
-def _fields(row: Listed) -> dict[str, Any]:
+def _row_fields(row: Listed) -> dict[str, Any]:
     fields: dict[str, Any] = {**text_fields("key", row.key), "version": row.version}
     return fields if row.value is None else fields | text_fields("value", row.value)
 
 
-def _deletion(sibling: Listed) -> dict[str, bool]:
+def _deletion_field(sibling: Listed) -> dict[str, bool]:
     return {"deletion": True} if sibling.is_deletion else {}
 
 
-def _print(row: Listed, as_json: bool) -> None:
+def _print_row(row: Listed, as_json: bool) -> None:
     if as_json:
-        fields = _fields(row) | ({"is_prefix": True} if row.is_prefix else {})
+        fields = _row_fields(row) | ({"is_prefix": True} if row.is_prefix else {})
         sys.stdout.write(json.dumps(fields, ensure_ascii=True) + "\n")
         return
     line = shown(row.key, _SHOWN_MAX)
@@ -708,9 +707,9 @@ def expire(request: Request, key: str, seconds: float | None, escaped: bool) -> 
     """
     name = key_bytes(key, escaped=escaped)
     if seconds is None:
-        _show(request, name)
+        _show_ttl(request, name)
     else:
-        _give(request, name, seconds)
+        _set_ttl(request, name, seconds)
 
 
 @click.command(
@@ -728,10 +727,10 @@ def persist(request: Request, key: str, escaped: bool) -> None:
 
     The value and version do not change. Exits with status 1 if KEY does not exist.
     """
-    _give(request, key_bytes(key, escaped=escaped), None)
+    _set_ttl(request, key_bytes(key, escaped=escaped), None)
 
 
-def _give(request: Request, name: bytes, seconds: float | None) -> None:
+def _set_ttl(request: Request, name: bytes, seconds: float | None) -> None:
     """Set a key's TTL, or remove it if `seconds` is None."""
     from shardkv.cli.failures import not_found
 
@@ -746,7 +745,7 @@ def _give(request: Request, name: bytes, seconds: float | None) -> None:
     print_result(request, {"ttl": seconds}, "")
 
 
-def _show(request: Request, name: bytes) -> None:
+def _show_ttl(request: Request, name: bytes) -> None:
     from shardkv.cli.failures import not_found
 
     async def work() -> "TtlResult":

@@ -13,14 +13,14 @@ from shardkv.cli.fenced_by_env import lock_variable_value
 from shardkv.cli.options import WrapperCommand, escaped_option, key_bytes
 from shardkv.cli.request import (
     LOCK,
+    BoundedInt,
     Request,
     Seconds,
-    WholeNumber,
     cluster_options,
     print_json,
     run,
 )
-from shardkv.cli.run_command import Signals, exit_like_child, run_while, wait_forever
+from shardkv.cli.run_command import SignalInterceptor, exit_like_child, no_deadline, run_while
 from shardkv.limits import KEY_BYTES_MAX, LEASE_SECONDS
 from shardkv.util.text import quoted, shown, text_fields
 
@@ -54,7 +54,7 @@ Examples:
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option(
     "--wait",
-    type=Seconds(WAIT_SECONDS_MAX, may_be_0=True),
+    type=Seconds(WAIT_SECONDS_MAX, allow_zero=True),
     metavar="SECONDS",
     help="How long to wait for the lock; 0 tries once. [default: no limit]",
 )
@@ -70,7 +70,7 @@ Examples:
     "--conflict-exit-code",
     "-E",
     "conflict",
-    type=WholeNumber(0, 255),
+    type=BoundedInt(0, 255),
     metavar="N",
     help="Exit silently with status N if another client still holds the lock after --wait.",
 )
@@ -106,18 +106,18 @@ def lock(
     lock is not held.
     """
     if name is None:
-        run(_list(request))
+        run(_list_locks(request))
         return
     place = key_bytes(name, escaped=escaped)
     if not command:
-        if not run(_show(request, place)):
+        if not run(_show_queue(request, place)):
             click.echo(f"shardkv lock: {quoted(place)} is not held", err=True)
             raise click.exceptions.Exit(1)
         return
     from shardkv.errors import LockTimeout
 
     try:
-        code = run(_locked(request, place, command, wait, ttl, value))
+        code = run(_run_with_lock(request, place, command, wait, ttl, value))
     except LockTimeout as error:
         if conflict is None or error.holder is None:
             raise
@@ -125,18 +125,18 @@ def lock(
     exit_like_child(code)
 
 
-async def _list(request: Request) -> None:
+async def _list_locks(request: Request) -> None:
     """Print the locks whose claims the group leaders have seen."""
     from shardkv.cli.connection import connect_cluster
-    from shardkv.diagnosis.survey import ask_all
+    from shardkv.diagnosis.survey import call_all
     from shardkv.protocol.locks import LOCKS, Locks
 
-    async with connect_cluster(request, "lock") as reached:
-        reached.needs_operator()
-        clients = [one.client for one in (await reached.survey()).seen.values() if one is not None]
-        replies = (await ask_all(reached.transport, clients, LOCKS, Locks)).values()
+    async with connect_cluster(request, "lock") as conn:
+        conn.require_operator()
+        clients = [one.client for one in (await conn.survey()).seen.values() if one is not None]
+        replies = (await call_all(conn.transport, clients, LOCKS, Locks)).values()
     answers = [one for one in replies if isinstance(one, Locks)]
-    found = sorted(lock for one in answers for lock in one.named)
+    found = sorted(lock for one in answers for lock in one.listed)
     for lock in found:
         if request.as_json:
             fields = {**text_fields("name", lock.name), **text_fields("value", lock.value)}
@@ -152,12 +152,12 @@ async def _list(request: Request) -> None:
         )
 
 
-async def _show(request: Request, name: bytes) -> int:
+async def _show_queue(request: Request, name: bytes) -> int:
     """Print a lock's queue, holder first, and return its length."""
-    from shardkv.client.recipes.lock_queue import claim_prefix, queue
+    from shardkv.client.recipes.lock_queue import claim_prefix, sort_claims
 
     async with request.store() as store:
-        claims = queue([row async for row in store.list(claim_prefix(name), values=True)])
+        claims = sort_claims([row async for row in store.list(claim_prefix(name), values=True)])
     for at, claim in enumerate(claims):
         value = claim.value or b""
         if request.as_json:
@@ -169,7 +169,7 @@ async def _show(request: Request, name: bytes) -> int:
     return len(claims)
 
 
-async def _locked(
+async def _run_with_lock(
     request: Request,
     name: bytes,
     command: Sequence[str],
@@ -184,24 +184,24 @@ async def _locked(
     """
     from shardkv.errors import LockLost
 
-    with Signals() as signals:
+    with SignalInterceptor() as signals:
         try:
             async with request.store() as store:
                 lock = store.lock(name, wait=wait, ttl=ttl, value=os.fsencode(value))
                 held = await lock.acquire()
-                signals.wait()  # The lock is held, so signals now go to the command.
+                signals.queue_signals()  # The lock is held, so signals now go to the command.
                 code = None
                 try:
                     names = {
                         LOCK: lock_variable_value(held.claim, held.token),
-                        **request.for_commands(),
+                        **request.child_env(),
                     }
                     code = await run_while(
                         lambda: held.sure_until, command, names, signals, grace_seconds=END * ttl
                     )
                 finally:
                     # Let a signal interrupt the release if the cluster is unresponsive.
-                    signals.cancel()
+                    signals.cancel_on_signal()
                     try:
                         await lock.end(is_failing=code != 0)
                     except LockLost:
@@ -215,7 +215,7 @@ async def _locked(
             return -signals.ended_by
 
 
-AGAIN_SECONDS: Final = 1.0
+RETRY_SECONDS: Final = 1.0
 """Delay before retrying a failed attempt to rewrite an expired key."""
 
 
@@ -251,26 +251,27 @@ def lease(
     Signals sent to `shardkv lease` are forwarded to COMMAND. Exits with the status of COMMAND.
     """
     name = key_bytes(key, escaped=escaped)
-    exit_like_child(run(_leased(request, name, os.fsencode(value), command, ttl)))
+    exit_like_child(run(_run_with_lease(request, name, os.fsencode(value), command, ttl)))
 
 
-async def _leased(
+async def _run_with_lease(
     request: Request, key: bytes, value: bytes, command: Sequence[str], ttl: float
 ) -> int:
     """Run the command under a lease, and return its status in the form of `Popen.returncode`."""
-    with Signals() as signals:
+    with SignalInterceptor() as signals:
         try:
             async with request.store(writes=True) as store, store.lease(ttl) as lease:
                 await lease.put(key, value)
-                signals.wait()  # Signals now go to the command.
+                signals.queue_signals()  # Signals now go to the command.
                 keeping = start_background_task(
-                    _keep(store, lease, key, value), "an expired lease key will not be rewritten"
+                    _restore_on_expiry(store, lease, key, value),
+                    "an expired lease key will not be rewritten",
                 )
                 code = await run_while(
-                    wait_forever, command, request.for_commands(), signals, grace_seconds=ttl / 4
+                    no_deadline, command, request.child_env(), signals, grace_seconds=ttl / 4
                 )
                 # Let a signal interrupt the cleanup if the cluster is unresponsive.
-                signals.cancel()
+                signals.cancel_on_signal()
                 await cancel_and_wait(keeping)
                 assert code is not None, "a command without a deadline cannot time out"
                 return code
@@ -280,7 +281,7 @@ async def _leased(
             return -signals.ended_by
 
 
-async def _keep(store: "Clerk", lease: "Lease", key: bytes, value: bytes) -> None:
+async def _restore_on_expiry(store: "Clerk", lease: "Lease", key: bytes, value: bytes) -> None:
     """Rewrite the key whenever it expires, until another client takes it over."""
     from shardkv.errors import ShardKVError
 
@@ -299,4 +300,4 @@ async def _keep(store: "Clerk", lease: "Lease", key: bytes, value: bytes) -> Non
             may_be_ours = False
             lease.lost.clear()
         except ShardKVError:
-            await asyncio.sleep(AGAIN_SECONDS)
+            await asyncio.sleep(RETRY_SECONDS)

@@ -14,8 +14,8 @@ import click
 
 from raft import file_checks
 from shardkv.access.table import ALL, ANYBODY, User
-from shardkv.access.tokens import Credential, check_name, derive_credential, read_token
-from shardkv.cli.connection import connect_cluster, find
+from shardkv.access.tokens import Credential, check_name, derive_credential, parse_token
+from shardkv.cli.connection import connect_cluster, discover_cluster
 from shardkv.cli.failures import refused, usage_error
 from shardkv.cli.request import Request, cluster_options, print_result, run
 from shardkv.client import credentials
@@ -70,15 +70,15 @@ def login(request: Request, name: str | None) -> None:
         raise usage_error(
             "specify a user: `shardkv login NAME` or `shardkv login --token-file FILE`"
         )
-    found = run(find(request))
+    found = run(discover_cluster(request))
     if not found.salt:
         raise refused(NO_USERS)
     if request.token_file is not None:
-        tokens = [credentials.read_file(path_of(request.token_file, "--token-file"))]
+        tokens = [credentials.read_token_file(path_of(request.token_file, "--token-file"))]
     else:
         assert name is not None
         typed = read_password(f"Password for {check_name(name)}: ")
-        if (token := read_token(typed.text)) is not None:
+        if (token := parse_token(typed.text)) is not None:
             tokens = [token]
         else:
             tokens = [
@@ -86,22 +86,22 @@ def login(request: Request, name: str | None) -> None:
             ]
     if name not in (None, tokens[0].name):
         raise usage_error(f"the token belongs to another user, {tokens[0].name}")
-    token, who = _accepted(request, tokens)
+    token, who = _first_accepted(request, tokens)
     if token != tokens[0]:
         click.echo(f"warning: {credentials.STORED_WITH_BOM.format(name=name)}", err=True)
     save_token(found.cluster, token)
     print_result(
         request, user_json(who), f"logged in as {who.name}, who may {format_permissions(who)}\n"
     )
-    _warn_of_environment()
+    _warn_if_env_overrides()
 
 
-def _accepted(request: Request, tokens: Sequence[Credential]) -> tuple[Credential, Identity]:
+def _first_accepted(request: Request, tokens: Sequence[Credential]) -> tuple[Credential, Identity]:
     """Return the first token that the cluster accepts, and its user. Raises WrongLogin."""
     clear = credentials.allows_cleartext_login(sources.environment())
     for token in tokens:
         try:
-            who = run(who_asks(request, Login(token, may_be_seen=clear)))
+            who = run(current_identity(request, Login(token, allow_cleartext=clear)))
         except TokenExpired:
             raise
         except WrongLogin:
@@ -118,30 +118,28 @@ def logout(request: Request) -> None:
 
     Copies of the token file remain valid. To revoke them, run `shardkv user password`.
     """
-    file = token_file(run(find(request)).cluster)
+    file = token_file(run(discover_cluster(request)).cluster)
     was_there = file_checks.exists(file)
     file.unlink(missing_ok=True)
     print_result(
         request, {"logged_out": was_there}, "logged out\n" if was_there else "not logged in\n"
     )
-    _warn_of_environment()
+    _warn_if_env_overrides()
 
 
 @click.command(epilog="Example: shardkv whoami --token-file web.token")
 @cluster_options
 def whoami(request: Request) -> None:
     """Show the authenticated user and its permissions."""
-    who = run(who_asks(request))
+    who = run(current_identity(request))
     why = " (not logged in)" if who.name == ANYBODY else ""
     print_result(request, user_json(who), f"{who.name}{why} may {format_permissions(who)}\n")
 
 
-async def who_asks(request: Request, login: Login | None = None) -> Identity:
+async def current_identity(request: Request, login: Login | None = None) -> Identity:
     """Return the caller's authenticated identity. Raises NotLoggedIn or Unavailable."""
-    async with connect_cluster(request, "whoami", login) as reached:
-        who = reached.who or await fetch_identity(
-            reached.transport, reached.addresses, request.timeout
-        )
+    async with connect_cluster(request, "whoami", login) as conn:
+        who = conn.identity or await fetch_identity(conn.transport, conn.addresses, request.timeout)
     if who is None:
         raise Unavailable(
             "the node did not report your identity; it is still starting or runs an older version"
@@ -181,7 +179,7 @@ def save_token(cluster: bytes, token: Credential) -> None:
     replace_file(file, token.token + "\n", mode=0o600)
 
 
-def _warn_of_environment() -> None:
+def _warn_if_env_overrides() -> None:
     environment = sources.environment()
     names = (credentials.TOKEN_FILE, credentials.TOKEN, credentials.USER)
     if name := next((name for name in names if environment.get(name)), None):
@@ -190,14 +188,14 @@ def _warn_of_environment() -> None:
 
 def format_permissions(user: User | Identity) -> str:
     """Describe a user's permissions as a phrase that follows the word "may"."""
-    if user.operates:
+    if user.is_operator:
         return "do everything"
     parts = [
         f"{verb} {'all keys' if ALL in prefixes else ', '.join(map(shown, prefixes))}"
         for verb, prefixes in (("write", user.writes), ("read", user.reads))
         if prefixes
     ]
-    if user.backs_up:
+    if user.can_back_up:
         parts.append("take backups")
     if parts:
         return " and ".join(parts)
@@ -208,8 +206,8 @@ def user_json(user: User | Identity) -> dict[str, object]:
     """Convert a user's permissions to JSON. An empty prefix covers every key."""
     return {
         "user": user.name,
-        "operates": bool(user.operates),
-        "backup": bool(user.backs_up),
+        "operates": bool(user.is_operator),
+        "backup": bool(user.can_back_up),
         "read": [shown(prefix) for prefix in user.reads],
         "write": [shown(prefix) for prefix in user.writes],
     }

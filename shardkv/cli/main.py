@@ -29,8 +29,8 @@ class LazyGroup(click.Group):
         table: The import path and summary line of each command, so that printing help imports
             nothing.
         sections: The command names under each help heading, or None for a single list.
-        meant: Suggestions for commands that other tools have. A suggestion that contains quotes is
-            printed verbatim.
+        suggestions: Suggestions for commands that other tools have. A suggestion that contains
+            quotes is printed verbatim.
     """
 
     def __init__(
@@ -38,11 +38,11 @@ class LazyGroup(click.Group):
         *args: Any,
         table: Mapping[str, tuple[str, str]],
         sections: Mapping[str, Sequence[str]] | None = None,
-        meant: Mapping[str, str] | None = None,
+        suggestions: Mapping[str, str] | None = None,
         **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
-        self._table, self._meant = table, meant or {}
+        self._table, self._suggestions = table, suggestions or {}
         self._sections = sections or {"Commands": tuple(table)}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -61,7 +61,8 @@ class LazyGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args and args[0] not in self._table and not args[0].startswith("-"):
-            raise click.UsageError(hints.unknown_command(args[0], self._table, self._meant), ctx)
+            message = hints.unknown_command(args[0], self._table, self._suggestions)
+            raise click.UsageError(message, ctx)
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -129,10 +130,10 @@ SECTIONS: Final = {
     "About": ("demo", "version", "help"),
 }
 
-SERVERS: Final = ("up", "node", "auto", "server", "redis")
+SERVER_COMMANDS: Final = ("up", "node", "auto", "server", "redis")
 """Commands that use standard error as a log, so gRPC may also write to it."""
 
-MAKERS: Final = (*SERVERS, "init", "export", "backup", "restore")
+CREATING_COMMANDS: Final = (*SERVER_COMMANDS, "init", "export", "backup", "restore")
 """Commands that create something on this machine, and whose output only reports that."""
 
 HELP: Final = """A sharded, replicated key/value store with linearizable reads and exactly-once
@@ -201,7 +202,7 @@ CTL_COMMANDS: Final = {
     cls=LazyGroup,
     table=COMMANDS,
     sections=SECTIONS,
-    meant={verb: f"ctl {verb}" for verb in CTL_COMMANDS} | hints.COMMANDS_MEANT,
+    suggestions={verb: f"ctl {verb}" for verb in CTL_COMMANDS} | hints.COMMAND_SUGGESTIONS,
     help=HELP,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
@@ -213,7 +214,7 @@ def shardkv() -> None:
 @click.group(
     cls=LazyGroup,
     table=CTL_COMMANDS,
-    meant=hints.CTL_COMMANDS_MEANT,
+    suggestions=hints.CTL_COMMAND_SUGGESTIONS,
     epilog="""\b
 Examples:
   shardkv ctl query
@@ -252,7 +253,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     restore_sigterm()
     output.wrap_standard_streams()
     arguments = sys.argv[1:] if arguments is None else arguments
-    if _command_in(arguments) not in SERVERS:
+    if _command_in(arguments) not in SERVER_COMMANDS:
         reduce_garbage_collection()
     sys.exit(run(arguments))
 
@@ -272,26 +273,26 @@ class _Outcome(NamedTuple):
 def run(arguments: Sequence[str]) -> int:
     """Run a command line and return its exit status."""
     name = _command_in(arguments)
-    if name not in SERVERS:
+    if name not in SERVER_COMMANDS:
         silence_grpc()
-    if name in MAKERS:
+    if name in CREATING_COMMANDS:
         output.defer_output_errors()
-    end = _carry_out(arguments)
+    end = _invoke(arguments)
     lost = output.finish()
     if lost is not None:
-        if lost.nobody_reads and not lost.is_report:
-            return output.NOBODY_READS
-        if not lost.nobody_reads:
+        if lost.is_broken_pipe and not lost.is_report:
+            return output.BROKEN_PIPE_STATUS
+        if not lost.is_broken_pipe:
             done = "the command succeeded, but " if lost.is_report and end.status == 0 else ""
-            _tell_lost(f"{done}the output could not be written: {lost.why}", arguments)
+            _report_lost_output(f"{done}the output could not be written: {lost.reason}", arguments)
         if not lost.is_report:
             return 1
     if end.failure is not None:
-        _tell(end.failure, end.command, arguments)
+        _print_failure(end.failure, end.command, arguments)
     return end.status
 
 
-def _carry_out(arguments: Sequence[str]) -> _Outcome:
+def _invoke(arguments: Sequence[str]) -> _Outcome:
     """Run a command line and return its outcome without reporting a failure."""
     try:
         result = shardkv.main(
@@ -301,23 +302,23 @@ def _carry_out(arguments: Sequence[str]) -> _Outcome:
         click.echo(error.ctx.get_help() if error.ctx else str(error), err=True)
         return _Outcome(2)
     except click.ClickException as error:
-        return _misused(error, arguments)
+        return _usage_outcome(error, arguments)
     except click.exceptions.Exit as ended:
         return _Outcome(ended.exit_code)
     except output.OutputLost:
         return _Outcome(1)  # `run` reports the cause.
     except (click.Abort, KeyboardInterrupt):
-        return _failed(KeyboardInterrupt(), arguments)
+        return _failure_outcome(KeyboardInterrupt(), arguments)
     except Exception as error:
-        return _failed(error, arguments)
+        return _failure_outcome(error, arguments)
     return _Outcome(result if isinstance(result, int) else 0)
 
 
-def _misused(error: click.ClickException, arguments: Sequence[str]) -> _Outcome:
+def _usage_outcome(error: click.ClickException, arguments: Sequence[str]) -> _Outcome:
     from shardkv.cli.failures import ErrorReport, Exit
 
     context = getattr(error, "ctx", None)
-    command = context.command_path if context is not None else _named(arguments)
+    command = context.command_path if context is not None else _command_name(arguments)
     message = " ".join(error.format_message().split()).rstrip(".")
     hint = f"see `{command} --help`"
     meant = None
@@ -330,16 +331,16 @@ def _misused(error: click.ClickException, arguments: Sequence[str]) -> _Outcome:
     return _Outcome(Exit.USAGE, ErrorReport(Exit.USAGE, "UsageError", message, hint), command)
 
 
-def _failed(error: BaseException, arguments: Sequence[str]) -> _Outcome:
+def _failure_outcome(error: BaseException, arguments: Sequence[str]) -> _Outcome:
     from shardkv.cli.failures import report_for
 
     if boolean(environment().get("SHARDKV_TRACEBACK", "")):
         traceback.print_exception(error)
     failure = report_for(error)
-    return _Outcome(failure.status, failure, _named(arguments))
+    return _Outcome(failure.status, failure, _command_name(arguments))
 
 
-def _named(arguments: Sequence[str]) -> str:
+def _command_name(arguments: Sequence[str]) -> str:
     """Return the command's name for messages, such as `shardkv put` or `shardkv ctl join`."""
     at = next((at for at, word in enumerate(arguments) if word in COMMANDS), len(arguments))
     words = [*arguments[at : at + 1]]
@@ -349,13 +350,14 @@ def _named(arguments: Sequence[str]) -> str:
     return " ".join(["shardkv", *words])
 
 
-def _tell_lost(message: str, arguments: Sequence[str]) -> None:
+def _report_lost_output(message: str, arguments: Sequence[str]) -> None:
     from shardkv.cli.failures import ErrorReport, Exit
 
-    _tell(ErrorReport(Exit.REFUSED, "AnswerLost", message, ""), _named(arguments), arguments)
+    report = ErrorReport(Exit.REFUSED, "AnswerLost", message, "")
+    _print_failure(report, _command_name(arguments), arguments)
 
 
-def _tell(failure: "ErrorReport", command: str, arguments: Sequence[str]) -> None:
+def _print_failure(failure: "ErrorReport", command: str, arguments: Sequence[str]) -> None:
     from shardkv.cli.failures import MESSAGE_CHARACTERS_MAX, format_report
     from shardkv.util.text import one_line
 

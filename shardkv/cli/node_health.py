@@ -16,7 +16,7 @@ from shardkv.protocol.admin import HealthReport, NodeLoad
 ALIVE: Final = "ALIVE"
 SUSPECT: Final = "SUSPECT"
 DEAD: Final = "DEAD"
-LISTENED_MS: Final = 2000
+FIRST_POLL_MS: Final = 2000
 """Time within which a new controller leader has polled every node."""
 
 
@@ -56,7 +56,7 @@ def node_liveness(
         longer = (
             report is not None
             and known is not None
-            and known.silent_ms >= report.watched_ms - LISTENED_MS
+            and known.silent_ms >= report.watched_ms - FIRST_POLL_MS
         )
         found.append(NodeLiveness(node, DEAD if dead else SUSPECT, seconds, longer))
     return tuple(found)

@@ -11,12 +11,12 @@ import click
 
 from shardctrler.node_states import NodeState, state_of
 from shardctrler.types import Directory
-from shardkv.admin.cordons import cordoning, uncordoning
+from shardkv.admin.cordons import states_after_cordon, states_after_uncordon
 from shardkv.admin.drain import Drain
 from shardkv.admin.replica_moves import title
-from shardkv.cli.connection import connect_cluster, controller
+from shardkv.cli.connection import connect_cluster, connect_controller
 from shardkv.cli.hinted_writes import wait_for_handoff
-from shardkv.cli.replicas import MOVE_SECONDS, dry_run_option, print_outline, tell
+from shardkv.cli.replicas import MOVE_SECONDS, dry_run_option, print_dry_run, print_progress
 from shardkv.cli.request import (
     TIMEOUT_SECONDS,
     Request,
@@ -44,7 +44,7 @@ def cordon(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
     A cordoned node keeps its replicas and continues to serve and vote. The state persists across
     restarts until you run `uncordon` or `forget`. A draining or drained node keeps its state.
     """
-    _set_states(request, partial(cordoning, nodes=nodes), dry_run)
+    _set_states(request, partial(states_after_cordon, nodes=nodes), dry_run)
 
 
 @click.command(
@@ -63,7 +63,7 @@ def uncordon(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
     This cancels a drain. A replica move that has already started still finishes, and replicas that
     were moved away are not moved back.
     """
-    _set_states(request, partial(uncordoning, nodes=nodes), dry_run)
+    _set_states(request, partial(states_after_uncordon, nodes=nodes), dry_run)
 
 
 @click.command(
@@ -90,19 +90,19 @@ def drain(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
 
     async def work() -> dict[str, dict[int, str]]:
         deadline = asyncio.get_running_loop().time() + request.timeout
-        progress = partial(tell, "drain")
+        progress = partial(print_progress, "drain")
         reaching = replace(request, timeout=min(request.timeout, TIMEOUT_SECONDS))
         moved = {}
-        async with controller(reaching, "ctl") as (client, reached):
-            reached.needs_operator()
-            command = Drain(client, reached.transport, nodes, deadline=deadline, progress=progress)
+        async with connect_controller(reaching, "ctl") as (client, conn):
+            conn.require_operator()
+            command = Drain(client, conn.transport, nodes, deadline=deadline, progress=progress)
             if dry_run:
-                print_outline(request, await command.outline())
+                print_dry_run(request, await command.describe_plan())
             else:
                 moved = await command.run()
-        async with connect_cluster(replace(request, timeout=TIMEOUT_SECONDS), "ctl") as reached:
+        async with connect_cluster(replace(request, timeout=TIMEOUT_SECONDS), "ctl") as conn:
             for node in dict.fromkeys(nodes):
-                await wait_for_handoff(reached, node, None if dry_run else deadline, progress)
+                await wait_for_handoff(conn, node, None if dry_run else deadline, progress)
         return moved
 
     moved = run(work(), write=not dry_run)
@@ -128,8 +128,8 @@ def _set_states(
     request: Request, decide: Callable[[Directory], Mapping[str, NodeState]], dry_run: bool
 ) -> None:
     async def work() -> Directory:
-        async with controller(request, "ctl") as (client, reached):
-            reached.needs_operator()
+        async with connect_controller(request, "ctl") as (client, conn):
+            conn.require_operator()
             if dry_run:
                 return (await client.newest(timeout=request.timeout)).directory
             return await client.set_node_states(decide, timeout=request.timeout)
@@ -138,7 +138,7 @@ def _set_states(
     states = decide(directory)
     if dry_run:
         changes = {n: state for n, state in states.items() if state is not state_of(directory, n)}
-        print_outline(request, [f"mark {n} as {state.label}" for n, state in changes.items()])
+        print_dry_run(request, [f"mark {n} as {state.label}" for n, state in changes.items()])
     elif request.as_json:
         print_json({"nodes": [{"node": n, "placement": s.label} for n, s in states.items()]})
     else:

@@ -30,15 +30,20 @@ from shardkv.admin.cluster_init import (
 )
 from shardkv.cli.options import port_conflict_hint
 from shardkv.cli.request import (
+    BoundedInt,
     PathType,
     Request,
     Seconds,
-    WholeNumber,
-    all_down,
+    display_path,
     run,
-    short,
+    unreachable_error,
 )
-from shardkv.client_environment import ENDPOINTS_VARIABLE, PLACES, cluster_file, parse_endpoints
+from shardkv.client_environment import (
+    CLUSTER_FILE_PATHS,
+    ENDPOINTS_VARIABLE,
+    find_cluster_file,
+    parse_endpoints,
+)
 from shardkv.datadir import cluster_file as datadir_cluster_file
 from shardkv.datadir import location_check, node_directory, node_secret
 from shardkv.datadir.node_directory import SETTINGS_FILE
@@ -46,14 +51,14 @@ from shardkv.errors import Unavailable
 from shardkv.process.standard_streams import make_streams_nonblocking
 from shardkv.protocol.admin import NodeStatus
 from shardkv.settings import sources, table, values
-from shardkv.settings.shared import check_for_all, own_settings
+from shardkv.settings.shared import check_shareable, own_settings
 from shardkv.settings.table import ConfigError, NodeConfig
 
 INIT_ONLY = ("node", "shards")
 """Settings that are fixed when the data directory is created."""
 OWN_ADDRESSES = ("client", "peer", "http")
 """Per-node addresses from `node.yaml`. Help omits their defaults, which would be misleading."""
-BY_FLAGS = "with --client, --peer or --http"
+PORT_FLAGS_HINT = "with --client, --peer or --http"
 
 
 def with_settings(*, but: Sequence[str]) -> Callable[[Any], Any]:
@@ -62,10 +67,10 @@ def with_settings(*, but: Sequence[str]) -> Callable[[Any], Any]:
     def decorate(command: Any) -> Any:
         for key, row in reversed(list(table.TABLE.items())):
             if key not in but:
-                default = "" if key in OWN_ADDRESSES else _default(row)
+                default = "" if key in OWN_ADDRESSES else _format_default(row)
                 text = f"{row.help[0].upper()}{row.help[1:]}.{default}"
                 bare: dict[str, Any] = (
-                    {"is_flag": False, "flag_value": "true"} if row.kind is values.TRUTH else {}
+                    {"is_flag": False, "flag_value": "true"} if row.kind is values.BOOLEAN else {}
                 )
                 for name in table.names_of(key):
                     option = click.option(
@@ -93,7 +98,7 @@ def config_option(text: str) -> Callable[[Any], Any]:
     )
 
 
-def _default(row: table.Key) -> str:
+def _format_default(row: table.Key) -> str:
     """Format a setting's default for help, in configuration file syntax and with its unit."""
     if row.required or row.default == ():
         return ""
@@ -115,7 +120,7 @@ def _metavar(row: table.Key) -> str:
     "shard count that the file omits, come from DIR/node.yaml. [default: DIR/node.yaml]"
 )
 @click.option(
-    "--lifeline", type=WholeNumber(0, 2**20), hidden=True, help="Stop when this pipe is closed."
+    "--lifeline", type=BoundedInt(0, 2**20), hidden=True, help="Stop when this pipe is closed."
 )
 @with_settings(but=INIT_ONLY)
 def node(data: Path, file: Path | None, lifeline: int | None, **flags: str | None) -> int:
@@ -135,7 +140,7 @@ def node(data: Path, file: Path | None, lifeline: int | None, **flags: str | Non
     if file is not None:
         own = data / node_directory.SETTINGS_FILE
         given = own_settings(own, file, sources.environment()) | given
-    with port_conflict_hint(BY_FLAGS):
+    with port_conflict_hint(PORT_FLAGS_HINT):
         return run(data.absolute(), flags=given, file=file, lifeline=lifeline)
 
 
@@ -143,14 +148,14 @@ PROCESSES_MAX: Final = 256
 
 groups_option = click.option(
     "--groups",
-    type=WholeNumber(1, GROUPS_MAX),
+    type=BoundedInt(1, GROUPS_MAX),
     envvar="SHARDKV_GROUPS",
     help="Number of groups in a new cluster (env: SHARDKV_GROUPS). [default: as many as "
     "fit without sharing nodes]",
 )
 processes_option = click.option(
     "--processes",
-    type=WholeNumber(1, PROCESSES_MAX),
+    type=BoundedInt(1, PROCESSES_MAX),
     envvar="SHARDKV_PROCESSES",
     default=1,
     show_default=True,
@@ -177,7 +182,7 @@ Example, on each of three machines, with its own name and address:
 @groups_option
 @click.option(
     "--replicas",
-    type=WholeNumber(1, REPLICAS_MAX),
+    type=BoundedInt(1, REPLICAS_MAX),
     envvar="SHARDKV_REPLICAS",
     default=REPLICAS_DEFAULT,
     show_default=True,
@@ -187,7 +192,7 @@ Example, on each of three machines, with its own name and address:
 @config_option("Configuration file, which nodes can share. [default: DIR/node.yaml]")
 @processes_option
 @click.option(
-    "--lifeline", type=WholeNumber(0, 2**20), hidden=True, help="Stop when this pipe is closed."
+    "--lifeline", type=BoundedInt(0, 2**20), hidden=True, help="Stop when this pipe is closed."
 )
 @with_settings(but=())
 def auto(
@@ -216,7 +221,7 @@ def auto(
     location_check.check(data, new=not node_directory.exists(data))
     make_streams_nonblocking()
     given = {key: text for key, text in flags.items() if text is not None}
-    with port_conflict_hint(BY_FLAGS):
+    with port_conflict_hint(PORT_FLAGS_HINT):
         return run_auto(
             data,
             given,
@@ -253,7 +258,7 @@ def run_auto(
             flags=flags,
             others=others,
             file=file,
-            say=lambda line: click.echo(f"shardkv auto: {line}", err=True),
+            report=lambda line: click.echo(f"shardkv auto: {line}", err=True),
         )
     bootstrap = BootstrapOptions(groups=groups, replicas=replicas)
     return run(data.absolute(), flags=flags, bootstrap=bootstrap, file=file, lifeline=lifeline)
@@ -271,30 +276,30 @@ Examples:
 )
 @click.option(
     "--nodes",
-    type=WholeNumber(1, NODES_MAX),
+    type=BoundedInt(1, NODES_MAX),
     help=f"Number of node processes. [default: {NODES_DEFAULT}]",
 )
 @click.option(
     "--groups",
-    type=WholeNumber(0, GROUPS_MAX),
+    type=BoundedInt(0, GROUPS_MAX),
     envvar="SHARDKV_GROUPS",
     help="Number of groups (env: SHARDKV_GROUPS). [default: as many as fit without sharing nodes]",
 )
 @click.option(
     "--replicas",
-    type=WholeNumber(1, REPLICAS_MAX),
+    type=BoundedInt(1, REPLICAS_MAX),
     envvar="SHARDKV_REPLICAS",
     help="Replication factor, or voters per group (env: SHARDKV_REPLICAS). [default: "
     f"{REPLICAS_DEFAULT}, or --nodes if that is smaller]",
 )
 @click.option(
     "--shards",
-    type=WholeNumber(1, SHARDS_MAX),
+    type=BoundedInt(1, SHARDS_MAX),
     help=f"Number of shards; cannot be changed later. [default: {SHARDS_DEFAULT}]",
 )
 @click.option(
     "--base-port",
-    type=WholeNumber(1024, 65000),
+    type=BoundedInt(1024, 65000),
     help="First port of the first node. Each node uses 3 consecutive ports, and nodes are "
     f"10 ports apart. [default: {BASE_PORT_DEFAULT}]",
 )
@@ -341,9 +346,9 @@ def up(
     given = {name: text for name, text in flags.items() if text is not None}
     if shards is not None:
         given["shards"] = str(shards)
-    shards = check_for_all(file, sources.environment(), given)
+    shards = check_shareable(file, sources.environment(), given)
     prefixes = given.get("hinted_handoff_prefixes", given.get("keep_writes"))
-    with location_check.unusable(data):
+    with location_check.as_data_unusable(data):
         is_new = not file_checks.exists(data / datadir_cluster_file.NAME)
     location_check.check(data, new=is_new)
     make_streams_nonblocking()
@@ -358,13 +363,14 @@ def up(
         keep_writes=tuple(prefixes.split(",")) if prefixes else (),
     )
 
-    with location_check.unusable(data):
+    with location_check.as_data_unusable(data):
         count = len(preview_cluster(plan).nodes)
-    click.echo(f"starting {count} node{'s'[: count > 1]} in {short(str(data))} ...", err=True)
+    message = f"starting {count} node{'s'[: count > 1]} in {display_path(str(data))} ..."
+    click.echo(message, err=True)
 
     from shardkv.process.up import up as launch  # This import is slow, so print the message first.
 
-    def say(line: str) -> None:
+    def report(line: str) -> None:
         if line == "ready" and not _is_discovered(plan.data):
             endpoints = ",".join(
                 datadir_cluster_file.read(plan.data / datadir_cluster_file.NAME).endpoints
@@ -377,21 +383,21 @@ def up(
 
     way = "with --base-port" if is_new else f"in {SETTINGS_FILE} in the node's directory"
     with port_conflict_hint(way):
-        return launch(plan, say=say, warn=warn, redis=redis)
+        return launch(plan, report=report, warn=warn, redis=redis)
 
 
 def _is_discovered(data: Path) -> bool:
     """Return whether commands run from here find the cluster in `data` without endpoints."""
     try:
-        return cluster_file() in near(data)
+        return find_cluster_file() in discovery_paths(data)
     except ConfigError:  # The working directory or ./data is inaccessible, so they need endpoints.
         return False
 
 
-def near(data: Path) -> tuple[Path, ...]:
+def discovery_paths(data: Path) -> tuple[Path, ...]:
     """Return the paths at which commands run from here would discover the cluster in `data`."""
     file = data / datadir_cluster_file.NAME
-    return tuple(path for path in PLACES if path.absolute() == file)
+    return tuple(path for path in CLUSTER_FILE_PATHS if path.absolute() == file)
 
 
 NUMBERED: Final = re.compile(r"n([1-9][0-9]{0,3})", re.ASCII)
@@ -471,7 +477,7 @@ def init(
     def secret_of(cluster: bytes) -> bytes:
         return secret or node_directory.secret_from_sibling_node(data, cluster)
 
-    found, addresses = run(_ask(request, settings, placed, secret_of))
+    found, addresses = run(_query_cluster(request, settings, placed, secret_of))
     node_directory.create(
         data.absolute(),
         cluster=found.cluster,
@@ -515,7 +521,7 @@ def default_address(node: str, known: Mapping[str, str]) -> str | None:
     Raises:
         ConfigError: The nodes are on different machines, so there is no default.
     """
-    place = _beside(node, known)
+    place = _address_from_number(node, known)
     far = [there for there in known.values() if not values.is_loopback(values.host_of(there))]
     if place is None and far:
         raise ConfigError(
@@ -525,7 +531,7 @@ def default_address(node: str, known: Mapping[str, str]) -> str | None:
     return place
 
 
-def _beside(node: str, known: Mapping[str, str]) -> str | None:
+def _address_from_number(node: str, known: Mapping[str, str]) -> str | None:
     """Return the address implied by a node's number, or None if the others follow no pattern.
 
     The pattern is that all other numbered nodes share a host and use base port + 10 * (number - 1).
@@ -544,7 +550,7 @@ def _beside(node: str, known: Mapping[str, str]) -> str | None:
     return f"{host}:{place}" if 0 < place < 65534 else None
 
 
-async def _ask(
+async def _query_cluster(
     request: Request,
     settings: NodeConfig,
     placed: Callable[[Mapping[str, str]], dict[str, str]],
@@ -552,31 +558,31 @@ async def _ask(
 ) -> tuple[DiscoveredCluster, dict[str, str]]:
     """Query the cluster with the new node's credentials instead of a user login."""
     from labrpc.grpc.transport import GrpcTransport
-    from shardkv.admin.auth_setup import check_joining
-    from shardkv.cli.connection import statuses
+    from shardkv.admin.auth_setup import check_join_auth
+    from shardkv.cli.connection import fetch_statuses
     from shardkv.cli.failures import refused
     from shardkv.cli.hinted_writes import prefixes_of
     from shardkv.client.discovery import find_cluster
-    from shardkv.datadir.shard_count import agreed
-    from shardkv.diagnosis.survey import ask_all
-    from shardkv.protocol.hinted_handoff import ABOUT, HintQueueStatus
+    from shardkv.datadir.shard_count import agreed_count
+    from shardkv.diagnosis.survey import call_all
+    from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
 
     node, endpoints, files = settings.node, request.addresses(), request.tls()
     tls = files.dialling() if files is not None else None
     try:
-        found = await find_cluster(endpoints, timeout=request.timeout, tls=tls, again=False)
+        found = await find_cluster(endpoints, timeout=request.timeout, tls=tls, retry=False)
     except Unavailable as error:
-        raise all_down(endpoints, error) from error
+        raise unreachable_error(endpoints, error) from error
     secret = secret_of(found.cluster)
     proves = bool(secret) or (settings.tls and settings.tls_client_auth)
     shown = node_secret.proof(secret, found.cluster, "init")
     transport = GrpcTransport(found.cluster, "init", tls=tls, credential=shown)
     try:
         await asyncio.gather(
-            *(check_joining(transport, to, found, proves=proves) for to in endpoints)
+            *(check_join_auth(transport, to, found, proves=proves) for to in endpoints)
         )
-        seen = await statuses(transport, endpoints)
-        kept = await ask_all(transport, endpoints, ABOUT, HintQueueStatus)
+        seen = await fetch_statuses(transport, endpoints)
+        kept = await call_all(transport, endpoints, HINT_STATUS, HintQueueStatus)
         known = {
             name: client
             for status in seen.values()
@@ -584,7 +590,7 @@ async def _ask(
             for name, client in (*status.known, (status.node, status.client))
         }
         if node in known:
-            node_status = (await statuses(transport, [known[node]]))[known[node]]
+            node_status = (await fetch_statuses(transport, [known[node]]))[known[node]]
             if isinstance(node_status, NodeStatus) and node_status.node == node:
                 raise refused(
                     f"node {node} is already running at {known[node]}; choose another name"
@@ -593,7 +599,7 @@ async def _ask(
         client = addresses["client"]
         displaced = tuple(name for name, at in known.items() if name != node and at == client)
         if displaced:
-            there = (await statuses(transport, [client]))[client]
+            there = (await fetch_statuses(transport, [client]))[client]
             if isinstance(there, NodeStatus | Refused):
                 name = there.node if isinstance(there, NodeStatus) else displaced[0]
                 raise refused(
@@ -603,7 +609,7 @@ async def _ask(
     finally:
         await transport.close()
     answered = [status for status in seen.values() if isinstance(status, NodeStatus)]
-    shards = agreed(answered)
+    shards = agreed_count(answered)
     if shards is None:
         raise refused("no running node reported its status; try again")
     seeds = tuple(dict.fromkeys((*known.values(), *endpoints)))

@@ -61,14 +61,14 @@ def single_option(*names: str, absent: Any = None, **attributes: Any) -> Callabl
 
 
 @contextmanager
-def port_conflict_hint(way: str) -> Iterator[None]:
+def port_conflict_hint(advice: str) -> Iterator[None]:
     """Add a hint about how to choose another port to an `AddressInUse` error."""
     try:
         yield
     except AddressInUse as error:
         from shardkv.cli.failures import Exit, Failure
 
-        hint = f"stop the process that uses the port, or choose another port {way}"
+        hint = f"stop the process that uses the port, or choose another port {advice}"
         raise Failure(Exit.IN_USE, str(error), type(error).__name__, hint) from error
 
 
@@ -80,16 +80,17 @@ class WrapperCommand(click.Command):
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        taken = self._taken(args)
+        taken = self._trailing_options(args)
         try:
             rest = super().parse_args(ctx, args)
         except click.NoSuchOption as error:
             if error.option_name not in taken:
                 raise
-            raise click.UsageError(f"{error.format_message()} {_BEHIND}", ctx) from None
+            raise click.UsageError(f"{error.format_message()} {_DASH_HINT}", ctx) from None
         if taken:
             click.echo(
-                f"{ctx.command_path}: interpreted {', '.join(taken)} as its own option; {_BEHIND}",
+                f"{ctx.command_path}: interpreted {', '.join(taken)} as its own option; "
+                f"{_DASH_HINT}",
                 err=True,
             )
         return rest
@@ -99,7 +100,7 @@ class WrapperCommand(click.Command):
         """The number of arguments that precede the other program's command line."""
         return sum(isinstance(one, click.Argument) and one.nargs == 1 for one in self.params)
 
-    def _taken(self, args: list[str]) -> list[str]:
+    def _trailing_options(self, args: list[str]) -> list[str]:
         """Return the options that follow the first word of the other program's command line."""
         own = self.own_arguments
         options = {name: one for one in self.params for name in one.opts if name.startswith("-")}
@@ -119,7 +120,7 @@ class WrapperCommand(click.Command):
         return taken
 
 
-_BEHIND: Final = "put -- before COMMAND to pass options to it"
+_DASH_HINT: Final = "put -- before COMMAND to pass options to it"
 
 
 def key_bytes(text: str, *, escaped: bool = False) -> bytes:
@@ -139,7 +140,7 @@ def key_bytes(text: str, *, escaped: bool = False) -> bytes:
         raise click.UsageError(f"--escaped: {quoted(text)} {error}") from error
 
 
-OWN: Final = ("linearizable", "spread", "stale")
+READ_MODES: Final = ("linearizable", "spread", "stale")
 REPLICAS: Final[dict[str, str]] = {"one": "stale", "quorum": "linearizable", "all": "linearizable"}
 """Dynamo-style consistency levels, mapped to the read mode with the same guarantee."""
 READS_HELP: Final = (
@@ -149,7 +150,7 @@ READS_HELP: Final = (
     "linearizable. For keys under hinted_handoff_prefixes, one reads from a single node with "
     "no age limit."
 )
-KEEPS_HELP: Final = (
+HINTED_HANDOFF_HELP: Final = (
     "With one, a single node stores the write as a hinted write if the quorum is unavailable, "
     "and delivers it later. This applies only to keys under hinted_handoff_prefixes and to "
     "writes without other options. In all other cases, including all, a write is acknowledged "
@@ -173,14 +174,14 @@ def read_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
     @click.option(
         "--consistency",
-        type=click.Choice((*OWN, *REPLICAS), case_sensitive=False),
-        default=OWN[0],
+        type=click.Choice((*READ_MODES, *REPLICAS), case_sensitive=False),
+        default=READ_MODES[0],
         show_default=True,
         help=READS_HELP,
     )
     @click.option(
         "--max-age",
-        type=Seconds(STALE_SECONDS_MAX, may_be_0=True),
+        type=Seconds(STALE_SECONDS_MAX, allow_zero=True),
         metavar="SECONDS",
         help="Maximum staleness with --consistency stale or one.  [default: 10]",
     )
@@ -195,14 +196,16 @@ def read_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return reading
 
 
-_OF_A_WRITE: Final = click.Choice(tuple(REPLICAS), case_sensitive=False)
-hinted_handoff_option: Final = click.option("--consistency", type=_OF_A_WRITE, help=KEEPS_HELP)
+_WRITE_CONSISTENCY: Final = click.Choice(tuple(REPLICAS), case_sensitive=False)
+hinted_handoff_option: Final = click.option(
+    "--consistency", type=_WRITE_CONSISTENCY, help=HINTED_HANDOFF_HELP
+)
 
 
 def write_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add `--consistency` to a write command, which accepts and ignores it."""
 
-    @click.option("--consistency", type=_OF_A_WRITE, help=WRITES_HELP)
+    @click.option("--consistency", type=_WRITE_CONSISTENCY, help=WRITES_HELP)
     @wraps(command)
     def writing(*args: Any, consistency: str | None, **kwargs: Any) -> Any:
         return command(*args, **kwargs)

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, TextIO
 
 from shardkv.util.text import escaped
 
-NOBODY_READS: Final = 128 + signal.SIGPIPE
+BROKEN_PIPE_STATUS: Final = 128 + signal.SIGPIPE
 """The exit status after a broken pipe."""
 ESCAPING: Final = "shardkv.escaping"
 """The name under which `_escape` is registered as a codec error handler."""
@@ -43,11 +43,11 @@ class OutputFailure(NamedTuple):
     """Whether the output only reported a change that was already made."""
 
     @property
-    def nobody_reads(self) -> bool:
+    def is_broken_pipe(self) -> bool:
         return self.error.errno == errno.EPIPE
 
     @property
-    def why(self) -> str:
+    def reason(self) -> str:
         return self.error.strerror or str(self.error)
 
 
@@ -58,19 +58,19 @@ class Output(FileIO):
     otherwise Python would retry them at exit and fail again.
     """
 
-    def __init__(self, descriptor: int, *, only_reports: bool = False) -> None:
+    def __init__(self, descriptor: int, *, defers_errors: bool = False) -> None:
         super().__init__(descriptor, "wb", closefd=False)
-        self.only_reports = only_reports
+        self.defers_errors = defers_errors
         """Whether errors are only recorded instead of raised."""
         self.lost: OSError | None = None
 
     def write(self, data: Any, /) -> int:
-        if self.lost is None or self.only_reports:  # Disk space may have been freed.
+        if self.lost is None or self.defers_errors:  # Disk space may have been freed.
             try:
                 return super().write(data)
             except OSError as error:
                 self.lost = self.lost or error
-                if not self.only_reports:
+                if not self.defers_errors:
                     raise OutputLost(error.strerror) from error
         return memoryview(data).nbytes
 
@@ -84,13 +84,13 @@ def wrap_standard_streams() -> None:
     """
     codecs.register_error(ESCAPING, _escape)
     if sys.stdin is None:
-        _open_nowhere(0, os.O_RDONLY)
+        _open_devnull(0, os.O_RDONLY)
     for number, name in ((1, "stdout"), (2, "stderr")):
         before: TextIO | None = getattr(sys, name)
         if before is None:
-            _open_nowhere(number, os.O_WRONLY)
+            _open_devnull(number, os.O_WRONLY)
         stream = TextIOWrapper(
-            BufferedWriter(Output(number, only_reports=number == 2)),
+            BufferedWriter(Output(number, defers_errors=number == 2)),
             encoding="utf-8" if before is None else before.encoding,
             errors=ESCAPING,
             line_buffering=number == 2 or os.isatty(number) or _is_unbuffered(before),
@@ -103,7 +103,7 @@ def _is_unbuffered(stream: TextIO | None) -> bool:
     return isinstance(stream, TextIOWrapper) and stream.write_through
 
 
-def _open_nowhere(number: int, flags: int) -> None:
+def _open_devnull(number: int, flags: int) -> None:
     handle = os.open(os.devnull, flags)
     if handle != number:
         os.dup2(handle, number, inheritable=True)
@@ -123,12 +123,12 @@ def _output() -> Output | None:
     return raw if isinstance(raw, Output) else None
 
 
-def lost(error: OSError) -> Exception:
+def lost_output_error(error: OSError) -> Exception:
     """Return the exception to raise when a read-only command's direct write to stdout fails."""
     output = _output()
     if output is None:  # Standard output was replaced, as in tests.
         return error
-    output.lost, output.only_reports = error, False
+    output.lost, output.defers_errors = error, False
     return OutputLost(error.strerror)
 
 
@@ -138,7 +138,7 @@ def defer_output_errors() -> None:
     Call this before making any change.
     """
     if (output := _output()) is not None:
-        output.only_reports = True
+        output.defers_errors = True
 
 
 def finish() -> OutputFailure | None:
@@ -152,4 +152,4 @@ def finish() -> OutputFailure | None:
         return OutputFailure(error, is_report=False)
     if output is None or output.lost is None:
         return None
-    return OutputFailure(output.lost, output.only_reports)
+    return OutputFailure(output.lost, output.defers_errors)

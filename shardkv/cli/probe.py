@@ -16,8 +16,8 @@ from shardkv.settings.values import host_of
 PATHS: Final = {"live": "/livez", "ready": "/readyz"}
 PROBE_SECONDS: Final = 3.0
 BODY_BYTES_MAX: Final = 64 * 1024
-HTTP_BESIDE_CLIENT: Final = 2
-EVERYWHERE: Final = ("0.0.0.0", "::", "[::]")  # noqa: S104 - recognised, not listened at
+HTTP_PORT_OFFSET: Final = 2
+WILDCARD_HOSTS: Final = ("0.0.0.0", "::", "[::]")  # noqa: S104 - recognised, not listened at
 
 
 @click.command(
@@ -42,7 +42,7 @@ def probe(what: str, http: str | None, timeout: float) -> None:
     address = _address(http)
     tls = not values.is_off(environment.get(variable("tls_cert"), values.OFF))
     try:
-        status, body = _ask(address, PATHS[what], timeout, tls=tls)
+        status, body = _http_get(address, PATHS[what], timeout, tls=tls)
     except (OSError, HTTPException) as error:
         why = getattr(error, "strerror", None) or str(error)
         raise Failure(Exit.REFUSED, f"{address} is not responding: {why}", "NotReady") from error
@@ -62,18 +62,18 @@ def _address(given: str | None) -> str:
     try:
         if text is None and client is not None:
             host, _, port = values.address(client).rpartition(":")
-            text = f"{host}:{int(port) + HTTP_BESIDE_CLIENT}"
+            text = f"{host}:{int(port) + HTTP_PORT_OFFSET}"
         address = values.address(text if text is not None else "127.0.0.1:7402")
     except ValueError as error:
         raise ConfigError(f"--http or {variable('http')}: {error}") from error
     if given is None and not values.is_off(listen):
-        here = "127.0.0.1" if listen in EVERYWHERE else listen
+        here = "127.0.0.1" if listen in WILDCARD_HOSTS else listen
         address = f"[{here}]" if ":" in here else here
         address += f":{(text or ':7402').rpartition(':')[2]}"
     return address
 
 
-def _ask(address: str, path: str, timeout: float, *, tls: bool) -> tuple[int, bytes]:
+def _http_get(address: str, path: str, timeout: float, *, tls: bool) -> tuple[int, bytes]:
     host, port = host_of(address), int(address.rpartition(":")[2])
     connection: HTTPConnection
     if tls:

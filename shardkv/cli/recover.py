@@ -16,8 +16,8 @@ from shardctrler.errors import Unavailable
 from shardctrler.types import CONTROLLER, RETIRED, GroupRecord, View
 from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.cordons import check_targets
-from shardkv.cli.connection import controller, statuses
-from shardkv.cli.request import PathType, Request, WholeNumber, cluster_options, print_json, run
+from shardkv.cli.connection import connect_controller, fetch_statuses
+from shardkv.cli.request import BoundedInt, PathType, Request, cluster_options, print_json, run
 from shardkv.errors import Unavailable as GroupUnavailable
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.recovery import SurvivingReplica
@@ -38,14 +38,14 @@ from shardkv.util.text import quoted
 if TYPE_CHECKING:
     from shardkv.datadir.offline import DirectoryContents
 
-LOOK_SECONDS: Final = 3.0
+CONTROLLER_SECONDS: Final = 3.0
 """Timeout for the controller. If it does not respond, only its own group can be recovered."""
 
 
 class RecoveryPreview(NamedTuple):
     """A group's surviving replicas, and the known consequences of recovering from them."""
 
-    found: Assessment
+    assessment: Assessment
     outcomes: ShardOutcomes | None  # effect on the shards; data groups only
     missed: MissedChanges | None  # missing configurations; controller only
     lost: Losses | None = None  # data lost if a data group has no survivor
@@ -60,7 +60,7 @@ class ReachableCluster(NamedTuple):
     nodes: dict[str, str]  # name -> client address
     cluster: bytes
     view: View | None  # None if the controller is not responding
-    left: tuple[SurvivingReplica, ...]  # replicas found in the --data-dir directories
+    offline_replicas: tuple[SurvivingReplica, ...]  # replicas found in the --data-dir directories
 
     def record(self, gid: int) -> GroupRecord | None:
         """Return the controller's record of a group, or None for the controller's own group.
@@ -129,7 +129,7 @@ Examples:
   shardkv ctl recover plan 1 --data-dir ./data/n2 --data-dir ./data/n3
 """
 )
-@click.argument("gid", type=WholeNumber(0, GID_MAX))
+@click.argument("gid", type=BoundedInt(0, GID_MAX))
 @_directories_option
 @cluster_options
 def plan(request: Request, gid: int, directories: tuple[Path, ...]) -> None:
@@ -138,17 +138,17 @@ def plan(request: Request, gid: int, directories: tuple[Path, ...]) -> None:
     The plan shows which log entries are known to be committed, which would be kept, which
     acknowledged writes may be lost, and which shards would be reset to empty.
     """
-    left = _read(directories)
+    left = _read_directories(directories)
 
     async def work() -> RecoveryPreview:
-        async with _reached(request, left) as reached:
-            return await _planned(reached, gid)
+        async with _connect(request, left) as conn:
+            return await _build_preview(conn, gid)
 
     planned = run(work())
     if request.as_json:
-        print_json({**_as_json(planned.found), **_preview_as_json(planned)})
+        print_json({**_as_json(planned.assessment), **_preview_as_json(planned)})
     else:
-        sys.stdout.write("\n".join(_lines(planned)) + "\n")
+        sys.stdout.write("\n".join(_format_plan(planned)) + "\n")
 
 
 @recover.command(
@@ -159,7 +159,7 @@ Examples:
   shardkv ctl recover apply 1 --cluster 3f0c... --dry-run
 """
 )
-@click.argument("gid", type=WholeNumber(0, GID_MAX))
+@click.argument("gid", type=BoundedInt(0, GID_MAX))
 @_cluster_option
 @_directories_option
 @click.option(
@@ -189,7 +189,7 @@ def apply(
     Writes that only the lost replicas held are lost permanently, so review `plan` first. The old
     replicas can never rejoin the group. If the command is interrupted, run it again to finish.
     """
-    left = _read(directories)
+    left = _read_directories(directories)
     names = () if nodes is None else tuple(nodes.split(","))
     if dry_run:
         _print_preview(request, gid, cluster, left, names, although_former)
@@ -197,34 +197,34 @@ def apply(
 
     async def work() -> tuple[str, int]:
         deadline = asyncio.get_running_loop().time() + request.timeout
-        async with _reached(request, left) as reached:
-            _check_cluster(cluster, reached.cluster)
-            _check_nodes(names, reached.nodes)
-            planned = await _planned(reached, gid)
-            leader = _leader(planned.found)
+        async with _connect(request, left) as conn:
+            _check_cluster(cluster, conn.cluster)
+            _check_nodes(names, conn.nodes)
+            planned = await _build_preview(conn, gid)
+            leader = _leader(planned.assessment)
             if leader and names:
                 # An earlier run created the group; it only needs more voters.
                 node, number = leader, 0
                 if gid == CONTROLLER:
-                    await reached.recoverer.caught_up(reached.client)
+                    await conn.recoverer.resume_controller_recovery(conn.client)
             else:
-                for line in _lines(planned)[:-1]:
-                    _tell(line)
-                node, number = await reached.recoverer.apply(
-                    reached.client,
+                for line in _format_plan(planned)[:-1]:
+                    _report(line)
+                node, number = await conn.recoverer.apply(
+                    conn.client,
                     gid,
-                    directories=reached.left,
+                    directories=conn.offline_replicas,
                     although_former=although_former,
                     deadline=deadline,
                 )
             if names:
-                directory = (await reached.client.newest()).directory
+                directory = (await conn.client.newest()).directory
                 check_targets(directory, [name for name in names if name != node])
-                await reached.recoverer.grow(gid, names, deadline=deadline)
+                await conn.recoverer.add_voters(gid, names, deadline=deadline)
             return node, number
 
     node, number = run(work(), write=True)
-    names = _beside(node, names)
+    names = _with_survivor(node, names)
     if request.as_json:
         print_json({"gid": gid, "node": node, "config": number, "nodes": list(names)})
         return
@@ -240,16 +240,16 @@ def apply(
 
 
 def _leader(found: Assessment) -> str:
-    return next((one.node for one in found.left if one.leads), "")
+    return next((one.node for one in found.survivors if one.leads), "")
 
 
-def _beside(node: str, names: Sequence[str]) -> tuple[str, ...]:
+def _with_survivor(node: str, names: Sequence[str]) -> tuple[str, ...]:
     """Return a group's nodes after expanding it to `names`. The survivor always remains."""
     return tuple(names) if not names or node in names else (node, *names)
 
 
-def _growth(gid: int, node: str, names: Sequence[str]) -> str:
-    return f"group {gid}: expand to {','.join(_beside(node, names))}"
+def _describe_expansion(gid: int, node: str, names: Sequence[str]) -> str:
+    return f"group {gid}: expand to {','.join(_with_survivor(node, names))}"
 
 
 def _print_preview(
@@ -263,18 +263,18 @@ def _print_preview(
     """Print what `apply` would do, or fail if `apply` would be rejected."""
 
     async def work() -> list[str]:
-        async with _reached(request, left) as reached:
-            _check_cluster(cluster, reached.cluster)
-            _check_nodes(names, reached.nodes)
-            planned = await _planned(reached, gid)
-            leader = _leader(planned.found)
+        async with _connect(request, left) as conn:
+            _check_cluster(cluster, conn.cluster)
+            _check_nodes(names, conn.nodes)
+            planned = await _build_preview(conn, gid)
+            leader = _leader(planned.assessment)
             if names and leader:
-                return [_growth(gid, leader, names)]
-            choice = choose_survivor(planned.found, although_former=although_former)
-            grown = [_growth(gid, choice.node, names)] if names else []
+                return [_describe_expansion(gid, leader, names)]
+            choice = choose_survivor(planned.assessment, although_former=although_former)
+            grown = [_describe_expansion(gid, choice.node, names)] if names else []
             if gid == CONTROLLER:
                 check_history(choice, planned.missed)
-            return [*_lines(planned)[:-1], f"group {gid}: recover from {choice.node}", *grown]
+            return [*_format_plan(planned)[:-1], f"group {gid}: recover from {choice.node}", *grown]
 
     lines = run(work())
     if request.as_json:
@@ -291,7 +291,7 @@ Examples:
   shardkv ctl abandon 2 --cluster 3f0c... --dry-run
 """
 )
-@click.argument("gid", type=WholeNumber(1, GID_MAX))
+@click.argument("gid", type=BoundedInt(1, GID_MAX))
 @_cluster_option
 @click.option(
     "--although-held",
@@ -302,7 +302,7 @@ Examples:
 @click.option(
     "--lost-too",
     metavar="GID",
-    type=WholeNumber(1, GID_MAX),
+    type=BoundedInt(1, GID_MAX),
     multiple=True,
     help="Another group with no surviving replica, which you will abandon next. Can be repeated.",
 )
@@ -324,22 +324,22 @@ def abandon(
 
     async def work() -> tuple[int, Losses | None]:
         deadline = asyncio.get_running_loop().time() + request.timeout
-        async with _reached(request) as reached:
-            _check_cluster(cluster, reached.cluster)
-            number = await reached.procedure.was_abandoned(
-                reached.client, gid, deadline=deadline, lost_too=lost_too
+        async with _connect(request) as conn:
+            _check_cluster(cluster, conn.cluster)
+            number = await conn.procedure.was_abandoned(
+                conn.client, gid, deadline=deadline, lost_too=lost_too
             )
             if number is not None:  # This is a rerun after an interruption.
                 return number, None
-            reached.record(gid)
+            conn.record(gid)
             if dry_run:
-                view = await reached.client.newest()
-                _, lost = await reached.procedure.to_abandon(
-                    reached.client, view, gid, although_held=although_held, lost_too=lost_too
+                view = await conn.client.newest()
+                _, lost = await conn.procedure.plan_abandon(
+                    conn.client, view, gid, although_held=although_held, lost_too=lost_too
                 )
                 return view.config.number + 1, lost
-            return await reached.procedure.abandon(
-                reached.client,
+            return await conn.procedure.abandon(
+                conn.client,
                 gid,
                 deadline=deadline,
                 although_held=although_held,
@@ -358,10 +358,10 @@ def abandon(
         print_json({**head, "config": number, **_losses_as_json(lost)})
         return
     title = f"config {number} would abandon group {gid}" if dry_run else f"config {number}"
-    lines = [title, *_losses_in_words(gid, lost)]
+    lines = [title, *_describe_losses(gid, lost)]
     sys.stdout.write("\n".join(lines) + "\n")
     for other in lost_too:
-        _tell(f"shards may be blocked on group {other} until it is also abandoned")
+        _report(f"shards may be blocked on group {other} until it is also abandoned")
 
 
 @click.command(
@@ -371,7 +371,7 @@ Examples:
   shardkv ctl retire 2 n5 --cluster 3f0c... --dry-run
 """
 )
-@click.argument("gid", type=WholeNumber(0, GID_MAX))
+@click.argument("gid", type=BoundedInt(0, GID_MAX))
 @click.argument("node")
 @_cluster_option
 @_dry_run_option
@@ -385,9 +385,9 @@ def retire(request: Request, gid: int, node: str, cluster: str, dry_run: bool) -
     """
 
     async def work() -> bool:
-        async with _reached(request) as reached:
-            _check_cluster(cluster, reached.cluster)
-            return await reached.recoverer.retire(gid, node, dry_run=dry_run)
+        async with _connect(request) as conn:
+            _check_cluster(cluster, conn.cluster)
+            return await conn.recoverer.retire(gid, node, dry_run=dry_run)
 
     held = run(work(), write=not dry_run)
     if request.as_json:
@@ -402,7 +402,7 @@ def retire(request: Request, gid: int, node: str, cluster: str, dry_run: bool) -
 
 
 @asynccontextmanager
-async def _reached(
+async def _connect(
     request: Request, left: "Sequence[DirectoryContents]" = ()
 ) -> AsyncIterator[ReachableCluster]:
     """Connect to the cluster and to every node known to the controller or to any endpoint.
@@ -414,32 +414,32 @@ async def _reached(
         RecoveryRefused: A directory belongs to another cluster. Its replicas would be mistaken for
             replicas of this cluster's groups.
     """
-    async with controller(request, "recover") as (client, reached):
-        reached.needs_operator()
+    async with connect_controller(request, "recover") as (client, conn):
+        conn.require_operator()
         for found in left:
-            if found.cluster != reached.cluster:
+            if found.cluster != conn.cluster:
                 raise RecoveryRefused(
                     f"{quoted(str(found.directory))} belongs to another cluster "
                     f"({found.cluster.hex()}); omit that --data-dir"
                 )
-        seen = await statuses(reached.transport, reached.addresses)
+        seen = await fetch_statuses(conn.transport, conn.addresses)
         answered = [status for status in seen.values() if isinstance(status, NodeStatus)]
         nodes = {name: address for status in answered for name, address in status.known}
         nodes |= {status.node: status.client for status in answered}
         view: View | None = None
         try:
-            view = await client.newest(timeout=min(request.timeout, LOOK_SECONDS))
+            view = await client.newest(timeout=min(request.timeout, CONTROLLER_SECONDS))
         except Unavailable:  # The controller may be the group that was lost.
-            _tell("the controller is not responding")
+            _report("the controller is not responding")
         if view is not None:
             nodes |= {str(node): found.client for node, found in view.directory.nodes.items()}
-        recoverer = Recoverer(reached.transport, nodes, SystemRandom(), _tell)
-        procedure = AbandonProcedure(reached.transport, nodes, _tell)
+        recoverer = Recoverer(conn.transport, nodes, SystemRandom(), _report)
+        procedure = AbandonProcedure(conn.transport, nodes, _report)
         replicas = tuple(replica for found in left for replica in found.replicas)
-        yield ReachableCluster(client, recoverer, procedure, nodes, reached.cluster, view, replicas)
+        yield ReachableCluster(client, recoverer, procedure, nodes, conn.cluster, view, replicas)
 
 
-def _read(directories: Sequence[Path]) -> "list[DirectoryContents]":
+def _read_directories(directories: Sequence[Path]) -> "list[DirectoryContents]":
     if not directories:
         return []
     from shardkv.datadir.offline import read
@@ -467,30 +467,32 @@ def _check_nodes(names: Sequence[str], known: dict[str, str]) -> None:
             )
 
 
-def _tell(line: str) -> None:
+def _report(line: str) -> None:
     click.echo(f"shardkv ctl: {line}", err=True)
 
 
-async def _planned(reached: ReachableCluster, gid: int) -> RecoveryPreview:
-    recoverer, view = reached.recoverer, reached.view
-    found = await recoverer.plan(gid, reached.record(gid), reached.left)
-    outcomes = None if view is None else await recoverer.forgotten(reached.client, view, found)
-    lost = None if found.left else await _lost_with(reached, gid)
-    return RecoveryPreview(found, outcomes, await recoverer.missed(found), lost)
+async def _build_preview(conn: ReachableCluster, gid: int) -> RecoveryPreview:
+    recoverer, view = conn.recoverer, conn.view
+    found = await recoverer.plan(gid, conn.record(gid), conn.offline_replicas)
+    outcomes = (
+        None if view is None else await recoverer.predict_lost_shards(conn.client, view, found)
+    )
+    lost = None if found.survivors else await _abandon_losses(conn, gid)
+    return RecoveryPreview(found, outcomes, await recoverer.missed_configs(found), lost)
 
 
-async def _lost_with(reached: ReachableCluster, gid: int) -> Losses | None:
+async def _abandon_losses(conn: ReachableCluster, gid: int) -> Losses | None:
     """Return the losses from abandoning a group with no survivor, or None if they are unknown."""
-    if reached.view is None or gid == CONTROLLER:
+    if conn.view is None or gid == CONTROLLER:
         return None
     try:
-        return await reached.procedure.losses(reached.client, reached.view, gid)
+        return await conn.procedure.stable_losses(conn.client, conn.view, gid)
     except GroupUnavailable as error:
-        _tell(f"cannot determine what would be lost: {error}")
+        _report(f"cannot determine what would be lost: {error}")
         return None
 
 
-def _lines(planned: RecoveryPreview) -> list[str]:
+def _format_plan(planned: RecoveryPreview) -> list[str]:
     """Format a recovery plan. The last line gives the next command to run."""
     found, outcomes, missed, lost = planned
     lines = describe_assessment(found)
@@ -505,7 +507,7 @@ def _lines(planned: RecoveryPreview) -> list[str]:
             "to empty"
         ]
     if lost is not None:
-        lines[-1:-1] = _losses_in_words(found.gid, lost)
+        lines[-1:-1] = _describe_losses(found.gid, lost)
     return lines
 
 
@@ -517,7 +519,7 @@ def _preview_as_json(planned: RecoveryPreview) -> dict[str, Any]:
         return {
             "stands_at": missed.at_config,
             "config": missed.newest,
-            "missing_configs": list(missed.nowhere),
+            "missing_configs": list(missed.unavailable),
         }
     if outcomes is None:
         return {}
@@ -531,11 +533,11 @@ def _preview_as_json(planned: RecoveryPreview) -> dict[str, Any]:
     }
 
 
-def _losses_in_words(gid: int, lost: Losses) -> list[str]:
+def _describe_losses(gid: int, lost: Losses) -> list[str]:
     """Describe what is lost and what is kept when a group is abandoned."""
-    from shardkv.cli.configuration import ranges
+    from shardkv.cli.configuration import format_ranges
 
-    lines = [f"lost and reset to empty: shards {ranges(lost.lost)}"]
+    lines = [f"lost and reset to empty: shards {format_ranges(lost.lost)}"]
     lines += [f"kept: shard {shard} on group {holder}" for shard, holder in lost.kept]
     lines += [
         f"MAY BE LOST: writes that group {gid} accepted for shard {shard} after group {holder} "
@@ -544,7 +546,7 @@ def _losses_in_words(gid: int, lost: Losses) -> list[str]:
     ]
     lines += [
         f"still held by group {holder} but cannot be kept: shard {shard}"
-        for shard, holder in lost.given_on
+        for shard, holder in lost.at_previous_owner
     ]
     return lines
 
@@ -554,7 +556,7 @@ def _losses_as_json(lost: Losses) -> dict[str, Any]:
         "lost": list(lost.lost),
         "kept": {str(shard): holder for shard, holder in lost.kept},
         "may_lack_writes": [shard for shard, _ in lost.stale],
-        "held_and_lost": {str(shard): holder for shard, holder in lost.given_on},
+        "held_and_lost": {str(shard): holder for shard, holder in lost.at_previous_owner},
     }
 
 
@@ -580,8 +582,8 @@ def _as_json(found: Assessment) -> dict[str, Any]:
                 "index": one.last_index,
                 "term": one.last_term,
                 "commit": one.commit,
-                "runs": one.lives,
+                "runs": one.is_running,
             }
-            for one in found.left
+            for one in found.survivors
         ],
     }

@@ -19,9 +19,9 @@ TIMEOUT_SECONDS: Final = 4.0
 
 def _print_commands(context: click.Context, _: click.Parameter, is_set: bool) -> None:
     if is_set:
-        from shardkv.redis.server_commands import SERVED
+        from shardkv.redis.server_commands import ARITIES
 
-        click.echo(textwrap.fill(" ".join(sorted(SERVED)).upper(), 80))
+        click.echo(textwrap.fill(" ".join(sorted(ARITIES)).upper(), 80))
         context.exit()
 
 
@@ -109,7 +109,7 @@ def redis(
         files=files,
         listen_tls=listen_tls,
         tls_client_auth=tls_client_auth,
-        clear_login=allows_cleartext_login(sources.environment()),
+        allow_cleartext=allows_cleartext_login(sources.environment()),
         lifeline=lifeline,
         scripts=not no_scripts,
     )

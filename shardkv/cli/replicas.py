@@ -14,18 +14,18 @@ from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.relocation import Relocation
 from shardkv.admin.replica_moves import MemberChange, title
-from shardkv.cli.connection import ClusterConnection, connect_cluster, controller
+from shardkv.cli.connection import ClusterConnection, connect_cluster, connect_controller
 from shardkv.cli.hinted_writes import pending_on_disk
 from shardkv.cli.request import (
     TIMEOUT_SECONDS,
+    BoundedInt,
     Request,
-    WholeNumber,
     cluster_options_with_timeout,
     few_copies_option,
     print_json,
     run,
 )
-from shardkv.diagnosis.shard_availability import not_served
+from shardkv.diagnosis.shard_availability import describe_unserved
 from shardkv.errors import Unavailable, Unfinished
 from shardkv.util.text import quoted
 
@@ -33,9 +33,9 @@ MOVE_SECONDS: Final = 600.0
 """Default timeout for replica moves, in which a new replica must copy all of its group's data."""
 
 WAIT_SECONDS: Final = 60.0
-LOOK_AGAIN_SECONDS: Final = 0.2
+POLL_SECONDS: Final = 0.2
 
-GID = WholeNumber(0, GID_MAX)
+GID = BoundedInt(0, GID_MAX)
 
 
 dry_run_option = click.option(
@@ -50,7 +50,7 @@ class Source(NamedTuple):
     gid: int | None  # None for all groups
 
 
-class _Source(click.ParamType[Source]):
+class _SourceType(click.ParamType[Source]):
     name = "source"
 
     def convert(
@@ -75,7 +75,7 @@ Examples:
   shardkv ctl replace 3:n2 n7
 """
 )
-@click.argument("old", type=_Source(), metavar="[GID:]OLD")
+@click.argument("old", type=_SourceType(), metavar="[GID:]OLD")
 @click.argument("new")
 @dry_run_option
 @cluster_options_with_timeout(MOVE_SECONDS)
@@ -97,13 +97,13 @@ def replace(request: Request, old: Source, new: str, dry_run: bool) -> None:
 
     async def work() -> list[MemberChange]:
         async with _relocation(request, "replace") as relocation:
-            changes = await relocation.replacements(old.node, new, old.gid)
+            changes = await relocation.plan_replacement(old.node, new, old.gid)
             if dry_run:
-                print_outline(request, await relocation.outline(changes))
+                print_dry_run(request, await relocation.describe_changes(changes))
             else:
-                await relocation.carry_out(changes)
+                await relocation.apply_changes(changes)
                 if changes and old.gid is None and old.node != new:
-                    await relocation.vacated(old.node)
+                    await relocation.mark_vacated(old.node)
             return changes
 
     changes = run(work(), write=not dry_run)
@@ -193,9 +193,9 @@ def transfer(request: Request, gid: int, node: str, dry_run: bool) -> None:
     async def work() -> None:
         async with _relocation(request, "transfer") as relocation:
             if dry_run:
-                print_outline(request, await relocation.outline_leader_transfer(gid, node))
+                print_dry_run(request, await relocation.describe_transfer(gid, node))
             else:
-                await relocation.transfer(gid, node)
+                await relocation.transfer_leadership(gid, node)
 
     run(work(), write=not dry_run)
     if dry_run:
@@ -222,17 +222,17 @@ def wait(request: Request) -> None:
         while True:
             try:
                 once = changed(request, timeout=deadline - clock(), retries_connect=False)
-                return await _whole(once, deadline)
+                return await _wait_until_healthy(once, deadline)
             except Unfinished:
                 raise
             except (Unavailable, ControllerUnavailable) as error:
                 # Keep waiting if no node responds or there is no leader.
-                if clock() + LOOK_AGAIN_SECONDS >= deadline:
+                if clock() + POLL_SECONDS >= deadline:
                     raise
                 if str(error) != said:
                     said = str(error)
                     click.echo(f"shardkv ctl wait: waiting: {said}", err=True)
-            await asyncio.sleep(LOOK_AGAIN_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     fragile = run(work())
     if request.as_json:
@@ -246,25 +246,25 @@ def wait(request: Request) -> None:
         sys.stdout.write("every group is healthy\n")
 
 
-async def _whole(request: Request, deadline: float) -> tuple[int, ...]:
+async def _wait_until_healthy(request: Request, deadline: float) -> tuple[int, ...]:
     """Wait until the cluster is healthy, and return the groups too small to lose a node."""
     async with _relocation(request, "wait") as relocation:
-        fragile = await relocation.whole()
-    async with connect_cluster(changed(request, timeout=TIMEOUT_SECONDS), "ctl") as reached:
-        await _all_served(reached, deadline)
+        fragile = await relocation.wait_until_healthy()
+    async with connect_cluster(changed(request, timeout=TIMEOUT_SECONDS), "ctl") as conn:
+        await _wait_until_served(conn, deadline)
     return fragile
 
 
-async def _all_served(reached: ClusterConnection, deadline: float) -> None:
+async def _wait_until_served(conn: ClusterConnection, deadline: float) -> None:
     """Wait until every shard is served. A group having a leader does not guarantee that."""
     while True:
-        found = await reached.survey()
-        faults = await not_served(reached.transport, found.config, found.seen)
+        found = await conn.survey()
+        faults = await describe_unserved(conn.transport, found.config, found.seen)
         if not faults:
             return
         if asyncio.get_running_loop().time() > deadline:
             raise Unfinished(f"timed out: {'; '.join(faults)}")
-        await asyncio.sleep(LOOK_AGAIN_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
 
 
 @click.command(
@@ -297,17 +297,17 @@ def forget(request: Request, node: str, dry_run: bool, lose_kept: bool) -> None:
         async with _relocation(request, "forget") as relocation:
             if not await relocation.check_forgettable(node):
                 return False
-            async with connect_cluster(request, "ctl") as reached:
-                left = await pending_on_disk(reached, node, partial(tell, "forget"))
+            async with connect_cluster(request, "ctl") as conn:
+                left = await pending_on_disk(conn, node, partial(print_progress, "forget"))
             if left and not lose_kept:
                 raise refused(f"{left}, or pass --discard-hinted-writes to discard them")
             if left:
-                tell("forget", left)
-            return dry_run or await relocation.forgotten(node)
+                print_progress("forget", left)
+            return dry_run or await relocation.forget_node(node)
 
     known = run(work(), write=not dry_run)
     if dry_run:
-        print_outline(request, [f"forget {node}"] if known else [])
+        print_dry_run(request, [f"forget {node}"] if known else [])
     elif request.as_json:
         print_json({"forgotten": node, "was_known": known})
     elif known:
@@ -320,9 +320,9 @@ def _change(request: Request, verb: str, change: MemberChange, dry_run: bool, do
     async def work() -> None:
         async with _relocation(request, verb) as relocation:
             if dry_run:
-                print_outline(request, await relocation.outline([change]))
+                print_dry_run(request, await relocation.describe_changes([change]))
             else:
-                await relocation.carry_out([change])
+                await relocation.apply_changes([change])
 
     run(work(), write=not dry_run)
     if dry_run:
@@ -333,12 +333,12 @@ def _change(request: Request, verb: str, change: MemberChange, dry_run: bool, do
         sys.stdout.write(f"{done}\n")
 
 
-def tell(verb: str, line: str) -> None:
+def print_progress(verb: str, line: str) -> None:
     """Print a progress line on standard error."""
     click.echo(f"shardkv ctl {verb}: {line}", err=True)
 
 
-def print_outline(request: Request, lines: Sequence[str]) -> None:
+def print_dry_run(request: Request, lines: Sequence[str]) -> None:
     """Print the steps of a dry run."""
     if request.as_json:
         print_json({"steps": list(lines)})
@@ -350,13 +350,13 @@ def print_outline(request: Request, lines: Sequence[str]) -> None:
 async def _relocation(request: Request, verb: str) -> AsyncIterator[Relocation]:
     deadline = asyncio.get_running_loop().time() + request.timeout
     reaching = changed(request, timeout=min(request.timeout, TIMEOUT_SECONDS))
-    async with controller(reaching, "ctl") as (client, reached):
+    async with connect_controller(reaching, "ctl") as (client, conn):
         if verb != "wait":
-            reached.needs_operator()
-        yield await Relocation.prepared(
+            conn.require_operator()
+        yield await Relocation.create(
             client,
-            reached.transport,
-            reaching=reaching.timeout,
+            conn.transport,
+            timeout=reaching.timeout,
             deadline=deadline,
-            progress=partial(tell, verb),
+            progress=partial(print_progress, verb),
         )

@@ -26,7 +26,7 @@ from shardkv.cli import output
 from shardkv.client_environment import (
     ENDPOINTS_VARIABLE,
     TLS_KEYS,
-    cluster_file,
+    find_cluster_file,
     find_endpoints,
     find_login,
     find_tls,
@@ -53,27 +53,27 @@ def known_locations(addresses: Sequence[str]) -> tuple["NodeLocation", ...]:
     """Return the nodes in the local cluster file, if that file covers these addresses."""
     from shardkv.node.peer_directories import locations_in_cluster_file
 
-    file = _file_of(addresses)
+    file = _cluster_file_for(addresses)
     if file is None:
         return ()
     return tuple(
-        home._replace(directory=short(home.directory))
+        home._replace(directory=display_path(home.directory))
         for home in locations_in_cluster_file(file).nodes
     )
 
 
-def _file_of(addresses: Sequence[str]) -> "ClusterFile | None":
+def _cluster_file_for(addresses: Sequence[str]) -> "ClusterFile | None":
     try:
-        place = cluster_file()
+        place = find_cluster_file()
         file = read_cluster_file(place) if place is not None else None
     except ConfigError:
         return None  # Callers that need the file report the error.
     return file if file is not None and set(addresses) & set(file.endpoints) else None
 
 
-def all_down(addresses: Sequence[str], error: Unavailable) -> Unavailable:
+def unreachable_error(addresses: Sequence[str], error: Unavailable) -> Unavailable:
     """Return the error for an unreachable cluster, with its start command if that is known."""
-    file = _file_of(addresses)
+    file = _cluster_file_for(addresses)
     from shardkv.diagnosis.quorum_loss import describe_no_response  # rarely needed
 
     closed = all(why.endswith("Connection refused") for why in error.silent.values())
@@ -81,14 +81,14 @@ def all_down(addresses: Sequence[str], error: Unavailable) -> Unavailable:
         return error
     homes = known_locations(addresses)
     data = Path(next(iter(file.nodes.values())).data).parent
-    if _is_up(data):  # `up` reports nodes that exit but does not restart them.
+    if _is_up_running(data):  # `up` reports nodes that exit but does not restart them.
         command = " & ".join(home.command for home in homes)
     else:
-        command = shlex.join(["shardkv", "up", "--data", short(str(data))])
+        command = shlex.join(["shardkv", "up", "--data", display_path(str(data))])
     return unavailable(describe_no_response(len(homes), command))
 
 
-def _is_up(data: Path) -> bool:
+def _is_up_running(data: Path) -> bool:
     """Return whether `shardkv up` still runs on a directory, even if its nodes have exited."""
     try:
         with (data / UP_LOCK).open() as lock:
@@ -100,7 +100,7 @@ def _is_up(data: Path) -> bool:
     return False
 
 
-def short(directory: str) -> str:
+def display_path(directory: str) -> str:
     """Return a directory as a relative path if it is under the current one, else unchanged."""
     near = os.path.relpath(directory)
     if near.startswith(".."):
@@ -141,7 +141,7 @@ class Request:
             return parse_endpoints(self.endpoints, "--endpoints")
         return find_endpoints("--endpoints")
 
-    def for_commands(self) -> dict[str, str]:
+    def child_env(self) -> dict[str, str]:
         """Return the variables that let a child `shardkv` reach the same cluster as the same user.
 
         A token is passed by file name. The child is expected to inherit the rest of this process's
@@ -180,7 +180,7 @@ class Request:
         except Unavailable as error:
             if not error.silent:
                 raise
-            raise all_down(addresses, error) from error
+            raise unreachable_error(addresses, error) from error
 
     def tls(self) -> "TlsFiles | None":
         """Return the TLS files, each from its option (such as `--tls-ca`) or else the environment.
@@ -204,7 +204,7 @@ class Request:
             return find_login(in_endpoints=self.endpoints is None)
         file = secret_files.path_of(self.token_file, "--token-file").absolute()
         clear = credentials.allows_cleartext_login(env.environment())
-        return credentials.Login(file=file, may_be_seen=clear)
+        return credentials.Login(file=file, allow_cleartext=clear)
 
 
 LOCK: Final = "SHARDKV_LOCK"
@@ -245,8 +245,8 @@ class Seconds(click.ParamType[float]):
 
     name = "seconds"
 
-    def __init__(self, most: float = TIMEOUT_SECONDS_MAX, *, may_be_0: bool = False) -> None:
-        self._most, self._may_be_0 = most, may_be_0
+    def __init__(self, most: float = TIMEOUT_SECONDS_MAX, *, allow_zero: bool = False) -> None:
+        self._most, self._allow_zero = most, allow_zero
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
@@ -256,8 +256,8 @@ class Seconds(click.ParamType[float]):
         text = str(value)
         found = _SECONDS.fullmatch(text)
         seconds = float(found[1]) * _UNITS[found[2]] if found else math.nan
-        if not 0 <= seconds <= self._most or (seconds == 0 and not self._may_be_0):
-            least = "from 0" if self._may_be_0 else "above 0"
+        if not 0 <= seconds <= self._most or (seconds == 0 and not self._allow_zero):
+            least = "from 0" if self._allow_zero else "above 0"
             self.fail(
                 f"{quoted(text)} must be a number of seconds {least}, at most {self._most:.12g}, "
                 "such as 2.5, or with a unit, such as 500ms, 5m, 12h or 7d",
@@ -267,7 +267,7 @@ class Seconds(click.ParamType[float]):
         return seconds
 
 
-class WholeNumber(click.ParamType[int]):
+class BoundedInt(click.ParamType[int]):
     """A decimal integer within a range."""
 
     name = "number"
@@ -281,7 +281,7 @@ class WholeNumber(click.ParamType[int]):
         if isinstance(value, int):
             return value
         try:
-            number = values.whole_number(str(value))
+            number = values.parse_integer(str(value))
         except ValueError as error:
             self.fail(f"{quoted(str(value))} {error}", param, ctx)
         if not self._low <= number <= self._high:

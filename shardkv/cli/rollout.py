@@ -18,7 +18,7 @@ from labrpc.transport import Address
 from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardctrler.node_states import state_of
 from shardkv.admin.bootstrap import Wait
-from shardkv.admin.cordons import cordoning
+from shardkv.admin.cordons import states_after_cordon
 from shardkv.admin.operator import MembersRefused
 from shardkv.admin.relocation import Relocation
 from shardkv.admin.rollout import (
@@ -26,30 +26,30 @@ from shardkv.admin.rollout import (
     StatefulSet,
     check_health,
     check_removal,
-    started_first,
+    nodes_started_first,
 )
 from shardkv.cli.connection import (
     ClusterConnection,
     check_authenticated,
     connect_cluster,
-    controller,
-    statuses,
+    connect_controller,
+    fetch_statuses,
 )
 from shardkv.cli.failures import Failure, refused, usage_error
 from shardkv.cli.request import (
+    BoundedInt,
     Request,
-    WholeNumber,
     cluster_options_with_timeout,
     print_result,
     run,
 )
 from shardkv.client.discovery import ClusterMismatch
 from shardkv.diagnosis.ask_nodes import views_of
-from shardkv.diagnosis.shard_availability import not_served
-from shardkv.diagnosis.survey import ask_all
+from shardkv.diagnosis.shard_availability import describe_unserved
+from shardkv.diagnosis.survey import call_all
 from shardkv.errors import Unavailable, Unfinished
 from shardkv.protocol.admin import NodeStatus
-from shardkv.protocol.hinted_handoff import ABOUT, HintQueueStatus
+from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
 from shardkv.settings import sources
 from shardkv.util.text import quoted
 
@@ -63,7 +63,7 @@ CONFIRMATIONS: Final = 3
 PODS_MAX: Final = 1024
 
 _pods_option = click.option(
-    "--pods", type=WholeNumber(1, PODS_MAX), required=True, help="Number of pods after the rollout."
+    "--pods", type=BoundedInt(1, PODS_MAX), required=True, help="Number of pods after the rollout."
 )
 
 
@@ -125,20 +125,20 @@ def pre_rollout(request: Request, pods: int, no_wait: bool, cordon: bool, dry_ru
     """
     found = _pods_of(request, pods)
     cordon = cordon and not dry_run
-    check = partial(_obstacle, request, found, wait=not no_wait)
+    check = partial(_rollout_blocker, request, found, wait=not no_wait)
 
     async def work() -> None:
         clock = asyncio.get_running_loop().time
         deadline = clock() + request.timeout
-        await _until_clear(check, "pre-rollout", request.timeout)
+        await _wait_until_clear(check, "pre-rollout", request.timeout)
         # Healing may give an empty pod a replica at any moment. So cordon it, then check again.
         cordoned = await _cordon_surplus(request, found) if cordon else []
         if not cordoned:
             return
         try:
-            await _until_clear(check, "pre-rollout", deadline - clock())
+            await _wait_until_clear(check, "pre-rollout", deadline - clock())
         except (Failure, Unfinished):
-            _tell("pre-rollout", f"to undo the cordon: shardkv ctl uncordon {' '.join(cordoned)}")
+            _report("pre-rollout", f"to undo the cordon: shardkv ctl uncordon {' '.join(cordoned)}")
             raise
 
     run(work(), write=cordon)
@@ -149,61 +149,63 @@ async def _cordon_surplus(request: Request, pods: _Pods) -> list[str]:
     """Cordon the pods that will be removed, and return those that were not cordoned before."""
     nodes: list[str] = []
     try:
-        async with controller(pods.request(request), "ctl") as (client, reached):
+        async with connect_controller(pods.request(request), "ctl") as (client, conn):
             directory = (await client.newest()).directory
-            surplus = pods.target.removed(directory.nodes)
+            surplus = pods.target.removed_nodes(directory.nodes)
             nodes = [node for node in surplus if not state_of(directory, node).refuses_replicas]
             if nodes:
-                reached.needs_operator()
-                await client.set_node_states(partial(cordoning, nodes=nodes))
-                _tell("pre-rollout", f"cordoned {', '.join(nodes)}")
+                conn.require_operator()
+                await client.set_node_states(partial(states_after_cordon, nodes=nodes))
+                _report("pre-rollout", f"cordoned {', '.join(nodes)}")
     except (Unavailable, ControllerUnavailable) as error:
         # Healing runs on the controller's leader, so without one it places no replicas either.
-        _tell("pre-rollout", f"not cordoning any pod: {error}")
+        _report("pre-rollout", f"not cordoning any pod: {error}")
     return nodes
 
 
-async def _obstacle(request: Request, pods: _Pods, *, wait: bool) -> str:
+async def _rollout_blocker(request: Request, pods: _Pods, *, wait: bool) -> str:
     """Return what the rollout has to wait for, or "". Raises Failure if it must not happen."""
     target = pods.target
     try:
-        async with connect_cluster(pods.request(request), "ctl") as reached:
-            found = await _observe(reached)
+        async with connect_cluster(pods.request(request), "ctl") as conn:
+            found = await _observe(conn)
             if refusal := check_removal(target, found):
                 raise refused(refusal.reason)
             if found.directory is None and await pods.may_exist(target.pods):
                 return "no node knows the controller's state, so surplus pods may hold replicas"
-            return await _unhealthy(reached, target, found) if wait else ""
+            return await _unhealthy_reason(conn, target, found) if wait else ""
     except (Unavailable, ClusterMismatch) as error:
         # An unreachable cluster is no obstacle if there is no pod that the rollout could harm.
         at_risk = range(0 if wait else target.pods, target.pods + 1)
         return str(error) if any(await asyncio.gather(*map(pods.may_exist, at_risk))) else ""
 
 
-async def _unhealthy(reached: ClusterConnection, target: StatefulSet, found: Observation) -> str:
+async def _unhealthy_reason(
+    conn: ClusterConnection, target: StatefulSet, found: Observation
+) -> str:
     step = check_health(target, found)
     if isinstance(step, Wait):
         return step.reason
-    if found.directory is None or started_first(target, found.seen):
+    if found.directory is None or nodes_started_first(target, found.seen):
         return ""  # some shards cannot be served until the rollout has started the missing pods
-    survey = await reached.survey()
-    return "; ".join(await not_served(reached.transport, survey.config, survey.seen))
+    survey = await conn.survey()
+    return "; ".join(await describe_unserved(conn.transport, survey.config, survey.seen))
 
 
-async def _observe(reached: ClusterConnection) -> Observation:
+async def _observe(conn: ClusterConnection) -> Observation:
     """Query the endpoints, then every other node that they know of. This needs no quorum.
 
     Raises:
         Unavailable: No node responded.
     """
-    answers = await statuses(reached.transport, reached.addresses)
+    answers = await fetch_statuses(conn.transport, conn.addresses)
     known = {to for one in answers.values() if isinstance(one, NodeStatus) for _, to in one.known}
-    answers |= await statuses(reached.transport, sorted(known - set(answers)))
+    answers |= await fetch_statuses(conn.transport, sorted(known - set(answers)))
     up = {to: one for to, one in answers.items() if isinstance(one, NodeStatus)}
     if not up:
         check_authenticated(answers.values())
         raise Unavailable("no node reported its status")
-    views = await views_of(reached.transport, [Address(to) for to in up])
+    views = await views_of(conn.transport, [Address(to) for to in up])
     directory = max((view.directory for view in views), key=lambda one: one.version, default=None)
     seen: dict[str, NodeStatus | None] = dict.fromkeys(directory.nodes if directory else ())
     for status in up.values():
@@ -212,7 +214,7 @@ async def _observe(reached: ClusterConnection) -> Observation:
                 members = (*replica.voters, *replica.outgoing, *replica.learners)
                 seen |= dict.fromkeys(member.node for member in members)
     seen |= {status.node: status for status in up.values()}
-    hints = await ask_all(reached.transport, list(up), ABOUT, HintQueueStatus)
+    hints = await call_all(conn.transport, list(up), HINT_STATUS, HintQueueStatus)
     hinted = {one.node: one.keys for one in hints.values() if isinstance(one, HintQueueStatus)}
     return Observation(seen, directory, hinted)
 
@@ -238,20 +240,20 @@ def post_rollout(request: Request, pods: int, dry_run: bool) -> None:
 
     async def forget(*, only_check: bool) -> str:
         try:
-            async with controller(found.request(request), "ctl") as (client, reached):
-                reached.needs_operator()
+            async with connect_controller(found.request(request), "ctl") as (client, conn):
+                conn.require_operator()
                 directory = (await client.newest()).directory
-                relocation = await Relocation.prepared(
+                relocation = await Relocation.create(
                     client,
-                    reached.transport,
-                    reaching=CONNECT_SECONDS,
+                    conn.transport,
+                    timeout=CONNECT_SECONDS,
                     deadline=asyncio.get_running_loop().time() + CONNECT_SECONDS,
-                    progress=partial(_tell, "post-rollout"),
+                    progress=partial(_report, "post-rollout"),
                 )
-                for node in found.target.removed(directory.nodes):
+                for node in found.target.removed_nodes(directory.nodes):
                     if only_check:
                         await relocation.check_forgettable(node)
-                    elif await relocation.forgotten(node):
+                    elif await relocation.forget_node(node):
                         forgotten.append(node)
         except (Unavailable, ControllerUnavailable, ClusterMismatch, MembersRefused) as error:
             return str(error)
@@ -260,10 +262,10 @@ def post_rollout(request: Request, pods: int, dry_run: bool) -> None:
     async def work() -> None:
         clock = asyncio.get_running_loop().time
         deadline = clock() + request.timeout
-        await _until_clear(partial(forget, only_check=True), "post-rollout", request.timeout)
+        await _wait_until_clear(partial(forget, only_check=True), "post-rollout", request.timeout)
         if not dry_run:
             forget_all = partial(forget, only_check=False)
-            await _until_clear(forget_all, "post-rollout", deadline - clock(), 1)
+            await _wait_until_clear(forget_all, "post-rollout", deadline - clock(), 1)
 
     run(work(), write=not dry_run)
     if dry_run:
@@ -273,7 +275,7 @@ def post_rollout(request: Request, pods: int, dry_run: bool) -> None:
     print_result(request, {"forgotten": forgotten}, f"{text}\n")
 
 
-async def _until_clear(
+async def _wait_until_clear(
     obstacle: Callable[[], Awaitable[str]], verb: str, seconds: float, rounds: int = CONFIRMATIONS
 ) -> None:
     """Return once `obstacle` has returned "" in `rounds` consecutive calls.
@@ -292,9 +294,9 @@ async def _until_clear(
             raise Unfinished(f"timed out waiting for the cluster: {reason}")
         if reason and reason != reported:
             reported = reason
-            _tell(verb, f"waiting: {reason}")
+            _report(verb, f"waiting: {reason}")
         await asyncio.sleep(PAUSE_SECONDS)
 
 
-def _tell(verb: str, line: str) -> None:
+def _report(verb: str, line: str) -> None:
     click.echo(f"shardkv ctl {verb}: {line}", err=True)

@@ -24,16 +24,16 @@ from shardkv.cli import supervisor
 from shardkv.settings.sources import environment
 from shardkv.util.text import shown
 
-LOOK_SECONDS: Final = 0.25
+POLL_SECONDS: Final = 0.25
 """Interval between checks of the program's deadline."""
-NOT_RUN: Final = 126
-NOT_THERE: Final = 127
+EXIT_NOT_EXECUTABLE: Final = 126
+EXIT_NOT_FOUND: Final = 127
 """The exit statuses that shells use for a command that cannot be run or is not found."""
-TAKEN: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP, signal.SIGTSTP)
+CAUGHT: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP, signal.SIGTSTP)
 """Signals that would terminate this process, or stop it while its child keeps running."""
 
 
-def wait_forever() -> float:
+def no_deadline() -> float:
     return inf
 
 
@@ -41,7 +41,7 @@ async def run_while(
     until: Callable[[], float],
     command: Sequence[str],
     more: Mapping[str, str],
-    signals: "Signals",
+    signals: "SignalInterceptor",
     grace_seconds: float,
     given: bytes | None = None,
 ) -> int | None:
@@ -77,7 +77,7 @@ async def run_while(
         os.close(says)
     ended = asyncio.ensure_future(process.communicate(given))
     try:
-        await _watch_over(ended, until, write_end, signals)
+        await _drive_supervisor(ended, until, write_end, signals)
     finally:
         os.close(write_end)  # To the supervisor, this looks as if this process had been killed.
         await asyncio.wait([ended])
@@ -90,34 +90,37 @@ async def run_while(
         number = int(said[1])
         why = os.strerror(number)
         click.echo(f"shardkv: cannot run {shown(os.fsencode(command[0]))}: {why}", err=True)
-        return NOT_THERE if number == errno.ENOENT else NOT_RUN
+        return EXIT_NOT_FOUND if number == errno.ENOENT else EXIT_NOT_EXECUTABLE
     return int(said[1]) if said[0] == b"ended" else None
 
 
-async def _watch_over(
-    ended: "asyncio.Future[Any]", until: Callable[[], float], write_end: int, signals: "Signals"
+async def _drive_supervisor(
+    ended: "asyncio.Future[Any]",
+    until: Callable[[], float],
+    write_end: int,
+    signals: "SignalInterceptor",
 ) -> None:
     """Send deadline updates and signals to the supervisor until it exits."""
 
-    def tell(verb: str, what: float) -> None:
+    def send(verb: str, what: float) -> None:
         with contextlib.suppress(BrokenPipeError, BlockingIOError):  # It has exited or is stopped.
             os.write(write_end, f"{verb} {what}\n".encode())
 
-    def pass_on(number: int) -> None:
+    def forward(number: int) -> None:
         if number != signal.SIGTSTP:
-            tell("signal", number)
+            send("signal", number)
             return
-        tell("signal", signal.SIGSTOP)
+        send("signal", signal.SIGSTOP)
         os.kill(os.getpid(), signal.SIGSTOP)
-        tell("signal", signal.SIGCONT)  # This process has been resumed.
+        send("signal", signal.SIGCONT)  # This process has been resumed.
 
-    signals.pass_to(pass_on)
+    signals.forward_to(forward)
     known = inf
     while not ended.done():
         if (now := until()) != known:
             known = now
-            tell("until", now)
-        await asyncio.wait([ended], timeout=LOOK_SECONDS)
+            send("until", now)
+        await asyncio.wait([ended], timeout=POLL_SECONDS)
 
 
 def _pipe() -> tuple[int, int]:
@@ -155,7 +158,7 @@ def exit_like_child(code: int) -> None:
         raise click.exceptions.Exit(code if code > 0 else 128 - code)
 
 
-class Signals:
+class SignalInterceptor:
     """A context manager that intercepts the signals that would terminate or stop this process.
 
     Initially, a signal cancels the task that entered the block. Signals that were ignored at
@@ -163,52 +166,52 @@ class Signals:
 
     Attributes:
         ended_by: The signal that canceled the task.
-        came: The most recent termination signal.
+        last_signal: The most recent termination signal.
     """
 
     def __init__(self) -> None:
         self.ended_by: int | None = None
-        self.came: int | None = None
+        self.last_signal: int | None = None
         self._loop = asyncio.get_running_loop()
-        self._taken: list[signal.Signals] = []
-        self._waiting: list[int] = []
-        self._to: Callable[[int], None] | None = None
+        self._intercepted: list[signal.Signals] = []
+        self._queued: list[int] = []
+        self._handler: Callable[[int], None] | None = None
 
-    def __enter__(self) -> "Signals":
+    def __enter__(self) -> "SignalInterceptor":
         self._task = asyncio.current_task()
-        self.cancel()
-        for number in TAKEN:
+        self.cancel_on_signal()
+        for number in CAUGHT:
             if signal.getsignal(number) is not signal.SIG_IGN:
-                self._loop.add_signal_handler(number, self._came, number)
-                self._taken.append(number)
+                self._loop.add_signal_handler(number, self._on_signal, number)
+                self._intercepted.append(number)
         return self
 
     def __exit__(self, *_: object) -> None:
-        for number in self._taken:
+        for number in self._intercepted:
             self._loop.remove_signal_handler(number)
 
-    def cancel(self) -> None:
+    def cancel_on_signal(self) -> None:
         """Make subsequent signals cancel the task."""
-        self.pass_to(self._cancel)
+        self.forward_to(self._cancel)
 
-    def wait(self) -> None:
+    def queue_signals(self) -> None:
         """Queue subsequent signals until a handler is set."""
-        self._to = None
+        self._handler = None
 
-    def pass_to(self, to: Callable[[int], None]) -> None:
+    def forward_to(self, to: Callable[[int], None]) -> None:
         """Pass queued and subsequent signals to `to`."""
-        self._to = to
-        waiting, self._waiting = self._waiting, []
+        self._handler = to
+        waiting, self._queued = self._queued, []
         for number in waiting:
             to(number)
 
-    def _came(self, number: int) -> None:
+    def _on_signal(self, number: int) -> None:
         if number != signal.SIGTSTP:
-            self.came = number
-        if self._to is None:
-            self._waiting.append(number)
+            self.last_signal = number
+        if self._handler is None:
+            self._queued.append(number)
         else:
-            self._to(number)
+            self._handler(number)
 
     def _cancel(self, number: int) -> None:
         if number == signal.SIGTSTP:

@@ -9,7 +9,7 @@ import click
 
 from raft.disk.leveldb import LOG_OPTIONS, LevelDB
 from raft.disk.records import IDENTITY_KEY, decode_identity
-from shardkv.cli.connection import controller
+from shardkv.cli.connection import connect_controller
 from shardkv.cli.failures import refused
 from shardkv.cli.request import PathType, Request, cluster_options_with_timeout, print_result, run
 from shardkv.client.clerk import Clerk
@@ -22,7 +22,7 @@ from shardkv.hinted_handoff.replicas import Replicas
 from shardkv.util.text import quoted
 
 SALVAGE_SECONDS: Final = 600.0
-LOOK_SECONDS: Final = 0.05
+POLL_SECONDS: Final = 0.05
 
 
 @click.command(
@@ -46,7 +46,7 @@ def salvage(request: Request, directory: Path, dry_run: bool) -> None:
     Exits with status 1 if some writes are damaged, and 3 if some are undelivered at the timeout.
     """
     if dry_run:
-        keys = offline.read(directory).kept
+        keys = offline.read(directory).hinted_keys
         print_result(request, {"keys": keys}, f"would deliver the hinted writes of {keys:,} keys\n")
         return
     lock = node_directory.NodeLock(directory)
@@ -55,7 +55,7 @@ def salvage(request: Request, directory: Path, dry_run: bool) -> None:
     finally:
         lock.release()
     delivered, siblings = hint_queue.counts["delivered"], hint_queue.counts["copied"]
-    damaged = hint_queue.about().damaged
+    damaged = hint_queue.status().damaged
     print_result(
         request,
         {"node": hint_queue.node, "delivered": delivered, "siblings": siblings, "damaged": damaged},
@@ -69,22 +69,22 @@ async def _salvage(request: Request, directory: Path) -> HintedWriteQueue:
     disk = LevelDB.open(directory / node_directory.LOG_DATABASE, LOG_OPTIONS, trust_log=True)
     try:
         identity = decode_identity(disk.get(IDENTITY_KEY))
-        async with controller(request, "ctl") as (client, reached):
-            reached.needs_operator()
-            if identity.cluster != reached.cluster:
+        async with connect_controller(request, "ctl") as (client, conn):
+            conn.require_operator()
+            if identity.cluster != conn.cluster:
                 raise refused(
                     f"{quoted(str(directory))} belongs to another cluster; nothing was "
                     "delivered. Specify its cluster with --endpoints"
                 )
             rng = SystemRandom()
-            deliveries = Deliveries(reached.transport, client, rng=rng)
+            deliveries = Deliveries(conn.transport, client, rng=rng)
             hint_queue = HintedWriteQueue(
                 identity.node,
                 (),
                 disk=disk,
                 routing=await deliveries.routing(request.timeout),
                 deliveries=deliveries,
-                clerk=Clerk(reached.transport, client, rng=rng),
+                clerk=Clerk(conn.transport, client, rng=rng),
                 replicas=Replicas({}),
                 rng=rng,
                 wall_ms=wall_ms,
@@ -102,12 +102,12 @@ async def _deliver(hint_queue: HintedWriteQueue, seconds: float) -> None:
     deadline = loop.time() + seconds
     try:
         hint_queue.open()
-        while left := hint_queue.about().keys:
+        while left := hint_queue.status().keys:
             if loop.time() > deadline:
                 raise Unfinished(
                     f"the hinted writes of {left:,} keys are still undelivered; run the command "
                     "again when their groups have a quorum"
                 )
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
     finally:
         await hint_queue.close()

@@ -17,7 +17,7 @@ from raft.errors import DataUnusable
 from shardkv.admin.cluster_init import REPLICAS_DEFAULT, REPLICAS_MAX
 from shardkv.cli.nodes import config_option, groups_option, processes_option, run_auto
 from shardkv.cli.options import port_conflict_hint
-from shardkv.cli.request import PathType, WholeNumber, short
+from shardkv.cli.request import BoundedInt, PathType, display_path
 from shardkv.client_environment import parse_endpoints
 from shardkv.datadir import cluster_file, location_check, node_directory
 from shardkv.process.standard_streams import make_streams_nonblocking
@@ -27,14 +27,14 @@ from shardkv.settings.table import ConfigError
 
 ADDRESS_DEFAULT: Final = "localhost:8080"
 DATA_DEFAULT: Final = Path("data")
-PORTS_BESIDE: Final = {"peer": 10_000, "http": 20_000}
+PORT_OFFSETS: Final = {"peer": 10_000, "http": 20_000}
 """Offsets of the peer and HTTP ports from the client port.
 
 They are large because users of these flags typically give local nodes consecutive ports, such as
 8080, 8081 and 8082.
 """
-EVERYWHERE: Final = ("0.0.0.0", "[::]")  # noqa: S104 - refused, not listened at
-KEEPS: Final = "keep_writes"
+WILDCARD_HOSTS: Final = ("0.0.0.0", "[::]")  # noqa: S104 - refused, not listened at
+HINTED_HANDOFF_KEY: Final = "keep_writes"
 PORT_MAX: Final = 65_535
 VIRTUAL_NODES_MAX: Final = 1_000_000
 
@@ -72,7 +72,7 @@ Example with three nodes on this machine, each in its own terminal:
 )
 @click.option(
     "--replicas",
-    type=WholeNumber(1, REPLICAS_MAX),
+    type=BoundedInt(1, REPLICAS_MAX),
     envvar="SHARDKV_REPLICAS",
     default=REPLICAS_DEFAULT,
     show_default=True,
@@ -81,20 +81,20 @@ Example with three nodes on this machine, each in its own terminal:
 )
 @click.option(
     "--read-quorum",
-    type=WholeNumber(1, REPLICAS_MAX),
+    type=BoundedInt(1, REPLICAS_MAX),
     help="Read quorum R, at most a majority of N. Reads see every acknowledged write "
     "regardless of R.",
 )
 @click.option(
     "--write-quorum",
-    type=WholeNumber(1, REPLICAS_MAX),
+    type=BoundedInt(1, REPLICAS_MAX),
     help="Write quorum W, at most a majority of N. Writes are acknowledged by a majority "
     "regardless of W. If R and W are both 1, this node accepts `--consistency one` "
     "writes as hinted writes while the quorum is unavailable.",
 )
 @click.option(
     "--virtual-nodes",
-    type=WholeNumber(1, VIRTUAL_NODES_MAX),
+    type=BoundedInt(1, VIRTUAL_NODES_MAX),
     help="Accepted for compatibility and ignored. Keys are hashed to shards "
     "(SHARDKV_SHARDS), which are spread evenly over the nodes.",
 )
@@ -129,8 +129,8 @@ def server(
     # This command's own defaults apply only to settings that no source gives.
     if "seeds" not in flags:
         flags["seeds"] = (given["seeds"].joined if "seeds" in given else "") or address
-    if read_quorum == write_quorum == 1 and KEEPS not in given:
-        flags[KEEPS] = values.EVERY_KEY
+    if read_quorum == write_quorum == 1 and HINTED_HANDOFF_KEY not in given:
+        flags[HINTED_HANDOFF_KEY] = values.EVERY_KEY
     notes = quorum_notes(replicas, read_quorum, write_quorum)
     if virtual_nodes is not None:
         notes.append(
@@ -154,7 +154,8 @@ def server(
 
     make_streams_nonblocking()
     at = "" if values.is_off(place["http"]) else f", web UI at http://{place['http']}/"
-    for line in (f"clients at {address}{at}, data and log in {short(str(data_dir))}", *notes):
+    summary = f"clients at {address}{at}, data and log in {display_path(str(data_dir))}"
+    for line in (summary, *notes):
         click.echo(f"{node_id}: {line}", err=True)
     with port_conflict_hint("with --address"):
         return run_auto(
@@ -190,13 +191,13 @@ def own_addresses(address: str | None, given: Mapping[str, RawValue]) -> dict[st
         host, _, port = values.address(client).rpartition(":")
     except ValueError as error:
         raise ConfigError(f"{where} {error}") from error
-    if host in EVERYWHERE:
+    if host in WILDCARD_HOSTS:
         raise ConfigError(
             f"{where} {client}: other nodes need a routable host name or address; to listen "
             f"on all interfaces, set {sources.variable('listen_host')}={host}"
         )
     found = {"client": client}
-    for key, further in PORTS_BESIDE.items():
+    for key, further in PORT_OFFSETS.items():
         if key not in given and int(port) + further > PORT_MAX:
             raise ConfigError(
                 f"{where} {client}: a port above {PORT_MAX - further} requires "

@@ -39,7 +39,7 @@ async def with_siblings(
         async for row in unlisted_siblings(store, prefix, values, **how):
             yield row
     except NotAllowed:
-        if await _takes_hinted_writes(request, prefix):
+        if await _accepts_hinted_writes(request, prefix):
             click.echo(
                 "shardkv: warning: any siblings of these keys were left out, because listing them "
                 f"requires permission to read {quoted(b'{' + prefix)}",
@@ -60,12 +60,12 @@ async def warn_of_unlisted(store: "Clerk", prefix: bytes, how: ReadOptions) -> N
         click.echo(f"shardkv list: {siblings} of these keys not listed; add --all", err=True)
 
 
-async def _takes_hinted_writes(request: Request, prefix: bytes) -> bool:
+async def _accepts_hinted_writes(request: Request, prefix: bytes) -> bool:
     """Return whether any node accepts hinted writes for keys with this prefix."""
     from shardkv.cli.connection import connect_cluster
     from shardkv.cli.hinted_writes import hinted_writes_by_node
 
-    async with connect_cluster(request, "cli") as reached:
-        nodes = await hinted_writes_by_node(reached, await reached.survey())
+    async with connect_cluster(request, "cli") as conn:
+        nodes = await hinted_writes_by_node(conn, await conn.survey())
     covered = [each.encode() for about in nodes.values() for each in about.prefixes]
     return any(each.startswith(prefix) or prefix.startswith(each) for each in covered)

@@ -29,10 +29,10 @@ class _Located(NamedTuple):
 
 def normalized(context: click.Context, arguments: Sequence[str]) -> list[str]:
     """Return the arguments of a group with the command first and its options in canonical form."""
-    found = _locate(context, list(arguments), 0)
+    found = _find_command(context, list(arguments), 0)
     if found is None:
         return _without_known_command(context, arguments)
-    return [*found.path, *_canonical(found.context, found.arguments)]
+    return [*found.path, *_canonicalize(found.context, found.arguments)]
 
 
 def wants_json(arguments: Sequence[str]) -> bool:
@@ -47,7 +47,7 @@ def wants_json(arguments: Sequence[str]) -> bool:
     return wanted
 
 
-def _locate(context: click.Context, words: list[str], start: int) -> _Located | None:
+def _find_command(context: click.Context, words: list[str], start: int) -> _Located | None:
     """Find the command: the first command name that only its own options precede."""
     group = context.command
     if not isinstance(group, click.Group):
@@ -55,7 +55,7 @@ def _locate(context: click.Context, words: list[str], start: int) -> _Located | 
     for at in range(start, len(words)):
         if (command := group.get_command(context, words[at])) is not None:
             inner = click.Context(command, context, words[at], **command.context_settings)
-            found = _locate(inner, words[:at] + words[at + 1 :], at)
+            found = _find_command(inner, words[:at] + words[at + 1 :], at)
             if found is not None and _are_options(found.context, words[:at]):
                 return found._replace(path=[words[at], *found.path])
         if not words[0].startswith("-"):
@@ -96,7 +96,7 @@ def _values_after(option: click.Option, has_value: bool, following: Sequence[str
     return option.nargs - has_value
 
 
-def _canonical(context: click.Context, words: Sequence[str]) -> list[str]:
+def _canonicalize(context: click.Context, words: Sequence[str]) -> list[str]:
     options = _options(context)
     own_arguments: int | None = getattr(context.command, "own_arguments", None)
     items: list[list[str]] = []  # each is an argument, or an option with its values
@@ -114,7 +114,7 @@ def _canonical(context: click.Context, words: Sequence[str]) -> list[str]:
         name, equals, value = word.partition("=")
         option = options.get(name)
         if option is None:
-            items.append([_unknown(context, options, word)])
+            items.append([_translate(context, options, word)])
         elif option.is_flag and (is_on := boolean(value)) is not None:
             opposite = option.secondary_opts if name in option.opts else option.opts
             items = [item for item in items if options.get(item[0]) is not option]
@@ -137,7 +137,7 @@ def _with_two_dashes(context: click.Context, options: Mapping[str, click.Option]
     return f"-{word}" if is_long or is_recognized(f"-{name}", context) else word
 
 
-def _unknown(context: click.Context, options: Mapping[str, click.Option], word: str) -> str:
+def _translate(context: click.Context, options: Mapping[str, click.Option], word: str) -> str:
     """Translate `--no-SETTING`, and leave any other unknown option for click to report."""
     positive = f"--{word.removeprefix('--no-')}"
     if _is_boolean_setting(options.get(positive)):

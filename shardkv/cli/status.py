@@ -24,8 +24,8 @@ from labrpc.errors import Refused
 from shardctrler.node_states import NodeState, states_in
 from shardctrler.types import CONTROLLER
 from shardkv.admin.replication_factor import spare_node_advice, under_replication_warnings
-from shardkv.cli.connection import ClusterConnection, connect_cluster, loads
-from shardkv.cli.explain import format_disk_problem, health_json, health_report
+from shardkv.cli.connection import ClusterConnection, connect_cluster, fetch_loads
+from shardkv.cli.explain import fetch_health_report, format_disk_problem, health_json
 from shardkv.cli.hinted_writes import hinted_writes_by_node, prefix_mismatches, prefixes_of
 from shardkv.cli.node_health import (
     ALIVE,
@@ -43,9 +43,9 @@ from shardkv.cli.node_health import (
 )
 from shardkv.cli.request import Request, cluster_options, print_json, run
 from shardkv.diagnosis.balance import balance_json, fetch_balance, format_peaks, notes_not_in
-from shardkv.diagnosis.events import ASPECTS, ONCE
-from shardkv.diagnosis.shard_availability import SERVED, not_served
-from shardkv.diagnosis.survey import Survey, ask_all
+from shardkv.diagnosis.events import ASPECTS, UNIQUE_KINDS
+from shardkv.diagnosis.shard_availability import SERVED, describe_unserved
+from shardkv.diagnosis.survey import Survey, call_all
 from shardkv.http.cluster import hinted_writes_json, placement_of, storage_json
 from shardkv.protocol.admin import (
     STORAGE,
@@ -57,13 +57,13 @@ from shardkv.protocol.admin import (
     ReplicaStatus,
     ShardStatus,
 )
-from shardkv.protocol.alarms import TROUBLES, Alarms
+from shardkv.protocol.alarms import ALARMS, Alarms
 from shardkv.protocol.events import EVENTS, Events
 from shardkv.protocol.hinted_handoff import HintQueueStatus
 from shardkv.protocol.locks import LOCKS, Locks
 from shardkv.util.text import shown
 
-_BETWEEN: Final = re.compile(r"(?<=[,;:]) ")
+_CLAUSE_BREAK: Final = re.compile(r"(?<=[,;:]) ")
 
 
 class WrappedLine:
@@ -80,7 +80,7 @@ class WrappedLine:
 def wrap_text(text: str, columns: int) -> list[str]:
     """Wrap text between clauses to at most `columns`. A longer clause is left intact."""
     lines: list[str] = []
-    for clause in _BETWEEN.split(text):
+    for clause in _CLAUSE_BREAK.split(text):
         if lines and len(lines[-1]) + 1 + len(clause) <= columns:
             lines[-1] += f" {clause}"
         else:
@@ -88,7 +88,7 @@ def wrap_text(text: str, columns: int) -> list[str]:
     return lines
 
 
-SAME_SECONDS: Final = 15.0
+DEDUP_SECONDS: Final = 15.0
 """Window in which identical events from different nodes count as one.
 
 It allows for clock skew and propagation delay.
@@ -103,9 +103,9 @@ async def show_events(request: Request, *, watch: bool) -> None:
 
     shown: list[dict[str, Any]] = []
     last: dict[str, int] = {}  # node -> sequence number of its last processed event
-    async with connect_cluster(request, "status") as reached:
+    async with connect_cluster(request, "status") as conn:
         while True:
-            logs = await _logs(reached)
+            logs = await _fetch_event_logs(conn)
             if not logs and not shown:
                 raise refused("the responding nodes run an older version that has no event log")
             fresh = [
@@ -113,20 +113,20 @@ async def show_events(request: Request, *, watch: bool) -> None:
                 for node, log in logs.items()
             ]
             last |= {node: log[-1]["number"] for node, log in logs.items() if log}
-            unseen = merged([shown, *fresh])[len(shown) :]
+            unseen = merge_event_logs([shown, *fresh])[len(shown) :]
             for event in unseen if watch else ():
-                _print(request, [event])
+                _print_events(request, [event])
             shown += unseen
             if not watch:
-                print_json(shown) if request.as_json else _print(request, shown)
+                print_json(shown) if request.as_json else _print_events(request, shown)
                 return
             await asyncio.sleep(WATCH_SECONDS)
 
 
-async def _logs(reached: ClusterConnection) -> dict[str, list[dict[str, Any]]]:
-    found = await reached.survey()
+async def _fetch_event_logs(conn: ClusterConnection) -> dict[str, list[dict[str, Any]]]:
+    found = await conn.survey()
     clients = [status.client for status in found.seen.values() if status is not None]
-    answers = await ask_all(reached.transport, clients, EVENTS, Events)
+    answers = await call_all(conn.transport, clients, EVENTS, Events)
     return {
         address: [json.loads(document) for document in answer.documents]
         for address, answer in answers.items()
@@ -134,23 +134,23 @@ async def _logs(reached: ClusterConnection) -> dict[str, list[dict[str, Any]]]:
     }
 
 
-def merged(logs: Iterable[Sequence[dict[str, Any]]]) -> list[dict[str, Any]]:
+def merge_event_logs(logs: Iterable[Sequence[dict[str, Any]]]) -> list[dict[str, Any]]:
     """Merge event logs by time and remove duplicates.
 
     The first log has already been printed, so it comes first regardless of its timestamps.
     """
     first, *others = logs
     found = list(first)
-    times = {event["text"]: _at(event) for event in found}
+    times = {event["text"]: _event_time(event) for event in found}
     ways = {_aspect(event): event["is"] for event in found if _aspect(event)}
-    for event in sorted((event for log in others for event in log), key=_at):
-        before, at, aspect = times.get(event["text"]), _at(event), _aspect(event)
+    for event in sorted((event for log in others for event in log), key=_event_time):
+        before, at, aspect = times.get(event["text"]), _event_time(event), _aspect(event)
         if aspect is not None:
             known = ways.get(aspect) == event["is"]
             ways[aspect] = event["is"]
         else:
             known = before is not None and (
-                event["kind"] in ONCE or (at - before).total_seconds() < SAME_SECONDS
+                event["kind"] in UNIQUE_KINDS or (at - before).total_seconds() < DEDUP_SECONDS
             )
         if not known:
             times[event["text"]] = at
@@ -164,16 +164,16 @@ def _aspect(event: dict[str, Any]) -> tuple[str, str] | None:
     return (event["node"], ASPECTS[what]) if what in ASPECTS else None
 
 
-def _at(event: dict[str, Any]) -> datetime:
+def _event_time(event: dict[str, Any]) -> datetime:
     return datetime.fromisoformat(event["at"])
 
 
-def _print(request: Request, events: Iterable[dict[str, Any]]) -> None:
+def _print_events(request: Request, events: Iterable[dict[str, Any]]) -> None:
     for event in events:
         if request.as_json:
             print_json(event)
         else:
-            at = _at(event).astimezone(UTC)
+            at = _event_time(event).astimezone(UTC)
             text = shown(event["text"], TEXT_CHARACTERS_MAX)
             sys.stdout.write(f"{at:%Y-%m-%d %H:%M:%SZ}  {text}\n")
     sys.stdout.flush()
@@ -225,7 +225,7 @@ def status(request: Request, watch: bool, events: bool) -> None:
         if events:
             run(show_events(request, watch=watch))
             return
-        problems = run(_watch(request) if watch else _once(request))
+        problems = run(_watch(request) if watch else _show_once(request))
     except Failure as failure:
         if watch and failure.code == "Interrupted":
             return  # Ctrl-C is the normal way to exit.
@@ -234,13 +234,13 @@ def status(request: Request, watch: bool, events: bool) -> None:
         raise refused("; ".join(problems))
 
 
-async def _once(request: Request) -> list[str]:
-    async with connect_cluster(request, "status") as reached:
-        snapshot = await _look(reached)
+async def _show_once(request: Request) -> list[str]:
+    async with connect_cluster(request, "status") as conn:
+        snapshot = await _fetch_status_view(conn)
         if snapshot.faults:
             # A shard is briefly unavailable during a migration or a leader change, so check again.
             await asyncio.sleep(WATCH_SECONDS)
-            snapshot = await _look(reached)
+            snapshot = await _fetch_status_view(conn)
     if request.as_json:
         print_json(snapshot.as_json())
     else:
@@ -250,39 +250,39 @@ async def _once(request: Request) -> list[str]:
 
 
 async def _watch(request: Request) -> list[str]:
-    async with connect_cluster(request, "status") as reached:
+    async with connect_cluster(request, "status") as conn:
         if request.as_json:
             while True:
-                print_json((await _look(reached)).as_json())
+                print_json((await _fetch_status_view(conn)).as_json())
                 await asyncio.sleep(WATCH_SECONDS)
         console = Console()
         # On such outputs, `Live` prints nothing until it exits.
         if not console.is_terminal or console.is_dumb_terminal:
             while True:
-                Console(width=PLAIN_COLUMNS).print((await _look(reached)).render())
+                Console(width=PLAIN_COLUMNS).print((await _fetch_status_view(conn)).render())
                 await asyncio.sleep(WATCH_SECONDS)
         with Live(console=console, auto_refresh=False, screen=False) as live:
             while True:
-                live.update((await _look(reached)).render(), refresh=True)
+                live.update((await _fetch_status_view(conn)).render(), refresh=True)
                 await asyncio.sleep(WATCH_SECONDS)
 
 
-async def _look(reached: ClusterConnection) -> "StatusView":
+async def _fetch_status_view(conn: ClusterConnection) -> "StatusView":
     """Query the status of all nodes, and read one key from every group."""
-    found = await reached.survey()
+    found = await conn.survey()
     clients = [status.client for status in found.seen.values() if status is not None]
     kept, balance = await asyncio.gather(
-        hinted_writes_by_node(reached, found), fetch_balance(reached.transport, found.seen)
+        hinted_writes_by_node(conn, found), fetch_balance(conn.transport, found.seen)
     )
     report, node_loads, faults, problems, locks, stored = await asyncio.gather(
-        health_report(reached.transport, found.seen),
-        loads(reached.transport, clients),
-        not_served(reached.transport, found.config, found.seen),
-        ask_all(reached.transport, clients, TROUBLES, Alarms),
-        ask_all(reached.transport, clients, LOCKS, Locks),
-        ask_all(reached.transport, clients, STORAGE, NodeStorage),
+        fetch_health_report(conn.transport, found.seen),
+        fetch_loads(conn.transport, clients),
+        describe_unserved(conn.transport, found.config, found.seen),
+        call_all(conn.transport, clients, ALARMS, Alarms),
+        call_all(conn.transport, clients, LOCKS, Locks),
+        call_all(conn.transport, clients, STORAGE, NodeStorage),
     )
-    more = [text for one in problems.values() if isinstance(one, Alarms) for text in one.found]
+    more = [text for one in problems.values() if isinstance(one, Alarms) for text in one.messages]
     return StatusView(
         found,
         report,
@@ -333,11 +333,11 @@ class StatusView:
         self.faults = faults
         self.differences = tuple(dict.fromkeys(differences))
         self.outages = found.outages
-        self.why = found.why()
+        self.outage_reason = found.outage_reason()
         answered = [status for status in found.seen.values() if status is not None]
         at_risk = report.at_risk if report is not None else ()
         self.kept = kept
-        keeping = [line for about in kept.values() for line in about.sentences]
+        keeping = [line for about in kept.values() for line in about.warnings]
         self.warnings = (
             *under_replication_warnings(found.view, answered),
             *at_risk,
@@ -352,7 +352,7 @@ class StatusView:
         self.stored = stored
         self.nodes = [status for status in found.seen.values() if status is not None]
         self.clients = found.clients
-        self.commands = {home.node: home.command for home in found.homes if home.directory}
+        self.commands = {home.node: home.command for home in found.locations if home.directory}
         self.silent = {name: str(error) for name, error in found.silent.items()}
         self.refusing = {
             name: error.message
@@ -382,9 +382,9 @@ class StatusView:
         leading = [found for found in self.replicas(gid) if found[1].leads]
         return max(leading, key=lambda found: found[1].term, default=None)
 
-    def _remedy(self, node: str) -> str:
+    def _start_advice(self, node: str) -> str:
         """Return how to start an unresponsive node, if known and not in the outage message."""
-        if self.why or node not in self.commands:
+        if self.outage_reason or node not in self.commands:
             return ""
         return f": if it is down, start it with `{self.commands[node]}`"
 
@@ -393,7 +393,7 @@ class StatusView:
         found = [
             f"{name} rejected this command: {self.refusing[name]}"
             if name in self.refusing
-            else f"{name} is not responding{self._remedy(name)}"
+            else f"{name} is not responding{self._start_advice(name)}"
             for name in self.silent
         ]
         found += [
@@ -415,7 +415,8 @@ class StatusView:
             for node, replica in self.replicas(gid):
                 if replica.stopped:
                     found.append(f"group {gid} on {node.node} stopped: {shown(replica.stopped)}")
-        return [*found, *self.differences, *self.faults, *([self.why] if self.why else [])]
+        reasons = [self.outage_reason] if self.outage_reason else []
+        return [*found, *self.differences, *self.faults, *reasons]
 
     def as_json(self) -> dict[str, Any]:
         """Convert the view to JSON."""
@@ -442,14 +443,14 @@ class StatusView:
             ],
             "silent": self.silent,
             "placement": {node: state.label for node, state in self.states.items()},
-            "outage": self.why or None,
+            "outage": self.outage_reason or None,
             "not_served": list(self.faults),
             "differences": list(self.differences),
             "warnings": list(self.warnings),
             "health": liveness_json(self.liveness_by_node, self.at),
             "requests": totals_json(self.totals),
-            "served": dict(zip(("shards", "of"), self._served(), strict=True)),
-            "locks": dict(zip(("held", "waiting"), self._locks(), strict=True)),
+            "served": dict(zip(("shards", "of"), self._served_counts(), strict=True)),
+            "locks": dict(zip(("held", "waiting"), self._lock_counts(), strict=True)),
             "healing": health_json(self.report) if self.report is not None else None,
             "balance": balance_json(self.balance),
             "groups": [self._group_json(gid) for gid in self.gids],
@@ -477,7 +478,7 @@ class StatusView:
             "copies": [
                 {
                     "shard": shard.shard,
-                    "from": shard.other,
+                    "from": shard.peer,
                     "progress": shard.progress,
                     "bytes_left": shard.bytes_left,
                     "bytes_per_second": shard.bytes_per_second,
@@ -506,7 +507,7 @@ class StatusView:
         """Render the view as summary lines and tables."""
         config = max((node.config_number for node in self.nodes), default=0)
         cluster = self.nodes[0].cluster.hex() if self.nodes else "unknown"
-        served, shards = self._served()
+        served, shards = self._served_counts()
         at = self.at.astimezone(UTC)
         lines: tuple[str, ...] = (
             f"cluster {cluster}, configuration {config}, at {at:%Y-%m-%d %H:%M:%SZ}",
@@ -515,33 +516,32 @@ class StatusView:
         )
         if self.balance is not None:
             lines = (*lines, self._balance_line(self.balance))
-        if (locks := self._locks()) != (0, 0):
-            lines = (*lines, f"{_many(locks[0], 'lock')} held, {_many(locks[1], 'client')} waiting")
+        if (locks := self._lock_counts()) != (0, 0):
+            held, waiting = _pluralize(locks[0], "lock"), _pluralize(locks[1], "client")
+            lines = (*lines, f"{held} held, {waiting} waiting")
         if prefixes := prefixes_of(self.kept.values()):
             lines = (*lines, f"hinted handoff prefixes: {', '.join(prefixes)}")
-        wrong = [
-            WrappedLine(line, "red") for line in (self.why, *self.faults, *self.differences) if line
-        ]
+        errors = (self.outage_reason, *self.faults, *self.differences)
+        wrong = [WrappedLine(line, "red") for line in errors if line]
         wrong += [WrappedLine(line, "yellow") for line in self.warnings]
         wrong += [WrappedLine(self.spare)] if self.spare else []
-        wrong += (
-            [WrappedLine(f"healing: {line}") for line in self.report.coming] if self.report else []
-        )
+        if self.report:
+            wrong += [WrappedLine(f"healing: {line}") for line in self.report.planned_steps]
         return Group(
             *map(WrappedLine, lines), *wrong, Text(), self._node_table(), self._group_table()
         )
 
     def _balance_line(self, balance: BalanceReport) -> str:
         """Return the peaks, and the first note that no `healing:` line shows."""
-        notes = notes_not_in(balance, self.report.coming if self.report is not None else ())
+        notes = notes_not_in(balance, self.report.planned_steps if self.report is not None else ())
         more = [f"{len(notes) - 1} more in `shardkv ctl plan`"] if len(notes) > 1 else []
         return "; ".join([format_peaks(balance), *notes[:1], *more])
 
-    def _locks(self) -> tuple[int, int]:
+    def _lock_counts(self) -> tuple[int, int]:
         """Return the number of held locks and the number of waiting clients."""
         return sum(one.held for one in self.locks), sum(one.waiting for one in self.locks)
 
-    def _served(self) -> tuple[int, int]:
+    def _served_counts(self) -> tuple[int, int]:
         """Return the number of served shards and the total number of shards."""
         leaders = [leader[1] for gid in self.gids if (leader := self.leader(gid)) is not None]
         served = {s.shard for r in leaders for s in r.shards if s.phase in SERVED}
@@ -571,12 +571,12 @@ class StatusView:
             state = "" if node.state == "running" else node.state
             table.add_row(
                 node.node,
-                self._health(by_node[node.node], state),
+                self._health_cell(by_node[node.node], state),
                 format_last_seen(by_node[node.node], self.at),
                 Text(node.client),  # Prevent Rich from parsing [fd00::1]:7400 as markup.
                 str(node.pid),
-                _duration(node.uptime_ms // 1000),
-                *_storage_words(self.stored.get(node.client)),
+                _format_duration(node.uptime_ms // 1000),
+                *_format_storage(self.stored.get(node.client)),
                 " ".join(leads),
                 *([node.version] if len(versions) > 1 else []),
             )
@@ -585,13 +585,13 @@ class StatusView:
             client = self.clients.get(name, name)
             table.add_row(
                 Text(name),
-                self._health(liveness, ""),
+                self._health_cell(liveness, ""),
                 format_last_seen(liveness, self.at),
                 Text(client),
             )
         return table
 
-    def _health(self, liveness: NodeLiveness, state: str) -> Text:
+    def _health_cell(self, liveness: NodeLiveness, state: str) -> Text:
         """Return a node's health, followed by any unusual process, placement or disk state."""
         placement = self.states.get(liveness.node, NodeState.ACTIVE)
         unusual = {NodeState.ACTIVE: "", NodeState.VACATED: "drained (implicit)"}
@@ -612,12 +612,12 @@ class StatusView:
                 leader[0].node if leader is not None else "[red]none[/red]",
                 str(status.term) if status is not None else "",
                 str(status.config_number) if status is not None and gid else "",
-                Text(", ".join(self._member_words(gid, status))),
-                Text(_shard_words(status, is_unjoined=gid in self.unjoined)),
+                Text(", ".join(self._format_members(gid, status))),
+                Text(_format_shards(status, is_unjoined=gid in self.unjoined)),
             )
         return table
 
-    def _member_words(self, gid: int, leader: ReplicaStatus | None) -> list[str]:
+    def _format_members(self, gid: int, leader: ReplicaStatus | None) -> list[str]:
         learners = {member.node for member in leader.learners} if leader is not None else set()
         words = []
         for node, replica in self.replicas(gid):
@@ -636,7 +636,7 @@ class StatusView:
         return words
 
 
-def _storage_words(stored: NodeStorage | None) -> tuple[str, str]:
+def _format_storage(stored: NodeStorage | None) -> tuple[str, str]:
     """Format a node's disk usage and the percentage of reads served from memory."""
     if stored is None:
         return "", ""
@@ -649,7 +649,7 @@ def _lag(replica: ReplicaStatus, leader: ReplicaStatus | None) -> int:
     return max(0, leader.commit - replica.applied) if leader is not None else 0
 
 
-def _shard_words(leader: ReplicaStatus | None, *, is_unjoined: bool) -> str:
+def _format_shards(leader: ReplicaStatus | None, *, is_unjoined: bool) -> str:
     if leader is None or leader.gid == 0:
         return ""
     if is_unjoined and not leader.shards:
@@ -657,14 +657,14 @@ def _shard_words(leader: ReplicaStatus | None, *, is_unjoined: bool) -> str:
     counts = Counter(shard.phase for shard in leader.shards)
     words = [f"{counts[phase]} {phase}" for phase in sorted(counts, key=lambda p: -counts[p])]
     moving = [
-        f"{shard.shard} from {shard.other} ({_copy_words(shard)})"
+        f"{shard.shard} from {shard.peer} ({_format_transfer(shard)})"
         for shard in leader.shards
         if shard.phase == "arriving"
     ]
     return ", ".join(words or ["none"]) + (f"; migrating {', '.join(moving[:4])}" if moving else "")
 
 
-def _copy_words(shard: ShardStatus) -> str:
+def _format_transfer(shard: ShardStatus) -> str:
     """Format the transfer progress of an incoming shard."""
     if not shard.bytes_per_second:
         return shard.progress
@@ -672,11 +672,11 @@ def _copy_words(shard: ShardStatus) -> str:
     return f"{shard.progress}, {left:.1f} MiB left, {rate:.1f} MiB/s"
 
 
-def _many(count: int, what: str) -> str:
+def _pluralize(count: int, what: str) -> str:
     return f"{count:,} {what}" + ("" if count == 1 else "s")
 
 
-def _duration(seconds: int) -> str:
+def _format_duration(seconds: int) -> str:
     hours, rest = divmod(seconds, 3600)
     minutes, seconds = divmod(rest, 60)
     return f"{hours}:{minutes:02d}:{seconds:02d}"

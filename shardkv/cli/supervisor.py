@@ -26,8 +26,8 @@ from pathlib import Path
 LINUX = sys.platform == "linux"
 SUBREAPER = 36
 """`PR_SET_CHILD_SUBREAPER` from prctl(2)."""
-LOOK_SECONDS = 0.05
-LOOK_SECONDS_MAX = 1.0
+POLL_SECONDS = 0.05
+POLL_SECONDS_MAX = 1.0
 """Longest wait between deadline checks, because timers do not advance during system suspend."""
 TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
 IGNORED = (
@@ -77,8 +77,8 @@ def processes() -> Iterator[tuple[int, int, int]]:
     else:  # On other systems, orphans are reparented to init and cannot be found.
         import subprocess
 
-        said = subprocess.run(("/bin/ps", "-A", "-o", "pid=,ppid=,pgid="), stdout=-1, check=True)
-        for line in said.stdout.splitlines():
+        data = subprocess.run(("/bin/ps", "-A", "-o", "pid=,ppid=,pgid="), stdout=-1, check=True)
+        for line in data.stdout.splitlines():
             pid, above, its = map(int, line.split())
             yield pid, above, its
 
@@ -138,7 +138,7 @@ def terminate_descendants(grace_seconds: float) -> None:
         signaled |= left.keys()
         if not left or (is_over and not any(heard)):
             break
-        time.sleep(LOOK_SECONDS)
+        time.sleep(POLL_SECONDS)
     reap()
     for pid in left:
         sys.stderr.write(
@@ -160,8 +160,8 @@ class Supervisor:
         self._to_parent = to_parent
         self._job = job
         self._grace_seconds = grace_seconds
-        self._until = inf
-        self._text = b""
+        self._deadline = inf
+        self._buffer = b""
         self._has_terminated = False
         self._child = 0
 
@@ -181,8 +181,8 @@ class Supervisor:
         nothing = os.open(os.devnull, os.O_RDWR)
         for end in (0, 1):  # Do not keep the command's pipes open, so that its reader sees EOF.
             os.dup2(nothing, end)
-        while (left := self._until - now()) > 0:
-            ready = select.select((self._from_parent, woken), (), (), min(left, LOOK_SECONDS_MAX))[
+        while (left := self._deadline - now()) > 0:
+            ready = select.select((self._from_parent, woken), (), (), min(left, POLL_SECONDS_MAX))[
                 0
             ]
             if woken in ready:
@@ -192,7 +192,7 @@ class Supervisor:
                     if self._has_terminated or status < 0:
                         terminate_descendants(self._grace_seconds)
                     return f"ended {status}"
-            if self._from_parent in ready and not self._hear():
+            if self._from_parent in ready and not self._read_instructions():
                 break
         terminate_descendants(self._grace_seconds)
         return "over"
@@ -208,19 +208,19 @@ class Supervisor:
             command[0], tuple(command), os.environb, setpgroup=group, setsigdef=usual
         )
 
-    def _hear(self) -> bool:
+    def _read_instructions(self) -> bool:
         """Process instructions from the parent. Return False if the parent has closed the pipe."""
-        said = os.read(self._from_parent, 4096)
-        *lines, self._text = (self._text + said).split(b"\n")
+        data = os.read(self._from_parent, 4096)
+        *lines, self._buffer = (self._buffer + data).split(b"\n")
         for line in lines:
             verb, what = line.split()
             if verb == b"until":
-                self._until = float(what)
+                self._deadline = float(what)
             else:
-                self._pass_on(int(what))
-        return bool(said)
+                self._forward_signal(int(what))
+        return bool(data)
 
-    def _pass_on(self, number: int) -> None:
+    def _forward_signal(self, number: int) -> None:
         """Forward a signal to the command and the current members of its process group."""
         found = descendants(os.getpid())
         group = found.get(self._child)

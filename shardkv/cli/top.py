@@ -26,11 +26,11 @@ from shardctrler.types import View
 from shardkv.cli.connection import (
     ClusterConnection,
     check_authenticated,
-    controller,
-    loads,
-    statuses,
+    connect_controller,
+    fetch_loads,
+    fetch_statuses,
 )
-from shardkv.cli.explain import health_report
+from shardkv.cli.explain import fetch_health_report
 from shardkv.cli.node_health import ALIVE, DEAD, SUSPECT
 from shardkv.cli.request import Request, Seconds, cluster_options, known_locations, print_json, run
 from shardkv.diagnosis.ask_nodes import fetch_newest_view
@@ -56,22 +56,23 @@ def render(document: dict[str, Any], *, height: int | None, width: int = 80) -> 
             line gives the number of omitted rows.
         width: Number of columns available.
     """
-    moves = _moves(document["shards"])
-    head = [Text(line, no_wrap=True, overflow="ellipsis") for line in _head(document, moves)]
+    moves = _migrating_shards(document["shards"])
+    header = _header_lines(document, moves)
+    head = [Text(line, no_wrap=True, overflow="ellipsis") for line in header]
     outage = document["outage"] or ""
     if outage:
         head.append(Text(outage, style="bold red", overflow="fold"))
     sections = (len(document["nodes"]), len(document["groups"]), len(moves))
     outage_lines = len(wrap(outage, width, break_on_hyphens=False))
-    shares = sections if height is None else _shares(sections, height - outage_lines)
-    parts: list[RenderableType] = [*head, _nodes(document["nodes"], shares[0])]
-    parts.append(_groups(document["groups"], shares[1]))
+    shares = sections if height is None else _divide_rows(sections, height - outage_lines)
+    parts: list[RenderableType] = [*head, _node_table(document["nodes"], shares[0])]
+    parts.append(_group_table(document["groups"], shares[1]))
     if shares[2] and moves:
         parts.append(_move_table(moves, shares[2]))
     return Group(*parts)
 
 
-def _shares(wanted: tuple[int, int, int], height: int) -> tuple[int, int, int]:
+def _divide_rows(wanted: tuple[int, int, int], height: int) -> tuple[int, int, int]:
     """Divide the rows among the sections, reserving a title line for each and the last line."""
     left = height - _HEAD_LINES - 3 - 1
     given = [0, 0, 0]
@@ -83,7 +84,7 @@ def _shares(wanted: tuple[int, int, int], height: int) -> tuple[int, int, int]:
     return given[0], given[1], given[2]
 
 
-def _head(document: dict[str, Any], moves: Sequence[dict[str, Any]]) -> list[str]:
+def _header_lines(document: dict[str, Any], moves: Sequence[dict[str, Any]]) -> list[str]:
     nodes, groups, rates = document["nodes"], document["groups"], document["rates"]
     states = [liveness_of(node) for node in nodes]
     shards, number = document["shards"], document["config"]["number"]
@@ -101,7 +102,7 @@ def _head(document: dict[str, Any], moves: Sequence[dict[str, Any]]) -> list[str
         f"{rates['writes_per_second']:,.0f}  rejected {rates['rejected_per_second']:,.0f}  in "
         f"flight {waiting}",
         "p50/p99 ms: " + "  ".join(
-            f"{what} {_pair(rates[name])}"
+            f"{what} {_format_latency(rates[name])}"
             for what, name in (("reads", "read_ms"), ("writes", "write_ms"), ("fsync", "fsync_ms"))
         ),
     ]  # fmt: skip
@@ -114,7 +115,7 @@ def liveness_of(node: dict[str, Any]) -> str:
     return DEAD if node["health"] == Health.DEAD.value else SUSPECT
 
 
-def _pair(latency: dict[str, float | None]) -> str:
+def _format_latency(latency: dict[str, float | None]) -> str:
     return f"{_ms(latency['p50'])}/{_ms(latency['p99'])}"
 
 
@@ -130,10 +131,10 @@ def _table(*columns: str, right: Sequence[str] = ()) -> Table:
     return table
 
 
-def _nodes(nodes: Sequence[dict[str, Any]], rows: int) -> Table:
+def _node_table(nodes: Sequence[dict[str, Any]], rows: int) -> Table:
     figures = ("READ/S", "WRITE/S", "READ ms", "WRITE ms", "FSYNC ms", "WAIT")
     table = _table("NODE", "HEALTH", *figures, "LEADS", right=figures)
-    for node in nodes[: _room(len(nodes), rows)]:
+    for node in nodes[: _visible_rows(len(nodes), rows)]:
         state = liveness_of(node)
         seen = node["last_seen_seconds"]
         health = Text(state, style=_STYLES[state])
@@ -144,23 +145,23 @@ def _nodes(nodes: Sequence[dict[str, Any]], rows: int) -> Table:
         table.add_row(
             node["node"],
             health,
-            _count(node["reads_per_second"]),
-            _count(node["writes_per_second"]),
-            *(_pair(node[name]) for name in ("read_ms", "write_ms", "fsync_ms")),
-            _count(node["waiting"]),
+            _format_count(node["reads_per_second"]),
+            _format_count(node["writes_per_second"]),
+            *(_format_latency(node[name]) for name in ("read_ms", "write_ms", "fsync_ms")),
+            _format_count(node["waiting"]),
             " ".join("ctl" if gid == 0 else str(gid) for gid in node["leads"]),
         )
-    _say_rest(table, len(nodes), rows)
+    _add_overflow_row(table, len(nodes), rows)
     return table
 
 
-def _groups(groups: Sequence[dict[str, Any]], rows: int) -> Table:
+def _group_table(groups: Sequence[dict[str, Any]], rows: int) -> Table:
     table = _table("GROUP", "LEADER", "TERM", "COMMIT", "LAG", "REPLICAS", "SHARDS",
                    right=("TERM", "COMMIT", "LAG"))  # fmt: skip
-    for group in groups[: _room(len(groups), rows)]:
+    for group in groups[: _visible_rows(len(groups), rows)]:
         lags = {replica["node"]: replica["lag"] for replica in group["replicas"]}
         members = [*group["voters"], *group["learners"]]
-        words = [_member(name, group, lags) for name in members or lags]
+        words = [_format_member(name, group, lags) for name in members or lags]
         table.add_row(
             "ctl" if group["gid"] == 0 else str(group["gid"]),
             group["leader"] or Text("none", style="bold red"),
@@ -170,7 +171,7 @@ def _groups(groups: Sequence[dict[str, Any]], rows: int) -> Table:
             " ".join(words),
             ", ".join(f"{count} {phase}" for phase, count in _by_count(group["phases"])),
         )
-    _say_rest(table, len(groups), rows)
+    _add_overflow_row(table, len(groups), rows)
     return table
 
 
@@ -178,7 +179,7 @@ def _by_count(phases: dict[str, int]) -> list[tuple[str, int]]:
     return sorted(phases.items(), key=lambda phase: (-phase[1], phase[0]))
 
 
-def _member(name: str, group: dict[str, Any], lags: dict[str, int]) -> str:
+def _format_member(name: str, group: dict[str, Any], lags: dict[str, int]) -> str:
     """Format a replica.
 
     The forms are `n2`, `n2(-17)` if it lags by 17 entries, `n2+` for a learner, and `n2?` if it is
@@ -190,7 +191,7 @@ def _member(name: str, group: dict[str, Any], lags: dict[str, int]) -> str:
     return f"{name}{mark}" + (f"(-{lags[name]})" if lags[name] else "")
 
 
-def _moves(shards: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+def _migrating_shards(shards: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the migrating shards, each with its state on the destination and source groups."""
     found = []
     for shard in shards:
@@ -204,7 +205,7 @@ def _moves(shards: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
 def _move_table(moves: Sequence[dict[str, Any]], rows: int) -> Table:
     table = _table("SHARD", "FROM", "TO", "SOURCE", "STAGE", "LEFT", "RATE", "ETA",
                    right=("LEFT", "RATE", "ETA"))  # fmt: skip
-    for move in moves[: _room(len(moves), rows)]:
+    for move in moves[: _visible_rows(len(moves), rows)]:
         arriving, leaving = move["arriving"], move["leaving"]
         source = arriving["other"] if arriving is not None else leaving["gid"]
         target = arriving["gid"] if arriving is not None else leaving["other"]
@@ -220,21 +221,21 @@ def _move_table(moves: Sequence[dict[str, Any]], rows: int) -> Table:
             f"{byte_size(rate)}/s" if rate else "-",
             f"{left / rate:.1f} s" if rate else "-",
         )
-    _say_rest(table, len(moves), rows)
+    _add_overflow_row(table, len(moves), rows)
     return table
 
 
-def _room(count: int, rows: int) -> int:
+def _visible_rows(count: int, rows: int) -> int:
     """Return how many rows of a section to show, reserving a line for the count of omitted rows."""
     return count if count <= rows else max(rows - 1, 0)
 
 
-def _say_rest(table: Table, count: int, rows: int) -> None:
+def _add_overflow_row(table: Table, count: int, rows: int) -> None:
     if count > rows > 0:
-        table.add_row(f"+{count - _room(count, rows)} more")
+        table.add_row(f"+{count - _visible_rows(count, rows)} more")
 
 
-def _count(value: float | None) -> str:
+def _format_count(value: float | None) -> str:
     return "-" if value is None else f"{value:,.0f}"
 
 
@@ -271,15 +272,15 @@ def top(request: Request, interval: float, once: bool) -> None:
 
     live = sys.stdout.isatty() and not (once or request.as_json or Console().is_dumb_terminal)
     try:
-        run(_live(request, interval) if live else _print(request, interval, once=once))
+        run(_show_live(request, interval) if live else _print_frames(request, interval, once=once))
     except Failure as failure:
         if failure.code != "Interrupted" or once:
             raise
 
 
-async def _print(request: Request, interval: float, *, once: bool) -> None:
+async def _print_frames(request: Request, interval: float, *, once: bool) -> None:
     """Print one frame or, with JSON and without `once`, a stream of them until Ctrl-C."""
-    async with _looking(request, interval) as snapshots:
+    async with _snapshot_stream(request, interval) as snapshots:
         async for document in snapshots:
             if request.as_json:
                 print_json(document)
@@ -290,12 +291,12 @@ async def _print(request: Request, interval: float, *, once: bool) -> None:
             return
 
 
-async def _live(request: Request, interval: float) -> None:
+async def _show_live(request: Request, interval: float) -> None:
     """Show the cluster on the alternate screen, and always restore the screen on exit."""
     console = Console()
-    async with _looking(request, interval) as snapshots:
+    async with _snapshot_stream(request, interval) as snapshots:
         with (
-            _keys(),
+            _handle_quit_keys(),
             Live(console=console, screen=True, auto_refresh=False) as live,
         ):
             live.update("loading ...", refresh=True)
@@ -305,7 +306,7 @@ async def _live(request: Request, interval: float) -> None:
 
 
 @contextmanager
-def _keys() -> Iterator[None]:
+def _handle_quit_keys() -> Iterator[None]:
     """Treat `q`, SIGTERM and a terminal hangup like Ctrl-C for the duration of the block.
 
     Echo is disabled inside the block, and the terminal settings are restored afterward.
@@ -340,30 +341,30 @@ def _keys() -> Iterator[None]:
 
 
 @asynccontextmanager
-async def _looking(
+async def _snapshot_stream(
     request: Request, interval: float
 ) -> AsyncIterator[AsyncIterator[dict[str, Any]]]:
     """Connect to the cluster and stream its document (`shardkv/http/cluster.py`) every interval."""
-    async with controller(request, "top") as (client, reached):
-        yield _Poller(client, reached).snapshots(interval)
+    async with connect_controller(request, "top") as (client, conn):
+        yield _Poller(client, conn).snapshots(interval)
 
 
 class _Poller:
     """Poll all nodes, and remember their addresses and when they last responded."""
 
-    def __init__(self, client: ControllerClient, reached: ClusterConnection) -> None:
+    def __init__(self, client: ControllerClient, conn: ClusterConnection) -> None:
         self._client = client
-        self._reached = reached
+        self._connection = conn
         self._view: View | None = None
         self._clients: dict[str, str] = {}  # node -> client address
         self._last_seen: dict[str, float] = {}
 
     async def snapshots(self, interval: float) -> AsyncIterator[dict[str, Any]]:
-        before = await self._look()
+        before = await self._poll()
         number = 0
         while True:
             await asyncio.sleep(max(0.0, before.at + interval - time.monotonic()))
-            now = await self._look()
+            now = await self._poll()
             number += 1
             yield cluster_document(
                 "shardkv top",
@@ -372,17 +373,17 @@ class _Poller:
                 now,
                 when=datetime.now().astimezone().isoformat(timespec="seconds"),
                 number=number,
-                homes=known_locations(self._reached.addresses),
-            ) | {"cluster": self._reached.cluster.hex()}
+                locations=known_locations(self._connection.addresses),
+            ) | {"cluster": self._connection.cluster.hex()}
             before = now
 
-    async def _look(self) -> Sample:
+    async def _poll(self) -> Sample:
         """Query all nodes concurrently. An unresponsive node delays this by at most 1 second."""
-        addresses = list(self._clients.values() or self._reached.addresses)
+        addresses = list(self._clients.values() or self._connection.addresses)
         seen, node_loads, view = await asyncio.gather(
-            statuses(self._reached.transport, addresses),
-            loads(self._reached.transport, addresses),
-            self._newest(),
+            fetch_statuses(self._connection.transport, addresses),
+            fetch_loads(self._connection.transport, addresses),
+            self._fetch_view(),
         )
         self._view = view or self._view
         answered = {
@@ -409,14 +410,14 @@ class _Poller:
             known,
             {name: load if isinstance(load, NodeLoad) else None for name, load in figures.items()},
             dict(self._last_seen),
-            await health_report(self._reached.transport, known),
+            await fetch_health_report(self._connection.transport, known),
         )
 
-    async def _newest(self) -> View | None:
+    async def _fetch_view(self) -> View | None:
         try:
             return await self._client.newest(timeout=VIEW_SECONDS)
         except ShardCtrlerError:  # The view shows that the controller has no leader.
             if self._view is not None:
                 return None
-            nodes = [Address(at) for at in self._reached.addresses]
-            return await fetch_newest_view(self._reached.transport, nodes)
+            nodes = [Address(at) for at in self._connection.addresses]
+            return await fetch_newest_view(self._connection.transport, nodes)

@@ -16,8 +16,8 @@ import click
 from shardkv.cli.keys import ttl_option, value_bytes
 from shardkv.cli.options import escaped_option, key_bytes, write_options
 from shardkv.cli.request import (
+    BoundedInt,
     Request,
-    WholeNumber,
     cluster_options,
     print_json,
     print_result,
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 _SHOWN_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX
 
 
-class Number(WholeNumber):
+class Number(BoundedInt):
     """A signed integer with a magnitude of up to 63 bits."""
 
     def __init__(self) -> None:
@@ -72,7 +72,7 @@ Examples:
 """
 )
 @_several(
-    "if-version", (_WORD, WholeNumber(0, INTEGER_MAX)), "KEY N", "Require KEY to be at version N."
+    "if-version", (_WORD, BoundedInt(0, INTEGER_MAX)), "KEY N", "Require KEY to be at version N."
 )
 @_several("if-value", (_WORD, _WORD), "KEY VALUE", "Require KEY to have this value.")
 @_several("if-at-least", (_WORD, Number()), "KEY N", "Require KEY to be an integer of at least N.")
@@ -118,7 +118,7 @@ def txn(request: Request, **given: Any) -> None:
             try:
                 return await store.txn(checks, changes)
             except ShardKVError as error:
-                raise _named(error, checks, changes) from error
+                raise _with_key_in_error(error, checks, changes) from error
 
     done = run(work(), write=True)
     rows = [
@@ -136,7 +136,7 @@ def txn(request: Request, **given: Any) -> None:
     print_result(request, {"done": True, "operations": rows}, text)
 
 
-def _named(
+def _with_key_in_error(
     error: "ShardKVError", checks: Sequence[Checked], changes: Sequence[Written]
 ) -> Exception:
     """Add the affected key to an error's message."""
@@ -184,7 +184,7 @@ def add(request: Request, key: str, number: int, ttl: "float | Keep | None", esc
             try:
                 return await store.txn([], [adding])
             except ShardKVError as error:
-                raise _named(error, [], [adding]) from error
+                raise _with_key_in_error(error, [], [adding]) from error
 
     (total,), (version,) = (done := run(work(), write=True)).numbers, done.versions
     print_result(request, {"number": total, "version": version}, f"{total}\n")
@@ -260,7 +260,7 @@ Examples:
 )  # fmt: skip
 @click.option(
     "--if-version", "conditions", nargs=2, multiple=True, metavar="KEY N",
-    type=(str, WholeNumber(0, INTEGER_MAX)),
+    type=(str, BoundedInt(0, INTEGER_MAX)),
     help="Apply the batch only if KEY is at version N before its first operation; 0 means "
     "that KEY must not exist.",
 )  # fmt: skip
@@ -292,7 +292,7 @@ def batch(
 
     async def work() -> tuple[ShardBatch, ...]:
         async with request.store(writes=True) as store:
-            return await _carry_out(store, operations, atomic=atomic)
+            return await _send_batches(store, operations, atomic=atomic)
 
     parts = run(work(), write=True)
     print_result(request, _as_json(parts), _as_text(parts))
@@ -332,7 +332,7 @@ def _operations(
     return found
 
 
-async def _carry_out(
+async def _send_batches(
     store: "Clerk", operations: Sequence[BatchOperation], *, atomic: bool
 ) -> tuple[ShardBatch, ...]:
     """Send all operations as one batch if possible.
@@ -348,12 +348,12 @@ async def _carry_out(
     parts: list[ShardBatch] = []
     if len(by_shard) > 1:
         try:
-            return _as_one(operations, shards, await store.batch(operations))
+            return _split_by_shard(operations, shards, await store.batch(operations))
         except (NotOneShard, BatchCount, BatchTooLong):
             if atomic:
                 raise
         except ShardKVError as error:
-            return _as_one(operations, shards, error)
+            return _split_by_shard(operations, shards, error)
     for shard, mine in by_shard.items():
         part = ShardBatch(shard, tuple(mine))
         try:
@@ -363,7 +363,7 @@ async def _carry_out(
     return tuple(parts)
 
 
-def _as_one(
+def _split_by_shard(
     operations: Sequence[BatchOperation],
     shards: Sequence[int],
     outcome: "Sequence[int] | ShardKVError",
@@ -396,9 +396,9 @@ def _as_text(parts: Sequence[ShardBatch]) -> str:
     for part in parts:
         count = len(part.operations)
         many = f"{count} operation" + ("s" if count > 1 else "")
-        why = "" if part.error is None else f": {_why(part)}"
+        why = "" if part.error is None else f": {_format_error(part)}"
         lines.append(f"shard {part.shard}: {many}, {_outcome(part)}{why}")
-        lines += [f"  {_words(*each)}" for each in _operation_results(part)]
+        lines += [f"  {_format_operation(*each)}" for each in _operation_results(part)]
     return "".join(f"{line}\n" for line in lines)
 
 
@@ -415,12 +415,12 @@ def _operation_results(part: ShardBatch) -> list[tuple[str, BatchOperation, int 
     ]
 
 
-def _words(kind: str, operation: BatchOperation, version: int | None) -> str:
+def _format_operation(kind: str, operation: BatchOperation, version: int | None) -> str:
     after = f"  version {version}" if version else ""
     return f"{kind} {quoted(operation.key)}{after}"
 
 
-def _why(part: ShardBatch) -> str:
+def _format_error(part: ShardBatch) -> str:
     """Format a part's error, including the key if the error concerns one operation."""
     assert part.error is not None
     if part.error.operation is None:
@@ -448,7 +448,7 @@ def _as_json(parts: Sequence[ShardBatch]) -> dict[str, Any]:
             {
                 "shard": part.shard,
                 "done": None if part.error and _is_unknown(part.error) else part.error is None,
-                "error": None if part.error is None else _why(part),
+                "error": None if part.error is None else _format_error(part),
                 "code": None if part.error is None else type(part.error).__name__,
                 "operations": [
                     {"op": kind, **text_fields("key", _json_octets(one)), "version": version}
@@ -473,8 +473,11 @@ def _raise_if_failed(parts: Sequence[ShardBatch]) -> None:
     if not failed:
         return
     ends = [(report_for(part.error), part) for part in failed if part.error is not None]
-    end, part = max(ends, key=lambda one: (one[0].status is Exit.UNKNOWN, _names_one(one[1])))
-    message = end.message if part.error is None or part.error.operation is None else _why(part)
+    end, part = max(
+        ends, key=lambda one: (one[0].status is Exit.UNKNOWN, _blames_one_operation(one[1]))
+    )
+    is_general = part.error is None or part.error.operation is None
+    message = end.message if is_general else _format_error(part)
     if len(parts) > 1 and not part.is_all:
         message = (
             f"{len(parts) - len(failed)} of {len(parts)} shards succeeded and were not rolled "
@@ -483,6 +486,6 @@ def _raise_if_failed(parts: Sequence[ShardBatch]) -> None:
     raise Failure(end.status, message, end.code, end.hint)
 
 
-def _names_one(part: ShardBatch) -> bool:
+def _blames_one_operation(part: ShardBatch) -> bool:
     """Return whether a part's error concerns a single operation."""
     return part.error is not None and part.error.operation is not None

@@ -8,7 +8,7 @@ from typing import Final
 import click
 
 from shardkv.cli.options import escaped_option, key_bytes
-from shardkv.cli.request import Request, WholeNumber, cluster_options, print_json, run
+from shardkv.cli.request import BoundedInt, Request, cluster_options, print_json, run
 from shardkv.client.usage_reports import HotReport, UsageReport, hot_document, usage_document
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.usage import DEPTH_MAX, LIMIT_DEFAULT, LIMIT_MAX
@@ -17,7 +17,7 @@ from shardkv.util.text import byte_size, shown, text_fields
 _prefix_argument: Final = click.argument("prefix", default="", type=click.UNPROCESSED)
 _limit_option: Final = click.option(
     "--limit",
-    type=WholeNumber(1, LIMIT_MAX),
+    type=BoundedInt(1, LIMIT_MAX),
     default=LIMIT_DEFAULT,
     show_default=True,
     help="Number of rows in each table.",
@@ -42,7 +42,7 @@ Examples:
 )
 @click.option(
     "--depth",
-    type=WholeNumber(0, DEPTH_MAX),
+    type=BoundedInt(0, DEPTH_MAX),
     default=1,
     show_default=True,
     help="Number of levels below PREFIX by which keys are grouped.",

@@ -7,7 +7,7 @@ import click
 
 from shardkv.access.table import StoredSecret, UserIndex
 from shardkv.admin.users import LastUsed, require_user
-from shardkv.cli.connection import controller
+from shardkv.cli.connection import connect_controller
 from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.request import Request, print_json, run
 from shardkv.cli.users import SENDER, operator_options, print_table, user_admin, utc_text
@@ -32,7 +32,7 @@ def tokens(request: Request, name: str | None) -> None:
     """
 
     async def work() -> tuple[UserIndex, LastUsed]:
-        async with controller(request, SENDER) as (client, reached):
+        async with connect_controller(request, SENDER) as (client, reached):
             admin = user_admin(client, reached)
             return await admin.users(), await admin.last_used()
 
@@ -41,10 +41,10 @@ def tokens(request: Request, name: str | None) -> None:
     listed = [(user.name, token) for user in users for token in user.tokens]
     now = time.time()
     if request.as_json:
-        rows = [_facts(owner, token, used, now) for owner, token in listed]
+        rows = [_token_json(owner, token, used, now) for owner, token in listed]
         print_json({"tokens": rows, "missing_nodes": [*used.silent, *used.older]})
     elif listed:
-        cells = [_cells(owner, token, used, now) for owner, token in listed]
+        cells = [_token_row(owner, token, used, now) for owner, token in listed]
         print_table(("USER", "TOKEN ID", "EXPIRES", "LAST USED"), cells)
     else:
         sys.stdout.write("no tokens\n")
@@ -56,7 +56,7 @@ def tokens(request: Request, name: str | None) -> None:
         )
 
 
-def _facts(owner: str, token: StoredSecret, used: LastUsed, now: float) -> dict[str, object]:
+def _token_json(owner: str, token: StoredSecret, used: LastUsed, now: float) -> dict[str, object]:
     last = used.times.get(token.id)
     return {
         "user": owner,
@@ -67,7 +67,7 @@ def _facts(owner: str, token: StoredSecret, used: LastUsed, now: float) -> dict[
     }
 
 
-def _cells(owner: str, token: StoredSecret, used: LastUsed, now: float) -> tuple[str, ...]:
+def _token_row(owner: str, token: StoredSecret, used: LastUsed, now: float) -> tuple[str, ...]:
     expires = utc_text(token.expires) if token.expires else "never"
     last = used.times.get(token.id)
     return (

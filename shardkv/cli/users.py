@@ -29,8 +29,8 @@ from shardkv.access import tokens
 from shardkv.access.table import ALL, ANYBODY, SecretKind, User, UserIndex, UserTable
 from shardkv.access.tokens import Credential
 from shardkv.admin import users as edits
-from shardkv.admin.users import Edit, UserAdmin, UserChangeResult, UserPermissions
-from shardkv.cli.connection import ClusterConnection, controller
+from shardkv.admin.users import TableEdit, UserAdmin, UserChangeResult, UserPermissions
+from shardkv.cli.connection import ClusterConnection, connect_controller
 from shardkv.cli.failures import Exit, Failure, refused, usage_error
 from shardkv.cli.login import (
     PasswordCommand,
@@ -51,11 +51,11 @@ from shardkv.cli.request import (
     print_result,
     run,
 )
-from shardkv.client.credentials import read_file
+from shardkv.client.credentials import read_token_file
 from shardkv.datadir.cluster_file import sync_directory
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.protocol.access import GATEWAY_ITSELF, ConnectedClient, ConnectedClients
-from shardkv.settings.secret_files import invisible_part
+from shardkv.settings.secret_files import describe_invisible
 from shardkv.settings.values import ConfigError
 from shardkv.util.pem import has_token
 from shardkv.util.text import quoted, shown
@@ -69,7 +69,7 @@ _VERDICTS: Final = ("rejected", "allowed")
 @click.group(
     cls=LazyGroup,
     table=USER_COMMANDS,
-    meant={
+    suggestions={
         **dict.fromkeys(("create", "new"), "add"),
         **dict.fromkeys(("delete", "del", "rm"), "remove"),
         **dict.fromkeys(("grant", "revoke"), "'set', which replaces the user's permissions"),
@@ -97,7 +97,7 @@ def user() -> None:
 @click.group(
     cls=LazyGroup,
     table=ACCESS_COMMANDS,
-    meant={"enable": "on", "disable": "off", "status": "'who', or `shardkv user list`"},
+    suggestions={"enable": "on", "disable": "off", "status": "'who', or `shardkv user list`"},
     epilog="""\b
 Examples:
   shardkv access on --keep-keys    # protect administration; keys stay open
@@ -419,14 +419,15 @@ def list_(request: Request) -> None:
     """List all users with their permissions and authentication methods."""
 
     async def work() -> UserIndex:
-        async with controller(request, SENDER) as (client, reached):
-            return await user_admin(client, reached).users()
+        async with connect_controller(request, SENDER) as (client, conn):
+            return await user_admin(client, conn).users()
 
     known = run(work())
     if request.as_json:
-        print_json({"version": known.version, "users": [*map(_facts, known.table.users)]})
+        print_json({"version": known.version, "users": [*map(_user_details, known.table.users)]})
         return
-    rows = [(one.name, format_permissions(one), _known_by(one)) for one in known.table.users]
+    users = known.table.users
+    rows = [(one.name, format_permissions(one), _describe_credentials(one)) for one in users]
     print_table(("USER", "PERMISSIONS", "AUTHENTICATION"), rows)
 
 
@@ -456,15 +457,16 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
     def closed(table: UserTable) -> UserTable:
         return edits.with_permissions(table, ANYBODY, permissions)
 
-    async def look() -> tuple[UserTable, list[tuple[str, ConnectedClient]]]:
-        async with controller(request, SENDER) as (client, reached):
-            admin = user_admin(client, reached)
-            return (await admin.dry_run(closed)).table, _programs(await admin.connected())
+    async def preview() -> tuple[UserTable, list[tuple[str, ConnectedClient]]]:
+        async with connect_controller(request, SENDER) as (client, conn):
+            admin = user_admin(client, conn)
+            table = (await admin.dry_run(closed)).table
+            return table, _client_connections(await admin.connected_clients())
 
-    seen, programs = run(look())
+    seen, programs = run(preview())
     if closed(seen) != seen:
         click.echo(f"operators: {', '.join(_operators(seen))}", err=True)
-        if count := sum(not one.stays for _, one in programs):
+        if count := sum(not one.stays_connected for _, one in programs):
             outcome = "will lose administrative access" if keep_keys else "will be rejected"
             _warn(
                 f"{count} connections are unauthenticated and {outcome}; see `shardkv access who`"
@@ -484,12 +486,12 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
         return closed(table)
 
     done = _change(request, edit)
-    said = (
+    reply = (
         "administration is restricted to operators; keys stay open"
         if keep_keys
         else "authentication is required"
     )
-    lines = [f"access is on: {said}"]
+    lines = [f"access is on: {reply}"]
     if done.by_anybody:
         lines.append(f"you are not logged in; run `shardkv login {_operators(seen)[0]}`")
     _finish(request, done, {"access": "keep-keys" if keep_keys else "on"}, lines)
@@ -524,15 +526,15 @@ def who(request: Request) -> None:
     """
 
     async def work() -> dict[str, ConnectedClients | RpcError]:
-        async with controller(request, SENDER) as (client, reached):
-            admin = user_admin(client, reached)
+        async with connect_controller(request, SENDER) as (client, conn):
+            admin = user_admin(client, conn)
             await admin.users()  # Rejects non-operators with the usual error.
-            return await admin.connected()
+            return await admin.connected_clients()
 
     answers = run(work())
-    programs = _programs(answers)
+    programs = _client_connections(answers)
     if request.as_json:
-        print_json({"connections": [{"node": at, **_connection(one)} for at, one in programs]})
+        print_json({"connections": [{"node": at, **_connection_json(one)} for at, one in programs]})
     elif programs:
         rows = [
             (
@@ -541,21 +543,21 @@ def who(request: Request) -> None:
                 _address(one),
                 one.sender,
                 f"{one.seconds} s",
-                _VERDICTS[one.stays],
+                _VERDICTS[one.stays_connected],
             )
             for at, one in programs
         ]
         print_table(("NODE", "USER", "FROM", "PROGRAM", "FOR", "WITH ACCESS ON"), rows)
     else:
         sys.stdout.write("no clients are connected\n")
-    for node, said in answers.items():
-        if isinstance(said, ConnectedClients) and said.total > len(said.callers):
-            _warn(f"{node} has {said.total - len(said.callers)} more connections")
-    if silent := [node for node, said in answers.items() if isinstance(said, RpcError)]:
+    for node, reply in answers.items():
+        if isinstance(reply, ConnectedClients) and reply.total > len(reply.callers):
+            _warn(f"{node} has {reply.total - len(reply.callers)} more connections")
+    if silent := [node for node, reply in answers.items() if isinstance(reply, RpcError)]:
         raise Failure(Exit.UNKNOWN, f"no response from {', '.join(silent)}", "Unavailable")
 
 
-def _programs(
+def _client_connections(
     answers: Mapping[str, ConnectedClients | RpcError],
 ) -> list[tuple[str, ConnectedClient]]:
     """Return (node, connection) pairs, excluding connections from nodes and from this command.
@@ -564,9 +566,9 @@ def _programs(
     """
     return [
         (node, one)
-        for node, said in answers.items()
-        if isinstance(said, ConnectedClients)
-        for one in said.callers
+        for node, reply in answers.items()
+        if isinstance(reply, ConnectedClients)
+        for one in reply.callers
         if one.sender not in (SENDER, "up", GATEWAY_ITSELF)
         and (one.name or one.sender not in answers)
     ]
@@ -576,25 +578,25 @@ def _address(one: ConnectedClient) -> str:
     return unquote(one.address).removeprefix("ipv4:").removeprefix("ipv6:")
 
 
-def _connection(one: ConnectedClient) -> dict[str, object]:
+def _connection_json(one: ConnectedClient) -> dict[str, object]:
     return {
         "user": one.name or None,
         "address": _address(one),
         "program": one.sender,
         "seconds": one.seconds,
-        "stays": bool(one.stays),
+        "stays": bool(one.stays_connected),
     }
 
 
 def _operators(table: UserTable) -> list[str]:
-    return [one.name for one in table.users if one.operates and one.may_log_in]
+    return [one.name for one in table.users if one.is_operator and one.may_log_in]
 
 
 def _all_operators_expire(table: UserTable) -> bool:
-    return not table.anybody.operates and all(
+    return not table.anybody.is_operator and all(
         not one.certificates and all(secret.expires for secret in one.secrets)
         for one in table.users
-        if one.operates
+        if one.is_operator
     )
 
 
@@ -623,26 +625,26 @@ class _AppliedChange(NamedTuple):
     """Whether the caller was unauthenticated."""
 
 
-def user_admin(client: ControllerClient, reached: ClusterConnection) -> UserAdmin:
-    return UserAdmin(reached.transport, client, secrets.token_bytes, time.time)
+def user_admin(client: ControllerClient, conn: ClusterConnection) -> UserAdmin:
+    return UserAdmin(conn.transport, client, secrets.token_bytes, time.time)
 
 
-def _dry_run(request: Request, edit: Edit) -> None:
+def _dry_run(request: Request, edit: TableEdit) -> None:
     """Dry-run an edit, so that it fails before the user is prompted for a password."""
 
     async def work() -> None:
-        async with controller(request, SENDER) as (client, reached):
-            await user_admin(client, reached).dry_run(edit)
+        async with connect_controller(request, SENDER) as (client, conn):
+            await user_admin(client, conn).dry_run(edit)
 
     run(work())
 
 
-def _change(request: Request, edit: Edit) -> _AppliedChange:
+def _change(request: Request, edit: TableEdit) -> _AppliedChange:
     async def work() -> _AppliedChange:
-        async with controller(request, SENDER) as (client, reached):
-            changed = await user_admin(client, reached).change(edit)
-            is_anybody = reached.who is not None and reached.who.name == ANYBODY
-            return _AppliedChange(changed, reached.cluster, is_anybody)
+        async with connect_controller(request, SENDER) as (client, conn):
+            changed = await user_admin(client, conn).change(edit)
+            is_anybody = conn.identity is not None and conn.identity.name == ANYBODY
+            return _AppliedChange(changed, conn.cluster, is_anybody)
 
     return run(work(), write=True)
 
@@ -658,7 +660,7 @@ def _report(
     known = done.changed.users
     one = edits.require_user(known.table, name)
     first = (
-        f"{name} authenticates with {_known_by(one)}"
+        f"{name} authenticates with {_describe_credentials(one)}"
         if of_secrets
         else f"{name} may {format_permissions(one)}"
     )
@@ -669,7 +671,7 @@ def _report(
         )
     if name != ANYBODY and not _has_valid_credential(one):
         _warn(f"{name} has no valid credential; run `shardkv user token {name} --to FILE`")
-    _finish(request, done, _facts(one), lines)
+    _finish(request, done, _user_details(one), lines)
 
 
 def _has_valid_credential(one: User) -> bool:
@@ -722,7 +724,7 @@ def _new_password(name: str) -> str:
         raise usage_error(f"nothing was changed: {error}") from None
     if sys.stdin.isatty() and read_password("Retype password: ").text != typed:
         raise usage_error("nothing was changed: the passwords do not match")
-    if invisible := invisible_part(typed):
+    if invisible := describe_invisible(typed):
         _warn(invisible)
     return typed
 
@@ -735,11 +737,11 @@ def _log_in(request: Request, done: _AppliedChange, name: str, typed: str) -> li
     """
     table, file = done.changed.users.table, token_file(done.cluster)
     try:
-        was_kept = read_file(file).name == name
+        was_kept = read_token_file(file).name == name
     except ConfigError:
         was_kept = False
     was_nobody = done.by_anybody or request.as_node is not None
-    if not was_kept and not (was_nobody and edits.require_user(table, name).operates):
+    if not was_kept and not (was_nobody and edits.require_user(table, name).is_operator):
         return []
     try:
         save_token(done.cluster, tokens.derive_credential(name, typed, table.salt))
@@ -800,15 +802,15 @@ def utc_text(seconds: int) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def _count(one: User, kind: SecretKind) -> int:
+def _count_secrets(one: User, kind: SecretKind) -> int:
     return sum(secret.kind is kind for secret in one.secrets)
 
 
-def _known_by(one: User) -> str:
+def _describe_credentials(one: User) -> str:
     if one.name == ANYBODY:
         return "no credentials"
-    held = _count(one, SecretKind.TOKEN)
-    ways = ["a password"] * _count(one, SecretKind.PASSWORD)
+    held = _count_secrets(one, SecretKind.TOKEN)
+    ways = ["a password"] * _count_secrets(one, SecretKind.PASSWORD)
     ways += [] if not held else ["a token" if held == 1 else f"{held} tokens"]
     if expired := sum(token.is_expired(time.time()) for token in one.tokens):
         ways[-1] += " (expired)" if expired == held else f" ({expired} expired)"
@@ -816,11 +818,11 @@ def _known_by(one: User) -> str:
     return ", ".join(ways) or "nothing"
 
 
-def _facts(one: User) -> dict[str, object]:
+def _user_details(one: User) -> dict[str, object]:
     return {
         **user_json(one),
-        "password": bool(_count(one, SecretKind.PASSWORD)),
-        "tokens": _count(one, SecretKind.TOKEN),
+        "password": bool(_count_secrets(one, SecretKind.PASSWORD)),
+        "tokens": _count_secrets(one, SecretKind.TOKEN),
         "certificates": list(one.certificates),
     }
 

@@ -10,7 +10,7 @@ import click
 from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.replica_moves import groups_of, title
 from shardkv.cli.connection import connect_cluster
-from shardkv.cli.request import Request, WholeNumber, cluster_options_with_timeout, print_json, run
+from shardkv.cli.request import BoundedInt, Request, cluster_options_with_timeout, print_json, run
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import leader_of
 from shardkv.verify.comparison import Comparison, DivergentReplica, Group, Verifier
@@ -27,7 +27,7 @@ Examples:
   shardkv ctl verify 1 2 --json
 """
 )
-@click.argument("gids", nargs=-1, type=WholeNumber(0, GID_MAX), metavar="[GID]...")
+@click.argument("gids", nargs=-1, type=BoundedInt(0, GID_MAX), metavar="[GID]...")
 @cluster_options_with_timeout(VERIFY_SECONDS)
 def verify(request: Request, gids: tuple[int, ...]) -> None:
     """Check that the replicas of each group, or of the given groups, are identical.
@@ -41,16 +41,16 @@ def verify(request: Request, gids: tuple[int, ...]) -> None:
 
     async def work() -> list[Comparison]:
         deadline = asyncio.get_running_loop().time() + request.timeout
-        async with connect_cluster(request, "ctl") as reached:
-            reached.needs_operator()
-            survey = await reached.survey()
+        async with connect_cluster(request, "ctl") as conn:
+            conn.require_operator()
+            survey = await conn.survey()
             found = []
             for gid in dict.fromkeys(gids or groups_of(survey.seen)):
                 for attempt in range(ATTEMPTS):
                     if attempt:
                         await asyncio.sleep(PAUSE_SECONDS)
-                        survey = await reached.survey()
-                    compared = await compare(reached.transport, gid, survey, deadline)
+                        survey = await conn.survey()
+                    compared = await compare(conn.transport, gid, survey, deadline)
                     if not compared.failure or asyncio.get_running_loop().time() > deadline:
                         break
                 found.append(compared)
@@ -58,14 +58,15 @@ def verify(request: Request, gids: tuple[int, ...]) -> None:
 
     found = run(work())
     if request.as_json:
-        print_json({"alike": not any(map(_differs, found)), "groups": list(map(_json, found))})
+        identical = not any(map(_differs, found))
+        print_json({"alike": identical, "groups": list(map(_comparison_json, found))})
     else:
-        sys.stdout.write("".join(f"{line}\n" for one in found for line in lines(one)))
-    if status := status_of(found):
+        sys.stdout.write("".join(f"{line}\n" for one in found for line in format_comparison(one)))
+    if status := exit_status(found):
         raise SystemExit(status)
 
 
-def status_of(found: Sequence[Comparison]) -> int:
+def exit_status(found: Sequence[Comparison]) -> int:
     """Return the exit status, which is 0 only if all replicas were compared and are identical."""
     if any(map(_differs, found)):
         return 1
@@ -81,41 +82,41 @@ async def compare(transport: Any, gid: int, survey: Survey, deadline: float) -> 
         why = (
             "the group has no leader" if known else "no responding node has a replica of the group"
         )
-        if needs := survey.why(gid):
+        if needs := survey.outage_reason(gid):
             why = f"{why}: {needs}"
         return Comparison(group=Group(gid, b"", "", ()), failure=why)
     answered = [status for status in seen.values() if status is not None]
     places = {node: client for status in answered for node, client in status.known}
     places |= {status.node: status.client for status in answered}
-    return await Verifier(transport, places).compare(Group.of(*leads), deadline=deadline)
+    return await Verifier(transport, places).compare(Group.from_status(*leads), deadline=deadline)
 
 
 def _differs(found: Comparison) -> bool:
     verdict = found.verdict
-    return bool(verdict.odd or verdict.undecided)
+    return bool(verdict.divergent or verdict.undecided)
 
 
-def lines(found: Comparison) -> list[str]:
+def format_comparison(found: Comparison) -> list[str]:
     """Format a comparison as lines of text."""
     gid, name = found.group.gid, title(found.group.gid)
     if found.failure:
         return [f"{name}: not compared: {found.failure}"]
     verdict = found.verdict
-    odd = [one.node for one in verdict.odd]
-    agreeing = sorted(node for node in found.held if node not in odd)
+    odd = [one.node for one in verdict.divergent]
+    agreeing = sorted(node for node in found.digests if node not in odd)
     what = "" if gid == 0 else f"{found.shards} shards "
     output = []
     if not _differs(found) and (len(agreeing) > 1 or not found.skipped):
         how = "identical on" if len(agreeing) > 1 else "only on"
         output.append(f"{name}: {what}{how} {', '.join(agreeing)} at entry {found.index}")
-    for one in verdict.odd:
+    for one in verdict.divergent:
         output.append(
             f"{name}: {one.node} differs from {', '.join(agreeing)} at entry {found.index}"
-            f"{_where(gid, one.shards)}; replace it: {remedy(gid, one)}"
+            f"{_where(gid, one.shards)}; replace it: {repair_command(gid, one)}"
         )
     if verdict.undecided:
         output.append(
-            f"{name}: {', '.join(found.held)} differ at entry "
+            f"{name}: {', '.join(found.digests)} differ at entry "
             f"{found.index}{_where(gid, verdict.undecided)}, and no majority agrees. Clients "
             f"have been reading from the leader, {found.group.leader}, so take a backup first "
             "(`shardkv backup`), then replace one of the other replicas"
@@ -123,7 +124,7 @@ def lines(found: Comparison) -> list[str]:
     return output + [f"{name}: {node} not compared: {why}" for node, why in found.skipped.items()]
 
 
-def remedy(gid: int, odd: DivergentReplica) -> str:
+def repair_command(gid: int, odd: DivergentReplica) -> str:
     """Return the command that replaces a divergent replica.
 
     The replica is removed first, so that it can never send its state to the replacement.
@@ -141,14 +142,14 @@ def _where(gid: int, shards: Sequence[int]) -> str:
     return f" in shard{'s'[: len(shards) > 1]} {shown}"
 
 
-def _json(found: Comparison) -> Mapping[str, Any]:
+def _comparison_json(found: Comparison) -> Mapping[str, Any]:
     verdict = found.verdict
     return {
         "group": found.group.gid,
         "entry": found.index or None,
         "shards": found.shards,
-        "compared": list(found.held),
-        "differs": {one.node: list(one.shards) for one in verdict.odd},
+        "compared": list(found.digests),
+        "differs": {one.node: list(one.shards) for one in verdict.divergent},
         "undecided": list(verdict.undecided),
         "not_compared": dict(found.skipped),
         "trouble": found.failure or None,

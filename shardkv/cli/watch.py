@@ -10,8 +10,8 @@ import click
 
 from shardkv.cli.fenced_by_env import for_environment
 from shardkv.cli.options import WrapperCommand, escaped_option, key_bytes
-from shardkv.cli.request import Request, WholeNumber, cluster_options, print_json, run
-from shardkv.cli.run_command import Signals, exit_like_child, run_while, wait_forever
+from shardkv.cli.request import BoundedInt, Request, cluster_options, print_json, run
+from shardkv.cli.run_command import SignalInterceptor, exit_like_child, no_deadline, run_while
 from shardkv.limits import INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.util.text import shown, text_fields
 
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from shardkv.coordination import Change
 
 
-CHANGES_AT_ONCE: Final = 100
-END_SECONDS: Final = 5.0
+CHANGE_BATCH_SIZE: Final = 100
+KILL_GRACE_SECONDS: Final = 5.0
 """Grace period between SIGTERM and SIGKILL for the command if `shardkv watch` is killed."""
 _SHOWN_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX
 
@@ -39,9 +39,7 @@ Examples:
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--key", "whole", is_flag=True, help="Treat PREFIX as an exact key.")
 @click.option("--existing", is_flag=True, help="Report the existing keys first.")
-@click.option(
-    "--limit", type=WholeNumber(1, INTEGER_MAX), metavar="N", help="Exit after N changes."
-)
+@click.option("--limit", type=BoundedInt(1, INTEGER_MAX), metavar="N", help="Exit after N changes.")
 @escaped_option
 @cluster_options
 def watch(
@@ -67,7 +65,7 @@ def watch(
 
     name = key_bytes(prefix, escaped=escaped)
 
-    async def work(signals: Signals | None) -> int:
+    async def work(signals: SignalInterceptor | None) -> int:
         left = limit
         async with request.store() as store:
             watching = store.watch(
@@ -76,19 +74,21 @@ def watch(
             async with watching as watch:
                 while left is None or left > 0:
                     changes = await watch.some(
-                        CHANGES_AT_ONCE if left is None else min(left, CHANGES_AT_ONCE)
+                        CHANGE_BATCH_SIZE if left is None else min(left, CHANGE_BATCH_SIZE)
                     )
                     left = None if left is None else left - len(changes)
                     for change in changes:
                         if signals is None:
-                            _print(change, request.as_json)
-                        elif status := await _run(command, request.for_commands(), change, signals):
+                            _print_change(change, request.as_json)
+                        elif status := await _run_for_change(
+                            command, request.child_env(), change, signals
+                        ):
                             return status
                     sys.stdout.flush()  # A pipe's reader gets each change immediately.
         return 0
 
     async def running() -> int:
-        with Signals() as signals:
+        with SignalInterceptor() as signals:
             try:
                 return await work(signals)
             except asyncio.CancelledError:
@@ -106,7 +106,7 @@ def watch(
         exit_like_child(status)
 
 
-def _print(change: "Change", as_json: bool) -> None:
+def _print_change(change: "Change", as_json: bool) -> None:
     if as_json:
         fields: dict[str, object] = {**text_fields("key", change.key), "version": change.version}
         if change.value is not None:
@@ -120,8 +120,8 @@ def _print(change: "Change", as_json: bool) -> None:
         sys.stdout.write(f"put\t{key}\t{shown(change.value, _SHOWN_MAX)}\n")
 
 
-async def _run(
-    command: Sequence[str], cluster: Mapping[str, str], change: "Change", signals: Signals
+async def _run_for_change(
+    command: Sequence[str], cluster: Mapping[str, str], change: "Change", signals: SignalInterceptor
 ) -> int:
     """Run the command for one change.
 
@@ -133,8 +133,8 @@ async def _run(
         "SHARDKV_VERSION": str(change.version),
     }
     code = await run_while(
-        wait_forever, command, {**cluster, **named}, signals, END_SECONDS, change.value or b""
+        no_deadline, command, {**cluster, **named}, signals, KILL_GRACE_SECONDS, change.value or b""
     )
-    signals.cancel()
+    signals.cancel_on_signal()
     assert code is not None, "a command without a deadline cannot time out"
-    return code if signals.came is None else -signals.came
+    return code if signals.last_signal is None else -signals.last_signal

@@ -27,7 +27,7 @@ from functools import wraps
 from types import GenericAlias
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, get_args
 
-from shardkv.client.engine.arguments import key_of
+from shardkv.client.engine.arguments import encode_key
 from shardkv.client.interrupts import is_interrupt
 from shardkv.client.txn.optimistic import (
     BufferedWrites,
@@ -35,9 +35,9 @@ from shardkv.client.txn.optimistic import (
     RetryPolicy,
     TransactionStore,
     build_commit,
-    leave_turn,
-    next_turn,
+    release_turn,
     try_commit,
+    wait_for_turn,
 )
 from shardkv.errors import Closed, InvalidArgument, ShardKVError
 from shardkv.types import Put, Row
@@ -47,16 +47,16 @@ T = TypeVar("T")
 Own = TypeVar("Own")
 Own_co = TypeVar("Own_co", covariant=True)
 
-ROWS_AT_ONCE: Final = 256
+ROWS_PER_FETCH: Final = 256
 """Number of rows that a blocking iterator fetches per round trip to the loop's thread."""
-_MADE: Final = (tuple, list, dict, str, bytes, bytearray, memoryview)
+_MATERIALIZED: Final = (tuple, list, dict, str, bytes, bytearray, memoryview)
 
 
 class LoopCaller(Protocol):
     """A callable that runs a coroutine function on the loop's thread and waits for its result."""
 
     def __call__(
-        self, work: Callable[P, Awaitable[T]], /, *arguments: P.args, **named: P.kwargs
+        self, work: Callable[P, Awaitable[T]], /, *arguments: P.args, **kwargs: P.kwargs
     ) -> T: ...
 
 
@@ -64,12 +64,12 @@ class BlockingWrapper(Protocol[Own_co]):
     """A blocking wrapper around an asyncio object."""
 
     @property
-    def _own(self) -> Own_co:
+    def _wrapped(self) -> Own_co:
         """The wrapped asyncio object."""
         ...
 
     @property
-    def _ask(self) -> LoopCaller: ...
+    def _on_loop(self) -> LoopCaller: ...
 
 
 def blocking(
@@ -79,14 +79,14 @@ def blocking(
     name = call.__name__
 
     @wraps(call)
-    def ask(wrapper: BlockingWrapper[Own], /, *arguments: P.args, **named: P.kwargs) -> T:
-        own: Callable[P, Awaitable[T]] = getattr(wrapper._own, name)
-        return wrapper._ask(own, *arguments, **named)
+    def method(wrapper: BlockingWrapper[Own], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
+        own: Callable[P, Awaitable[T]] = getattr(wrapper._wrapped, name)
+        return wrapper._on_loop(own, *arguments, **kwargs)
 
-    return ask
+    return method
 
 
-def blocking_on_several(
+def blocking_with_iterables(
     call: Callable[Concatenate[Own, P], Awaitable[T]],
 ) -> Callable[Concatenate[BlockingWrapper[Own], P], T]:
     """Return a blocking version of a method that takes iterables of keys or writes.
@@ -94,23 +94,23 @@ def blocking_on_several(
     The iterables are consumed in the caller's thread. A generator might call the store itself,
     which would deadlock on the loop's thread.
     """
-    asking: Callable[..., T] = blocking(call)
+    blocking_call: Callable[..., T] = blocking(call)
 
     @wraps(call)
-    def ask(wrapper: BlockingWrapper[Own], /, *arguments: P.args, **named: P.kwargs) -> T:
-        made = {name: _made(value) for name, value in named.items()}
-        return asking(wrapper, *map(_made, arguments), **made)
+    def method(wrapper: BlockingWrapper[Own], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
+        materialized = {name: _materialize(value) for name, value in kwargs.items()}
+        return blocking_call(wrapper, *map(_materialize, arguments), **materialized)
 
-    return ask
+    return method
 
 
-def _made(argument: object) -> object:
-    if isinstance(argument, _MADE) or not isinstance(argument, Iterable):
+def _materialize(argument: object) -> object:
+    if isinstance(argument, _MATERIALIZED) or not isinstance(argument, Iterable):
         return argument
     return dict(argument) if isinstance(argument, Mapping) else tuple(argument)
 
 
-def iterating(
+def blocking_iterator(
     call: Callable[Concatenate[Own, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[BlockingWrapper[Own], P], Iterator[T]]:
     """Return a blocking version of a method that returns an asynchronous iterator."""
@@ -118,11 +118,11 @@ def iterating(
 
     @wraps(call)
     def iterate(
-        wrapper: BlockingWrapper[Own], /, *arguments: P.args, **named: P.kwargs
+        wrapper: BlockingWrapper[Own], /, *arguments: P.args, **kwargs: P.kwargs
     ) -> Iterator[T]:
-        rows: AsyncIterator[T] = getattr(wrapper._own, name)(*arguments, **named)
-        while some := wrapper._ask(_some, rows):
-            yield from some
+        rows: AsyncIterator[T] = getattr(wrapper._wrapped, name)(*arguments, **kwargs)
+        while chunk := wrapper._on_loop(_next_rows, rows):
+            yield from chunk
 
     with suppress(ValueError):
         signature = inspect.signature(call)
@@ -132,14 +132,14 @@ def iterating(
     return iterate
 
 
-async def _some(rows: AsyncIterator[T]) -> Sequence[T]:
-    """Return up to `ROWS_AT_ONCE` rows, or an empty list at the end."""
-    some: list[Any] = []
+async def _next_rows(rows: AsyncIterator[T]) -> Sequence[T]:
+    """Return up to `ROWS_PER_FETCH` rows, or an empty list at the end."""
+    chunk: list[Any] = []
     async for row in rows:
-        some.append(row)
-        if len(some) == ROWS_AT_ONCE:
+        chunk.append(row)
+        if len(chunk) == ROWS_PER_FETCH:
             break
-    return some
+    return chunk
 
 
 class Transaction(BufferedWrites):
@@ -160,14 +160,14 @@ class Transaction(BufferedWrites):
 
         The result reflects the transaction's own earlier writes.
         """
-        notes = self._open()
-        name = key_of(key)
-        own = notes.written(name)
+        rw_set = self._checked_set()
+        name = encode_key(key)
+        own = rw_set.own_write(name)
         if own is not None:
             return own.value if isinstance(own, Put) else default
-        if name not in notes.rows:
-            notes.rows[name] = self._read(name)
-        value = notes.rows[name].value
+        if name not in rw_set.rows:
+            rw_set.rows[name] = self._read(name)
+        value = rw_set.rows[name].value
         return default if value is None else value
 
     def __getitem__(self, key: bytes | str) -> bytes | None:
@@ -177,16 +177,16 @@ class Transaction(BufferedWrites):
     def __contains__(self, key: bytes | str) -> bool:
         return self[key] is not None
 
-    def _open(self) -> ReadWriteSet:
+    def _checked_set(self) -> ReadWriteSet:
         if threading.get_ident() != self._thread:
             raise InvalidArgument(
                 "a transaction can be used only from the thread that runs its function"
             )
-        return super()._open()
+        return super()._checked_set()
 
 
 def transact(
-    ask: LoopCaller,
+    on_loop: LoopCaller,
     clerk: TransactionStore,
     function: Callable[[Transaction], T],
     timeout: float | None,
@@ -198,7 +198,7 @@ def transact(
 
     def read(key: bytes) -> Row:
         try:
-            return ask(clerk.get_row, key, timeout=retry_policy.left)
+            return on_loop(clerk.get_row, key, timeout=retry_policy.remaining)
         except Exception as error:  # Including one that another greenlet has thrown into this one.
             raised_in_reads.append(error)
             raise
@@ -206,7 +206,7 @@ def transact(
     try:
         while True:
             transaction = Transaction(read)
-            notes, failure = transaction.notes, None
+            rw_set, failure = transaction.notes, None
             try:
                 result = function(transaction)
                 if isinstance(result, Coroutine):  # Its body has not run and never would.
@@ -223,20 +223,20 @@ def transact(
                     raise  # Nor are these, and a retry would swallow them.
                 failure = error
             finally:
-                notes.end()
-            question = build_commit(notes, failure)
-            if question is None or ask(try_commit, clerk, question, retry_policy):
+                rw_set.finish()
+            request = build_commit(rw_set, failure)
+            if request is None or on_loop(try_commit, clerk, request, retry_policy):
                 if failure is not None:
                     raise failure
                 return result
             has_waited = True
-            ask(next_turn, clerk.turns, notes.keys, retry_policy)
+            on_loop(wait_for_turn, clerk.turns, rw_set.keys, retry_policy)
     finally:
         if has_waited:
-            _leave_turn(ask, clerk, retry_policy)
+            _release_turn(on_loop, clerk, retry_policy)
 
 
-def _leave_turn(ask: LoopCaller, clerk: TransactionStore, retry_policy: RetryPolicy) -> None:
+def _release_turn(on_loop: LoopCaller, clerk: TransactionStore, retry_policy: RetryPolicy) -> None:
     """Release the transaction's place in the key queues.
 
     `Closed` is suppressed, because another thread closing the store must not make a committed
@@ -244,8 +244,8 @@ def _leave_turn(ask: LoopCaller, clerk: TransactionStore, retry_policy: RetryPol
     """
     try:
         with suppress(Closed):
-            ask(leave_turn, clerk, retry_policy)
+            on_loop(release_turn, clerk, retry_policy)
     except BaseException:  # Ctrl-C may have come before the loop released the keys, so try again.
         with suppress(Closed):
-            ask(leave_turn, clerk, retry_policy)
+            on_loop(release_turn, clerk, retry_policy)
         raise

@@ -38,11 +38,11 @@ from labrpc.errors import RpcError, Unknown, Unreachable
 from shardkv.client.blocking import LoopCaller
 from shardkv.client.clerk import Clerk, reject_file_head
 from shardkv.client.engine.arguments import (
+    build_write,
+    build_write_with_ttl,
+    check_idempotency_key,
     check_session,
-    idempotency_key_of,
-    key_of,
-    write,
-    write_with_ttl,
+    encode_key,
 )
 from shardkv.client.engine.leader_link import Attempt, LeaderLink
 from shardkv.client.engine.operation import TICK_SECONDS, Pending
@@ -50,7 +50,7 @@ from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.follower_reads import REPLY_SECONDS, FollowerReads
 from shardkv.client.loop_thread import Inbox
-from shardkv.client.txn.transaction import TransactionPending, Write, written
+from shardkv.client.txn.transaction import TransactionPending, Write, to_wire_write
 from shardkv.consistency import Consistency, allows_hinted_write, reading
 from shardkv.errors import ShardKVError, error_of
 from shardkv.protocol.commands import IdempotencyKey, Op, needs_fine_grained_ttl
@@ -91,21 +91,21 @@ class CallingThread:
     Create it on the client's event loop.
 
     Args:
-        ask: Runs a coroutine function on that loop, and waits for it.
+        submit: Runs a coroutine function on that loop, and waits for it.
     """
 
-    def __init__(self, clerk: Clerk, pool: "BlockingPool", ask: LoopCaller) -> None:
-        self._clerk, self._pool, self._ask = clerk, pool, ask
+    def __init__(self, clerk: Clerk, pool: "BlockingPool", on_loop: LoopCaller) -> None:
+        self._clerk, self._pool, self._on_loop = clerk, pool, on_loop
         self._cluster = clerk.session().cluster
         self._engine = clerk.engine
-        self._seconds = clerk.engine.seconds(None)
+        self._seconds = clerk.engine.resolve_timeout(None)
         self._transaction_engines: dict[tuple[bool, bool], Operations] = {}
         self._tracer, self._contexts = clerk.engine.shared.tracer, clerk.engine.shared.contexts
         self._threads: set[int] = set()  # Threads that are currently in a call.
         self._inbox = Inbox()
         self._follower_reads = FollowerReads(clerk.engine.network.rng)
         self._loop = asyncio.get_running_loop()
-        self._loop_ahead = self._loop.time() - monotonic()  # Sessions use the loop's clock.
+        self._clock_offset = self._loop.time() - monotonic()  # Sessions use the loop's clock.
         # An operation gets a future of its own only if it reaches the engine.
         self._unsent: asyncio.Future[Any] = self._loop.create_future()
         self._unsent.cancel()
@@ -123,7 +123,7 @@ class CallingThread:
         is_plain = consistency is _LINEARIZABLE and max_age is None and session is None
         if is_plain and not self._clerk.watches_reads:
             row = reject_file_head(
-                key, self._run(self._engine, Pending(self._unsent, key_of(key)), timeout)
+                key, self._run(self._engine, Pending(self._unsent, encode_key(key)), timeout)
             )
         else:
             row = self.get_row(
@@ -142,7 +142,7 @@ class CallingThread:
     ) -> Row:
         clerk = self._clerk
         if reading(consistency, max_age).consistency is not _LINEARIZABLE or clerk.watches_reads:
-            return self._ask(
+            return self._on_loop(
                 clerk.get_row,
                 key,
                 consistency=consistency,
@@ -150,8 +150,8 @@ class CallingThread:
                 session=session,
                 timeout=timeout,
             )
-        pending = Pending(self._unsent, key_of(key))
-        pending.marks = check_session(session, self._cluster)
+        pending = Pending(self._unsent, encode_key(key))
+        pending.read_session = check_session(session, self._cluster)
         return reject_file_head(key, self._run(self._engine, pending, timeout))
 
     def row_of(self, key: bytes) -> Row:
@@ -172,11 +172,13 @@ class CallingThread:
         timeout: float | None = None,
     ) -> Version:
         if idempotency_key is not None:
-            once = idempotency_key_of(idempotency_key, once)
+            once = check_idempotency_key(idempotency_key, once)
         if consistency is not None and allows_hinted_write(
             consistency, ttl, if_version, session, once
         ):
-            return self._ask(self._clerk.put, key, value, consistency=consistency, timeout=timeout)
+            return self._on_loop(
+                self._clerk.put, key, value, consistency=consistency, timeout=timeout
+            )
         return self._write(_PUT, key, value, ttl, if_version, session, once, timeout)
 
     def append(
@@ -191,7 +193,7 @@ class CallingThread:
         timeout: float | None = None,
     ) -> Version:
         if idempotency_key is not None:
-            once = idempotency_key_of(idempotency_key, once)
+            once = check_idempotency_key(idempotency_key, once)
         return self._write(Op.APPEND, key, value, ttl, None, session, once, timeout)
 
     def delete(
@@ -206,9 +208,9 @@ class CallingThread:
         timeout: float | None = None,
     ) -> None:
         if idempotency_key is not None:
-            once = idempotency_key_of(idempotency_key, once)
+            once = check_idempotency_key(idempotency_key, once)
         if consistency is not None and allows_hinted_write(consistency, if_version, session, once):
-            self._ask(self._clerk.delete, key, consistency=consistency, timeout=timeout)
+            self._on_loop(self._clerk.delete, key, consistency=consistency, timeout=timeout)
         else:
             self._write(Op.DELETE, key, b"", None, if_version, session, once, timeout)
 
@@ -222,7 +224,7 @@ class CallingThread:
         timeout: float | None = None,
     ) -> int | None:
         try:
-            one = written(0, Add(key, number, ttl=ttl))
+            one = to_wire_write(0, Add(key, number, ttl=ttl))
             return self._transact(one, session, None, timeout).numbers[0]
         except ShardKVError as error:
             error.operation = None  # A single write needs no index.
@@ -241,11 +243,11 @@ class CallingThread:
     ) -> Version:
         if ttl is None:
             marks = None if session is None else check_session(session, self._cluster)
-            pending = write(self._unsent, op, key, value, if_version, once, marks)
+            pending = build_write(self._unsent, op, key, value, if_version, once, marks)
             version: Version = self._run(self._engine, pending, timeout)
             self._clerk.remember(pending.key, version, op is _DELETE)
             return version
-        one, token = write_with_ttl(op, key, value, ttl, if_version, once)
+        one, token = build_write_with_ttl(op, key, value, ttl, if_version, once)
         try:
             version = Version(self._transact(one, session, token, timeout).versions[0])
         except ShardKVError as error:
@@ -259,11 +261,11 @@ class CallingThread:
     ) -> Done:
         """Run a transaction of one write. It has one shard, so it never needs two-phase commit."""
         pending = TransactionPending(self._unsent, (), (one,))
-        pending.once, pending.marks = once, check_session(session, self._cluster)
+        pending.once, pending.read_session = once, check_session(session, self._cluster)
         kind = one.ttl_ms is not None, needs_fine_grained_ttl(pending.writes)
         engine = self._transaction_engines.get(kind)
         if engine is None:
-            engine = self._transaction_engines[kind] = self._ask(self._engine_for, one)
+            engine = self._transaction_engines[kind] = self._on_loop(self._engine_for, one)
         done: Done = self._run(engine, pending, timeout)
         return done
 
@@ -281,12 +283,14 @@ class CallingThread:
             result = None
             if is_crowded:
                 result = _NOT_SENT
-            elif self._follower_reads.choices and pending.op is None and pending.marks is None:
+            elif (
+                self._follower_reads.choices and pending.op is None and pending.read_session is None
+            ):
                 result, timeout = self._attempt_follower(pending, timeout)
             if result is None:
                 result = self._attempt(engine, pending, timeout)
             if result is _NOT_SENT:
-                begin = partial(self._begin, engine, pending, timeout, not is_crowded)
+                begin = partial(self._submit, engine, pending, timeout, not is_crowded)
             elif type(result) is _Unfinished:
                 begin = partial(self._resume, engine, pending, *result)
             else:
@@ -303,26 +307,26 @@ class CallingThread:
         Returns:
             The row, `_NOT_SENT`, or None if the leader must be asked; and the remaining timeout.
         """
-        seconds, begun = self._engine.seconds(timeout), monotonic()
+        seconds, started = self._engine.resolve_timeout(timeout), monotonic()
         if not seconds >= 4 * REPLY_SECONDS or not (route := self._engine.borrow_route(pending)):
             return None, timeout
         link, _ = route
-        if (follower := self._follower_reads.follower(link.gid, begun)) is None:
+        if (follower := self._follower_reads.follower(link.gid, started)) is None:
             return None, timeout
         if (connection := self._pool.borrow(follower)) is None:
             return _NOT_SENT, timeout  # The engine opens a connection after this call.
         try:
             assert pending.key is not None
-            row = self._follower_reads.read(connection, link, pending.key, begun)
+            row = self._follower_reads.read(connection, link, pending.key, started)
         finally:
-            self._pool.give_back(connection)
+            self._pool.release(connection)
             del connection  # The caller may keep an exception, and with it this stack frame.
-        return row, max(seconds - (monotonic() - begun), TICK_SECONDS)
+        return row, max(seconds - (monotonic() - started), TICK_SECONDS)
 
     def _attempt(self, engine: Operations, pending: Pending, timeout: float | None) -> Any:
         """Send the operation once, and return its result, `_NOT_SENT` or `_Unfinished`."""
-        seconds = self._seconds if timeout is None else engine.seconds(timeout)
-        begun, batch = monotonic(), (pending,)
+        seconds = self._seconds if timeout is None else engine.resolve_timeout(timeout)
+        started, batch = monotonic(), (pending,)
         if not seconds > 0 or (route := engine.borrow_route(pending)) is None:
             return _NOT_SENT
         link, leader = route
@@ -331,10 +335,10 @@ class CallingThread:
         reply: Reply | RpcError | BadFrame
         try:
             is_write = pending.op is not None
-            if is_write and not engine.borrow_session(pending, begun + self._loop_ahead):
+            if is_write and not engine.borrow_session(pending, started + self._clock_offset):
                 return _NOT_SENT
-            frame = link.encode(batch, (pending.wire(),))
-            pending.sent = 1
+            frame = link.encode(batch, (pending.to_wire(),))
+            pending.send_count = 1
             # The engine's deadlines are up to a tick late too, so tiny timeouts work the same way.
             wait = min(link.reply_timeout(batch, len(frame)), max(seconds, TICK_SECONDS))
             reply = link.decode(batch, connection.call(link.method, frame, wait))
@@ -346,38 +350,38 @@ class CallingThread:
             engine.return_session(pending)
             raise
         finally:
-            self._pool.give_back(connection)
+            self._pool.release(connection)
             del connection  # The caller may keep an exception, and with it this stack frame.
         if isinstance(reply, Reply) and reply.results:
             result = reply.results[0]
             if isinstance(result, Row):
-                link.note_marks(batch, reply)
+                link.update_read_sessions(batch, reply)
                 if reply.leader is not None:
-                    self._follower_reads.on_saturated(link, leader, begun)
+                    self._follower_reads.on_saturated(link, leader, started)
                 return result
             if isinstance(result, Answer) and result.code in _FINAL:
                 engine.return_session(pending)
-                link.note_marks(batch, reply)
+                link.update_read_sessions(batch, reply)
                 if result.code is _OK:
-                    return pending.outcome(result)
+                    return pending.parse_result(result)
                 error = error_of(result, shard=pending.shard, group=link.gid)
                 assert error is not None, result
                 raise error
-        attempt = Attempt(leader, len(frame), reply, monotonic() - begun)
-        return _Unfinished(link, attempt, begun + seconds)
+        attempt = Attempt(leader, len(frame), reply, monotonic() - started)
+        return _Unfinished(link, attempt, started + seconds)
 
     # On the event loop
 
     async def _engine_for(self, one: Write) -> Operations:
         return self._clerk.engine_for((one,))
 
-    def _begin(
+    def _submit(
         self, engine: Operations, pending: Pending, timeout: object, lends: bool
     ) -> asyncio.Future[Any]:
         pending.future = self._loop.create_future()
         if lends:
-            pending.future.add_done_callback(lambda _: self._lend(engine, pending))
-        return engine.ask(pending, timeout)
+            pending.future.add_done_callback(lambda _: self._prepare_next_call(engine, pending))
+        return engine.submit(pending, timeout)
 
     def _resume(
         self,
@@ -390,12 +394,12 @@ class CallingThread:
         if isinstance(attempt.outcome, Unknown | Unreachable):
             self._pool.drop_idle(attempt.to)
         pending.future = self._loop.create_future()
-        pending.future.add_done_callback(lambda _: self._lend(engine, pending))
+        pending.future.add_done_callback(lambda _: self._prepare_next_call(engine, pending))
         return engine.resume(pending, link, attempt, deadline - monotonic())
 
-    def _lend(self, engine: Operations, ended: Pending) -> None:
+    def _prepare_next_call(self, engine: Operations, finished: Pending) -> None:
         """Prepare what the next call to the same shard will borrow."""
-        if (leader := engine.lend(ended)) is not None:
-            self._pool.grow(leader)
+        if (leader := engine.lend_session(finished)) is not None:
+            self._pool.maybe_grow(leader)
             for follower in self._follower_reads.followers(monotonic()):
-                self._pool.grow(follower)
+                self._pool.maybe_grow(follower)

@@ -19,12 +19,12 @@ from typing import Final, TypeAlias
 
 from labrpc.transport import Address, Transport
 from shardctrler.types import ShardId
-from shardkv.client.engine.leader_monitor import LeaderMonitor, Target
+from shardkv.client.engine.leader_monitor import LeaderMonitor, PollTarget
 from shardkv.coordination import Change
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import (
     CHANGE_FEED,
-    ROWS,
+    REPLY_ROWS_MAX,
     CaughtUp,
     ChangeFeedReply,
     ChangeFeedRequest,
@@ -35,13 +35,13 @@ from shardkv.protocol.change_feed import (
 from shardkv.protocol.kv import Status
 from shardkv.types import Version
 
-_Known: TypeAlias = tuple[ShardId, bytes, Version]
+_KeyVersion: TypeAlias = tuple[ShardId, bytes, Version]
 
 
 class FeedResponse:
     """A change feed response and its events, decoded once for all watches that share it."""
 
-    __slots__ = ("_versions", "changes", "place", "reply", "unread")
+    __slots__ = ("_versions", "changes", "next_position", "reply", "unread")
 
     def __init__(self, reply: ChangeFeedReply) -> None:
         self.reply: Final = reply
@@ -54,33 +54,37 @@ class FeedResponse:
             (key, version) for key, version, value in reply.rows if value is None and version
         ]
         """The keys whose values did not fit in the response."""
-        self.place: Final = None if self.unread else _place_behind(reply)
+        self.next_position: Final = None if self.unread else _next_position(reply)
         """The position for the next poll, or None if the response needs further work.
 
         It is set only if the response contains every change up to that position, with values, and
         all shards advance together.
         """
-        self._versions: Sequence[_Known] | None = None
+        self._versions: Sequence[_KeyVersion] | None = None
 
-    def versions(self, shard_of: Callable[[bytes], ShardId]) -> Sequence[_Known]:
+    def versions(self, shard_of: Callable[[bytes], ShardId]) -> Sequence[_KeyVersion]:
         """Return the versions to record, cached because a client's watches share `shard_of`."""
         if self._versions is None:
             self._versions = [(shard_of(key), key, version) for key, _, version in self.changes]
         return self._versions
 
 
-def _place_behind(reply: ChangeFeedReply) -> WatchPosition | None:
-    if reply.status is not Status.ANSWERED or len(reply.parts) != 1 or len(reply.rows) >= ROWS:
+def _next_position(reply: ChangeFeedReply) -> WatchPosition | None:
+    if (
+        reply.status is not Status.ANSWERED
+        or len(reply.parts) != 1
+        or len(reply.rows) >= REPLY_ROWS_MAX
+    ):
         return None
-    ((shards, said),) = reply.parts
+    ((shards, status),) = reply.parts
     return (
-        WatchPosition(shards, Mark(said.epoch, reply.applied))
-        if isinstance(said, CaughtUp)
+        WatchPosition(shards, Mark(status.epoch, reply.applied))
+        if isinstance(status, CaughtUp)
         else None
     )
 
 
-Take = Callable[[FeedResponse], bool]
+Deliver = Callable[[FeedResponse], bool]
 """A synchronous callback that delivers a response if it needs no further work. It must not raise.
 
 It returns False if it left the response unprocessed.
@@ -90,18 +94,18 @@ It returns False if it left the response unprocessed.
 class _PiggybackedWatch:
     """A watch that receives the responses to another watch's polls."""
 
-    __slots__ = ("end", "take")
+    __slots__ = ("deliver", "result")
 
-    def __init__(self, take: Take, end: "asyncio.Future[FeedResponse | None]") -> None:
-        self.take = take
-        self.end = end
+    def __init__(self, deliver: Deliver, end: "asyncio.Future[FeedResponse | None]") -> None:
+        self.deliver = deliver
+        self.result = end
 
-    def goes_on(self, heard: FeedResponse) -> bool:
-        if self.end.done():
+    def offer(self, response: FeedResponse) -> bool:
+        if self.result.done():
             return False  # The watch was cancelled.
-        if self.take(heard):
+        if self.deliver(response):
             return True
-        self.end.set_result(heard)
+        self.result.set_result(response)
         return False
 
 
@@ -117,10 +121,10 @@ class ChangeFeedPoller:
     async def close(self) -> None:
         await asyncio.gather(*self._monitor.close(), return_exceptions=True)
 
-    async def ask(
+    async def request(
         self,
         to: Address,
-        question: ChangeFeedRequest,
+        request: ChangeFeedRequest,
         timeout: float,
         members: Sequence[Address] = (),
     ) -> FeedResponse:
@@ -135,11 +139,13 @@ class ChangeFeedPoller:
             RpcError: The call failed.
             BadFrame: The response is malformed.
         """
-        return await self._ask(
-            to, encode_feed_request(question), timeout, _target(question, members)
+        return await self._poll(
+            to, encode_feed_request(request), timeout, _poll_target(request, members)
         )
 
-    async def _ask(self, to: Address, body: bytes, timeout: float, target: Target) -> FeedResponse:
+    async def _poll(
+        self, to: Address, body: bytes, timeout: float, target: PollTarget
+    ) -> FeedResponse:
         return FeedResponse(
             decode_feed_reply(await self._monitor.poll(to, CHANGE_FEED, body, timeout, target))
         )
@@ -147,58 +153,58 @@ class ChangeFeedPoller:
     async def follow(
         self,
         to: Address,
-        question: ChangeFeedRequest,
+        request: ChangeFeedRequest,
         timeout: float,
-        take: Take,
+        deliver: Deliver,
         members: Sequence[Address] = (),
     ) -> FeedResponse | None:
-        """Keep polling for as long as `take` accepts the responses.
+        """Keep polling for as long as `deliver` accepts the responses.
 
         Returns:
-            The first response that `take` did not accept, or None if the polling watch has left the
-            convoy. The caller must then poll again from its current position.
+            The first response that `deliver` did not accept, or None if the polling watch has left
+            the convoy. The caller must then poll again from its current position.
 
         Raises:
             RpcError: The call failed.
             BadFrame: A response is malformed.
         """
-        key = to, encode_feed_request(question)
-        target = _target(question, members)
+        key = to, encode_feed_request(request)
+        target = _poll_target(request, members)
         others: list[_PiggybackedWatch] = []
         try:
             while (watches := self._piggybacked.get(key)) is None:
                 self._piggybacked[key] = others
                 try:
                     await asyncio.sleep(0)  # Let the consumers process the last response.
-                    heard = await self._ask(*key, timeout, target)
+                    response = await self._poll(*key, timeout, target)
                 finally:
                     del self._piggybacked[key]
-                goes_on = take(heard)
-                others = [piggybacked for piggybacked in others if piggybacked.goes_on(heard)]
-                if not goes_on:
-                    return heard
-                assert heard.place is not None, (
+                accepted = deliver(response)
+                others = [piggybacked for piggybacked in others if piggybacked.offer(response)]
+                if not accepted:
+                    return response
+                assert response.next_position is not None, (
                     "a response that needs further work must not be accepted"
                 )
-                question = question._replace(
-                    config_number=heard.reply.config_number, places=(heard.place,)
+                request = request._replace(
+                    config_number=response.reply.config_number, positions=(response.next_position,)
                 )
-                key = to, encode_feed_request(question)
-            piggybacked = _PiggybackedWatch(take, self._loop.create_future())
+                key = to, encode_feed_request(request)
+            piggybacked = _PiggybackedWatch(deliver, self._loop.create_future())
             watches += [piggybacked, *others]
             others = []
-            return await piggybacked.end
+            return await piggybacked.result
         except Exception as error:
             for piggybacked in others:
-                if not piggybacked.end.done():
-                    piggybacked.end.set_exception(error)
+                if not piggybacked.result.done():
+                    piggybacked.result.set_exception(error)
             raise
         finally:
             for piggybacked in others:
-                if not piggybacked.end.done():
-                    piggybacked.end.set_result(None)
+                if not piggybacked.result.done():
+                    piggybacked.result.set_result(None)
 
 
-def _target(question: ChangeFeedRequest, members: Sequence[Address]) -> Target:
-    shard = question.places[0].shards[0]
-    return Target(question.gid, members, shard, question.prefix, question.whole)
+def _poll_target(request: ChangeFeedRequest, members: Sequence[Address]) -> PollTarget:
+    shard = request.positions[0].shards[0]
+    return PollTarget(request.gid, members, shard, request.prefix, request.is_exact)

@@ -23,20 +23,20 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, overload
 from labrpc.transport import Address, Transport
 from shardctrler.types import ShardConfig, ShardId
 from shardkv.client.engine.arguments import (
+    build_write,
+    build_write_with_ttl,
+    check_idempotency_key,
     check_session,
+    check_version,
     collection_items,
+    encode_key,
     file_head_error,
     idempotency_digest,
-    idempotency_key_of,
-    key_of,
-    mapping,
     new_ttl_ms,
-    octets,
     positive_seconds,
-    ttl_ms,
-    version,
-    write,
-    write_with_ttl,
+    to_bytes,
+    to_dict,
+    to_ttl_ms,
 )
 from shardkv.client.engine.cluster_view import Controller
 from shardkv.client.engine.operation import BatchPending, Pending
@@ -50,12 +50,12 @@ from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy, Transaction, transact
 from shardkv.client.txn.snapshots import snapshot
 from shardkv.client.txn.transaction import (
-    HomedPending,
+    AnchoredPending,
     Write,
-    checked,
-    listed,
-    transaction,
-    written,
+    build_transaction,
+    to_operations,
+    to_wire_check,
+    to_wire_write,
 )
 from shardkv.client.txn.transaction_link import TransactionLink
 from shardkv.client.txn.transactions import Transactions
@@ -128,9 +128,9 @@ Key = TypeVar("Key", bound=bytes | str)
 Default = TypeVar("Default")
 T = TypeVar("T")
 
-MANY: Final = 1_024
+CONCURRENT_KEYS_MAX: Final = 1_024
 """Maximum number of operations that `get_many` and `put_many` have in flight."""
-PARTS_AT_ONCE: Final = 64
+CONCURRENT_RENEWALS_MAX: Final = 64
 """Maximum number of concurrent commands that renew or set TTLs.
 
 With long keys each is about 512 KiB, and a client limits its bytes in flight
@@ -145,8 +145,8 @@ _ANY_AGE: Final = reading(Consistency.STALE, STALE_SECONDS_MAX)
 _LINEARIZABLE: Final = Consistency.LINEARIZABLE
 _PUT: Final = Op.PUT  # An enum lookup takes 60 ns.
 
-OneNode = Callable[[HintedOp, bytes, bytes | None, float], Awaitable[HintedReply | None]]
-"""The signature of `HintNodes.ask`."""
+HintSender = Callable[[HintedOp, bytes, bytes | None, float], Awaitable[HintedReply | None]]
+"""The signature of `HintNodes.request`."""
 
 
 class Clerk:
@@ -213,7 +213,7 @@ class Clerk:
         self._lists = Lists(self._operations.network, routing, timeout)
         self._cluster = cluster
         self._routing = routing
-        self._questions = questions
+        self._new_transport = questions
         self._nodes = nodes
         self.clock = clock or self._loop.time
         self.rng = rng
@@ -225,9 +225,9 @@ class Clerk:
         self._range_deletes: RangeDeletes | None = None
         self._watches: Watches | None = None
         self._hint_nodes: HintNodes | None = None
-        self._one_node: OneNode | None = None
+        self._hint_sender: HintSender | None = None
         self._acknowledged: Acknowledged = deque(maxlen=ACKNOWLEDGED_MAX)
-        self._whole: Callable[[], Awaitable[object]] | None = None
+        self._close_owner: Callable[[], Awaitable[object]] | None = None
         self._compact: Callable[[float | None], Awaitable[int]] | None = None
 
     def compacts_with(self, compact: Callable[[float | None], Awaitable[int]]) -> None:
@@ -259,11 +259,11 @@ class Clerk:
 
     def closes_with(self, whole: Callable[[], Awaitable[object]]) -> None:
         """Register a callback that `aclose` runs to close the resources that own this client."""
-        self._whole = whole
+        self._close_owner = whole
 
     async def aclose(self) -> None:
         """Cancel pending operations and close the store. Further calls have no effect."""
-        whole, self._whole = self._whole, None
+        whole, self._close_owner = self._close_owner, None
         if whole is not None:
             await whole()
         await self.close()
@@ -364,24 +364,25 @@ class Clerk:
         how = reading(consistency, max_age)
         future = self._loop.create_future()
         if how.consistency is _LINEARIZABLE:
-            pending = Pending(future, key_of(key))
+            pending = Pending(future, encode_key(key))
             if session is not None:
-                pending.marks = check_session(session, self._cluster)
+                pending.read_session = check_session(session, self._cluster)
         else:
-            pending = ReadPending(future, key_of(key), how, check_session(session, self._cluster))
+            name = encode_key(key)
+            pending = ReadPending(future, name, how, check_session(session, self._cluster))
             if consistency == ONE and session is None and max_age is None:
-                reply = await self.at_one_node(HintedOp.GET, key_of(key), None, timeout)
+                reply = await self.at_one_node(HintedOp.GET, encode_key(key), None, timeout)
                 if reply is not None:
                     return reject_file_head(key, Row(reply.value, reply.version))
         row: Row
         if self._hint_nodes is None:
             row = await self._operations.run(pending, timeout)
         else:
-            row = await self._hint_nodes.own.watch(
-                key_of(key), self._operations.run(pending, timeout)
+            row = await self._hint_nodes.own_writes.track_read(
+                encode_key(key), self._operations.run(pending, timeout)
             )
         if row[0] is not None and row[0].startswith(HEAD):
-            raise IsAFile(key_of(key))
+            raise IsAFile(encode_key(key))
         return row
 
     async def put(
@@ -431,17 +432,18 @@ class Clerk:
                 applied.
         """
         if idempotency_key is not None:
-            once = idempotency_key_of(idempotency_key, once)
+            once = check_idempotency_key(idempotency_key, once)
         if consistency is not None and allows_hinted_write(
             consistency, ttl, if_version, session, once
         ):
-            return (await self.write_or_keep(key, octets(value, "value"), timeout=timeout)).version
+            written = await self.write_or_keep(key, to_bytes(value, "value"), timeout=timeout)
+            return written.version
         if ttl is not None:
-            return await self._write_one(
+            return await self._write_one_with_ttl(
                 _PUT, key, value, ttl, if_version, session=session, once=once, timeout=timeout
             )
         future, marks = self._loop.create_future(), check_session(session, self._cluster)
-        pending = write(future, _PUT, key, value, if_version, once, marks)
+        pending = build_write(future, _PUT, key, value, if_version, once, marks)
         version: Version = await self._operations.run(pending, timeout)
         self._acknowledged.append((pending.key, version, False))
         return version
@@ -466,13 +468,13 @@ class Clerk:
             ValueTooLong: The value would exceed 1 MiB. The old value is kept.
         """
         if idempotency_key is not None:
-            once = idempotency_key_of(idempotency_key, once)
+            once = check_idempotency_key(idempotency_key, once)
         if ttl is not None:
-            return await self._write_one(
+            return await self._write_one_with_ttl(
                 Op.APPEND, key, value, ttl, None, session=session, once=once, timeout=timeout
             )
         future, marks = self._loop.create_future(), check_session(session, self._cluster)
-        pending = write(future, Op.APPEND, key, value, None, once, marks)
+        pending = build_write(future, Op.APPEND, key, value, None, once, marks)
         version: Version = await self._operations.run(pending, timeout)
         self._acknowledged.append((pending.key, version, False))
         return version
@@ -494,12 +496,12 @@ class Clerk:
         arguments and errors are the same as for `put`.
         """
         if idempotency_key is not None:
-            once = idempotency_key_of(idempotency_key, once)
+            once = check_idempotency_key(idempotency_key, once)
         if consistency is not None and allows_hinted_write(consistency, if_version, session, once):
             await self.write_or_keep(key, None, timeout=timeout)
             return
         future, marks = self._loop.create_future(), check_session(session, self._cluster)
-        pending = write(future, Op.DELETE, key, b"", if_version, once, marks)
+        pending = build_write(future, Op.DELETE, key, b"", if_version, once, marks)
         if tombstone := await self._operations.run(pending, timeout):
             self._acknowledged.append((pending.key, tombstone, True))
 
@@ -561,13 +563,13 @@ class Clerk:
             A dictionary that maps each key to its new version.
         """
 
-        items = mapping(values, "values", "{key: value}")
-        ttl_ms(ttl)  # Report an invalid TTL once, even if there are no keys.
+        items = to_dict(values, "values", "{key: value}")
+        to_ttl_ms(ttl)  # Report an invalid TTL once, even if there are no keys.
 
         async def one(key: Key) -> Version:
             return await self.put(key, items[key], ttl=ttl, session=session, timeout=timeout)
 
-        done, failure = await for_each_key(one, [*items], _writes_at_once(items.values()))
+        done, failure = await for_each_key(one, [*items], _write_concurrency(items.values()))
         if failure is not None:
             failure.add_note(f"put_many: {len(done)} of {len(items)} keys were written")
             raise failure
@@ -609,25 +611,25 @@ class Clerk:
                 written.
         """
         if idempotency_key is not None:
-            once = idempotency_key_of(idempotency_key, once)
-        given = listed(operations, "operations")
+            once = check_idempotency_key(idempotency_key, once)
+        given = to_operations(operations, "operations")
         writes = tuple([_batch_write(at, each) for at, each in enumerate(given)])
         check_batch(writes)
         if any(write.ttl_ms is not None for write in writes):
-            return await self._write_ending(writes, session, once, timeout)
+            return await self._write_with_ttls(writes, session, once, timeout)
         pending = BatchPending(self._loop.create_future(), writes, idempotency_digest(once))
-        pending.marks = check_session(session, self._cluster)
-        begun = self._loop.time()
+        pending.read_session = check_session(session, self._cluster)
+        started = self._loop.time()
         try:
             versions: Sequence[Version] = await self._operations.run(pending, timeout)
         except NotOneShard:  # Nothing was sent.
             if once is not None:
                 raise
         else:
-            return self._note(writes, versions)
-        left = self._operations.seconds(timeout) - (self._loop.time() - begun)
+            return self._remember_writes(writes, versions)
+        left = self._operations.resolve_timeout(timeout) - (self._loop.time() - started)
         done = await self._transact((), writes, session, left)
-        return self._note(writes, done.versions)
+        return self._remember_writes(writes, done.versions)
 
     # Deleting many keys
 
@@ -653,7 +655,7 @@ class Clerk:
         """
         from shardkv.client.range_delete import delete_and_report  # Imported on first use.
 
-        names = {key: key_of(key) for key in collection_items(keys)}
+        names = {key: encode_key(key) for key in collection_items(keys)}
         unknown: list[OutcomeUnknown] = []
 
         async def one(name: bytes) -> bool:
@@ -748,7 +750,7 @@ class Clerk:
         `is_deletion` is true represents a delete and has an empty value. The errors are the same as
         for `list`.
         """
-        name = key_of(key)
+        name = encode_key(key)
         place = sibling_prefix(name)
         if place is None:
             return []
@@ -767,9 +769,10 @@ class Clerk:
             PermissionDenied: The user may not list the second prefix. The HTTP API requires
                 permission only for `prefix`.
         """
-        from shardkv.client.siblings import with_copies  # Imported on first use.
+        from shardkv.client.siblings import keys_with_siblings  # Imported on first use.
 
-        return await with_copies(self, octets(prefix, "prefix"), self._operations.seconds(timeout))
+        start = to_bytes(prefix, "prefix")
+        return await keys_with_siblings(self, start, self._operations.resolve_timeout(timeout))
 
     async def merge(
         self,
@@ -801,7 +804,7 @@ class Clerk:
         """
         from shardkv.client.siblings import merge  # Imported on first use.
 
-        return await merge(self.txn, key_of(key), value, copies, if_version, timeout)
+        return await merge(self.txn, encode_key(key), value, copies, if_version, timeout)
 
     async def write_or_keep(
         self, key: bytes | str, value: bytes | str | None, *, timeout: float | None = None
@@ -812,24 +815,24 @@ class Clerk:
         """
         op, act = (Op.DELETE, HintedOp.DELETE) if value is None else (_PUT, HintedOp.PUT)
         future = self._loop.create_future()
-        pending = write(future, op, key, b"" if value is None else value, None, None, None)
+        pending = build_write(future, op, key, b"" if value is None else value, None, None, None)
         data = None if value is None else pending.value
-        reply = await self.at_one_node(act, key_of(key), data, timeout)
+        reply = await self.at_one_node(act, encode_key(key), data, timeout)
         if reply is None:
             writing, nodes = self._operations.run(pending, timeout), self._hint_nodes
             if nodes is not None and not nodes.knows_prefixes:  # The key may accept hinted writes.
-                done = await nodes.own.write_directly(key_of(key), data, writing)
+                done = await nodes.own_writes.write_directly(encode_key(key), data, writing)
             else:
                 done = await writing
                 self.remember(pending.key, done, value is None)
             return HintedWriteResult(Version(0) if value is None else done)
         return HintedWriteResult(
-            reply.version, reply.node if reply.end is HintedStatus.KEPT else ""
+            reply.version, reply.node if reply.status is HintedStatus.HINTED else ""
         )
 
-    def set_hint_node(self, node: OneNode) -> None:
+    def set_hint_node(self, node: HintSender) -> None:
         """Send all `consistency="one"` requests to this node instead of searching for one."""
-        self._one_node = node
+        self._hint_sender = node
 
     async def at_one_node(
         self, act: HintedOp, key: bytes, value: bytes | None, timeout: float | None
@@ -837,22 +840,22 @@ class Clerk:
         """Send a read or write that needs no quorum to a single node.
 
         Returns:
-            The response, or None if the caller must use the key's group (see `HintNodes.ask`).
+            The response, or None if the caller must use the key's group (see `HintNodes.request`).
         """
-        self._operations.expect_open()
-        seconds = self._operations.seconds(timeout)
-        if self._one_node is None and self._nodes is not None:
+        self._operations.check_open()
+        seconds = self._operations.resolve_timeout(timeout)
+        if self._hint_sender is None and self._nodes is not None:
             from shardkv.client.hint_nodes import HintNodes  # Imported on first use.
             from shardkv.client.own_writes import OwnWrites
 
             own = OwnWrites(self._acknowledged, self.rng)
             self._hint_nodes = HintNodes(self._operations.network.transport, self._nodes, own)
-            self._one_node = self._hint_nodes.ask
-        if self._one_node is None or not seconds > 0:
+            self._hint_sender = self._hint_nodes.request
+        if self._hint_sender is None or not seconds > 0:
             return None
         if self._hint_nodes is not None:  # A failover needs more nodes than the initial endpoints.
             self._operations.discover_nodes()
-        return await self._one_node(act, key, value, seconds)
+        return await self._hint_sender(act, key, value, seconds)
 
     # Transactions
 
@@ -892,10 +895,10 @@ class Clerk:
             NotOneShard: The keys span several groups, and a node runs a version that does not
                 support this. This is a subclass of `InvalidArgument`.
         """
-        conditions = [checked(at, check) for at, check in enumerate(listed(checks, "checks"))]
-        changes = [written(at, write) for at, write in enumerate(listed(writes, "writes"))]
+        conditions = [to_wire_check(i, c) for i, c in enumerate(to_operations(checks, "checks"))]
+        changes = [to_wire_write(i, w) for i, w in enumerate(to_operations(writes, "writes"))]
         done = await self._transact(tuple(conditions), tuple(changes), session, timeout)
-        self._note(changes, done.versions)
+        self._remember_writes(changes, done.versions)
         return done
 
     async def add(
@@ -913,11 +916,11 @@ class Clerk:
         TTL or `KEEP`. This can raise the same errors as `txn`.
 
         Raises:
-            NotANumber: The value is not an integer, or the magnitude of the sum would exceed 2^63 -
-                1. Nothing was written.
+            NotANumber: The value is not an integer, or the magnitude of the sum would exceed
+                2^63 - 1. Nothing was written.
         """
         try:
-            one = written(0, Add(key, number, ttl=ttl))
+            one = to_wire_write(0, Add(key, number, ttl=ttl))
             done = await self._transact((), (one,), session, timeout)
         except ShardKVError as error:
             error.operation = None  # A single write needs no index.
@@ -957,7 +960,7 @@ class Clerk:
                 respond. Nothing was written.
             OutcomeUnknown: The commit was sent, but no response arrived in time.
         """
-        self._operations.expect_open()
+        self._operations.check_open()
         return await transact(self, function, timeout)
 
     async def snapshot(
@@ -977,10 +980,11 @@ class Clerk:
             Unavailable: No response arrived in time, or the keys kept changing.
         """
         unique = dict.fromkeys(collection_items(keys))
-        names = {key: key_of(key) for key in unique}
+        names = {key: encode_key(key) for key in unique}
         if not names:
             return {}
-        check_transaction([Part(ShardId(0), tuple(_present(name) for name in names.values()), ())])
+        checks = tuple(_existence_check(name) for name in names.values())
+        check_transaction([Part(ShardId(0), checks, ())])
         read_locked = self.engine_for(()).snapshot
         rows = await snapshot(self, self._operations, read_locked, [*names.values()], timeout)
         return dict(zip(names, rows, strict=True))
@@ -1029,7 +1033,7 @@ class Clerk:
             InvalidArgument: The token was truncated or modified, or belongs to a different listing.
         """
         selection = select(prefix, start, end, reverse, delimiter)
-        after = None if after is None else octets(after, "after")
+        after = None if after is None else to_bytes(after, "after")
         session = check_session(session, self._cluster)
         how = ReadArguments(values, consistency, max_age, session, timeout)
         return await self._lists.page(selection, after, token, limit, how)
@@ -1082,7 +1086,7 @@ class Clerk:
                 can resume by passing the last key as `after`.
         """
         selection = select(prefix, start, end, reverse, delimiter)
-        after = None if after is None else octets(after, "after")
+        after = None if after is None else to_bytes(after, "after")
         session = check_session(session, self._cluster)
         how = ReadArguments(values, consistency, max_age, session, timeout)
         return self._lists.rows(selection, after, limit, how)
@@ -1097,8 +1101,8 @@ class Clerk:
         """Like `list` with values, but yield a `PermanentRow` for a key known to have no TTL."""
         from shardkv.client.export_listing import list_for_export
 
-        way = self._lists.options(select(prefix), ReadArguments(True, consistency, max_age))
-        return list_for_export(self._lists, way)
+        options = self._lists.options(select(prefix), ReadArguments(True, consistency, max_age))
+        return list_for_export(self._lists, options)
 
     async def count(
         self,
@@ -1135,8 +1139,8 @@ class Clerk:
 
         selection = select(prefix, start, end)
         session = check_session(session, self._cluster)
-        how = ReadArguments(False, consistency, max_age, session, timeout)
-        return await count_keys(self._lists, selection, self._lists.options(selection, how))
+        options = ReadArguments(False, consistency, max_age, session, timeout)
+        return await count_keys(self._lists, selection, self._lists.options(selection, options))
 
     async def usage(
         self,
@@ -1166,10 +1170,10 @@ class Clerk:
         from shardkv.protocol.usage import ScanOptions
 
         options = ScanOptions(
-            octets(prefix, "prefix"), octets(delimiter, "delimiter"), depth, limit
+            to_bytes(prefix, "prefix"), to_bytes(delimiter, "delimiter"), depth, limit
         )
         engine = self._operations
-        return await SizeScan(engine.network, options, engine.seconds(timeout)).run()
+        return await SizeScan(engine.network, options, engine.resolve_timeout(timeout)).run()
 
     async def hot(
         self, prefix: bytes | str = b"", *, limit: int = 10, timeout: float | None = None
@@ -1191,7 +1195,7 @@ class Clerk:
 
         engine = self._operations
         return await fetch_hot(
-            engine.network, octets(prefix, "prefix"), limit, engine.seconds(timeout)
+            engine.network, to_bytes(prefix, "prefix"), limit, engine.resolve_timeout(timeout)
         )
 
     async def shards_of(
@@ -1206,7 +1210,7 @@ class Clerk:
             Unavailable: The cluster configuration, which contains the number of shards, did not
                 arrive in time.
         """
-        wanted = [key_of(key) for key in collection_items(keys)]
+        wanted = [encode_key(key) for key in collection_items(keys)]
         routing = await self._operations.routing(timeout)
         return [routing(key) for key in wanted]
 
@@ -1228,7 +1232,7 @@ class Clerk:
         The result is `(None, 0, None)` if the key does not exist. Like `remaining`, this never
         returns an expired key. The errors are the same as for `get`.
         """
-        name = key_of(key)
+        name = encode_key(key)
         row = await self._ttl_client(is_fine=True).get_with_ttl(name, timeout)
         if is_head(row.value):
             raise IsAFile(name)
@@ -1253,14 +1257,14 @@ class Clerk:
         Returns:
             True if the key exists, and False otherwise.
         """
-        return await self._live(key_of(key), new_ttl_ms(ttl), timeout)
+        return await self._set_ttl(encode_key(key), new_ttl_ms(ttl), timeout)
 
     async def persist(self, key: bytes | str, *, timeout: float | None = None) -> bool:
         """Remove the TTL of a key, and return whether the key exists.
 
         The value and version do not change. The errors are the same as for `put`.
         """
-        return await self._live(key_of(key), 0, timeout)
+        return await self._set_ttl(encode_key(key), 0, timeout)
 
     async def renew(
         self, keys: Mapping[Key, Version], *, timeout: float | None = None
@@ -1277,10 +1281,10 @@ class Clerk:
             The keys that were not renewed because they no longer exist, were overwritten or have no
             TTL.
         """
-        expected = mapping(keys, "keys", "{key: version}")
-        given = {key_of(key): key for key in expected}
+        expected = to_dict(keys, "keys", "{key: version}")
+        given = {encode_key(key): key for key in expected}
         versions = {name: expected[key] for name, key in given.items()}
-        gone = await self._by_shard(
+        gone = await self._call_per_shard(
             versions, RENEW_KEYS_MAX, timeout, lambda part, left: self.renew_ttls(part, left)
         )
         return [given[name] for name in gone]
@@ -1375,12 +1379,13 @@ class Clerk:
             PermissionDenied: The user may not watch these keys. This also ends a running watch.
             IncompatibleCluster: The cluster was replaced. This also ends a running watch.
         """
-        self._operations.expect_open()
+        self._operations.check_open()
         if self._watches is None:
             from shardkv.client.watches import WatchContext, Watches  # Imported on first use.
 
-            means = WatchContext(self._operations.network, self.row_of, self._routing, self.rng)
-            self._watches = Watches(means, self._operations.seconds(None), self._questions)
+            context = WatchContext(self._operations.network, self.row_of, self._routing, self.rng)
+            seconds = self._operations.resolve_timeout(None)
+            self._watches = Watches(context, seconds, self._new_transport)
         return self._watches.watch(prefix, key, existing, timeout)
 
     def cache(
@@ -1523,7 +1528,7 @@ class Clerk:
         fields = key_field, value_field, ttl_field
         skips = skip_empty_keys, skip_incomplete
         options = ImportOptions(format, encoding, separator, header, *fields, quotes, *skips)
-        return await import_file(self, path, octets(prefix, "prefix"), options)
+        return await import_file(self, path, to_bytes(prefix, "prefix"), options)
 
     async def export_file(
         self,
@@ -1556,7 +1561,7 @@ class Clerk:
         with fork_safe():
             from shardkv.client.import_export import export_file
 
-        start = octets(prefix, "prefix")
+        start = to_bytes(prefix, "prefix")
         return await export_file(self, path, start, format, keep_ttl=keep_ttl, overwrite=overwrite)
 
     def session(self, token: str | None = None) -> ReadSession:
@@ -1587,13 +1592,13 @@ class Clerk:
 
     async def row_of(self, key: bytes, timeout: float | None = None) -> Row:
         """Read a key as `get_row` does, but return a file's head instead of raising `IsAFile`."""
-        pending = Pending(self._loop.create_future(), key_of(key))
+        pending = Pending(self._loop.create_future(), encode_key(key))
         row: Row = await self._operations.run(pending, timeout)
         return row
 
     async def near_row_of(self, key: bytes, timeout: float | None = None) -> Row:
         """Read a key as `row_of` does, but from any replica however stale. For write-once keys."""
-        pending = ReadPending(self._loop.create_future(), key_of(key), _ANY_AGE, None)
+        pending = ReadPending(self._loop.create_future(), encode_key(key), _ANY_AGE, None)
         row: Row = await self._operations.run(pending, timeout)
         return row
 
@@ -1606,24 +1611,24 @@ class Clerk:
         client = self._ttl.get(KV_4) or self._ttl_client(
             is_fine=True
         )  # `ask` checks that it is open.
-        return client.submit_get_with_ttl(key_of(key))
+        return client.submit_get_with_ttl(encode_key(key))
 
     def start_get_ttl(self, key: bytes) -> "asyncio.Future[TtlResult]":
         """Start a `get_ttl` request and return its future, as `start_get` does."""
-        return self._ttl_client().submit_get_ttl(key_of(key))
+        return self._ttl_client().submit_get_ttl(encode_key(key))
 
     def start_put(self, key: bytes, value: bytes) -> "asyncio.Future[Version]":
         """Start a `put` and return its future, as `start_get` does."""
-        pending = write(self._loop.create_future(), _PUT, key, value, None, None, None)
-        pending.gathers = True
-        return self._operations.ask(pending, None)
+        pending = build_write(self._loop.create_future(), _PUT, key, value, None, None, None)
+        pending.expects_more = True
+        return self._operations.submit(pending, None)
 
     async def put_with_ttl_format(
         self, key: bytes, value: bytes, if_version: Version | None, timeout: float | None
     ) -> Version:
         """Put a key using the TTL command format, which nodes of older versions do not accept."""
         write = BatchWrite(Op.PUT, key, value, if_version)
-        (given,) = await self._write_ending((write,), None, None, timeout)
+        (given,) = await self._write_with_ttls((write,), None, None, timeout)
         return given
 
     async def txn_at(
@@ -1634,11 +1639,13 @@ class Clerk:
         timeout: float | None,
     ) -> Done:
         """Run a transaction as `txn` does, with the shard of its key `home` as the coordinator."""
-        conditions = tuple([checked(at, each) for at, each in enumerate(listed(checks, "checks"))])
-        wanted = tuple([written(at, each) for at, each in enumerate(listed(writes, "writes"))])
+        given_checks = to_operations(checks, "checks")
+        conditions = tuple([to_wire_check(at, each) for at, each in enumerate(given_checks)])
+        given_writes = to_operations(writes, "writes")
+        wanted = tuple([to_wire_write(at, each) for at, each in enumerate(given_writes)])
         check_transaction([Part(ShardId(0), conditions, wanted)])
         client = self._ttl_client(needs_fine_grained_ttl(wanted))
-        pending = HomedPending(self._loop.create_future(), conditions, wanted, home)
+        pending = AnchoredPending(self._loop.create_future(), conditions, wanted, home)
         return await client.transact(pending, timeout)
 
     async def queue_status(self, prefix: bytes, key: bytes, seconds: float) -> "QueueStatus":
@@ -1658,7 +1665,7 @@ class Clerk:
 
     async def get_ttl(self, key: bytes | str, *, timeout: float | None = None) -> TtlResult:
         """Return the key's version, or 0 if it does not exist, and its remaining TTL in ms."""
-        return await self._ttl_client().get_ttl(key_of(key), timeout)
+        return await self._ttl_client().get_ttl(encode_key(key), timeout)
 
     async def renew_ttls(
         self, keys: Mapping[bytes, Version], timeout: float | None = None
@@ -1692,13 +1699,13 @@ class Clerk:
             The keys that were not updated because they no longer exist or were overwritten.
         """
         client = self._ttl_client(is_fine=ms is not None and 0 < ms < WHOLE_SECOND_MS)
-        return await self._by_shard(
+        return await self._call_per_shard(
             keys, at_once, timeout, lambda part, left: client.set_ttl(part, ms, left)
         )
 
     def retry_policy(self, timeout: float | None) -> RetryPolicy:
         """Return the retry policy for an operation with this timeout. Thread-safe."""
-        seconds = positive_seconds(self._operations.seconds(timeout))
+        seconds = positive_seconds(self._operations.resolve_timeout(timeout))
         return RetryPolicy(self._loop.time, self._loop.time() + seconds, self.rng)
 
     # Thread-safe methods for blocking calls (`calling_thread.py`)
@@ -1727,9 +1734,9 @@ class Clerk:
         session: ReadSession | None,
         timeout: float | None,
     ) -> Awaitable[Done]:
-        pending = transaction(self._loop.create_future(), checks, writes)
+        pending = build_transaction(self._loop.create_future(), checks, writes)
         client = self._transaction_client(KV_6) if pending.is_large else self.engine_for(writes)
-        pending.marks = check_session(session, self._cluster)
+        pending.read_session = check_session(session, self._cluster)
         return client.transact(pending, timeout)
 
     def engine_for(self, writes: Sequence[Write]) -> Transactions:
@@ -1754,12 +1761,12 @@ class Clerk:
             CheckFailed: An expectation was wrong. Other errors are as for `txn`.
         """
         checks = [Check(CheckKind.VERSION, key, None if it else 0) for key, it in exists.items()]
-        pending = transaction(self._loop.create_future(), checks, ())
+        pending = build_transaction(self._loop.create_future(), checks, ())
         await self._transaction_client(KV_6).transact_large(pending, timeout, read)
 
     def _transaction_client(self, method: str) -> Transactions:
         """Return the engine for small (`KV_2`) or large (`KV_6`) transactions."""
-        self._operations.expect_open()
+        self._operations.check_open()
         if method not in self._txn:
             self._txn[method] = self.engine.sibling_engine(Transactions, method, TransactionLink)
         return self._txn[method]
@@ -1771,7 +1778,7 @@ class Clerk:
         session: ReadSession | None,
         timeout: float | None,
     ) -> Awaitable[int]:
-        self._operations.expect_open()
+        self._operations.check_open()
         if self._range_deletes is None:
             from shardkv.client.range_delete import RangeDeletes
 
@@ -1781,7 +1788,7 @@ class Clerk:
 
     def _ttl_client(self, is_fine: bool = False) -> "TtlClient":
         """Return the engine for TTL operations, or for those that need feature level 4."""
-        self._operations.expect_open()
+        self._operations.check_open()
         method = KV_4 if is_fine else KV_3
         if method not in self._ttl:
             from shardkv.client.txn.ttl_client import TtlClient, TtlLink  # Imported on first use.
@@ -1789,7 +1796,7 @@ class Clerk:
             self._ttl[method] = self._operations.sibling_engine(TtlClient, method, TtlLink)
         return self._ttl[method]
 
-    async def _write_one(
+    async def _write_one_with_ttl(
         self,
         op: Op,
         key: bytes | str,
@@ -1802,15 +1809,15 @@ class Clerk:
         timeout: float | None,
     ) -> Version:
         """Write a single key with a TTL."""
-        write, token = write_with_ttl(op, key, value, ttl, if_version, once)
+        write, token = build_write_with_ttl(op, key, value, ttl, if_version, once)
         try:
-            (given,) = await self._write_ending((write,), session, token, timeout)
+            (given,) = await self._write_with_ttls((write,), session, token, timeout)
         except ShardKVError as error:
             error.operation = None  # A single write needs no index.
             raise
         return given
 
-    async def _write_ending(
+    async def _write_with_ttls(
         self,
         writes: tuple[BatchWrite, ...],
         session: ReadSession | None,
@@ -1822,42 +1829,44 @@ class Clerk:
         client = self._ttl_client(needs_fine_grained_ttl(writes))
         marks = check_session(session, self._cluster)
         done = await client.write(writes, idempotency_digest(once), marks, timeout)
-        return self._note(writes, done.versions)
+        return self._remember_writes(writes, done.versions)
 
-    def _note(self, writes: Sequence[Write], versions: Sequence[int]) -> Sequence[Version]:
+    def _remember_writes(
+        self, writes: Sequence[Write], versions: Sequence[int]
+    ) -> Sequence[Version]:
         """Remember acknowledged writes for `OwnWrites`, and return their versions."""
         given = [Version(each) for each in versions]
         noted = zip(writes, given, strict=True)
         self._acknowledged.extend([(one.key, new, False) for one, new in noted if new])
         return given
 
-    async def _live(self, key: bytes, ms: int, timeout: float | None) -> bool:
+    async def _set_ttl(self, key: bytes, ms: int, timeout: float | None) -> bool:
         retry_policy = self.retry_policy(timeout)
-        while retry_policy.left > 0:
-            ttl_result = await self.get_ttl(key, timeout=retry_policy.left)
-            if not ttl_result.version:
+        while retry_policy.remaining > 0:
+            version = (await self.get_ttl(key, timeout=retry_policy.remaining)).version
+            if not version:
                 return False
-            if not await self.set_ttls({key: ttl_result.version}, ms, timeout=retry_policy.left):
+            if not await self.set_ttls({key: version}, ms, timeout=retry_policy.remaining):
                 return True
         raise Unavailable(
             "timed out changing the TTL because the key kept being overwritten; it has the "
             "TTL of the latest write. Retry with a longer timeout"
         )
 
-    async def _by_shard(
+    async def _call_per_shard(
         self,
         keys: Mapping[bytes, Version],
-        at_once: int,
+        chunk_size: int,
         timeout: float | None,
-        ask: Callable[[Mapping[bytes, Version], float], Awaitable[Sequence[bytes]]],
+        call: Callable[[Mapping[bytes, Version], float], Awaitable[Sequence[bytes]]],
     ) -> Sequence[bytes]:
-        """Call `ask` for chunks of `at_once` keys per shard, and concatenate the results.
+        """Call `call` for chunks of `chunk_size` keys per shard, and concatenate the results.
 
         After a failure, no more chunks are sent, and the error is raised when the calls in flight
         have finished.
 
         Args:
-            ask: Called with a chunk and the remaining seconds.
+            call: Called with a chunk and the remaining seconds.
         """
         retry_policy = self.retry_policy(timeout)
         routing = await self._operations.routing(timeout)
@@ -1865,31 +1874,31 @@ class Clerk:
         for name in keys:
             by_shard.setdefault(routing(name), []).append(name)
         parts = [
-            {name: keys[name] for name in mine[at : at + at_once]}
+            {name: keys[name] for name in mine[at : at + chunk_size]}
             for mine in by_shard.values()
-            for at in range(0, len(mine), at_once)
+            for at in range(0, len(mine), chunk_size)
         ]
-        said: list[bytes] = []
-        for begin in range(0, len(parts), PARTS_AT_ONCE):
-            some = parts[begin : begin + PARTS_AT_ONCE]
-            requests = [ask(part, retry_policy.left) for part in some]
+        results: list[bytes] = []
+        for begin in range(0, len(parts), CONCURRENT_RENEWALS_MAX):
+            wave = parts[begin : begin + CONCURRENT_RENEWALS_MAX]
+            requests = [call(part, retry_policy.remaining) for part in wave]
             for each in await asyncio.gather(*requests, return_exceptions=True):
                 if isinstance(each, BaseException):
                     raise each
-                said += each
-        return said
+                results += each
+        return results
 
 
 async def for_each_key(
-    act: Callable[[Key], Awaitable[T]], keys: Sequence[Key], at_once: int = MANY
+    call: Callable[[Key], Awaitable[T]], keys: Sequence[Key], concurrency: int = CONCURRENT_KEYS_MAX
 ) -> tuple[dict[Key, T], BaseException | None]:
-    """Call `act` concurrently for each key, and return the results and the first error."""
+    """Call `call` concurrently for each key, and return the results and the first error."""
     done: dict[Key, T] = {}
     failure: BaseException | None = None
-    for begin in range(0, len(keys), at_once):
-        some = keys[begin : begin + at_once]
-        answers = await asyncio.gather(*[act(key) for key in some], return_exceptions=True)
-        for key, answer in zip(some, answers, strict=True):
+    for begin in range(0, len(keys), concurrency):
+        wave = keys[begin : begin + concurrency]
+        answers = await asyncio.gather(*[call(key) for key in wave], return_exceptions=True)
+        for key, answer in zip(wave, answers, strict=True):
             if not isinstance(answer, BaseException):
                 done[key] = answer
             elif failure is None:
@@ -1897,19 +1906,19 @@ async def for_each_key(
     return done, failure
 
 
-def _writes_at_once(values: Iterable[object]) -> int:
+def _write_concurrency(values: Iterable[object]) -> int:
     """Return how many of these values to write concurrently, within the limit of bytes in flight.
 
     A character takes up to four bytes, and half of the limit is left for keys and other callers.
     """
     largest = max((len(value) for value in values if isinstance(value, Sized)), default=0)
-    return max(1, min(MANY, OPERATIONS_BYTES_MAX // (8 * largest + 1)))
+    return max(1, min(CONCURRENT_KEYS_MAX, OPERATIONS_BYTES_MAX // (8 * largest + 1)))
 
 
 def reject_file_head(key: bytes | str, row: Row) -> Row:
     """Return the row, or raise IsAFile if it is the head of a file."""
     if is_head(row.value):
-        raise IsAFile(key_of(key))
+        raise IsAFile(encode_key(key))
     return row
 
 
@@ -1927,21 +1936,21 @@ def _batch_write(at: int, operation: BatchOperation) -> BatchWrite:
                 raise InvalidArgument(
                     f"must be a Put, an Append or a Delete, not {type(operation).__name__}"
                 )
-        content = octets(value, "value")
+        content = to_bytes(value, "value")
         if content.startswith(HEAD):
             raise file_head_error()
         return BatchWrite(
             op,
-            octets(key, "key"),
+            to_bytes(key, "key"),
             content,
-            version(if_version),
-            ttl_ms(ttl),
+            check_version(if_version),
+            to_ttl_ms(ttl),
         )
     except ShardKVError as error:
         error.operation = at
         raise
 
 
-def _present(key: bytes) -> Check:
+def _existence_check(key: bytes) -> Check:
     """Return an existence check, so that a snapshot is subject to a transaction's size limits."""
     return Check(CheckKind.VERSION, key, None)

@@ -22,15 +22,15 @@ class _StepFetcher(PageFetcher):
     progress_renews_timeout = True
     timeout_message = "timed out counting keys{about}; retry the count"
 
-    def __init__(self, network: Network, way: ListOptions) -> None:
-        super().__init__(network, way)
+    def __init__(self, network: Network, options: ListOptions) -> None:
+        super().__init__(network, options)
         self._total = 0
 
     async def count(self, shards: Sequence[ShardId]) -> int:
         cursors: dict[ShardId, bytes | None] = dict.fromkeys(shards)
         while cursors:
             runs = await self.fetch(cursors, None, len(cursors))
-            cursors = {shard: after for run in runs for shard, after in run.open.items()}
+            cursors = {shard: after for run in runs for shard, after in run.cursors.items()}
         return self._total
 
     def _decode(self, method: str, body: bytes, shards: int) -> ListReply:
@@ -40,10 +40,10 @@ class _StepFetcher(PageFetcher):
         return reply.page
 
 
-async def count_keys(lists: Lists, selection: Selection, way: ListOptions) -> int:
+async def count_keys(lists: Lists, selection: Selection, options: ListOptions) -> int:
     """See `Clerk.count`."""
     total = 0
     for bounds in selection.segments():
-        steps = _StepFetcher(lists.network, way._replace(bounds=bounds))
-        total += await steps.count(await lists.shards_of(steps, way.prefix))
+        steps = _StepFetcher(lists.network, options._replace(bounds=bounds))
+        total += await steps.count(await lists.shards_of(steps, options.prefix))
     return total

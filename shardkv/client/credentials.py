@@ -32,12 +32,12 @@ from shardkv.access.tokens import (
     check_name,
     derive_credential,
     explain_invalid_token,
-    password_spellings,
-    read_token,
+    parse_token,
+    password_variants,
 )
-from shardkv.diagnosis.ask_nodes import answer_of
+from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import InvalidArgument, NotLoggedIn
-from shardkv.protocol.access import WHO, Identity
+from shardkv.protocol.access import WHO_AM_I, Identity
 from shardkv.settings import secret_files
 from shardkv.settings.values import ConfigError, boolean, host_of, is_loopback
 from shardkv.util.lazy_import import fork_safe
@@ -63,20 +63,20 @@ _IN_THE_CLEAR: Final = (
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Login:
-    """A client's credentials: one of `token`, `file`, `password` or a saved login (`kept`)."""
+    """A client's credentials: one of `token`, `file`, `password` or `saved_path`."""
 
     token: Credential | None = None
     file: Path | None = None
     """A token file. It is read for each connection, so a token can be rotated without a restart."""
     name: str = ""
     password: str = ""
-    may_be_seen: bool = False
+    allow_cleartext: bool = False
     """Whether the credentials may be sent to other machines without TLS."""
-    kept: Callable[[bytes], Path] | None = None
+    saved_path: Callable[[bytes], Path] | None = None
     """Returns the saved login file for a cluster ID. If it is missing, no credential is sent."""
 
     def __repr__(self) -> str:
-        file = None if self.file is None else secret_files.name_of(self.file)
+        file = None if self.file is None else secret_files.display_name(self.file)
         who = self.token.name if self.token is not None else self.name or file or "saved login"
         return f"Login({who}, ***)"
 
@@ -85,13 +85,13 @@ class Login:
 
     def check(self, addresses: Iterable[str], tls: Tls | None) -> None:
         """Raise `ConfigError` if the credentials would be sent in cleartext to any address."""
-        exposed = (to for to in addresses if not self._may_go(to, tls))
-        if self.kept is None and (to := next(exposed, None)) is not None:
+        exposed = (to for to in addresses if not self._can_send_to(to, tls))
+        if self.saved_path is None and (to := next(exposed, None)) is not None:
             raise ConfigError(f"{to}: {_IN_THE_CLEAR}")
 
-    def _may_go(self, to: str, tls: Tls | None) -> bool:
+    def _can_send_to(self, to: str, tls: Tls | None) -> bool:
         near = to.startswith("unix:") or is_loopback(host_of(to))
-        return near or tls is not None or self.may_be_seen
+        return near or tls is not None or self.allow_cleartext
 
     def saved_file(self, found: ClusterInfo) -> Path | None:
         """Return the file of the saved login for a cluster, or None if there is none.
@@ -100,9 +100,9 @@ class Login:
             ConfigError: The cluster has users, and the saved logins are inaccessible. Continuing
                 without the login could act under another identity.
         """
-        if self.kept is None:
+        if self.saved_path is None:
             return None
-        file = self.kept(found.cluster)
+        file = self.saved_path(found.cluster)
         try:
             return file if file_checks.exists(file) else None
         except OSError as error:
@@ -113,37 +113,39 @@ class Login:
                 f"directory accessible, or set XDG_CONFIG_HOME or {TOKEN_FILE}"
             ) from error
 
-    async def shown(self, found: ClusterInfo, tls: Tls | None) -> Callable[[str], bytes]:
+    async def credential_provider(
+        self, found: ClusterInfo, tls: Tls | None
+    ) -> Callable[[str], bytes]:
         """Return a function that gives the credential to send to each node address.
 
         Raises:
             ConfigError: The token file or the saved login is unreadable or invalid.
         """
-        file = self.saved_file(found) if self.kept is not None else self.file
-        if self.kept is not None and file is None:
+        file = self.saved_file(found) if self.saved_path is not None else self.file
+        if self.saved_path is not None and file is None:
             return lambda _: b""
         credential = self.token
         if file is not None:
-            credential = read_file(file)
+            credential = read_token_file(file)
         elif self.password and found.salt:
             loop = asyncio.get_running_loop()
-            credential = await loop.run_in_executor(None, _made, self, found.salt)
+            credential = await loop.run_in_executor(None, _derive_cached, self, found.salt)
 
-        def show(to: str) -> bytes:
+        def provide(to: str) -> bytes:
             nonlocal credential
-            if not self._may_go(to, tls):
+            if not self._can_send_to(to, tls):
                 raise to_rpc_refusal(NotLoggedIn(f"{to}: {_IN_THE_CLEAR}"), _VERSION)
             if file is not None:
                 # The file is being replaced, and the old token may still be valid.
                 with suppress(ConfigError):
-                    credential = read_file(file)
-            return b"" if credential is None else credential.shown
+                    credential = read_token_file(file)
+            return b"" if credential is None else credential.wire_form
 
-        return show
+        return provide
 
 
 @lru_cache(maxsize=16)
-def _made(login: Login, salt: bytes) -> Credential:
+def _derive_cached(login: Login, salt: bytes) -> Credential:
     """Derive the credential from a password. Cached, because it takes about 0.2 seconds."""
     return derive_credential(login.name, login.password, salt)
 
@@ -153,15 +155,15 @@ async def with_stored_spelling(
 ) -> Login:
     """Return the login with the form of its password that the cluster knows.
 
-    The cluster is only asked if the password begins with a BOM (see `password_spellings`).
+    The cluster is only asked if the password begins with a BOM (see `password_variants`).
     """
-    clean, *others = (replace(login, password=one) for one in password_spellings(login.password))
+    clean, *others = (replace(login, password=one) for one in password_variants(login.password))
     if not others or not found.salt:
         return clean
     from labrpc.grpc.transport import GrpcTransport  # Slow to import.
 
     for one in (clean, *others):
-        shown = await one.shown(found, tls)
+        shown = await one.credential_provider(found, tls)
         transport = GrpcTransport(
             found.cluster, "login", tls=tls, credential=shown, calls_only=True
         )
@@ -188,11 +190,11 @@ async def credential_for(
         NotLoggedIn: The cluster requires authentication, and the client has no credentials.
         ConfigError: The token file does not contain a valid token.
     """
-    show = await login.shown(found, tls) if login is not None else None
-    is_certified = tls is not None and bool(tls.current().certificate)
-    if found.is_protected and not is_certified and (show is None or not has_credential(show)):
+    provider = await login.credential_provider(found, tls) if login is not None else None
+    has_cert = tls is not None and bool(tls.current().certificate)
+    if found.is_protected and not has_cert and (provider is None or not has_credential(provider)):
         raise NotLoggedIn
-    return show
+    return provider
 
 
 async def fetch_identity(
@@ -208,9 +210,9 @@ async def fetch_identity(
 
     for address in addresses:
         try:
-            return await answer_of(transport, address, WHO, Identity, seconds=seconds)
-        except Refused as said:
-            if error := from_rpc_refusal(said):
+            return await call_node(transport, address, WHO_AM_I, Identity, seconds=seconds)
+        except Refused as refusal:
+            if error := from_rpc_refusal(refusal):
                 raise error from None
             return None  # The node is starting or runs an older version.
         except (RpcError, BadAdmin):
@@ -218,22 +220,22 @@ async def fetch_identity(
     return None
 
 
-def has_credential(show: Callable[[str], bytes]) -> bool:
-    """Return whether `show` presents a credential. It does not if no login is saved."""
+def has_credential(provider: Callable[[str], bytes]) -> bool:
+    """Return whether `provider` presents a credential. It does not if no login is saved."""
     try:
-        return bool(show("localhost:0"))
+        return bool(provider("localhost:0"))
     except Refused:
         return True
 
 
-def read_file(file: Path) -> Credential:
+def read_token_file(file: Path) -> Credential:
     """Return the token in a file. Raises ConfigError, which never quotes the file's contents."""
     line = secret_files.read_line(file, "token file")
-    if (found := read_token(line)) is not None:
+    if (found := parse_token(line)) is not None:
         return found
     why = explain_invalid_token(line)
     del line
-    raise ConfigError(f"{secret_files.name_of(file)} does not contain a valid token: {why}")
+    raise ConfigError(f"{secret_files.display_name(file)} does not contain a valid token: {why}")
 
 
 E = TypeVar("E")
@@ -254,7 +256,7 @@ def login_from_arguments(
     """
     try:
         before, rest = split_login(endpoints, clear_login=clear_login)
-        login = given(token, user, password, clear_login=clear_login)
+        login = parse_login(token, user, password, clear_login=clear_login)
         if before is not None and login is not None:
             raise InvalidArgument(
                 "credentials were given both in endpoints and as arguments; pass them only once"
@@ -264,7 +266,7 @@ def login_from_arguments(
         endpoints = token = password = None  # type: ignore[assignment]
 
 
-def given(
+def parse_login(
     token: str | PathLike[str] | None,
     user: str | None,
     password: str | None,
@@ -285,13 +287,13 @@ def given(
                     raise InvalidArgument(
                         "token= got a token as a Path; pass the token as a str, or its file's Path"
                     )
-                return Login(file=Path(token).absolute(), may_be_seen=clear_login)
-            if (found := read_token(token)) is None:
+                return Login(file=Path(token).absolute(), allow_cleartext=clear_login)
+            if (found := parse_token(token)) is None:
                 raise InvalidArgument(
                     "token= must be a token or the Path of a token file: "
                     f"{explain_invalid_token(token)}"
                 )
-            return Login(found, may_be_seen=clear_login)
+            return Login(found, allow_cleartext=clear_login)
         if user is None and password is None:
             return None
         if not user or not password:
@@ -300,7 +302,7 @@ def given(
             raise InvalidArgument(
                 "the password is not valid text; if it comes from a file, save that as UTF-8"
             )
-        return Login(name=check_name(user), password=password, may_be_seen=clear_login)
+        return Login(name=check_name(user), password=password, allow_cleartext=clear_login)
     finally:
         token = password = None
 
@@ -328,15 +330,15 @@ def split_login(endpoints: E, *, clear_login: bool = False) -> tuple[Login | Non
             raise InvalidArgument(
                 "endpoints: expected at most one set of credentials, as NAME:SECRET@HOST:PORT"
             )
-        token = read_token(secret)
+        token = parse_token(secret)
         if token is not None and token.name != name:
             raise InvalidArgument(
                 f"endpoints: the token belongs to user {token.name}, not to the user named with it"
             )
         login = (
-            given(None, name, secret, clear_login=clear_login)
+            parse_login(None, name, secret, clear_login=clear_login)
             if token is None
-            else Login(token, may_be_seen=clear_login)
+            else Login(token, allow_cleartext=clear_login)
         )
         rest: Any = [each.rpartition("@")[2] for each in texts]
         return login, rest if isinstance(endpoints, list | tuple) else rest[0]
@@ -349,12 +351,12 @@ def login_from_environment(environment: Mapping[str, str]) -> Login | None:
     """Return the login from the environment, or None. Raise `ConfigError` if it is invalid."""
     clear = allows_cleartext_login(environment)
     if file := environment.get(TOKEN_FILE):
-        return Login(file=Path(file).absolute(), may_be_seen=clear)
+        return Login(file=Path(file).absolute(), allow_cleartext=clear)
     token, password = environment.get(TOKEN) or None, environment.get(PASSWORD) or None
     try:
         if token is not None:
-            return given(token, None, None, clear_login=clear)
-        return given(None, environment.get(USER) or None, password, clear_login=clear)
+            return parse_login(token, None, None, clear_login=clear)
+        return parse_login(None, environment.get(USER) or None, password, clear_login=clear)
     except InvalidArgument as error:
         named = f"{USER} and {PASSWORD}" if token is None else TOKEN
         raise ConfigError(f"{named}: {error}") from None
@@ -376,7 +378,8 @@ def allows_cleartext_login(environment: Mapping[str, str]) -> bool:
 def saved_login(environment: Mapping[str, str]) -> Login:
     """Return a login that uses the token saved by `shardkv login`, if the cluster has one."""
     return Login(
-        kept=partial(saved_login_path, environment), may_be_seen=allows_cleartext_login(environment)
+        saved_path=partial(saved_login_path, environment),
+        allow_cleartext=allows_cleartext_login(environment),
     )
 
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from labrpc.errors import Refused, RpcError
-from labrpc.grpc.discovery import ClusterInfo, cluster_at
+from labrpc.grpc.discovery import ClusterInfo, fetch_cluster_info
 from labrpc.grpc.tls import Tls
 from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
@@ -17,14 +17,14 @@ GRACE_SECONDS: Final = 0.5
 Only nodes that neither respond nor refuse the connection cause this delay. A busy node must not be
 ignored, or the choice of cluster would depend on timing.
 """
-FIRST_SECONDS: Final = 0.1
+INITIAL_PAUSE_SECONDS: Final = 0.1
 PAUSE_SECONDS_MIN: Final = 0.01
 PAUSE_SECONDS_MAX: Final = 1.0
 """The initial delay and the bounds of the exponential backoff between attempts."""
-LAST_SECONDS: Final = 0.1
+LAST_ATTEMPT_SECONDS: Final = 0.1
 """Time reserved for the last attempt before the deadline."""
 CLUSTER_BYTES: Final = 16
-_LATER: Final = frozenset({"RESOURCE_EXHAUSTED", "ABORTED", "INTERNAL", "UNKNOWN", "CANCELLED"})
+_TRANSIENT: Final = frozenset({"RESOURCE_EXHAUSTED", "ABORTED", "INTERNAL", "UNKNOWN", "CANCELLED"})
 """Transient status codes. Any other rejection is permanent for this request and address."""
 
 
@@ -33,12 +33,12 @@ class ClusterMismatch(ShardKVError):
 
 
 async def find_cluster(
-    addresses: Sequence[str], *, timeout: float, tls: Tls | None = None, again: bool = True
+    addresses: Sequence[str], *, timeout: float, tls: Tls | None = None, retry: bool = True
 ) -> ClusterInfo:
     """Return the cluster to which all responding addresses belong, ignoring unreachable ones.
 
     Args:
-        again: Whether to retry an unreachable address until the timeout, because a program may
+        retry: Whether to retry an unreachable address until the timeout, because a program may
             start before the store does. If false, each address is tried once.
 
     Raises:
@@ -50,43 +50,43 @@ async def find_cluster(
     found: dict[str, ClusterInfo] = {}
     failures: dict[str, str] = {}
 
-    async def ask(address: str) -> None:
-        pause, left = FIRST_SECONDS, timeout
+    async def query(address: str) -> None:
+        pause, left = INITIAL_PAUSE_SECONDS, timeout
         while True:
             is_peer_dead = False
             try:
-                answer = await cluster_at(Address(address), timeout=left, tls=tls)
+                answer = await fetch_cluster_info(Address(address), timeout=left, tls=tls)
             except RpcError as error:
                 # The last attempt may time out only because it has so little time left.
                 if address not in failures or loop.time() < until:
                     failures[address] = str(error).removeprefix(f"{address} ")
-                is_peer_dead = isinstance(error, Refused) and error.code not in _LATER
+                is_peer_dead = isinstance(error, Refused) and error.code not in _TRANSIENT
             else:
                 if len(answer.cluster) == CLUSTER_BYTES:
                     found[address] = answer
                     return
                 failures[address] = "responds, but does not belong to a cluster"
-            pause = min(pause, until - loop.time() - LAST_SECONDS)
-            if is_peer_dead or found or not again or pause < PAUSE_SECONDS_MIN:
+            pause = min(pause, until - loop.time() - LAST_ATTEMPT_SECONDS)
+            if is_peer_dead or found or not retry or pause < PAUSE_SECONDS_MIN:
                 return
             await asyncio.sleep(pause)
             pause, left = min(2 * pause, PAUSE_SECONDS_MAX), until - loop.time()
 
-    asks = {address: asyncio.ensure_future(ask(address)) for address in addresses}
-    waiting = set(asks.values())
+    queries = {address: asyncio.ensure_future(query(address)) for address in addresses}
+    waiting = set(queries.values())
     try:
         while waiting and not found:
             done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()  # Propagate unexpected exceptions.
-        silent = [asks[address] for address in asks if address not in {*found, *failures}]
+        silent = [queries[address] for address in queries if address not in {*found, *failures}]
         if found and silent:
             await asyncio.wait(silent, timeout=GRACE_SECONDS)
     finally:
-        await cancel_and_wait(*asks.values())
+        await cancel_and_wait(*queries.values())
     if not found:
         # Keep the given order, so that a caller who retries can see whether anything changed.
-        raise no_node_reachable_error({address: failures[address] for address in asks})
+        raise no_node_reachable_error({address: failures[address] for address in queries})
     first, answer = next(iter(found.items()))
     for address, (other, *_) in found.items():
         if other != answer.cluster:

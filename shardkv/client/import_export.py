@@ -33,7 +33,7 @@ from shardkv.interchange.rows import (
     MalformedFile,
     Record,
 )
-from shardkv.interchange.source import CheckedExport, Source, check_export, rereadable
+from shardkv.interchange.source import CheckedExport, Source, check_export, open_rereadable
 from shardkv.interchange.writers import FORMAT_OF_SUFFIX, WRITERS, check_format
 from shardkv.limits import MIB
 from shardkv.protocol.export_pages import PermanentRow
@@ -41,7 +41,7 @@ from shardkv.protocol.files import is_head
 from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import Listed
 from shardkv.types import Living
-from shardkv.util.output_files import is_stream, writing
+from shardkv.util.output_files import is_stream, open_output
 from shardkv.util.text import quoted, shown
 
 T = TypeVar("T")
@@ -106,7 +106,9 @@ class Importer:
         while batch := await asyncio.to_thread(_next_batch, rest):
             self._batch = batch
             latest = {record.key: record for record in batch}
-            await _all(self._writer.put(key, value, ttl) for _, key, value, ttl in latest.values())
+            await _gather_all(
+                self._writer.put(key, value, ttl) for _, key, value, ttl in latest.values()
+            )
             self._batch = ()
             self.rows += len(batch)
             self.size += sum(len(record.value) for record in batch)
@@ -219,14 +221,15 @@ async def _current_rows(store: BulkStore, page: Sequence[Listed]) -> list[RowToE
         value, version = await store.row_of(key)
         return None if value is None else await current(Listed(key, version, value), is_reread=True)
 
-    checked = iter(await _all(current(row) for row in page if not isinstance(row, PermanentRow)))
+    rereads = (current(row) for row in page if not isinstance(row, PermanentRow))
+    checked = iter(await _gather_all(rereads))
     rows = [
         RowToExport(row, None) if isinstance(row, PermanentRow) else next(checked) for row in page
     ]
     return [row for row in rows if row is not None]
 
 
-async def _all(calls: Iterable[Awaitable[T]]) -> list[T]:
+async def _gather_all(calls: Iterable[Awaitable[T]]) -> list[T]:
     """Run calls concurrently. The first error is raised only after all of them have finished."""
     results: list[T] = []
     for outcome in await asyncio.gather(*calls, return_exceptions=True):
@@ -245,13 +248,13 @@ async def export_rows(
     keep_ttl: bool,
     overwrite: bool = False,
     advance: Callable[[int, int], None] = lambda rows, size: None,
-    **how: Any,
+    **read_options: Any,
 ) -> tuple[ExportResult, Counter[Omission]]:
     """Write the keys with a prefix to a stream, or to a file that appears only when it is complete.
 
     Args:
         advance: Called with the number of rows and bytes so far.
-        how: The read options of `Clerk.list`.
+        read_options: The read options of `Clerk.list`.
 
     Returns:
         The result, and the number of other rows that were left out, by reason.
@@ -262,10 +265,10 @@ async def export_rows(
     selection = ExportFilter(store, keep_ttl=keep_ttl)
     count = size = skipped_files = 0
     with ExitStack() as stack:
-        out = writing(place)
+        out = open_output(place)
         stack.callback(out.discard)
         buffer = bytearray(writer.begin())
-        async for row, ttl in with_ttls(store, store.list_for_export(prefix, **how)):
+        async for row, ttl in with_ttls(store, store.list_for_export(prefix, **read_options)):
             assert row.value is not None, "exported rows must include values"
             if is_head(row.value):
                 skipped_files += 1
@@ -281,7 +284,7 @@ async def export_rows(
                 size, buffer = size + len(buffer), bytearray()
                 advance(count, size)
         with suppress(NotAllowed):  # The export needs no permission beyond its prefix.
-            async for _ in unlisted_siblings(store, prefix, False, **how):
+            async for _ in unlisted_siblings(store, prefix, False, **read_options):
                 selection.omit(Omission.SIBLINGS)
         buffer += writer.end()
         await asyncio.to_thread(out.write, buffer)
@@ -330,7 +333,7 @@ async def import_file(
     name = os.fspath(path)
     assumptions: list[str] = []
     with ExitStack() as stack:
-        file = await asyncio.to_thread(stack.enter_context, rereadable(name))
+        file = await asyncio.to_thread(stack.enter_context, open_rereadable(name))
         try:
             source = await asyncio.to_thread(
                 _validate, file, name, prefix, options, assumptions.append

@@ -35,7 +35,7 @@ from shardctrler.types import ShardId, View
 from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.engine.attempt_timeout import AttemptTimeout
 from shardkv.client.engine.group_calls import Network, Route, raise_if_final
-from shardkv.client.engine.read_session import ReadSession, seal, unseal
+from shardkv.client.engine.read_session import ReadSession, seal_token, unseal_token
 from shardkv.client.engine.redirects import RetryAction
 from shardkv.client.selection import Selection
 from shardkv.consistency import Consistency, Reading, reading
@@ -48,7 +48,7 @@ from shardkv.limits import (
     PAGE_BYTES_MAX,
     PAGE_ROWS_MAX,
 )
-from shardkv.protocol.causal_tokens import NOTHING
+from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import (
@@ -66,7 +66,7 @@ from shardkv.protocol.reads import UNKNOWN_AGE_MS, ReadFailureReason, Refusal
 from shardkv.routing import Routing, SlotRouting
 from shardkv.util.backoff import Backoff
 
-HELD_BYTES_MAX: Final = 4 * MIB
+BUFFER_BYTES_MAX: Final = 4 * MIB
 """Limit on the rows that a listing buffers, except that each group may return `FRAME_BYTES_MIN`."""
 FRAME_BYTES_MIN: Final = 16 * KIB
 """Minimum page size to request, however many groups there are."""
@@ -120,39 +120,39 @@ class PageFetcher:
         "timed out fetching the next page{about}; resume the listing after the last key received"
     )
 
-    def __init__(self, network: Network, way: ListOptions) -> None:
+    def __init__(self, network: Network, options: ListOptions) -> None:
         self._network = network
-        self._way = way
-        self.bounds = way.bounds
+        self._options = options
+        self.bounds = options.bounds
         self._loop = asyncio.get_running_loop()
         self._backoff = Backoff(network.rng)
-        self._spreads = way.reading.consistency is not Consistency.LINEARIZABLE
-        self._route = Route(network, asks_leaders=not self._spreads)
-        self._room = PAGE_BYTES_MAX  # Page size in bytes, halved after a timeout.
+        self._any_replica = options.reading.consistency is not Consistency.LINEARIZABLE
+        self._route = Route(network, prefer_leader=not self._any_replica)
+        self._page_bytes = PAGE_BYTES_MAX  # Page size in bytes, halved after a timeout.
         self._timeouts: dict[GroupId, AttemptTimeout] = {}
-        self._silent: dict[GroupId, int] = {}  # Consecutive unresponsive members per group.
+        self._unresponsive: dict[GroupId, int] = {}  # Consecutive unresponsive members per group.
         self._age_ms: int | None = None  # Age of the freshest replica that was too stale.
 
-    async def shards(self) -> int:
+    async def shard_count(self) -> int:
         """Return the number of shards.
 
         Raises:
             Unavailable: The configuration did not arrive in time.
         """
-        until = self._loop.time() + self._way.timeout
+        until = self._loop.time() + self._options.timeout
         while (view := await self._view(refresh=False, until=until)) is None:
-            await self._pause(until)
+            await self._back_off(until)
         return len(view.config.shards)
 
     async def fetch(
-        self, cursors: dict[ShardId, bytes | None], rows_max: int | None, of: int
+        self, cursors: dict[ShardId, bytes | None], rows_max: int | None, total_shards: int
     ) -> list["SortedRun"]:
         """Fetch the rows after each shard's cursor.
 
         Args:
             rows_max: The number of rows still needed from all shards of the listing, or None for
                 all.
-            of: The number of shards of the listing that may have more rows.
+            total_shards: The number of shards of the listing that may have more rows.
 
         Raises:
             TooStale: No replica was fresh enough.
@@ -161,7 +161,7 @@ class PageFetcher:
         runs: list[SortedRun] = []
         self._age_ms = None
         missing = dict(cursors)
-        until = self._loop.time() + self._way.timeout
+        until = self._loop.time() + self._options.timeout
         refresh = False
         while True:
             if not missing:
@@ -169,15 +169,16 @@ class PageFetcher:
                 return runs
             view = await self._view(refresh=refresh, until=until)
             if view is None:
-                await self._pause(until)
+                await self._back_off(until)
                 continue
             groups = self._route.by_group(view, missing)
             requests = []
             for gid, shards in groups.items():
                 starts = {shard: missing[shard] for shard in shards[:FRAME_OPERATIONS_MAX]}
                 # Every group may have keys under every common prefix.
-                rows = rows_wanted(rows_max, of if self.bounds.delimiter else len(starts), of)
-                requests.append(self._ask(view, gid, starts, rows, len(groups), until))
+                shard_count = total_shards if self.bounds.delimiter else len(starts)
+                rows = rows_wanted(rows_max, shard_count, total_shards)
+                requests.append(self._fetch_page(view, gid, starts, rows, len(groups), until))
             steps: list[RetryAction] = []
             for run, step in await asyncio.gather(*requests):
                 for shard in run.shards:
@@ -185,32 +186,32 @@ class PageFetcher:
                 if run.rows:
                     runs.append(run)
                 if run.shards and self.progress_renews_timeout:
-                    until = self._loop.time() + self._way.timeout
-                steps.append(RetryAction.GO if run.shards else step)
+                    until = self._loop.time() + self._options.timeout
+                steps.append(RetryAction.RETRY_NOW if run.shards else step)
             refresh = RetryAction.REFRESH in steps
-            if RetryAction.GO not in steps:
-                await self._pause(until)
+            if RetryAction.RETRY_NOW not in steps:
+                await self._back_off(until)
 
     async def _view(self, *, refresh: bool, until: float) -> View | None:
         try:
             async with asyncio.timeout_at(until):
-                return await self._network.view(refresh, self._way.reading.is_stale)
+                return await self._network.view(refresh, self._options.reading.is_stale)
         except TimeoutError:
-            raise self._out_of_time() from None
+            raise self._timeout_error() from None
 
-    async def _pause(self, until: float) -> None:
+    async def _back_off(self, until: float) -> None:
         # Start the diagnosis now, so that it is ready for the error message.
         self._network.outage()
         pause = self._backoff.next()
         if self._loop.time() + pause > until:
-            raise self._out_of_time()
+            raise self._timeout_error()
         await asyncio.sleep(pause)
 
-    def _out_of_time(self) -> ShardKVError:
+    def _timeout_error(self) -> ShardKVError:
         if self._age_ms is not None:
             known = self._age_ms < UNKNOWN_AGE_MS
             age = self._age_ms / 1000 if known else None
-            return TooStale(self._way.reading.age_ms_max / 1000, age)
+            return TooStale(self._options.reading.age_ms_max / 1000, age)
         outage = self._network.outage()
         failure = outage or self._route.failure
         about = f" ({failure})" if failure else ""
@@ -218,7 +219,7 @@ class PageFetcher:
         error.outage = outage
         return error
 
-    async def _ask(
+    async def _fetch_page(
         self,
         view: View,
         gid: GroupId,
@@ -231,13 +232,13 @@ class PageFetcher:
         members = self._route.members(view, gid, tuple(cursors))
         if not members:
             return NO_RUN, RetryAction.REFRESH
-        to = self._route.member(gid, members)
-        bytes_max = min(self._room, max(FRAME_BYTES_MIN, HELD_BYTES_MAX // groups))
-        frame = self._frame(view, gid, cursors, rows_max, bytes_max)
+        to = self._route.pick_member(gid, members)
+        bytes_max = min(self._page_bytes, max(FRAME_BYTES_MIN, BUFFER_BYTES_MAX // groups))
+        frame = self._build_frame(view, gid, cursors, rows_max, bytes_max)
         timeout = self._timeouts.setdefault(gid, AttemptTimeout(CALL_SECONDS))
-        begun = self._loop.time()
+        started = self._loop.time()
         # Half of the time is reserved for another member, unless the link may be slow.
-        left = (until - begun) / (1 if timeout.seconds > CALL_SECONDS else 2)
+        left = (until - started) / (1 if timeout.seconds > CALL_SECONDS else 2)
         method, request = self._encode(frame)
         try:
             body = await self._network.transport.call(
@@ -247,22 +248,23 @@ class PageFetcher:
         except (RpcError, BadFrame) as error:
             raise_if_final(error)
             if isinstance(error, Refused):
-                self._silent.pop(gid, None)
+                self._unresponsive.pop(gid, None)
                 if error.code == "UNIMPLEMENTED" and method != LIST:
-                    return self._unsupported(gid, to, members)
+                    return self._on_unsupported(gid, to, members)
             else:
-                timeout.failed(self._loop.time() - begun)
-                self._room = max(FRAME_BYTES_MIN, bytes_max // 2)
-                silent = self._silent[gid] = self._silent.get(gid, 0) + 1
+                timeout.record_failure(self._loop.time() - started)
+                self._page_bytes = max(FRAME_BYTES_MIN, bytes_max // 2)
+                silent = self._unresponsive[gid] = self._unresponsive.get(gid, 0) + 1
                 if silent % len(members) == 0:
-                    self._route.group_unresponsive(view, gid, cursors)
-            return self._member_failed(gid, to, str(error) or "request timed out", members)
-        self._silent.pop(gid, None)
-        timeout.answered(self._loop.time() - begun)
-        self._room = min(2 * self._room, PAGE_BYTES_MAX)
+                    self._route.on_group_unresponsive(view, gid, cursors)
+            return self._on_member_failed(gid, to, str(error) or "request timed out", members)
+        self._unresponsive.pop(gid, None)
+        timeout.record_response(self._loop.time() - started)
+        self._page_bytes = min(2 * self._page_bytes, PAGE_BYTES_MAX)
         if not self._is_usable(reply, len(cursors)):
-            return self._member_failed(gid, to, f"cannot serve group {gid} at the moment", members)
-        return self._read(view, gid, cursors, reply)
+            reason = f"cannot serve group {gid} at the moment"
+            return self._on_member_failed(gid, to, reason, members)
+        return self._on_reply(view, gid, cursors, reply)
 
     def _encode(self, frame: ListFrame) -> tuple[str, bytes]:
         """Return the method and the request. Plain listings use the method that every node has."""
@@ -274,17 +276,17 @@ class PageFetcher:
         """Decode the response to a request about `shards` shards."""
         return decode_list_reply(body)
 
-    def _unsupported(
+    def _on_unsupported(
         self, gid: GroupId, to: Address, members: Sequence[Address]
     ) -> tuple["SortedRun", RetryAction]:
         """Handle a member that is too old to have the requested method."""
-        return self._member_failed(gid, to, _TOO_OLD, members)
+        return self._on_member_failed(gid, to, _TOO_OLD, members)
 
     @staticmethod
     def _is_usable(reply: ListReply, shards: int) -> bool:
         return reply.status is Status.ANSWERED and len(reply.parts) == shards
 
-    def _frame(
+    def _build_frame(
         self,
         view: View,
         gid: GroupId,
@@ -292,25 +294,25 @@ class PageFetcher:
         rows_max: int,
         bytes_max: int,
     ) -> ListFrame:
-        session = self._way.session
+        session = self._options.session
         if session is None:
             new = tuple.__new__  # One is made per shard, and the constructor is 3 times slower.
-            starts = [new(ShardCursor, (shard, after, NOTHING)) for shard, after in cursors.items()]
+            starts = [new(ShardCursor, (shard, after, NO_MARK)) for shard, after in cursors.items()]
         else:
             starts = [
                 ShardCursor(shard, after, session.mark(shard)) for shard, after in cursors.items()
             ]
-        stale, age_ms_max = self._way.reading.is_stale, self._way.reading.age_ms_max
+        stale, age_ms_max = self._options.reading.is_stale, self._options.reading.age_ms_max
         return ListFrame(
-            gid, view.config.number, stale, age_ms_max, self._way.prefix, self._way.values,
+            gid, view.config.number, stale, age_ms_max, self._options.prefix, self._options.values,
             rows_max, bytes_max, tuple(starts),
         )  # fmt: skip
 
-    def _read(
+    def _on_reply(
         self, view: View, gid: GroupId, cursors: dict[ShardId, bytes | None], reply: ListReply
     ) -> tuple["SortedRun", RetryAction]:
         """Process a replica's response, whose parts are in the order of `cursors`."""
-        session = self._way.session
+        session = self._options.session
         found: list[ShardId] = []
         open_: dict[ShardId, bytes] = {}
         through = reply.rows[-1].key if reply.rows else b""
@@ -323,7 +325,7 @@ class PageFetcher:
                 if part.more:  # This shard's cursor may already be beyond the other shards'.
                     cursor = cursors[shard]
                     open_[shard] = through if cursor is None else furthest(through, cursor)
-                self._route.redirects.answered(shard)
+                self._route.redirects.reset_hops(shard)
                 if session is not None:
                     session.note(shard, part.epoch, reply.applied)
             elif isinstance(part, Refusal):
@@ -332,23 +334,23 @@ class PageFetcher:
                     known = UNKNOWN_AGE_MS if self._age_ms is None else self._age_ms
                     self._age_ms = min(known, part.age_ms)
             else:
-                steps.append(self._route.elsewhere(view, gid, shard, part))
-        if member_failed or self._spreads:  # Use the next replica.
-            self._route.turn(gid)
+                steps.append(self._route.follow_redirect(view, gid, shard, part))
+        if member_failed or self._any_replica:  # Use the next replica.
+            self._route.rotate_member(gid)
         step = next(
-            (one for one in (RetryAction.REFRESH, RetryAction.GO) if one in steps),
-            RetryAction.PAUSE,
+            (one for one in (RetryAction.REFRESH, RetryAction.RETRY_NOW) if one in steps),
+            RetryAction.BACK_OFF,
         )
         return SortedRun(deque(reply.rows), found, open_), step
 
-    def _member_failed(
+    def _on_member_failed(
         self, gid: GroupId, to: Address, failure: str, members: Sequence[Address]
     ) -> tuple["SortedRun", RetryAction]:
         """Record a member's failure, so that the next request goes to another member."""
         self._route.failure = with_address(to, failure)
-        return NO_RUN, RetryAction.REFRESH if self._route.member_failed(
+        return NO_RUN, RetryAction.REFRESH if self._route.on_member_failed(
             gid, to, members
-        ) else RetryAction.PAUSE
+        ) else RetryAction.BACK_OFF
 
 
 class SortedRun:
@@ -357,31 +359,31 @@ class SortedRun:
     Attributes:
         rows: The rows that have not been returned yet.
         shards: The shards that the rows come from.
-        open: The shards that may have more rows, each with the key to continue after.
-        low: The low watermark at which the next rows are fetched along with those of other runs.
+        cursors: The shards that may have more rows, each with the key to continue after.
+        low_watermark: With at most this many rows left, the run is refilled along with other runs.
     """
 
-    __slots__ = ("low", "open", "rows", "shards")
+    __slots__ = ("cursors", "low_watermark", "rows", "shards")
 
     def __init__(
         self, rows: deque[Listed], shards: Sequence[ShardId], open_: dict[ShardId, bytes]
     ) -> None:
-        self.rows, self.shards, self.open = rows, shards, open_
-        self.low = len(rows) // 4
+        self.rows, self.shards, self.cursors = rows, shards, open_
+        self.low_watermark = len(rows) // 4
 
 
 NO_RUN: Final = SortedRun(deque(), (), {})
 
 
-def rows_wanted(rows_max: int | None, shards: int, of: int) -> int:
-    """Return how many rows to request from a group that has `shards` of the listing's `of` shards.
+def rows_wanted(rows_max: int | None, shards: int, total_shards: int) -> int:
+    """Return how many rows to request from a group that has `shards` of `total_shards`.
 
     This is the group's expected share plus 3 standard deviations. If it has more matching rows, it
     is queried again.
     """
     if rows_max is None:
         return PAGE_ROWS_MAX
-    share = rows_max * shards / of
+    share = rows_max * shards / total_shards
     return max(1, min(rows_max, math.ceil(share + 3 * math.sqrt(share)), PAGE_ROWS_MAX))
 
 
@@ -398,9 +400,9 @@ class Scan:
     ) -> None:
         self._pages = pages
         self._limit = limit
-        self._wanted: dict[ShardId, bytes | None] = dict.fromkeys(shards, after)
+        self._to_fetch: dict[ShardId, bytes | None] = dict.fromkeys(shards, after)
         self._runs: dict[int, SortedRun] = {}
-        self._number = 0  # ID of the latest run.
+        self._last_run_id = 0  # ID of the latest run.
         self._heads: list[tuple[bytes, int]] = []  # Heap of each run's next key.
         self._order: type[bytes] = Descending if pages.bounds.reverse else bytes
         self._last: bytes | None = None  # The latest entry, in a listing with a delimiter.
@@ -412,18 +414,18 @@ class Scan:
             TooStale: No replica was fresh enough.
             Unavailable: The next rows did not arrive in time.
         """
-        given = 0
-        while self._limit is None or given < self._limit:
-            if self._wanted:
-                await self._fetch(None if self._limit is None else self._limit - given)
+        yielded = 0
+        while self._limit is None or yielded < self._limit:
+            if self._to_fetch:
+                await self._fetch(None if self._limit is None else self._limit - yielded)
             if not self._heads:
                 return
             chunk: list[Listed] = []
-            while self._heads and not self._wanted:
+            while self._heads and not self._to_fetch:
                 if len(self._heads) == 1:  # There is nothing to merge with, so take the whole run.
                     number = self._heads.pop()[1]
                     chunk += self._runs[number].rows
-                    self._end(number)
+                    self._retire_run(number)
                 else:
                     number = heappop(self._heads)[1]
                     run = self._runs[number]
@@ -431,12 +433,12 @@ class Scan:
                     if run.rows:
                         heappush(self._heads, (self._order(run.rows[0].key), number))
                     else:
-                        self._end(number)
+                        self._retire_run(number)
             if self._pages.bounds.delimiter:
                 chunk = self._distinct(chunk)
             if self._limit is not None:
-                del chunk[self._limit - given :]
-            given += len(chunk)
+                del chunk[self._limit - yielded :]
+            yielded += len(chunk)
             yield chunk
 
     def _distinct(self, rows: list[Listed]) -> list[Listed]:
@@ -448,31 +450,31 @@ class Scan:
                 self._last = row.key
         return kept
 
-    def _end(self, number: int) -> None:
+    def _retire_run(self, number: int) -> None:
         """Retire an exhausted run.
 
         The next row of its shards may be the smallest overall, so it must be fetched before any
         other row is returned.
         """
         run = self._runs.pop(number)
-        self._wanted |= run.open
+        self._to_fetch |= run.cursors
 
     async def _fetch(self, rows_max: int | None) -> None:
         """Fetch more rows for the shards that are exhausted or nearly exhausted."""
-        open_ = len(self._wanted) + sum(len(run.open) for run in self._runs.values())
+        open_ = len(self._to_fetch) + sum(len(run.cursors) for run in self._runs.values())
         for run in self._runs.values():
-            if len(run.rows) <= run.low:
-                self._wanted |= run.open
-                run.open = {}
-        runs = await self._pages.fetch(self._wanted, rows_max, open_)
-        self._wanted = {}
+            if len(run.rows) <= run.low_watermark:
+                self._to_fetch |= run.cursors
+                run.cursors = {}
+        runs = await self._pages.fetch(self._to_fetch, rows_max, open_)
+        self._to_fetch = {}
         for run in runs:
-            self._number += 1
-            self._runs[self._number] = run
-            heappush(self._heads, (self._order(run.rows[0].key), self._number))
+            self._last_run_id += 1
+            self._runs[self._last_run_id] = run
+            heappush(self._heads, (self._order(run.rows[0].key), self._last_run_id))
 
 
-async def visible(
+async def scan_visible(
     pages: PageFetcher,
     shards: Sequence[ShardId],
     prefix: bytes,
@@ -483,21 +485,21 @@ async def visible(
 
     Only the first few hidden keys are read. They are returned if `prefix` selects them explicitly.
     """
-    given = 0
+    yielded = 0
     if HIDDEN.startswith(prefix) and prefix != HIDDEN:
         async for rows in Scan(pages, shards, after, limit).chunks():
             if rows and rows[-1].key >= HIDDEN:
                 break
             yield rows
-            given += len(rows)
+            yielded += len(rows)
         else:
             return
         shown = [row for row in rows if row.key < HIDDEN]
         yield shown
-        given += len(shown)
+        yielded += len(shown)
         after = max(after or b"", HIDDEN_END)
-    if limit is None or given < limit:
-        left = None if limit is None else limit - given
+    if limit is None or yielded < limit:
+        left = None if limit is None else limit - yielded
         async for rows in Scan(pages, shards, after, left).chunks():
             yield rows
 
@@ -539,7 +541,7 @@ class Lists:
 
     async def shards_of(self, pages: PageFetcher, prefix: bytes) -> list[ShardId]:
         """Return the shards that may have keys with this prefix."""
-        nshards = await pages.shards()
+        nshards = await pages.shard_count()
         pinned = pinned_shard(self._routing or SlotRouting(nshards), prefix)
         return [ShardId(s) for s in range(nshards)] if pinned is None else [pinned]
 
@@ -553,24 +555,24 @@ class Lists:
             raise InvalidArgument(f"after must be at most {KEY_BYTES_MAX} bytes, not {len(after)}")
         if limit is not None:
             _check_limit(limit)
-        way = self.options(selection, how)
+        options = self.options(selection, how)
         if selection.bounds == _WHOLE_PREFIX:
-            pages = PageFetcher(self.network, way)
-            chunks = visible(pages, await self.shards_of(pages, prefix), prefix, after, limit)
+            pages = PageFetcher(self.network, options)
+            chunks = scan_visible(pages, await self.shards_of(pages, prefix), prefix, after, limit)
         else:
-            chunks = self._range(selection, way, after, limit)
+            chunks = self._range(selection, options, after, limit)
         async for chunk in chunks:
             for row in chunk:
                 yield row
 
     async def _range(
-        self, selection: Selection, way: ListOptions, after: bytes | None, limit: int | None
+        self, selection: Selection, options: ListOptions, after: bytes | None, limit: int | None
     ) -> AsyncIterator[Sequence[Listed]]:
         """Yield the entries of a range, one segment after another."""
         last = None  # A common prefix may have keys in both segments.
         for bounds in selection.segments(after):
-            pages = PageFetcher(self.network, way._replace(bounds=bounds))
-            shards = await self.shards_of(pages, way.prefix)
+            pages = PageFetcher(self.network, options._replace(bounds=bounds))
+            shards = await self.shards_of(pages, options.prefix)
             async for rows in Scan(pages, shards, last, limit).chunks():
                 yield rows
                 last = rows[-1].key if rows else last
@@ -590,19 +592,20 @@ class Lists:
         if token is not None:
             if after is not None:
                 raise InvalidArgument("pass either token or after, not both")
-            after = _after(token, prefix, values, bounds)
-        most = min(limit, PAGE_ROWS_MAX)
+            after = _decode_token(token, prefix, values, bounds)
+        rows_max = min(limit, PAGE_ROWS_MAX)
         rows: list[Listed] = []
         size = 0
         more = False
         # The extra row shows whether another page follows.
-        async for row in self.rows(selection, after, most + 1, how):
+        async for row in self.rows(selection, after, rows_max + 1, how):
             size += len(row.key) + len(row.value or b"")
-            if rows and (len(rows) == most or size > PAGE_BYTES_MAX):
+            if rows and (len(rows) == rows_max or size > PAGE_BYTES_MAX):
                 more = True
                 break
             rows.append(row)
-        return ListPage(tuple(rows), _token(prefix, values, bounds, rows[-1].key) if more else None)
+        next_token = _encode_token(prefix, values, bounds, rows[-1].key) if more else None
+        return ListPage(tuple(rows), next_token)
 
 
 def _check_prefix(prefix: bytes) -> None:
@@ -622,14 +625,14 @@ def _fingerprint(bounds: Bounds) -> list[bytes]:
     return [hashlib.blake2b(msgpack.packb(bounds), digest_size=8).digest()]
 
 
-def _token(prefix: bytes, values: bool, bounds: Bounds, after: bytes) -> str:
+def _encode_token(prefix: bytes, values: bool, bounds: Bounds, after: bytes) -> str:
     packed: bytes = msgpack.packb((_FORMAT, prefix, values, after, *_fingerprint(bounds)))
-    return seal(packed)
+    return seal_token(packed)
 
 
-def _after(token: str, prefix: bytes, values: bool, bounds: Bounds) -> bytes:
+def _decode_token(token: str, prefix: bytes, values: bool, bounds: Bounds) -> bytes:
     """Return the cursor in a page token. Raise `InvalidArgument` if it is for another listing."""
-    fields = unseal(token, "page token")
+    fields = unseal_token(token, "page token")
     if len(fields) not in (4, 5) or fields[0] != _FORMAT or type(fields[3]) is not bytes:
         raise InvalidArgument("this page token has an unsupported format version")
     if fields[1] != prefix or fields[2] is not values or fields[4:] != _fingerprint(bounds):

@@ -32,7 +32,7 @@ CLOSE_SECONDS: Final = 10.0
 """How long `close` waits for the loop's thread to exit."""
 
 Tasks = WeakSet["asyncio.Task[Any]"]
-_whose: ContextVar[Tasks | None] = ContextVar("shardkv_tasks", default=None)
+_store_tasks: ContextVar[Tasks | None] = ContextVar("shardkv_tasks", default=None)
 """The set that tracks the tasks created by a store's calls, and their descendants."""
 
 
@@ -52,29 +52,29 @@ class LoopResult(Generic[T]):
         self._work = work
         self._tasks = tasks
         self._task: asyncio.Task[T] | None = None
-        self._is_there = False
-        self._awaited = _taken()
-        loop.call_soon_threadsafe(self._begin)
+        self._is_done = False
+        self._awaited = _acquired_lock()
+        loop.call_soon_threadsafe(self._start)
 
-    def _begin(self) -> None:
+    def _start(self) -> None:
         """Create the coroutine and its task on the loop's thread.
 
         A coroutine created by the caller would never be awaited if Ctrl-C arrived before it was
         submitted.
         """
-        _whose.set(self._tasks)
-        self._task = self._loop.create_task(_awaiting(self._work))
-        self._task.add_done_callback(self._tell)
+        _store_tasks.set(self._tasks)
+        self._task = self._loop.create_task(_await_work(self._work))
+        self._task.add_done_callback(self._on_done)
 
-    def _tell(self, task: "asyncio.Task[T]") -> None:
+    def _on_done(self, task: "asyncio.Task[T]") -> None:
         if not task.cancelled():
             task.exception()  # Otherwise asyncio logs a warning if the caller has left.
-        self._is_there = True
+        self._is_done = True
         self._awaited.release()
 
     def wait(self, seconds: float = -1) -> None:
         """Wait for the result, for at most `seconds` unless that is negative."""
-        if not self._is_there:
+        if not self._is_done:
             self._awaited.acquire(timeout=seconds)
 
     def result(self, seconds: float = -1) -> T:
@@ -85,7 +85,7 @@ class LoopResult(Generic[T]):
             TimeoutError: The work did not finish within `seconds`.
         """
         self.wait(seconds)
-        if not self._is_there:
+        if not self._is_done:
             raise TimeoutError
         assert self._task is not None
         if self._task.cancelled():
@@ -110,7 +110,7 @@ class _Job:
         self.begin = begin
         self.future: asyncio.Future[Any] | None = None
         self.error: Exception | None = None
-        self.waiter = _taken()
+        self.waiter = _acquired_lock()
 
     def wake(self, future: "asyncio.Future[Any]") -> None:
         if not future.cancelled():
@@ -119,7 +119,7 @@ class _Job:
 
 
 class _WakeUp:
-    is_over = False
+    is_consumed = False
 
 
 class Inbox:
@@ -135,7 +135,7 @@ class Inbox:
         self._process, self._thread = os.getpid(), threading.get_ident()
         self._jobs: deque[_Job] = deque()
         self._wake_up = _WakeUp()
-        self._wake_up.is_over = True
+        self._wake_up.is_consumed = True
 
     def run(self, begin: "Callable[[], asyncio.Future[T]]", abandon: Callable[[], None]) -> T:
         """Call `begin` on the loop, and return or raise the result of its future.
@@ -144,14 +144,14 @@ class Inbox:
             abandon: Called on the loop, after `begin`, if this thread is interrupted.
         """
         if os.getpid() != self._process:
-            raise Forked(forks.STAYS)
+            raise Forked(forks.FORKED_MESSAGE)
         if sys.is_finalizing():
             raise Closed("the interpreter is shutting down")
         assert threading.get_ident() != self._thread, "the loop must not wait for itself"
         job = _Job(begin)
         try:
             self._jobs.append(job)
-            if self._wake_up.is_over:
+            if self._wake_up.is_consumed:
                 wake_up = _WakeUp()
                 self._loop.call_soon_threadsafe(self._drain, wake_up)
                 self._wake_up = wake_up
@@ -166,7 +166,7 @@ class Inbox:
         return result
 
     def _drain(self, wake_up: _WakeUp) -> None:
-        wake_up.is_over = True
+        wake_up.is_consumed = True
         while self._jobs:
             job = self._jobs.popleft()
             try:
@@ -194,13 +194,13 @@ class LoopThread(threading.Thread):
     def __init__(self) -> None:
         super().__init__(name="shardkv", daemon=True)
         # Guards the next two fields and the decisions based on them.
-        self._birth = threading.Lock()
+        self._startup_lock = threading.Lock()
         self._is_wanted = True
         self._has_loop = False
-        self._created = _taken()  # Released when the loop exists or its creation has failed.
+        self._created = _acquired_lock()  # Released when the loop exists or could not be created.
         self._failure: Exception | None = None
 
-    def begin(self) -> None:
+    def start_loop(self) -> None:
         """Start the thread and wait for its loop. Raise the error if it cannot be created."""
         if green_threads.is_monkey_patched():
             green_threads.start_thread(self.run)
@@ -213,7 +213,7 @@ class LoopThread(threading.Thread):
     def run(self) -> None:
         try:
             loop = (
-                green_threads.SystemLoop()
+                green_threads.NativeThreadLoop()
                 if green_threads.is_monkey_patched()
                 else clock.new_event_loop()
             )
@@ -222,7 +222,7 @@ class LoopThread(threading.Thread):
             self._created.release()
             return
         try:
-            with self._birth:
+            with self._startup_lock:
                 if not self._is_wanted:
                     return
                 self.loop, self._has_loop = loop, True
@@ -234,18 +234,18 @@ class LoopThread(threading.Thread):
 
     def needs_stop(self) -> bool:
         """Return whether a loop exists and must be stopped. If not, none will be started."""
-        with self._birth:
+        with self._startup_lock:
             self._is_wanted = False
             return self._has_loop
 
-    def end(self, seconds: float) -> None:
+    def stop_loop(self, seconds: float) -> None:
         """Stop the loop, and wait up to `seconds` for the thread to close it."""
         self.loop.call_soon_threadsafe(self.loop.stop)
         if self.ident is not None:
             self.join(seconds)
 
 
-def _taken() -> "threading.Lock | green_threads.OneShotEvent":
+def _acquired_lock() -> "threading.Lock | green_threads.OneShotEvent":
     """Return an acquired lock, for the loop's thread to release."""
     if green_threads.is_monkey_patched():
         return green_threads.OneShotEvent()
@@ -267,26 +267,28 @@ def process_init_lock() -> threading.RLock:
     return _creation_locks.setdefault(os.getpid(), threading.RLock())
 
 
-def shared() -> LoopThread:
+def shared_loop_thread() -> LoopThread:
     """Return the loop thread that all cluster clients of this process share."""
     with process_init_lock():
         if (thread := _shared.get(os.getpid())) is None:
             thread = LoopThread()
             try:
-                thread.begin()
-                thread.loop.set_task_factory(_noting)
+                thread.start_loop()
+                thread.loop.set_task_factory(_tracking_task_factory)
             except BaseException:
                 if thread.needs_stop():
-                    thread.end(CLOSE_SECONDS)
+                    thread.stop_loop(CLOSE_SECONDS)
                 raise
             _shared[os.getpid()] = thread
         return thread
 
 
-def _noting(loop: asyncio.AbstractEventLoop, work: Any, **named: Any) -> "asyncio.Task[Any]":
+def _tracking_task_factory(
+    loop: asyncio.AbstractEventLoop, work: Any, **kwargs: Any
+) -> "asyncio.Task[Any]":
     """Create a task, and record which store it belongs to."""
-    task = asyncio.Task(work, loop=loop, **named)
-    if (tasks := _whose.get()) is not None:
+    task = asyncio.Task(work, loop=loop, **kwargs)
+    if (tasks := _store_tasks.get()) is not None:
         tasks.add(task)
     return task
 
@@ -294,7 +296,7 @@ def _noting(loop: asyncio.AbstractEventLoop, work: Any, **named: Any) -> "asynci
 class RunningStore(Generic[Own]):
     """A store that is open in one process and runs on a loop thread."""
 
-    own: Own
+    client: Own
     """The asyncio client."""
 
     def __init__(
@@ -310,7 +312,7 @@ class RunningStore(Generic[Own]):
         # Reentrant because a signal handler may call or close the store.
         self._lock = threading.RLock()
         self.is_closed = False
-        self._whole: list[asyncio.Task[Any]] = []  # The tasks that open or close the store.
+        self._lifecycle_tasks: list[asyncio.Task[Any]] = []  # They open or close the store.
         self._entered = False
         self._tasks: Tasks = WeakSet()
         self._is_client = is_client
@@ -319,17 +321,17 @@ class RunningStore(Generic[Own]):
                 "cannot open an embedded store in a process that gevent or eventlet has "
                 "monkey-patched; start a cluster with `shardkv up` and use shardkv.connect"
             )
-        self._thread = shared() if is_client else LoopThread()
+        self._thread = shared_loop_thread() if is_client else LoopThread()
         try:
             if not is_client:
-                self._thread.begin()
-            self._manager = self._result(self._hand_over(_call, opening))
-            self.own = self._result(self._hand_over(self._enter))
+                self._thread.start_loop()
+            self._manager = self._wait_for(self._submit(_call, opening))
+            self.client = self._wait_for(self._submit(self._open_store))
         except BaseException:
-            self._end_loop()
+            self._shut_down()
             raise
 
-    def ask(self, work: Callable[P, Awaitable[T]], /, *arguments: P.args, **named: P.kwargs) -> T:
+    def run(self, work: Callable[P, Awaitable[T]], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
         """Run `work` on the loop and wait for it (see `blocking.LoopCaller`).
 
         Raises:
@@ -339,19 +341,19 @@ class RunningStore(Generic[Own]):
         # Work submitted to a closed loop never runs, and its caller would wait forever. The check
         # for a closed store and the submission therefore happen under one lock.
         if os.getpid() != self.process:
-            raise Closed() if self.is_closed else Forked(forks.STAYS)
+            raise Closed() if self.is_closed else Forked(forks.FORKED_MESSAGE)
         if sys.is_finalizing():
             raise Closed("the interpreter is shutting down")
         with self._lock:
             if self.is_closed:
                 raise Closed()
             try:
-                answer = self._hand_over(work, *arguments, **named)
+                answer = self._submit(work, *arguments, **kwargs)
             except RuntimeError:
                 if self.is_closed:  # A signal handler has just closed the store and its loop.
                     raise Closed() from None
                 raise
-        return self._result(answer)
+        return self._wait_for(answer)
 
     def close(self) -> None:
         """Cancel pending operations and close the store. Further calls have no effect.
@@ -369,72 +371,72 @@ class RunningStore(Generic[Own]):
                 return
             self.is_closed = True
         try:
-            closing = self._hand_over(self._leave)
+            closing = self._submit(self._close_store)
             try:
                 closing.result()
             except KeyboardInterrupt:  # A half-closed store could not be reopened.
                 closing.wait(CLOSE_SECONDS)
                 raise
         finally:
-            self._end_loop()
+            self._shut_down()
 
-    def _hand_over(
-        self, work: Callable[P, Awaitable[T]], *arguments: P.args, **named: P.kwargs
+    def _submit(
+        self, work: Callable[P, Awaitable[T]], *arguments: P.args, **kwargs: P.kwargs
     ) -> LoopResult[T]:
         """Submit work to the loop. Raise `RuntimeError` if the loop is closed."""
         assert threading.current_thread() is not self._thread, "the loop must not wait for itself"
-        return LoopResult(partial(work, *arguments, **named), self._thread.loop, self._tasks)
+        return LoopResult(partial(work, *arguments, **kwargs), self._thread.loop, self._tasks)
 
     # A half-open or half-closed store could not be reopened until the process exits. If the next
-    # two methods are interrupted, they are therefore cancelled only once, and `_end_loop` waits for
-    # them to finish.
+    # two methods are interrupted, they are therefore cancelled only once, and `_shut_down` waits
+    # for them to finish.
 
-    async def _enter(self) -> Own:
-        self._note_task()
+    async def _open_store(self) -> Own:
+        self._track_lifecycle_task()
         store = await self._manager.__aenter__()
         self._entered = True
         return store
 
-    async def _leave(self) -> None:
-        self._note_task()
+    async def _close_store(self) -> None:
+        self._track_lifecycle_task()
         if self._entered:
             self._entered = False
             await self._manager.__aexit__(None, None, None)
 
-    def _note_task(self) -> None:
+    def _track_lifecycle_task(self) -> None:
         task = asyncio.current_task()
         assert task is not None
-        self._whole.append(task)
+        self._lifecycle_tasks.append(task)
 
-    def _result(self, answer: LoopResult[T]) -> T:
+    def _wait_for(self, answer: LoopResult[T]) -> T:
         try:
             return answer.result()
         except BaseException:
             answer.cancel()  # For example after Ctrl-C. Cancel the operation on the loop too.
             raise
 
-    def _end_loop(self) -> None:
+    def _shut_down(self) -> None:
         """Cancel the store's remaining tasks, and stop the loop's thread unless it is shared."""
 
         async def cancel_the_rest() -> None:
-            if whole := [task for task in self._whole if not task.done()]:
+            if whole := [task for task in self._lifecycle_tasks if not task.done()]:
                 await asyncio.wait(whole, timeout=CLOSE_SECONDS)
-            await self._leave()  # The store may have opened just as its caller gave up.
+            await self._close_store()  # The store may have opened just as its caller gave up.
             tasks = self._tasks if self._is_client else asyncio.all_tasks()
             await cancel_and_wait(*(task for task in tasks if task is not asyncio.current_task()))
 
         if not self._is_client and not self._thread.needs_stop():
             return
         try:
-            self._hand_over(cancel_the_rest).result(2 * CLOSE_SECONDS)
+            self._submit(cancel_the_rest).result(2 * CLOSE_SECONDS)
         finally:
             if not self._is_client:
-                self._thread.end(CLOSE_SECONDS)
+                self._thread.stop_loop(CLOSE_SECONDS)
 
 
 async def _call(opening: Callable[[], T]) -> T:
     return opening()
 
 
-async def _awaiting(work: Callable[[], Awaitable[T]]) -> T:
+async def _await_work(work: Callable[[], Awaitable[T]]) -> T:
     return await work()

@@ -67,7 +67,7 @@ class OwnWrites:
             self._set(written, OwnWrite(before.base.or_newer(base), before.stamp))
         return self._writes.get(key)
 
-    def begin(self, key: bytes) -> OwnWrite:
+    def begin_write(self, key: bytes) -> OwnWrite:
         """Return the base and the stamp to send with the next write of a key."""
         last = self.last(key) or OwnWrite()
         writer = last.stamp.writer or self._rng.getrandbits(WRITER_BITS) + 1
@@ -75,19 +75,19 @@ class OwnWrites:
         self._set(key, own)
         return own
 
-    def acknowledged(
-        self, key: bytes, stamp: Stamp, value: bytes | None, reply: HintedReply
-    ) -> None:
+    def record_ack(self, key: bytes, stamp: Stamp, value: bytes | None, reply: HintedReply) -> None:
         """Record that a node applied or hinted a write, unless a later write has started."""
         last = self.last(key)
         if last is None or last.stamp == stamp:
             row = Row(value, reply.version)
-            stamp = stamp.forked() if reply.end is HintedStatus.FORKED else stamp
+            stamp = stamp.forked() if reply.status is HintedStatus.FORKED else stamp
             self._set(
-                key, OwnWrite(reply.base, stamp, row, reply.end is not HintedStatus.DONE, stamp)
+                key, OwnWrite(reply.base, stamp, row, reply.status is not HintedStatus.DONE, stamp)
             )
 
-    def read(self, key: bytes, before: OwnWrite | None, reply: HintedReply) -> HintedReply:
+    def reconcile_read(
+        self, key: bytes, before: OwnWrite | None, reply: HintedReply
+    ) -> HintedReply:
         """Return a node's response to a read, or the client's own write if the node is behind it.
 
         Args:
@@ -95,10 +95,10 @@ class OwnWrites:
         """
         if before is not None and before.row is not None and _is_behind(reply, before):
             return reply._replace(
-                end=HintedStatus.DONE, value=before.row.value, version=before.row.version
+                status=HintedStatus.DONE, value=before.row.value, version=before.row.version
             )
-        self._saw(key, before, Row(reply.value, reply.version))
-        return reply._replace(end=HintedStatus.DONE)
+        self._on_read(key, before, Row(reply.value, reply.version))
+        return reply._replace(status=HintedStatus.DONE)
 
     def recall(self, key: bytes) -> HintedReply | None:
         """Return the client's own write as the response to a read that no node has answered."""
@@ -111,21 +111,21 @@ class OwnWrites:
         self, key: bytes, value: bytes | None, writing: Awaitable[Version]
     ) -> Version:
         """Return and record the result of a write with `one` that goes to the key's group."""
-        own = self.begin(key)
+        own = self.begin_write(key)
         done = await writing
         base = Base(Version(0), done or own.base.position) if value is None else Base(done)
         reply = HintedReply(HintedStatus.DONE, base.version, base=base)
-        self.acknowledged(key, own.stamp, value, reply)
+        self.record_ack(key, own.stamp, value, reply)
         return done
 
-    async def watch(self, key: bytes, reading: Awaitable[Row]) -> Row:
+    async def track_read(self, key: bytes, reading: Awaitable[Row]) -> Row:
         """Return and record the result of a read that goes to the key's group."""
         before = self.last(key)
         row = await reading
-        self._saw(key, before, row)
+        self._on_read(key, before, row)
         return row
 
-    def _saw(self, key: bytes, before: OwnWrite | None, row: Row) -> None:
+    def _on_read(self, key: bytes, before: OwnWrite | None, row: Row) -> None:
         """Forget the client's last write if a read that began after it returned something else."""
         if before is None or self.last(key) is not before:
             return
@@ -148,7 +148,7 @@ class OwnWrites:
 
 def _is_behind(reply: HintedReply, own: OwnWrite) -> bool:
     """Return whether the state that a node reports precedes the client's own write."""
-    if reply.end is HintedStatus.SUPERSEDED:
+    if reply.status is HintedStatus.SUPERSEDED:
         return True
     if reply.changed_at is None:
         return False

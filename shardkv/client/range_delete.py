@@ -6,7 +6,7 @@ deduplication of an ordinary write, and adds up the results. A cursor only advan
 ends even if other clients keep writing behind it.
 
 **Pacing.** A step blocks each replica's event loop for a millisecond or two, so other clients are
-affected by how closely steps follow each other. Full steps are limited to `STEPS_AT_ONCE` and to
+affected by how closely steps follow each other. Full steps are limited to `CONCURRENT_STEPS` and to
 `KEYS_PER_SECOND`, and slow down with the cluster because each waits for an earlier one. The first
 step in each shard is small and many run at once, so that deleting a few keys is quick.
 """
@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, Protocol
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.client.engine.arguments import octets
+from shardkv.client.engine.arguments import to_bytes
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.range_step import StepPending
@@ -40,9 +40,9 @@ from shardkv.transactions import Version
 from shardkv.types import Answer, Code, Delete
 
 FIRST_STEP_KEYS: Final = 16
-SHARDS_AT_ONCE: Final = 16
+CONCURRENT_SHARDS: Final = 16
 STEP_KEYS: Final = 256
-STEPS_AT_ONCE: Final = 2
+CONCURRENT_STEPS: Final = 2
 KEYS_PER_SECOND: Final = 20_000
 _NOT_ENABLED: Final = (
     f"range deletes need feature level {FORMAT}; upgrade every node to version 0.4.0 or later"
@@ -110,7 +110,7 @@ def selected_range(
 
 def prefix_range(prefix: object, all_keys: bool) -> KeyRange:
     """Validate the arguments of `delete_prefix`."""
-    name = _bound(prefix, "prefix")
+    name = _check_bound(prefix, "prefix")
     if not name and all_keys is not True:
         raise InvalidArgument("an empty prefix matches every key; pass all_keys=True to confirm")
     return KeyRange(name)
@@ -122,7 +122,7 @@ def key_range(start: object, end: object, all_keys: bool) -> KeyRange:
     The result has the longest prefix that all keys in the range share. The user needs permission
     for that prefix.
     """
-    lo, hi = _bound(start, "start"), None if end is None else _bound(end, "end")
+    lo, hi = _check_bound(start, "start"), None if end is None else _check_bound(end, "end")
     if lo <= b"\0" and hi is None and all_keys is not True:
         raise InvalidArgument(
             "a range without bounds matches every key; pass all_keys=True to confirm"
@@ -130,8 +130,8 @@ def key_range(start: object, end: object, all_keys: bool) -> KeyRange:
     return KeyRange(select(b"", lo, hi).scope, lo, hi)
 
 
-def _bound(value: object, what: str) -> bytes:
-    found = octets(value, what)
+def _check_bound(value: object, what: str) -> bytes:
+    found = to_bytes(value, what)
     if len(found) > KEY_BYTES_MAX:
         raise InvalidArgument(f"{what} must be at most {KEY_BYTES_MAX} bytes, not {len(found)}")
     return found
@@ -147,7 +147,7 @@ class RangeDeletes(Operations):
         self,
         keys: KeyRange,
         progress: Callable[[int], object] | None,
-        marks: ReadSession | None,
+        session: ReadSession | None,
         timeout: float | None,
     ) -> int:
         """Delete the keys in every shard, and return their number. See `Clerk.delete_prefix`."""
@@ -155,39 +155,39 @@ class RangeDeletes(Operations):
             raise InvalidArgument(f"progress must be a function, not {type(progress).__name__}")
         if keys.is_empty:
             return 0
-        run = _Run(self, keys, progress, marks, timeout)
+        run = _RangeDelete(self, keys, progress, session, timeout)
         try:
             pinned = pinned_shard(await self.routing(timeout), keys.prefix)
             assert self.config is not None, "the routing is set with the first configuration"
             everywhere = map(ShardId, range(len(self.config.shards)))
-            await run.through(everywhere if pinned is None else iter([pinned]))
+            await run.run(everywhere if pinned is None else iter([pinned]))
         except ShardKVError as error:
             error.deleted = run.deleted
             raise
         return run.deleted
 
-    def _not_done(self, gid: GroupId, pending: Pending, result: Result) -> None:
+    def _on_rejected(self, gid: GroupId, pending: Pending, result: Result) -> None:
         if isinstance(pending, StepPending):
             code = result.code if isinstance(result, Answer) else None
-            pending.held_up = code is Code.TOO_EARLY or code is Code.BAD_COMMAND
-            if pending.held_up:  # The level may be about to rise.
+            pending.is_too_early = code is Code.TOO_EARLY or code is Code.BAD_COMMAND
+            if pending.is_too_early:  # The level may be about to rise.
                 self._park(pending)
                 return
-        super()._not_done(gid, pending, result)
+        super()._on_rejected(gid, pending, result)
 
-    def _refused(self, pending: Pending, message: str) -> None:
-        if isinstance(pending, StepPending) and not pending.unknown:
+    def _on_invalid(self, pending: Pending, message: str) -> None:
+        if isinstance(pending, StepPending) and not pending.maybe_applied:
             self._fail(pending, Unavailable(f"{_NOT_ENABLED} ({message})"))
         else:
-            super()._refused(pending, message)
+            super()._on_invalid(pending, message)
 
-    def _failure(self, pending: Pending) -> str:
-        if isinstance(pending, StepPending) and pending.held_up:
+    def _describe_failure(self, pending: Pending) -> str:
+        if isinstance(pending, StepPending) and pending.is_too_early:
             return _NOT_ENABLED
-        return super()._failure(pending)
+        return super()._describe_failure(pending)
 
 
-class _Run:
+class _RangeDelete:
     """The state of one range delete."""
 
     def __init__(
@@ -195,32 +195,32 @@ class _Run:
         engine: Operations,
         keys: KeyRange,
         progress: Callable[[int], object] | None,
-        marks: ReadSession | None,
+        session: ReadSession | None,
         timeout: float | None,
     ) -> None:
         self.deleted = 0
         self._engine, self._keys, self._progress = engine, keys, progress
-        self._marks, self._timeout = marks, timeout
+        self._marks, self._timeout = session, timeout
         self._loop = asyncio.get_running_loop()
-        self._turns = asyncio.Semaphore(STEPS_AT_ONCE)
+        self._step_slots = asyncio.Semaphore(CONCURRENT_STEPS)
         self._next_start = 0.0  # The loop time at which the next full step may start.
         self._failure: Exception | None = None
 
-    async def through(self, shards: Iterator[ShardId]) -> None:
+    async def run(self, shards: Iterator[ShardId]) -> None:
         """Empty the range in these shards.
 
         After a failure, no more steps start, and the error is raised when those in flight have been
         counted. An unknown outcome takes precedence, because it makes the count a lower bound.
         """
-        await asyncio.gather(*[self._work(shards) for _ in range(SHARDS_AT_ONCE)])
+        await asyncio.gather(*[self._delete_shards(shards) for _ in range(CONCURRENT_SHARDS)])
         if self._failure is not None:
             raise self._failure
 
-    async def _work(self, shards: Iterator[ShardId]) -> None:
+    async def _delete_shards(self, shards: Iterator[ShardId]) -> None:
         for shard in shards:
             resume = await self._step(shard, self._keys.start, FIRST_STEP_KEYS)
             while resume is not None:
-                async with self._turns:
+                async with self._step_slots:
                     now, interval = self._loop.time(), STEP_KEYS / KEYS_PER_SECOND
                     # A delay of up to one interval is made up for, so that jitter costs no time.
                     begins = max(now - interval, self._next_start)
@@ -234,7 +234,7 @@ class _Run:
             return None
         prefix, _, end = self._keys
         pending = StepPending(self._loop.create_future(), shard, prefix, start, end, keys_max)
-        pending.marks = self._marks
+        pending.read_session = self._marks
         try:
             result: StepResult = await self._engine.run(pending, self._timeout)
             self.deleted += result.deleted
@@ -259,11 +259,11 @@ async def delete_and_report(
     """
     retry_policy = clerk.retry_policy(timeout)
     expected = 0
-    while retry_policy.left > 0:
+    while retry_policy.remaining > 0:
         for _ in range(2):  # The first rejection reveals the version.
             try:
                 await clerk.delete(
-                    key, if_version=expected, session=session, timeout=retry_policy.left
+                    key, if_version=expected, session=session, timeout=retry_policy.remaining
                 )
             except VersionMismatch as mismatch:
                 expected = mismatch.version
@@ -271,7 +271,7 @@ async def delete_and_report(
                 return expected != 0
         try:  # Another client is writing the key, so accept any version.
             await clerk.txn(
-                [Version(key)], [Delete(key)], session=session, timeout=retry_policy.left
+                [Version(key)], [Delete(key)], session=session, timeout=retry_policy.remaining
             )
         except CheckFailed:
             expected = 0

@@ -21,18 +21,17 @@ from contextlib import suppress
 from shardkv.client.export_filter import collection_home
 from shardkv.client.stores import KeyStore
 from shardkv.errors import Unavailable, VersionMismatch
-from shardkv.interchange.native import prefixed
+from shardkv.interchange.native import add_prefix
 from shardkv.interchange.omissions import Omission, omission_of
 from shardkv.interchange.redis_segments import (
     CollectionSurvey,
     Head,
     home_of_key,
-    new_home,
     parse_head,
     parse_segment,
-    segment_key,
 )
 from shardkv.interchange.rows import IncompleteCollection
+from shardkv.protocol.redis_segments import new_home, segment_key
 from shardkv.types import Put
 from shardkv.util.text import quoted
 
@@ -71,7 +70,7 @@ class RowImporter:
         """
         borrowed: set[bytes] = set()
         for (key, head), line in self._survey.heads.items():
-            while reads_store and await self._borrow(head, borrowed):
+            while reads_store and await self._survey_stored_segments(head, borrowed):
                 pass  # A branch that was found may refer to further segments.
             if self._survey.missing(head):
                 if not skip_incomplete:
@@ -82,7 +81,7 @@ class RowImporter:
             collection = _NewCollection(self._store, self._prefix + key, head, needed, in_store)
             self._collections.setdefault(head.home, {})[key, head] = collection
 
-    async def _borrow(self, head: Head, borrowed: set[bytes]) -> bool:
+    async def _survey_stored_segments(self, head: Head, borrowed: set[bytes]) -> bool:
         """Survey the missing segments in the store. Return whether some were, and all exist."""
         missing = self._survey.missing(head)
         for name in sorted(segment_key(head.home, number) for number in missing):
@@ -116,7 +115,7 @@ class RowImporter:
                 return self._omit(Omission.INCOMPLETE)
             await found.add_head(ttl)
         else:
-            return await self._put_value(prefixed(self._prefix, key), value, ttl)
+            return await self._put_value(add_prefix(self._prefix, key), value, ttl)
         return True
 
     async def _put_value(self, key: bytes, value: bytes, ttl: float | None) -> bool:

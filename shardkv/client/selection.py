@@ -3,7 +3,7 @@
 from itertools import takewhile
 from typing import NamedTuple
 
-from shardkv.client.engine.arguments import octets
+from shardkv.client.engine.arguments import to_bytes
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
@@ -26,7 +26,7 @@ class Selection(NamedTuple):
         bounds = self.bounds
         if not bounds.start and bounds.end is None:
             return self.prefix
-        start, end, *_ = bounds.within(self.prefix, prefix_end(self.prefix))
+        start, end, *_ = bounds.intersect(self.prefix, prefix_end(self.prefix))
         if end is None:
             shared = start[: len(start) - len(start.lstrip(b"\xff"))]
         else:
@@ -43,14 +43,16 @@ class Selection(NamedTuple):
 
         They exclude the internal keys, unless the prefix selects those explicitly.
         """
-        bounds = self.bounds.within(self.prefix, prefix_end(self.prefix))
+        bounds = self.bounds.intersect(self.prefix, prefix_end(self.prefix))
         if after is not None and after.startswith(self.prefix):
-            bounds = bounds.beyond(after)
+            bounds = bounds.after_cursor(after)
         elif after is not None:  # A delimiter in a cursor outside the prefix has no meaning.
-            bounds = bounds.within(b"", after) if bounds.reverse else bounds.within(after, None)
+            bounds = (
+                bounds.intersect(b"", after) if bounds.reverse else bounds.intersect(after, None)
+            )
         found = [bounds]
         if HIDDEN.startswith(self.prefix) and self.prefix != HIDDEN:
-            found = [bounds.within(b"", HIDDEN), bounds.within(HIDDEN_END + b"\0", None)]
+            found = [bounds.intersect(b"", HIDDEN), bounds.intersect(HIDDEN_END + b"\0", None)]
         return [each for each in found[:: -1 if bounds.reverse else 1] if not each.is_empty]
 
 
@@ -62,15 +64,15 @@ def select(
     delimiter: bytes | str | None = None,
 ) -> Selection:
     """Validate the arguments of a listing or count. Raise `InvalidArgument` if one is invalid."""
-    begin = _limited(prefix, "prefix", KEY_BYTES_MAX)
+    begin = _check_length(prefix, "prefix", KEY_BYTES_MAX)
     if type(reverse) is not bool:
         raise InvalidArgument(f"reverse must be True or False, not {reverse!r:.40}")
-    separator = b"" if delimiter is None else _limited(delimiter, "delimiter", KEY_BYTES_MAX)
+    separator = b"" if delimiter is None else _check_length(delimiter, "delimiter", KEY_BYTES_MAX)
     if delimiter is not None and not separator:
         raise InvalidArgument("delimiter must not be empty; omit it to list every key")
     bounds = Bounds(
-        b"" if start is None else _limited(start, "start", BOUND_BYTES_MAX),
-        None if end is None else _limited(end, "end", BOUND_BYTES_MAX),
+        b"" if start is None else _check_length(start, "start", BOUND_BYTES_MAX),
+        None if end is None else _check_length(end, "end", BOUND_BYTES_MAX),
         reverse,
         separator,
         len(begin) if separator else 0,
@@ -78,8 +80,8 @@ def select(
     return Selection(begin, bounds)
 
 
-def _limited(value: bytes | str, what: str, bytes_max: int) -> bytes:
-    data = octets(value, what)
+def _check_length(value: bytes | str, what: str, bytes_max: int) -> bytes:
+    data = to_bytes(value, what)
     if len(data) > bytes_max:
         raise InvalidArgument(f"{what} must be at most {bytes_max} bytes, not {len(data)}")
     return data

@@ -21,7 +21,7 @@ from shardkv.transactions import Version as At
 from shardkv.types import KEEP, Delete, Put, Row, Version
 from shardkv.util.text import quoted
 
-COPIES_MAX: Final = (TRANSACTION_OPERATIONS_MAX - 1) // 2
+SIBLINGS_MAX: Final = (TRANSACTION_OPERATIONS_MAX - 1) // 2
 """Maximum number of siblings per merge transaction. Each needs a check and a delete."""
 
 
@@ -66,7 +66,7 @@ class NotAllSeen(VersionMismatch):
         return "the key or its siblings have changed since they were read: nothing was merged"
 
 
-async def siblings(store: SiblingStore, key: bytes, timeout: float | None = None) -> Siblings:
+async def read_siblings(store: SiblingStore, key: bytes, timeout: float | None = None) -> Siblings:
     """Read a key and its siblings."""
     copies = await store.copies(key, timeout=timeout)
     return Siblings(await store.get_row(key, timeout=timeout), copies)
@@ -93,20 +93,20 @@ async def merge_seen(
     """
     # Only checks the permission.
     await store.merge(key, None, (), if_version=None, timeout=timeout)
-    found = await siblings(store, key, timeout)
+    found = await read_siblings(store, key, timeout)
     row = found.row
     if seen is not None and seen != found.seen:
         raise NotAllSeen(row.version)
-    went = found.copies[:COPIES_MAX]
+    batch = found.copies[:SIBLINGS_MAX]
     try:
-        version = await store.merge(key, value, went, if_version=row.version, timeout=timeout)
+        version = await store.merge(key, value, batch, if_version=row.version, timeout=timeout)
     except (CheckFailed, VersionMismatch):
         raise NotAllSeen(row.version) from None
-    count = len(went)
+    count = len(batch)
     with suppress(CheckFailed):
-        while went := found.copies[count : count + COPIES_MAX]:
-            await store.merge(key, None, went, if_version=None, timeout=timeout)
-            count += len(went)
+        while batch := found.copies[count : count + SIBLINGS_MAX]:
+            await store.merge(key, None, batch, if_version=None, timeout=timeout)
+            count += len(batch)
     return row.version if value is None else version, count
 
 
@@ -143,7 +143,7 @@ async def merge(
     return Version(0 if value is None else done.versions[0])
 
 
-async def with_copies(clerk: KeyStore, prefix: bytes, seconds: float) -> list[bytes]:
+async def keys_with_siblings(clerk: KeyStore, prefix: bytes, seconds: float) -> list[bytes]:
     """Return the sorted keys with this prefix that have siblings.
 
     Siblings of a key with a hash tag start with that key, and those of any other key start with

@@ -30,7 +30,7 @@ from shardkv.client.usage_reports import (
     ShardUsage,
     UsageReport,
 )
-from shardkv.diagnosis.ask_nodes import answer_of
+from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import Unavailable
 from shardkv.protocol.admin import BadAdmin
 from shardkv.protocol.usage import (
@@ -68,8 +68,8 @@ class SizeScan:
     def __init__(self, network: Network, options: ScanOptions, timeout: float) -> None:
         check_options(options)
         self._network, self._options, self._timeout = network, options, positive_seconds(timeout)
-        self._route = Route(network, asks_leaders=False)
-        self._older: set[Address] = set()
+        self._route = Route(network, prefer_leader=False)
+        self._outdated_nodes: set[Address] = set()
         self._cursors: dict[ShardId, bytes] = {}  # of the unfinished shards
         self._steps = 0  # that made progress
         self._shards: list[ShardUsage] = []
@@ -78,7 +78,7 @@ class SizeScan:
         self._largest: list[KeyUsage] = []
 
     async def run(self) -> UsageReport:
-        nshards = len((await _view(self._network, self._timeout)).config.shards)
+        nshards = len((await _fetch_view(self._network, self._timeout)).config.shards)
         self._cursors = {ShardId(shard): b"" for shard in range(nshards)}
         self._shards = [ShardUsage(shard, 0, 0) for shard in range(nshards)]
         try:
@@ -106,19 +106,21 @@ class SizeScan:
         while self._cursors:
             steps = self._steps
             view = await self._network.view(refresh, False)
-            actions = [] if view is None else await self._round(view)
+            actions = [] if view is None else await self._run_round(view)
             refresh = RetryAction.REFRESH in actions
             if self._steps > steps:
                 deadline.reschedule(asyncio.get_running_loop().time() + self._timeout)
                 backoff.reset()
-            elif RetryAction.GO not in actions:
+            elif RetryAction.RETRY_NOW not in actions:
                 self._network.outage()  # Start the diagnosis for a possible error message.
                 await asyncio.sleep(backoff.next())
 
-    async def _round(self, view: View) -> list[RetryAction]:
+    async def _run_round(self, view: View) -> list[RetryAction]:
         """Run one step in every group that has unfinished shards."""
         groups = self._route.by_group(view, self._cursors)
-        steps = [self._step(view, gid, shards[:STEP_SHARDS_MAX]) for gid, shards in groups.items()]
+        steps = [
+            self._scan_group(view, gid, shards[:STEP_SHARDS_MAX]) for gid, shards in groups.items()
+        ]
         actions: list[RetryAction] = []
         for result in await asyncio.gather(*steps, return_exceptions=True):
             if isinstance(result, BaseException):
@@ -126,40 +128,45 @@ class SizeScan:
             actions += result
         return actions
 
-    async def _step(self, view: View, gid: GroupId, shards: Sequence[ShardId]) -> list[RetryAction]:
+    async def _scan_group(
+        self, view: View, gid: GroupId, shards: Sequence[ShardId]
+    ) -> list[RetryAction]:
         route = self._route
         members = route.members(view, gid, shards)
         if not members:
             return [RetryAction.REFRESH]
-        to = route.member(gid, members)
+        to = route.pick_member(gid, members)
         cursors = tuple([(shard, self._cursors[shard]) for shard in shards])
         request = ScanRequest(gid, view.config.number, self._options, cursors)
         seconds = min(CALL_SECONDS, self._timeout / 2)  # The rest is left for another member.
         failure: Exception | None = None
         try:
-            reply = await answer_of(
+            reply = await call_node(
                 self._network.transport, to, SCAN, ScanReply, request, seconds=seconds
             )
         except (RpcError, BadAdmin) as error:
             failure = error
         else:
             if reply.shards:
-                return self._add(view, gid, shards, reply)
-        reason = f"cannot serve group {gid} at the moment" if failure is None else _reason(failure)
+                return self._add_reply(view, gid, shards, reply)
+        if failure is None:
+            reason = f"cannot serve group {gid} at the moment"
+        else:
+            reason = _describe_failure(failure)
         route.failure = f"{to} {reason}"
         if reason == _TOO_OLD:
-            self._older.add(to)
-            if self._older.issuperset(members):
+            self._outdated_nodes.add(to)
+            if self._outdated_nodes.issuperset(members):
                 raise Unavailable(
                     f"cannot scan group {gid}: each of its nodes {_TOO_OLD}; "
                     f"upgrade at least one of {', '.join(members)}"
                 )
-        if not route.member_failed(gid, to, members):
-            return [RetryAction.PAUSE]
-        route.group_unresponsive(view, gid, shards)
+        if not route.on_member_failed(gid, to, members):
+            return [RetryAction.BACK_OFF]
+        route.on_group_unresponsive(view, gid, shards)
         return [RetryAction.REFRESH]
 
-    def _add(
+    def _add_reply(
         self, view: View, gid: GroupId, shards: Sequence[ShardId], reply: ScanReply
     ) -> list[RetryAction]:
         """Add a step's totals and advance its cursors. Return the actions for rejected shards."""
@@ -167,9 +174,9 @@ class SizeScan:
         for shard, step in zip(shards, reply.shards, strict=False):
             if step.refusal:
                 answer = Answer(Code(step.refusal[0]), step.refusal[1:])
-                actions.append(self._route.elsewhere(view, gid, shard, answer))
+                actions.append(self._route.follow_redirect(view, gid, shard, answer))
                 continue
-            self._route.redirects.answered(shard)
+            self._route.redirects.reset_hops(shard)
             self._steps += 1
             _, keys, size = self._shards[shard]
             self._shards[shard] = ShardUsage(shard, keys + step.keys, size + step.size)
@@ -192,12 +199,12 @@ async def fetch_hot(network: Network, prefix: bytes, limit: int, timeout: float)
     """Sum the traffic of all nodes. See `Clerk.hot`."""
     check_selection(prefix, limit)
     seconds = positive_seconds(timeout)
-    view = await _view(network, seconds, refresh=True)
+    view = await _fetch_view(network, seconds, refresh=True)
     # A key's traffic can be split among nodes, so each reports more keys than the caller wants.
     request = HotRequest(prefix, limit and LIMIT_MAX)
     nodes = {str(name): at.client for name, at in sorted(view.directory.nodes.items())}
     calls = [
-        answer_of(network.transport, to, HOT, HotReply, request, seconds=min(CALL_SECONDS, seconds))
+        call_node(network.transport, to, HOT, HotReply, request, seconds=min(CALL_SECONDS, seconds))
         for to in nodes.values()
     ]
     replies: list[HotReply] = []
@@ -206,7 +213,7 @@ async def fetch_hot(network: Network, prefix: bytes, limit: int, timeout: float)
         nodes, await asyncio.gather(*calls, return_exceptions=True), strict=True
     ):
         if isinstance(reply, RpcError | BadAdmin):
-            missing[name] = _reason(reply)
+            missing[name] = _describe_failure(reply)
         elif isinstance(reply, BaseException):
             raise reply
         else:
@@ -239,7 +246,7 @@ def _hot_keys(lists: Iterable[Iterable[tuple[bytes, int]]], limit: int) -> tuple
     return tuple([HotKey(key, rate / RATE_SCALE) for key, rate in rates.most_common(limit)])
 
 
-async def _view(network: Network, seconds: float, *, refresh: bool = False) -> View:
+async def _fetch_view(network: Network, seconds: float, *, refresh: bool = False) -> View:
     backoff = Backoff(network.rng)
     try:
         async with asyncio.timeout(seconds):
@@ -252,7 +259,7 @@ async def _view(network: Network, seconds: float, *, refresh: bool = False) -> V
         raise Unavailable(f"timed out fetching the shard configuration ({failure})") from None
 
 
-def _reason(error: Exception) -> str:
+def _describe_failure(error: Exception) -> str:
     """Describe a failed call in words that follow the node's name, unless the failure is final."""
     raise_if_final(error)
     if not isinstance(error, Refused):

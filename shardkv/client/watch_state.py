@@ -31,7 +31,7 @@ from shardkv.coordination import Change
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import (
-    ROWS,
+    REPLY_ROWS_MAX,
     CaughtUp,
     HistoryLost,
     ShardChanges,
@@ -71,17 +71,17 @@ class _Position:
 
 
 class _Shard:
-    __slots__ = ("known", "listed", "new", "place")
+    __slots__ = ("known", "listed", "listing", "position")
 
-    def __init__(self, place: _Position) -> None:
-        self.place = place
+    def __init__(self, position: _Position) -> None:
+        self.position = position
         self.known: dict[bytes, Version] = {}  # Versions that were reported or found initially.
         self.listed = False  # Whether the shard has been listed at least once.
-        self.new: dict[bytes, Version] = {}  # Versions found by the current listing.
+        self.listing: dict[bytes, Version] = {}  # Versions found by the current listing.
 
 
-def too_many(most: int) -> InvalidArgument:
-    return InvalidArgument(f"a watch can track at most {most} keys; watch a longer prefix")
+def too_many_keys_error(limit: int) -> InvalidArgument:
+    return InvalidArgument(f"a watch can track at most {limit} keys; watch a longer prefix")
 
 
 class WatchState:
@@ -111,14 +111,14 @@ class WatchState:
         return tuple(self._shards)
 
     @property
-    def has_begun(self) -> bool:
+    def is_established(self) -> bool:
         """Whether every later change is guaranteed to be reported.
 
         With `existing`, this holds as soon as the leaders retain changes, because the initial
         listing is reported too.
         """
         return all(
-            shard.listed or (self._existing and shard.place.mark is not None)
+            shard.listed or (self._existing and shard.position.mark is not None)
             for shard in self._shards.values()
         )
 
@@ -128,121 +128,121 @@ class WatchState:
         return all(shard.listed for shard in self._shards.values())
 
     def stage(self, shard: ShardId) -> Stage:
-        return self._shards[shard].place.stage
+        return self._shards[shard].position.stage
 
-    def are_all(self, shards: Shards, stage: Stage) -> bool:
+    def all_in_stage(self, shards: Shards, stage: Stage) -> bool:
         """Return whether all of these shards are in the given stage."""
-        place = self._shards[shards[0]].place
-        if place.shards == shards:
-            return place.stage is stage
-        return all(self._shards[shard].place.stage is stage for shard in shards)
+        position = self._shards[shards[0]].position
+        if position.shards == shards:
+            return position.stage is stage
+        return all(self._shards[shard].position.stage is stage for shard in shards)
 
-    def places(self, shards: Shards) -> tuple[WatchPosition, ...]:
+    def positions(self, shards: Shards) -> tuple[WatchPosition, ...]:
         """Return the positions from which to request changes for these shards."""
-        place = self._shards[shards[0]].place
-        if place.shards == shards:
-            return (WatchPosition(shards, place.mark),)
+        position = self._shards[shards[0]].position
+        if position.shards == shards:
+            return (WatchPosition(shards, position.mark),)
         by_mark: dict[Mark | None, list[ShardId]] = {}
         for shard in shards:
-            by_mark.setdefault(self._shards[shard].place.mark, []).append(shard)
+            by_mark.setdefault(self._shards[shard].position.mark, []).append(shard)
         return tuple([WatchPosition(tuple(sorted(some)), mark) for mark, some in by_mark.items()])
 
-    def tells(self, shards: Iterable[ShardId]) -> bool:
+    def reports_listing(self, shards: Iterable[ShardId]) -> bool:
         """Return whether a listing of these shards is reported directly, and so needs values."""
         return self._existing and not any(self._shards[shard].listed for shard in shards)
 
     # Responses from the leader
 
-    def heard(self, part: ShardChanges, applied: int, rows: int) -> None:
+    def apply_response(self, part: ShardChanges, applied: int, rows: int) -> None:
         """Advance some shards according to a response that has `rows` rows in total.
 
         A full response ends at an earlier position than the state that its rows reflect. The next
         request must then be a CHECK, so that its response is at least as new as those rows.
         """
-        shards, said = part
-        if isinstance(said, HistoryLost):
-            self._stand(shards, Stage.LOST, None)
-        elif isinstance(said, CaughtUp):
-            following = Stage.FOLLOW if rows < ROWS else Stage.CHECK
-            first = self._shards[shards[0]].place  # All shards of a request are in the same stage.
-            is_lost = first.stage is Stage.LOST
-            self._stand(shards, Stage.LIST if is_lost else following, Mark(said.epoch, applied))
+        shards, status = part
+        if isinstance(status, HistoryLost):
+            self._set_position(shards, Stage.LOST, None)
+        elif isinstance(status, CaughtUp):
+            following = Stage.FOLLOW if rows < REPLY_ROWS_MAX else Stage.CHECK
+            first = self._shards[shards[0]].position  # A request's shards are in the same stage.
+            stage = Stage.LIST if first.stage is Stage.LOST else following
+            self._set_position(shards, stage, Mark(status.epoch, applied))
 
-    def goes_on(self, shards: Shards, behind: WatchPosition, changes: int) -> bool:
+    def try_advance(self, shards: Shards, after: WatchPosition, changes: int) -> bool:
         """Advance the shards on the fast path, and return whether that was possible.
 
-        This is equivalent to `heard` if all shards keep following together and the response
-        contains only changes.
+        This is equivalent to `apply_response` if all shards keep following together and the
+        response contains only changes.
         """
-        place = self._shards[shards[0]].place
-        if place.stage is not Stage.FOLLOW or not place.shards == shards == behind.shards:
+        position = self._shards[shards[0]].position
+        if position.stage is not Stage.FOLLOW or not position.shards == shards == after.shards:
             return False
         if changes > self._keys_left:
             return False  # The changes may exceed the key limit.
-        place.mark = behind.mark
+        position.mark = after.mark
         return True
 
-    def _stand(self, shards: Shards, stage: Stage, mark: Mark | None) -> None:
-        place = self._shards[shards[0]].place
-        if place.shards == shards:
-            place.stage, place.mark = stage, mark
+    def _set_position(self, shards: Shards, stage: Stage, mark: Mark | None) -> None:
+        position = self._shards[shards[0]].position
+        if position.shards == shards:
+            position.stage, position.mark = stage, mark
             return
         self._move(_Position(shards, stage, mark))
 
-    def _move(self, place: _Position) -> None:
+    def _move(self, position: _Position) -> None:
         """Move shards to a new position, and invalidate the shard set of their old positions."""
-        for shard in place.shards:
-            held = self._shards[shard]
-            held.place.shards = ()
-            held.place = place
+        for shard in position.shards:
+            state = self._shards[shard]
+            state.position.shards = ()
+            state.position = position
 
-    def changed(self, row: Listed) -> Change | None:
+    def record_row(self, row: Listed) -> Change | None:
         """Record a key's state from the leader, a read or the first listing.
 
         Returns:
             The change to report, or None if this version is already known.
         """
         key, version, value = row
-        held = self._shards[self._shard_of(key)]
-        if held.known.get(key, GONE) == version:
+        state = self._shards[self._shard_of(key)]
+        if state.known.get(key, GONE) == version:
             return None
-        self._know(held, key, version)
+        self._set_version(state, key, version)
         return Change(key, value, version)
 
-    def learn_all(self, heard: FeedResponse) -> Sequence[Change]:
+    def record_changes(self, response: FeedResponse) -> Sequence[Change]:
         """Record the changes in a response, and return those that are new.
 
-        This is a bulk version of `changed`. It does minimal work per watch, because a hundred
+        This is a bulk version of `record_row`. It does minimal work per watch, because a hundred
         watches may share one response.
         """
         shards, known_already = self._shards, set()
-        for shard, key, version in heard.versions(self._shard_of):
-            held = shards[shard]
-            known = held.known
+        for shard, key, version in response.versions(self._shard_of):
+            state = shards[shard]
+            known = state.known
             before = known.get(key, GONE)
             if before == version:
                 known_already.add(key)
             elif before and version:
                 known[key] = version
             else:
-                self._know(held, key, version)
+                self._set_version(state, key, version)
         if not known_already:
-            return heard.changes
-        return [change for change in heard.changes if change.key not in known_already]
+            return response.changes
+        return [change for change in response.changes if change.key not in known_already]
 
     def is_change(self, key: bytes, version: Version) -> bool:
         """Return whether this version differs from the known one.
 
-        If the response omitted the value, the caller must read it and pass it to `changed`. The
-        next request is then a CHECK (see `read`).
+        If the response omitted the value, the caller must read it and pass it to `record_row`. The
+        next request is then a CHECK (see `record_read`).
         """
         return self._shards[self._shard_of(key)].known.get(key, GONE) != version
 
-    def read(self, key: bytes) -> None:
+    def record_read(self, key: bytes) -> None:
         """Record that a key was read, possibly at a later state than the last response."""
-        place = self._shards[self._shard_of(key)].place
-        if place.stage is Stage.FOLLOW:
-            place.stage = Stage.CHECK
+        position = self._shards[self._shard_of(key)].position
+        if position.stage is Stage.FOLLOW:
+            position.stage = Stage.CHECK
 
     # Listings
 
@@ -250,14 +250,14 @@ class WatchState:
         """Start a listing of these shards. Only one listing runs at a time."""
         self._list_left = self._keys_max
         for shard in shards:
-            self._shards[shard].new = {}
+            self._shards[shard].listing = {}
 
-    def listed(self, row: Listed) -> None:
+    def record_listed(self, row: Listed) -> None:
         """Record a listed row. `end_list` detects changes, unless rows are reported directly."""
         self._list_left -= 1
         if self._list_left < 0:
-            raise too_many(self._keys_max)
-        self._shards[self._shard_of(row.key)].new[row.key] = row.version
+            raise too_many_keys_error(self._keys_max)
+        self._shards[self._shard_of(row.key)].listing[row.key] = row.version
 
     def end_list(self, shards: Iterable[ShardId]) -> tuple[list[Change], list[bytes]]:
         """Finish a listing, and return the deletions and the keys that must be read.
@@ -267,26 +267,26 @@ class WatchState:
         gone: list[Change] = []
         differ: list[bytes] = []
         for shard in shards:
-            held = self._shards[shard]
-            new, held.new = held.new, {}
-            for key in [key for key in held.known if key not in new]:
-                self._know(held, key, GONE)
+            state = self._shards[shard]
+            new, state.listing = state.listing, {}
+            for key in [key for key in state.known if key not in new]:
+                self._set_version(state, key, GONE)
                 gone.append(Change(key, None, GONE))
-            if held.listed or self._existing:
-                differ += [key for key, version in new.items() if held.known.get(key) != version]
+            if state.listed or self._existing:
+                differ += [key for key, version in new.items() if state.known.get(key) != version]
             else:
                 for key, version in new.items():
-                    self._know(held, key, version)
-            held.listed = True
-            self._move(_Position((shard,), Stage.CHECK, held.place.mark))
+                    self._set_version(state, key, version)
+            state.listed = True
+            self._move(_Position((shard,), Stage.CHECK, state.position.mark))
         return gone, differ
 
-    def _know(self, held: _Shard, key: bytes, version: Version) -> None:
+    def _set_version(self, state: _Shard, key: bytes, version: Version) -> None:
         if version == GONE:
-            self._keys_left += held.known.pop(key, None) is not None
+            self._keys_left += state.known.pop(key, None) is not None
             return
-        if key not in held.known:
+        if key not in state.known:
             if not self._keys_left:
-                raise too_many(self._keys_max)
+                raise too_many_keys_error(self._keys_max)
             self._keys_left -= 1
-        held.known[key] = version
+        state.known[key] = version

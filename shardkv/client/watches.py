@@ -38,12 +38,18 @@ from raft.types import GroupId
 from shardctrler.types import ShardId, View
 from shardkv.client.blocking import LoopCaller
 from shardkv.client.change_feed import ChangeFeedPoller, FeedResponse
-from shardkv.client.engine.arguments import key_of, octets, positive_seconds, seconds_of
+from shardkv.client.engine.arguments import check_seconds, encode_key, positive_seconds, to_bytes
 from shardkv.client.engine.attempt_timeout import TRANSFER_SECONDS_MAX, AttemptTimeout
 from shardkv.client.engine.group_calls import Network, Route, raise_if_final
 from shardkv.client.engine.leader_monitor import LeaderMoved
 from shardkv.client.engine.redirects import RetryAction
-from shardkv.client.listing import ListOptions, PageFetcher, _check_prefix, pinned_shard, visible
+from shardkv.client.listing import (
+    ListOptions,
+    PageFetcher,
+    _check_prefix,
+    pinned_shard,
+    scan_visible,
+)
 from shardkv.client.watch_state import Stage, WatchState
 from shardkv.consistency import Consistency, reading
 from shardkv.coordination import Change
@@ -65,13 +71,13 @@ WAIT_SECONDS: Final = 15.0
 """How long a leader holds a long poll when there are no changes."""
 CALL_SECONDS: Final = 2.0
 """The time initially allowed for a response in addition to the long poll's wait."""
-AGAIN_SECONDS: Final = 0.5
+RELIST_JITTER_SECONDS: Final = 0.5
 """Maximum jitter before listing again.
 
 A newly elected leader has no history for any watch, and they must not all list at once.
 """
-HELD_BYTES_MAX: Final = 4 * MIB
-HELD_CHANGES_MAX: Final = 10_000
+BUFFER_BYTES_MAX: Final = 4 * MIB
+BUFFER_CHANGES_MAX: Final = 10_000
 """Limits on buffered events, at which a watch stops polling."""
 READS_MAX: Final = 64
 """Maximum number of values that a watch reads concurrently."""
@@ -83,7 +89,7 @@ class WatchTarget(NamedTuple):
     """The watched keys: those that start with `key`, or exactly that key if `whole` is true."""
 
     key: bytes
-    whole: bool
+    exact: bool
     existing: bool
 
 
@@ -103,42 +109,42 @@ class Feed:
     """
 
     def __init__(
-        self, means: WatchContext, questions: ChangeFeedPoller, wanted: WatchTarget
+        self, context: WatchContext, poller: ChangeFeedPoller, target: WatchTarget
     ) -> None:
-        self._means = means
-        self._questions = questions
-        self._wanted = wanted
+        self._context = context
+        self._poller = poller
+        self._target = target
         self._loop = asyncio.get_running_loop()
-        self._following: WatchState | None = None  # None until the number of shards is known.
-        self._route = Route(means.network, asks_leaders=True)
+        self._state: WatchState | None = None  # None until the number of shards is known.
+        self._route = Route(context.network, prefer_leader=True)
         self._timeouts: dict[GroupId, AttemptTimeout] = {}
         self._backoffs: dict[GroupId, Backoff] = {}
         self._idle: dict[ShardId, None] = {}  # Shards that no task is working on.
         self._listing = False
-        self._waits: dict[GroupId, tuple[asyncio.Task[None], Sequence[ShardId]]] = {}
+        self._long_polls: dict[GroupId, tuple[asyncio.Task[None], Sequence[ShardId]]] = {}
         """The task that long-polls each group, and its shards.
 
         Such a task may be cancelled at any time, so it is removed from here while it holds
         undelivered events.
         """
         self._tasks: dict[asyncio.Task[None], None] = {}
-        self._look = asyncio.Event()
-        self._begun = asyncio.Event()
+        self._wake_scheduler = asyncio.Event()
+        self._established = asyncio.Event()
         self._changed = asyncio.Event()
-        self._room = asyncio.Event()
-        self._room.set()
+        self._buffer_free = asyncio.Event()
+        self._buffer_free.set()
         self._fresh: Sequence[Change] = ()
         """The events of the last response, if no others are buffered. May be shared by watches."""
-        self._taken = 0  # Number of `_fresh` events that the program has consumed.
-        self._held: OrderedDict[bytes, Change] = OrderedDict()
-        self._held_bytes = 0
+        self._consumed = 0  # Number of `_fresh` events that the program has consumed.
+        self._buffer: OrderedDict[bytes, Change] = OrderedDict()
+        self._buffer_bytes = 0
         self.failure: ShardKVError | None = None
         self._closed = False
-        self._start(self._run(), ())
+        self._spawn(self._run(), ())
 
     # Consumer interface
 
-    async def begin(self, seconds: float) -> None:
+    async def wait_established(self, seconds: float) -> None:
         """Wait until every later change is guaranteed to be reported.
 
         Raises:
@@ -146,9 +152,9 @@ class Feed:
         """
         try:
             async with asyncio.timeout(seconds):
-                await self._begun.wait()
+                await self._established.wait()
         except TimeoutError:
-            outage = self._means.network.outage()
+            outage = self._context.network.outage()
             failure = outage or self._route.failure
             raise Unavailable(
                 f"timed out starting the watch{failure and f' ({failure})'}"
@@ -172,51 +178,51 @@ class Feed:
 
     @property
     def _has_listed(self) -> bool:
-        return self._following is not None and self._following.has_listed
+        return self._state is not None and self._state.has_listed
 
-    def take(self, most: int) -> Sequence[Change]:
-        """Remove and return up to `most` buffered events."""
-        if self._taken < len(self._fresh):
-            fresh = self._fresh[self._taken : self._taken + most]
-            self._taken += len(fresh)
+    def pop_many(self, limit: int) -> Sequence[Change]:
+        """Remove and return up to `limit` buffered events."""
+        if self._consumed < len(self._fresh):
+            fresh = self._fresh[self._consumed : self._consumed + limit]
+            self._consumed += len(fresh)
             return fresh
         taken: list[Change] = []
-        while self._held and len(taken) < most:
-            taken.append(self._take_held())
+        while self._buffer and len(taken) < limit:
+            taken.append(self._pop_buffered())
         return taken
 
-    def take_one(self) -> Change | None:
+    def pop(self) -> Change | None:
         """Remove and return the oldest buffered event, or None if there is none."""
-        at = self._taken
+        at = self._consumed
         if at < len(self._fresh):
-            self._taken = at + 1
+            self._consumed = at + 1
             return self._fresh[at]
-        return self._take_held() if self._held else None
+        return self._pop_buffered() if self._buffer else None
 
-    def _take_held(self) -> Change:
-        _, change = self._held.popitem(last=False)
-        self._held_bytes -= _size(change)
-        if not self._room.is_set() and self._has_room:
-            self._room.set()
+    def _pop_buffered(self) -> Change:
+        _, change = self._buffer.popitem(last=False)
+        self._buffer_bytes -= _size(change)
+        if not self._buffer_free.is_set() and self._has_capacity:
+            self._buffer_free.set()
         return change
 
     def knows(self, key: bytes, version: Version) -> bool:
         """Return whether this is the key's last known version, so that any other is reported."""
-        is_going = self.failure is None and not self._closed
-        following = self._following
-        return is_going and following is not None and not following.is_change(key, version)
+        is_running = self.failure is None and not self._closed
+        state = self._state
+        return is_running and state is not None and not state.is_change(key, version)
 
     @property
     def has_changes(self) -> bool:
         """Whether any events are buffered."""
-        return self._taken < len(self._fresh) or bool(self._held)
+        return self._consumed < len(self._fresh) or bool(self._buffer)
 
     def stop(self) -> None:
         """Stop polling, and wake consumers so that they see the end of the watch."""
         self._closed = True
         self._fresh = ()
-        self._held.clear()
-        self._begun.set()
+        self._buffer.clear()
+        self._established.set()
         self._changed.set()
         for task in self._tasks:
             task.cancel()
@@ -233,30 +239,30 @@ class Feed:
         """End the watch with an error, which is raised to consumers."""
         if self.failure is None:
             self.failure = error
-        self._begun.set()
+        self._established.set()
         self._changed.set()
         for task in self._tasks:
             task.cancel()
 
     @property
-    def ended(self) -> bool:
+    def is_closed(self) -> bool:
         return self._closed
 
     # Event delivery
 
-    def _tell_at_once(self, changes: Sequence[Change]) -> None:
+    def _deliver(self, changes: Sequence[Change]) -> None:
         """Deliver events, without copying them if the buffer is empty."""
         if self.has_changes:
-            self._tell(changes)
+            self._buffer_changes(changes)
         elif changes:
-            self._fresh, self._taken = changes, 0
+            self._fresh, self._consumed = changes, 0
             self._changed.set()
 
-    def _tell(self, changes: Iterable[Change | None]) -> None:
+    def _buffer_changes(self, changes: Iterable[Change | None]) -> None:
         """Add events to the buffer, coalescing them by key and skipping None."""
-        held, size = self._held, self._held_bytes
-        fresh, self._fresh = self._fresh[self._taken :], ()
-        self._taken = 0
+        held, size = self._buffer, self._buffer_bytes
+        fresh, self._fresh = self._fresh[self._consumed :], ()
+        self._consumed = 0
         for change in chain(fresh, changes):
             if change is None:
                 continue
@@ -264,79 +270,79 @@ class Feed:
             before = held.get(key)
             size += len(key) + len(value or b"") - (0 if before is None else _size(before))
             held[key] = change  # A key keeps its position, so a hot key is not starved.
-        self._held_bytes = size
+        self._buffer_bytes = size
         if held:
             self._changed.set()
-        if not self._has_room:
-            self._room.clear()
+        if not self._has_capacity:
+            self._buffer_free.clear()
 
     @property
-    def _has_room(self) -> bool:
-        return len(self._held) < HELD_CHANGES_MAX and self._held_bytes < HELD_BYTES_MAX
+    def _has_capacity(self) -> bool:
+        return len(self._buffer) < BUFFER_CHANGES_MAX and self._buffer_bytes < BUFFER_BYTES_MAX
 
     # Scheduling
 
     async def _run(self) -> None:
         """Start the next step for each idle shard, for as long as the watch runs."""
-        network, backoff = self._means.network, Backoff(self._means.rng)
+        network, backoff = self._context.network, Backoff(self._context.rng)
         while True:
             view = await network.view(False, False)
             if view is None:
                 await asyncio.sleep(backoff.next())
                 continue
             backoff.reset()
-            if self._following is None:
-                self._following = self._follow(len(view.config.shards))
-                self._idle = dict.fromkeys(self._following.shards)
-            self._begin(view, self._following)
-            await self._look.wait()
-            self._look.clear()
+            if self._state is None:
+                self._state = self._new_state(len(view.config.shards))
+                self._idle = dict.fromkeys(self._state.shards)
+            self._schedule_idle(view, self._state)
+            await self._wake_scheduler.wait()
+            self._wake_scheduler.clear()
 
-    def _follow(self, nshards: int) -> WatchState:
-        key, whole, existing = self._wanted
-        routing = self._means.routing or SlotRouting(nshards)
+    def _new_state(self, nshards: int) -> WatchState:
+        key, whole, existing = self._target
+        routing = self._context.routing or SlotRouting(nshards)
         one = routing(key) if whole else pinned_shard(routing, key)
         shards = [ShardId(shard) for shard in range(nshards)] if one is None else [one]
         return WatchState(shards, routing, existing=existing)
 
-    def _begin(self, view: View, following: WatchState) -> None:
-        self._route.adopt(view)
+    def _schedule_idle(self, view: View, state: WatchState) -> None:
+        self._route.apply_view(view)
         idle, self._idle = self._idle, {}
         lists: list[ShardId] = []
-        asks: dict[tuple[GroupId, Stage], list[ShardId]] = {}
+        polls: dict[tuple[GroupId, Stage], list[ShardId]] = {}
         for shard in idle:
-            stage = following.stage(shard)
+            stage = state.stage(shard)
             if stage is Stage.LIST:
                 lists.append(shard)
             else:
-                gid = self._route.redirects.group(view.config, shard)
-                asks.setdefault((gid, stage), []).append(shard)
+                gid = self._route.redirects.target_group(view.config, shard)
+                polls.setdefault((gid, stage), []).append(shard)
         if lists and self._listing:
             self._idle = dict.fromkeys(lists)  # They wait for the listing in progress.
         elif lists:
             self._listing = True
-            self._start(self._list(lists), lists)
-        for (gid, stage), shards in asks.items():
-            if stage is Stage.FOLLOW and gid in self._waits:
-                task, others = self._waits.pop(gid)
+            self._spawn(self._list_shards(lists), lists)
+        for (gid, stage), shards in polls.items():
+            if stage is Stage.FOLLOW and gid in self._long_polls:
+                task, others = self._long_polls.pop(gid)
                 if task in self._tasks:  # Merge into one long poll for all of the group's shards.
                     del self._tasks[task]
                     task.cancel()
                     shards += others
             some = tuple(sorted(shards))
-            task = self._start(self._ask(view, gid, some, stage), some)
+            task = self._spawn(self._poll_group(view, gid, some, stage), some)
             if stage is Stage.FOLLOW:
-                self._waits[gid] = task, some
+                self._long_polls[gid] = task, some
 
-    def _start(
+    def _spawn(
         self, work: Coroutine[Any, Any, None], shards: Sequence[ShardId]
     ) -> "asyncio.Task[None]":
         task = self._loop.create_task(work)
         self._tasks[task] = None
-        task.add_done_callback(partial(self._done, shards))
+        task.add_done_callback(partial(self._on_task_done, shards))
         return task
 
-    def _done(self, shards: Sequence[ShardId], task: "asyncio.Task[None]") -> None:
+    def _on_task_done(self, shards: Sequence[ShardId], task: "asyncio.Task[None]") -> None:
         if task not in self._tasks:
             return  # Another task has replaced it.
         del self._tasks[task]
@@ -349,237 +355,244 @@ class Feed:
             self.fail(Closed(f"the watch failed: {error!r}"))
             raise error  # This is a bug, so let the loop's exception handler report it.
         self._idle |= dict.fromkeys(shards)
-        self._look.set()
+        self._wake_scheduler.set()
 
     # Change feed requests
 
-    async def _ask(self, view: View, gid: GroupId, shards: Shards, stage: Stage) -> None:
+    async def _poll_group(self, view: View, gid: GroupId, shards: Shards, stage: Stage) -> None:
         """Poll a group's leader for these shards for as long as they all stay in `stage`."""
-        following = self._following
-        assert following is not None, "the watch state must be initialized"
+        state = self._state
+        assert state is not None, "the watch state must be initialized"
         members = self._route.members(view, gid, shards)
         if not members:
-            await self._pause(gid)
-            await self._means.network.view(True, False)
+            await self._back_off(gid)
+            await self._context.network.view(True, False)
             return
-        while following.are_all(shards, stage):
+        while state.all_in_stage(shards, stage):
             # A LOST response has no events, and the program may be waiting for the watch to start.
             if stage is not Stage.LOST:
-                await self._room.wait()
-            if stage is Stage.FOLLOW and not self._waits_alone(gid, shards):
+                await self._buffer_free.wait()
+            if stage is Stage.FOLLOW and not self._claim_long_poll(gid, shards):
                 return
-            heard = await self._question(view, gid, members, shards, stage)
-            if heard is None:
+            response = await self._poll_member(view, gid, members, shards, stage)
+            if response is None:
                 return
-            reply = heard.reply
+            reply = response.reply
             if stage is Stage.FOLLOW:
                 # The task must not be cancelled until it has delivered the events.
-                del self._waits[gid]
-            turns = []
+                del self._long_polls[gid]
+            actions = []
             for part in reply.parts:
-                if isinstance(part.said, Answer):
-                    turns += [self._route.elsewhere(view, gid, s, part.said) for s in part.shards]
+                if isinstance(part.result, Answer):
+                    actions += [
+                        self._route.follow_redirect(view, gid, s, part.result) for s in part.shards
+                    ]
                 else:
-                    following.heard(part, reply.applied, len(reply.rows))
+                    state.apply_response(part, reply.applied, len(reply.rows))
                     if self._route.redirects:
                         for shard in part.shards:
-                            self._route.redirects.answered(shard)
-            if not self._begun.is_set() and following.has_begun:
-                self._begun.set()
-            await self._hear(following, heard)
-            if RetryAction.REFRESH in turns:
-                await self._means.network.view(True, False)
-            elif RetryAction.PAUSE in turns:
-                await self._pause(gid)
-            if turns:
+                            self._route.redirects.reset_hops(shard)
+            if not self._established.is_set() and state.is_established:
+                self._established.set()
+            await self._deliver_response(state, response)
+            if RetryAction.REFRESH in actions:
+                await self._context.network.view(True, False)
+            elif RetryAction.BACK_OFF in actions:
+                await self._back_off(gid)
+            if actions:
                 return
-            if any(isinstance(part.said, HistoryLost) for part in reply.parts):
-                await asyncio.sleep(self._means.rng.uniform(0, AGAIN_SECONDS))
+            if any(isinstance(part.result, HistoryLost) for part in reply.parts):
+                await asyncio.sleep(self._context.rng.uniform(0, RELIST_JITTER_SECONDS))
 
-    def _takes(
-        self, following: WatchState, gid: GroupId, to: Address, shards: Shards, heard: FeedResponse
+    def _try_deliver(
+        self, state: WatchState, gid: GroupId, to: Address, shards: Shards, response: FeedResponse
     ) -> bool:
         """Deliver a response on the fast path. Return False if it needs more than delivery."""
-        place = heard.place
-        if place is None or self._route.redirects or not self._begun.is_set() or not self._has_room:
+        place = response.next_position
+        if (
+            place is None
+            or self._route.redirects
+            or not self._established.is_set()
+            or not self._has_capacity
+        ):
             return False
-        if not following.goes_on(shards, place, len(heard.changes)):
+        if not state.try_advance(shards, place, len(response.changes)):
             return False
-        self._route.led_by(gid, to)
+        self._route.set_leader(gid, to)
         self._backoff(gid).reset()
-        self._tell_at_once(following.learn_all(heard))
+        self._deliver(state.record_changes(response))
         return True
 
-    def _waits_alone(self, gid: GroupId, shards: Shards) -> bool:
+    def _claim_long_poll(self, gid: GroupId, shards: Shards) -> bool:
         """Register this task as the group's long poller. Return False if another task already is.
 
         The other task takes over these shards after this one has finished.
         """
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"
-        known = self._waits.get(gid)
+        known = self._long_polls.get(gid)
         if known is not None and known[0] is not task and known[0] in self._tasks:
             return False
-        self._waits[gid] = task, shards
+        self._long_polls[gid] = task, shards
         return True
 
-    async def _hear(self, following: WatchState, heard: FeedResponse) -> None:
+    async def _deliver_response(self, state: WatchState, response: FeedResponse) -> None:
         """Deliver the new changes in a response, reading any values that it omitted."""
-        self._tell_at_once(following.learn_all(heard))
-        if heard.unread:
-            is_change = following.is_change
-            await self._read(following, [key for key, v in heard.unread if is_change(key, v)])
+        self._deliver(state.record_changes(response))
+        if response.unread:
+            keys = [key for key, version in response.unread if state.is_change(key, version)]
+            await self._read_changes(state, keys)
 
-    async def _read(self, following: WatchState, keys: Sequence[bytes]) -> None:
+    async def _read_changes(self, state: WatchState, keys: Sequence[bytes]) -> None:
         for at in range(0, len(keys), READS_MAX):
-            await self._room.wait()
+            await self._buffer_free.wait()
             some = keys[at : at + READS_MAX]
-            for key, row in zip(
-                some, await asyncio.gather(*[self._row(key) for key in some]), strict=True
-            ):
-                following.read(key)
-                self._tell([following.changed(Listed(key, row.version, row.value))])
+            rows = await asyncio.gather(*[self._read_with_retry(key) for key in some])
+            for key, row in zip(some, rows, strict=True):
+                state.record_read(key)
+                self._buffer_changes([state.record_row(Listed(key, row.version, row.value))])
 
-    async def _row(self, key: bytes) -> Row:
+    async def _read_with_retry(self, key: bytes) -> Row:
         """Read a key, retrying transient errors indefinitely."""
-        backoff = Backoff(self._means.rng)
+        backoff = Backoff(self._context.rng)
         while True:
             try:
-                return await self._means.read(key)
+                return await self._context.read(key)
             except ShardKVError as error:
                 if not error.retriable:
                     raise
                 self._route.failure = str(error)
                 await asyncio.sleep(backoff.next())
 
-    async def _question(
+    async def _poll_member(
         self, view: View, gid: GroupId, members: Sequence[Address], shards: Shards, stage: Stage
     ) -> FeedResponse | None:
         """Send one request to one member. Return None, after any backoff, if it must be retried."""
-        following = self._following
-        assert following is not None, "the watch state must be initialized"
-        to = self._route.member(gid, members)
+        state = self._state
+        assert state is not None, "the watch state must be initialized"
+        to = self._route.pick_member(gid, members)
         seconds = WAIT_SECONDS if stage is Stage.FOLLOW else 0.0
-        key, whole, _ = self._wanted
-        places = following.places(shards)
-        question = ChangeFeedRequest(
-            gid, self._route.number, int(seconds * 1000), key, whole, places
+        key, whole, _ = self._target
+        places = state.positions(shards)
+        request = ChangeFeedRequest(
+            gid, self._route.config_number, int(seconds * 1000), key, whole, places
         )
         allowed = self._timeouts.setdefault(gid, AttemptTimeout(CALL_SECONDS))
-        begun = self._loop.time()
+        started = self._loop.time()
         try:
             if stage is Stage.FOLLOW:
-                take = partial(self._takes, following, gid, to, shards)
+                deliver = partial(self._try_deliver, state, gid, to, shards)
                 timeout = seconds + allowed.seconds
-                heard = await self._questions.follow(to, question, timeout, take, members)
-                if heard is None:
+                response = await self._poller.follow(to, request, timeout, deliver, members)
+                if response is None:
                     return None
             else:
-                heard = await self._questions.ask(to, question, allowed.seconds, members)
-                allowed.answered(self._loop.time() - begun)
-            reply = heard.reply
-            if reply.status is Status.ANSWERED and not _names(reply, shards):
+                response = await self._poller.request(to, request, allowed.seconds, members)
+                allowed.record_response(self._loop.time() - started)
+            reply = response.reply
+            if reply.status is Status.ANSWERED and not _covers_shards(reply, shards):
                 raise BadFrame("the response covers different shards than the request")
         except LeaderMoved as moved:
             self._route.failure = f"{to}: {moved}"
             if moved.leader is not None:
-                self._route.led_by(gid, moved.leader)
+                self._route.set_leader(gid, moved.leader)
             if moved.leader not in members:
-                await self._means.network.view(True, False)
+                await self._context.network.view(True, False)
             if moved.leader is None:
-                await self._member_failed(view, gid, shards, to, members)
+                await self._on_member_failed(view, gid, shards, to, members)
             return None
         except (RpcError, BadFrame) as error:
             raise_if_final(error)
             if stage is not Stage.FOLLOW:  # A long poll leaves enough time for a large response.
-                allowed.failed(self._loop.time() - begun)
+                allowed.record_failure(self._loop.time() - started)
             self._route.failure = with_address(to, str(error) or "request timed out")
             if isinstance(error, Refused) and error.code == "UNIMPLEMENTED":
                 self._route.failure = f"{to} runs a version that does not support watches"
-            await self._member_failed(view, gid, shards, to, members)
+            await self._on_member_failed(view, gid, shards, to, members)
             return None
         if reply.status is Status.ANSWERED:
-            self._route.led_by(gid, to)
+            self._route.set_leader(gid, to)
             self._backoff(gid).reset()
             self._route.failure = ""
             if stage is Stage.LOST:  # A list and reads follow; they must not try the old leader.
-                self._means.network.led_by(gid, to)
-            return heard
+                self._context.network.set_leader(gid, to)
+            return response
         self._route.failure = f"{to} is not the leader of group {gid}"
         leader = Address(reply.leader)
         if reply.status is Status.NOT_LEADER and leader in members and leader != to:
-            self._route.led_by(gid, leader)
-            await self._pause(gid)
+            self._route.set_leader(gid, leader)
+            await self._back_off(gid)
             return None
-        await self._member_failed(view, gid, shards, to, members)
+        await self._on_member_failed(view, gid, shards, to, members)
         return None
 
-    async def _member_failed(
+    async def _on_member_failed(
         self, view: View, gid: GroupId, shards: Shards, to: Address, members: Sequence[Address]
     ) -> None:
         """Move on to the next member after a failure, and back off.
 
         If no member responds, the shards may still be at their previous owner.
         """
-        if self._route.member_failed(gid, to, members):
-            self._route.group_unresponsive(view, gid, shards)
-            self._means.network.outage()
-            await self._means.network.view(True, False)
-        await self._pause(gid)
+        if self._route.on_member_failed(gid, to, members):
+            self._route.on_group_unresponsive(view, gid, shards)
+            self._context.network.outage()
+            await self._context.network.view(True, False)
+        await self._back_off(gid)
 
     def _backoff(self, gid: GroupId) -> Backoff:
         if gid not in self._backoffs:
-            self._backoffs[gid] = Backoff(self._means.rng)
+            self._backoffs[gid] = Backoff(self._context.rng)
         return self._backoffs[gid]
 
-    async def _pause(self, gid: GroupId) -> None:
+    async def _back_off(self, gid: GroupId) -> None:
         await asyncio.sleep(self._backoff(gid).next())
 
     # Listings
 
-    async def _list(self, shards: Sequence[ShardId]) -> None:
+    async def _list_shards(self, shards: Sequence[ShardId]) -> None:
         """List these shards, and report the differences from the known state."""
-        following = self._following
-        assert following is not None, "the watch state must be initialized"
-        reported = following.tells(shards)
-        following.begin_list(shards)
+        state = self._state
+        assert state is not None, "the watch state must be initialized"
+        reported = state.reports_listing(shards)
+        state.begin_list(shards)
         try:
-            async for rows in self._rows(shards, reported):
+            async for rows in self._list_rows(shards, reported):
                 for row in rows:
-                    following.listed(row)
+                    state.record_listed(row)
                 if reported:
-                    self._tell(map(following.changed, rows))
-                    await self._room.wait()
+                    self._buffer_changes(map(state.record_row, rows))
+                    await self._buffer_free.wait()
         except ShardKVError as error:
             if not error.retriable:
                 raise
             self._route.failure = str(error)  # The whole list is retried after the pause.
-            await asyncio.sleep(self._means.rng.uniform(0, AGAIN_SECONDS))
+            await asyncio.sleep(self._context.rng.uniform(0, RELIST_JITTER_SECONDS))
             return
         finally:
             self._listing = False
-        gone, differ = following.end_list(shards)
-        self._tell(gone)
-        if following.has_begun:
-            self._begun.set()
-        await self._read(following, differ)
+        gone, differ = state.end_list(shards)
+        self._buffer_changes(gone)
+        if state.is_established:
+            self._established.set()
+        await self._read_changes(state, differ)
         self._changed.set()  # Wake consumers that wait for the end of the listing.
 
-    async def _rows(
+    async def _list_rows(
         self, shards: Sequence[ShardId], values: bool
     ) -> AsyncIterator[Sequence[Listed]]:
-        key, whole, _ = self._wanted
+        key, whole, _ = self._target
         if whole:
-            row = await self._means.read(key)
+            row = await self._context.read(key)
             yield [Listed(key, row.version, row.value)] if row.version else []
             return
         how = reading(Consistency.LINEARIZABLE, None)
-        pages = PageFetcher(self._means.network, ListOptions(key, values, how, None, PAGE_SECONDS))
-        async for rows in visible(pages, shards, key):
+        options = ListOptions(key, values, how, None, PAGE_SECONDS)
+        pages = PageFetcher(self._context.network, options)
+        async for rows in scan_visible(pages, shards, key):
             yield rows
 
 
-def _names(reply: ChangeFeedReply, shards: Sequence[ShardId]) -> bool:
+def _covers_shards(reply: ChangeFeedReply, shards: Sequence[ShardId]) -> bool:
     """Return whether the response covers exactly these shards."""
     if len(reply.parts) == 1:
         return len(reply.parts[0].shards) == len(shards)
@@ -614,20 +627,20 @@ class Watch:
     """
 
     def __init__(self, begin: Callable[[], Feed], seconds: float) -> None:
-        self._begin = begin
+        self._new_feed = begin
         self._seconds = seconds
         self._loop = asyncio.get_running_loop()
         self._feed: Feed | None = None
-        self._ended = False
+        self._closed = False
 
     def __await__(self) -> Generator[Any, Any, "Watch"]:
-        return self._begun().__await__()
+        return self._establish().__await__()
 
-    async def _begun(self) -> "Watch":
-        if self._feed is None and not self._ended:
-            feed = self._feed = self._begin()
+    async def _establish(self) -> "Watch":
+        if self._feed is None and not self._closed:
+            feed = self._feed = self._new_feed()
             try:
-                await feed.begin(self._seconds)
+                await feed.wait_established(self._seconds)
             except BaseException:
                 self._feed = None  # The next call starts over.
                 feed.stop()
@@ -639,12 +652,12 @@ class Watch:
 
     async def __anext__(self) -> Change:
         if self._feed is None:
-            await self._begun()
+            await self._establish()
         feed = self._feed
         if feed is None:
             raise StopAsyncIteration
-        while (change := feed.take_one()) is None:
-            if feed.ended:
+        while (change := feed.pop()) is None:
+            if feed.is_closed:
                 raise StopAsyncIteration
             await feed.wait(until_listed=False)
         return change
@@ -661,16 +674,16 @@ class Watch:
         Raises:
             Closed: The watch is closed.
         """
-        seconds = None if timeout is None else seconds_of(timeout)
-        await self._begun()
+        seconds = None if timeout is None else check_seconds(timeout)
+        await self._establish()
         feed = self._feed
-        if feed is None or feed.ended:
+        if feed is None or feed.is_closed:
             raise Closed()
         try:
             async with asyncio.timeout(seconds):
-                while (change := feed.take_one()) is None:
+                while (change := feed.pop()) is None:
                     await feed.wait(until_listed=False)
-                    if feed.ended:
+                    if feed.is_closed:
                         raise Closed()
         except TimeoutError:
             return None
@@ -678,7 +691,7 @@ class Watch:
 
     def ready(self, most: int) -> Sequence[Change]:
         """Return up to `most` buffered changes without waiting."""
-        return () if self._feed is None else self._feed.take(most)
+        return () if self._feed is None else self._feed.pop_many(most)
 
     def knows(self, key: bytes, version: Version) -> bool:
         """See `Feed.knows`."""
@@ -695,27 +708,27 @@ class Watch:
         Args:
             until_listed: Also return an empty result once all existing keys have been reported.
         """
-        await self._begun()
+        await self._establish()
         feed = self._feed
         if feed is None:
             return ()
         await feed.wait(until_listed)
-        return feed.take(most)
+        return feed.pop_many(most)
 
     async def __aenter__(self) -> "Watch":
-        return await self._begun()
+        return await self._establish()
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
 
     async def aclose(self) -> None:
         """Close the watch. Further calls have no effect."""
-        self._ended = True
+        self._closed = True
         if self._feed is not None:
             await self._feed.aclose()
 
     def __del__(self) -> None:
-        if self._feed is not None and not self._ended:
+        if self._feed is not None and not self._closed:
             with contextlib.suppress(RuntimeError):  # The loop is closed, so nothing is running.
                 self._loop.call_soon_threadsafe(self._feed.stop)
 
@@ -724,18 +737,18 @@ class Watches:
     """All watches of one client.
 
     Args:
-        means: The parts of the client that watches use.
+        context: The parts of the client that watches use.
         seconds: The default timeout for establishing a watch.
-        questions: Creates a separate transport for long polls, because a connection allows only a
-            limited number of concurrent calls. If None, watches share the client's transport.
+        new_transport: Creates a separate transport for long polls, because a connection allows only
+            a limited number of concurrent calls. If None, watches share the client's transport.
     """
 
     def __init__(
-        self, means: WatchContext, seconds: float, questions: Callable[[], Transport] | None
+        self, context: WatchContext, seconds: float, new_transport: Callable[[], Transport] | None
     ) -> None:
-        self._own = None if questions is None else questions()
-        self._means = means
-        self._questions = ChangeFeedPoller(self._own or means.network.transport)
+        self._transport = None if new_transport is None else new_transport()
+        self._context = context
+        self._poller = ChangeFeedPoller(self._transport or context.network.transport)
         self._seconds = seconds
         self._feeds: dict[Feed, None] = {}
         self._closed = False
@@ -745,19 +758,19 @@ class Watches:
         if key is not None and prefix != b"" and prefix != "":
             raise InvalidArgument("pass either prefix or key, not both")
         whole = key is not None
-        wanted = WatchTarget(
-            key_of(key) if whole else octets(prefix, "prefix"), whole, bool(existing)
+        target = WatchTarget(
+            encode_key(key) if whole else to_bytes(prefix, "prefix"), whole, bool(existing)
         )
-        _check_prefix(wanted.key)
+        _check_prefix(target.key)
         seconds = positive_seconds(self._seconds if timeout is None else timeout)
-        return Watch(partial(self._begin, wanted), seconds)
+        return Watch(partial(self._new_feed, target), seconds)
 
-    def _begin(self, wanted: WatchTarget) -> Feed:
+    def _new_feed(self, target: WatchTarget) -> Feed:
         if self._closed:
             raise Closed()
-        for feed in [feed for feed in self._feeds if feed.ended]:
+        for feed in [feed for feed in self._feeds if feed.is_closed]:
             del self._feeds[feed]
-        feed = Feed(self._means, self._questions, wanted)
+        feed = Feed(self._context, self._poller, target)
         self._feeds[feed] = None
         return feed
 
@@ -767,12 +780,12 @@ class Watches:
         for feed in self._feeds:
             feed.stop()
         await asyncio.gather(*[feed.finished() for feed in self._feeds])
-        await self._questions.close()
-        if self._own is not None:
-            await self._own.close()
+        await self._poller.close()
+        if self._transport is not None:
+            await self._transport.close()
 
 
-CHANGES_AT_ONCE: Final = 256
+CHANGES_PER_FETCH: Final = 256
 """Maximum number of changes fetched per round trip to the loop's thread."""
 
 
@@ -790,8 +803,8 @@ class Changes(Iterator[Change]):
     The watch is closed at the end of a `with` block, by `close`, or when it is garbage-collected.
     """
 
-    def __init__(self, ask: LoopCaller, watch: Watch) -> None:
-        self._ask = ask
+    def __init__(self, on_loop: LoopCaller, watch: Watch) -> None:
+        self._on_loop = on_loop
         self._watch = watch
         self._batch = _Batch(0, iter(()))
         self._fetched: tuple[int, Sequence[Change]] = (0, ())  # Accessed only by the loop's thread.
@@ -821,7 +834,7 @@ class Changes(Iterator[Change]):
         while True:
             for change in self._batch.changes:
                 return change
-            number, changes = self._ask(self._fetch, self._batch.number, timeout)
+            number, changes = self._on_loop(self._fetch, self._batch.number, timeout)
             if not changes:
                 return None
             self._batch = _Batch(number, iter(changes))
@@ -836,13 +849,13 @@ class Changes(Iterator[Change]):
             first = await self._watch.next(timeout)
             if first is None:
                 return after, ()
-            self._fetched = after + 1, (first, *self._watch.ready(CHANGES_AT_ONCE - 1))
+            self._fetched = after + 1, (first, *self._watch.ready(CHANGES_PER_FETCH - 1))
         return self._fetched
 
     def close(self) -> None:
         """Close the watch. Further calls have no effect."""
         with suppress(Closed):  # Closing the store has already closed the watch.
-            self._ask(self._watch.aclose)
+            self._on_loop(self._watch.aclose)
 
     def __enter__(self) -> "Changes":
         return self

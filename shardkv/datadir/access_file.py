@@ -2,7 +2,7 @@
 
 The file is empty in a new directory, and the node admits only other nodes until it has received the
 table. A directory from a version without authentication has no such file. If the directory is
-marked with `SIGN_ACCESS`, however, a missing file means that the table was lost.
+marked with `MARKER_ACCESS`, however, a missing file means that the table was lost.
 """
 
 import logging
@@ -24,7 +24,7 @@ FILE: Final = "access"
 _CHECKSUM_BYTES: Final = 4
 
 
-def users_of(access: Access) -> UserIndex:
+def decode_users(access: Access) -> UserIndex:
     """Decode a user table. Raise `InvalidArgument` if it is damaged or from a newer version."""
     return UserIndex(access.version, decode_table(access.table) if access.version else OPEN)
 
@@ -46,12 +46,12 @@ def read(directory: Path) -> Access | None:
         return None
     if not written:
         return None
-    checksum, held = written[:_CHECKSUM_BYTES], written[_CHECKSUM_BYTES:]
+    checksum, payload = written[:_CHECKSUM_BYTES], written[_CHECKSUM_BYTES:]
     try:
-        if checksum != _checksum(held):
+        if checksum != _checksum(payload):
             raise BadConfig("wrong checksum")
-        access = decode_access(held)
-        users_of(access)
+        access = decode_access(payload)
+        decode_users(access)
     except (BadConfig, InvalidArgument) as error:
         log.error(
             "%s is damaged; rejecting clients until the user table is received from the "
@@ -69,16 +69,18 @@ def write(directory: Path, access: Access) -> None:
     If that fails, for example on a full disk, the old file is truncated if possible, so that a
     restart cannot bring back a removed user.
     """
-    file, held = directory / FILE, encode_access(access)
+    file, payload = directory / FILE, encode_access(access)
     try:
-        replace_file(file, _checksum(held) + held, mode=0o600)
+        replace_file(file, _checksum(payload) + payload, mode=0o600)
     except OSError as error:
         log.error("failed to write %s: %s", file, error)
         try:
             os.truncate(file, 0)
-        except OSError as worse:
+        except OSError as truncate_error:
             log.error(
-                "failed to truncate %s, so it still holds the outdated user table: %s", file, worse
+                "failed to truncate %s, so it still holds the outdated user table: %s",
+                file,
+                truncate_error,
             )
 
 
@@ -98,5 +100,5 @@ def confirm(directory: Path) -> None:
         log.warning("failed to update the modification time of %s: %s", directory / FILE, error)
 
 
-def _checksum(held: bytes) -> bytes:
-    return zlib.crc32(held).to_bytes(_CHECKSUM_BYTES, "big")
+def _checksum(payload: bytes) -> bytes:
+    return zlib.crc32(payload).to_bytes(_CHECKSUM_BYTES, "big")

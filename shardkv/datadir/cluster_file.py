@@ -58,7 +58,7 @@ class ClusterFile:
     nodes: dict[str, NodeEntry]
     controller: tuple[str, ...]
     groups: dict[int, tuple[str, ...]]
-    newcomers: tuple[str, ...] = ()
+    added_endpoints: tuple[str, ...] = ()
     """Client addresses of nodes that joined later and were added to `endpoints`."""
     copies: int = 0
     """The requested replication factor, or 0 in files from versions that did not record it."""
@@ -76,8 +76,8 @@ class ClusterFile:
     @property
     def endpoints(self) -> tuple[str, ...]:
         """The client addresses of the listed nodes in order, then those of later additions."""
-        own = (place.client for place in self.nodes.values())
-        return tuple(dict.fromkeys((*own, *self.newcomers)))
+        own = (entry.client for entry in self.nodes.values())
+        return tuple(dict.fromkeys((*own, *self.added_endpoints)))
 
     def render(self) -> str:
         """Return the file's contents as YAML."""
@@ -93,13 +93,13 @@ class ClusterFile:
                 "endpoints": list(self.endpoints),
                 "nodes": {
                     node: {
-                        "client": place.client,
-                        "peer": place.peer,
-                        "http": place.http,
-                        "data": place.data,
-                        "log": place.log,
+                        "client": entry.client,
+                        "peer": entry.peer,
+                        "http": entry.http,
+                        "data": entry.data,
+                        "log": entry.log,
                     }
-                    for node, place in self.nodes.items()
+                    for node, entry in self.nodes.items()
                 },
                 "controller": list(self.controller),
                 "groups": {gid: list(nodes) for gid, nodes in self.groups.items()},
@@ -120,14 +120,14 @@ def replace_file(path: Path, content: str | bytes, *, mode: int = 0o666) -> None
     Args:
         mode: The file's permissions, subject to the umask.
     """
-    aside = path.with_name(path.name + ".new")
-    aside.unlink(missing_ok=True)  # a file left by a crash may have wider permissions
-    handle = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
+    temp = path.with_name(path.name + ".new")
+    temp.unlink(missing_ok=True)  # a file left by a crash may have wider permissions
+    handle = os.open(temp, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
     with os.fdopen(handle, "wb") as stream:
         stream.write(content.encode() if isinstance(content, str) else content)
         stream.flush()
         os.fsync(stream.fileno())
-    aside.replace(path)
+    temp.replace(path)
     sync_directory(path.parent)
 
 
@@ -147,60 +147,60 @@ def read(path: Path) -> ClusterFile:
         ConfigError: The file is missing, unreadable or in another format, or has an invalid field.
             The message gives the line.
     """
-    whole = yaml_file.read(path)
-    whole.field("format").read(_format)
+    document = yaml_file.read(path)
+    document.field("format").read(_parse_format)
     nodes = {
-        place.read_key(values.name): NodeEntry(
-            client=place.field("client").read(values.address),
-            peer=place.field("peer").read(values.address),
-            http=place.field("http").read(values.address),
-            data=place.field("data").read(_path),
-            log=place.field("log").read(_path),
+        entry.read_key(values.name): NodeEntry(
+            client=entry.field("client").read(values.address),
+            peer=entry.field("peer").read(values.address),
+            http=entry.field("http").read(values.address),
+            data=entry.field("data").read(_parse_path),
+            log=entry.field("log").read(_parse_path),
         )
-        for place in whole.field("nodes").fields().values()
+        for entry in document.field("nodes").fields().values()
     }
     if not nodes:
-        raise whole.field("nodes").wrong("must list at least one node")
-    listed, copies = (whole.fields().get(key) for key in ("endpoints", "copies"))
+        raise document.field("nodes").error("must list at least one node")
+    listed, copies = (document.fields().get(key) for key in ("endpoints", "copies"))
     endpoints = [] if listed is None else [one.read(values.address) for one in listed.items()]
-    own = [place.client for place in nodes.values()]
+    own = [entry.client for entry in nodes.values()]
     return ClusterFile(
-        cluster=whole.field("cluster").read(_cluster),
-        shards=whole.field("shards").read(table.TABLE["shards"].read),
+        cluster=document.field("cluster").read(_parse_cluster_id),
+        shards=document.field("shards").read(table.TABLE["shards"].read),
         nodes=nodes,
-        controller=_names(whole.field("controller")),
+        controller=_parse_names(document.field("controller")),
         groups={
-            names.read_key(values.whole_number): _names(names)
-            for names in whole.field("groups").fields().values()
+            names.read_key(values.parse_integer): _parse_names(names)
+            for names in document.field("groups").fields().values()
         },
-        newcomers=tuple(one for one in endpoints if one not in own),
-        copies=0 if copies is None else copies.read(_copies),
+        added_endpoints=tuple(one for one in endpoints if one not in own),
+        copies=0 if copies is None else copies.read(_parse_copies),
     )
 
 
-def _format(text: str) -> int:
+def _parse_format(text: str) -> int:
     if text != str(FORMAT):
         raise ValueError(f"must be {FORMAT}, the only format that this version supports")
     return FORMAT
 
 
-def _cluster(text: str) -> str:
+def _parse_cluster_id(text: str) -> str:
     if not _ID.fullmatch(text):
         raise ValueError("must be 32 hex digits")
     return text
 
 
-def _copies(text: str) -> int:
-    number = values.whole_number(text)
+def _parse_copies(text: str) -> int:
+    number = values.parse_integer(text)
     if not 0 <= number <= VOTERS_MAX:
         raise ValueError(f"must be an integer between 0 and {VOTERS_MAX}")
     return number
 
 
-def _path(text: str) -> str:
+def _parse_path(text: str) -> str:
     values.path(text)
     return text
 
 
-def _names(group: YamlValue) -> tuple[str, ...]:
+def _parse_names(group: YamlValue) -> tuple[str, ...]:
     return tuple(name.text("must be a list of node names") for name in group.items())

@@ -29,8 +29,8 @@ from shardkv.util import portable
 
 log = logging.getLogger("shardkv.disk_space")
 
-LOOK_SECONDS: Final = 1.0
-LIFT: Final = 1.2
+CHECK_SECONDS: Final = 1.0
+RESUME_FACTOR: Final = 1.2
 """Writes resume when the free space reaches this multiple of the watermark."""
 BALLAST_FILE: Final = "ballast"
 BALLAST_SHARE_MAX: Final = 0.05
@@ -67,26 +67,26 @@ class DiskSpace:
     The attribute `has_disk_space` says whether client writes are accepted.
 
     Args:
-        look: Returns the current usage of the volume. If it fails, the state is unchanged.
+        read_usage: Returns the current usage of the volume. If it fails, the state is unchanged.
         percent_min: The watermark as a percentage of the volume, or 0 for none.
-        short: Called after each check that finds too little space, to release what can be spared.
+        on_low_space: Called after each check that finds too little space, to free what it can.
     """
 
     def __init__(
         self,
-        look: Callable[[], DiskUsage],
+        read_usage: Callable[[], DiskUsage],
         percent_min: float = 5.0,
-        short: Callable[[], None] = lambda: None,
+        on_low_space: Callable[[], None] = lambda: None,
     ) -> None:
         self.has_disk_space = True
         self.space = UNLIMITED
-        self._look = look
+        self._read_usage = read_usage
         self._percent_min = percent_min
-        self._short = short
+        self._on_low_space = on_low_space
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self.look()
+        self.check()
         self._task = start_supervised_task(self._run, "the disk space monitor failed")
 
     async def close(self) -> None:
@@ -94,37 +94,37 @@ class DiskSpace:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
-            self.look()
+            await asyncio.sleep(CHECK_SECONDS)
+            self.check()
 
     @property
     def warnings(self) -> tuple[str, ...]:
         """The low disk space warning for health reports, if there is one."""
         if self.has_disk_space:
             return ()
-        mark = self._percent_min
+        watermark = self._percent_min
         return (
             f"only {self.space.percent:.1f} % of the disk is free, which is below "
-            f"free_percent_min ({mark:g}): client writes are rejected until {mark * LIFT:.1f} "
-            "% is free",
+            f"free_percent_min ({watermark:g}): client writes are rejected until "
+            f"{watermark * RESUME_FACTOR:.1f} % is free",
         )
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Check the free space now."""
         try:
-            space = self.space = self._look()
+            space = self.space = self._read_usage()
         except OSError as error:
             log.warning("failed to determine the free disk space: %s", error)
             return
-        mark = self._percent_min
-        if self.has_disk_space and space.percent < mark:
+        watermark = self._percent_min
+        if self.has_disk_space and space.percent < watermark:
             self.has_disk_space = False
             log.warning("%s. Free up disk space", *self.warnings)
-        elif not self.has_disk_space and space.percent >= mark * LIFT:
+        elif not self.has_disk_space and space.percent >= watermark * RESUME_FACTOR:
             self.has_disk_space = True
             log.warning("%.1f %% of the disk is free: accepting client writes again", space.percent)
         if not self.has_disk_space:
-            self._short()
+            self._on_low_space()
 
 
 MEASURE_SECONDS: Final = 60.0
@@ -135,29 +135,31 @@ class DatabaseSizes:
     """The cached on-disk size of each of a node's databases, in bytes.
 
     Args:
-        places: The directory of each database.
+        directories: The directory of each database.
         clock: Returns monotonic time in seconds.
-        aside: Runs a slow function in a thread.
+        run_in_thread: Runs a slow function in a thread.
     """
 
     def __init__(
         self,
-        places: Sequence[Path],
+        directories: Sequence[Path],
         clock: Callable[[], float],
-        aside: Callable[[Callable[[], list[int]]], Awaitable[list[int]]],
+        run_in_thread: Callable[[Callable[[], list[int]]], Awaitable[list[int]]],
     ) -> None:
-        self._places, self._clock, self._aside = places, clock, aside
-        self._found = [0] * len(places)
+        self._directories, self._clock, self._run_in_thread = directories, clock, run_in_thread
+        self._sizes = [0] * len(directories)
         self._measured_at = -inf
         self._measuring = asyncio.Lock()
 
-    async def now(self) -> Sequence[int]:
+    async def get(self) -> Sequence[int]:
         """Return the sizes, measured at most `MEASURE_SECONDS` ago."""
         async with self._measuring:
             if self._clock() - self._measured_at >= MEASURE_SECONDS:
-                self._found = await self._aside(lambda: [*map(directory_bytes, self._places)])
+                self._sizes = await self._run_in_thread(
+                    lambda: [*map(directory_bytes, self._directories)]
+                )
                 self._measured_at = self._clock()
-            return self._found
+            return self._sizes
 
 
 def directory_bytes(*directories: Path) -> int:
@@ -194,7 +196,7 @@ def make_ballast(directory: Path, size: int, space: DiskUsage, percent_min: floa
             return path.stat().st_size
         path.unlink()  # incomplete, or of the wrong size
     left = DiskUsage(space.free - size, space.total)
-    if size <= 0 or left.percent < percent_min * LIFT or left.free < OPENING_BYTES:
+    if size <= 0 or left.percent < percent_min * RESUME_FACTOR or left.free < OPENING_BYTES:
         return 0
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:

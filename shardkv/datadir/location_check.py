@@ -16,11 +16,11 @@ from raft.errors import DataUnusable
 from shardkv.datadir.disk_space import OPENING_BYTES
 
 
-def check(place: Path, *, new: bool) -> None:
+def check(path: Path, *, new: bool) -> None:
     """Reject a path that cannot hold a node's data.
 
     Args:
-        place: A directory, which need not exist.
+        path: A directory, which need not exist.
         new: Whether new data will be created there. Free space is not checked for an existing node,
             which may have a ballast to release and checks the space itself.
 
@@ -28,31 +28,31 @@ def check(place: Path, *, new: bool) -> None:
         DataUnusable: The path is a file or a dangling link, is not writable, or is on a full disk.
             Nothing was changed.
     """
-    with unusable(place):
-        if file_checks.is_symlink(place) and not file_checks.exists(place):
+    with as_data_unusable(path):
+        if file_checks.is_symlink(path) and not file_checks.exists(path):
             raise DataUnusable(
-                f"{place}: is a symbolic link to {place.readlink()}, which does not exist"
+                f"{path}: is a symbolic link to {path.readlink()}, which does not exist"
             )
-        above = place
-        while not file_checks.exists(above):
-            above = above.absolute().parent
-        if not file_checks.is_dir(above):
-            what = "is a file" if above == place else f"{above} is a file"
-            raise DataUnusable(f"{place}: {what}, but a directory is required")
-        if not new and above != place:
+        ancestor = path
+        while not file_checks.exists(ancestor):
+            ancestor = ancestor.absolute().parent
+        if not file_checks.is_dir(ancestor):
+            what = "is a file" if ancestor == path else f"{ancestor} is a file"
+            raise DataUnusable(f"{path}: {what}, but a directory is required")
+        if not new and ancestor != path:
             return  # the path does not exist and will not be created
-        if not os.access(above, os.W_OK | os.X_OK, effective_ids=True):
-            is_read_only = os.statvfs(above).f_flag & os.ST_RDONLY
+        if not os.access(ancestor, os.W_OK | os.X_OK, effective_ids=True):
+            is_read_only = os.statvfs(ancestor).f_flag & os.ST_RDONLY
             why = (
                 "the file system is mounted read-only"
                 if is_read_only
                 else "permission denied for this user"
             )
-            raise DataUnusable(f"{place}: is not writable: {why}")
-        free = shutil.disk_usage(above).free
+            raise DataUnusable(f"{path}: is not writable: {why}")
+        free = shutil.disk_usage(ancestor).free
         if new and free < OPENING_BYTES:
             raise DataUnusable(
-                f"{place}: only {free} bytes of disk space are free, but opening the databases "
+                f"{path}: only {free} bytes of disk space are free, but opening the databases "
                 f"requires {OPENING_BYTES}"
             )
 
@@ -70,12 +70,12 @@ def is_present(path: Path) -> bool:
 
 
 @contextmanager
-def unusable(place: Path) -> Iterator[None]:
-    """Convert an `OSError` in the block to a `DataUnusable` that names `place`."""
+def as_data_unusable(path: Path) -> Iterator[None]:
+    """Convert an `OSError` in the block to a `DataUnusable` that names `path`."""
     try:
         yield
     except CannotListen:  # also an OSError, but about a port
         raise
     except OSError as error:
         why = error.strerror or str(error)
-        raise DataUnusable(f"{place}: cannot be used as a data directory: {why}") from error
+        raise DataUnusable(f"{path}: cannot be used as a data directory: {why}") from error

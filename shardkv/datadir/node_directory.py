@@ -37,9 +37,15 @@ from raft import file_checks
 from raft.disk.large_values import RecentValueFiles
 from raft.disk.leveldb import DATA_OPTIONS, LOG_OPTIONS, LevelDB
 from raft.disk.log_store import LogStore
-from raft.disk.process import OnFailure, abort_process, holder, register_lock, release_lock
+from raft.disk.process import (
+    OnFailure,
+    abort_process,
+    describe_lock_holder,
+    register_lock,
+    release_lock,
+)
 from raft.disk.promise import find_promise
-from raft.disk.records import SIGN_LARGE, START_AGAIN, NodeIdentity
+from raft.disk.records import MARKER_LARGE, REJOIN_ADVICE, NodeIdentity
 from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
 from raft.errors import DataInUse, DataUnusable
@@ -65,18 +71,18 @@ NODES_FILE: Final = "nodes"
 RESTARTS_FILE: Final = "restarts"
 RESTARTS_SECONDS: Final = 3600.0
 """The restart counter is reset if the previous start was at least this long ago."""
-FOUNDER_FILE: Final = "founder"
+BOOTSTRAP_NODE_FILE: Final = "founder"
 NEW_FILE: Final = "new"
 LOG_DATABASE: Final = "log"
 DATA_DATABASE: Final = "data"
 LAST_KEY: Final = b"\xff" * 32
 """A key above all stored keys, which start with an ASCII letter."""
-NEW_NODE: Final = "remove the directory and add a new node to the cluster"
-MAKING: Final = ".shardkv-making"
+NEW_NODE_HINT: Final = "remove the directory and add a new node to the cluster"
+TEMP_SUFFIX: Final = ".shardkv-making"
 """The name suffix of a directory that is still being created."""
-MAKING_SECONDS_MAX: Final = 30.0
+CREATE_LOCK_SECONDS: Final = 30.0
 ROWS_PER_CHECK: Final = 16
-TURN_SECONDS: Final = 0.02
+YIELD_SECONDS: Final = 0.02
 PROGRESS_SECONDS: Final = 5.0
 PROMISES: Final = ("promise-a", "promise-b")
 
@@ -91,17 +97,17 @@ def exists(directory: Path) -> bool:
         names = (SETTINGS_FILE, LOG_DATABASE)
         return any(file_checks.exists(directory / name) for name in names)
     except OSError as error:
-        whose = (
+        hint = (
             "; run this command as the user that created the directory"
             if isinstance(error, PermissionError)
             else ""
         )
-        raise DataUnusable(f"{directory}: cannot be read: {error.strerror}{whose}") from error
+        raise DataUnusable(f"{directory}: cannot be read: {error.strerror}{hint}") from error
 
 
 def generated_cluster_id(directory: Path) -> bool:
     """Return whether this node generated the cluster ID (`process/cluster_formation.py`)."""
-    return location_check.is_present(directory / FOUNDER_FILE)
+    return location_check.is_present(directory / BOOTSTRAP_NODE_FILE)
 
 
 def secret_from_sibling_node(directory: Path, cluster: bytes) -> bytes:
@@ -144,7 +150,7 @@ class FreshNodeMarker:
         self._file = directory / NEW_FILE
         self._new = location_check.is_present(self._file)
 
-    def lasts(self, replicas: int) -> bool:
+    def is_still_new(self, replicas: int) -> bool:
         """Return whether the node is still new. Remove the marker once `replicas` is nonzero."""
         if self._new and replicas:
             self._file.unlink(missing_ok=True)
@@ -157,7 +163,7 @@ def create(
     *,
     cluster: bytes,
     settings: Mapping[str, object],
-    drew: bool = False,
+    generated_id: bool = False,
     secret: bytes = b"",
 ) -> None:
     """Create a node's directory atomically.
@@ -166,17 +172,17 @@ def create(
         directory: A path that does not exist or is an empty directory.
         cluster: The 16-byte cluster ID.
         settings: The contents of `node.yaml`, which must include `node`.
-        drew: Whether the cluster ID was generated for this node.
+        generated_id: Whether the cluster ID was generated for this node.
         secret: The shared node secret. Empty if there is none or it is stored elsewhere.
 
     Raises:
         ConfigError: The path is a mount point.
         DataUnusable: The directory is not empty and was left unchanged, or it cannot be created.
     """
-    check_place(directory)
-    with location_check.unusable(directory):
+    reject_mount_point(directory)
+    with location_check.as_data_unusable(directory):
         directory.parent.mkdir(parents=True, exist_ok=True)
-    with _one_at_a_time(directory.parent), location_check.unusable(directory):
+    with _lock_parent(directory.parent), location_check.as_data_unusable(directory):
         if exists(directory):
             raise DataUnusable(f"{directory}: already contains a node; nothing was changed")
         if file_checks.entries(directory):
@@ -184,25 +190,25 @@ def create(
                 f"{directory}: is not empty and does not contain a node; nothing was changed. "
                 "Use a new or empty directory"
             )
-        aside = directory.with_name(f".{directory.name}{MAKING}")  # only shardkv uses this name
-        if location_check.is_present(aside):  # left by an interrupted attempt
-            shutil.rmtree(aside)
-        aside.mkdir(mode=0o700)
-        asyncio.run(_fill(aside, NodeIdentity(cluster, NodeId(str(settings["node"])))))
+        temp = directory.with_name(f".{directory.name}{TEMP_SUFFIX}")  # only shardkv uses this name
+        if location_check.is_present(temp):  # left by an interrupted attempt
+            shutil.rmtree(temp)
+        temp.mkdir(mode=0o700)
+        asyncio.run(_create_databases(temp, NodeIdentity(cluster, NodeId(str(settings["node"])))))
         heading = "Settings for this node. Run `shardkv node --help` to list all keys."
-        replace_file(aside / SETTINGS_FILE, sources.render(settings, heading))
-        shard_count.remember(aside, int(str(settings.get("shards", SHARDS_DEFAULT))))
+        replace_file(temp / SETTINGS_FILE, sources.render(settings, heading))
+        shard_count.save(temp, int(str(settings.get("shards", SHARDS_DEFAULT))))
         if secret:
-            node_secret.write(aside, secret)
-        if drew:
-            replace_file(aside / FOUNDER_FILE, "")
-        replace_file(aside / NEW_FILE, "")
-        replace_file(aside / access_file.FILE, "", mode=0o600)
-        aside.rename(directory)
+            node_secret.write(temp, secret)
+        if generated_id:
+            replace_file(temp / BOOTSTRAP_NODE_FILE, "")
+        replace_file(temp / NEW_FILE, "")
+        replace_file(temp / access_file.FILE, "", mode=0o600)
+        temp.rename(directory)
         sync_directory(directory.parent)
 
 
-def check_place(directory: Path) -> None:
+def reject_mount_point(directory: Path) -> None:
     """Reject a path that cannot be the target of the rename that creates a node's directory.
 
     Raises:
@@ -235,16 +241,16 @@ def count_restart(directory: Path) -> int:
 
 
 @contextmanager
-def _one_at_a_time(parent: Path) -> Iterator[None]:
+def _lock_parent(parent: Path) -> Iterator[None]:
     """Lock `parent` so that only one process at a time creates a directory in it.
 
     The OS releases the lock when the process exits, and no lock file is left behind.
 
     Raises:
-        DataInUse: Another process held the lock for `MAKING_SECONDS_MAX`.
+        DataInUse: Another process held the lock for `CREATE_LOCK_SECONDS`.
     """
     handle = os.open(parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    until = time.monotonic() + MAKING_SECONDS_MAX
+    until = time.monotonic() + CREATE_LOCK_SECONDS
     try:
         while not _try_lock(handle):
             if time.monotonic() > until:
@@ -271,7 +277,7 @@ def _try_lock(handle: int) -> bool:
     return True
 
 
-async def _fill(directory: Path, identity: NodeIdentity) -> None:
+async def _create_databases(directory: Path, identity: NodeIdentity) -> None:
     data = LevelDB.create(directory / DATA_DATABASE, DATA_OPTIONS)
     await data.close()
     log = LevelDB.create(directory / LOG_DATABASE, LOG_OPTIONS)
@@ -299,7 +305,7 @@ class PromiseFiles:
             slot.close()
 
 
-def remember_endpoints(directory: Path, addresses: Sequence[str]) -> None:
+def save_endpoints(directory: Path, addresses: Sequence[str]) -> None:
     """Persist the client addresses of the cluster's nodes.
 
     They are needed at startup if all the nodes in `node.yaml` are gone by then. A failure is only
@@ -311,8 +317,8 @@ def remember_endpoints(directory: Path, addresses: Sequence[str]) -> None:
         log.warning("failed to write %s: %s", directory / ENDPOINTS_FILE, error)
 
 
-def remembered_endpoints(directory: Path) -> list[str]:
-    """Return the addresses saved by `remember_endpoints`, skipping invalid lines."""
+def load_endpoints(directory: Path) -> list[str]:
+    """Return the addresses saved by `save_endpoints`, skipping invalid lines."""
     try:
         lines = (directory / ENDPOINTS_FILE).read_text(encoding="utf-8").splitlines()
     except (OSError, UnicodeDecodeError) as error:
@@ -349,7 +355,7 @@ class NodeLock:
                 "running cluster, or `shardkv up` to create a cluster"
             )
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
-        with location_check.unusable(directory):
+        with location_check.as_data_unusable(directory):
             self._handle = os.open(directory / LOCK_FILE, flags, 0o600)
         for tries_left in reversed(range(LOCK_TRIES)):
             try:
@@ -359,7 +365,7 @@ class NodeLock:
                 if error.errno == errno.EWOULDBLOCK and tries_left:
                     time.sleep(LOCK_PAUSE_SECONDS)
                     continue
-                by = holder(self._handle)
+                by = describe_lock_holder(self._handle)
                 os.close(self._handle)
                 if error.errno != errno.EWOULDBLOCK:
                     raise
@@ -391,7 +397,7 @@ def running_pid(directory: Path) -> int | None:
             raise
         written = os.read(handle, 32).strip()
         if not written.isdigit():
-            by = holder(handle)
+            by = describe_lock_holder(handle)
             raise DataInUse(f"{directory}: in use by {by}: a node is starting there") from error
         return int(written)
     finally:
@@ -414,7 +420,7 @@ def identity(directory: Path) -> NodeIdentity:
         names = " and ".join(str(directory / name) for name in PROMISES)
         raise DataUnusable(
             f"{names}: missing or damaged, so the node's promise is unknown. Restore both "
-            f"files, or {NEW_NODE}"
+            f"files, or {NEW_NODE_HINT}"
         )
     return found.promise.identity
 
@@ -456,16 +462,16 @@ async def verify_all_rows(disk: LevelDB) -> None:
     """
     loop = asyncio.get_running_loop()
     reported_at = began = loop.time()
-    turn_ends = began + TURN_SECONDS
+    yield_at = began + YIELD_SECONDS
     rows = 0
     for _ in disk.range(b"", LAST_KEY):
         rows += 1
-        if rows % ROWS_PER_CHECK == 0 and (now := loop.time()) > turn_ends:
+        if rows % ROWS_PER_CHECK == 0 and (now := loop.time()) > yield_at:
             if now - reported_at > PROGRESS_SECONDS:
                 reported_at = now
                 log.info("verifying the data", extra={"rows": rows})
             await asyncio.sleep(0)
-            turn_ends = loop.time() + TURN_SECONDS
+            yield_at = loop.time() + YIELD_SECONDS
     log.info("data verified", extra={"rows": rows, "seconds": f"{loop.time() - began:.2f}"})
 
 
@@ -493,7 +499,7 @@ async def open_databases(
         if not location_check.is_present(directory / database):
             raise DataUnusable(
                 f"{directory / database}: missing from an initialized node. Restore it if it "
-                f"was moved. Otherwise: {START_AGAIN}"
+                f"was moved. Otherwise: {REJOIN_ADVICE}"
             )
     written = RecentValueFiles()
     log_disk = LevelDB.open(
@@ -520,8 +526,8 @@ async def open_databases(
             written=written,
         )
         if data_disk.has_large_values:
-            await log_store.put_up_sign(SIGN_LARGE)
-        data_disk.when_large = log_store.sign_large
+            await log_store.raise_format_marker(MARKER_LARGE)
+        data_disk.on_large_value = log_store.mark_large_values
         await verify_all_rows(data_disk)
     except BaseException:
         if data_disk is not None:

@@ -21,21 +21,21 @@ FILE: Final = "node.secret"
 BYTES_MIN: Final = 32
 
 
-def read(directory: Path, elsewhere: Path | None = None) -> bytes:
+def read(directory: Path, secret_file: Path | None = None) -> bytes:
     """Return a node's secret, or b"" if it has none.
 
     Args:
-        elsewhere: The value of the `node_secret_file` setting.
+        secret_file: The value of the `node_secret_file` setting.
 
     Raises:
         ConfigError: The file cannot be read, or the secret is too short.
     """
-    file = elsewhere or directory / FILE
-    if elsewhere is None and _is_absent(file):
+    file = secret_file or directory / FILE
+    if secret_file is None and _is_absent(file):
         return b""
-    # The bytes are not decoded here: see `node_secret_spellings`.
+    # The bytes are not decoded here: see `node_secret_variants`.
     found = secret_files.read_bytes(
-        file, "node_secret_file" if elsewhere else "node secret"
+        file, "node_secret_file" if secret_file else "node secret"
     ).strip()
     if len(found) < BYTES_MIN:
         raise ConfigError(
@@ -53,7 +53,7 @@ def _is_absent(file: Path) -> bool:
     return False
 
 
-def shared_by(directories: Iterable[Path]) -> bytes:
+def find_or_generate(directories: Iterable[Path]) -> bytes:
     """Return the secret of the first of these nodes that has one, or generate a new one."""
     found = (read(directory) for directory in directories)
     return next(filter(None, found), None) or secrets.token_hex(BYTES_MIN).encode()

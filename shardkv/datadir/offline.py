@@ -37,7 +37,7 @@ class DirectoryContents(NamedTuple):
     directory: Path
     cluster: bytes  # the cluster ID
     replicas: tuple[SurvivingReplica, ...]
-    kept: int = 0  # number of keys with undelivered hinted writes
+    hinted_keys: int = 0  # number of keys with undelivered hinted writes
 
 
 def read(directory: Path) -> DirectoryContents:
@@ -50,9 +50,9 @@ def read(directory: Path) -> DirectoryContents:
     """
     lock = node_directory.NodeLock(directory)
     try:
-        with TemporaryDirectory(prefix="shardkv-") as aside:
-            copy = Path(aside)
-            _check_room(directory, copy)
+        with TemporaryDirectory(prefix="shardkv-") as temp:
+            copy = Path(temp)
+            _check_free_space(directory, copy)
             shutil.copytree(
                 directory / node_directory.LOG_DATABASE, copy / node_directory.LOG_DATABASE
             )
@@ -64,7 +64,7 @@ def read(directory: Path) -> DirectoryContents:
         lock.release()
 
 
-def _check_room(directory: Path, copy: Path) -> None:
+def _check_free_space(directory: Path, copy: Path) -> None:
     """Check for space: a truncated copy looks damaged, and the node might be abandoned."""
     sizes = [(path.suffix, path.stat().st_size) for path in _files(directory)]
     # Opening the copy rewrites the contents of LevelDB's WAL as tables.
@@ -87,16 +87,16 @@ async def _read(copy: Path) -> tuple[bytes, tuple[SurvivingReplica, ...], int]:
     promises = node_directory.PromiseFiles(copy)
     try:
         store = await LogStore.open(disk, promises.slots)
-        found = tuple(_left(store, record.gid) for record in store.replicas())
+        found = tuple(_read_survivor(store, record.gid) for record in store.replicas())
         await store.close()
-        kept = sum(1 for _ in disk.range(APPLICATION, bytes([APPLICATION[0] + 1])))
-        return store.identity.cluster, found, kept
+        hinted_keys = sum(1 for _ in disk.range(APPLICATION, bytes([APPLICATION[0] + 1])))
+        return store.identity.cluster, found, hinted_keys
     finally:
         promises.close()
         await disk.close()
 
 
-def _left(store: LogStore, gid: GroupId) -> SurvivingReplica:
+def _read_survivor(store: LogStore, gid: GroupId) -> SurvivingReplica:
     saved = store.load(gid)
     membership, last = saved.start.membership, saved.start.last
     for entry in saved.entries:

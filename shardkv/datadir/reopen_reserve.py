@@ -18,11 +18,11 @@ from typing import Final
 from shardkv.datadir.disk_space import DiskUsage
 from shardkv.limits import MIB
 
-LOOK_SECONDS: Final = 0.05
+CACHE_SECONDS: Final = 0.05
 """How long a result is cached. An idle store never checks the disk."""
-ARRIVING_BYTES: Final = 8 * MIB
+PENDING_BYTES: Final = 8 * MIB
 """Allowance for the data written before the next check."""
-MERGED_BYTES_MAX: Final = 64 * MIB
+COMPACTION_BYTES_MAX: Final = 64 * MIB
 """The most that LevelDB writes in one compaction."""
 AMPLE_BYTES: Final = 1024 * MIB
 """With this much free space, the store's files need not be measured."""
@@ -33,24 +33,24 @@ class ReopenReserve:
 
     Args:
         directory: The store's directory.
-        look: Returns the current usage of the volume. If it fails, the last result is kept.
+        read_usage: Returns the current usage of the volume. If it fails, the last result is kept.
         clock: Returns monotonic time in seconds.
     """
 
     def __init__(
-        self, directory: Path, look: Callable[[], DiskUsage], clock: Callable[[], float]
+        self, directory: Path, read_usage: Callable[[], DiskUsage], clock: Callable[[], float]
     ) -> None:
-        self._directory, self._look, self._clock = directory, look, clock
+        self._directory, self._read_usage, self._clock = directory, read_usage, clock
         self._has_disk_space = True
-        self._until = clock()
+        self._cached_until = clock()
 
     def __call__(self) -> bool:
         now = self._clock()
-        if now >= self._until:
-            self._until = now + LOOK_SECONDS
+        if now >= self._cached_until:
+            self._cached_until = now + CACHE_SECONDS
             # a file was deleted during the check; retry next time
             with contextlib.suppress(OSError):
-                free = self._look().free
+                free = self._read_usage().free
                 self._has_disk_space = free >= AMPLE_BYTES or free >= self._needed()
         return self._has_disk_space
 
@@ -58,4 +58,4 @@ class ReopenReserve:
         """Return the bytes needed to flush the WALs, compact once and finish pending writes."""
         sizes = {file: file.stat().st_size for file in self._directory.glob("*/*")}
         logs = sum(size for file, size in sizes.items() if file.suffix == ".log")
-        return logs + min(sum(sizes.values()), MERGED_BYTES_MAX) + ARRIVING_BYTES
+        return logs + min(sum(sizes.values()), COMPACTION_BYTES_MAX) + PENDING_BYTES

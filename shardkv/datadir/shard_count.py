@@ -33,7 +33,7 @@ from raft.host.rsm import decode_entry
 from raft.ports import Disk
 from raft.types import EntryKind, GroupId, Index
 from shardctrler.codec import BadConfig, decode_config
-from shardctrler.machine import count_of_rows
+from shardctrler.machine import stored_shard_count
 from shardctrler.types import CONTROLLER
 from shardkv.datadir.cluster_file import replace_file
 from shardkv.protocol.admin import NodeStatus
@@ -52,13 +52,13 @@ PAGE_BYTES: Final = 256 * 1024
 _LINE: Final = re.compile(r"([1-9][0-9]{0,4}) ([0-9a-f]{8})\n", re.ASCII)
 _HEADS: Final = tuple(encode(one)[:3] for one in (Configure(b""), Abandoned(b"", arriving=False)))
 """The prefixes of the commands that contain a configuration, so that no others need decoding."""
-_PLACES: Final = {
+_ORIGIN_NAMES: Final = {
     "flag": "--shards",
     "environment": sources.variable("shards"),
     "file": "the settings file",
 }
 
-Ask = Callable[[], Awaitable[Iterable[NodeStatus | None]]]
+StatusQuery = Callable[[], Awaitable[Iterable[NodeStatus | None]]]
 
 
 class KnownShardCount(NamedTuple):
@@ -68,12 +68,12 @@ class KnownShardCount(NamedTuple):
     certain: bool  # if False, the first configuration received must confirm it
 
 
-def remember(directory: Path, nshards: int) -> None:
+def save(directory: Path, nshards: int) -> None:
     """Persist the number of shards durably."""
     replace_file(directory / FILE, f"{nshards} {_checksum(nshards)}\n")
 
 
-def remembered(directory: Path) -> int | None:
+def read_saved(directory: Path) -> int | None:
     """Return the persisted number of shards, or None if it is missing or invalid."""
     path = directory / FILE
     try:
@@ -101,50 +101,50 @@ def check(directory: Path, settings: Settings, nshards: int) -> None:
         ConfigError: The numbers differ. The message gives both, and the source of the wrong one.
     """
     given, origin = settings.config.shards, settings.origins["shards"]
-    if origin in _PLACES and given != nshards:
+    if origin in _ORIGIN_NAMES and given != nshards:
         raise ConfigError(
             f"shards is set to {given}, but {directory} belongs to a cluster with {nshards} "
             f"shards, and the number is fixed at bootstrap. Set it to {nshards}, or remove it "
-            f"from {_PLACES[origin]}"
+            f"from {_ORIGIN_NAMES[origin]}"
         )
 
 
-async def count(
+async def determine(
     directory: Path,
     settings: Settings,
     log_store: LogStore,
     data_disk: Disk,
-    ask: Ask | None = None,
+    query_nodes: StatusQuery | None = None,
 ) -> KnownShardCount:
     """Determine the number of shards, check the settings against it, and persist it.
 
     Args:
-        ask: Returns the status of other nodes.
+        query_nodes: Returns the status of other nodes.
 
     Raises:
         ConfigError: The settings specify a different number.
         DataUnusable: The persisted number does not match the node's data.
     """
-    known = remembered(directory)
-    found = await _held(log_store, data_disk, logs_too=known is None)
+    known = read_saved(directory)
+    found = await _count_from_replicas(log_store, data_disk, logs_too=known is None)
     if None not in (known, found) and known != found:
         raise DataUnusable(
             f"{directory}: the data has {found} shards, but {directory / FILE} records "
             f"{known}: files from different nodes were mixed up. Restore this node's own files"
         )
     nshards = found if known is None else known
-    if nshards is None and ask is not None:
-        nshards = agreed(await ask())
+    if nshards is None and query_nodes is not None:
+        nshards = agreed_count(await query_nodes())
     if nshards is None:
         return KnownShardCount(settings.config.shards, certain=False)
     check(directory, settings, nshards)
     if known is None:
         log.info("the cluster has %d shards; recording that in %s", nshards, directory / FILE)
-        remember(directory, nshards)
+        save(directory, nshards)
     return KnownShardCount(nshards, certain=True)
 
 
-def agreed(statuses: Iterable[NodeStatus | None]) -> int | None:
+def agreed_count(statuses: Iterable[NodeStatus | None]) -> int | None:
     """Return the number of shards that the running nodes report, or None if none is running.
 
     Raises:
@@ -164,7 +164,9 @@ def agreed(statuses: Iterable[NodeStatus | None]) -> int | None:
     return next(iter(counts), None)
 
 
-async def _held(log_store: LogStore, data_disk: Disk, *, logs_too: bool) -> int | None:
+async def _count_from_replicas(
+    log_store: LogStore, data_disk: Disk, *, logs_too: bool
+) -> int | None:
     """Return the number of shards from the local replicas, or None without a configuration."""
     gids = [record.gid for record in log_store.replicas()]
     groups = [gid for gid in gids if gid != CONTROLLER]
@@ -178,12 +180,12 @@ async def _held(log_store: LogStore, data_disk: Disk, *, logs_too: bool) -> int 
     if not logs_too:
         return None
     for gid in groups:
-        if (found := await _in_log(log_store, gid)) is not None:
+        if (found := await _count_from_log(log_store, gid)) is not None:
             return found
-    return count_of_rows(ReplicaData(data_disk, CONTROLLER)) if CONTROLLER in gids else None
+    return stored_shard_count(ReplicaData(data_disk, CONTROLLER)) if CONTROLLER in gids else None
 
 
-async def _in_log(log_store: LogStore, gid: GroupId) -> int | None:
+async def _count_from_log(log_store: LogStore, gid: GroupId) -> int | None:
     """Return the number of shards in the first configuration in a group's log, or None.
 
     The entry need not be committed, because the leader that proposed it got the configuration from
@@ -196,13 +198,14 @@ async def _in_log(log_store: LogStore, gid: GroupId) -> int | None:
             if entry.kind is not EntryKind.COMMAND:
                 continue
             for command in decode_entry(entry):
-                if command.startswith(_HEADS) and (found := _of_command(command)) is not None:
+                found = _count_from_command(command) if command.startswith(_HEADS) else None
+                if found is not None:
                     return found
         await asyncio.sleep(0)  # let the node serve RPCs during the scan
     return None
 
 
-def _of_command(command: bytes) -> int | None:
+def _count_from_command(command: bytes) -> int | None:
     try:
         decoded = decode(command)
         assert isinstance(decoded, Configure | Abandoned), decoded

@@ -9,7 +9,14 @@ from labrpc.errors import RpcError
 from labrpc.transport import Address, Transport
 from shardctrler.types import ConfigNumber, View
 from shardkv.protocol.kv import BadFrame
-from shardkv.protocol.views import PAGE, VIEW, Page, decode_last, decode_page, encode_page_request
+from shardkv.protocol.views import (
+    PAGE,
+    VIEW,
+    Page,
+    decode_page,
+    decode_view_reply,
+    encode_page_request,
+)
 
 log = logging.getLogger("shardkv.asking")
 
@@ -20,12 +27,12 @@ GRACE_SECONDS: Final = 0.5
 CALL_SECONDS: Final = 1.0
 
 
-async def answer_of(
+async def call_node(
     transport: Transport,
     to: str,
     method: str,
     kind: type[T],
-    question: tuple[Any, ...] = (),
+    request: tuple[Any, ...] = (),
     *,
     seconds: float,
 ) -> T:
@@ -37,24 +44,24 @@ async def answer_of(
     """
     from shardkv.protocol import admin  # Every client loads this module, but few call this.
 
-    body = await transport.call(Address(to), method, admin.encode(question), timeout=seconds)
+    body = await transport.call(Address(to), method, admin.encode(request), timeout=seconds)
     return admin.decode_reply(kind, body)
 
 
-async def ask(
+async def try_call(
     transport: Transport,
     to: str,
     method: str,
     kind: type[T],
-    question: tuple[Any, ...] = (),
+    request: tuple[Any, ...] = (),
     *,
     seconds: float,
 ) -> T | None:
-    """Like `answer_of`, but return None on any failure."""
+    """Like `call_node`, but return None on any failure."""
     from shardkv.protocol.admin import BadAdmin
 
     try:
-        return await answer_of(transport, to, method, kind, question, seconds=seconds)
+        return await call_node(transport, to, method, kind, request, seconds=seconds)
     except (RpcError, BadAdmin) as error:
         log.debug("%s did not respond to %s: %s", to, method, error)
         return None
@@ -71,7 +78,7 @@ async def views_of(transport: Transport, nodes: Sequence[Address]) -> list[View]
 
     async def ask(node: Address) -> View | None:
         try:
-            return decode_last(await transport.call(node, VIEW, b"", timeout=CALL_SECONDS))
+            return decode_view_reply(await transport.call(node, VIEW, b"", timeout=CALL_SECONDS))
         except (RpcError, BadFrame):
             return None  # Another node may respond.
 
@@ -85,9 +92,9 @@ async def pages_of(
     """Return what each responding node knows about one configuration."""
 
     async def ask(node: Address) -> Page | None:
-        question = encode_page_request(number)
+        request = encode_page_request(number)
         try:
-            return decode_page(await transport.call(node, PAGE, question, timeout=CALL_SECONDS))
+            return decode_page(await transport.call(node, PAGE, request, timeout=CALL_SECONDS))
         except (RpcError, BadFrame):
             return None
 

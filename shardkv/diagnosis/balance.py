@@ -6,14 +6,14 @@ from typing import Any, Final
 from labrpc.transport import Transport
 from shardkv.diagnosis.ask_nodes import CALL_SECONDS
 from shardkv.diagnosis.controller_reports import fetch_report
-from shardkv.protocol.admin import BALANCE, IT_WILL, BalanceReport, Peak, Seen
+from shardkv.protocol.admin import BALANCE, PLANNED_MARKER, BalanceReport, Peak, Statuses
 
 NEXT_STEP: Final = "next step: "
 """The prefix of the note that describes a step which is due."""
 
 
 async def fetch_balance(
-    transport: Transport, seen: Seen, seconds: float = CALL_SECONDS
+    transport: Transport, seen: Statuses, seconds: float = CALL_SECONDS
 ) -> BalanceReport | None:
     """Return the report, or None if the controller has no leader that provides one.
 
@@ -51,4 +51,4 @@ def notes_not_in(report: BalanceReport, shown: Sequence[str]) -> list[str]:
 
 def _without_timing(line: str) -> str:
     """Remove a step's countdown, which can advance between the requests for the two reports."""
-    return line.rpartition(IT_WILL)[2].removeprefix(NEXT_STEP)
+    return line.rpartition(PLANNED_MARKER)[2].removeprefix(NEXT_STEP)

@@ -9,12 +9,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen
+from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Statuses
 
 EVENTS_MAX: Final = 500
 """The number of past events that a node retains for clients that connect later."""
 
-ONCE: Final = ("leader", "config")
+UNIQUE_KINDS: Final = ("leader", "config")
 """The event kinds whose text is unique, because it contains a number that is never reused."""
 
 ASPECTS: Final = {
@@ -23,7 +23,7 @@ ASPECTS: Final = {
     **dict.fromkeys(("slow", "quick"), "speed"),
 }
 """The aspect of a node (reachability, disk space or disk speed) that each state describes."""
-TROUBLES: Final = ("silent", "full", "slow")
+PROBLEM_STATES: Final = ("silent", "full", "slow")
 
 Key = tuple[str | int, ...]
 
@@ -57,10 +57,10 @@ class EventLog:
         self.last: int = self._documents[-1]["number"] if self._documents else 0
         self._keys: deque[Key] = deque(maxlen=4 * events_max)
         self._known: dict[Key, None] = {}
-        self._ways: dict[tuple[str, str], str] = {}  # (node, aspect) -> last state
+        self._node_states: dict[tuple[str, str], str] = {}  # (node, aspect) -> last state
         for document in self._documents:
             if document.get("is") in ASPECTS:
-                self._ways[document["node"], ASPECTS[document["is"]]] = document["is"]
+                self._node_states[document["node"], ASPECTS[document["is"]]] = document["is"]
         self._texts = {document["text"] for document in self._documents}
 
     def add(self, events: Iterable[Event], at: str) -> list[Event]:
@@ -87,16 +87,16 @@ class EventLog:
         return added
 
     def _is_new_event(self, event: Event) -> bool:
-        if event.kind in ONCE and event.text in self._texts:
+        if event.kind in UNIQUE_KINDS and event.text in self._texts:
             return False  # The event was recorded before the node restarted.
         what = event.facts.get("is", "")
         if what == "restarted":
-            self._ways[event.facts["node"], "away"] = "back"
+            self._node_states[event.facts["node"], "away"] = "back"
         if what not in ASPECTS:
             return True
         at = event.facts["node"], ASPECTS[what]
-        before, self._ways[at] = self._ways.get(at), what
-        return before != what if before is not None else what in TROUBLES
+        before, self._node_states[at] = self._node_states.get(at), what
+        return before != what if before is not None else what in PROBLEM_STATES
 
     def after(self, number: int) -> list[dict[str, Any]]:
         """Return the retained events after `number`.
@@ -136,26 +136,26 @@ def local_events(
     for replica in replicas:
         was = before.get(replica.gid)
         if replica.stopped:
-            events.append(_stopped(node, replica.gid, replica.stopped))
+            events.append(_stopped_event(node, replica.gid, replica.stopped))
         elif replica.leader:
-            events.append(_leads(replica.gid, replica.leader, replica.term))
+            events.append(_leader_event(replica.gid, replica.leader, replica.term))
         elif was is not None and was.leader:
-            events.append(_leaderless(replica.gid, was.term))
+            events.append(_leaderless_event(replica.gid, was.term))
         if was is not None and was.voters and was.voters != replica.voters:
-            events.append(_members(replica.gid, replica.voters, replica.membership_at))
+            events.append(_members_event(replica.gid, replica.voters, replica.membership_at))
     if config:
-        events.append(_config(config))
+        events.append(_config_event(config))
     return events
 
 
 def silent_event(node: str, *key: int) -> Event:
     """Return the event for a node that stopped responding."""
-    return _node(node, "silent", "is not responding", *key)
+    return _node_event(node, "silent", "is not responding", *key)
 
 
 def back_event(node: str, *key: int) -> Event:
     """Return the event for a node that is responding again."""
-    return _node(node, "back", "is responding again", *key)
+    return _node_event(node, "back", "is responding again", *key)
 
 
 def disk_event(node: str, what: str, *key: int) -> Event:
@@ -169,80 +169,80 @@ def disk_event(node: str, what: str, *key: int) -> Event:
     return Event(("disk", node, what, *key), "disk", words[what], {"node": node, "is": what})
 
 
-def events_between(before: Seen, after: Seen) -> list[Event]:
+def events_between(before: Statuses, after: Statuses) -> list[Event]:
     """Return the events between two observations of all nodes."""
     events: list[Event] = []
     for name, now in after.items():
-        events += _of_node(name, before.get(name), now, known=name in before)
+        events += _node_events(name, before.get(name), now, known=name in before)
     for gid in sorted(_gids(after)):
-        events += _of_group(gid, before, after)
+        events += _group_events(gid, before, after)
     config = max((status.config_number for status in after.values() if status), default=0)
     if config:
-        events.append(_config(config))
+        events.append(_config_event(config))
     return events
 
 
-def _of_node(
+def _node_events(
     name: str, before: NodeStatus | None, now: NodeStatus | None, *, known: bool
 ) -> list[Event]:
     if now is None:
         if before is None:
             return []
-        return [_node(name, "silent", "is not responding", before.boot, before.uptime_ms)]
+        return [_node_event(name, "silent", "is not responding", before.boot, before.uptime_ms)]
     if before is not None and before.boot != now.boot:
-        return [_node(name, "restarted", "has restarted", now.boot)]
+        return [_node_event(name, "restarted", "has restarted", now.boot)]
     if known and before is None:
-        return [_node(name, "back", "is responding again", now.boot, now.uptime_ms)]
-    return [] if known else [_node(name, "seen", f"runs version {now.version}", now.boot)]
+        return [_node_event(name, "back", "is responding again", now.boot, now.uptime_ms)]
+    return [] if known else [_node_event(name, "seen", f"runs version {now.version}", now.boot)]
 
 
-def _node(name: str, what: str, words: str, *key: int) -> Event:
+def _node_event(name: str, what: str, words: str, *key: int) -> Event:
     return Event(("node", name, what, *key), "node", f"{name} {words}", {"node": name, "is": what})
 
 
-def _of_group(gid: int, before: Seen, after: Seen) -> list[Event]:
+def _group_events(gid: int, before: Statuses, after: Statuses) -> list[Event]:
     events: list[Event] = []
-    old, new = _leader(gid, before), _leader(gid, after)
+    old, new = _find_leader(gid, before), _find_leader(gid, after)
     if new is not None:
-        events.append(_leads(gid, new[0], new[1].term))
+        events.append(_leader_event(gid, new[0], new[1].term))
         if old is not None:
-            events += _of_members(old[1], new[1])
-            events += _of_shards(old[1], new[1])
+            events += _membership_events(old[1], new[1])
+            events += _shard_events(old[1], new[1])
     elif old is not None:
-        events.append(_leaderless(gid, old[1].term))
+        events.append(_leaderless_event(gid, old[1].term))
     for name, status in after.items():
         replica = status.replica(gid) if status is not None else None
         if replica is not None and replica.stopped:
-            events.append(_stopped(name, gid, replica.stopped))
+            events.append(_stopped_event(name, gid, replica.stopped))
     return events
 
 
-def _of_members(old: ReplicaStatus, new: ReplicaStatus) -> list[Event]:
+def _membership_events(old: ReplicaStatus, new: ReplicaStatus) -> list[Event]:
     voters = [member.node for member in new.voters]
     if voters == [member.node for member in old.voters]:
         return []
-    return [_members(new.gid, voters, new.membership_at)]
+    return [_members_event(new.gid, voters, new.membership_at)]
 
 
-def _members(gid: int, voters: Sequence[str], at: int) -> Event:
+def _members_event(gid: int, voters: Sequence[str], at: int) -> Event:
     facts = {"gid": gid, "voters": list(voters)}
     return Event(("members", gid, at), "members", f"group {gid} is {', '.join(voters)} now", facts)
 
 
-def _of_shards(old: ReplicaStatus, new: ReplicaStatus) -> list[Event]:
+def _shard_events(old: ReplicaStatus, new: ReplicaStatus) -> list[Event]:
     """Return events for shards whose phase changed, one per new phase and peer group."""
     before = {shard.shard: shard for shard in old.shards}
     moved: dict[tuple[str, int], list[int]] = {}
     for shard in new.shards:
         was = before.pop(shard.shard, None)
         if was is None or was.phase != shard.phase:
-            moved.setdefault((shard.phase, shard.other), []).append(shard.shard)
+            moved.setdefault((shard.phase, shard.peer), []).append(shard.shard)
     if before:
         moved["gone", 0] = sorted(before)
-    return [_shards(new, phase, other, shards) for (phase, other), shards in moved.items()]
+    return [_shards_event(new, phase, other, shards) for (phase, other), shards in moved.items()]
 
 
-def _shards(group: ReplicaStatus, phase: str, other: int, shards: list[int]) -> Event:
+def _shards_event(group: ReplicaStatus, phase: str, other: int, shards: list[int]) -> Event:
     named = f"shard {shards[0]}" if len(shards) == 1 else f"{len(shards)} shards"
     verb = "is" if len(shards) == 1 else "are"
     words = f"gone from group {group.gid}" if phase == "gone" else f"{phase} at group {group.gid}"
@@ -256,19 +256,19 @@ def _shards(group: ReplicaStatus, phase: str, other: int, shards: list[int]) -> 
     )
 
 
-def _leaderless(gid: int, term: int) -> Event:
+def _leaderless_event(gid: int, term: int) -> Event:
     """Return the event for a group whose last known leader was in `term`."""
     return Event(
         ("leaderless", gid, term), "leaderless", f"group {gid} has no leader", {"gid": gid}
     )
 
 
-def _leads(gid: int, node: str, term: int) -> Event:
+def _leader_event(gid: int, node: str, term: int) -> Event:
     facts = {"gid": gid, "node": node, "term": term}
     return Event(("leader", gid, term), "leader", f"{node} leads group {gid} in term {term}", facts)
 
 
-def _stopped(node: str, gid: int, why: str) -> Event:
+def _stopped_event(node: str, gid: int, why: str) -> Event:
     return Event(
         ("replica", node, gid, why),
         "replica",
@@ -277,15 +277,15 @@ def _stopped(node: str, gid: int, why: str) -> Event:
     )
 
 
-def _config(number: int) -> Event:
+def _config_event(number: int) -> Event:
     return Event(("config", number), "config", f"configuration {number}", {"config": number})
 
 
-def _gids(seen: Seen) -> dict[int, None]:
+def _gids(seen: Statuses) -> dict[int, None]:
     return {r.gid: None for status in seen.values() if status for r in status.replicas}
 
 
-def _leader(gid: int, seen: Seen) -> tuple[str, ReplicaStatus] | None:
+def _find_leader(gid: int, seen: Statuses) -> tuple[str, ReplicaStatus] | None:
     found = [
         (name, replica)
         for name, status in seen.items()

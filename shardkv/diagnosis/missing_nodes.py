@@ -17,12 +17,12 @@ if TYPE_CHECKING:
     from shardkv.diagnosis.survey import Survey
 
 GRACE_SECONDS: Final = 0.5
-AGAIN_SECONDS: Final = 2.0
+BACKOFF_SECONDS: Final = 2.0
 """The initial pause between surveys.
 
-It doubles up to `AGAIN_SECONDS_MAX`, because thousands of clients may be surveying.
+It doubles up to `BACKOFF_SECONDS_MAX`, because thousands of clients may be surveying.
 """
-AGAIN_SECONDS_MAX: Final = 10.0
+BACKOFF_SECONDS_MAX: Final = 10.0
 
 
 class Diagnosis:
@@ -44,32 +44,32 @@ class Diagnosis:
         self._lost = lost
         self._loop = asyncio.get_running_loop()
         self._suspected = False
-        self._found: Survey | None = None
-        self._looking: asyncio.Task[None] | None = None
+        self._survey: Survey | None = None
+        self._task: asyncio.Task[None] | None = None
 
-    def suspect(self) -> None:
+    def suspect_outage(self) -> None:
         """Report trouble.
 
         The nodes are surveyed if trouble is reported again within the grace period, or if there is
         still no configuration after it.
         """
         self._suspected = True
-        if self._looking is None:
-            self._looking = self._loop.create_task(self._look())
-            self._looking.add_done_callback(self._ended)
+        if self._task is None:
+            self._task = self._loop.create_task(self._run())
+            self._task.add_done_callback(self._on_task_done)
 
-    def why(self, gid: int | None = None) -> str:
+    def outage_reason(self, gid: int | None = None) -> str:
         """Return why a group (or any group) is unavailable, or "" if it is available or unknown."""
-        return "" if self._found is None else self._found.why(gid)
+        return "" if self._survey is None else self._survey.outage_reason(gid)
 
     def close(self) -> "list[asyncio.Task[None]]":
         """Cancel the diagnosis and return the tasks to await."""
-        if self._looking is None:
+        if self._task is None:
             return []
-        self._looking.cancel()
-        return [self._looking]
+        self._task.cancel()
+        return [self._task]
 
-    async def _look(self) -> None:
+    async def _run(self) -> None:
         pause = GRACE_SECONDS
         while True:
             self._suspected = False
@@ -79,10 +79,10 @@ class Diagnosis:
             with fork_safe():  # Every client starts this task, but few get this far.
                 from shardkv.diagnosis.survey import survey
 
-            self._found = await survey(self._transport, self._nodes())
-            pause = min(max(2 * pause, AGAIN_SECONDS), AGAIN_SECONDS_MAX)
+            self._survey = await survey(self._transport, self._nodes())
+            pause = min(max(2 * pause, BACKOFF_SECONDS), BACKOFF_SECONDS_MAX)
 
-    def _ended(self, task: "asyncio.Task[None]") -> None:
-        self._looking = self._found = None
+    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+        self._task = self._survey = None
         if not task.cancelled() and (error := task.exception()) is not None:
             raise error  # This is a bug. Let the event loop's exception handler report it.

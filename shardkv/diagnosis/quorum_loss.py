@@ -18,8 +18,8 @@ from enum import Enum
 from typing import Final, NamedTuple
 
 from shardctrler.types import CONTROLLER
-from shardkv.protocol.admin import MemberStatus, ReplicaStatus, Seen, leader_of
-from shardkv.util.text import name_of, shown
+from shardkv.protocol.admin import MemberStatus, ReplicaStatus, Statuses, leader_of
+from shardkv.util.text import group_name, shown
 
 NAMED_MAX: Final = 5
 """The maximum number of nodes or groups named in a sentence. The rest are only counted."""
@@ -45,7 +45,7 @@ class Outage(NamedTuple):
     voters: tuple[tuple[str, VoterState], ...]
 
     @property
-    def needed(self) -> int:
+    def quorum(self) -> int:
         return len(self.voters) // 2 + 1
 
     def nodes(self, *states: VoterState) -> list[str]:
@@ -53,7 +53,7 @@ class Outage(NamedTuple):
         return [node for node, state in self.voters if state in states]
 
 
-def outages(seen: Seen, members: Mapping[int, Sequence[str]]) -> tuple[Outage, ...]:
+def find_outages(seen: Statuses, members: Mapping[int, Sequence[str]]) -> tuple[Outage, ...]:
     """Return all groups that have no responding leader.
 
     Args:
@@ -75,7 +75,7 @@ def outages(seen: Seen, members: Mapping[int, Sequence[str]]) -> tuple[Outage, .
     )
 
 
-def _outage(gid: int, seen: Seen, members: Sequence[str]) -> Outage:
+def _outage(gid: int, seen: Statuses, members: Sequence[str]) -> Outage:
     found = [
         replica
         for status in seen.values()
@@ -97,17 +97,17 @@ def _outage(gid: int, seen: Seen, members: Sequence[str]) -> Outage:
     ]
     sets = [_voter_states(some, newest, seen) for some in both]
     # Report the voter set that is furthest from its quorum.
-    worst = min(sets, key=_spare, default=())
+    worst = min(sets, key=_quorum_margin, default=())
     return Outage(gid, heard.leader if heard is not None else "", worst)
 
 
-def _spare(voters: tuple[tuple[str, VoterState], ...]) -> int:
+def _quorum_margin(voters: tuple[tuple[str, VoterState], ...]) -> int:
     """Return the number of running voters minus the quorum size."""
     return sum(state is VoterState.RUNS for _, state in voters) - (len(voters) // 2 + 1)
 
 
 def _voter_states(
-    voters: Iterable[MemberStatus], group: ReplicaStatus, seen: Seen
+    voters: Iterable[MemberStatus], group: ReplicaStatus, seen: Statuses
 ) -> tuple[tuple[str, VoterState], ...]:
     found = []
     for member in voters:
@@ -121,7 +121,7 @@ def _voter_states(
     return tuple(found)
 
 
-def _state_from_node(node: str, seen: Seen) -> VoterState:
+def _state_from_node(node: str, seen: Statuses) -> VoterState:
     """Return the state of a voter, assuming that its node has no running replica."""
     if node not in seen:
         return VoterState.UNASKED
@@ -145,7 +145,7 @@ def describe_outages(
         by_message.setdefault(_describe_outage(outage, commands), []).append(outage.gid)
     if len(by_message) == 1 and set(groups) <= {outage.gid for outage in found}:
         return next(iter(by_message))
-    return "; ".join(f"{_names(gids)}: {text}" for text, gids in by_message.items())
+    return "; ".join(f"{_group_names(gids)}: {text}" for text, gids in by_message.items())
 
 
 def describe_no_response(nodes: int, command: str) -> str:
@@ -159,18 +159,18 @@ def describe_no_response(nodes: int, command: str) -> str:
     return f"none of the {nodes} nodes is responding: start them ({command})"
 
 
-def _names(gids: Sequence[int]) -> str:
+def _group_names(gids: Sequence[int]) -> str:
     stores = [gid for gid in gids if gid != CONTROLLER]
-    names = [name_of(CONTROLLER)] if CONTROLLER in gids else []
+    names = [group_name(CONTROLLER)] if CONTROLLER in gids else []
     if len(stores) == 1:
-        names.append(name_of(stores[0]))
+        names.append(group_name(stores[0]))
     elif stores:
         names.append(f"groups {join_names([str(gid) for gid in stores], 'and')}")
     return " and ".join(names)
 
 
 def _describe_outage(outage: Outage, commands: Mapping[str, str]) -> str:
-    voters, needed = outage.voters, outage.needed
+    voters, needed = outage.voters, outage.quorum
     if outage.leader:
         return (
             f"other replicas report {outage.leader} as the leader, but it is not responding to "
@@ -183,7 +183,7 @@ def _describe_outage(outage: Outage, commands: Mapping[str, str]) -> str:
         return "the only node is responding but is not the leader yet"
     if len(runs) >= needed:
         return (
-            f"{_count(len(runs), len(voters))}, but there is no leader: either an election is "
+            f"{_responding(len(runs), len(voters))}, but there is no leader: either an election is "
             "in progress, or the nodes cannot reach each other at their peer addresses"
         )
     if no_address := outage.nodes(VoterState.UNASKED):
@@ -192,26 +192,26 @@ def _describe_outage(outage: Outage, commands: Mapping[str, str]) -> str:
             "be running and connected; this client has no address for "
             f"{join_names(no_address, 'or')}"
         )
-    return _shortage(outage, commands)
+    return _describe_shortage(outage, commands)
 
 
-def _shortage(outage: Outage, commands: Mapping[str, str]) -> str:
+def _describe_shortage(outage: Outage, commands: Mapping[str, str]) -> str:
     """Describe an outage in which all voters were queried and fewer than a quorum are running."""
     runs, silent = outage.nodes(VoterState.RUNS), outage.nodes(VoterState.SILENT)
     starting, stopped = outage.nodes(VoterState.STARTS), outage.nodes(VoterState.STOPPED)
-    total, missing = len(outage.voters), outage.needed - len(runs)
+    total, missing = len(outage.voters), outage.quorum - len(runs)
     if len(runs) + len(silent) == total:
-        count = _count(len(runs), total)
+        count = _responding(len(runs), total)
     else:  # Some node responds, but its replica is not running.
         count = f"{len(runs)} of {total} replicas {'is' if len(runs) == 1 else 'are'} running"
-    words = [f"{count}, but a quorum needs {outage.needed}"]
+    words = [f"{count}, but a quorum needs {outage.quorum}"]
     advice = []
     if starting:
         advice.append(
             f"{join_names(starting, 'and')} {'is' if len(starting) == 1 else 'are'} starting"
         )
     if silent and len(starting) < missing:
-        advice.append(_start(silent, missing - len(starting), commands))
+        advice.append(_start_advice(silent, missing - len(starting), commands))
     if len(starting) + len(silent) < missing:
         advice.append(
             f"the replica on {join_names(stopped, 'and')} is not running (see `shardkv status` "
@@ -220,7 +220,7 @@ def _shortage(outage: Outage, commands: Mapping[str, str]) -> str:
     return f"{words[0]}: {'; '.join(advice)}"
 
 
-def _start(silent: Sequence[str], missing: int, commands: Mapping[str, str]) -> str:
+def _start_advice(silent: Sequence[str], missing: int, commands: Mapping[str, str]) -> str:
     """Return which nodes to start, and how."""
     if missing >= len(silent):
         which, wanted = join_names(silent, "and"), len(silent)
@@ -236,7 +236,7 @@ def _start(silent: Sequence[str], missing: int, commands: Mapping[str, str]) -> 
     return f"start {which} ({', '.join(shown_)}{more})"
 
 
-def _count(answering: int, total: int) -> str:
+def _responding(answering: int, total: int) -> str:
     if not answering:
         return (
             "the only node is not responding"

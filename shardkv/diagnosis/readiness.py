@@ -23,7 +23,7 @@ from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 
 LAG_ENTRIES_MAX: Final = 5_000
 """A replica that is further behind than this is still catching up, so its node is not ready."""
-OLD_MS: Final = 10_000
+STATE_AGE_MS_MAX: Final = 10_000
 """The maximum age of a ready replica's state.
 
 An older replica cannot tell how many entries it lacks, because it has not heard of them.
@@ -31,23 +31,24 @@ An older replica cannot tell how many entries it lacks, because it has not heard
 
 
 def reasons_not_ready(
-    status: NodeStatus, owed: Sequence[int] = (), well: Collection[int] = ()
+    status: NodeStatus, missing: Sequence[int] = (), synced: Collection[int] = ()
 ) -> list[str]:
     """Return the reasons why the node is not ready, or an empty list if it is.
 
     Args:
-        owed: The groups that should have a replica on this node but do not; see `missing_replicas`.
-        well: The groups whose local replica has been up to date at some point since the node
+        missing: The groups that should have a replica on this node but do not; see
+            `missing_replicas`.
+        synced: The groups whose local replica has been up to date at some point since the node
             started.
     """
-    tolerated = [replica.gid for replica in leaderless_replicas(status, well)]
+    tolerated = [replica.gid for replica in leaderless_replicas(status, synced)]
     reasons = []
     if status.state != "running":
         reasons.append(f"the node is {status.state}")
     if status.config_number == 0:
         reasons.append("no configuration has been received yet")
     reasons += [
-        f"this node's replica of group {gid} is lost or has not been created yet" for gid in owed
+        f"this node's replica of group {gid} is lost or has not been created yet" for gid in missing
     ]
     for replica in status.replicas:
         name = f"group {replica.gid}"
@@ -61,14 +62,14 @@ def reasons_not_ready(
             reasons.append(
                 f"the replica of {name} is {replica.commit - replica.applied} entries behind"
             )
-        elif replica.age_ms > OLD_MS:
+        elif replica.age_ms > STATE_AGE_MS_MAX:
             reasons.append(f"the replica of {name} has not caught up with its leader yet")
     return reasons
 
 
-def leaderless_replicas(status: NodeStatus, well: Collection[int]) -> list[ReplicaStatus]:
+def leaderless_replicas(status: NodeStatus, synced: Collection[int]) -> list[ReplicaStatus]:
     """Return the once-healthy replicas that lost their leader while other replicas have one."""
     running = [one for one in status.replicas if not one.stopped]
     if not any(one.leader for one in running):
         return []
-    return [one for one in running if not one.leader and one.gid in well]
+    return [one for one in running if not one.leader and one.gid in synced]

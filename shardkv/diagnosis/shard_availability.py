@@ -17,7 +17,7 @@ from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardConfig
 from shardkv.diagnosis.quorum_loss import join_names
-from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen, leader_of
+from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Statuses, leader_of
 from shardkv.protocol.kv import (
     KV,
     BadFrame,
@@ -36,13 +36,13 @@ SERVED: Final = ("serving", "moving")
 READ_SECONDS: Final = 1.0
 
 
-def shards_served(seen: Seen, gids: Collection[int]) -> frozenset[int]:
+def shards_served(seen: Statuses, gids: Collection[int]) -> frozenset[int]:
     """Return the shards that some group's leader reports as served."""
     leaders = [found[1] for gid in gids if (found := leader_of(gid, seen)) is not None]
     return frozenset(s.shard for group in leaders for s in group.shards if s.phase in SERVED)
 
 
-def unserved(config: ShardConfig, seen: Seen) -> Mapping[int, Sequence[int]]:
+def unserved_shards(config: ShardConfig, seen: Statuses) -> Mapping[int, Sequence[int]]:
     """Return the unserved shards of each group that has a leader.
 
     A group without a leader serves nothing, and `quorum_loss.py` explains why.
@@ -55,7 +55,7 @@ def unserved(config: ShardConfig, seen: Seen) -> Mapping[int, Sequence[int]]:
     return found
 
 
-def missing_here(config: ShardConfig | None, status: NodeStatus) -> Mapping[int, Sequence[int]]:
+def unserved_here(config: ShardConfig | None, status: NodeStatus) -> Mapping[int, Sequence[int]]:
     """Return, for each group led by this node, its shards that are neither served nor arriving.
 
     This is all that a node can determine locally. Shards appear here briefly after each
@@ -71,7 +71,9 @@ def missing_here(config: ShardConfig | None, status: NodeStatus) -> Mapping[int,
     return found
 
 
-async def not_served(transport: Transport, config: ShardConfig | None, seen: Seen) -> list[str]:
+async def describe_unserved(
+    transport: Transport, config: ShardConfig | None, seen: Statuses
+) -> list[str]:
     """Return one sentence for each group that has a leader but is not serving its shards.
 
     A migrating shard is unavailable for a few milliseconds, so callers should check again before
@@ -79,7 +81,7 @@ async def not_served(transport: Transport, config: ShardConfig | None, seen: See
     """
     if config is None:
         return []
-    missing = unserved(config, seen)
+    missing = unserved_shards(config, seen)
     lines = []
     for gid, shards in missing.items():
         which = (
@@ -94,15 +96,15 @@ async def not_served(transport: Transport, config: ShardConfig | None, seen: See
         if gid not in missing and (found := leader_of(gid, seen)) is not None
     ]
     answers = await asyncio.gather(
-        *(_read(transport, config, seen, gid, node, group) for gid, node, group in leaders)
+        *(_probe_group(transport, config, seen, gid, node, group) for gid, node, group in leaders)
     )
     return [*lines, *filter(None, answers)]
 
 
-async def _read(
+async def _probe_group(
     transport: Transport,
     config: ShardConfig,
-    seen: Seen,
+    seen: Statuses,
     gid: int,
     node: str,
     group: ReplicaStatus,

@@ -14,11 +14,11 @@ from labrpc.errors import RpcError, Unknown, Unreachable
 from labrpc.transport import Address, Transport
 from raft.types import NodeId
 from shardctrler.types import CONTROLLER, ShardConfig, View
-from shardkv.diagnosis.ask_nodes import answer_of, fetch_newest_view
-from shardkv.diagnosis.quorum_loss import Outage, describe_outages, outages
+from shardkv.diagnosis.ask_nodes import call_node, fetch_newest_view
+from shardkv.diagnosis.quorum_loss import Outage, describe_outages, find_outages
 from shardkv.protocol import admin
-from shardkv.protocol.admin import BadAdmin, NodeStatus, Seen
-from shardkv.protocol.data_directories import HOMES, NodeLocation, NodeLocations
+from shardkv.protocol.admin import BadAdmin, NodeStatus, Statuses
+from shardkv.protocol.data_directories import DATA_DIRECTORIES, NodeLocation, NodeLocations
 
 STATUS_SECONDS: Final = 1.0
 """The timeout after which a node that has not returned its status counts as unresponsive."""
@@ -29,13 +29,13 @@ T = TypeVar("T", bound=tuple[Any, ...])
 class Survey(NamedTuple):
     """The state of the cluster at one moment."""
 
-    seen: Seen
+    seen: Statuses
     """The status of each node, or None if it did not respond."""
     silent: Mapping[str, RpcError]
     """The error for each unresponsive node, keyed by name, or by address if the name is unknown."""
     view: View | None
     """The newest configuration that any node knows."""
-    homes: tuple[NodeLocation, ...]
+    locations: tuple[NodeLocation, ...]
     clients: Mapping[str, str] = MappingProxyType({})
     """The known client address of each node."""
 
@@ -46,16 +46,16 @@ class Survey(NamedTuple):
     @property
     def outages(self) -> tuple[Outage, ...]:
         """The groups that have no leader, or whose leader does not respond to this client."""
-        return outages(self.seen, members_of(self.view))
+        return find_outages(self.seen, members_of(self.view))
 
-    def why(self, gid: int | None = None) -> str:
+    def outage_reason(self, gid: int | None = None) -> str:
         """Return one sentence on why the cluster is unavailable and what to do, or "" if it is not.
 
         Args:
             gid: If given, consider only this group.
         """
         found = self.outages
-        commands = {home.node: home.command for home in self.homes if home.directory}
+        commands = {home.node: home.command for home in self.locations if home.directory}
         if gid is not None:
             return describe_outages(
                 [outage for outage in found if outage.gid == gid], commands, (gid,)
@@ -71,22 +71,22 @@ def members_of(view: View | None) -> Mapping[int, Sequence[str]]:
 
 
 async def survey(
-    transport: Transport, addresses: Iterable[str], homes: Iterable[NodeLocation] = ()
+    transport: Transport, addresses: Iterable[str], locations: Iterable[NodeLocation] = ()
 ) -> Survey:
     """Query these addresses, then every node that the responding nodes know.
 
     This takes at most three times `STATUS_SECONDS`.
 
     Args:
-        homes: The nodes that the caller already knows.
+        locations: The nodes that the caller already knows.
     """
-    known = {home.client: home for home in homes}
-    answers = await ask_all(
+    known = {home.client: home for home in locations}
+    answers = await call_all(
         transport, list(dict.fromkeys((*addresses, *known))), admin.STATUS, NodeStatus
     )
     up = [status.client for status in answers.values() if isinstance(status, NodeStatus)]
     replies, view = await asyncio.gather(
-        ask_all(transport, up, HOMES, NodeLocations),
+        call_all(transport, up, DATA_DIRECTORIES, NodeLocations),
         fetch_newest_view(transport, [Address(at) for at in up]),
     )
     for home in [
@@ -107,7 +107,7 @@ async def survey(
         for name, client in status.known
     }
     others = sorted(names.keys() - answers.keys())
-    answers |= await ask_all(transport, others, admin.STATUS, NodeStatus)
+    answers |= await call_all(transport, others, admin.STATUS, NodeStatus)
     return build_survey(answers, names, view, tuple(known.values()))
 
 
@@ -115,12 +115,12 @@ def build_survey(
     answers: Mapping[str, NodeStatus | RpcError],
     names: Mapping[str, str],
     view: View | None,
-    homes: tuple[NodeLocation, ...],
+    locations: tuple[NodeLocation, ...],
 ) -> Survey:
     up = {status.node: status for status in answers.values() if isinstance(status, NodeStatus)}
     down = {at: error for at, error in answers.items() if isinstance(error, RpcError)}
     nameless = [address for address in down if address not in names]
-    names = {**_by_host(nameless, up), **names}
+    names = {**_infer_names_by_host(nameless, up), **names}
     silent: dict[str, RpcError] = {}
     for address, error in down.items():
         # If the nodes are known, an address that matches none of them is simply wrong. A node may
@@ -140,10 +140,10 @@ def build_survey(
     missing = {name: None for name in clients if name in silent}
     seen: dict[str, NodeStatus | None] = {**missing, **up}
     ordered = dict(sorted(seen.items(), key=lambda pair: (len(pair[0]), pair[0])))
-    return Survey(ordered, silent, view, homes, clients)
+    return Survey(ordered, silent, view, locations, clients)
 
 
-def _by_host(silent: Sequence[str], up: Mapping[str, NodeStatus]) -> dict[str, str]:
+def _infer_names_by_host(silent: Sequence[str], up: Mapping[str, NodeStatus]) -> dict[str, str]:
     """Infer the node names of unresponsive addresses from their hosts.
 
     An address is matched if it is the only unresponsive one on its host and exactly one missing
@@ -166,14 +166,14 @@ def _by_host(silent: Sequence[str], up: Mapping[str, NodeStatus]) -> dict[str, s
     return found
 
 
-async def ask_all(
+async def call_all(
     transport: Transport, addresses: Sequence[str], method: str, kind: type[T]
 ) -> dict[str, T | RpcError]:
     """Send the same request to all addresses concurrently, waiting at most `STATUS_SECONDS`."""
 
     async def ask(address: str) -> T | RpcError:
         try:
-            return await answer_of(transport, address, method, kind, seconds=STATUS_SECONDS)
+            return await call_node(transport, address, method, kind, seconds=STATUS_SECONDS)
         except RpcError as error:
             return error
         except BadAdmin as error:  # The node runs another version.

@@ -8,7 +8,7 @@ from shardkv.healing.cluster_view import ClusterView, HealPolicy
 from shardkv.healing.context import PlanningContext
 from shardkv.healing.shard_placement import mean_of, node_totals, peak_of
 from shardkv.healing.step_types import describe
-from shardkv.protocol.admin import IT_WILL, BalanceReport, Peak
+from shardkv.protocol.admin import PLANNED_MARKER, BalanceReport, Peak
 
 STATES: Final = ("disabled", "idle", "active", "waiting", "blocked")
 """The results of `rebalancing_state`."""
@@ -37,7 +37,7 @@ def rebalancing_state(report: BalanceReport) -> str:
     """Reduce the notes of a report from this process to one of `STATES`, for a metric label."""
     if not report.enabled:
         return "disabled"
-    if any(n == _MIGRATING or n.startswith(NEXT_STEP) or IT_WILL in n for n in report.notes):
+    if any(n == _MIGRATING or n.startswith(NEXT_STEP) or PLANNED_MARKER in n for n in report.notes):
         return "active"
     if any(n.endswith((_UNSETTLED, _DRAINING, growth.CATCHING_UP)) for n in report.notes):
         return "waiting"
@@ -51,9 +51,9 @@ def _notes(context: PlanningContext) -> list[str]:
         return ["rebalancing is disabled; run `shardkv ctl growth auto` to enable it"]
     if any(group.moving for group in context.view.groups):
         return [_MIGRATING]
-    if not context.is_calm():
+    if not context.is_stable():
         return [_UNSETTLED]
     if any(context.held[node] and context.state(node).must_be_empty for node in context.nodes):
         return [_DRAINING]
     step = growth.next_growth_step(context)
-    return [*context.why, *([] if step is None else [NEXT_STEP + describe(step)])]
+    return [*context.reasons, *([] if step is None else [NEXT_STEP + describe(step)])]

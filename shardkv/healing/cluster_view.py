@@ -56,7 +56,7 @@ class HealPolicy:
 
     This lets the command that just created or recovered the group place its replicas first.
     """
-    by_hand_seconds: float = 600.0
+    manual_transfer_seconds: float = 600.0
     """How long the healer respects a leadership transfer made by an operator or the group itself.
 
     For the same time, a replica is not moved back to a node that an operator moved it off, and a
@@ -64,9 +64,9 @@ class HealPolicy:
     """
     transfer_pause_seconds: float = 5.0
     """The minimum interval between leadership transfers."""
-    close_seconds: float = 10.0
+    colocated_seconds: float = 10.0
     """How long a replica must have needlessly shared a failure domain before it is moved."""
-    new_seconds: float = 20.0
+    stable_seconds: float = 20.0
     """How long the set of usable nodes must be stable before replicas are rebalanced over it.
 
     More nodes may be about to join, or an operator may have other plans for them.
@@ -96,7 +96,7 @@ class NodeView(NamedTuple):
     waited: float = 0.0  # the part of `busy` spent waiting for a CPU core
     machine: str = ""  # the machine ID; "" if unknown
     place: Place = ()
-    filled: float = 0.0  # the fraction of its disk in use
+    disk_usage: float = 0.0  # the fraction of its disk in use
     state: NodeState = NodeState.ACTIVE
     is_new: bool = False  # it has never held a replica
 
@@ -147,7 +147,7 @@ class GrowthView(NamedTuple):
     copies: int  # the replication factor for new groups
     number: int  # the configuration number
     shards: int  # the cluster's shard count
-    taking_part: frozenset[int]  # the groups in the current configuration
+    joined: frozenset[int]  # the groups in the current configuration
     known: frozenset[int]  # the groups that have ever joined
 
 
@@ -160,8 +160,8 @@ class ClusterView:
     uneven_seconds: float = 0.0  # how long `placement_transfers` has had the same target
     since_transfer: float = float("inf")  # seconds since the last leadership transfer
     growth: GrowthView | None = None  # None if automatic scale-out is disabled
-    new_seconds: float = 0.0  # how long `usable_nodes` has returned the same nodes
-    close_seconds: float = 0.0  # how long `spreading_move` has returned the same move
+    stable_seconds: float = 0.0  # how long `usable_nodes` has returned the same nodes
+    colocated_seconds: float = 0.0  # how long `spreading_move` has returned the same move
     owners: tuple[int, ...] = ()  # the group of each shard
     measurements: Measurements = NO_MEASUREMENTS
 
@@ -172,16 +172,16 @@ class ClusterView:
         return next((group for group in self.groups if group.gid == gid), None)
 
 
-def health(node: NodeView, view: ClusterView, policy: HealPolicy) -> Health:
+def node_health(node: NodeView, view: ClusterView, policy: HealPolicy) -> Health:
     """Classify a node. It is never dead while some group's leader is in contact with it."""
     if node.silent_seconds < policy.suspect_seconds:
         return Health.ALIVE
-    if node.silent_seconds < policy.dead_after or heard_by(node.node, view):
+    if node.silent_seconds < policy.dead_after or groups_in_contact(node.node, view):
         return Health.SUSPECT
     return Health.DEAD
 
 
-def heard_by(node: str, view: ClusterView) -> tuple[int, ...]:
+def groups_in_contact(node: str, view: ClusterView) -> tuple[int, ...]:
     """Return the groups whose leaders are in contact with a node."""
     return tuple(group.gid for group in view.groups if group.leader and node in group.heard)
 

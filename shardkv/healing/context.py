@@ -16,11 +16,11 @@ from shardkv.healing.cluster_view import (
     HealPolicy,
     Health,
     NodeView,
-    health,
     leader_counts,
+    node_health,
 )
 from shardkv.healing.step_types import HealingStep, describe
-from shardkv.protocol.admin import IT_WILL
+from shardkv.protocol.admin import PLANNED_MARKER
 
 Step = TypeVar("Step", bound=HealingStep)
 
@@ -29,17 +29,17 @@ class PlanningContext:
     """One planning pass. Iteration order is fixed, so the same view always gives the same plan.
 
     Attributes:
-        why: One line for each problem that the rules have found so far.
+        reasons: One line for each problem that the rules have found so far.
     """
 
     def __init__(self, view: ClusterView, policy: HealPolicy) -> None:
         self.view, self.policy = view, policy
         self.nodes: Mapping[str, NodeView] = {node.node: node for node in view.nodes}
-        self.health = {node.node: health(node, view, policy) for node in view.nodes}
-        self.led = leader_counts(view)
+        self.health = {node.node: node_health(node, view, policy) for node in view.nodes}
+        self.leader_counts = leader_counts(view)
         # Wire format: `shardkv explain` matches the group or node name that a line starts with, and
         # node names as whole words anywhere in a line.
-        self.why: list[str] = []
+        self.reasons: list[str] = []
         # Computed once per poll. Doing it per group would cost O(groups x nodes) every second.
         self.live_nodes = [
             node.node for node in view.nodes if node.running and self.is_alive(node.node)
@@ -77,7 +77,7 @@ class PlanningContext:
     def is_dead(self, node: str) -> bool:
         return self.health.get(node) is Health.DEAD
 
-    def is_gone(self, node: str) -> bool:
+    def is_past_grace(self, node: str) -> bool:
         """Return whether a node is dead and has been unresponsive for the whole grace period."""
         silent = self.nodes[node].silent_seconds if node in self.nodes else 0.0
         return self.is_dead(node) and silent >= self.policy.grace_seconds
@@ -101,7 +101,7 @@ class PlanningContext:
             self._best[count] = [where[node] for node in pick_spread_nodes(where, count)]
         return self._best[count]
 
-    def remedy(self, group: GroupView) -> str:
+    def target_advice(self, group: GroupView) -> str:
         """Return advice on how an operator can provide a target for a replica of the group."""
         members = {member.node for member in group.members}
         for node in self.live_nodes:
@@ -118,7 +118,7 @@ class PlanningContext:
         repairs = sum(bool(other.ours and other.promote) for other in self.view.groups)
         if repairs < self.policy.changes_max:
             return False
-        self.why.append(
+        self.reasons.append(
             f"{name} is waiting: {self.policy.changes_max} groups are already being repaired"
         )
         return True
@@ -148,7 +148,7 @@ class PlanningContext:
             and not seen.state.refuses_replicas
             and group.gid not in dict(seen.replicas)
         ]
-        if any(map(self.is_active, free)) or self.restarting(taken):
+        if any(map(self.is_active, free)) or self.restarting_nodes(taken):
             free = [node for node in free if self.is_active(node)]
         there = [self.place(node) for node in taken if node != gone]
         many = 2 * min([self.held[node] for node in free], default=0) + 2
@@ -158,11 +158,11 @@ class PlanningContext:
                 self.held[node] > many,
                 added_closeness(self.place(node), there),
                 self.held[node],
-                self.led[node],
+                self.leader_counts[node],
             ),
         )
 
-    def restarting(self, taken: Sequence[str]) -> list[str]:
+    def restarting_nodes(self, taken: Sequence[str]) -> list[str]:
         """Return the active nodes outside `taken` that are not running, but not dead either."""
         return [
             node
@@ -198,7 +198,7 @@ class PlanningContext:
         seen = self.nodes[node]
         return seen.place not in ((), (seen.machine,))
 
-    def is_calm(self) -> bool:
+    def is_stable(self) -> bool:
         """Return whether every member is running, and no group is changing or migrating shards."""
         return all(
             group.leader
@@ -219,5 +219,5 @@ class PlanningContext:
         """Return the step if no time is left to wait, and otherwise announce it."""
         if seconds <= 0:
             return step
-        self.why.append(f"in {seconds:.0f}{IT_WILL}{describe(step)}")
+        self.reasons.append(f"in {seconds:.0f}{PLANNED_MARKER}{describe(step)}")
         return None

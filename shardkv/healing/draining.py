@@ -12,7 +12,7 @@ from shardkv.admin.replica_placement import (
 from shardkv.healing.cluster_view import GroupView
 from shardkv.healing.context import PlanningContext
 from shardkv.healing.step_types import AbortChange, MoveReplica
-from shardkv.util.text import name_of, named
+from shardkv.util.text import group_name, with_verb
 
 
 def next_drain_step(context: PlanningContext, group: GroupView) -> MoveReplica | AbortChange | None:
@@ -28,34 +28,34 @@ def next_drain_step(context: PlanningContext, group: GroupView) -> MoveReplica |
         return None
     # An unresponsive voter goes first, to regain redundancy. The leader goes last, because it
     # needs a leadership transfer.
-    away = min(departing, key=lambda m: (context.is_running(m.node), m.node == group.leader))
-    to = _drain_target(context, group, away.node)
+    source = min(departing, key=lambda m: (context.is_running(m.node), m.node == group.leader))
+    to = _drain_target(context, group, source.node)
     if to is None or any(map(partial(_is_copying_for_drain, context), context.view.groups)):
         return None
-    if context.is_at_repair_limit(name_of(group.gid)):
+    if context.is_at_repair_limit(group_name(group.gid)):
         return None
-    reason = f"{away.node} is draining"
-    return MoveReplica(group.gid, group.leader, away.node, away.replica, to, reason)
+    reason = f"{source.node} is draining"
+    return MoveReplica(group.gid, group.leader, source.node, source.replica, to, reason)
 
 
-def _drain_target(context: PlanningContext, group: GroupView, away: str) -> str | None:
-    """Choose the node that replaces `away`, or report why the drain has to wait."""
+def _drain_target(context: PlanningContext, group: GroupView, source: str) -> str | None:
+    """Choose the node that replaces `source`, or report why the drain has to wait."""
     members = [member.node for member in group.members]
     staying = [context.place(node) for node in members if not context.state(node).must_be_empty]
-    free = [node for node in context.targets(group, away) if context.is_active(node)]
+    free = [node for node in context.targets(group, source) if context.is_active(node)]
     to = min(free, key=lambda node: added_closeness(context.place(node), staying), default=None)
-    restarting = context.restarting(members)
+    restarting = context.restarting_nodes(members)
     if to is not None:
         closer = added_closeness(context.place(to), staying) > added_closeness(
-            context.place(away), staying
+            context.place(source), staying
         )
         if not (closer and restarting):
             return to
-    why = f"no active node with free space can take it; {context.remedy(group)}"
+    why = f"no active node with free space can take it; {context.target_advice(group)}"
     if restarting:
-        why = f"{named(restarting, 'is', 'are')} not running, but may come back and take it"
-    context.why.append(
-        f"{name_of(group.gid)} cannot move its replica off the draining node {away}: {why}"
+        why = f"{with_verb(restarting, 'is', 'are')} not running, but may come back and take it"
+    context.reasons.append(
+        f"{group_name(group.gid)} cannot move its replica off the draining node {source}: {why}"
     )
     return None
 

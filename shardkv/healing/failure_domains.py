@@ -20,7 +20,7 @@ from shardkv.admin.replica_placement import (
 from shardkv.healing.cluster_view import FULL_DISK
 from shardkv.healing.context import PlanningContext
 from shardkv.healing.step_types import MoveReplica
-from shardkv.util.text import name_of, named
+from shardkv.util.text import group_name, with_verb
 
 
 def next_spreading_step(context: PlanningContext) -> MoveReplica | None:
@@ -29,13 +29,14 @@ def next_spreading_step(context: PlanningContext) -> MoveReplica | None:
     if step is None:
         return None
     if context.view.growth is None or own is None:
-        context.why.append(
-            f"{name_of(step.gid)}'s replica on {step.away} shares a failure domain with "
-            f"another: {step.reason}; run `shardkv ctl replace {step.gid}:{step.away} "
+        context.reasons.append(
+            f"{group_name(step.gid)}'s replica on {step.source} shares a failure domain with "
+            f"another: {step.reason}; run `shardkv ctl replace {step.gid}:{step.source} "
             f"{step.to}`"
         )
         return None
-    return context.after_delay(step, context.policy.close_seconds - context.view.close_seconds)
+    remaining = context.policy.colocated_seconds - context.view.colocated_seconds
+    return context.after_delay(step, remaining)
 
 
 def spreading_move(context: PlanningContext, *, avoid_vacated: bool = True) -> MoveReplica | None:
@@ -51,8 +52,8 @@ def spreading_move(context: PlanningContext, *, avoid_vacated: bool = True) -> M
         return None  # There is only one machine, or no node reports a place.
     if silent := context.without_location():
         if avoid_vacated:
-            context.why.append(
-                f"{named(silent, 'has', 'have')} no `location`, so replicas are not spread "
+            context.reasons.append(
+                f"{with_verb(silent, 'has', 'have')} no `location`, so replicas are not spread "
                 "across failure domains"
             )
         return None
@@ -73,7 +74,7 @@ def spreading_move(context: PlanningContext, *, avoid_vacated: bool = True) -> M
                 if not context.is_active(to) or (avoid_vacated and to in group.left):
                     continue
                 takes_it = context.held[to] <= context.held[member.node] or (
-                    is_at_risk and context.nodes[to].filled < FULL_DISK
+                    is_at_risk and context.nodes[to].disk_usage < FULL_DISK
                 )
                 if takes_it and places[to] and added_closeness(places[to], rest) < before:
                     why = _shared_domain(context, member.node, to, there)

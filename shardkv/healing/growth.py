@@ -33,7 +33,7 @@ from shardctrler.types import CONTROLLER
 from shardkv.admin.bootstrap import GroupSpec
 from shardkv.healing.cluster_view import FULL_DISK, ClusterView, GroupView, GrowthView
 from shardkv.healing.context import PlanningContext
-from shardkv.healing.layout import TOLERATED, Layout, groups_needed, new_groups, next_move
+from shardkv.healing.layout import TOLERATED_PEAK, Layout, groups_needed, new_groups, next_move
 from shardkv.healing.shard_placement import (
     GAIN,
     UNEVEN,
@@ -44,29 +44,31 @@ from shardkv.healing.shard_placement import (
     plan_moves,
 )
 from shardkv.healing.step_types import CreateGroups, MoveReplica, MoveShards
-from shardkv.util.text import name_of, named
+from shardkv.util.text import group_name, with_verb
 
-FULLER: Final = 0.05
+DISK_USAGE_MARGIN: Final = 0.05
 """A full node still receives data unless its disk is this much fuller than the median node's."""
 CATCHING_UP: Final = "replicas move only when all of them have caught up"
 
 
 def next_growth_step(context: PlanningContext) -> CreateGroups | MoveReplica | MoveShards | None:
     growth = context.view.growth
-    if growth is None or not growth.taking_part or not context.is_calm():
+    if growth is None or not growth.joined or not context.is_stable():
         return None
     if any(context.held[n] and context.state(n).must_be_empty for n in context.nodes):
         return None  # The layout is about to change.
     layout = _layout(context, growth)
     if unlocated := context.without_location():
         if min(layout.replica_counts().values()) == 0:
-            context.why.append(
-                f"{named(unlocated, 'has', 'have')} no `location`, so empty nodes get no replicas"
+            context.reasons.append(
+                f"{with_verb(unlocated, 'has', 'have')} no `location`, "
+                "so empty nodes get no replicas"
             )
         return _move_shards(context, growth)
     step = _create_groups(context, growth, layout) or _move_replica(context, growth, layout)
     if step is not None:
-        return context.after_delay(step, context.policy.new_seconds - context.view.new_seconds)
+        remaining = context.policy.stable_seconds - context.view.stable_seconds
+        return context.after_delay(step, remaining)
     _report_layout(context, growth, layout)
     return _move_shards(context, growth)
 
@@ -83,7 +85,7 @@ def usable_nodes(context: PlanningContext) -> tuple[str, ...]:
 
 def serving_groups(view: ClusterView) -> tuple[GroupSpec, ...]:
     """Return the voters of the groups that own shards or, if known, take part without any."""
-    gids = set(view.owners) if view.growth is None else view.growth.taking_part
+    gids = set(view.owners) if view.growth is None else view.growth.joined
     return tuple([_voters(group) for group in view.groups if group.gid in gids - {CONTROLLER}])
 
 
@@ -98,18 +100,18 @@ def _layout(context: PlanningContext, growth: GrowthView) -> Layout:
     return Layout(places, groups, growth.shards, growth.copies)
 
 
-def _targets(context: PlanningContext) -> frozenset[str]:
+def _target_nodes(context: PlanningContext) -> frozenset[str]:
     """Return the usable nodes without those whose disks are full and fuller than most."""
-    typical = median([context.nodes[node].filled for node in context.live_nodes])
-    limit = max(FULL_DISK, typical + FULLER)
-    return frozenset([node for node in usable_nodes(context) if context.nodes[node].filled < limit])
+    typical = median([context.nodes[node].disk_usage for node in context.live_nodes])
+    limit = max(FULL_DISK, typical + DISK_USAGE_MARGIN)
+    return frozenset([n for n in usable_nodes(context) if context.nodes[n].disk_usage < limit])
 
 
-def _down(context: PlanningContext) -> list[str]:
+def _down_nodes(context: PlanningContext) -> list[str]:
     return [n for n in context.nodes if context.is_active(n) and not context.is_running(n)]
 
 
-def _unjoined(context: PlanningContext, growth: GrowthView) -> list[GroupSpec]:
+def _unjoined_groups(context: PlanningContext, growth: GrowthView) -> list[GroupSpec]:
     """Return the groups whose creation was interrupted after bootstrap but before the join."""
     return [
         GroupSpec(group.gid, tuple([member.node for member in group.members]))
@@ -122,27 +124,27 @@ def _create_groups(
     context: PlanningContext, growth: GrowthView, layout: Layout
 ) -> CreateGroups | None:
     usable, view = usable_nodes(context), context.view
-    begun = [group for group in _unjoined(context, growth) if set(group.nodes) <= set(usable)]
-    if _down(context) and not (begun or any(context.nodes[node].is_new for node in usable)):
+    begun = [spec for spec in _unjoined_groups(context, growth) if set(spec.nodes) <= set(usable)]
+    if _down_nodes(context) and not (begun or any(context.nodes[node].is_new for node in usable)):
         return None
-    if not (needed := groups_needed(layout, growth.shards - len(growth.taking_part))):
+    if not (needed := groups_needed(layout, growth.shards - len(growth.joined))):
         return None
     gids = [*growth.known, *[group.gid for group in view.groups]]
     gids += [gid for node in view.nodes for gid, _ in node.replicas]
     begun += [GroupSpec(gid, ()) for gid in islice(count(max(gids) + 1), needed)]
-    leaders = [group.leader for group in view.groups if group.gid in growth.taking_part]
+    leaders = [group.leader for group in view.groups if group.gid in growth.joined]
     specs = new_groups(layout, begun[:needed], usable, leaders)
     return CreateGroups(specs, growth.number) if specs else None
 
 
 def _are_caught_up(context: PlanningContext, growth: GrowthView) -> bool:
-    return all(context.is_caught_up(g) for g in context.view.groups if g.gid in growth.taking_part)
+    return all(context.is_caught_up(g) for g in context.view.groups if g.gid in growth.joined)
 
 
 def _move_replica(
     context: PlanningContext, growth: GrowthView, layout: Layout
 ) -> MoveReplica | None:
-    groups = {group.gid: group for group in context.view.groups if group.gid in growth.taking_part}
+    groups = {group.gid: group for group in context.view.groups if group.gid in growth.joined}
     if not _are_caught_up(context, growth):
         return None
     # A node that has not yet dropped a removed replica cannot get a new one of that group.
@@ -150,7 +152,7 @@ def _move_replica(
     held = {(gid, n) for n in context.active for gid, _ in context.nodes[n].replicas}
     busy = {gid for gid, _ in held - members} | {gid for gid in groups if groups[gid].learners}
     sources = frozenset([node for node, _ in layout.places if context.is_active(node)])
-    move = next_move(layout, frozenset(groups.keys() - busy), sources, _targets(context))
+    move = next_move(layout, frozenset(groups.keys() - busy), sources, _target_nodes(context))
     if move is None:
         return None
     group = groups[move.gid]
@@ -160,34 +162,34 @@ def _move_replica(
 
 def _report_layout(context: PlanningContext, growth: GrowthView, layout: Layout) -> None:
     """Explain why a node is empty or holds far more than others, if no step can change that."""
-    for gid, nodes in _unjoined(context, growth):
-        context.why.append(
-            f"{name_of(gid)} was created but has no shards yet; run `shardkv ctl join "
+    for gid, nodes in _unjoined_groups(context, growth):
+        context.reasons.append(
+            f"{group_name(gid)} was created but has no shards yet; run `shardkv ctl join "
             f"{gid}={','.join(nodes)}`"
         )
-    counts, room = layout.replica_counts(), growth.shards - len(growth.taking_part)
+    counts, spare_shards = layout.replica_counts(), growth.shards - len(growth.joined)
     ratio, fullest = peak_of(counts)
     if empty := [node for node, replicas in counts.items() if not replicas]:
-        problem = f"{named(empty, 'holds', 'hold')} no data"
-    elif ratio > TOLERATED:
+        problem = f"{with_verb(empty, 'holds', 'hold')} no data"
+    elif ratio > TOLERATED_PEAK:
         problem = f"{fullest} holds {ratio:.2f} times its share of the replicas"
     else:
         return
-    closed = sorted(counts.keys() - _targets(context))
+    closed = sorted(counts.keys() - _target_nodes(context))
     cordoned = [node for node in closed if context.state(node) is NodeState.CORDONED]
-    if (down := _down(context)) and groups_needed(layout, room):
+    if (down := _down_nodes(context)) and groups_needed(layout, spare_shards):
         cause = (
-            f"no groups are created while {named(down, 'is', 'are')} down; if that is permanent, "
-            f"run `shardkv ctl forget {down[0]}`"
+            f"no groups are created while {with_verb(down, 'is', 'are')} down; if that is "
+            f"permanent, run `shardkv ctl forget {down[0]}`"
         )
     elif not _are_caught_up(context, growth):
         cause = CATCHING_UP
-    elif room <= 0:
+    elif spare_shards <= 0:
         cause = f"{growth.shards} shards are too few for more groups"
     elif cordoned:
-        cause = named(cordoned, "is cordoned", "are cordoned")
+        cause = with_verb(cordoned, "is cordoned", "are cordoned")
     elif closed:
-        cause = f"{named(closed, 'is', 'are')} short of disk space, or avoided for now"
+        cause = f"{with_verb(closed, 'is', 'are')} short of disk space, or avoided for now"
     elif len({place for _, place in layout.places}) > 1:
         cause = (
             "a more even layout would not survive the loss of a failure domain; add nodes to the "
@@ -195,7 +197,7 @@ def _report_layout(context: PlanningContext, growth: GrowthView, layout: Layout)
         )
     else:
         cause = f"{growth.shards} shards cannot be divided more evenly"
-    context.why.append(f"{problem}: {cause}")
+    context.reasons.append(f"{problem}: {cause}")
 
 
 def _move_shards(context: PlanningContext, growth: GrowthView) -> MoveShards | None:
@@ -209,17 +211,17 @@ def _move_shards(context: PlanningContext, growth: GrowthView) -> MoveShards | N
             continue
         reason = f"{node} has {ratio:.2f} times the mean {kind}"
         others = next((each for name, each in kinds.items() if name != kind), ())
-        targets = _targets(context)
+        targets = _target_nodes(context)
         if moves := plan_moves(view.owners, groups, samples, others, measured.pinned, targets):
             step = MoveShards(moves, growth.number, reason)
             return context.after_delay(step, measured.seconds_left)
         shards = [s for s, gid in enumerate(view.owners) if node in dict(groups).get(gid, ())]
-        cause = _obstacle(kind, weights, shards, totals[node], measured.pinned)
-        context.why.append(f"{reason}, but {cause}")
+        cause = _explain_imbalance(kind, weights, shards, totals[node], measured.pinned)
+        context.reasons.append(f"{reason}, but {cause}")
     return None
 
 
-def _obstacle(
+def _explain_imbalance(
     kind: str, weights: Weights, shards: Sequence[int], total: float, pinned: frozenset[int]
 ) -> str:
     """Explain why no plan relieves a node that has these shards and this total weight."""

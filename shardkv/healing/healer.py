@@ -43,10 +43,10 @@ from shardctrler.growth import auto_grow_enabled
 from shardctrler.node_states import NodeState, is_migrated, record_of, set_states_command, states_in
 from shardctrler.replication_factor import is_metadata_record
 from shardctrler.types import CONTROLLER, Directory, View
-from shardkv.admin.cordons import migrating
+from shardkv.admin.cordons import states_after_migration
 from shardkv.admin.operator import is_mismatch
 from shardkv.admin.replication_factor import desired_replication
-from shardkv.diagnosis.ask_nodes import answer_of, ask
+from shardkv.diagnosis.ask_nodes import call_node, try_call
 from shardkv.errors import ShardKVError
 from shardkv.healing import planner
 from shardkv.healing.balance_report import balance_report
@@ -56,8 +56,8 @@ from shardkv.healing.cluster_view import (
     HealPolicy,
     Health,
     NodeView,
-    health,
     leader_counts,
+    node_health,
 )
 from shardkv.healing.growth import serving_groups
 from shardkv.healing.heartbeats import LocalNodeState, full_heartbeat, serve_heartbeats
@@ -84,7 +84,7 @@ from shardkv.protocol.admin import (
     BEAT,
     BEAT_2,
     HEALTH,
-    SILENT,
+    SILENT_NODES,
     BadAdmin,
     BalanceReport,
     Beat,
@@ -99,13 +99,13 @@ from shardkv.protocol.admin import (
 
 log = logging.getLogger("shardkv.healing")
 
-LOOK_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 1.0
 LATE_SECONDS: Final = 3.0
 """A poll delayed by this much was held up locally, so it says nothing about other nodes."""
 STEP_SECONDS_MAX: Final = 15.0
 """An upper bound on the duration of a step. A longer step means this process was paused."""
-DONE_MAX: Final = 20
-TELL_SECONDS: Final = 5.0
+STEP_HISTORY_MAX: Final = 20
+REPORT_SECONDS: Final = 5.0
 """How often the leader reports unresponsive nodes to the others, while there are any."""
 INHERIT_SECONDS: Final = 30.0
 """The maximum age of an inherited report. After that, the node may have been back in between."""
@@ -148,19 +148,19 @@ class Healer:
         self._moving = moving
         self._controller = controller
         self._policy = policy
-        self._watch: ClusterObserver | None = None
-        self._seen = ClusterView(nodes=(), groups=())
+        self._observer: ClusterObserver | None = None
+        self._cluster_view = ClusterView(nodes=(), groups=())
         self._plan = Plan(None, ())
         self._samples = ShardSamples(policy)
-        self._done: deque[str] = deque(maxlen=DONE_MAX)
+        self._step_history: deque[str] = deque(maxlen=STEP_HISTORY_MAX)
         self._task: asyncio.Task[None] | None = None
         self._reported_at = float("-inf")  # when this node last sent or received a report
         self._reported = SilentNodes(())
         """The last report received, kept until this node starts polling."""
         serve_heartbeats(transport, host, own, moving)
-        transport.serve(HEALTH, rpc_handler(Nothing, self._report))
-        transport.serve(BALANCE, rpc_handler(Nothing, self._balance))
-        transport.serve(SILENT, rpc_handler(SilentNodes, self._hear))
+        transport.serve(HEALTH, rpc_handler(Nothing, self._handle_health))
+        transport.serve(BALANCE, rpc_handler(Nothing, self._handle_balance))
+        transport.serve(SILENT_NODES, rpc_handler(SilentNodes, self._handle_silent_nodes))
 
     def start(self) -> None:
         self._task = start_supervised_task(self._run, "self-healing has stopped on this node")
@@ -172,38 +172,39 @@ class Healer:
     def leads(self) -> bool:
         """Whether this node believes that it leads the controller group."""
         replica = self._host.replicas.get(CONTROLLER)
-        return replica is not None and replica.leads
+        return replica is not None and replica.is_leader
 
     async def _run(self) -> None:
         while True:
             view = self._directory()
             if self.leads and view is not None:
-                await self._look(view)
+                await self._poll(view)
             else:
-                self._watch = None
-            await asyncio.sleep(LOOK_SECONDS)
+                self._observer = None
+            await asyncio.sleep(POLL_SECONDS)
 
     # Polling
 
-    async def _look(self, view: View) -> None:
+    async def _poll(self, view: View) -> None:
         directory = view.directory
         loop, nodes = asyncio.get_running_loop(), directory.nodes
         now = loop.time()
-        watch = self._watch
-        if watch is None or now - watch.looked_at > LATE_SECONDS:
-            watch = self._watch = ClusterObserver(now)
+        observer = self._observer
+        if observer is None or now - observer.polled_at > LATE_SECONDS:
+            observer = self._observer = ClusterObserver(now)
             if now - self._reported_at <= INHERIT_SECONDS:
                 for silent in self._reported.nodes:
-                    watch.silent_since[silent.node] = now - silent.silent_ms / 1000
+                    observer.silent_since[silent.node] = now - silent.silent_ms / 1000
             self._reported, self._reported_at = SilentNodes(()), float("-inf")
         names = [str(node) for node in nodes]
         answers = await asyncio.gather(
-            *(self._ask(str(node), addresses.client) for node, addresses in nodes.items())
+            *(self._poll_node(str(node), addresses.client) for node, addresses in nodes.items())
         )
         began, now = now, loop.time()
-        watch.looked_at = now
+        observer.polled_at = now
         if not self.leads or now - began > LATE_SECONDS:
-            self._watch = None  # This node was not listening, so missing responses prove nothing.
+            # This node was not listening, so missing responses prove nothing.
+            self._observer = None
             return
         beats = {
             name: found.beat if isinstance(found, FullBeat) else found
@@ -222,42 +223,47 @@ class Healer:
                 beats.setdefault(member.node, None)
         known = {int(gid): bytes(record.uuid) for gid, record in directory.groups.items()}
         factors = desired_replication(directory)
-        replication_factor = {gid: factors.of(gid) for gid in (CONTROLLER, *view.config.groups)}
-        growth = _growth(view, factors.every) if auto_grow_enabled(directory) else None
+        desired = {gid: factors.of(gid) for gid in (CONTROLLER, *view.config.groups)}
+        growth = _growth_view(view, factors.default) if auto_grow_enabled(directory) else None
         emptied = [name for name, found in full.items() if not (found.new or found.beat.replicas)]
-        inferred = migrating(directory, emptied)
+        inferred = states_after_migration(directory, emptied)
         states = states_in(directory) | inferred
-        seen = watch.view(beats, full, known, replication_factor, growth, states, self._policy, now)
+        seen = observer.view(beats, full, known, desired, growth, states, self._policy, now)
         owners = tuple(map(int, view.config.shards))
-        self._seen = replace(seen, owners=owners, measurements=self._samples.observe(owners, now))
-        await self._tell({str(node): found.client for node, found in nodes.items()}, beats, now)
-        plan = self._plan = planner.plan(self._seen, self._policy)
-        if now - watch.began >= RECORD_AFTER_SECONDS:
+        measurements = self._samples.observe(owners, now)
+        self._cluster_view = replace(seen, owners=owners, measurements=measurements)
+        clients = {str(node): found.client for node, found in nodes.items()}
+        await self._send_silent_nodes(clients, beats, now)
+        plan = self._plan = planner.plan(self._cluster_view, self._policy)
+        if now - observer.started_at >= RECORD_AFTER_SECONDS:
             await self._record_states(view, inferred)
-            watch.looked_at = loop.time()
+            observer.polled_at = loop.time()
         if plan.step is not None:
-            await self._act(plan.step, view, watch, now)
+            await self._execute(plan.step, view, observer, now)
         elif growth is not None and self._samples.is_due(now):
-            await self._sample(directory, now)
-            watch.looked_at = loop.time()
+            await self._sample_shards(directory, now)
+            observer.polled_at = loop.time()
 
-    async def _sample(self, directory: Directory, now: float) -> None:
+    async def _sample_shards(self, directory: Directory, now: float) -> None:
         """Measure the shards, unless all groups have the same nodes, where no move would help."""
-        groups = serving_groups(self._seen)
+        groups = serving_groups(self._cluster_view)
         nodes = {node for group in groups for node in group.nodes}
         clients = {str(n): found.client for n, found in directory.nodes.items() if n in nodes}
         if any(0 < len(group.nodes) < len(nodes) for group in groups):
-            measured = await measure_shards(self._transport, clients, self._seen.owners, groups)
+            owners = self._cluster_view.owners
+            measured = await measure_shards(self._transport, clients, owners, groups)
             self._samples.add(*measured, now)
 
-    async def _act(self, step: HealingStep, view: View, watch: ClusterObserver, now: float) -> None:
+    async def _execute(
+        self, step: HealingStep, view: View, observer: ClusterObserver, now: float
+    ) -> None:
         """Execute the step chosen by the poll at time `now`."""
         loop = asyncio.get_running_loop()
         log.info("healing: %s", describe(step))
         if isinstance(step, ReplaceReplica | AddVoters | MoveReplica):
-            group = self._seen.group(step.gid)
+            group = self._cluster_view.group(step.gid)
             assert group is not None, "a step must refer to an observed group"
-            watch.ours[step.gid] = (
+            observer.started_changes[step.gid] = (
                 StartedChange(step.to, (), group.next_id)
                 if isinstance(step, AddVoters)
                 else StartedChange(
@@ -265,23 +271,23 @@ class Healer:
                 )
             )
         if isinstance(step, MoveReplica):
-            watch.moved_off.add((step.gid, step.away))
+            observer.moved_off.add((step.gid, step.source))
         if isinstance(step, MoveShards):
-            self._samples.planned(now)
+            self._samples.record_plan(now)
         if isinstance(step, LeaderTransfer | GatherLeaders):
-            watch.transferred_at = now
-            watch.handed_on |= dict.fromkeys(gids_of(step), step.to)
+            observer.transferred_at = now
+            observer.transferred_to |= dict.fromkeys(gids_of(step), step.to)
         if isinstance(step, AbortChange) and step.blamed:
-            watch.avoided_at[step.blamed] = now
+            observer.avoided_at[step.blamed] = now
         try:
             await execute_step(step, self._transport, view, self._controller)
-            self._done.append(describe(step))
+            self._step_history.append(describe(step))
         except (ShardKVError, ShardCtrlerError) as error:  # The next poll shows the outcome.
             log.info("healing: %s: %s", describe(step), error)
-            watch.failed_at |= dict.fromkeys(gids_of(step), loop.time())
-        watch.looked_at = loop.time()
-        if watch.looked_at - now > STEP_SECONDS_MAX:
-            self._watch = None
+            observer.failed_at |= dict.fromkeys(gids_of(step), loop.time())
+        observer.polled_at = loop.time()
+        if observer.polled_at - now > STEP_SECONDS_MAX:
+            self._observer = None
 
     async def _record_states(self, view: View, inferred: Mapping[str, NodeState]) -> None:
         """Record finished drains, reset forgotten nodes and complete the migration.
@@ -292,12 +298,12 @@ class Healer:
             view: The view that was read before the nodes were polled.
             inferred: The states that the migration assigns.
         """
-        seen, policy, observed = self._seen, self._policy, view.directory
+        seen, policy, observed = self._cluster_view, self._policy, view.directory
         updates = {**inferred, **state_updates(seen)}
         # The migration has to query every empty node, so it waits for those that may be restarting.
         members = {member.node for group in seen.groups for member in group.members}
         migrated = is_migrated(observed) or all(
-            node.running or node.node in members or health(node, seen, policy) is Health.DEAD
+            node.running or node.node in members or node_health(node, seen, policy) is Health.DEAD
             for node in seen.nodes
         )
         if set_states_command(view, updates, migrated=migrated) is None:
@@ -323,102 +329,103 @@ class Healer:
             if updates.get(node) is state:
                 log.info("node %s is now %s", node, state.label)
 
-    async def _tell(
+    async def _send_silent_nodes(
         self, clients: Mapping[str, str], beats: Mapping[str, Beat | None], now: float
     ) -> None:
         """Report to the responding nodes how long the others have been unresponsive."""
         silent = [
             SilentNode(node.node, int(node.silent_seconds * 1000))
-            for node in self._seen.nodes
+            for node in self._cluster_view.nodes
             if node.silent_seconds >= self._policy.suspect_seconds
         ]
-        if not silent or now - self._reported_at < TELL_SECONDS:
+        if not silent or now - self._reported_at < REPORT_SECONDS:
             return
         self._reported_at = now
-        there = [node for node, beat in beats.items() if beat is not None and node in clients]
+        alive = [node for node, beat in beats.items() if beat is not None and node in clients]
+        others = [clients[node] for node in alive if node != self._host.node]
         report = SilentNodes(tuple(silent))
         await asyncio.gather(
             *[
-                ask(self._transport, clients[node], SILENT, Nothing, report, seconds=BEAT_SECONDS)
-                for node in there
-                if node != self._host.node
+                try_call(self._transport, to, SILENT_NODES, Nothing, report, seconds=BEAT_SECONDS)
+                for to in others
             ]
         )
 
-    async def _hear(self, report: SilentNodes) -> Nothing:
+    async def _handle_silent_nodes(self, report: SilentNodes) -> Nothing:
         if not self.leads:
             self._reported, self._reported_at = report, asyncio.get_running_loop().time()
         return Nothing()
 
-    async def _ask(self, node: str, client: str) -> Beat | FullBeat | None:
+    async def _poll_node(self, node: str, client: str) -> Beat | FullBeat | None:
         """Return a node's heartbeat, or None if it does not respond."""
         if node == self._host.node:
             return full_heartbeat(self._host, self._own(), self._moving)
         found: Beat | FullBeat
         try:
-            found = await self._beat_of(client)
+            found = await self._fetch_heartbeat(client)
         except Refused as error:
             if is_mismatch(error) or error.code != "UNAVAILABLE":
                 return None
             # The node is starting.
-            return Beat(node, 0, running=0, has_disk_space=1, quick=1, replicas=(), led=())
+            return Beat(node, 0, running=0, has_disk_space=1, is_disk_fast=1, replicas=(), led=())
         except (RpcError, BadAdmin):
             return None
         name = found.beat.node if isinstance(found, FullBeat) else found.node
         return found if name == node else None  # Another node may have taken over the address.
 
-    async def _beat_of(self, client: str) -> Beat | FullBeat:
+    async def _fetch_heartbeat(self, client: str) -> Beat | FullBeat:
         try:
-            return await answer_of(self._transport, client, BEAT_2, FullBeat, seconds=BEAT_SECONDS)
+            return await call_node(self._transport, client, BEAT_2, FullBeat, seconds=BEAT_SECONDS)
         except Refused as error:
             if error.code != "UNIMPLEMENTED":
                 raise
-        return await answer_of(self._transport, client, BEAT, Beat, seconds=BEAT_SECONDS)
+        return await call_node(self._transport, client, BEAT, Beat, seconds=BEAT_SECONDS)
 
     # Reporting
 
     @property
     def nodes(self) -> tuple[NodeView, ...]:
         """The state of all nodes at the last poll, or () if this node is not the active healer."""
-        return self._seen.nodes if self._watch is not None and self.leads else ()
+        return self._cluster_view.nodes if self._observer is not None and self.leads else ()
 
-    def hears(self, node: str) -> bool:
+    def is_responding(self, node: str) -> bool:
         """Return whether a node responded to the last poll. Always False on an inactive healer."""
         return any(found.node == node and not found.silent_seconds for found in self.nodes)
 
     def warnings(self) -> tuple[str, ...]:
         """Return the warnings for the active healer's `/health` endpoint."""
-        return self.report().at_risk
+        return self.health_report().at_risk
 
-    async def _report(self, _: Nothing) -> HealthReport:
-        return self.report()
+    async def _handle_health(self, _: Nothing) -> HealthReport:
+        return self.health_report()
 
-    async def _balance(self, _: Nothing) -> BalanceReport:
-        return self.balance()
+    async def _handle_balance(self, _: Nothing) -> BalanceReport:
+        return self.balance_report()
 
-    def balance(self) -> BalanceReport:
+    def balance_report(self) -> BalanceReport:
         """Return how even the cluster is. The report is empty unless this healer is active."""
-        if self._watch is None or not self.leads:
+        if self._observer is None or not self.leads:
             return BalanceReport(0, 0, (), ())
-        return balance_report(self._seen, self._policy)
+        return balance_report(self._cluster_view, self._policy)
 
-    def report(self) -> HealthReport:
+    def health_report(self) -> HealthReport:
         """Return the observations and plan, which are empty unless this healer is active."""
-        watch, policy, seen = self._watch, self._policy, self._seen
+        observer, policy, seen = self._observer, self._policy, self._cluster_view
         grace_ms = int(policy.grace_seconds * 1000)
-        if watch is None or not self.leads:
-            return HealthReport(0, int(policy.heal), grace_ms, 0, (), "", (), tuple(self._done))
+        if observer is None or not self.leads:
+            history = tuple(self._step_history)
+            return HealthReport(0, int(policy.heal), grace_ms, 0, (), "", (), history)
         now = asyncio.get_running_loop().time()
         led = leader_counts(seen)
         return HealthReport(
             1,
             int(policy.heal),
             grace_ms,
-            int((now - watch.began) * 1000),
+            int((now - observer.started_at) * 1000),
             tuple(
                 NodeHealth(
                     node.node,
-                    health(node, seen, policy).value,
+                    node_health(node, seen, policy).value,
                     int(node.silent_seconds * 1000),
                     int(node.has_disk_space),
                     int(node.quick),
@@ -431,12 +438,12 @@ class Healer:
                 for node in seen.nodes
             ),
             describe(self._plan.step) if self._plan.step is not None else "",
-            self._plan.why,
-            tuple(self._done),
+            self._plan.reasons,
+            tuple(self._step_history),
         )
 
 
-def _growth(view: View, copies: int) -> GrowthView:
+def _growth_view(view: View, copies: int) -> GrowthView:
     known = frozenset([int(gid) for gid in view.directory.groups if not is_metadata_record(gid)])
     config = view.config
     taking_part = frozenset(map(int, config.groups))

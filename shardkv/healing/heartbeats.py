@@ -21,7 +21,7 @@ from shardkv.protocol.admin import (
     LedGroup,
     MemberStatus,
     Nothing,
-    Work,
+    Utilization,
     rpc_handler,
 )
 
@@ -29,18 +29,19 @@ SLOW_DISK_SECONDS: Final = 60.0
 """How long a node receives no leadership transfers after its disk stalled a group that it led."""
 
 
-REST_SECONDS: Final = 20.0
+RESTART_BACKOFF_SECONDS: Final = 20.0
 """How long a restarted node receives no leadership transfers, since it may crash again."""
-REST_GROWTH: Final = 4
+RESTART_BACKOFF_FACTOR: Final = 4
 """The factor by which that backoff grows with each further restart in quick succession."""
-REST_SECONDS_MAX: Final = 1800.0
+RESTART_BACKOFF_SECONDS_MAX: Final = 1800.0
 
 
 def restart_backoff_seconds(restarts: int) -> float:
     """Return the leadership backoff after this many recent restarts, or 0 if there were none."""
     if not restarts:
         return 0.0
-    return min(REST_SECONDS * REST_GROWTH ** min(restarts - 1, 10), REST_SECONDS_MAX)
+    backoff = RESTART_BACKOFF_SECONDS * RESTART_BACKOFF_FACTOR ** min(restarts - 1, 10)
+    return min(backoff, RESTART_BACKOFF_SECONDS_MAX)
 
 
 class LocalNodeState(NamedTuple):
@@ -49,11 +50,11 @@ class LocalNodeState(NamedTuple):
     boot: int
     running: bool = True
     has_disk_space: bool = True
-    work: Work = Work(0, 0, "", ())
+    work: Utilization = Utilization(0, 0, "", ())
     backoff_over: bool = True
     new: bool = False  # The node has never held a replica.
     location: str = ""
-    filled: float = 0.0  # the fraction of the disk in use
+    disk_usage: float = 0.0  # the fraction of the disk in use
 
 
 def serve_heartbeats(
@@ -80,7 +81,7 @@ def serve_heartbeats(
 
 def full_heartbeat(host: Host, own: LocalNodeState, moving: Callable[[int], bool]) -> FullBeat:
     """Return a heartbeat extended with the node's load and location."""
-    filled = round(1000 * own.filled)
+    filled = round(1000 * own.disk_usage)
     return FullBeat(make_heartbeat(host, own, moving), own.work, int(own.new), own.location, filled)
 
 
@@ -96,7 +97,7 @@ def make_heartbeat(host: Host, own: LocalNodeState, moving: Callable[[int], bool
         int(own.has_disk_space),
         int(now - slow_at > SLOW_DISK_SECONDS),
         tuple((replica.gid, replica.id) for replica in replicas),
-        tuple(_led(replica, moving(replica.gid), now) for replica in replicas if replica.leads),
+        tuple(_led(replica, moving(replica.gid), now) for replica in replicas if replica.is_leader),
     )
 
 
@@ -109,9 +110,9 @@ def _led(replica: Replica, moving: bool, now: float) -> LedGroup:
         replica.gid,
         replica.record.uuid,
         core.term,
-        _members(membership.voters),
-        _members(membership.outgoing),
-        _members(membership.learners),
+        _member_statuses(membership.voters),
+        _member_statuses(membership.outgoing),
+        _member_statuses(membership.learners),
         tuple(membership.promote),
         tuple(membership.leaving),
         membership.next_id,
@@ -121,7 +122,7 @@ def _led(replica: Replica, moving: bool, now: float) -> LedGroup:
             Follower(
                 nodes[follower],
                 max(0, core.log.last.index - progress.match),
-                max(0, int((now - progress.heard) * 1000)),
+                max(0, int((now - progress.last_contact) * 1000)),
             )
             for follower, progress in core.progress.items()
             if follower in nodes
@@ -129,5 +130,5 @@ def _led(replica: Replica, moving: bool, now: float) -> LedGroup:
     )
 
 
-def _members(found: tuple[Member, ...]) -> tuple[MemberStatus, ...]:
+def _member_statuses(found: tuple[Member, ...]) -> tuple[MemberStatus, ...]:
     return tuple(MemberStatus(member.id, str(member.node), member.address) for member in found)

@@ -7,7 +7,7 @@ the data is its share of the replicas. The *peak* is the largest share divided b
 whereas six nodes need two. Fewer groups are better: more transactions stay within one group, and
 more writes share a log entry. `groups_needed` therefore picks the smallest number that uses every
 node and keeps the peak within `EVEN`. Where that would take more groups than nodes, it accepts
-`TOLERATED`. Groups are never removed, and the shard count limits their number.
+`TOLERATED_PEAK`. Groups are never removed, and the shard count limits their number.
 
 **Replicas.** `new_groups` puts the new groups on the nodes with the fewest replicas, and
 `next_move` then moves replicas until no node has two more than one that could take them. Neither
@@ -39,7 +39,7 @@ from shardkv.admin.replica_placement import (
 EVEN: Final = 1.10
 """The peak to aim for, as long as it takes no more groups than nodes, or at most `FEW_GROUPS`."""
 FEW_GROUPS: Final = 8
-TOLERATED: Final = 1.25
+TOLERATED_PEAK: Final = 1.25
 """The peak that is worth any number of groups."""
 
 
@@ -87,7 +87,7 @@ def groups_needed(layout: Layout, additions_max: int) -> int:
     best = min(peaks.values(), default=0.0)
     few = [added for added in peaks if existing + added <= max(nodes, FEW_GROUPS)]
     candidates = [added for added in few if peaks[added] <= max(EVEN, best)] or [
-        added for added in peaks if peaks[added] <= max(TOLERATED, best)
+        added for added in peaks if peaks[added] <= max(TOLERATED_PEAK, best)
     ]
     return min(candidates, key=lambda added: (unused[added], added), default=0)
 

@@ -34,13 +34,13 @@ from typing import Final, NamedTuple
 
 from shardctrler.types import CONTROLLER
 
-FULL: Final = 0.75
+SATURATED: Final = 0.75
 """The utilization at which an event loop counts as nearly saturated."""
 TARGET_UTILIZATION: Final = 0.5
 """The combined utilization up to which one event loop handles all the work of a copyset's nodes."""
 GAIN: Final = 0.1
 """The minimum by which both nodes must end up less busy than the saturated node was."""
-CROWDED: Final = 0.1
+CONTENDED: Final = 0.1
 """The fraction of time spent waiting for a core that indicates CPU contention on the machine."""
 
 
@@ -50,7 +50,7 @@ class LoopLoad(NamedTuple):
     busy: float | None  # None if the node's version does not report it
     waited: float = 0.0  # time spent waiting for a CPU core
     machine: str = ""  # "" if unknown
-    fit: bool = True  # eligible to lead: its disk is neither full nor slow
+    is_eligible: bool = True  # eligible to lead: its disk is neither full nor slow
 
 
 class LedGroup(NamedTuple):
@@ -88,9 +88,9 @@ def next_leader_transfers(
     if transfer is not None:
         return transfer
     for copyset in known:
-        if (gathering := _gathering(copyset, loops)) is not None:
+        if (gathering := _consolidating_transfers(copyset, loops)) is not None:
             return gathering
-    return _spreading(known, loops)
+    return _spreading_transfers(known, loops)
 
 
 def _busy(nodes: frozenset[str], loops: Mapping[str, LoopLoad]) -> float | None:
@@ -112,11 +112,11 @@ def _relieving_transfer(
     best: tuple[float, LeaderTransfers] | None = None
     for group in groups:
         loop = loops.get(group.leader)
-        if loop is None or loop.busy is None or loop.busy < FULL or not group.work:
+        if loop is None or loop.busy is None or loop.busy < SATURATED or not group.work:
             continue
         for node in sorted(group.successors):
             other = loops[node]
-            if other.busy is None or (_share_cores(loop, other) and loop.waited >= CROWDED):
+            if other.busy is None or (_share_cores(loop, other) and loop.waited >= CONTENDED):
                 continue
             gain = loop.busy - max(loop.busy - group.work, other.busy + group.work)
             if gain >= GAIN and (best is None or gain > best[0]):
@@ -132,7 +132,7 @@ def _share_cores(one: LoopLoad, other: LoopLoad) -> bool:
     return bool(one.machine) and one.machine == other.machine
 
 
-def _gathering(
+def _consolidating_transfers(
     copyset: Sequence[LedGroup], loops: Mapping[str, LoopLoad]
 ) -> LeaderTransfers | None:
     """Return the transfers that consolidate a copyset's leaders on its home.
@@ -142,7 +142,7 @@ def _gathering(
     busy = _busy(copyset[0].nodes, loops)
     if busy is None or busy > TARGET_UTILIZATION:
         return None
-    leads = Counter(group.leader for group in copyset if _is_fit(group.leader, loops))
+    leads = Counter(group.leader for group in copyset if _is_eligible(group.leader, loops))
     if not leads:
         return None
     work, stores = Counter[str](), Counter[str]()
@@ -150,19 +150,19 @@ def _gathering(
         work[group.leader] += round(1000 * group.work)
         stores[group.leader] += group.gid != CONTROLLER
     home = min(leads, key=lambda node: (-leads[node], -work[node], -stores[node], node))
-    away = [group for group in copyset if group.leader != home and home in group.successors]
-    if not away:
+    misplaced = [group for group in copyset if group.leader != home and home in group.successors]
+    if not misplaced:
         return None
-    first = tuple([group for group in away if group.gid != CONTROLLER]) or tuple(away)
+    first = tuple([group for group in misplaced if group.gid != CONTROLLER]) or tuple(misplaced)
     what = "most groups" if leads[home] > 1 else "a group"
     return LeaderTransfers(home, first, f"{home} already leads {what} on the same nodes")
 
 
-def _is_fit(node: str, loops: Mapping[str, LoopLoad]) -> bool:
-    return node in loops and loops[node].fit
+def _is_eligible(node: str, loops: Mapping[str, LoopLoad]) -> bool:
+    return node in loops and loops[node].is_eligible
 
 
-def _spreading(
+def _spreading_transfers(
     copysets: Sequence[Sequence[LedGroup]], loops: Mapping[str, LoopLoad]
 ) -> LeaderTransfers | None:
     """Return the transfers that spread copysets evenly, moving the controller's copyset last."""

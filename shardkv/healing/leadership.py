@@ -13,7 +13,7 @@ from shardkv.healing.context import PlanningContext
 from shardkv.healing.leader_placement import LedGroup, LoopLoad, next_leader_transfers
 from shardkv.healing.step_types import GatherLeaders, LeaderTransfer
 from shardkv.protocol.admin import MemberStatus
-from shardkv.util.text import name_of
+from shardkv.util.text import group_name
 
 
 def move_off_full_disk(context: PlanningContext, group: GroupView) -> LeaderTransfer | None:
@@ -26,14 +26,14 @@ def move_off_full_disk(context: PlanningContext, group: GroupView) -> LeaderTran
         key=lambda m: (
             not context.is_active(m.node),
             not context.nodes[m.node].backoff_over,
-            context.led[m.node],
+            context.leader_counts[m.node],
         ),
         default=None,
     )
     reason = f"the disk of {group.leader} is full"
     if to is None:
-        context.why.append(
-            f"{name_of(group.gid)} is rejecting writes: {reason}, and no other voter can "
+        context.reasons.append(
+            f"{group_name(group.gid)} is rejecting writes: {reason}, and no other voter can "
             "take over as leader"
         )
         return None
@@ -54,7 +54,7 @@ def placement_transfers(
             node.busy,
             node.waited,
             node.machine,
-            fit=node.running
+            is_eligible=node.running
             and node.has_disk_space
             and node.quick
             and context.is_active(node.node),
@@ -117,7 +117,7 @@ def _placement_input(context: PlanningContext, group: GroupView, ready: bool) ->
     placed = context.view.groups if group.gid == CONTROLLER else (group,)
     stays = (
         group.changing
-        or any(one.placed_seconds < context.policy.by_hand_seconds for one in placed)
+        or any(one.placed_seconds < context.policy.manual_transfer_seconds for one in placed)
         or (ready and (group.moving or group.led_seconds < context.policy.led_seconds))
     )
     successors = [

@@ -14,8 +14,8 @@ from pathlib import Path
 from time import thread_time
 from typing import Final, NamedTuple
 
-from shardkv.healing.leader_placement import FULL
-from shardkv.protocol.admin import GroupWork, Work
+from shardkv.healing.leader_placement import SATURATED
+from shardkv.protocol.admin import GroupUtilization, Utilization
 
 WINDOW_SECONDS: Final = 10.0
 """The maximum window over which utilization is averaged."""
@@ -23,11 +23,11 @@ SATURATION_SECONDS: Final = 0.2
 """How often `SaturationGauge` measures."""
 CORE_WAIT_MAX: Final = 0.05
 """The fraction of time that an event loop with a core of its own may spend waiting for it."""
-_SCHEDULED: Final = Path("/proc/thread-self/schedstat")
+_SCHEDSTAT_FILE: Final = Path("/proc/thread-self/schedstat")
 _OWN_CGROUPS: Final = Path("/proc/self/cgroup")
 _CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
 _THROTTLED_UNITS: Final = {"throttled_time": 1e-9, "throttled_usec": 1e-6}  # cgroup v1 and v2
-_BOOT: Final = Path("/proc/sys/kernel/random/boot_id")
+_BOOT_ID_FILE: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class ThreadTimes(NamedTuple):
@@ -70,7 +70,7 @@ class LoadMeter:
         self._spent, self._operations, self._machine = spent, operations, machine
         self._samples: deque[_Sample] = deque()
 
-    def now(self, now: float) -> Work:
+    def measure(self, now: float) -> Utilization:
         """Return the current utilization, which is zero until there are two samples.
 
         Args:
@@ -85,19 +85,19 @@ class LoadMeter:
         first = samples[0]
         seconds = now - first.at
         if seconds <= 0:
-            return Work(0, 0, self._machine, ())
+            return Utilization(0, 0, self._machine, ())
         busy, core_wait, _ = _load_between(first.spent, sample.spent, seconds)
         operations = {
             gid: max(0, count - first.operations.get(gid, 0))
             for gid, count in sample.operations.items()
         }
         total = sum(operations.values())
-        return Work(
+        return Utilization(
             _thousandths(busy),
             _thousandths(core_wait),
             self._machine,
             tuple(
-                GroupWork(gid, _thousandths(busy * count / total))
+                GroupUtilization(gid, _thousandths(busy * count / total))
                 for gid, count in operations.items()
                 if count
             ),
@@ -128,7 +128,7 @@ class SaturationGauge:
             times = self._spent()
             load = _load_between(self._times, times, seconds)
             is_contended = load.core_wait >= max(CORE_WAIT_MAX, load.throttled)
-            self._is_saturated = load.busy >= FULL and not is_contended
+            self._is_saturated = load.busy >= SATURATED and not is_contended
             self._measured_at, self._times = self._measured_at + seconds, times
         return self._is_saturated
 
@@ -148,7 +148,7 @@ def _thousandths(share: float) -> int:
 def current_thread_times() -> ThreadTimes:
     """Return the times of the calling thread."""
     try:
-        computing, waiting, _ = _SCHEDULED.read_text().split()
+        computing, waiting, _ = _SCHEDSTAT_FILE.read_text().split()
     except (OSError, ValueError):  # not Linux, or a kernel without scheduler statistics
         return ThreadTimes(thread_time())
     return ThreadTimes(int(computing) / 1e9, int(waiting) / 1e9, throttled_seconds())
@@ -184,6 +184,6 @@ def _lines_of(path: Path) -> list[str]:
 def machine_id() -> str:
     """Return an ID shared by all processes and containers on this machine, or "" if unavailable."""
     try:
-        return _BOOT.read_text().strip()
+        return _BOOT_ID_FILE.read_text().strip()
     except OSError:
         return ""

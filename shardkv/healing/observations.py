@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from raft.types import GroupId
 from shardctrler.node_states import NodeState
 from shardctrler.types import CONTROLLER, RETIRED
-from shardkv.admin.replica_placement import place
+from shardkv.admin.replica_placement import place_of
 from shardkv.healing import failure_domains, leadership
 from shardkv.healing.cluster_view import ClusterView, GroupView, GrowthView, HealPolicy, NodeView
 from shardkv.healing.context import PlanningContext
@@ -20,11 +20,11 @@ from shardkv.protocol.admin import Beat, FullBeat, LedGroup, MemberStatus
 
 BEAT_SECONDS: Final = 0.8
 """The heartbeat timeout, after which a node counts as unresponsive in this poll."""
-HEARD_SECONDS: Final = 2.0
+CONTACT_SECONDS: Final = 2.0
 """A replica is in contact with its leader if it has responded within this time."""
 AVOID_SECONDS: Final = 60.0
 """How long a node is not chosen as a target after creating a replica on it failed."""
-REST_SECONDS: Final = 5.0
+BACKOFF_SECONDS: Final = 5.0
 """The backoff for a group after a step failed, so that it does not block other groups."""
 
 
@@ -47,17 +47,17 @@ class ClusterObserver:
     """The observations of one leadership of the controller group, discarded when it ends."""
 
     def __init__(self, now: float) -> None:
-        self.began = now
+        self.started_at = now
         self.silent_since: dict[str, float] = {}
         self.leaders: dict[int, _Leader] = {}
         self.orphans_since: dict[int, float] = {}
         self.wiped_since: dict[int, tuple[tuple[int, ...], float]] = {}
-        self.ours: dict[int, StartedChange] = {}
+        self.started_changes: dict[int, StartedChange] = {}
         self._conditions: dict[str, tuple[object, float]] = {}  # each value, and since when
         self.avoided_at: dict[str, float] = {}  # when creating a replica last failed on each node
         self.failed_at: dict[int, float] = {}  # when a step last failed for each group
         self.transferred_at = float("-inf")
-        self.handed_on: dict[int, str] = {}  # the healer's last transfer target for each group
+        self.transferred_to: dict[int, str] = {}  # the healer's last transfer target for each group
         # When each group's leadership was last transferred by something other than this healer. The
         # controller group may have just been transferred here.
         self.placed_at: dict[int, float] = {CONTROLLER: now}
@@ -65,7 +65,7 @@ class ClusterObserver:
         # when a voter was removed from a running node
         self.left_at: dict[tuple[int, str], float] = {}
         self.moved_off: set[tuple[int, str]] = set()  # the voters that this healer is moving
-        self.looked_at = now
+        self.polled_at = now
 
     def view(
         self,
@@ -118,11 +118,11 @@ class ClusterObserver:
             for group in found.work.groups
         }
         groups = tuple(
-            self._group(*leaders[gid], held, now)._replace(
+            self._group_view(*leaders[gid], held, now)._replace(
                 replication_factor=replication_factor.get(GroupId(gid), 0),
                 work=shares.get((leaders[gid][0], gid), 0.0),
-                left=self._left(
-                    leaders[gid][1], active & held.keys(), now - policy.by_hand_seconds, now
+                left=self._vacated_nodes(
+                    leaders[gid][1], active & held.keys(), now - policy.manual_transfer_seconds, now
                 ),
             )
             if gid in leaders
@@ -133,7 +133,7 @@ class ClusterObserver:
         )
         view = ClusterView(
             nodes=tuple(
-                self._node(name, found, full.get(name), now)._replace(
+                self._node_view(name, found, full.get(name), now)._replace(
                     state=states.get(name, NodeState.ACTIVE)
                 )
                 for name, found in beats.items()
@@ -142,27 +142,31 @@ class ClusterObserver:
             since_transfer=now - self.transferred_at,
             growth=growth,
         )
-        return self._timed(view, policy, now)
+        return self._with_durations(view, policy, now)
 
-    def _timed(self, view: ClusterView, policy: HealPolicy, now: float) -> ClusterView:
+    def _with_durations(self, view: ClusterView, policy: HealPolicy, now: float) -> ClusterView:
         """Return the view with how long each delayed step has been called for."""
         context = PlanningContext(view, policy)
         transfer = leadership.placement_transfers(context, ready=False)
         move = failure_domains.spreading_move(context)
         return replace(
             view,
-            uneven_seconds=self._lasted("leaders", transfer and transfer.to, now),
-            new_seconds=self._lasted("nodes", usable_nodes(context), now),
-            close_seconds=self._lasted("spread", move and (move.gid, move.away, move.to), now),
+            uneven_seconds=self._duration("leaders", transfer and transfer.to, now),
+            stable_seconds=self._duration("nodes", usable_nodes(context), now),
+            colocated_seconds=self._duration(
+                "spread", move and (move.gid, move.source, move.to), now
+            ),
         )
 
-    def _lasted(self, name: str, value: object, now: float) -> float:
+    def _duration(self, name: str, value: object, now: float) -> float:
         """Return for how long a condition has had this value."""
         if name not in self._conditions or self._conditions[name][0] != value:
             self._conditions[name] = value, now
         return now - self._conditions[name][1]
 
-    def _node(self, node: str, found: Beat | None, full: FullBeat | None, now: float) -> NodeView:
+    def _node_view(
+        self, node: str, found: Beat | None, full: FullBeat | None, now: float
+    ) -> NodeView:
         if found is None:
             silent = now - self.silent_since[node]
             return NodeView(node, silent, running=False)
@@ -171,7 +175,7 @@ class ClusterObserver:
             0.0,
             found.replicas,
             has_disk_space=bool(found.has_disk_space),
-            quick=bool(found.quick),
+            quick=bool(found.is_disk_fast),
             running=bool(found.running),
             backoff_over=found.running != 2,
             avoided=now - self.avoided_at.get(node, float("-inf")) < AVOID_SECONDS,
@@ -183,12 +187,12 @@ class ClusterObserver:
             busy=work.busy / 1000,
             waited=work.waited / 1000,
             machine=work.machine,
-            place=place(full.location, work.machine),
-            filled=full.filled / 1000,
+            place=place_of(full.location, work.machine),
+            disk_usage=full.disk_used / 1000,
             is_new=bool(full.new),
         )
 
-    def _group(
+    def _group_view(
         self,
         node: str,
         led: LedGroup,
@@ -201,8 +205,8 @@ class ClusterObserver:
             held: The (group ID, replica ID) pairs that each running node reports.
         """
         newcomers = [member for member in led.learners if member.replica in led.promote]
-        orphans = _missing(led.gid, newcomers, held)
-        wiped = _missing(led.gid, led.voters, held)
+        orphans = _missing_replicas(led.gid, newcomers, held)
+        wiped = _missing_replicas(led.gid, led.voters, held)
         return GroupView(
             led.gid,
             node,
@@ -221,12 +225,12 @@ class ClusterObserver:
             heard=tuple(
                 follower.node
                 for follower in led.followers
-                if follower.silent_ms <= HEARD_SECONDS * 1000
+                if follower.silent_ms <= CONTACT_SECONDS * 1000
             ),
             silent=tuple((follower.node, follower.silent_ms / 1000) for follower in led.followers),
-            ours=(ours := self._begun_here(led, newcomers)),
-            spreads=bool(ours) and self.ours[led.gid].spreads,
-            in_backoff=now - self.failed_at.get(led.gid, float("-inf")) < REST_SECONDS,
+            ours=(ours := self._added_by_healer(led, newcomers)),
+            spreads=bool(ours) and self.started_changes[led.gid].spreads,
+            in_backoff=now - self.failed_at.get(led.gid, float("-inf")) < BACKOFF_SECONDS,
             orphan_seconds=now - self._orphaned_since(led.gid, orphans, now),
             wiped=wiped,
             wiped_seconds=now - self._wiped_since(led.gid, wiped, now),
@@ -240,7 +244,7 @@ class ClusterObserver:
         """
         before = self.leaders.get(led.gid)
         if before is not None and before.node != node:
-            ours = self.handed_on.pop(led.gid, "") == node
+            ours = self.transferred_to.pop(led.gid, "") == node
             if before.node in running and not ours:
                 self.placed_at[led.gid] = now
             else:
@@ -249,7 +253,7 @@ class ClusterObserver:
             before = self.leaders[led.gid] = _Leader(node, led.term, now)
         return before.since
 
-    def _left(
+    def _vacated_nodes(
         self, led: LedGroup, running: Collection[str], since: float, now: float
     ) -> tuple[str, ...]:
         """Return the nodes whose voter an operator removed while they ran, at or after `since`."""
@@ -263,14 +267,14 @@ class ClusterObserver:
         self.left_at = {which: at for which, at in self.left_at.items() if at >= since}
         return tuple(sorted([node for gid, node in self.left_at if gid == led.gid]))
 
-    def _begun_here(self, led: LedGroup, newcomers: Sequence[MemberStatus]) -> tuple[int, ...]:
+    def _added_by_healer(self, led: LedGroup, newcomers: Sequence[MemberStatus]) -> tuple[int, ...]:
         """Return the new replicas that this healer added."""
-        ours = self.ours.get(led.gid)
+        ours = self.started_changes.get(led.gid)
         if ours is None:
             return ()
         if not newcomers and not led.outgoing:
             # The change finished or never started. An identical later change is not this healer's.
-            del self.ours[led.gid]
+            del self.started_changes[led.gid]
             return ()
         return tuple(
             [
@@ -298,7 +302,7 @@ class ClusterObserver:
         return since
 
 
-def _missing(
+def _missing_replicas(
     gid: int, members: Sequence[MemberStatus], held: Mapping[str, frozenset[tuple[int, int]]]
 ) -> tuple[int, ...]:
     """Return the members whose node is running but does not hold their replica."""

@@ -28,7 +28,7 @@ class Plan(NamedTuple):
     """The next step, if any, and one line for each problem that the planner found."""
 
     step: HealingStep | None
-    why: tuple[str, ...]
+    reasons: tuple[str, ...]
 
 
 def plan(view: ClusterView, policy: HealPolicy) -> Plan:
@@ -55,6 +55,6 @@ def plan(view: ClusterView, policy: HealPolicy) -> Plan:
     step = next((candidate for candidate in candidates if candidate is not None), None)
     if not policy.heal:
         would = "there is nothing to do" if step is None else f"otherwise it would {describe(step)}"
-        context.why.append(f"self-healing is disabled (heal: false); {would}")
+        context.reasons.append(f"self-healing is disabled (heal: false); {would}")
         step = None
-    return Plan(step, tuple(context.why))
+    return Plan(step, tuple(context.reasons))

@@ -26,7 +26,7 @@ from shardkv.healing.cluster_view import GroupView
 from shardkv.healing.context import PlanningContext
 from shardkv.healing.step_types import AbortChange, AddVoters, ReplaceReplica
 from shardkv.protocol.admin import MemberStatus
-from shardkv.util.text import name_of, named
+from shardkv.util.text import group_name, with_verb
 
 
 def cancel_change(context: PlanningContext, group: GroupView) -> AbortChange | None:
@@ -50,7 +50,7 @@ def cancel_change(context: PlanningContext, group: GroupView) -> AbortChange | N
         state = context.state(member.node)
         if state.must_be_empty or (state.refuses_replicas and _is_orphan(context, group, member)):
             reason = f"{member.node} is {state.label}"
-        elif context.is_dead(member.node) if ours else context.is_gone(member.node):
+        elif context.is_dead(member.node) if ours else context.is_past_grace(member.node):
             reason, blamed = f"{member.node} is dead", member.node
         elif dict(group.silent).get(member.node, 0.0) >= wait_seconds:
             # The node responds to the healer but not to the group's leader, which suggests a
@@ -66,7 +66,7 @@ def cancel_change(context: PlanningContext, group: GroupView) -> AbortChange | N
         and came_back
         and not any(context.state(n).must_be_empty for n in leaving)
     ):
-        reason = named(leaving, "is back", "are back")
+        reason = with_verb(leaving, "is back", "are back")
     if not reason:
         return None
     return AbortChange(group.gid, group.leader, group.promote, reason, blamed)
@@ -88,22 +88,22 @@ def replace_lost_replica(context: PlanningContext, group: GroupView) -> ReplaceR
     if group.changing:
         where = [m.node for m in group.learners if m.replica in group.promote]
         what = (
-            f"{named(where, 'is', 'are')} catching up"
+            f"{with_verb(where, 'is', 'are')} catching up"
             if where
             else "a membership change is in progress"
         )
-        context.why.append(f"{name_of(group.gid)}: {what}")
+        context.reasons.append(f"{group_name(group.gid)}: {what}")
         return None
     if not gone:
         return None
-    name = name_of(group.gid)
+    name = group_name(group.gid)
     alive = [
         member.node
         for member in group.voters
         if context.is_alive(member.node) and member.replica not in group.wiped
     ]
     if 2 * len(alive) <= len(group.voters):
-        context.why.append(
+        context.reasons.append(
             f"{name} cannot be repaired yet: a membership change requires a quorum of live voters"
         )
         return None
@@ -113,9 +113,9 @@ def replace_lost_replica(context: PlanningContext, group: GroupView) -> ReplaceR
         to = _previous_location(context, group, dead) or context.best_target(group, dead.node)
         if to is not None:
             return ReplaceReplica(group.gid, group.leader, dead.node, dead.replica, to)
-        context.why.append(
+        context.reasons.append(
             f"{name} cannot replace its replica on {dead.node}: every live node with free "
-            f"space already has one or is ineligible; {context.remedy(group)}"
+            f"space already has one or is ineligible; {context.target_advice(group)}"
         )
     return None
 
@@ -124,7 +124,7 @@ def _is_lost(context: PlanningContext, group: GroupView, member: MemberStatus) -
     """Return whether a voter has lost its data or its node's grace period has expired."""
     if member.replica in group.wiped:
         return group.wiped_seconds >= context.policy.orphan_seconds
-    return context.is_gone(member.node)
+    return context.is_past_grace(member.node)
 
 
 def _previous_location(
@@ -162,6 +162,6 @@ def add_voters(context: PlanningContext, group: GroupView) -> AddVoters | None:
     count = len(voters) + len(chosen)
     if count < group.replication_factor and count % 2 == 0:
         chosen = chosen[:-1]
-    if not chosen or context.is_at_repair_limit(name_of(group.gid)):
+    if not chosen or context.is_at_repair_limit(group_name(group.gid)):
         return None
     return AddVoters(group.gid, group.leader, tuple(chosen), group.replication_factor)

@@ -2,27 +2,27 @@
 
 from shardctrler.node_states import NodeState
 from shardkv.admin.bootstrap import too_few_voters_warning, under_replication_warning
-from shardkv.healing.cluster_view import GroupView, Health, NodeView, heard_by
+from shardkv.healing.cluster_view import GroupView, Health, NodeView, groups_in_contact
 from shardkv.healing.context import PlanningContext
 from shardkv.limits import COPIES
-from shardkv.protocol.admin import STOPS_IF
-from shardkv.util.text import name_of
+from shardkv.protocol.admin import AT_RISK_MARKER
+from shardkv.util.text import group_name
 
 
 def report_silent(context: PlanningContext, node: NodeView) -> None:
     match context.health[node.node]:
-        case Health.SUSPECT if groups := heard_by(node.node, context.view):
-            names = ", ".join(map(name_of, groups))
-            context.why.append(
+        case Health.SUSPECT if groups := groups_in_contact(node.node, context.view):
+            names = ", ".join(map(group_name, groups))
+            context.reasons.append(
                 f"{node.node} is not responding to the controller's leader, but is still "
                 f"in contact with {names}"
             )
         case Health.SUSPECT:
-            context.why.append(f"{node.node} has not responded for {node.silent_seconds:.0f} s")
+            context.reasons.append(f"{node.node} has not responded for {node.silent_seconds:.0f} s")
         case Health.DEAD:
             left = context.policy.grace_seconds - node.silent_seconds
             heals = context.policy.heal and left > 0 and _could_be_replaced(context, node)
-            context.why.append(
+            context.reasons.append(
                 f"{node.node} is dead: no response for {node.silent_seconds:.0f} s"
                 + (f"; its replicas will be replaced in {left:.0f} s" if heals else "")
             )
@@ -31,7 +31,7 @@ def report_silent(context: PlanningContext, node: NodeView) -> None:
 def report_draining(context: PlanningContext, node: NodeView) -> None:
     if node.state is NodeState.DRAINING:
         held = context.held[node.node]
-        context.why.append(f"{node.node} is draining: {held} replica{'s'[: held != 1]} left")
+        context.reasons.append(f"{node.node} is draining: {held} replica{'s'[: held != 1]} left")
 
 
 def _could_be_replaced(context: PlanningContext, node: NodeView) -> bool:
@@ -45,9 +45,9 @@ def _could_be_replaced(context: PlanningContext, node: NodeView) -> bool:
 
 
 def report_under_replicated(context: PlanningContext, group: GroupView) -> None:
-    name = name_of(group.gid)
+    name = group_name(group.gid)
     if not group.leader:
-        context.why.append(
+        context.reasons.append(
             f"{name} has no leader: if it has lost its quorum, self-healing cannot repair "
             f"it. Run `shardkv ctl recover plan {group.gid}` to see which replicas survive"
         )
@@ -60,10 +60,12 @@ def report_under_replicated(context: PlanningContext, group: GroupView) -> None:
             lack = under_replication_warning(
                 group.gid, len(voters), group.replication_factor, places
             )
-            context.why.append(lack.partition(": `")[0])  # Drop the advice to run `ctl plan`.
+            context.reasons.append(lack.partition(": `")[0])  # Drop the advice to run `ctl plan`.
         elif risk := too_few_voters_warning(len(voters), len(voters.union(context.active))):
             more = context.best_target(group) or "NODE"
-            context.why.append(f"{name}: {risk}; run `shardkv ctl add-replica {group.gid} {more}`")
+            context.reasons.append(
+                f"{name}: {risk}; run `shardkv ctl add-replica {group.gid} {more}`"
+            )
 
 
 def report_colocated(context: PlanningContext, group: GroupView) -> None:
@@ -72,7 +74,7 @@ def report_colocated(context: PlanningContext, group: GroupView) -> None:
         return  # With fewer replicas, their number is the real problem.
     if risk := context.avoidable_risk([member.node for member in group.voters]):
         where, nodes = risk
-        context.why.append(
-            f"{name_of(group.gid)}{STOPS_IF}{where} is lost: {' and '.join(nodes)} share "
+        context.reasons.append(
+            f"{group_name(group.gid)}{AT_RISK_MARKER}{where} is lost: {' and '.join(nodes)} share "
             "that failure domain, but the replicas could be spread out"
         )

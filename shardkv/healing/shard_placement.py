@@ -95,13 +95,13 @@ def plan_moves(
     if any(peak(owners, weights) < UNEVEN for weights in samples):
         return ()
     means = [mean_of(kind) for kind in (samples, others) if kind]
-    moves = _relieve(owners, groups, means, pinned, targets)
+    moves = _relieve_peak(owners, groups, means, pinned, targets)
     placed = [dict(moves).get(shard, gid) for shard, gid in enumerate(owners)]
     helps = all(peak(placed, each) <= peak(owners, each) * (1 - GAIN) for each in samples)
     return tuple(sorted(moves)) if helps else ()
 
 
-def _relieve(
+def _relieve_peak(
     owners: Sequence[int],
     groups: Sequence[GroupSpec],
     means: Sequence[Weights],

@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 
 from labrpc.transport import Transport
 from shardkv.admin.bootstrap import GroupSpec
-from shardkv.diagnosis.ask_nodes import ask
+from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.healing.cluster_view import HealPolicy
 from shardkv.healing.shard_placement import (
     UNEVEN,
@@ -68,7 +68,7 @@ class ShardSamples:
         self._owners = owners
         if self._backoff > 1 and now - self._planned_at > QUIET_INTERVALS * self._interval:
             self._backoff, self._planned_at = self._backoff // 2, now
-        since = now - self._policy.by_hand_seconds
+        since = now - self._policy.manual_transfer_seconds
         missing = SAMPLES - len(self._load) if self._load else 0
         return Measurements(
             tuple(self._load),
@@ -88,7 +88,7 @@ class ShardSamples:
         else:
             self._load.append(load)
 
-    def planned(self, now: float) -> None:
+    def record_plan(self, now: float) -> None:
         """Record that shards were moved because of these samples."""
         self._backoff, self._planned_at = min(2 * self._backoff, BACKOFF_MAX), now
 
@@ -111,7 +111,7 @@ async def measure_shards(
         """Return every node's reply, or none if a node is unresponsive or lacks the method."""
         replies = await asyncio.gather(
             *[
-                ask(transport, client, method, kind, request, seconds=CALL_SECONDS)
+                try_call(transport, client, method, kind, request, seconds=CALL_SECONDS)
                 for client in clients.values()
             ]
         )

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from shardkv.admin.bootstrap import GroupSpec
-from shardkv.util.text import name_of
+from shardkv.util.text import group_name
 
 LISTED_MAX: Final = 8
 """The maximum number of groups or shards that the description of a step names."""
@@ -62,7 +62,7 @@ class MoveReplica(NamedTuple):
 
     gid: int
     leader: str
-    away: str
+    source: str
     replica: int  # the replica ID on `away`
     to: str
     reason: str
@@ -110,27 +110,27 @@ def describe(step: HealingStep) -> str:
     """Return a human-readable description of a step."""
     match step:
         case ReplaceReplica(gid, _, dead, _, to):
-            return f"replace {name_of(gid)}'s replica on {dead} with a new one on {to}"
+            return f"replace {group_name(gid)}'s replica on {dead} with a new one on {to}"
         case AddVoters(gid, _, to, replication_factor):
             return (
-                f"add a replica of {name_of(gid)} on {' and '.join(to)}: the replication "
+                f"add a replica of {group_name(gid)} on {' and '.join(to)}: the replication "
                 f"factor is {replication_factor}"
             )
         case AbortChange(gid, _, replicas, reason, _):
             numbers = ", ".join(map(str, replicas))
-            return f"cancel adding replica {numbers} to {name_of(gid)}: {reason}"
+            return f"cancel adding replica {numbers} to {group_name(gid)}: {reason}"
         case LeaderTransfer(gid, leader, to, _, reason):
-            return f"transfer leadership of {name_of(gid)} from {leader} to {to}: {reason}"
+            return f"transfer leadership of {group_name(gid)} from {leader} to {to}: {reason}"
         case GatherLeaders(to, transfers, reason):
-            names = ", ".join(name_of(transfer.gid) for transfer in transfers)
+            names = ", ".join(group_name(transfer.gid) for transfer in transfers)
             return f"transfer leadership of {names} to {to}: {reason}"
         case MoveReplica(gid, _, away, _, to, reason):
-            return f"move {name_of(gid)}'s replica from {away} to {to}: {reason}"
+            return f"move {group_name(gid)}'s replica from {away} to {to}: {reason}"
         case CreateGroups(groups, _):
-            places = [f"{name_of(gid)} on {', '.join(nodes)}" for gid, nodes in groups]
+            places = [f"{group_name(gid)} on {', '.join(nodes)}" for gid, nodes in groups]
             return f"create {_first_few(places)} to give every node its share of the shards"
         case MoveShards(moves, _, reason):
-            places = [f"shard {shard} to {name_of(gid)}" for shard, gid in moves]
+            places = [f"shard {shard} to {group_name(gid)}" for shard, gid in moves]
             return f"move {_first_few(places)}: {reason}"
 
 

@@ -31,7 +31,7 @@ from shardkv.healing.step_types import (
     MoveShards,
     ReplaceReplica,
 )
-from shardkv.protocol.admin import Seen, leader_of
+from shardkv.protocol.admin import Statuses, leader_of
 
 log = logging.getLogger("shardkv.healing")
 
@@ -57,7 +57,7 @@ async def execute_step(
     now = asyncio.get_running_loop().time()
     if isinstance(step, CreateGroups):
         # If an operator changes the configuration in the meantime, this join is rejected.
-        await configuration.join(
+        await configuration.join_groups(
             controller,
             transport,
             step.groups,
@@ -84,13 +84,14 @@ async def execute_step(
     last = (
         BeginChange if isinstance(step, MoveReplica) else BeginChange | MoveLeader | RemoveLearners
     )
-    await operator.run_plan(_once(_decide(step, avoid), last), deadline=now + STEP_SECONDS)
+    decide = _stop_after(_decider_for(step, avoid), last)
+    await operator.run_plan(decide, deadline=now + STEP_SECONDS)
 
 
-def _decide(
+def _decider_for(
     step: ReplaceReplica | AddVoters | AbortChange | LeaderTransfer | MoveReplica,
     avoid: Collection[str],
-) -> Callable[[Seen], replica_moves.ReplicaMoveStep]:
+) -> Callable[[Statuses], replica_moves.ReplicaMoveStep]:
     match step:
         case ReplaceReplica(gid, _, dead, _, to):
             change = MemberChange(gid, arriving=(to,), departing=(dead,))
@@ -104,10 +105,12 @@ def _decide(
         case LeaderTransfer(gid, _, to, _, _):
             return lambda seen: replica_moves.next_transfer(gid, to, seen)
         case AbortChange(gid, _, replicas, _, _):
-            return lambda seen: _undo(gid, replicas, seen)
+            return lambda seen: _abort_step(gid, replicas, seen)
 
 
-def _undo(gid: int, replicas: tuple[int, ...], seen: Seen) -> replica_moves.ReplicaMoveStep:
+def _abort_step(
+    gid: int, replicas: tuple[int, ...], seen: Statuses
+) -> replica_moves.ReplicaMoveStep:
     """Remove the learners, unless the change has finished or advanced in the meantime."""
     found = leader_of(gid, seen)
     if found is None or found[1].outgoing:
@@ -118,13 +121,13 @@ def _undo(gid: int, replicas: tuple[int, ...], seen: Seen) -> replica_moves.Repl
     return RemoveLearners(gid, found[0], replicas)
 
 
-def _once(
-    decide: Callable[[Seen], replica_moves.ReplicaMoveStep], last: type | UnionType
-) -> Callable[[Seen], replica_moves.ReplicaMoveStep]:
+def _stop_after(
+    decide: Callable[[Statuses], replica_moves.ReplicaMoveStep], last: type | UnionType
+) -> Callable[[Statuses], replica_moves.ReplicaMoveStep]:
     """Wrap `decide` to stop after a step of type `last`, leaving the rest to the next poll."""
     done = False
 
-    def decided(seen: Seen) -> replica_moves.ReplicaMoveStep:
+    def decided(seen: Statuses) -> replica_moves.ReplicaMoveStep:
         nonlocal done
         if done:
             return Complete()

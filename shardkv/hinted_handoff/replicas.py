@@ -12,9 +12,9 @@ from shardkv.protocol.commands import NO_STAMP, Base, Stamp, TrackKeys
 from shardkv.server.group import GroupServer
 from shardkv.types import Row
 
-REST_SECONDS: Final = 1.0
+IDLE_FLUSH_SECONDS: Final = 1.0
 """Applied entries are flushed once the replicas have been idle for this long."""
-BUSY_SECONDS: Final = 30.0
+BUSY_FLUSH_SECONDS: Final = 30.0
 """Busy replicas are flushed at this interval, because each flush causes LevelDB compactions."""
 TRACK_SECONDS: Final = 0.25
 """How often a leader checks that its shards track the hinted handoff prefixes."""
@@ -45,25 +45,25 @@ class Replicas:
         self._groups = groups
         self._loop = asyncio.get_running_loop()
 
-    def seen(self, key: bytes) -> KeyState | None:
+    def key_state(self, key: bytes) -> KeyState | None:
         """Return the key's applied state, however stale, or None if no replica here has it."""
-        found = self._found(key)
+        found = self._find_row(key)
         if found is None:
             return None
         server, (value, version) = found
         rows, shard = server.replica.store.reader, server.routing(key)
-        stamp = server.machine.writer(rows, shard, key, version)
+        stamp = server.machine.last_writer(rows, shard, key, version)
         if version:
             return KeyState(value, Base(version), version, stamp)
-        horizon, last_delete = server.machine.absence(rows, shard, key)
+        horizon, last_delete = server.machine.delete_history(rows, shard, key)
         return KeyState(None, Base(version, horizon), last_delete, stamp)
 
-    def hears_leader(self, key: bytes) -> bool:
+    def may_have_leader(self, key: bytes) -> bool:
         """Return False only if a replica here knows that the key's group has no leader."""
-        found = self._found(key)
-        return found is None or self._is_led(found[0].replica)
+        found = self._find_row(key)
+        return found is None or self._has_leader(found[0].replica)
 
-    async def stay_durable(self) -> None:
+    async def flush_periodically(self) -> None:
         """Flush applied entries for as long as the node runs.
 
         A restarted replica has only its flushed state until a leader tells it the commit index.
@@ -73,25 +73,25 @@ class Replicas:
         durable = before = self._applied()
         flushed_at = self._loop.time()
         while True:
-            await asyncio.sleep(REST_SECONDS)
+            await asyncio.sleep(IDLE_FLUSH_SECONDS)
             now = self._applied()
-            is_due = now == before or self._loop.time() > flushed_at + BUSY_SECONDS
+            is_due = now == before or self._loop.time() > flushed_at + BUSY_FLUSH_SECONDS
             if now and now != durable and is_due:
                 await self._groups[next(iter(now))].replica.store.flush()  # all share one disk
                 durable, flushed_at = now, self._loop.time()
             before = now
 
-    async def stay_tracked(self, prefixes: Sequence[bytes]) -> None:
+    async def track_prefixes(self, prefixes: Sequence[bytes]) -> None:
         """Make every shard that is led here track these prefixes, for as long as the node runs.
 
         A failed proposal is retried on the next pass, so its outcome is not examined.
         """
         while True:
             for server in [*self._groups.values()]:
-                if server.rsm.leads and server.machine.level >= hinted_codec.FORMAT:
+                if server.rsm.is_leader and server.machine.level >= hinted_codec.FORMAT:
                     commands = [
                         encode(TrackKeys(shard, tuple(missing[: hinted_codec.PREFIXES_MAX])))
-                        for shard, missing in server.machine.untracked(prefixes)
+                        for shard, missing in server.machine.untracked_prefixes(prefixes)
                     ]
                     if commands:
                         await server.rsm.submit_frame(commands)
@@ -100,14 +100,14 @@ class Replicas:
     def _applied(self) -> dict[GroupId, int]:
         return {gid: server.replica.applied for gid, server in self._groups.items()}
 
-    def _found(self, key: bytes) -> tuple[GroupServer, Row] | None:
+    def _find_row(self, key: bytes) -> tuple[GroupServer, Row] | None:
         for server in self._groups.values():
             row = server.machine.applied_row(server.replica.store.reader, server.routing(key), key)
             if row is not None:
                 return server, row
         return None
 
-    def _is_led(self, replica: Replica) -> bool:
+    def _has_leader(self, replica: Replica) -> bool:
         """Return whether the replica's group has a leader or is in the middle of a failover.
 
         A leader without a quorum steps down within an election timeout (CheckQuorum), and a
@@ -117,5 +117,5 @@ class Replicas:
         core, now = replica.core, self._loop.time()
         if core.is_failing_over(now):
             return True
-        heard = now - core.heard_at < core.config.election_seconds_max
-        return core.leader != NO_REPLICA and (replica.leads or heard)
+        has_recent_contact = now - core.last_contact < core.config.election_seconds_max
+        return core.leader != NO_REPLICA and (replica.is_leader or has_recent_contact)

@@ -15,7 +15,7 @@ from zlib import crc32
 
 import msgpack
 
-from raft.disk.records import APPLICATION, USE_NEWER
+from raft.disk.records import APPLICATION, UPGRADE_ADVICE
 from raft.errors import DataUnusable
 from raft.ports import Reader
 from shardkv.hinted_handoff.writes import DedupId, Hint, KeyHints
@@ -28,16 +28,16 @@ _CRC_BYTES: Final = 4
 def load_hints(disk: Reader) -> Iterator[tuple[bytes, KeyHints | None]]:
     """Yield each key that has hinted writes on a disk, with its queue (None if corrupt)."""
     for row_key, row in disk.range(APPLICATION, bytes([APPLICATION[0] + 1])):
-        yield row_key[len(APPLICATION) :], decoded(row)
+        yield row_key[len(APPLICATION) :], decode_hints(row)
 
 
-def encoded(held: KeyHints) -> bytes:
-    fields = (_FORMAT, held.head, held.sibling, held.number, held.later, held.since_ms)
+def encode_hints(hints: KeyHints) -> bytes:
+    fields = (_FORMAT, hints.head, hints.sibling, hints.dedup_id, hints.later, hints.since_ms)
     body: bytes = msgpack.packb(fields)
     return crc32(body).to_bytes(_CRC_BYTES) + body
 
 
-def decoded(row: bytes) -> KeyHints | None:
+def decode_hints(row: bytes) -> KeyHints | None:
     """Return the queue in a row, or None if the row is corrupt.
 
     Raises:
@@ -48,25 +48,25 @@ def decoded(row: bytes) -> KeyHints | None:
         return None
     format_, *fields = msgpack.unpackb(body)
     if format_ == 1:
-        return _of_format_1(fields)
+        return _decode_format_1(fields)
     if format_ != _FORMAT:
-        raise DataUnusable(f"hinted writes of format {format_} are too new. {USE_NEWER}")
+        raise DataUnusable(f"hinted writes of format {format_} are too new. {UPGRADE_ADVICE}")
     head, sibling, number, later, since_ms = fields
     return KeyHints(
-        head=_hint(head),
+        head=_decode_hint(head),
         sibling=sibling,
-        number=number and DedupId(*number),
-        later=later and _hint(later),
+        dedup_id=number and DedupId(*number),
+        later=later and _decode_hint(later),
         since_ms=since_ms,
     )
 
 
-def _hint(fields: list[Any]) -> Hint:
+def _decode_hint(fields: list[Any]) -> Hint:
     value, base, stamp, is_plain = fields
     return Hint(value, Base(*base), Stamp(*stamp), is_plain)
 
 
-def _of_format_1(fields: list[Any]) -> KeyHints:
+def _decode_format_1(fields: list[Any]) -> KeyHints:
     value, version, sibling, number, later, since_ms = fields
     if sibling and (version or value is None):
         # This row updates a sibling in place, which format 2 does not do. The key's base was not
@@ -77,7 +77,7 @@ def _of_format_1(fields: list[Any]) -> KeyHints:
     return KeyHints(
         head=head,
         sibling=sibling,
-        number=number and DedupId(*number),
+        dedup_id=number and DedupId(*number),
         later=head._replace(value=later[0]) if later else None,
         since_ms=since_ms,
     )

@@ -10,21 +10,21 @@ from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.protocol.admin import Nothing, rpc_handler
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
 from shardkv.protocol.hinted_handoff import (
-    ABOUT,
-    KEEP,
-    KEEP_2,
+    HINT,
+    HINT_2,
+    HINT_STATUS,
     HintedOp,
     HintedReply,
+    HintedRequest,
     HintedStatus,
     HintQueueStatus,
-    Question,
-    decode_question,
+    decode_hinted_request,
     encode_hinted_reply,
 )
 from shardkv.protocol.kv import BadFrame
-from shardkv.server.service import INVALID
+from shardkv.server.service import INVALID_ARGUMENT
 
-ANSWER_SECONDS: Final = 0.2
+REPLY_MARGIN_SECONDS: Final = 0.2
 """The part of the caller's timeout that is reserved for sending the response."""
 
 
@@ -35,23 +35,23 @@ class HintedHandoffService:
         self._hint_queue = hint_queue
 
     def serve(self, transport: Transport) -> None:
-        for method in (KEEP, KEEP_2):
-            transport.serve(method, partial(self.keep, method=method))
-        transport.serve(ABOUT, rpc_handler(Nothing, self.about))
+        for method in (HINT, HINT_2):
+            transport.serve(method, partial(self.handle_request, method=method))
+        transport.serve(HINT_STATUS, rpc_handler(Nothing, self.status))
 
-    async def about(self, _: Nothing) -> HintQueueStatus:
+    async def status(self, _: Nothing) -> HintQueueStatus:
         """Describe this node's hinted writes."""
         self._refuse_if_stopping()
-        return self._hint_queue.about()
+        return self._hint_queue.status()
 
-    async def keep(self, body: bytes, method: str = KEEP) -> bytes:
+    async def handle_request(self, body: bytes, method: str = HINT) -> bytes:
         """Read or write one key."""
         self._refuse_if_stopping()
         try:
-            question = decode_question(body, method)
+            request = decode_hinted_request(body, method)
         except BadFrame as error:
-            raise Refused(INVALID, str(error)) from None
-        reply = await self._answer(question)
+            raise Refused(INVALID_ARGUMENT, str(error)) from None
+        reply = await self._build_reply(request)
         return encode_hinted_reply(reply._replace(node=self._hint_queue.node), method)
 
     def _refuse_if_stopping(self) -> None:
@@ -62,38 +62,38 @@ class HintedHandoffService:
         if self._hint_queue.is_stopping:
             raise Refused("UNAVAILABLE", f"{self._hint_queue.node} is shutting down")
 
-    async def _answer(self, question: Question) -> HintedReply:
-        act, key, value, wait_ms, own, stamp = question
-        seconds = max(wait_ms / 1000 - ANSWER_SECONDS, wait_ms / 2000)
+    async def _build_reply(self, request: HintedRequest) -> HintedReply:
+        op, key, value, wait_ms, own_base, stamp = request
+        seconds = max(wait_ms / 1000 - REPLY_MARGIN_SECONDS, wait_ms / 2000)
         try:
-            reply = await self.ask(act, key, value, seconds, own, stamp)
+            reply = await self.execute(op, key, value, seconds, own_base, stamp)
         except InvalidArgument as error:
-            raise Refused(INVALID, str(error)) from None
+            raise Refused(INVALID_ARGUMENT, str(error)) from None
         except OutcomeUnknown as error:
-            return HintedReply(HintedStatus.UNKNOWN, why=str(error))
+            return HintedReply(HintedStatus.UNKNOWN, reason=str(error))
         except ShardKVError as error:
             self._refuse_if_stopping()  # the write was not applied, so another node may accept it
-            return HintedReply(HintedStatus.REFUSED, why=str(error))
+            return HintedReply(HintedStatus.REFUSED, reason=str(error))
         return reply or HintedReply(HintedStatus.NOT_HERE)
 
-    async def ask(
+    async def execute(
         self,
-        act: HintedOp,
+        op: HintedOp,
         key: bytes,
         value: bytes | None,
         seconds: float,
-        own: Base = NO_BASE,
+        own_base: Base = NO_BASE,
         stamp: Stamp = NO_STAMP,
     ) -> HintedReply | None:
-        """Execute a request on this node, like `HintNodes.ask`.
+        """Execute a request on this node, like `HintNodes.request`.
 
         HTTP and typed gRPC requests call this directly.
         """
         hint_queue = self._hint_queue
-        if act is HintedOp.PEEK:
+        if op is HintedOp.PEEK:
             return hint_queue.peek(key, stamp)
         if not hint_queue.covers(key):
             return None
-        if act is HintedOp.GET:
+        if op is HintedOp.GET:
             return await hint_queue.read(key, seconds, stamp)
-        return await hint_queue.write(key, value, seconds, own, stamp)
+        return await hint_queue.write(key, value, seconds, own_base, stamp)

@@ -25,18 +25,18 @@ from shardkv.hinted_handoff.writes import Hint
 from shardkv.limits import MIB
 from shardkv.protocol.commands import NO_STAMP, Base, Stamp
 from shardkv.protocol.hinted_handoff import (
-    KEEP_2,
+    HINT_2,
     HintedOp,
+    HintedRequest,
     HintedStatus,
-    Question,
     decode_hinted_reply,
-    encode_question,
+    encode_hinted_request,
 )
 from shardkv.protocol.kv import BadFrame
 from shardkv.routing import Routing
 from shardkv.types import Row
 
-LOOK_SECONDS: Final = 1.0
+REMOTE_READ_SECONDS: Final = 1.0
 """How long the node waits for another node's replica."""
 PEEK_SECONDS: Final = 0.5
 HEDGE_SECONDS: Final = 0.02
@@ -63,8 +63,8 @@ class NodeView:
         self._recent: dict[bytes, KeyState] = {}  # oldest first
         self._recent_bytes = 0
 
-    async def seen(
-        self, key: bytes, seconds: float = LOOK_SECONDS, reader: Stamp = NO_STAMP
+    async def key_state(
+        self, key: bytes, seconds: float = REMOTE_READ_SECONDS, reader: Stamp = NO_STAMP
     ) -> KeyState:
         """Return the newest state of a key that this node can find.
 
@@ -75,10 +75,10 @@ class NodeView:
         Raises:
             Unavailable: The node has no replica, none responds, and it has not written the key.
         """
-        found = self._replicas.seen(key)
+        found = self._replicas.key_state(key)
         if found is None:
             try:
-                found = await self._remote(key, seconds, reader)
+                found = await self._read_remote(key, seconds, reader)
             except ShardKVError:
                 if key not in self._recent:
                     raise
@@ -88,40 +88,40 @@ class NodeView:
     async def read(
         self, key: bytes, seconds: float, reader: Stamp, *, has_quorum: bool
     ) -> KeyState:
-        """Like `seen`, but confirm a cached write with the group if there is no local replica."""
-        found = await self.seen(key, seconds, reader)
-        if has_quorum and found is self._recent.get(key) and self._replicas.seen(key) is None:
+        """Like `key_state`, but without a local replica, confirm a cached write with the group."""
+        found = await self.key_state(key, seconds, reader)
+        if has_quorum and found is self._recent.get(key) and self._replicas.key_state(key) is None:
             with suppress(ShardKVError):  # the cached write is still a valid result
                 row = await self._clerk.row_of(key, seconds)
                 if found is self._recent.get(key) and row.version != found.base.version:
-                    self._forget(key)
-                    return found if reader.writer else _of_row(row)
+                    self._evict(key)
+                    return found if reader.writer else _state_from_row(row)
         return found
 
-    def wrote(self, key: bytes, write: Hint, result: Base) -> None:
+    def record_write(self, key: bytes, write: Hint, result: Base) -> None:
         """Remember that a write through this node left the key in this state."""
-        self._forget(key)
+        self._evict(key)
         self._recent[key] = KeyState(write.value, result, result.position, write.stamp)
         self._recent_bytes += size_of(key, len(write.value or b""))
         while self._recent_bytes > RECENT_BYTES_MAX:
-            self._forget(next(iter(self._recent)))
+            self._evict(next(iter(self._recent)))
 
-    def _forget(self, key: bytes) -> None:
-        seen = self._recent.pop(key, None)
-        if seen is not None:
-            self._recent_bytes -= size_of(key, len(seen.value or b""))
+    def _evict(self, key: bytes) -> None:
+        state = self._recent.pop(key, None)
+        if state is not None:
+            self._recent_bytes -= size_of(key, len(state.value or b""))
 
-    async def _remote(self, key: bytes, seconds: float, reader: Stamp) -> KeyState:
+    async def _read_remote(self, key: bytes, seconds: float, reader: Stamp) -> KeyState:
         """Read a key from any node that has a replica of it."""
-        older: set[Address] = set()
+        old_nodes: set[Address] = set()
         try:
             async with asyncio.timeout(seconds):
-                while (found := await self._peek_any(key, reader, older)) is None:
+                while (found := await self._peek_any(key, reader, old_nodes)) is None:
                     # A 0.3.0 node serves only ordinary stale reads, which lack the horizon. This
                     # read also refreshes the configuration if the shard has moved.
                     row = await self._clerk.near_row_of(key)
-                    if older or not reader.writer:
-                        return _of_row(row)
+                    if old_nodes or not reader.writer:
+                        return _state_from_row(row)
                     await asyncio.sleep(HEDGE_SECONDS)
                 return found
         except TimeoutError:
@@ -129,11 +129,13 @@ class NodeView:
                 "this node has no replica of the key, and no other replica responded"
             ) from None
 
-    async def _peek_any(self, key: bytes, reader: Stamp, older: set[Address]) -> KeyState | None:
+    async def _peek_any(
+        self, key: bytes, reader: Stamp, old_nodes: set[Address]
+    ) -> KeyState | None:
         """Query the members of the key's group, the leader first, and return the first result.
 
         Args:
-            older: Receives the members that do not support the query.
+            old_nodes: Receives the members that do not support the query.
         """
         view = await self._network.view(False, True)
         if view is None:
@@ -141,40 +143,41 @@ class NodeView:
         gid = view.config.shards[self._routing(key)]
         leader = self._network.leader(gid)
         members = sorted(self._network.members(view, gid), key=lambda member: member != leader)
-        ended: asyncio.Queue[asyncio.Task[KeyState | None]] = asyncio.Queue()
+        finished: asyncio.Queue[asyncio.Task[KeyState | None]] = asyncio.Queue()
         peeks = [
-            asyncio.create_task(self._peek(member, key, reader, HEDGE_SECONDS * rank, older))
+            asyncio.create_task(self._peek(member, key, reader, HEDGE_SECONDS * rank, old_nodes))
             for rank, member in enumerate(members)
         ]
         for peek in peeks:
-            peek.add_done_callback(ended.put_nowait)
+            peek.add_done_callback(finished.put_nowait)
         try:
             for _ in peeks:
-                if found := (await ended.get()).result():
+                if found := (await finished.get()).result():
                     return found
         finally:
             await cancel_and_wait(*peeks)
         return None
 
     async def _peek(
-        self, node: Address, key: bytes, reader: Stamp, delay: float, older: set[Address]
+        self, node: Address, key: bytes, reader: Stamp, delay: float, old_nodes: set[Address]
     ) -> KeyState | None:
         await asyncio.sleep(delay)
-        question = encode_question(Question(HintedOp.PEEK, key, None, 1, stamp=reader), KEEP_2)
+        peek = HintedRequest(HintedOp.PEEK, key, None, 1, stamp=reader)
+        request = encode_hinted_request(peek, HINT_2)
         try:
-            body = await self._network.transport.call(node, KEEP_2, question, timeout=PEEK_SECONDS)
-            reply = decode_hinted_reply(body, KEEP_2)
+            body = await self._network.transport.call(node, HINT_2, request, timeout=PEEK_SECONDS)
+            reply = decode_hinted_reply(body, HINT_2)
         except Refused as refusal:
             if refusal.code != "UNAVAILABLE":  # the node is neither starting nor stopping
-                older.add(node)
+                old_nodes.add(node)
             return None
         except (RpcError, BadFrame):
             return None  # another member may respond
-        if reply.end is HintedStatus.SUPERSEDED:  # the state is an earlier write of the reader
+        if reply.status is HintedStatus.SUPERSEDED:  # the state is an earlier write of the reader
             return KeyState(reply.value, reply.base, reply.changed_at, Stamp(reader.writer, 0))
         return (
             KeyState(reply.value, reply.base, reply.changed_at)
-            if reply.end is HintedStatus.DONE
+            if reply.status is HintedStatus.DONE
             else None
         )
 
@@ -184,5 +187,5 @@ def size_of(key: bytes, value_bytes: int) -> int:
     return KEY_OVERHEAD_BYTES + len(key) + value_bytes
 
 
-def _of_row(row: Row) -> KeyState:
+def _state_from_row(row: Row) -> KeyState:
     return KeyState(row.value, Base(row.version), row.version or None)

@@ -78,7 +78,7 @@ class KeyHints:
     """The write to deliver next."""
     sibling: bytes = b""
     """The ID of the sibling that `head` goes to; empty while it goes to the key itself."""
-    number: DedupId | None = None
+    dedup_id: DedupId | None = None
     """The ID under which `head` may have been sent; None if it never was."""
     later: Hint | None = None
     """The last write accepted since `head` was sent."""
@@ -95,52 +95,54 @@ class KeyHints:
         return len(self.head.value or b"") + (len(self.later.value or b"") if self.later else 0)
 
 
-def queued(held: KeyHints, hint: Hint) -> KeyHints:
+def with_hint(hints: KeyHints, hint: Hint) -> KeyHints:
     """Add a write. It replaces any write in the queue that has not been sent."""
-    hint = hint.after(held.newest)
-    if held.number is None:
-        return KeyHints(head=hint, since_ms=held.since_ms)
-    return replace(held, later=hint)
+    hint = hint.after(hints.newest)
+    if hints.dedup_id is None:
+        return KeyHints(head=hint, since_ms=hints.since_ms)
+    return replace(hints, later=hint)
 
 
-def numbered(held: KeyHints, number: DedupId) -> KeyHints:
+def with_dedup_id(hints: KeyHints, dedup_id: DedupId) -> KeyHints:
     """Record the ID with which the head is about to be sent."""
-    return replace(held, number=number)
+    return replace(hints, dedup_id=dedup_id)
 
 
-def applied(held: KeyHints, result: Base) -> KeyHints | None:
+def after_applied(hints: KeyHints, result: Base) -> KeyHints | None:
     """Return the queue after the head was applied and left the key in state `result`."""
-    if held.later is None:
+    if hints.later is None:
         return None
-    head = held.later._replace(base=held.later.base.or_newer(result))
-    return KeyHints(head=head, since_ms=held.since_ms)
+    head = hints.later._replace(base=hints.later.base.or_newer(result))
+    return KeyHints(head=head, since_ms=hints.since_ms)
 
 
-def passed(held: KeyHints) -> KeyHints | None:
+def without_head(hints: KeyHints) -> KeyHints | None:
     """Remove a head that finished without changing the key. The next write keeps its base."""
-    return None if held.later is None else KeyHints(head=held.later, since_ms=held.since_ms)
+    return None if hints.later is None else KeyHints(head=hints.later, since_ms=hints.since_ms)
 
 
-def conflicted(held: KeyHints, random: bytes) -> KeyHints:
+def after_conflict(hints: KeyHints, random: bytes) -> KeyHints:
     """Return the queue after a conflict: the head becomes a sibling, unless a later write follows.
 
     Args:
         random: Random bytes for the sibling's ID.
     """
-    sibling = sibling_id(random, is_deletion=held.head.value is None)
-    return passed(held) or KeyHints(head=held.head, sibling=sibling, since_ms=held.since_ms)
+    sibling = sibling_id(random, is_deletion=hints.head.value is None)
+    return without_head(hints) or KeyHints(
+        head=hints.head, sibling=sibling, since_ms=hints.since_ms
+    )
 
 
-def forgotten(held: KeyHints) -> KeyHints:
+def after_session_expired(hints: KeyHints) -> KeyHints:
     """Return the queue that retries the newest write after the head's session has expired.
 
     The outcome of the head is unknown in that case.
     """
-    return passed(held) or replace(held, number=None)
+    return without_head(hints) or replace(hints, dedup_id=None)
 
 
 def sibling_key(key: bytes, sibling: bytes) -> bytes:
     """Return the key under which a sibling with this ID is stored."""
-    place = sibling_prefix(key)
-    assert place is not None, "a key that cannot have siblings must not accept hinted writes"
-    return place + sibling.hex().encode()
+    prefix = sibling_prefix(key)
+    assert prefix is not None, "a key that cannot have siblings must not accept hinted writes"
+    return prefix + sibling.hex().encode()

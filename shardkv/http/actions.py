@@ -19,7 +19,7 @@ from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.compaction import compact_nodes, compaction_report
 from shardkv.admin.configuration import (
     GID_MAX,
-    NODES_OF_GROUP_MAX,
+    NODES_PER_GROUP_MAX,
     GroupIsElsewhere,
     TooFewCopies,
     UnknownNode,
@@ -36,9 +36,9 @@ from shardkv.http.requests import (
     expect_json,
     json_flag,
     json_integer,
-    json_of,
     json_text,
-    query_of,
+    parse_json,
+    parse_query,
 )
 from shardkv.protocol.compaction import COMPACT_SECONDS
 from shardkv.settings.table import ConfigError
@@ -64,17 +64,17 @@ class ActionHandlers:
 
     async def join(self, request: RequestContext) -> Reply:
         """Add groups to the configuration, bootstrapping new groups on their nodes."""
-        fields = {"groups": _groups, "few_copies": json_flag, "expect": json_integer}
+        fields = {"groups": _parse_groups, "few_copies": json_flag, "expect": json_integer}
         return await self._run_action(request, "join", self._join, fields, "groups")
 
     async def leave(self, request: RequestContext) -> Reply:
         """Remove groups from the configuration."""
-        fields = {"gids": _gids, "expect": json_integer}
+        fields = {"gids": _parse_gids, "expect": json_integer}
         return await self._run_action(request, "leave", self._leave, fields, "gids")
 
     async def move(self, request: RequestContext) -> Reply:
         """Assign a shard to a group."""
-        fields = {"shard": json_integer, "gid": _gid, "expect": json_integer}
+        fields = {"shard": json_integer, "gid": _parse_gid, "expect": json_integer}
         return await self._run_action(request, "move", self._move, fields, "shard", "gid")
 
     async def transfer(self, request: RequestContext) -> Reply:
@@ -94,10 +94,10 @@ class ActionHandlers:
         fields: Mapping[str, Callable[[object, str], Any]],
         *required: str,
     ) -> Reply:
-        query_of(request.query)
+        parse_query(request.query)
         check_action(request.headers, request.client, action, self._allowed)
         expect_json(request.headers)
-        given = json_of(await request.body.read(ACTION_BODY_BYTES_MAX), fields)
+        given = parse_json(await request.body.read(ACTION_BODY_BYTES_MAX), fields)
         missing = [name for name in required if name not in given]
         if missing:
             raise BadRequest(f"the JSON body is missing required fields: {', '.join(missing)}")
@@ -115,11 +115,11 @@ class ActionHandlers:
         expect = given.get("expect")
         if expect is not None and expect != view.config.number:
             raise ConfigChanged(view.config.number)
-        number = await configuration.join(
+        number = await configuration.join_groups(
             node.assembly.client,
             node.start.transport,
             given["groups"],
-            expect=_expect(given),
+            expect=_expected_config(given),
             few_copies=given.get("few_copies", False),
             deadline=asyncio.get_running_loop().time() + ACTION_SECONDS,
             progress=log.info,
@@ -129,7 +129,7 @@ class ActionHandlers:
     async def _leave(self, node: RunningNode, given: Fields) -> Fields:
         gids = [GroupId(gid) for gid in given["gids"]]
         number = await node.assembly.client.leave(
-            gids, expect=_expect(given), timeout=ACTION_SECONDS
+            gids, expect=_expected_config(given), timeout=ACTION_SECONDS
         )
         return {"config": number}
 
@@ -137,20 +137,20 @@ class ActionHandlers:
         number = await node.assembly.client.move(
             ShardId(given["shard"]),
             GroupId(given["gid"]),
-            expect=_expect(given),
+            expect=_expected_config(given),
             timeout=ACTION_SECONDS,
         )
         return {"config": number}
 
     async def _transfer(self, node: RunningNode, given: Fields) -> Fields:
-        relocation = await Relocation.prepared(
+        relocation = await Relocation.create(
             node.assembly.client,
             node.start.transport,
-            reaching=ACTION_SECONDS,
+            timeout=ACTION_SECONDS,
             deadline=asyncio.get_running_loop().time() + ACTION_SECONDS,
             progress=log.info,
         )
-        await relocation.transfer(given["gid"], given["node"])
+        await relocation.transfer_leadership(given["gid"], given["node"])
         return {"gid": given["gid"], "leader": given["node"]}
 
     async def _compact(self, node: RunningNode, given: Fields) -> Fields:
@@ -161,27 +161,27 @@ class ActionHandlers:
         return compaction_report([outcome async for outcome in outcomes])
 
 
-def _expect(given: Fields) -> ConfigNumber | None:
+def _expected_config(given: Fields) -> ConfigNumber | None:
     return ConfigNumber(given["expect"]) if "expect" in given else None
 
 
-def _gid(value: object, what: str) -> int:
+def _parse_gid(value: object, what: str) -> int:
     gid = json_integer(value, what)
     if not 1 <= gid <= GID_MAX:
         raise BadRequest(f"field '{what}' must be a group ID from 1 to {GID_MAX}")
     return gid
 
 
-def _gids(value: object, what: str) -> tuple[int, ...]:
+def _parse_gids(value: object, what: str) -> tuple[int, ...]:
     if type(value) is not list or not 1 <= len(value) <= GROUPS_MAX:
         raise BadRequest(f"field '{what}' must be a list of 1 to {GROUPS_MAX} group IDs")
-    gids = tuple(_gid(item, what) for item in value)
+    gids = tuple(_parse_gid(item, what) for item in value)
     if len(dict.fromkeys(gids)) != len(gids):
         raise BadRequest(f"field '{what}' contains a duplicate group ID")
     return gids
 
 
-def _groups(value: object, what: str) -> tuple[GroupSpec, ...]:
+def _parse_groups(value: object, what: str) -> tuple[GroupSpec, ...]:
     if type(value) is not dict or not 1 <= len(value) <= GROUPS_MAX:
         raise BadRequest(f'field \'{what}\' must be an object such as {{"3": ["n4", "n5", "n6"]}}')
     specs = []
@@ -190,11 +190,11 @@ def _groups(value: object, what: str) -> tuple[GroupSpec, ...]:
             raise BadRequest(
                 f"field '{what}': each group ID must be an integer from 1 to {GID_MAX}"
             )
-        if type(nodes) is not list or not 1 <= len(nodes) <= NODES_OF_GROUP_MAX:
+        if type(nodes) is not list or not 1 <= len(nodes) <= NODES_PER_GROUP_MAX:
             raise BadRequest(
-                f"field '{what}': each group must have a list of 1 to {NODES_OF_GROUP_MAX} nodes"
+                f"field '{what}': each group must have a list of 1 to {NODES_PER_GROUP_MAX} nodes"
             )
         specs.append(
-            GroupSpec(_gid(int(key), what), tuple(json_text(node, what) for node in nodes))
+            GroupSpec(_parse_gid(int(key), what), tuple(json_text(node, what) for node in nodes))
         )
     return tuple(specs)

@@ -34,16 +34,16 @@ from shardkv.http.problems import (
     BadRequest,
     Problem,
     UnknownOption,
-    internal,
+    internal_error,
     no_such_path,
     problem_of,
 )
 from shardkv.http.replies import (
-    ALWAYS,
-    AS_IT_IS,
-    AT_ONCE,
+    DEFAULT_HEADERS,
     EVENT_STREAM,
-    LINES,
+    EVENT_STREAM_HEADERS,
+    NDJSON,
+    NO_SNIFF,
     Reply,
     StreamingReply,
     event_stream_retry_reply,
@@ -75,7 +75,7 @@ async def send_streamed(streamed: StreamingReply, request: Request) -> None:
                     await connection.write_stream(request, piece)
         connection.end_stream(request)
     finally:
-        streamed.ended()
+        streamed.on_close()
         await pieces.aclose()
 
 
@@ -83,10 +83,12 @@ def _half_close_seconds(streamed: StreamingReply) -> float:
     """Return for how long the end of the client's input does not end this stream."""
     if streamed.media_type == EVENT_STREAM:
         return 0  # It may be silent for a long time, so no write would reveal a closed connection.
-    return HALF_CLOSE_SECONDS if streamed.media_type == LINES else math.inf
+    return HALF_CLOSE_SECONDS if streamed.media_type == NDJSON else math.inf
 
 
-async def _authorized_chunks(streamed: StreamingReply, by: Principal) -> AsyncIterator[bytes]:
+async def _authorized_chunks(
+    streamed: StreamingReply, principal: Principal
+) -> AsyncIterator[bytes]:
     """Yield the chunks of a stream for as long as the client remains authorized.
 
     If authorization or the store fails, the stream ends with an in-band problem document if its
@@ -95,13 +97,13 @@ async def _authorized_chunks(streamed: StreamingReply, by: Principal) -> AsyncIt
     pieces = cast(AsyncGenerator[bytes, None], streamed.pieces)
     try:
         while True:
-            async with by.waiting():
+            async with principal.while_authorized():
                 piece = await anext(pieces, None)
             if piece is None:
                 return
             yield piece
     except ShardKVError as error:
-        by.failed(error)
+        principal.audit_failure(error)
         if streamed.media_type not in _STREAM_ERROR_FORMATS:
             log.info("aborting a streaming response: %s", error)
             raise ClientGone from error
@@ -112,12 +114,12 @@ async def _authorized_chunks(streamed: StreamingReply, by: Principal) -> AsyncIt
 
 _STREAM_ERROR_FORMATS: Final = {
     EVENT_STREAM: b"event: problem\ndata: %b\n\n",
-    LINES: b'{"problem":%b}\n',
+    NDJSON: b'{"problem":%b}\n',
 }
 
 
 def _stream_headers(streamed: StreamingReply) -> tuple[Header, ...]:
-    caching = AT_ONCE if streamed.media_type == EVENT_STREAM else ALWAYS
+    caching = EVENT_STREAM_HEADERS if streamed.media_type == EVENT_STREAM else DEFAULT_HEADERS
     return ((b"content-type", streamed.media_type.encode()), *streamed.headers, *caching)
 
 
@@ -126,12 +128,12 @@ log = logging.getLogger("shardkv.http.door")
 Methods: TypeAlias = "dict[str, Route]"
 """The routes of one path, by HTTP method."""
 
-TRACE: Final = b"traceparent"
-GONE: Final = 499
+TRACEPARENT_HEADER: Final = b"traceparent"
+CLIENT_CLOSED_STATUS: Final = 499
 """Status recorded in metrics if the client disconnected before the response. It is never sent."""
 
 
-PROBES: Final = (b"/livez", b"/readyz")
+PROBE_PATHS: Final = (b"/livez", b"/readyz")
 """Paths served without a client certificate, because probes have none and learn nothing secret.
 
 A cluster with authentication requires a user instead of a certificate, and accepts any kind of
@@ -146,7 +148,7 @@ _LONG_RUNNING: Final = frozenset({"delete_range", "file", "list", "snapshot", "u
 """Kinds of routes whose responses can be long-running."""
 
 
-KEYS: Final = (b"/kv", b"/get", b"/count", b"/watch", b"/files", b"/usage", b"/hot")
+KEY_PATH_PREFIXES: Final = (b"/kv", b"/get", b"/count", b"/watch", b"/files", b"/usage", b"/hot")
 """Prefixes of the paths whose responses reveal which keys exist."""
 
 
@@ -155,7 +157,7 @@ class App:
 
     Args:
         routes: The routes, with bound handlers.
-        visitors: Identifies the sender of each request.
+        authenticator: Identifies the sender of each request.
         host: The configured host, against which `Host` is checked. None accepts any `Host`, for a
             port that other machines reach under names that the node does not know.
         tracing: The destination of request spans, or None to disable tracing.
@@ -165,7 +167,7 @@ class App:
         self,
         routes: Iterable["Route"],
         measures: HttpMetrics,
-        visitors: RequestAuthenticator,
+        authenticator: RequestAuthenticator,
         *,
         host: str | None,
         tracing: "Tracing | None" = None,
@@ -178,10 +180,10 @@ class App:
             methods[route.method] = route
             if route.method == "GET":
                 methods["HEAD"] = route
-        self._below = tuple(below.items())
+        self._by_prefix = tuple(below.items())
         self._tracing = tracing
-        self._measures = measures
-        self._visitors = visitors
+        self._metrics = measures
+        self._authenticator = authenticator
         self._host = host
         self._budget = BodyBudget()
 
@@ -191,33 +193,33 @@ class App:
         kind = "other" if route is None else route.kind
         if request.query and kind == "get" and b"wait=" in request.query:
             kind = "wait"  # A long poll's duration says nothing about the node's latency.
-        begun = self._measures.began()
-        status = GONE
+        begun = self._metrics.start_request()
+        status = CLIENT_CLOSED_STATUS
         try:
             reply = await (
                 self._handle(methods, route, rest, request)
                 if self._tracing is None
-                else self._traced(self._tracing, methods, route, rest, request)
+                else self._handle_traced(self._tracing, methods, route, rest, request)
             )
             status = reply.status
             if isinstance(reply, Reply):
-                headers = reply.headers + (AS_IT_IS if reply.kept else ALWAYS)
+                headers = reply.headers + (NO_SNIFF if reply.cacheable else DEFAULT_HEADERS)
                 request.connection.respond(request, status, headers, reply.body)
             else:
                 await send_streamed(reply, request)
         except ClientGone:
             log.debug("client disconnected before the response was sent")
         finally:
-            self._measures.ended(kind, status, begun)
+            self._metrics.end_request(kind, status, begun)
 
     def _match(self, raw: bytes) -> tuple[Methods, bytes]:
         """Return the routes that match a raw path (possibly none), and the rest of the path."""
-        for path, methods in self._below:
+        for path, methods in self._by_prefix:
             if raw.startswith(path):
                 return methods, raw[len(path) :]
         return self._exact.get(raw, {}), b""
 
-    async def _traced(
+    async def _handle_traced(
         self,
         tracing: "Tracing",
         methods: Methods,
@@ -225,7 +227,7 @@ class App:
         rest: bytes,
         request: Request,
     ) -> Reply | StreamingReply:
-        parents = request.headers.values(TRACE)
+        parents = request.headers.values(TRACEPARENT_HEADER)
         parent = parents[0].decode("latin-1") if len(parents) == 1 else ""
         path = next((each.path for each in methods.values()), "")
         with tracing.request(request.method, path, parent, _trace_attributes(request)) as answered:
@@ -237,44 +239,46 @@ class App:
         self, methods: Methods, route: "Route | None", rest: bytes, request: Request
     ) -> Reply | StreamingReply:
         rule, path = (None, "*") if route is None else (route.rule, route.path)
-        by = self._visitors.visitor(request, rule, path)
-        body = Body(request, self._budget, by.still)
+        principal = self._authenticator.principal_for(request, rule, path)
+        body = Body(request, self._budget, principal.ensure_authorized)
         try:
-            self._check(request)
+            self._check_request(request)
             if not methods:
                 raise no_such_path()
             if route is None:
                 if request.method == "OPTIONS":
-                    return Reply(200, b"", (_allow(methods),))
+                    return Reply(200, b"", (_allow_header(methods),))
                 return method_not_allowed(methods)
-            by.lasts = route.kind in _LONG_RUNNING
-            await by.still()
+            principal.is_long_running = route.kind in _LONG_RUNNING
+            await principal.ensure_authorized()
             options = route.options
             if options is not None:
-                check_write(request.headers, options.headers, route.instead)
+                check_write(request.headers, options.headers, route.header_hint)
                 if not options.lookalikes.isdisjoint(request.headers.by_name):
                     raise options.lookalike_error(request.headers)
                 if not options.has_body and (unused := await body.read(JSON_BODY_BYTES_MAX)):
                     options.check_unused_body(unused)
             client = request.connection.peer.address
             context = RequestContext(
-                request.method, rest, request.query, request.headers, body, client, by
+                request.method, rest, request.query, request.headers, body, client, principal
             )
-            reply = await (_audited(route, context) if rule is _OPERATE else route.handler(context))
+            reply = await (
+                _run_audited(route, context) if rule is _OPERATE else route.handler(context)
+            )
             if isinstance(reply, StreamingReply):
-                return reply._replace(pieces=_authorized_chunks(reply, by))
+                return reply._replace(pieces=_authorized_chunks(reply, principal))
             # The read may have waited a long time, so authorize again before revealing its result.
             if options is None:
-                await by.still()
+                await principal.ensure_authorized()
             return reply
         except (Problem, ShardKVError, ShardCtrlerError) as error:
-            by.failed(error)
+            principal.audit_failure(error)
             # Audit only the problem's name, because its detail may quote request headers.
             if isinstance(error, Problem) and error.status == 403:
-                by.audit.refusal(by.audit_event, error.name)
+                principal.audit.record_rejection(principal.audit_event, error.name)
             if isinstance(error, UnknownOrigin) and accepts_html(request.headers):
                 return unknown_page_reply()
-            answer = problem_reply(_explained(error, route, request.headers))
+            answer = problem_reply(_problem_with_hints(error, route, request.headers))
             if answer.status in (429, 503) and _is_event_source(request.headers):
                 return event_stream_retry_reply(answer)
             return answer
@@ -282,14 +286,14 @@ class App:
             raise
         except Exception:
             log.exception("unexpected error while handling a request")
-            return problem_reply(internal())
+            return problem_reply(internal_error())
         finally:
             body.close()
 
-    def _check(self, request: Request) -> None:
+    def _check_request(self, request: Request) -> None:
         headers = request.headers
         is_uncertified = not request.connection.peer.is_certified
-        if is_uncertified and request.path not in PROBES and self._visitors.is_open:
+        if is_uncertified and request.path not in PROBE_PATHS and self._authenticator.is_open:
             raise Problem(
                 403,
                 "certificate-required",
@@ -306,11 +310,11 @@ class App:
             check_same_origin(headers)
         else:
             check_not_embedded(headers)
-            if request.path.startswith(KEYS):
+            if request.path.startswith(KEY_PATH_PREFIXES):
                 check_known_page(headers)
 
 
-async def _audited(route: "Route", context: RequestContext) -> Reply | StreamingReply:
+async def _run_audited(route: "Route", context: RequestContext) -> Reply | StreamingReply:
     """Run an operator action, and record in the audit log which user requested it.
 
     The node that applies the change audits the change itself, under this node's name.
@@ -326,11 +330,11 @@ async def _audited(route: "Route", context: RequestContext) -> Reply | Streaming
         raise
     finally:
         if outcome is not None:
-            context.by.audit.done("change", context.by.audit_event, outcome)
+            context.principal.audit.done("change", context.principal.audit_event, outcome)
     return reply
 
 
-def _explained(
+def _problem_with_hints(
     error: Problem | ShardKVError | ShardCtrlerError, route: "Route | None", headers: Headers
 ) -> Problem:
     """Return the problem for an error, with the advice that depends on the whole request."""
@@ -367,10 +371,10 @@ def _trace_attributes(request: Request) -> dict[str, str | int]:
 
 
 def method_not_allowed(handlers: Iterable[str]) -> Reply:
-    name, allowed = _allow(handlers)
+    name, allowed = _allow_header(handlers)
     words = f"method not allowed; this path accepts {allowed.decode()}"
     return problem_reply(Problem(405, "method-not-allowed", words, ((name, allowed),)))
 
 
-def _allow(handlers: Iterable[str]) -> tuple[bytes, bytes]:
+def _allow_header(handlers: Iterable[str]) -> tuple[bytes, bytes]:
     return b"allow", ", ".join((*handlers, "OPTIONS")).encode()

@@ -7,7 +7,7 @@ from shardkv.access.rules import AccessRule
 from shardkv.access.table import ANYBODY, User
 from shardkv.errors import NotLoggedIn, Unavailable
 from shardkv.http.browser_origin import is_forwarded
-from shardkv.http.login import PageLogins
+from shardkv.http.login import UiSessions
 from shardkv.http.message import Request
 from shardkv.node.auth.audit import AuditEvent
 from shardkv.node.auth.logins import CredentialVerifier
@@ -23,8 +23,8 @@ class RequestAuthenticator:
     connection's client certificate.
     """
 
-    def __init__(self, logins: CredentialVerifier, pages: PageLogins) -> None:
-        self._logins, self._pages = logins, pages
+    def __init__(self, logins: CredentialVerifier, pages: UiSessions) -> None:
+        self._logins, self._ui_sessions = logins, pages
 
     @property
     def is_open(self) -> bool:
@@ -34,29 +34,32 @@ class RequestAuthenticator:
         except Unavailable:
             return False
 
-    def visitor(self, request: Request, rule: AccessRule | None, path: str) -> Principal:
+    def principal_for(self, request: Request, rule: AccessRule | None, path: str) -> Principal:
         """Return the sender of a request, who has not been authenticated yet.
 
         Args:
             path: The route's path for the audit log; it contains no key.
         """
-        who, audit_event = partial(self._who, request), partial(_audit_event, request, path)
-        return Principal(self._logins.authenticator, rule, who, audit_event)
+        authenticate = partial(self._authenticate, request)
+        audit_event = partial(_audit_event, request, path)
+        return Principal(self._logins.authenticator, rule, authenticate, audit_event)
 
-    async def _who(self, request: Request) -> User:
+    async def _authenticate(self, request: Request) -> User:
         headers, peer = request.headers, request.connection.peer
         if shown := headers.values(AUTHORIZATION):
-            user = await self._logins.who(shown, peer.address)
-        elif request.path != b"/set" and (at_page := self._pages.who(request.path, headers)):
-            user = at_page  # `GET /set` is excluded because following a link would write.
+            user = await self._logins.authenticate(shown, peer.address)
+        elif request.path != b"/set" and (
+            ui_user := self._ui_sessions.user_for(request.path, headers)
+        ):
+            user = ui_user  # `GET /set` is excluded because following a link would write.
         elif not peer.is_certified:
             raise NotLoggedIn
         else:
             # Ignore a proxy's certificate, or every client behind the proxy would get its identity.
             names = () if is_forwarded(headers) else peer.names
-            user = await self._logins.who((), peer.address, names)
+            user = await self._logins.authenticate((), peer.address, names)
         if user.name != ANYBODY:
-            request.connection.authenticated()
+            request.connection.mark_authenticated()
         return user
 
 

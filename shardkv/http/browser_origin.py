@@ -31,14 +31,14 @@ from typing import Final
 from shardkv.http.message import Headers
 from shardkv.http.problems import BadRequest, Problem
 from shardkv.http.replies import Reply
-from shardkv.http.requests import header, list_header, qualities
+from shardkv.http.requests import header, list_header, parse_qualities
 from shardkv.util.text import quoted
 
-PAGE: Final = b"shardkv-page"
+PAGE_HEADER: Final = b"shardkv-page"
 """Header that the web UI sends with every request. No page can send it cross-origin."""
 SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 CONFIRM: Final = b"shardkv-confirm"
-_OWN: Final = (b"same-origin", b"none")
+_TRUSTED_FETCH_SITES: Final = (b"same-origin", b"none")
 """Trusted values of `Sec-Fetch-Site`: the node's own page, and a URL that the user typed."""
 _FORWARDED: Final = (b"forwarded", b"x-forwarded-for", b"x-forwarded-host", b"x-real-ip", b"via")
 
@@ -56,7 +56,7 @@ def host_name(value: bytes) -> str:
     return text.partition(":")[0]
 
 
-def is_address(name: str) -> bool:
+def is_ip_literal(name: str) -> bool:
     """Return whether a host is an IP literal, which DNS cannot redirect."""
     try:
         ip_address(name.partition("%")[0])
@@ -75,7 +75,7 @@ def check_host(headers: Headers, own: str) -> None:
         Problem: With status 421.
     """
     value = header(headers, b"host")
-    if value is not None and not _is_ours(
+    if value is not None and not _is_own_host(
         value, own
     ):  # HTTP/1.0 may omit `Host`, but no browser uses HTTP/1.0.
         raise Problem(
@@ -87,9 +87,9 @@ def check_host(headers: Headers, own: str) -> None:
 
 
 @lru_cache(64)  # Clients send the same few values with every request.
-def _is_ours(value: bytes, own: str) -> bool:
+def _is_own_host(value: bytes, own: str) -> bool:
     name = host_name(value)
-    return name == own.lower() or _is_literal(name)
+    return name == own.lower() or _is_rebinding_safe(name)
 
 
 _BROWSER_HEADERS: Final = frozenset({b"accept-language", b"origin", b"sec-fetch-site"})
@@ -111,7 +111,7 @@ def check_same_origin(headers: Headers) -> None:
     """
     site = header(headers, b"sec-fetch-site")
     origin = header(headers, b"origin")
-    if site is not None and site not in _OWN:
+    if site is not None and site not in _TRUSTED_FETCH_SITES:
         raise Problem(403, "cross-origin", "cross-origin writes are not allowed")
     if origin is not None:
         host = header(headers, b"host") or b""
@@ -133,7 +133,7 @@ def check_not_embedded(headers: Headers) -> None:
         Problem: With status 403.
     """
     site = header(headers, b"sec-fetch-site")
-    if site is None or site in _OWN:
+    if site is None or site in _TRUSTED_FETCH_SITES:
         return
     if header(headers, b"sec-fetch-dest") != b"document":
         raise Problem(
@@ -173,7 +173,7 @@ def _is_unknown_page(headers: Headers) -> bool:
     other clients, such as PowerShell, send a browser-like `User-Agent` but no `Accept-Language`.
     """
     given = headers.by_name
-    if b"accept-language" not in given or b"sec-fetch-site" in given or PAGE in given:
+    if b"accept-language" not in given or b"sec-fetch-site" in given or PAGE_HEADER in given:
         return False
     if not given.get(b"user-agent", b"").startswith(b"Mozilla/"):
         return False
@@ -196,17 +196,17 @@ def is_local_command_line(headers: Headers, client: str) -> bool:
     return (
         is_loopback(client)
         and given.get(b"user-agent", b"").lower().startswith(_COMMAND_LINE_AGENTS)
-        and not any(name in given for name in (*_FORWARDED, *_OF_BROWSERS))
-        and _is_literal(host_name(given.get(b"host", b"")))
+        and not any(name in given for name in (*_FORWARDED, *_BROWSER_ONLY_HEADERS))
+        and _is_rebinding_safe(host_name(given.get(b"host", b"")))
     )
 
 
-_OF_BROWSERS: Final = (b"origin", b"referer", b"sec-fetch-site", b"sec-fetch-mode")
+_BROWSER_ONLY_HEADERS: Final = (b"origin", b"referer", b"sec-fetch-site", b"sec-fetch-mode")
 
 
-def _is_literal(name: str) -> bool:
+def _is_rebinding_safe(name: str) -> bool:
     """Return whether the name is immune to DNS rebinding."""
-    return name == "localhost" or is_address(name)
+    return name == "localhost" or is_ip_literal(name)
 
 
 def is_loopback(client: str) -> bool:
@@ -271,7 +271,7 @@ _PAGE: Final = b"""<!doctype html><html lang=en><meta charset=utf-8>
 
 def accepts_html(headers: Headers) -> bool:
     """Return whether the client lists HTML in `Accept`."""
-    return "text/html" in dict(qualities(list_header(headers, b"accept") or b""))
+    return "text/html" in dict(parse_qualities(list_header(headers, b"accept") or b""))
 
 
 def unknown_page_reply() -> Reply:

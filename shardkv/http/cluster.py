@@ -11,7 +11,7 @@ from raft.histogram import BOUNDS_US
 from shardctrler.node_states import state_of
 from shardctrler.types import NO_GROUP, View
 from shardkv.diagnosis.balance import balance_json
-from shardkv.diagnosis.quorum_loss import describe_outages, outages
+from shardkv.diagnosis.quorum_loss import describe_outages, find_outages
 from shardkv.diagnosis.survey import members_of
 from shardkv.protocol.admin import (
     BalanceReport,
@@ -20,7 +20,7 @@ from shardkv.protocol.admin import (
     NodeStatus,
     NodeStorage,
     ReplicaStatus,
-    Seen,
+    Statuses,
     leader_of,
     percentile_ms,
 )
@@ -40,7 +40,7 @@ class Sample(NamedTuple):
     """The results of polling all nodes once."""
 
     at: float  # Monotonic time in seconds.
-    seen: Seen
+    seen: Statuses
     loads: Mapping[str, NodeLoad | None]
     last_seen: Mapping[str, float]  # The monotonic time of each node's last response.
     health: HealthReport | None = None  # From the controller's leader; None if it did not respond.
@@ -57,7 +57,7 @@ def cluster_document(
     *,
     when: str,
     number: int,
-    homes: Iterable[NodeLocation] = (),
+    locations: Iterable[NodeLocation] = (),
 ) -> dict[str, Any]:
     """Return a snapshot of the cluster as a JSON document.
 
@@ -66,13 +66,13 @@ def cluster_document(
         before: An earlier sample for computing rates, or None if there is none.
         when: The time of `now`, in human-readable form.
         number: The document's sequence number.
-        homes: The nodes whose data directories are known.
+        locations: The nodes whose data directories are known.
     """
-    nodes = [_node(name, view, before, now) for name in now.seen]
-    missing = {one.gid: one for one in outages(now.seen, members_of(view))}
-    commands = {home.node: home.command for home in homes if home.directory}
+    nodes = [_node_json(name, view, before, now) for name in now.seen]
+    missing = {one.gid: one for one in find_outages(now.seen, members_of(view))}
+    commands = {home.node: home.command for home in locations if home.directory}
     groups = [
-        _group(gid, now)
+        _group_json(gid, now)
         | {"needs": describe_outages([missing[gid]], commands, (gid,)) if gid in missing else None}
         for gid in _gids(view, now)
     ]
@@ -88,22 +88,22 @@ def cluster_document(
         "outage": describe_outages(tuple(missing.values()), commands, _gids(view, now)) or None,
         "warnings": [
             *(now.health.at_risk if now.health is not None else ()),
-            *(line for about in now.kept.values() if about is not None for line in about.sentences),
+            *(line for about in now.kept.values() if about is not None for line in about.warnings),
         ],
-        "healing": list(now.health.coming) if now.health is not None else [],
+        "healing": list(now.health.planned_steps) if now.health is not None else [],
         "balance": balance_json(now.balance),
         "nodes": nodes,
         "groups": groups,
-        "shards": _shards(view, now),
+        "shards": _shards_json(view, now),
         "rates": {
             name: round(sum(node[name] or 0 for node in nodes), 1)
             for name in ("reads_per_second", "writes_per_second", "rejected_per_second")
         }
-        | _latencies([pair for name in now.seen if (pair := _span(name, before, now))]),
+        | _latencies([pair for name in now.seen if (pair := _load_pair(name, before, now))]),
     }
 
 
-def _node(name: str, view: View | None, before: Sample | None, now: Sample) -> dict[str, Any]:
+def _node_json(name: str, view: View | None, before: Sample | None, now: Sample) -> dict[str, Any]:
     status = now.seen[name]
     seen_at = now.last_seen.get(name)
     document: dict[str, Any] = {
@@ -120,7 +120,7 @@ def _node(name: str, view: View | None, before: Sample | None, now: Sample) -> d
     }
     return (
         document
-        | _health(name, now.health)
+        | _health_json(name, now.health)
         | storage_json(now.storage.get(name))
         | _rates(name, before, now)
     )
@@ -153,17 +153,17 @@ def hinted_writes_json(about: HintQueueStatus | None) -> dict[str, Any] | None:
     }
 
 
-def _health(name: str, report: HealthReport | None) -> dict[str, Any]:
+def _health_json(name: str, report: HealthReport | None) -> dict[str, Any]:
     """Return a node's health according to the controller's leader, or nulls if unknown."""
     known = next((each for each in report.nodes if each.node == name), None) if report else None
     return {
         "health": known and known.health,
         "roomy": None if known is None else bool(known.has_disk_space),
-        "quick": None if known is None else bool(known.quick),
+        "quick": None if known is None else bool(known.is_disk_fast),
     }
 
 
-def _span(name: str, before: Sample | None, now: Sample) -> tuple[NodeLoad, NodeLoad] | None:
+def _load_pair(name: str, before: Sample | None, now: Sample) -> tuple[NodeLoad, NodeLoad] | None:
     """Return a node's counters in both samples, or None if one is missing or it restarted."""
     new = now.loads.get(name)
     old = before.loads.get(name) if before is not None else None
@@ -176,7 +176,7 @@ def _rates(name: str, before: Sample | None, now: Sample) -> dict[str, Any]:
     """Return a node's rates since the earlier sample, or nulls if they are unknown."""
     new = now.loads.get(name)
     rates: dict[str, Any] = {"waiting": new.waiting if new is not None else None}
-    span = _span(name, before, now)
+    span = _load_pair(name, before, now)
     for counted in ("reads", "writes", "rejected"):
         rate = None
         if span is not None and before is not None:
@@ -212,7 +212,7 @@ def _gids(view: View | None, now: Sample) -> list[int]:
     return sorted(found)
 
 
-def _group(gid: int, now: Sample) -> dict[str, Any]:
+def _group_json(gid: int, now: Sample) -> dict[str, Any]:
     replicas = [
         (status, replica)
         for status in now.seen.values()
@@ -253,7 +253,7 @@ def _most_applied(replicas: list[tuple[NodeStatus, ReplicaStatus]]) -> ReplicaSt
     return max((replica for _, replica in replicas), key=lambda r: r.applied, default=None)
 
 
-def _shards(view: View | None, now: Sample) -> list[dict[str, Any]]:
+def _shards_json(view: View | None, now: Sample) -> list[dict[str, Any]]:
     """Return each shard's configured owner, and its phase in every group that holds it."""
     holders: dict[int, list[dict[str, Any]]] = {}
     for gid in _gids(view, now):
@@ -265,7 +265,7 @@ def _shards(view: View | None, now: Sample) -> list[dict[str, Any]]:
                 {
                     "gid": gid,
                     "phase": shard.phase,
-                    "other": shard.other or None,
+                    "other": shard.peer or None,
                     "progress": shard.progress,
                     "bytes_left": shard.bytes_left,
                     "bytes_per_second": shard.bytes_per_second,

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from labrpc.transport import Transport
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardctrler.types import CONTROLLER, View
-from shardkv.diagnosis.ask_nodes import ask
+from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.diagnosis.balance import fetch_balance
 from shardkv.diagnosis.events import EventLog, LocalGroupView, events_between, local_events
 from shardkv.http.cluster import Sample, cluster_document
@@ -33,16 +33,16 @@ from shardkv.protocol.admin import (
     leader_of,
 )
 from shardkv.protocol.data_directories import NodeLocation
-from shardkv.protocol.hinted_handoff import ABOUT, HintQueueStatus
+from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
 
 log = logging.getLogger("shardkv.http.watching")
 
-LOOK_SECONDS: Final = 1.0
-CLOSE_LOOK_SECONDS: Final = 0.25
+POLL_SECONDS: Final = 1.0
+FAST_POLL_SECONDS: Final = 0.25
 """Polling interval while shards are migrating."""
-CLOSELY_SECONDS: Final = 3.0
+FAST_PERIOD_SECONDS: Final = 3.0
 """How long to poll at the fast rate after a new configuration, whose migrations may start late."""
-ASK_SECONDS: Final = 0.8
+RPC_SECONDS: Final = 0.8
 """A node that does not respond within this time is reported as `silent`."""
 LINGER_SECONDS: Final = 3.0
 """How long to keep polling after the last client disconnects, in case a page is reloading."""
@@ -64,8 +64,8 @@ class MonitorContext(NamedTuple):
     transport: Transport
     events: EventLog | None = None
     """The node's event log. If None, the monitor keeps a private log for its own lifetime."""
-    homes: Callable[[], Iterable[NodeLocation]] = tuple
-    kept: Callable[[], HintQueueStatus | None] = lambda: None
+    locations: Callable[[], Iterable[NodeLocation]] = tuple
+    hint_status: Callable[[], HintQueueStatus | None] = lambda: None
 
 
 class NodeReport(NamedTuple):
@@ -74,7 +74,7 @@ class NodeReport(NamedTuple):
     status: NodeStatus | None
     load: NodeLoad | None
     storage: NodeStorage | None
-    kept: HintQueueStatus | None
+    hint_status: HintQueueStatus | None
 
 
 class WallClock(Protocol):
@@ -86,25 +86,25 @@ class WallClock(Protocol):
 class ClusterMonitor:
     """Polls the cluster on behalf of one node's HTTP clients."""
 
-    def __init__(self, around: MonitorContext, when: WallClock) -> None:
-        self.events = around.events if around.events is not None else EventLog()
+    def __init__(self, context: MonitorContext, when: WallClock) -> None:
+        self.events = context.events if context.events is not None else EventLog()
         self.watchers = 0
-        self._around = around
-        self._when = when
+        self._context = context
+        self._timestamp = when
         self._loop = asyncio.get_running_loop()
         self._last_wanted = float("-inf")
-        self._closely_until = float("-inf")
+        self._fast_poll_until = float("-inf")
         self._config = 0
         self._local: dict[int, LocalGroupView] = {}
         self._sample: Sample | None = None
-        self._earlier: deque[Sample] = deque()
+        self._recent_samples: deque[Sample] = deque()
         """The samples of the last second, because rates are computed over at least 1 second."""
         self._last_seen: dict[str, float] = {}
         self._number = 0
         self._document: dict[str, Any] = {}
         self._text = b""
         self._changed: asyncio.Future[None] = self._loop.create_future()
-        self._looking: asyncio.Task[None] | None = None
+        self._poll_task: asyncio.Task[None] | None = None
         self._task: asyncio.Task[None] | None = None
         self._closed = False
 
@@ -116,7 +116,7 @@ class ClusterMonitor:
     async def close(self) -> None:
         self._closed = True
         self._notify()
-        await cancel_and_wait(self._task, self._looking)
+        await cancel_and_wait(self._task, self._poll_task)
 
     async def document(self) -> dict[str, Any]:
         """Return a snapshot of the cluster that is at most `FRESH_SECONDS` old."""
@@ -140,11 +140,11 @@ class ClusterMonitor:
                 pieces = []
                 for document in self.events.after(sent):
                     sent = document["number"]
-                    pieces.append(_message("log", _json(document), sent))
+                    pieces.append(_encode_event("log", _encode_json(document), sent))
                 sent = min(sent, self.events.last)  # `after` may predate a restart.
                 if self._number != number:
                     number = self._number
-                    pieces.append(_message("cluster", self._text))
+                    pieces.append(_encode_event("cluster", self._text))
                 yield b"".join(pieces) or b": still here\n\n"
                 changed = self._changed
                 async with asyncio.timeout(LATE_SECONDS):
@@ -156,55 +156,55 @@ class ClusterMonitor:
             self._last_wanted = self._loop.time()
 
     async def _run(self) -> None:
-        around = self._around
+        context = self._context
         while True:
-            view = around.view()
+            view = context.view()
             number = 0 if view is None else int(view.config.number)
-            if events := self._local_events():
-                self.events.add(local_events(around.node, events, 0), self._when())
+            if events := self._changed_replicas():
+                self.events.add(local_events(context.node, events, 0), self._timestamp())
             now = self._loop.time()
             if number != self._config:
-                self.events.add(local_events(around.node, (), number), self._when())
-                self._config, self._closely_until = number, now + CLOSELY_SECONDS
+                self.events.add(local_events(context.node, (), number), self._timestamp())
+                self._config, self._fast_poll_until = number, now + FAST_PERIOD_SECONDS
             wanted = self.watchers or now - self._last_wanted < LINGER_SECONDS
-            pause = CLOSE_LOOK_SECONDS if now < self._closely_until else LOOK_SECONDS
+            pause = FAST_POLL_SECONDS if now < self._fast_poll_until else POLL_SECONDS
             if wanted and (
-                self._sample is None or now - self._sample.at > pause - CLOSE_LOOK_SECONDS / 2
+                self._sample is None or now - self._sample.at > pause - FAST_POLL_SECONDS / 2
             ):
                 await self._poll()
             # Wake more often than the polling interval, so that clients see a new configuration
             # promptly.
-            await asyncio.sleep(CLOSE_LOOK_SECONDS if wanted else LOOK_SECONDS)
+            await asyncio.sleep(FAST_POLL_SECONDS if wanted else POLL_SECONDS)
 
-    def _local_events(self) -> list[LocalGroupView]:
+    def _changed_replicas(self) -> list[LocalGroupView]:
         """Return the local replicas whose state has changed since the last call."""
-        before, self._local = self._local, {one.gid: one for one in self._around.replicas()}
+        before, self._local = self._local, {one.gid: one for one in self._context.replicas()}
         return [one for one in self._local.values() if before.get(one.gid) != one]
 
     async def _poll(self) -> None:
         """Poll all nodes. Concurrent callers share a single poll."""
-        if self._looking is None or self._looking.done():
-            self._looking = self._loop.create_task(self._collect_sample())
-        await asyncio.shield(self._looking)
+        if self._poll_task is None or self._poll_task.done():
+            self._poll_task = self._loop.create_task(self._collect_sample())
+        await asyncio.shield(self._poll_task)
 
     async def _collect_sample(self) -> None:
-        around, view = self._around, self._around.view()
+        context, view = self._context, self._context.view()
         places = (
-            {home.node: home.client for home in around.homes()}
+            {home.node: home.client for home in context.locations()}
             if view is None
             else _client_addresses(view)
         )
-        others = {name: place for name, place in places.items() if name != around.node}
+        others = {name: place for name, place in places.items() if name != context.node}
         answers, health, stored = await asyncio.gather(
-            asyncio.gather(*(self._ask(to) for to in others.values())),
-            self._health(places),
-            around.storage(),
+            asyncio.gather(*(self._poll_node(to) for to in others.values())),
+            self._fetch_health(places),
+            context.storage(),
         )
         now = self._loop.time()
-        seen: dict[str, NodeStatus | None] = {around.node: around.status()}
-        loads: dict[str, NodeLoad | None] = {around.node: around.load()}
-        storage: dict[str, NodeStorage | None] = {around.node: stored}
-        kept = {around.node: around.kept()}
+        seen: dict[str, NodeStatus | None] = {context.node: context.status()}
+        loads: dict[str, NodeLoad | None] = {context.node: context.load()}
+        storage: dict[str, NodeStorage | None] = {context.node: stored}
+        kept = {context.node: context.hint_status()}
         for name, reply in zip(others, answers, strict=True):
             seen[name], loads[name], storage[name], kept[name] = reply
             if (status := seen[name]) is not None and status.node != name:
@@ -222,41 +222,42 @@ class ClusterMonitor:
             health,
             storage,
             kept,
-            await fetch_balance(around.transport, seen, ASK_SECONDS),
+            await fetch_balance(context.transport, seen, RPC_SECONDS),
         )
         if self._sample is not None:
-            self.events.add(events_between(self._sample.seen, sample.seen), self._when())
+            self.events.add(events_between(self._sample.seen, sample.seen), self._timestamp())
         self._sample = sample
         self._number += 1
         self._document = cluster_document(
-            around.node,
+            context.node,
             view,
-            self._base(now),
+            self._baseline_sample(now),
             sample,
-            when=self._when(),
+            when=self._timestamp(),
             number=self._number,
-            homes=around.homes(),
+            locations=context.locations(),
         )
-        self._earlier.append(sample)
+        self._recent_samples.append(sample)
         if any(shard["phase"] == "moving" for shard in self._document["shards"]):
-            self._closely_until = max(self._closely_until, now + LOOK_SECONDS)
-        self._text = _json(self._document)
+            self._fast_poll_until = max(self._fast_poll_until, now + POLL_SECONDS)
+        self._text = _encode_json(self._document)
         self._notify()
 
-    def _base(self, now: float) -> Sample | None:
+    def _baseline_sample(self, now: float) -> Sample | None:
         """Return the baseline for rates: the newest sample about 1 second old, or the oldest."""
-        least = now - LOOK_SECONDS + CLOSE_LOOK_SECONDS / 2
-        while len(self._earlier) > 1 and self._earlier[1].at <= least:
-            self._earlier.popleft()
-        return self._earlier[0] if self._earlier else None
+        least = now - POLL_SECONDS + FAST_POLL_SECONDS / 2
+        while len(self._recent_samples) > 1 and self._recent_samples[1].at <= least:
+            self._recent_samples.popleft()
+        return self._recent_samples[0] if self._recent_samples else None
 
-    async def _health(self, places: Mapping[str, str]) -> HealthReport | None:
+    async def _fetch_health(self, places: Mapping[str, str]) -> HealthReport | None:
         """Return the health report of the controller's leader, or None if it is unavailable."""
         found = leader_of(CONTROLLER, self._sample.seen) if self._sample is not None else None
         to = places.get(found[0]) if found is not None else None
         if to is None:
             return None
-        report = await ask(self._around.transport, to, HEALTH, HealthReport, seconds=ASK_SECONDS)
+        transport = self._context.transport
+        report = await try_call(transport, to, HEALTH, HealthReport, seconds=RPC_SECONDS)
         return report if report is not None and report.leads else None
 
     def _notify(self) -> None:
@@ -264,14 +265,14 @@ class ClusterMonitor:
         if not changed.done():
             changed.set_result(None)
 
-    async def _ask(self, to: str) -> NodeReport:
-        transport = self._around.transport
+    async def _poll_node(self, to: str) -> NodeReport:
+        transport = self._context.transport
         return NodeReport(
             *await asyncio.gather(
-                ask(transport, to, admin.STATUS, NodeStatus, seconds=ASK_SECONDS),
-                ask(transport, to, LOAD, NodeLoad, seconds=ASK_SECONDS),
-                ask(transport, to, STORAGE, NodeStorage, seconds=ASK_SECONDS),
-                ask(transport, to, ABOUT, HintQueueStatus, seconds=ASK_SECONDS),
+                try_call(transport, to, admin.STATUS, NodeStatus, seconds=RPC_SECONDS),
+                try_call(transport, to, LOAD, NodeLoad, seconds=RPC_SECONDS),
+                try_call(transport, to, STORAGE, NodeStorage, seconds=RPC_SECONDS),
+                try_call(transport, to, HINT_STATUS, HintQueueStatus, seconds=RPC_SECONDS),
             )
         )
 
@@ -281,11 +282,11 @@ def _client_addresses(view: View) -> dict[str, str]:
     return {str(node): addresses.client for node, addresses in nodes.items()}
 
 
-def _json(document: dict[str, Any]) -> bytes:
+def _encode_json(document: dict[str, Any]) -> bytes:
     return json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode()
 
 
-def _message(kind: str, data: bytes, number: int | None = None) -> bytes:
+def _encode_event(kind: str, data: bytes, number: int | None = None) -> bytes:
     """Encode one server-sent event. `data` is JSON, so it contains no line breaks."""
     named = b"" if number is None else b"id: %d\n" % number
     return b"event: %b\n%bdata: %b\n\n" % (kind.encode(), named, data)

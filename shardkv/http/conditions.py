@@ -46,30 +46,30 @@ class ResourceState(NamedTuple):
     """Whether the key holds neither a value nor a file."""
 
 
-NOTHING: Final = ResourceState(is_free=True)
+NO_RESOURCE: Final = ResourceState(is_free=True)
 
 
-class Verdict(Enum):
+class PreconditionResult(Enum):
     """The result of evaluating a request's preconditions."""
 
-    GO_ON = "proceed with the request"
-    KNOWN = "not modified: 304"
-    UNMET = "412"
+    PROCEED = "proceed with the request"
+    NOT_MODIFIED = "not modified: 304"
+    FAILED = "412"
 
 
 class EntityTags(NamedTuple):
     """The entity tags listed in a precondition, without their quotes."""
 
-    named: frozenset[bytes] = frozenset()
+    tags: frozenset[bytes] = frozenset()
     any: bool = False  # `*`
 
-    def name(self, there: ResourceState) -> bool:
-        return self.any or not self.named.isdisjoint(there.tags)
+    def matches(self, state: ResourceState) -> bool:
+        return self.any or not self.tags.isdisjoint(state.tags)
 
     @property
     def versions(self) -> frozenset[int]:
         """The tags that are valid key versions, as integers."""
-        found = [int(tag) for tag in self.named if _VERSION.fullmatch(tag)]
+        found = [int(tag) for tag in self.tags if _VERSION.fullmatch(tag)]
         return frozenset([version for version in found if version <= INTEGER_MAX])
 
 
@@ -81,46 +81,46 @@ class Condition(NamedTuple):
     unmodified_since: int | None = None
     modified_since: int | None = None
 
-    def evaluate(self, there: ResourceState, *, reads: bool = False) -> Verdict:
+    def evaluate(self, state: ResourceState, *, reads: bool = False) -> PreconditionResult:
         """Evaluate the preconditions against the state of a resource.
 
         Args:
             reads: Whether the method is GET or HEAD.
         """
-        match, none_match, modified = self.match, self.none_match, there.modified
+        match, none_match, modified = self.match, self.none_match, state.modified
         if match is not None:
-            is_meant = match.name(there) and bool(there.tags)
+            is_meant = match.matches(state) and bool(state.tags)
         else:
             since = self.unmodified_since
             if since is None or modified is None:
                 # A value has no date, and may have replaced the file that the writer expects.
-                is_meant = since is None or reads or there.is_free
+                is_meant = since is None or reads or state.is_free
             else:
                 is_meant = modified <= since
         if not is_meant:
-            return Verdict.UNMET
+            return PreconditionResult.FAILED
         if none_match is not None:
-            is_known = none_match.name(there) and not there.is_free
+            is_known = none_match.matches(state) and not state.is_free
         else:
             since = self.modified_since if reads else None
             is_known = since is not None and modified is not None and modified <= since
         if is_known:
-            return Verdict.KNOWN if reads else Verdict.UNMET
-        return Verdict.GO_ON
+            return PreconditionResult.NOT_MODIFIED if reads else PreconditionResult.FAILED
+        return PreconditionResult.PROCEED
 
-    def holds(self, version: int) -> bool:
+    def allows_write(self, version: int) -> bool:
         """Return whether a key at this version (0 if it does not exist) may be written."""
-        return self.evaluate(at_version(version)) is Verdict.GO_ON
+        return self.evaluate(at_version(version)) is PreconditionResult.PROCEED
 
-    def awaits(self, version: int) -> bool:
+    def ends_long_poll(self, version: int) -> bool:
         """Return whether this version ends a long poll, given the versions in `If-None-Match`.
 
         The tag `"0"` means that the client knows that the key does not exist. No real version has
         this tag.
         """
         if version or self.none_match is None:
-            return self.holds(version)
-        return b"0" not in self.none_match.named
+            return self.allows_write(version)
+        return b"0" not in self.none_match.tags
 
     @property
     def if_version(self) -> int | None:
@@ -130,20 +130,20 @@ class Condition(NamedTuple):
         """
         match, none_match = self.match, self.none_match
         if match is None:
-            return 0 if none_match == _EVERY else None
+            return 0 if none_match == _ANY_TAG else None
         if none_match is None and not match.any and len(match.versions) == 1:
             return next(iter(match.versions))
         return None
 
 
-ALWAYS: Final = Condition()
+UNCONDITIONAL: Final = Condition()
 """The condition of a request without preconditions."""
-_EVERY: Final = EntityTags(any=True)
+_ANY_TAG: Final = EntityTags(any=True)
 
 
 def at_version(version: int) -> ResourceState:
     """Return the state of a key at this version, where 0 means that it does not exist."""
-    return ResourceState((b"%d" % version,)) if version else NOTHING
+    return ResourceState((b"%d" % version,)) if version else NO_RESOURCE
 
 
 _CONDITIONS: Final = frozenset(
@@ -151,7 +151,7 @@ _CONDITIONS: Final = frozenset(
 )
 
 
-def condition_of(headers: Headers, *, reads: bool = False) -> Condition:
+def parse_condition(headers: Headers, *, reads: bool = False) -> Condition:
     """Parse the preconditions of a request.
 
     Args:
@@ -162,25 +162,25 @@ def condition_of(headers: Headers, *, reads: bool = False) -> Condition:
     Raises:
         BadRequest: A list of tags is malformed, or a write has an invalid date.
     """
-    found = ALWAYS
+    found = UNCONDITIONAL
     if _CONDITIONS.isdisjoint(headers.by_name):
         return found
     for name, value in headers:
         if name == b"if-match":
-            found = found._replace(match=_tags(headers, name, "If-Match"))
+            found = found._replace(match=_parse_tags(headers, name, "If-Match"))
         elif name == b"if-none-match":
-            found = found._replace(none_match=_tags(headers, name, "If-None-Match"))
+            found = found._replace(none_match=_parse_tags(headers, name, "If-None-Match"))
         elif name == b"if-unmodified-since":
-            date = date_of(value)
+            date = parse_http_date(value)
             if date is None and not reads:
-                raise BadRequest(f"If-Unmodified-Since must be a date such as {EXAMPLE}")
+                raise BadRequest(f"If-Unmodified-Since must be a date such as {EXAMPLE_DATE}")
             found = found._replace(unmodified_since=date)
         elif name == b"if-modified-since" and reads:
-            found = found._replace(modified_since=date_of(value))
+            found = found._replace(modified_since=parse_http_date(value))
     return found
 
 
-def _tags(headers: Headers, name: bytes, words: str) -> EntityTags:
+def _parse_tags(headers: Headers, name: bytes, words: str) -> EntityTags:
     """Parse the entity tags in a header.
 
     `If-None-Match` uses weak comparison, so `W/"3"` equals `"3"`. In `If-Match`, a weak tag never
@@ -188,7 +188,7 @@ def _tags(headers: Headers, name: bytes, words: str) -> EntityTags:
     """
     value = (list_header(headers, name) or b"").strip()
     if value == b"*":
-        return _EVERY
+        return _ANY_TAG
     if b'"' not in value or _TAG.sub(b"", value).strip(b", \t"):
         raise BadRequest(f'{words} must be * or a list of quoted ETags, such as "3"')
     weakly = name == b"if-none-match"
@@ -208,10 +208,10 @@ def has_weak_match(headers: Headers) -> bool:
     return any(prefix for prefix, _ in _TAG.findall(list_header(headers, b"if-match") or b""))
 
 
-EXAMPLE: Final = "Sun, 06 Nov 1994 08:49:37 GMT"
+EXAMPLE_DATE: Final = "Sun, 06 Nov 1994 08:49:37 GMT"
 
 
-def date_of(value: bytes) -> int | None:
+def parse_http_date(value: bytes) -> int | None:
     """Parse an HTTP date into seconds since the epoch, or return None if it is invalid.
 
     All three formats of section 5.6.7 are accepted.
@@ -225,7 +225,7 @@ def date_of(value: bytes) -> int | None:
         return None
 
 
-def if_range_matches(headers: Headers, there: ResourceState, now: float) -> bool:
+def if_range_matches(headers: Headers, state: ResourceState, now: float) -> bool:
     """Return whether to honor `Range`: `If-Range` is absent or matches the resource.
 
     A date is a weaker validator than a tag, because the content can change again within the same
@@ -236,18 +236,20 @@ def if_range_matches(headers: Headers, there: ResourceState, now: float) -> bool
         return True
     tag = _TAG.fullmatch(value.strip())
     if tag is not None:
-        return not tag[1] and tag[2] in there.tags
-    since = date_of(value)
-    return since is not None and since == there.modified and since < int(now)
+        return not tag[1] and tag[2] in state.tags
+    since = parse_http_date(value)
+    return since is not None and since == state.modified and since < int(now)
 
 
-OURS: Final = b"shardkv-"
-_KNOWN: Final = frozenset({b"shardkv-session", b"shardkv-ttl", b"shardkv-page", b"shardkv-confirm"})
+HEADER_PREFIX: Final = b"shardkv-"
+_KNOWN_HEADERS: Final = frozenset(
+    {b"shardkv-session", b"shardkv-ttl", b"shardkv-page", b"shardkv-confirm"}
+)
 _INFORMATIONAL: Final = frozenset({b"shardkv-page", b"shardkv-confirm"})
 """Headers that only identify the sender or confirm intent, and do not change a write."""
 
 _WHOLE: Final = "partial writes are not supported"
-_METHOD: Final = "method overrides are not supported"
+_METHOD_OVERRIDE_HINT: Final = "method overrides are not supported"
 _WRITE_MODIFIERS: Final[Mapping[bytes, str]] = {
     b"if-match": "",
     b"if-none-match": "",
@@ -260,9 +262,9 @@ _WRITE_MODIFIERS: Final[Mapping[bytes, str]] = {
     b"if": "use If-Match with an ETag",
     b"overwrite": "use If-None-Match: * to write only if the key does not exist",
     b"x-amz-copy-source": "send the content as the request body",
-    b"x-http-method": _METHOD,
-    b"x-http-method-override": _METHOD,
-    b"x-method-override": _METHOD,
+    b"x-http-method": _METHOD_OVERRIDE_HINT,
+    b"x-http-method-override": _METHOD_OVERRIDE_HINT,
+    b"x-method-override": _METHOD_OVERRIDE_HINT,
 }
 """Headers that change the meaning of a write, with a hint unless it depends on the route."""
 _CHECKED: Final = frozenset({*_WRITE_MODIFIERS, b"content-encoding"})
@@ -279,10 +281,10 @@ def check_write(headers: Headers, takes: frozenset[bytes], instead: str) -> None
         Problem: The write has an unsupported header.
     """
     names = headers.by_name
-    if _CHECKED.isdisjoint(names) and not _may_have_ours(headers):
+    if _CHECKED.isdisjoint(names) and not _may_have_own_header(headers):
         return
     for name in names:
-        if (name in _WRITE_MODIFIERS or name.startswith(OURS)) and name not in takes:
+        if (name in _WRITE_MODIFIERS or name.startswith(HEADER_PREFIX)) and name not in takes:
             if name in _INFORMATIONAL or (name == b"if-unmodified-since" and b"if-match" in names):
                 continue  # `If-Match` overrides `If-Unmodified-Since` (section 13.1.4).
             rejection = f"this route does not accept {_shown(name)}"
@@ -299,27 +301,27 @@ def check_any(headers: Headers, *, reads: bool) -> None:
     Raises:
         Problem: `Expect` has an unsupported value, or a `Shardkv-` header is unknown or misused.
     """
-    if b"expect" not in headers.by_name and not _may_have_ours(headers):
+    if b"expect" not in headers.by_name and not _may_have_own_header(headers):
         return
     for name, value in headers:
         if name == b"expect" and value.strip().lower() != b"100-continue":
             raise Problem(
                 417, "expectation-failed", f"unsupported Expect value {quoted(value[:40])}"
             )
-        if not name.startswith(OURS):
+        if not name.startswith(HEADER_PREFIX):
             continue
         if name == b"shardkv-ttl" and reads:
             raise BadRequest("a read cannot change a key's TTL; use PUT /ttl/KEY")
-        if name not in _KNOWN:
-            known = ", ".join(_shown(one) for one in sorted(_KNOWN))
+        if name not in _KNOWN_HEADERS:
+            known = ", ".join(_shown(one) for one in sorted(_KNOWN_HEADERS))
             raise BadRequest(
                 f"unknown header {quoted(_shown(name))}; the supported Shardkv headers are {known}"
             )
 
 
-def _may_have_ours(headers: Headers) -> bool:
-    """Return False if no header's name starts with `OURS`. This is cheaper than a loop."""
-    return b" ".join(headers.by_name).find(OURS) >= 0
+def _may_have_own_header(headers: Headers) -> bool:
+    """Return False if no header's name starts with `HEADER_PREFIX`. This is cheaper than a loop."""
+    return b" ".join(headers.by_name).find(HEADER_PREFIX) >= 0
 
 
 def check_not_compressed(headers: Headers) -> None:

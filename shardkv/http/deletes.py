@@ -12,15 +12,15 @@ from shardkv.client.range_delete import selected_range
 from shardkv.errors import ShardKVError
 from shardkv.http.limits import BATCH_BODY_BYTES_MAX
 from shardkv.http.listing import bytes_field, query_flag
-from shardkv.http.replies import LINES, Reply, StreamingReply, json_reply
+from shardkv.http.replies import NDJSON, Reply, StreamingReply, json_reply
 from shardkv.http.requests import (
     JSON,
     RequestContext,
     expect_json,
-    json_of,
     negotiate_media_type,
-    query_of,
-    timeout_of,
+    parse_json,
+    parse_query,
+    parse_timeout,
 )
 from shardkv.http.transactions import json_keys
 from shardkv.node.auth.principal import ClerkOf
@@ -33,8 +33,10 @@ class DeleteHandlers:
     def __init__(self, clerk: ClerkOf) -> None:
         self._clerk = clerk
 
-    async def range_(self, request: RequestContext) -> Reply | StreamingReply:
-        query = query_of(request.query, "prefix", "start", "end", "all_keys", "dry_run", "timeout")
+    async def delete_range(self, request: RequestContext) -> Reply | StreamingReply:
+        query = parse_query(
+            request.query, "prefix", "start", "end", "all_keys", "dry_run", "timeout"
+        )
         keys = selected_range(
             query.get("prefix"),
             query.get("start"),
@@ -42,15 +44,15 @@ class DeleteHandlers:
             all_keys=query_flag(query, "all_keys"),
             flag="all_keys=true",
         )
-        form = negotiate_media_type(request.headers, JSON, LINES)
-        store, timeout = self._clerk(request.by), timeout_of(query)
+        form = negotiate_media_type(request.headers, JSON, NDJSON)
+        store, timeout = self._clerk(request.principal), parse_timeout(query)
         if query_flag(query, "dry_run"):
             count = await keys.count_in(store, timeout)
-            await request.by.still()
+            await request.principal.ensure_authorized()
             return json_reply({"would_delete": count})
         running = RunningDelete(store, keys, timeout)
         try:
-            async with request.body.staying(), request.by.waiting():
+            async with request.body.while_connected(), request.principal.while_authorized():
                 # Even a stream waits once, so that an early error gets its own status.
                 while not await running.wait() and form == JSON:
                     pass
@@ -61,24 +63,26 @@ class DeleteHandlers:
             raise
         if form == JSON:
             return json_reply({"deleted": running.deleted})
-        return StreamingReply(LINES, _totals(running), running.stop)
+        return StreamingReply(NDJSON, _progress_lines(running), running.stop)
 
-    async def many(self, request: RequestContext) -> Reply:
-        timeout = timeout_of(query_of(request.query, "timeout"))
+    async def delete_many(self, request: RequestContext) -> Reply:
+        timeout = parse_timeout(parse_query(request.query, "timeout"))
         negotiate_media_type(request.headers, JSON)
         expect_json(request.headers)
-        fields = json_of(await request.body.read(BATCH_BODY_BYTES_MAX), {"keys": json_keys}, "keys")
-        existed = await self._clerk(request.by).delete_many(fields["keys"], timeout=timeout)
+        fields = parse_json(
+            await request.body.read(BATCH_BODY_BYTES_MAX), {"keys": json_keys}, "keys"
+        )
+        existed = await self._clerk(request.principal).delete_many(fields["keys"], timeout=timeout)
         rows = [{**bytes_field("key", key), "existed": found} for key, found in existed.items()]
         return json_reply({"deleted": sum(existed.values()), "keys": rows})
 
 
-async def _totals(running: RunningDelete) -> AsyncIterator[bytes]:
+async def _progress_lines(running: RunningDelete) -> AsyncIterator[bytes]:
     """Yield the lines of a streamed delete. The application turns an error into the last line."""
     while not await running.wait():
-        yield _line({"deleted": running.deleted})
-    yield _line({"end": True, "deleted": running.deleted})
+        yield _json_line({"deleted": running.deleted})
+    yield _json_line({"end": True, "deleted": running.deleted})
 
 
-def _line(document: dict[str, int]) -> bytes:
+def _json_line(document: dict[str, int]) -> bytes:
     return json.dumps(document, separators=(",", ":")).encode() + b"\n"

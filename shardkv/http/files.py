@@ -15,12 +15,12 @@ from shardkv.client.recipes.files import STEP_SECONDS, FileInfo, FileReader
 from shardkv.errors import RequestNameReused, ShardKVError, VersionMismatch
 from shardkv.file_errors import NoSuchFile, NotAFile
 from shardkv.http.conditions import (
-    ALWAYS,
+    UNCONDITIONAL,
     Condition,
+    PreconditionResult,
     ResourceState,
-    Verdict,
-    condition_of,
     if_range_matches,
+    parse_condition,
 )
 from shardkv.http.idempotency_key import IdempotencyHeader, parse_idempotency_key
 from shardkv.http.limits import STREAMS_MAX
@@ -33,15 +33,15 @@ from shardkv.http.requests import (
     OCTETS,
     RequestContext,
     header,
-    key_of,
+    parse_key,
+    parse_query,
+    parse_timeout,
     query_integer,
-    query_of,
-    timeout_of,
 )
 from shardkv.limits import INTEGER_MAX, KIB, PAGE_ROWS_MAX
 from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.principal import ClerkOf
-from shardkv.node.uploads import CHUNKS_EACH, UploadSlots
+from shardkv.node.uploads import CHUNKS_PER_UPLOAD, UploadSlots
 from shardkv.protocol.files import (
     CHUNK_BYTES,
     Digest,
@@ -81,28 +81,28 @@ class FileHandlers:
 
     async def get(self, request: RequestContext) -> Reply | StreamingReply:
         """Handle `GET /files/{key}`: return the whole file or a range."""
-        key, seconds = key_of(request.rest), _seconds(request, "timeout")
-        condition = condition_of(request.headers, reads=True)
-        source = await self._clerk(request.by).files.open(key, timeout=seconds)
-        source.ahead_max = CHUNKS_EACH
+        key, seconds = parse_key(request.rest), _step_timeout(request, "timeout")
+        condition = parse_condition(request.headers, reads=True)
+        source = await self._clerk(request.principal).files.open(key, timeout=seconds)
+        source.ahead_max = CHUNKS_PER_UPLOAD
         info = source.info
         now = self._wall_clock()
         # `Last-Modified` must not be later than the response (RFC 9110, section 8.8.2.1).
-        there = ResourceState((info.etag.encode(),), int(min(info.modified, now)))
-        about = _validator_headers(there)
-        match condition.evaluate(there, reads=True):
-            case Verdict.UNMET:
-                raise _unmet(there)
-            case Verdict.KNOWN:
+        state = ResourceState((info.etag.encode(),), int(min(info.modified, now)))
+        about = _validator_headers(state)
+        match condition.evaluate(state, reads=True):
+            case PreconditionResult.FAILED:
+                raise _precondition_failed(state)
+            case PreconditionResult.NOT_MODIFIED:
                 return Reply(304, b"", about)
         if request.method == "HEAD":  # `Range` applies only to GET (section 14.2).
-            nothing = _pieces(source, b"", 0)
+            nothing = _iter_body(source, b"", 0)
             return StreamingReply(
                 OCTETS, nothing, lambda: None, 200, _with_length(about, info.size)
             )
         part = (
             parse_range(request.headers, info.size)
-            if if_range_matches(request.headers, there, now)
+            if if_range_matches(request.headers, state, now)
             else None
         )
         size = info.size if part is None else part.end - part.begin
@@ -122,18 +122,19 @@ class FileHandlers:
             self._streams -= 1
             await source.close()
             raise
-        pieces = _pieces(source, first, size)
-        return StreamingReply(OCTETS, pieces, self._ended, 200 if part is None else 206, headers)
+        pieces = _iter_body(source, first, size)
+        status = 200 if part is None else 206
+        return StreamingReply(OCTETS, pieces, self._on_stream_closed, status, headers)
 
-    def _ended(self) -> None:
+    def _on_stream_closed(self) -> None:
         self._streams -= 1
 
     async def put(self, request: RequestContext) -> Reply:
         """Handle `PUT /files/{key}`: store the body as a file."""
-        key, seconds = key_of(request.rest), _seconds(request, "timeout")
-        condition, name = condition_of(request.headers), parse_idempotency_key(request.headers)
+        key, seconds = parse_key(request.rest), _step_timeout(request, "timeout")
+        condition, name = parse_condition(request.headers), parse_idempotency_key(request.headers)
         _check_not_form(request.headers)
-        clerk = self._clerk(request.by)
+        clerk = self._clerk(request.principal)
 
         async def allowed() -> Version:
             """Check the preconditions, and return the key version at which they hold.
@@ -143,12 +144,12 @@ class FileHandlers:
             """
             if name is not None and await clerk.files.noted(key, name.once, seconds) is not None:
                 raise RequestNameReused
-            there, version = await _current_state(clerk, key, seconds)
-            _check(condition, there)
+            state, version = await _current_state(clerk, key, seconds)
+            _check_preconditions(condition, state)
             return version
 
         wanted: Version | None = None
-        if condition is not ALWAYS or name is not None:
+        if condition is not UNCONDITIONAL or name is not None:
             # Check before receiving the body. If the key changes during the upload, the check is
             # repeated.
             try:
@@ -157,11 +158,11 @@ class FileHandlers:
                 assert name is not None, "only a request with an idempotency key can reuse one"
                 written = await _digest_of_body(request.body.pieces())
                 return await _replay_response(clerk, key, name, written, seconds)
-        if condition is ALWAYS:
+        if condition is UNCONDITIONAL:
             wanted = None
         opening = clerk.files.open(key, "wb", if_version=wanted, timeout=seconds)
-        async with self._uploads.place(opening) as out:
-            out.otherwise, out.expect = allowed, request.by.still
+        async with self._uploads.acquire(opening) as out:
+            out.otherwise, out.expect = allowed, request.principal.ensure_authorized
             if name is not None:
                 out.named(name.once)
             async for piece in request.body.pieces():
@@ -172,19 +173,19 @@ class FileHandlers:
                 assert name is not None, "only a request with an idempotency key can reuse one"
                 written = IdempotencyRecord(bytes.fromhex(out.etag), out.size)
                 return await _replay_response(clerk, key, name, written, seconds)
-        return _written(IdempotencyRecord(bytes.fromhex(out.etag), out.size), version)
+        return _upload_reply(IdempotencyRecord(bytes.fromhex(out.etag), out.size), version)
 
     async def delete(self, request: RequestContext) -> Reply:
         """Handle `DELETE /files/{key}`."""
-        key, seconds = key_of(request.rest), _seconds(request, "timeout")
-        condition = condition_of(request.headers)
-        clerk = self._clerk(request.by)
+        key, seconds = parse_key(request.rest), _step_timeout(request, "timeout")
+        condition = parse_condition(request.headers)
+        clerk = self._clerk(request.principal)
         while True:
-            there, version = await _current_state(clerk, key, seconds)
+            state, version = await _current_state(clerk, key, seconds)
             # This takes precedence over preconditions (RFC 9110, section 13.2.1).
-            if not there.tags:
-                raise NoSuchFile(key) if there.is_free else NotAFile(key)
-            _check(condition, there)
+            if not state.tags:
+                raise NoSuchFile(key) if state.is_free else NotAFile(key)
+            _check_preconditions(condition, state)
             try:
                 await clerk.delete(key, if_version=version, timeout=seconds)
             except VersionMismatch:
@@ -193,14 +194,14 @@ class FileHandlers:
 
     async def list_(self, request: RequestContext) -> Reply:
         """Handle `GET /files`: return a page of files in key order."""
-        query = query_of(request.query, "prefix", "after", "limit", "timeout")
-        found = self._clerk(request.by).files.list(
+        query = parse_query(request.query, "prefix", "after", "limit", "timeout")
+        found = self._clerk(request.principal).files.list(
             query.get("prefix", b""),
             after=query.get("after"),
             limit=query_integer(query, "limit", PAGE_ROWS_MAX, 1, PAGE_ROWS_MAX),
-            timeout=timeout_of(query),
+            timeout=parse_timeout(query),
         )
-        return json_reply({"files": [_document(info) async for info in found]})
+        return json_reply({"files": [_file_json(info) async for info in found]})
 
 
 def _check_not_form(headers: RequestHeaders) -> None:
@@ -238,11 +239,11 @@ async def _replay_response(
     """
     if await clerk.files.noted(key, name.once, seconds) != sent:
         raise RequestNameReused
-    there, version = await _current_state(clerk, key, seconds)
-    return _written(sent, version if sent.digest.hex().encode() in there.tags else None)
+    state, version = await _current_state(clerk, key, seconds)
+    return _upload_reply(sent, version if sent.digest.hex().encode() in state.tags else None)
 
 
-def _written(note: IdempotencyRecord, version: int | None) -> Reply:
+def _upload_reply(note: IdempotencyRecord, version: int | None) -> Reply:
     """Return the response to an upload. `version` is None if the file was since replaced."""
     tag = note.digest.hex()
     facts: dict[str, object] = {"size": note.size, "etag": tag}
@@ -264,39 +265,39 @@ async def _current_state(clerk: Store, key: bytes, seconds: float) -> tuple[Reso
     return ResourceState((head.digest.hex().encode(),), head.modified_ms // 1000), version
 
 
-def _check(condition: Condition, there: ResourceState) -> None:
+def _check_preconditions(condition: Condition, state: ResourceState) -> None:
     """Raise `Problem` if a write's preconditions do not hold."""
-    if condition.evaluate(there) is not Verdict.GO_ON:
-        raise _unmet(there)
+    if condition.evaluate(state) is not PreconditionResult.PROCEED:
+        raise _precondition_failed(state)
 
 
-def _unmet(there: ResourceState) -> Problem:
-    if there.tags:
-        words = f"precondition failed: the file's ETag is {_tag(there).decode()}"
+def _precondition_failed(state: ResourceState) -> Problem:
+    if state.tags:
+        words = f"precondition failed: the file's ETag is {_quoted_etag(state).decode()}"
     else:
-        words = "the file does not exist" if there.is_free else "the key holds a value, not a file"
+        words = "the file does not exist" if state.is_free else "the key holds a value, not a file"
     return Problem(412, "version-mismatch", words)
 
 
-def _seconds(request: RequestContext, *known: str) -> float:
+def _step_timeout(request: RequestContext, *known: str) -> float:
     """Return the timeout of each step, in seconds."""
-    query = query_of(request.query, *known)
-    return timeout_of(query) if "timeout" in query else STEP_SECONDS
+    query = parse_query(request.query, *known)
+    return parse_timeout(query) if "timeout" in query else STEP_SECONDS
 
 
-def _document(info: FileInfo) -> dict[str, object]:
+def _file_json(info: FileInfo) -> dict[str, object]:
     about = {"size": info.size, "modified": info.modified, "etag": info.etag}
     return {**bytes_field("key", info.key), **about, "version": info.version}
 
 
-def _tag(there: ResourceState) -> bytes:
-    return b'"%b"' % there.tags[0]
+def _quoted_etag(state: ResourceState) -> bytes:
+    return b'"%b"' % state.tags[0]
 
 
-def _validator_headers(there: ResourceState) -> Headers:
+def _validator_headers(state: ResourceState) -> Headers:
     return (
-        (b"etag", _tag(there)),
-        (b"last-modified", formatdate(there.modified, usegmt=True).encode()),
+        (b"etag", _quoted_etag(state)),
+        (b"last-modified", formatdate(state.modified, usegmt=True).encode()),
         (b"accept-ranges", b"bytes"),
     )
 
@@ -305,7 +306,7 @@ def _with_length(about: Headers, size: int) -> Headers:
     return (*about, (b"content-length", b"%d" % size))
 
 
-async def _pieces(source: FileReader, first: bytes, size: int) -> AsyncIterator[bytes]:
+async def _iter_body(source: FileReader, first: bytes, size: int) -> AsyncIterator[bytes]:
     """Yield the body of a download.
 
     If a read fails, the connection is aborted, so that the client cannot mistake a partial body for
@@ -338,7 +339,7 @@ def parse_range(headers: RequestHeaders, size: int) -> ByteRange | None:
     wanted = None if value is None else _RANGE.fullmatch(value.strip())
     if wanted is None or not size:
         return None
-    first, last = (_number(digits) for digits in wanted.groups())
+    first, last = (_parse_offset(digits) for digits in wanted.groups())
     if first is None and last is None:
         return None
     if first is None:
@@ -360,7 +361,7 @@ def parse_range(headers: RequestHeaders, size: int) -> ByteRange | None:
     return part
 
 
-def _number(digits: bytes) -> int | None:
+def _parse_offset(digits: bytes) -> int | None:
     """Parse a file offset, clamping one that is larger than any file."""
     if not digits:
         return None

@@ -28,10 +28,10 @@ from shardkv.http.problems import BadRequest, not_ready
 from shardkv.http.requests import header
 from shardkv.limits import INTEGER_MAX
 from shardkv.node.auth.authorized_store import Store
-from shardkv.protocol.commands import NAME_BYTES_MAX, IdempotencyKey
+from shardkv.protocol.commands import ONCE_BYTES_MAX, IdempotencyKey
 from shardkv.types import BatchOperation, Delete
 
-IDEMPOTENCY: Final = b"idempotency-key"
+IDEMPOTENCY_HEADER: Final = b"idempotency-key"
 _NAME: Final = re.compile(rb"[\x21-\x7e]([\x20-\x7e]{0,253}[\x21-\x7e])?")
 _NEVER: Final = INTEGER_MAX
 """A version that no key ever reaches."""
@@ -81,14 +81,14 @@ def parse_idempotency_key(headers: Headers) -> IdempotencyHeader | None:
     Raises:
         BadRequest: The key is empty, too long or not printable.
     """
-    given = header(headers, IDEMPOTENCY)
+    given = header(headers, IDEMPOTENCY_HEADER)
     if given is None:
         return None
     is_quoted = len(given) > 2 and given.startswith(b'"') and given.endswith(b'"')
     name = given[1:-1] if is_quoted else given
     if not _NAME.fullmatch(name):
         raise BadRequest(
-            f"Idempotency-Key must be 1 to {NAME_BYTES_MAX} printable ASCII characters"
+            f"Idempotency-Key must be 1 to {ONCE_BYTES_MAX} printable ASCII characters"
         )
     return IdempotencyHeader(
         IdempotencyKey.named(name), IdempotencyKey.named(given) if is_quoted else None
@@ -103,5 +103,5 @@ class Deadline:
         self._at = self._loop.time() + seconds
 
     @property
-    def left(self) -> float:
+    def remaining(self) -> float:
         return self._at - self._loop.time()

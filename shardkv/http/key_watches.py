@@ -19,16 +19,16 @@ from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.listing import query_flag, row_document
 from shardkv.http.problems import BadRequest, Problem, problem_of, retry_after
 from shardkv.http.replies import EVENT_STREAM, RETRY_MS, StreamingReply
-from shardkv.http.requests import RequestContext, query_of, timeout_of
+from shardkv.http.requests import RequestContext, parse_query, parse_timeout
 from shardkv.limits import KIB
 from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.lists import Listed
 from shardkv.types import Row
 
-QUIET_SECONDS: Final = 10.0
+KEEPALIVE_SECONDS: Final = 10.0
 """A keepalive is sent after this long without a change."""
-CHANGES_AT_ONCE: Final = 100
+CHANGE_BATCH_SIZE: Final = 100
 PART_BYTES: Final = 256 * KIB
 """Approximate maximum size of the changes sent in one write, because a client may be slow."""
 READY: Final = b"event: ready\ndata: {}\n\n"
@@ -44,13 +44,13 @@ class KeyWatches:
 
     async def watch(self, request: RequestContext) -> StreamingReply:
         """Handle `GET /watch?prefix=` and `GET /watch?key=`."""
-        query = query_of(request.query, "prefix", "key", "existing", "timeout")
+        query = parse_query(request.query, "prefix", "key", "existing", "timeout")
         existing = query_flag(query, "existing")
-        timeout = timeout_of(query)
+        timeout = parse_timeout(query)
         prefix, key = query.get("prefix", b""), query.get("key")
         if key is not None and prefix:
             raise BadRequest("specify either prefix or key, not both")
-        clerk = self._clerk(request.by)
+        clerk = self._clerk(request.principal)
         self._acquire_slot()
         try:
             watch = await clerk.watch(prefix, key=key, existing=existing, timeout=timeout)
@@ -63,27 +63,27 @@ class KeyWatches:
             self.count -= 1
             self._open.pop(watch, None)
 
-        return StreamingReply(EVENT_STREAM, self._events(watch), ended)
+        return StreamingReply(EVENT_STREAM, self._stream_events(watch), ended)
 
-    async def _events(self, watch: Watch) -> AsyncIterator[bytes]:
+    async def _stream_events(self, watch: Watch) -> AsyncIterator[bytes]:
         async with watch:
             yield b"retry: %d\n\n" % RETRY_MS
             try:
-                while changes := await watch.some(CHANGES_AT_ONCE, until_listed=True):
+                while changes := await watch.some(CHANGE_BATCH_SIZE, until_listed=True):
                     for part in split_changes(changes, PART_BYTES):
-                        yield b"".join(map(_event, part))
+                        yield b"".join(map(_encode_event, part))
                 yield READY
                 while True:
                     try:
-                        async with asyncio.timeout(QUIET_SECONDS):
-                            changes = await watch.some(CHANGES_AT_ONCE)
+                        async with asyncio.timeout(KEEPALIVE_SECONDS):
+                            changes = await watch.some(CHANGE_BATCH_SIZE)
                     except TimeoutError:
                         yield b": still here\n\n"
                         continue
                     if not changes:
                         return
                     for part in split_changes(changes, PART_BYTES):
-                        yield b"".join(map(_event, part))
+                        yield b"".join(map(_encode_event, part))
             except ShardKVError as error:
                 yield b"event: problem\ndata: %b\n\n" % problem_of(error).body()
 
@@ -98,11 +98,11 @@ class KeyWatches:
         self._acquire_slot()
         try:
             row = await clerk.get_row(key, timeout=timeout)
-            if condition.awaits(row.version):
+            if condition.ends_long_poll(row.version):
                 return row
             async with clerk.watch(key=key, timeout=timeout) as watch:
                 row = await clerk.get_row(key, timeout=timeout)
-                while not condition.awaits(row.version):
+                while not condition.ends_long_poll(row.version):
                     try:
                         async with asyncio.timeout_at(until):
                             change = await anext(watch)
@@ -129,7 +129,7 @@ class KeyWatches:
             await watch.aclose()
 
 
-def _event(change: Change) -> bytes:
+def _encode_event(change: Change) -> bytes:
     document = row_document(Listed(change.key, change.version, change.value))
     data = json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode()
     return b"event: change\ndata: %b\n\n" % data

@@ -14,11 +14,11 @@ from shardkv.consistency import ONE, allows_hinted_write
 from shardkv.errors import ShardKVError, VersionMismatch
 from shardkv.http.browser_origin import is_local_command_line
 from shardkv.http.conditions import (
-    ALWAYS,
+    UNCONDITIONAL,
     Condition,
-    Verdict,
+    PreconditionResult,
     at_version,
-    condition_of,
+    parse_condition,
 )
 from shardkv.http.idempotency_key import Deadline, IdempotencyHeader, parse_idempotency_key
 from shardkv.http.limits import (
@@ -31,9 +31,9 @@ from shardkv.http.options import GUARDS, normalized
 from shardkv.http.problems import BadRequest, Problem, UnknownOption, problem_of
 from shardkv.http.replies import (
     APPENDED,
-    BY_FORM,
     DELETED,
     STORED,
+    VARY_ACCEPT,
     Reply,
     etag,
     hinted_write_reply,
@@ -46,19 +46,19 @@ from shardkv.http.replies import (
 from shardkv.http.requests import (
     JSON,
     OCTETS,
-    SETS_TTL,
+    TTL_HEADER_HINT,
     RequestContext,
+    decode_text,
     header,
-    key_of,
     media_type,
     negotiate_media_type,
+    parse_key,
+    parse_put_body,
+    parse_query,
     parse_read_options,
-    put_value,
-    query_of,
-    seconds_in,
-    text_of,
-    timeout_of,
-    ttl_of,
+    parse_seconds,
+    parse_timeout,
+    parse_ttl,
 )
 from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.principal import ClerkOf
@@ -103,22 +103,25 @@ class KeyHandlers:
 
     async def get(self, request: RequestContext) -> Reply:
         """Handle `GET /kv/{key}`."""
-        key = key_of(request.rest)
-        query = query_of(request.query, "consistency", "max_age", "timeout", "ttl", "wait")
+        key = parse_key(request.rest)
+        query = parse_query(request.query, "consistency", "max_age", "timeout", "ttl", "wait")
         how = parse_read_options(query)
         form = negotiate_media_type(request.headers, JSON, OCTETS)
-        condition = condition_of(request.headers, reads=True)
-        request.by.lasts = "wait" in query
-        clerk = self._clerk(request.by)
+        condition = parse_condition(request.headers, reads=True)
+        request.principal.is_long_running = "wait" in query
+        clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
         if "ttl" in query and _wants_ttl(query, session):
             row_with_ttl = await clerk.get_with_ttl(key, timeout=how.timeout)
             row = Row(row_with_ttl.value, row_with_ttl.version)
             return _not_modified(row, condition) or row_with_ttl_reply(key, row_with_ttl, form)
         if "wait" in query:
-            seconds = _wait_of(query, condition, session)
+            seconds = _parse_wait(query, condition, session)
             try:
-                async with request.body.staying(half_close_seconds=0), request.by.waiting():
+                async with (
+                    request.body.while_connected(half_close_seconds=0),
+                    request.principal.while_authorized(),
+                ):
                     row = await self._wait_for_change(clerk, key, condition, seconds, how.timeout)
             except HalfClosed:  # The client may be gone, so free its slot and answer at once.
                 row = await clerk.get_row(key, timeout=how.timeout)
@@ -136,16 +139,16 @@ class KeyHandlers:
 
     async def put(self, request: RequestContext) -> Reply:
         """Handle `PUT /kv/{key}`. The body is JSON (`{"value": TEXT}`) or raw bytes."""
-        key, timeout, condition, is_one = _write_of(request, "consistency")
-        name, ttl = parse_idempotency_key(request.headers), ttl_of(request.headers)
-        value, sent = await value_of(request)
-        form = _write_form(request.headers, sent)
+        key, timeout, condition, is_one = _parse_write(request, "consistency")
+        name, ttl = parse_idempotency_key(request.headers), parse_ttl(request.headers)
+        value, sent = await read_value(request)
+        form = _reply_media_type(request.headers, sent)
         if form == JSON:
             key_text(key)
-        clerk = self._clerk(request.by)
+        clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
         shown = value if sent == JSON else None
-        if is_one and condition is ALWAYS and allows_hinted_write(ONE, name, ttl, session):
+        if is_one and condition is UNCONDITIONAL and allows_hinted_write(ONE, name, ttl, session):
             taken = await clerk.write_or_keep(key, value, timeout=timeout)
             return hinted_write_reply(key, form, taken, STORED, shown)
 
@@ -161,13 +164,13 @@ class KeyHandlers:
 
     async def append(self, request: RequestContext) -> Reply:
         """Handle `POST /append/{key}`: append the body to the value."""
-        key, timeout, condition, _ = _write_of(request)
-        name, ttl = parse_idempotency_key(request.headers), ttl_of(request.headers)
-        value, sent = await value_of(request)
-        form = _write_form(request.headers, sent)
+        key, timeout, condition, _ = _parse_write(request)
+        name, ttl = parse_idempotency_key(request.headers), parse_ttl(request.headers)
+        value, sent = await read_value(request)
+        form = _reply_media_type(request.headers, sent)
         if form == JSON:
             key_text(key)
-        clerk = self._clerk(request.by)
+        clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
 
         async def write(_: int | None, once: IdempotencyKey | None, timeout: float) -> int:
@@ -181,14 +184,14 @@ class KeyHandlers:
 
     async def delete(self, request: RequestContext) -> Reply:
         """Handle `DELETE /kv/{key}`. Without `If-Match`, deleting a missing key succeeds."""
-        key, timeout, condition, is_one = _write_of(request, "consistency")
+        key, timeout, condition, is_one = _parse_write(request, "consistency")
         name = parse_idempotency_key(request.headers)
         form = negotiate_media_type(request.headers, JSON, OCTETS)
         if form == JSON:
             key_text(key)
-        clerk = self._clerk(request.by)
+        clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
-        if is_one and condition is ALWAYS and allows_hinted_write(ONE, name, session):
+        if is_one and condition is UNCONDITIONAL and allows_hinted_write(ONE, name, session):
             taken = await clerk.write_or_keep(key, None, timeout=timeout)
             return hinted_write_reply(key, form, taken, DELETED, None)
 
@@ -203,12 +206,12 @@ class KeyHandlers:
             await _perform_write(clerk, key, condition, name, timeout, write)
         return with_session_token(written_reply(key, form, 0, DELETED, None), session)
 
-    async def old_get(self, request: RequestContext) -> Reply:
+    async def legacy_get(self, request: RequestContext) -> Reply:
         """Handle `GET /get?key=`: return the value as text."""
-        query = query_of(request.query, "key", "consistency", "max_age", "timeout")
+        query = parse_query(request.query, "key", "consistency", "max_age", "timeout")
         key, how = _query_key(query), parse_read_options(query)
-        condition = condition_of(request.headers, reads=True)
-        clerk = self._clerk(request.by)
+        condition = parse_condition(request.headers, reads=True)
+        clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
         with session_token_on_errors(session):
             row = await clerk.get_row(
@@ -225,7 +228,7 @@ class KeyHandlers:
             text_or_406(row.value)
             return with_session_token(text_reply(row.value, etag(row.version)), session)
 
-    async def old_set(self, request: RequestContext) -> Reply:
+    async def legacy_set(self, request: RequestContext) -> Reply:
         """Handle `/set?key=&value=`. GET needs a local command-line client or `get_writes`."""
         if request.method != "POST" and not (
             request.method == "GET"
@@ -239,20 +242,20 @@ class KeyHandlers:
                 "node.yaml or SHARDKV_HTTP_GET_WRITES=true in its environment and restart the "
                 "node",
             )
-        query = query_of(request.query, "key", "value", "timeout")
-        key, timeout = _query_key(query), timeout_of(query)
+        query = parse_query(request.query, "key", "value", "timeout")
+        key, timeout = _query_key(query), parse_timeout(query)
         value = query.get("value")
         if value is None:
             raise BadRequest("the query parameter value is missing")
-        ttl = ttl_of(request.headers)
-        clerk = self._clerk(request.by)
+        ttl = parse_ttl(request.headers)
+        clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
         with session_token_on_errors(session):
             version = await clerk.put(key, value, ttl=ttl, session=session, timeout=timeout)
         return with_session_token(text_reply(b"OK\n", etag(version)), session)
 
 
-def _wait_of(
+def _parse_wait(
     query: Mapping[str, bytes], condition: Condition, session: ReadSession | None
 ) -> float:
     """Validate a long poll, and return its `wait` parameter in seconds."""
@@ -264,7 +267,7 @@ def _wait_of(
         raise BadRequest(
             "wait is always linearizable and cannot be used with a session or consistency"
         )
-    seconds = seconds_in(query["wait"], "wait")
+    seconds = parse_seconds(query["wait"], "wait")
     if seconds > TIMEOUT_SECONDS_MAX:
         raise BadRequest(f"wait must be at most {TIMEOUT_SECONDS_MAX:g} seconds")
     return seconds
@@ -276,7 +279,7 @@ def _wants_ttl(query: Mapping[str, bytes], session: ReadSession | None) -> bool:
     if request == b"false":
         return False
     if request != b"true":
-        raise BadRequest(f"on a read, ttl must be true or false; {SETS_TTL}")
+        raise BadRequest(f"on a read, ttl must be true or false; {TTL_HEADER_HINT}")
     if session is not None or not {"consistency", "max_age", "wait"}.isdisjoint(query):
         raise BadRequest(
             "ttl=true reads from the leader and cannot be used with a session, consistency, "
@@ -291,27 +294,27 @@ def _not_modified(row: Row, condition: Condition) -> Reply | None:
     Raises:
         VersionMismatch: `If-Match` does not list this version.
     """
-    if condition is ALWAYS or row.value is None:
+    if condition is UNCONDITIONAL or row.value is None:
         return None
     match condition.evaluate(at_version(row.version), reads=True):
-        case Verdict.UNMET:
+        case PreconditionResult.FAILED:
             raise VersionMismatch(row.version)
-        case Verdict.KNOWN:
-            return Reply(304, b"", (*etag(row.version), BY_FORM))
+        case PreconditionResult.NOT_MODIFIED:
+            return Reply(304, b"", (*etag(row.version), VARY_ACCEPT))
     return None
 
 
-def _write_of(request: RequestContext, *more: str) -> tuple[bytes, float, Condition, bool]:
+def _parse_write(request: RequestContext, *more: str) -> tuple[bytes, float, Condition, bool]:
     """Return a write's key, timeout and preconditions, and whether it has `consistency=one`.
 
     Args:
         more: The query parameters allowed in addition to `timeout`.
     """
-    key = key_of(request.rest)
-    query = query_of(request.query, "timeout", *more)
+    key = parse_key(request.rest)
+    query = parse_query(request.query, "timeout", *more)
     level = query.get("consistency")
-    is_one = level is not None and allows_hinted_write(text_of(level.lower(), "consistency"))
-    return key, timeout_of(query), condition_of(request.headers), is_one
+    is_one = level is not None and allows_hinted_write(decode_text(level.lower(), "consistency"))
+    return key, parse_timeout(query), parse_condition(request.headers), is_one
 
 
 def _perform_write(
@@ -332,7 +335,7 @@ def _perform_write(
         write: Performs the write, given the required version, the idempotency token and the timeout
             in seconds.
     """
-    if condition is ALWAYS and name is None:  # Fast path for most writes.
+    if condition is UNCONDITIONAL and name is None:  # Fast path for most writes.
         return write(None, None, timeout)
     return _conditional_write(clerk, key, condition, name, timeout, write)
 
@@ -345,7 +348,7 @@ async def _conditional_write(
     timeout: float,
     write: Callable[[int | None, IdempotencyKey | None, float], Awaitable[T]],
 ) -> T:
-    is_plain = condition is ALWAYS or condition.if_version is not None
+    is_plain = condition is UNCONDITIONAL or condition.if_version is not None
     if is_plain and name is None:
         return await write(condition.if_version, None, timeout)
     if condition.match is not None and not (condition.match.any or condition.match.versions):
@@ -360,19 +363,19 @@ async def _conditional_write(
                 "or If-None-Match: *"
             )
         once = await name.token(clerk, key, timeout)
-        return await write(condition.if_version, once, deadline.left)
+        return await write(condition.if_version, once, deadline.remaining)
     while True:
         # This also reads a file's version, because a write replaces a file.
-        row = await clerk.row_of(key, deadline.left)
-        if not condition.holds(row.version):
+        row = await clerk.row_of(key, deadline.remaining)
+        if not condition.allows_write(row.version):
             raise VersionMismatch(row.version)
         try:
-            return await write(row.version, None, deadline.left)
+            return await write(row.version, None, deadline.remaining)
         except VersionMismatch:
             continue
 
 
-async def value_of(request: RequestContext) -> tuple[bytes, str]:
+async def read_value(request: RequestContext) -> tuple[bytes, str]:
     """Return the value in the body of a write, and its form: `JSON` or `OCTETS`.
 
     Raises:
@@ -382,7 +385,7 @@ async def value_of(request: RequestContext) -> tuple[bytes, str]:
     if kind == OCTETS:
         return await request.body.read(RAW_BODY_BYTES_MAX), kind
     if kind == JSON:
-        return put_value(await request.body.read(JSON_BODY_BYTES_MAX)), kind
+        return parse_put_body(await request.body.read(JSON_BODY_BYTES_MAX)), kind
     # Any web page can POST these types to another origin. A PUT needs a CORS preflight, which this
     # server never grants. So they are accepted for PUT only, in addition to the origin checks.
     if kind not in _DEFAULT_TYPES or request.method != "PUT":
@@ -438,7 +441,7 @@ def _unsupported(reason: str) -> Problem:
     )
 
 
-def _write_form(headers: Headers, sent: str) -> str:
+def _reply_media_type(headers: Headers, sent: str) -> str:
     """Return the media type for a write's response: the body's, unless `Accept` overrides it."""
     other = OCTETS if sent == JSON else JSON
     return negotiate_media_type(headers, sent, other)
@@ -467,7 +470,7 @@ def session_of(clerk: Store, headers: Headers) -> ReadSession | None:
     token = header(headers, SESSION)
     if token is None:
         return None
-    return clerk.session(None if token == b"new" else text_of(token, "the session token"))
+    return clerk.session(None if token == b"new" else decode_text(token, "the session token"))
 
 
 def with_session_token(reply: Reply, session: ReadSession | None) -> Reply:

@@ -30,7 +30,7 @@ FILE_SECONDS: Final = 30.0
 """How long a client may pause during a file upload before it is disconnected."""
 SEND_SECONDS: Final = 20.0
 """How long a client may read nothing of a pending response before it is disconnected."""
-GONE_SECONDS: Final = 10.0
+DEAD_CLIENT_SECONDS: Final = 10.0
 """Like `SEND_SECONDS`, for a client whose machine has stopped responding."""
 LINGER_SECONDS: Final = 10.0
 """How long a client may keep sending a rejected request before it is disconnected."""

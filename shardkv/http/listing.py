@@ -14,17 +14,17 @@ from shardctrler.errors import ShardCtrlerError
 from shardkv.errors import ShardKVError
 from shardkv.http.keys import SESSION
 from shardkv.http.limits import LISTINGS_MAX
-from shardkv.http.problems import BadRequest, Problem, internal, problem_of, retry_after
-from shardkv.http.replies import LINES, Reply, StreamingReply, json_reply
+from shardkv.http.problems import BadRequest, Problem, internal_error, problem_of, retry_after
+from shardkv.http.replies import NDJSON, Reply, StreamingReply, json_reply
 from shardkv.http.requests import (
     JSON,
     RequestContext,
+    decode_text,
     header,
     negotiate_media_type,
+    parse_query,
     parse_read_options,
     query_integer,
-    query_of,
-    text_of,
 )
 from shardkv.limits import INTEGER_MAX, PAGE_ROWS_MAX
 from shardkv.node.auth.principal import ClerkOf
@@ -42,7 +42,7 @@ class ListHandler:
         self._streams = 0
 
     async def list_(self, request: RequestContext) -> Reply | StreamingReply:
-        query = query_of(
+        query = parse_query(
             request.query,
             *("prefix", "start", "end", "reverse", "delimiter"),
             *("after", "limit", "token", "values"),
@@ -50,14 +50,14 @@ class ListHandler:
         )
         how = parse_read_options(query)
         values = query_flag(query, "values")
-        form = negotiate_media_type(request.headers, JSON, LINES)
+        form = negotiate_media_type(request.headers, JSON, NDJSON)
         if header(request.headers, SESSION) is not None:
             raise BadRequest("listing keys over HTTP does not support sessions")
         prefix, after = query.get("prefix", b""), query.get("after")
         start, end, delimiter = query.get("start"), query.get("end"), query.get("delimiter")
         reverse = query_flag(query, "reverse")
-        clerk = self._clerk(request.by)
-        if form == LINES:
+        clerk = self._clerk(request.principal)
+        if form == NDJSON:
             if "token" in query:
                 raise BadRequest("a streamed list does not accept a token; use after=KEY")
             limit = query_integer(query, "limit", 0, 1, INTEGER_MAX) or None
@@ -83,24 +83,24 @@ class ListHandler:
             reverse=reverse,
             delimiter=delimiter,
             after=after,
-            token=None if token is None else text_of(token, "token"),
+            token=None if token is None else decode_text(token, "token"),
             limit=min(query_integer(query, "limit", PAGE_ROWS_MAX, 1, INTEGER_MAX), PAGE_ROWS_MAX),
             values=values,
             consistency=how.consistency,
             max_age=how.max_age,
             timeout=how.timeout,
         )
-        return json_reply({"keys": [_entry(row) for row in page.rows], "token": page.token})
+        return json_reply({"keys": [_entry_json(row) for row in page.rows], "token": page.token})
 
     async def count(self, request: RequestContext) -> Reply:
-        query = query_of(
+        query = parse_query(
             request.query, "prefix", "start", "end", "consistency", "max_age", "timeout"
         )
         how = parse_read_options(query)
         negotiate_media_type(request.headers, JSON)
         if header(request.headers, SESSION) is not None:
             raise BadRequest("counting keys over HTTP does not support sessions")
-        keys = await self._clerk(request.by).count(
+        keys = await self._clerk(request.principal).count(
             query.get("prefix", b""),
             start=query.get("start"),
             end=query.get("end"),
@@ -126,12 +126,12 @@ class ListHandler:
         except BaseException:
             self._streams -= 1
             raise
-        return StreamingReply(LINES, self._lines(first, rows), self._ended)
+        return StreamingReply(NDJSON, self._iter_lines(first, rows), self._on_stream_closed)
 
-    def _ended(self) -> None:
+    def _on_stream_closed(self) -> None:
         self._streams -= 1
 
-    async def _lines(
+    async def _iter_lines(
         self, first: Listed | None, rows: AsyncIterator[Listed]
     ) -> AsyncIterator[bytes]:
         count = 0
@@ -140,26 +140,26 @@ class ListHandler:
         try:
             row = first
             while row is not None:
-                line = _line(_entry(row))
+                line = _json_line(_entry_json(row))
                 gathered.append(line)
                 count, size = count + 1, size + len(line)
                 if size >= _PIECE_BYTES:
                     yield b"".join(gathered)
                     gathered, size = [], 0
                 row = await anext(rows, None)
-            gathered.append(_line({"end": True, "keys": count}))
+            gathered.append(_json_line({"end": True, "keys": count}))
         except (ShardKVError, ShardCtrlerError) as error:
-            gathered.append(_line({"problem": json.loads(problem_of(error).body())}))
+            gathered.append(_json_line({"problem": json.loads(problem_of(error).body())}))
         except Problem as problem:
-            gathered.append(_line({"problem": json.loads(problem.body())}))
+            gathered.append(_json_line({"problem": json.loads(problem.body())}))
         except Exception:
-            gathered.append(_line({"problem": json.loads(internal().body())}))
+            gathered.append(_json_line({"problem": json.loads(internal_error().body())}))
             yield b"".join(gathered)
             raise
         yield b"".join(gathered)
 
 
-def _entry(row: Listed) -> dict[str, Any]:
+def _entry_json(row: Listed) -> dict[str, Any]:
     """Like `row_document`, but mark common prefixes. Outside listings, version 0 means absent."""
     document = row_document(row)
     if row.is_prefix:
@@ -183,7 +183,7 @@ def bytes_field(name: str, data: bytes) -> dict[str, str]:
         return {f"{name}_base64": b64encode(data).decode()}
 
 
-def _line(document: dict[str, Any]) -> bytes:
+def _json_line(document: dict[str, Any]) -> bytes:
     return json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
 
 

@@ -13,16 +13,16 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait, start_supervised_task
-from shardkv.diagnosis.ask_nodes import ask
+from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.http.cluster_events import MonitorContext
 from shardkv.protocol import admin
 from shardkv.protocol.admin import NodeLoad, percentile_ms
-from shardkv.protocol.load_history import PAST, LoadSample, LoadSamples
+from shardkv.protocol.load_history import LOAD_HISTORY, LoadSample, LoadSamples
 
 STEP_SECONDS: Final = 5
 STEPS_MAX: Final = 60
 """Number of steps in the 5 minutes that the web UI draws."""
-ASK_SECONDS: Final = 0.8
+RPC_SECONDS: Final = 0.8
 
 
 class LoadHistory:
@@ -32,16 +32,16 @@ class LoadHistory:
         wall_clock: Returns seconds since the epoch.
     """
 
-    def __init__(self, around: MonitorContext, wall_clock: Callable[[], float]) -> None:
-        self._around, self._wall_clock = around, wall_clock
-        self._noted: deque[tuple[int, NodeLoad]] = deque(maxlen=STEPS_MAX + 1)
+    def __init__(self, context: MonitorContext, wall_clock: Callable[[], float]) -> None:
+        self._context, self._wall_clock = context, wall_clock
+        self._samples: deque[tuple[int, NodeLoad]] = deque(maxlen=STEPS_MAX + 1)
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         async def answer(_: bytes) -> bytes:
-            return admin.encode(self.notes())
+            return admin.encode(self.local_samples())
 
-        self._around.transport.serve(PAST, answer)
+        self._context.transport.serve(LOAD_HISTORY, answer)
         self._task = start_supervised_task(
             self._run, "the node has stopped recording its load history"
         )
@@ -49,13 +49,13 @@ class LoadHistory:
     async def close(self) -> None:
         await cancel_and_wait(self._task)
 
-    def notes(self) -> LoadSamples:
-        step = self._step()
+    def local_samples(self) -> LoadSamples:
+        step = self._current_step()
         return LoadSamples(
             tuple(
                 [
                     LoadSample(step - at, load)
-                    for at, load in self._noted
+                    for at, load in self._samples
                     if 0 <= step - at <= STEPS_MAX
                 ]
             )
@@ -63,34 +63,36 @@ class LoadHistory:
 
     async def document(self) -> dict[str, Any]:
         """Return the cluster-wide rates and latencies for each time step."""
-        answers = await asyncio.gather(*(self._ask(to) for to in self._others()))
-        known = [self.notes(), *(answer for answer in answers if answer is not None)]
-        return {"step_seconds": STEP_SECONDS, "samples": samples(known, self._step())}
+        answers = await asyncio.gather(*(self._fetch_samples(to) for to in self._other_addresses()))
+        known = [self.local_samples(), *(answer for answer in answers if answer is not None)]
+        return {"step_seconds": STEP_SECONDS, "samples": merge_samples(known, self._current_step())}
 
-    def _others(self) -> list[str]:
-        view = self._around.view()
+    def _other_addresses(self) -> list[str]:
+        view = self._context.view()
         nodes = {} if view is None else view.directory.nodes
-        return [at.client for name, at in nodes.items() if str(name) != self._around.node]
+        return [at.client for name, at in nodes.items() if str(name) != self._context.node]
 
-    def _step(self) -> int:
+    def _current_step(self) -> int:
         return int(self._wall_clock()) // STEP_SECONDS
 
     async def _run(self) -> None:
         while True:
-            self._noted.append((self._step(), self._around.load()))
+            self._samples.append((self._current_step(), self._context.load()))
             await asyncio.sleep(STEP_SECONDS - self._wall_clock() % STEP_SECONDS)
 
-    async def _ask(self, to: str) -> LoadSamples | None:
+    async def _fetch_samples(self, to: str) -> LoadSamples | None:
         # A missing reply leaves a gap in the chart. The web UI shows unresponsive nodes elsewhere.
-        return await ask(self._around.transport, to, PAST, LoadSamples, seconds=ASK_SECONDS)
+        return await try_call(
+            self._context.transport, to, LOAD_HISTORY, LoadSamples, seconds=RPC_SECONDS
+        )
 
 
-def samples(known: Sequence[LoadSamples], step: int) -> list[dict[str, Any]]:
+def merge_samples(known: Sequence[LoadSamples], step: int) -> list[dict[str, Any]]:
     """Merge the samples of all nodes into one series, oldest first.
 
     A step is omitted if no node has samples for both its start and its end.
     """
-    by_step = [{one.ago: one.load for one in notes.notes} for notes in known]
+    by_step = [{one.ago: one.load for one in notes.samples} for notes in known]
     found = []
     for ago in range(STEPS_MAX - 1, -1, -1):
         spans = [
@@ -104,16 +106,16 @@ def samples(known: Sequence[LoadSamples], step: int) -> list[dict[str, Any]]:
     return found
 
 
-_COUNTED: Final = ("reads", "writes", "rejected")
-_TIMED: Final[Mapping[str, str]] = {"read_ms": "read_buckets", "write_ms": "write_buckets"}
+_COUNTERS: Final = ("reads", "writes", "rejected")
+_HISTOGRAMS: Final[Mapping[str, str]] = {"read_ms": "read_buckets", "write_ms": "write_buckets"}
 
 
 def _rates(spans: Sequence[tuple[NodeLoad, NodeLoad]]) -> dict[str, Any]:
     rates: dict[str, Any] = {}
-    for name in _COUNTED:
+    for name in _COUNTERS:
         total = sum(getattr(new, name) - getattr(old, name) for old, new in spans)
         rates[f"{name}_per_second"] = round(total / STEP_SECONDS, 1)
-    for name, kind in _TIMED.items():
+    for name, kind in _HISTOGRAMS.items():
         pairs = [(getattr(old, kind), getattr(new, kind)) for old, new in spans]
         comparable = [
             (old, new) for old, new in pairs if old and len(old) == len(new) == len(pairs[0][1])

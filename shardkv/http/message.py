@@ -91,7 +91,7 @@ class Connection(Protocol):
     def want_input(self, request: "Request") -> None:
         """Resume reading, and send `100 Continue` if the client is waiting for that."""
 
-    def authenticated(self) -> None:
+    def mark_authenticated(self) -> None:
         """Record that a user has logged in, so that a full port does not evict the connection."""
 
 

@@ -31,7 +31,7 @@ from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.http.cluster import placement_of
 from shardkv.http.node_view import AccessStats, RunningNode, StartingNode
 from shardkv.node.assembly import GroupServices
-from shardkv.node.auth.audit import DOORS
+from shardkv.node.auth.audit import AUDIT_ENDPOINTS
 from shardkv.node.compaction import Compactor
 from shardkv.protocol.admin import BalanceReport, NodeStatus, ReplicaStatus
 
@@ -43,27 +43,27 @@ class HttpMetrics:
         clock: Returns monotonic time in seconds.
     """
 
-    __slots__ = ("_clock", "latency", "requests", "under_way")
+    __slots__ = ("_clock", "in_flight", "latency", "requests")
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self.requests: dict[tuple[str, int], int] = {}
         self.latency: dict[str, Histogram] = {}
-        self.under_way = 0
+        self.in_flight = 0
 
-    def began(self) -> float:
-        """Record the start of a request, and return the start time to pass to `ended`."""
-        self.under_way += 1
+    def start_request(self) -> float:
+        """Record the start of a request, and return the start time to pass to `end_request`."""
+        self.in_flight += 1
         return self._clock()
 
-    def ended(self, kind: str, status: int, begun: float) -> None:
+    def end_request(self, kind: str, status: int, begun: float) -> None:
         """Record the end of a request.
 
         Args:
             kind: The route's metric label, from a small fixed set.
-            begun: The value that `began` returned.
+            begun: The value that `start_request` returned.
         """
-        self.under_way -= 1
+        self.in_flight -= 1
         label = (kind, status)
         self.requests[label] = self.requests.get(label, 0) + 1
         histogram = self.latency.get(kind)
@@ -90,7 +90,7 @@ Family = CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily
 class HttpStats(NamedTuple):
     """Statistics of the node's HTTP server."""
 
-    measures: HttpMetrics
+    metrics: HttpMetrics
     connections: int
     refused: Mapping[str, int]  # Rejected connections by reason.
     watchers: int
@@ -115,7 +115,7 @@ class NodeMetrics:
         self._registry.register(_NodeCollector(node, running, http, self._sizes))
         ProcessCollector(registry=self._registry)
 
-    async def text(self) -> bytes:
+    async def render(self) -> bytes:
         stored = await self._storage()
         self._sizes.update(log=stored.log_bytes, data=stored.data_bytes)
         return generate_latest(self._registry)
@@ -134,14 +134,14 @@ class _NodeCollector(Collector):
     def collect(self) -> Iterator[Family]:
         start, status, node = self._start, self._start.status(), self._running()
         if node is None:
-            yield from _node(status, ())
+            yield from _node_metrics(status, ())
         else:
-            yield from _node(status, node.owed(), node.well())
+            yield from _node_metrics(status, node.missing_replicas(), node.synced_groups())
         yield from _http(self._http())
-        yield from _access(start.access())
-        yield from _replicas(status)
-        yield _frames(start.frames())
-        yield from _disk(start, self._sizes)
+        yield from _access_metrics(start.access())
+        yield from _replica_metrics(status)
+        yield _frame_metric(start.frames())
+        yield from _disk_metrics(start, self._sizes)
         if start.tls_not_after is not None:
             yield _gauge(
                 "shardkv_tls_not_after_seconds",
@@ -150,21 +150,22 @@ class _NodeCollector(Collector):
                 start.tls_not_after(),
             )
         if node is not None:
-            yield from _operations(node)
-            yield from _raft(node.host)
-            yield _desired_voters(status, node.replication_factor_of)
-            yield _placement(placement_of(node.view, status.node))
-            yield from _balance(node.healer.balance() if node.healer is not None else None)
-            yield from _shards(status, node)
-            yield from _transactions(node.assembly)
-            yield _levels(node.assembly)
-            yield from _locks(node.assembly)
-            yield from _usage(node.assembly)
-            yield from _databases(node.databases)
-            yield from _compaction(node.compactor)
+            yield from _operation_metrics(node)
+            yield from _raft_metrics(node.host)
+            yield _desired_voters_metric(status, node.replication_factor_of)
+            yield _placement_metric(placement_of(node.view, status.node))
+            balance = node.healer.balance_report() if node.healer is not None else None
+            yield from _balance_metrics(balance)
+            yield from _shard_metrics(status, node)
+            yield from _transaction_metrics(node.assembly)
+            yield _feature_level_metric(node.assembly)
+            yield from _lock_metrics(node.assembly)
+            yield from _usage_metrics(node.assembly)
+            yield from _database_metrics(node.databases)
+            yield from _compaction_metrics(node.compactor)
             if node.assembly.hint_queue is not None:
-                yield from _hinted_writes(node.assembly.hint_queue)
-            yield from _scrubber(*node.inspector.counts if node.inspector else (0, 0))
+                yield from _hinted_write_metrics(node.assembly.hint_queue)
+            yield from _scrubber_metrics(*node.scrubber.counts if node.scrubber else (0, 0))
             if node.view is not None:
                 yield _gauge(
                     "shardkv_last_backup_timestamp_seconds",
@@ -174,7 +175,9 @@ class _NodeCollector(Collector):
                 )
 
 
-def _node(status: NodeStatus, owed: Sequence[int], well: Collection[int] = ()) -> Iterator[Family]:
+def _node_metrics(
+    status: NodeStatus, missing: Sequence[int], synced: Collection[int] = ()
+) -> Iterator[Family]:
     info = GaugeMetricFamily(
         "shardkv_node_info",
         "Node name, cluster ID and version, as labels; the value is always 1.",
@@ -182,7 +185,7 @@ def _node(status: NodeStatus, owed: Sequence[int], well: Collection[int] = ()) -
     )
     info.add_metric((status.node, status.cluster.hex(), status.version), 1)
     yield info
-    ready = not reasons_not_ready(status, owed, well)
+    ready = not reasons_not_ready(status, missing, synced)
     yield _gauge("shardkv_ready", "1 if the node is ready according to /readyz.", int(ready))
     yield _gauge(
         "shardkv_tasks", "Number of tasks on the node's event loop.", len(asyncio.all_tasks())
@@ -197,7 +200,7 @@ def _node(status: NodeStatus, owed: Sequence[int], well: Collection[int] = ()) -
     )
 
 
-def _access(access: AccessStats) -> Iterator[Family]:
+def _access_metrics(access: AccessStats) -> Iterator[Family]:
     yield _gauge(
         "shardkv_access_version", "Version of the user table in effect on this node; 0 if there "
         "is none.",
@@ -213,7 +216,7 @@ def _access(access: AccessStats) -> Iterator[Family]:
         "the details.",
         labels=("door",),
     )  # fmt: skip
-    for door in DOORS:
+    for door in AUDIT_ENDPOINTS:
         refusals.add_metric((door,), access.refusals.get(door, 0))
     yield refusals
     yield _counter(
@@ -223,8 +226,8 @@ def _access(access: AccessStats) -> Iterator[Family]:
     )  # fmt: skip
 
 
-def _hinted_writes(hint_queue: HintedWriteQueue) -> Iterator[Family]:
-    about = hint_queue.about()
+def _hinted_write_metrics(hint_queue: HintedWriteQueue) -> Iterator[Family]:
+    about = hint_queue.status()
     yield _gauge(
         "shardkv_kept_keys",
         "Number of keys with hinted writes stored only on this node.",
@@ -254,7 +257,7 @@ def _hinted_writes(hint_queue: HintedWriteQueue) -> Iterator[Family]:
     yield writes
 
 
-def _scrubber(compared: int, differing: int) -> Iterator[Family]:
+def _scrubber_metrics(compared: int, differing: int) -> Iterator[Family]:
     total = CounterMetricFamily(
         "shardkv_shards_compared",
         "Shards whose replicas were compared, for groups that this node leads.",
@@ -269,7 +272,7 @@ def _scrubber(compared: int, differing: int) -> Iterator[Family]:
 
 
 def _http(http: HttpStats) -> Iterator[Family]:
-    measures = http.measures
+    measures = http.metrics
     requests = CounterMetricFamily(
         "shardkv_http_requests", "Completed HTTP requests; status 499 means that the client "
         "disconnected first.",
@@ -284,7 +287,7 @@ def _http(http: HttpStats) -> Iterator[Family]:
         "kind", measures.latency,
     )  # fmt: skip
     yield _gauge(
-        "shardkv_http_requests_under_way", "Number of HTTP requests in flight.", measures.under_way
+        "shardkv_http_requests_under_way", "Number of HTTP requests in flight.", measures.in_flight
     )
     yield _gauge("shardkv_http_connections", "Number of open HTTP connections.", http.connections)
     refused = CounterMetricFamily(
@@ -299,9 +302,9 @@ def _http(http: HttpStats) -> Iterator[Family]:
     yield _gauge("shardkv_http_watchers", "Number of clients reading /events.", http.watchers)
 
 
-def _operations(node: RunningNode) -> Iterator[Family]:
+def _operation_metrics(node: RunningNode) -> Iterator[Family]:
     service = node.assembly.service
-    meter = service.meter
+    meter = service.metrics
     operations = CounterMetricFamily(
         "shardkv_operations", "Operations completed by the groups on this node, for clients of "
         "any protocol.",
@@ -323,7 +326,7 @@ def _operations(node: RunningNode) -> Iterator[Family]:
         "shardkv_watches",
         "Number of watches waiting for a change, counted once for each watched group that "
         "this node leads.",
-        node.assembly.change_feed.questions,
+        node.assembly.change_feed.pending,
     )
     proposals = GaugeMetricFamily(
         "shardkv_proposals_waiting", "Number of proposals waiting to be committed and applied.",
@@ -366,7 +369,7 @@ _RAFT: Final[tuple[tuple[str, str, Callable[[ReplicaStatus], int]], ...]] = (
 )
 
 
-def _placement(current: str | None) -> Family:
+def _placement_metric(current: str | None) -> Family:
     family = GaugeMetricFamily(
         "shardkv_node_placement",
         "1 for this node's placement state, 0 for the others; all 0 until it has registered.",
@@ -377,7 +380,7 @@ def _placement(current: str | None) -> Family:
     return family
 
 
-def _balance(report: BalanceReport | None) -> Iterator[Family]:
+def _balance_metrics(report: BalanceReport | None) -> Iterator[Family]:
     peaks = GaugeMetricFamily(
         "shardkv_balance_peak_ratio",
         "Largest share of the shards, load or data that any node has, divided by an equal share; "
@@ -400,7 +403,7 @@ def _balance(report: BalanceReport | None) -> Iterator[Family]:
     yield states
 
 
-def _desired_voters(status: NodeStatus, replication_factor: Callable[[int], int]) -> Family:
+def _desired_voters_metric(status: NodeStatus, replication_factor: Callable[[int], int]) -> Family:
     family = GaugeMetricFamily(
         "shardkv_raft_voters_wished",
         "Desired number of voters in the group (replication factor); 0 if not set.",
@@ -412,16 +415,16 @@ def _desired_voters(status: NodeStatus, replication_factor: Callable[[int], int]
     return family
 
 
-def _replicas(status: NodeStatus) -> Iterator[Family]:
-    for name, words, value in _RAFT:
-        family = GaugeMetricFamily(f"shardkv_raft_{name}", words, labels=("group",))
+def _replica_metrics(status: NodeStatus) -> Iterator[Family]:
+    for name, help_text, value in _RAFT:
+        family = GaugeMetricFamily(f"shardkv_raft_{name}", help_text, labels=("group",))
         for replica in status.replicas:
             if not replica.superseded:
                 family.add_metric((str(replica.gid),), value(replica))
         yield family
 
 
-def _raft(host: Host) -> Iterator[Family]:
+def _raft_metrics(host: Host) -> Iterator[Family]:
     led = CounterMetricFamily(
         "shardkv_raft_elections_won",
         "Number of times this replica has become leader.",
@@ -433,8 +436,8 @@ def _raft(host: Host) -> Iterator[Family]:
         labels=("group", "member"),
     )
     for gid, own in sorted(host.replicas.items()):
-        led.add_metric((str(gid),), own.times_led)
-        if not own.leads:
+        led.add_metric((str(gid),), own.elections_won)
+        if not own.is_leader:
             continue
         last = own.core.log.last.index
         for id_, progress in sorted(own.core.progress.items()):
@@ -458,8 +461,8 @@ def _raft(host: Host) -> Iterator[Family]:
     )
     for gid, own in sorted(host.replicas.items()):
         read = own.core.log
-        reads.add_metric((str(gid), "hit"), read.reads - read.reads_back)
-        reads.add_metric((str(gid), "miss"), read.reads_back)
+        reads.add_metric((str(gid), "hit"), read.reads - read.disk_reads)
+        reads.add_metric((str(gid), "miss"), read.disk_reads)
     yield reads
     dropped = CounterMetricFamily(
         "shardkv_raft_messages_dropped", "Raft messages from other nodes that were dropped, by "
@@ -471,7 +474,7 @@ def _raft(host: Host) -> Iterator[Family]:
     yield dropped
 
 
-def _frames(counts: Mapping[str, int]) -> Family:
+def _frame_metric(counts: Mapping[str, int]) -> Family:
     frames = CounterMetricFamily(
         "shardkv_peer_frames",
         "Frames exchanged with other nodes: sent, dropped (the channel was full or "
@@ -483,7 +486,7 @@ def _frames(counts: Mapping[str, int]) -> Family:
     return frames
 
 
-def _shards(status: NodeStatus, node: RunningNode) -> Iterator[Family]:
+def _shard_metrics(status: NodeStatus, node: RunningNode) -> Iterator[Family]:
     shards = GaugeMetricFamily(
         "shardkv_shards", "Number of shards in each phase, as seen by this replica of the group.",
         labels=("group", "phase"),
@@ -501,7 +504,7 @@ def _shards(status: NodeStatus, node: RunningNode) -> Iterator[Family]:
         "neither serving nor receiving; reported by the leader.",
         labels=("group",),
     )
-    for gid, those in sorted(node.missing().items()):
+    for gid, those in sorted(node.unserved_shards().items()):
         missing.add_metric((str(gid),), len(those))
     yield missing
     yield _counter(
@@ -511,7 +514,7 @@ def _shards(status: NodeStatus, node: RunningNode) -> Iterator[Family]:
     )  # fmt: skip
     yield _counter(
         "shardkv_migration_sent_bytes", "Bytes of shard data sent from this node to other groups.",
-        node.assembly.service.given_bytes,
+        node.assembly.service.sent_shard_bytes,
     )  # fmt: skip
 
 
@@ -523,10 +526,10 @@ _UNFINISHED: Final = {
 }
 
 
-def _transactions(assembly: GroupServices) -> Iterator[Family]:
+def _transaction_metrics(assembly: GroupServices) -> Iterator[Family]:
     families = {
-        name: GaugeMetricFamily(f"shardkv_transaction_{name}", words, labels=("group",))
-        for name, words in _UNFINISHED.items()
+        name: GaugeMetricFamily(f"shardkv_transaction_{name}", help_text, labels=("group",))
+        for name, help_text in _UNFINISHED.items()
     }
     settled = CounterMetricFamily(
         "shardkv_transactions_settled",
@@ -535,15 +538,15 @@ def _transactions(assembly: GroupServices) -> Iterator[Family]:
     )
     for gid, group in sorted(assembly.groups.items()):
         machine, label = group.server.machine, (str(gid),)
-        families["parts"].add_metric(label, sum(1 for _ in machine.parts()))
-        families["outcomes"].add_metric(label, sum(1 for _ in machine.outcomes()))
-        families["unheard"].add_metric(label, len(group.settling.unresponsive))
-        settled.add_metric(label, group.settling.settled)
+        families["parts"].add_metric(label, sum(1 for _ in machine.prepared_parts()))
+        families["outcomes"].add_metric(label, sum(1 for _ in machine.commit_records()))
+        families["unheard"].add_metric(label, len(group.resolver.unresponsive))
+        settled.add_metric(label, group.resolver.resolved)
     yield from families.values()
     yield settled
 
 
-def _levels(assembly: GroupServices) -> Family:
+def _feature_level_metric(assembly: GroupServices) -> Family:
     family = GaugeMetricFamily(
         "shardkv_command_format",
         "Feature level (newest command format) of the group; releases that do not support it "
@@ -555,7 +558,7 @@ def _levels(assembly: GroupServices) -> Family:
     return family
 
 
-def _databases(databases: NodeDatabases | None) -> Iterator[Family]:
+def _database_metrics(databases: NodeDatabases | None) -> Iterator[Family]:
     waiting = GaugeMetricFamily(
         "shardkv_fsync_waiting", "Number of write batches waiting for fsync.", labels=("database",)
     )
@@ -567,10 +570,10 @@ def _databases(databases: NodeDatabases | None) -> Iterator[Family]:
         labels=("source",),
     )
     if databases is not None:
-        waiting.add_metric(("log",), databases.log_disk.waiting)
+        waiting.add_metric(("log",), databases.log_disk.pending_syncs)
         syncs["log"] = databases.log_disk.syncs
-        reads.add_metric(("leveldb",), databases.data_disk.reads_of_tables)
-        reads.add_metric(("memory",), databases.data_disk.reads_of_memory)
+        reads.add_metric(("leveldb",), databases.data_disk.table_reads)
+        reads.add_metric(("memory",), databases.data_disk.buffer_reads)
     yield waiting
     yield _histograms(
         "shardkv_fsync_seconds", "Time to write and fsync a batch.", "database", syncs
@@ -578,7 +581,7 @@ def _databases(databases: NodeDatabases | None) -> Iterator[Family]:
     yield reads
 
 
-def _compaction(compactor: Compactor | None) -> Iterator[Family]:
+def _compaction_metrics(compactor: Compactor | None) -> Iterator[Family]:
     dead = GaugeMetricFamily(
         "shardkv_database_dead_bytes",
         "Estimated space that deleted and overwritten data occupies in a database's tables.",
@@ -609,7 +612,7 @@ def _compaction(compactor: Compactor | None) -> Iterator[Family]:
     yield from (dead, deferred, runs, freed, seconds)
 
 
-def _disk(node: StartingNode, database_bytes: Mapping[str, int]) -> Iterator[Family]:
+def _disk_metrics(node: StartingNode, database_bytes: Mapping[str, int]) -> Iterator[Family]:
     sizes = GaugeMetricFamily(
         "shardkv_database_bytes",
         "Size of a database's files, up to 1 minute old. Large values shared by both "
@@ -629,7 +632,7 @@ def _disk(node: StartingNode, database_bytes: Mapping[str, int]) -> Iterator[Fam
     yield _gauge("shardkv_disk_total_bytes", "Capacity of the data volume in bytes.", space.total)
 
 
-def _locks(assembly: GroupServices) -> Iterator[Family]:
+def _lock_metrics(assembly: GroupServices) -> Iterator[Family]:
     held = GaugeMetricFamily(
         "shardkv_locks_held",
         "Number of locks held; reported by the group's leader.",
@@ -647,7 +650,7 @@ def _locks(assembly: GroupServices) -> Iterator[Family]:
     yield waiting
 
 
-def _usage(assembly: GroupServices) -> Iterator[Family]:
+def _usage_metrics(assembly: GroupServices) -> Iterator[Family]:
     sampler = assembly.service.sampler
     operations = CounterMetricFamily(
         "shardkv_shard_operations",
@@ -691,18 +694,18 @@ def _usage(assembly: GroupServices) -> Iterator[Family]:
     )
 
 
-def _gauge(name: str, words: str, value: float) -> GaugeMetricFamily:
-    return GaugeMetricFamily(name, words, value=value)
+def _gauge(name: str, help_text: str, value: float) -> GaugeMetricFamily:
+    return GaugeMetricFamily(name, help_text, value=value)
 
 
-def _counter(name: str, words: str, value: float) -> CounterMetricFamily:
-    return CounterMetricFamily(name, words, value=value)
+def _counter(name: str, help_text: str, value: float) -> CounterMetricFamily:
+    return CounterMetricFamily(name, help_text, value=value)
 
 
 def _histograms(
-    name: str, words: str, label: str, histograms: Histogram | Mapping[str, Histogram]
+    name: str, help_text: str, label: str, histograms: Histogram | Mapping[str, Histogram]
 ) -> HistogramMetricFamily:
-    family = HistogramMetricFamily(name, words, labels=(label,) if label else ())
+    family = HistogramMetricFamily(name, help_text, labels=(label,) if label else ())
     rows: Iterable[tuple[Sequence[str], Histogram]]
     if isinstance(histograms, Histogram):
         rows = [((), histograms)]

@@ -12,11 +12,11 @@ from shardkv.admin.replication_factor import desired_replication, under_replicat
 from shardkv.client.clerk import Clerk
 from shardkv.datadir.node_directory import NodeDatabases
 from shardkv.diagnosis.events import EventLog, LocalGroupView
-from shardkv.diagnosis.shard_availability import missing_here
+from shardkv.diagnosis.shard_availability import unserved_here
 from shardkv.healing.healer import Healer
 from shardkv.http.cluster_events import MonitorContext
 from shardkv.node.assembly import GroupServices
-from shardkv.node.auth.audit import Door
+from shardkv.node.auth.audit import AuditEndpoint
 from shardkv.node.compaction import Compactor
 from shardkv.node.event_log import EventRecorder, missing_replicas
 from shardkv.protocol.admin import NodeLoad, NodeStatus, NodeStorage
@@ -35,7 +35,7 @@ class AccessStats(NamedTuple):
     """Version of the user table, or 0 if there is none or the node has not received it."""
     age: float = 0.0
     """Seconds for which the node may have missed changes to the user table."""
-    refusals: Mapping[Door, int] = MappingProxyType({})
+    refusals: Mapping[AuditEndpoint, int] = MappingProxyType({})
     lines_lost: int = 0
     """Number of lines lost from `audit.log`."""
 
@@ -54,7 +54,7 @@ class StartingNode(NamedTuple):
     """Returns the counts of peer frames by outcome (`GrpcTransport.frames`)."""
     has_disk_space: Callable[[], bool] = lambda: True
     """Returns whether there is enough free disk space for client writes."""
-    homes: Callable[[], Iterable[NodeLocation]] = tuple
+    locations: Callable[[], Iterable[NodeLocation]] = tuple
     """Returns the data directories of the nodes, as far as this node knows them."""
     tls_not_after: Callable[[], float] | None = None
     """Returns when the node's certificates expire (`NodeTls.not_after`). None without TLS."""
@@ -70,9 +70,9 @@ class RunningNode(NamedTuple):
     assembly: GroupServices
     databases: NodeDatabases | None = None
     """None if the node keeps everything in memory."""
-    noticing: EventRecorder | None = None
+    event_recorder: EventRecorder | None = None
     """Maintains the event log. None if the node has no event recorder."""
-    inspector: Scrubber | None = None
+    scrubber: Scrubber | None = None
     """Compares replicas. None if the node has no scrubber."""
     compactor: Compactor | None = None
     """Frees disk space. None if the node keeps everything in memory."""
@@ -86,53 +86,53 @@ class RunningNode(NamedTuple):
 
     def monitor_context(self) -> MonitorContext:
         """Return the context for the cluster monitor."""
-        start, noticing = self.start, self.noticing
+        start, recorder = self.start, self.event_recorder
         return MonitorContext(
             start.node,
             start.status,
             start.load,
             start.storage,
             # An event recorder already tracks the local replicas.
-            self._replicas if noticing is None else tuple,
+            self._replicas if recorder is None else tuple,
             lambda: self.view,
             start.transport,
-            EventLog() if noticing is None else noticing.events,
-            start.homes,
-            self.kept,
+            EventLog() if recorder is None else recorder.events,
+            start.locations,
+            self.hint_status,
         )
 
-    def kept(self) -> HintQueueStatus | None:
+    def hint_status(self) -> HintQueueStatus | None:
         """Return the status of this node's hinted writes."""
-        return None if self.assembly.hint_queue is None else self.assembly.hint_queue.about()
+        return None if self.assembly.hint_queue is None else self.assembly.hint_queue.status()
 
-    def owed(self) -> list[int]:
+    def missing_replicas(self) -> list[int]:
         """See `shardkv.node.event_log.missing_replicas`."""
         return [] if self.view is None else missing_replicas(self.start.node, self.host, self.view)
 
-    def well(self) -> Collection[int]:
+    def synced_groups(self) -> Collection[int]:
         """Return the groups whose local replica has caught up at least once since startup."""
-        return () if self.noticing is None else self.noticing.well
+        return () if self.event_recorder is None else self.event_recorder.synced_groups
 
     def warnings(self) -> tuple[str, ...]:
         """Return the warnings that this node can determine without any RPCs.
 
         They cover under-replicated groups, unserved shards, outages and undelivered hinted writes.
         """
-        survey = self.noticing.survey if self.noticing is not None else None
+        survey = self.event_recorder.survey if self.event_recorder is not None else None
         missing = [
             f"group {gid}, which this node leads, is not serving {len(shards)} of its shards"
-            for gid, shards in self.missing().items()
+            for gid, shards in self.unserved_shards().items()
             if shards
         ]
-        outage = survey.why() if survey is not None else ""
+        outage = survey.outage_reason() if survey is not None else ""
         few = under_replication_warnings(self.view, [self.start.status()])
-        kept = self.kept()
-        return (*few, *missing, *([outage] if outage else []), *(kept.sentences if kept else ()))
+        kept = self.hint_status()
+        return (*few, *missing, *([outage] if outage else []), *(kept.warnings if kept else ()))
 
-    def missing(self) -> Mapping[int, Sequence[int]]:
-        """See `missing_here`."""
+    def unserved_shards(self) -> Mapping[int, Sequence[int]]:
+        """See `unserved_here`."""
         view = self.view
-        return missing_here(view.config if view is not None else None, self.start.status())
+        return unserved_here(view.config if view is not None else None, self.start.status())
 
     def replication_factor_of(self, gid: int) -> int:
         """Return a group's desired replication factor, or 0 if none is set."""
@@ -147,5 +147,5 @@ class RunningNode(NamedTuple):
                 gid,
                 replica.core.term,
                 "" if leader is None else str(leader.node),
-                replica.stopped_because or "",
+                replica.stop_reason or "",
             )

@@ -18,7 +18,7 @@ from shardkv.consistency import REPLICAS, STALE_SECONDS_MAX, Consistency
 from shardkv.http.limits import TIMEOUT_SECONDS_MAX, TIMEOUT_SECONDS_MIN
 from shardkv.http.problems import MEDIA_TYPE, TITLES
 from shardkv.http.replies import Headers, Reply
-from shardkv.http.requests import JSON, OCTETS, RequestContext, query_of
+from shardkv.http.requests import JSON, OCTETS, RequestContext, parse_query
 from shardkv.http.route import Route
 from shardkv.http.schemas import COMPONENTS, Spec, schema
 from shardkv.limits import (
@@ -34,7 +34,7 @@ from shardkv.version import __version__
 TEXT: Final = "text/plain"
 
 
-WHY: Final[Mapping[int, str]] = {
+STATUS_DESCRIPTIONS: Final[Mapping[int, str]] = {
     400: "The request is invalid and had no effect.",
     401: "The cluster requires authentication, and the credentials are missing or invalid.",
     403: "The user's permissions, a node setting or the request's origin do not allow the request.",
@@ -71,7 +71,7 @@ def problems(*statuses: int) -> Spec:
     """Return the problem responses for `statuses` and for `COMMON_PROBLEMS`."""
     return {
         str(status): {
-            "description": f"{TITLES[status]}. {WHY[status]}",
+            "description": f"{TITLES[status]}. {STATUS_DESCRIPTIONS[status]}",
             "content": {MEDIA_TYPE: {"schema": schema("Problem")}},
         }
         for status in sorted({*COMMON_PROBLEMS, *statuses})
@@ -219,7 +219,7 @@ def done(name: str, description: str, *, raw: str = "204") -> Spec:
     return answers
 
 
-def plain(description: str) -> Spec:
+def text_response(description: str) -> Spec:
     return {
         "200": {
             "description": description,
@@ -229,7 +229,7 @@ def plain(description: str) -> Spec:
     }
 
 
-def document(name: str, description: str, status: int = 200) -> Spec:
+def json_response(name: str, description: str, status: int = 200) -> Spec:
     return {
         str(status): {
             "description": description,
@@ -271,7 +271,7 @@ def with_links(responses: Spec) -> Spec:
     return {status: {**answer, "links": links} for status, answer in responses.items()}
 
 
-_HINTED: Final = document(
+_HINTED: Final = json_response(
     "KeptAnswer",
     "Stored as a hinted write on the disk of one node, `Shardkv-Kept-By`, which delivers it later.",
     202,
@@ -312,7 +312,7 @@ BATCH: Final[Spec] = {
         },
     },
     "responses": {
-        **document(
+        **json_response(
             "BatchAnswer",
             "All operations were applied. Returns the new version of each operation's key, in "
             "order, with 0 for a delete.",
@@ -339,7 +339,7 @@ TXN: Final[Spec] = {
         },
     ),
     "responses": {
-        **document(
+        **json_response(
             "TxnAnswer", "The transaction committed. Returns the new version of each write's key."
         ),
         **problems(406, 408, 409, 412, 413, 415, 429, 503, 504, 507),
@@ -349,7 +349,7 @@ ADD: Final[Spec] = {
     "parameters": [TIMEOUT, SESSION],
     "requestBody": json_body("AddRequest", {"key": "visits"}),
     "responses": {
-        **document("AddAnswer", "The sum and the key's new version."),
+        **json_response("AddAnswer", "The sum and the key's new version."),
         **problems(406, 408, 409, 413, 415, 429, 503, 504, 507),
     },
 }
@@ -357,11 +357,11 @@ RENEW: Final[Spec] = {
     "parameters": [TIMEOUT],
     "requestBody": json_body("RenewRequest", {"keys": [["service/web/7", 1712]]}),
     "responses": {
-        **document("RenewAnswer", "All keys were renewed except those listed in `gone`."),
+        **json_response("RenewAnswer", "All keys were renewed except those listed in `gone`."),
         **problems(406, 408, 413, 414, 415, 429, 503),
     },
 }
-_TTL_RESPONSE: Final = document(
+_TTL_RESPONSE: Final = json_response(
     "TtlAnswer", "The remaining TTL in seconds, or null if the key does not expire."
 )
 GET_TTL: Final[Spec] = {
@@ -381,7 +381,7 @@ SNAPSHOT: Final[Spec] = {
     "parameters": [TIMEOUT],
     "requestBody": json_body("SnapshotRequest", {"keys": ["stock", "order/7"]}),
     "responses": {
-        **document("SnapshotAnswer", "The keys and values at a single point in time."),
+        **json_response("SnapshotAnswer", "The keys and values at a single point in time."),
         **problems(406, 408, 413, 415, 429, 503),
     },
 }
@@ -417,20 +417,20 @@ DELETE_MANY: Final[Spec] = {
     "parameters": [TIMEOUT],
     "requestBody": json_body("SnapshotRequest", {"keys": ["draft/1", "draft/2"]}),
     "responses": {
-        **document("DeleteAnswer", "Which keys existed. The deletes are not atomic."),
+        **json_response("DeleteAnswer", "Which keys existed. The deletes are not atomic."),
         **problems(406, 408, 413, 414, 415, 504),
     },
 }
 _QUERY_KEY: Final = {**KEY, "in": "query", "description": "The key."}
-OLD_GET: Final[Spec] = {
+LEGACY_GET: Final[Spec] = {
     "parameters": [_QUERY_KEY, CONSISTENCY, MAX_AGE, TIMEOUT, SESSION, IF_MATCH, KNOWN],
     "responses": {
-        **plain("The key's value."),
+        **text_response("The key's value."),
         "304": {"description": "The client already has the current version."},
         **problems(*_READ, 412),
     },
 }
-OLD_SET: Final[Spec] = {
+LEGACY_SET: Final[Spec] = {
     "parameters": [
         _QUERY_KEY,
         parameter("query", "value", "The value.", {"type": "string"}, required=True),
@@ -439,7 +439,7 @@ OLD_SET: Final[Spec] = {
         TTL,
     ],
     "responses": {
-        **plain("Written: `OK`."),
+        **text_response("Written: `OK`."),
         **problems(408, 413, 414, 429, 503, 504, 507),
     },
 }
@@ -465,7 +465,7 @@ COUNT: Final[Spec] = {
         MAX_AGE,
         TIMEOUT,
     ],
-    "responses": {**document("Count", "The number of keys."), **problems(406, 429, 503)},
+    "responses": {**json_response("Count", "The number of keys."), **problems(406, 429, 503)},
 }
 LIST: Final[Spec] = {
     "parameters": [
@@ -516,7 +516,7 @@ LIST_COPIES: Final[Spec] = {
         TIMEOUT,
     ],
     "responses": {
-        **document(
+        **json_response(
             "KeysWithCopies", "The first 1,000 keys that have siblings, and the total count."
         ),
         **problems(406, 429, 503),
@@ -525,7 +525,7 @@ LIST_COPIES: Final[Spec] = {
 GET_COPIES: Final[Spec] = {
     "parameters": [KEY, TIMEOUT],
     "responses": {
-        **document("Copies", "The key (version 0 if it does not exist) and its siblings."),
+        **json_response("Copies", "The key (version 0 if it does not exist) and its siblings."),
         **problems(406, 409, 414, 429, 503),
     },
 }
@@ -540,7 +540,7 @@ _SEEN: Final = parameter(
 DELETE_COPIES: Final[Spec] = {
     "parameters": [KEY, _SEEN, TIMEOUT],
     "responses": {
-        **document("Merged", "The key's version and the number of siblings deleted."),
+        **json_response("Merged", "The key's version and the number of siblings deleted."),
         **problems(*_WRITE, 409),
     },
 }
@@ -573,27 +573,27 @@ WATCH: Final[Spec] = {
         **problems(414, 429, 503),
     },
 }
-STATUS: Final[Spec] = {"responses": {**document("Status", "The node's status."), **problems()}}
+STATUS: Final[Spec] = {"responses": {**json_response("Status", "The node's status."), **problems()}}
 HEALTH: Final[Spec] = {
     "responses": {
-        **document("Health", "The node is ready."),
-        **document("Health", "The node is not ready; see `reasons`.", 503),
+        **json_response("Health", "The node is ready."),
+        **json_response("Health", "The node is not ready; see `reasons`.", 503),
         **problems(),
     }
 }
-ALIVE: Final[Spec] = {"responses": {**plain("The process is running."), **problems()}}
+ALIVE: Final[Spec] = {"responses": {**text_response("The process is running."), **problems()}}
 METRICS: Final[Spec] = {
-    "responses": {**plain("Metrics in the Prometheus text format."), **problems()}
+    "responses": {**text_response("Metrics in the Prometheus text format."), **problems()}
 }
 CLUSTER: Final[Spec] = {
     "responses": {
-        **document("Cluster", "The state of the cluster, at most 1.5 seconds old."),
+        **json_response("Cluster", "The state of the cluster, at most 1.5 seconds old."),
         **problems(503),
     }
 }
-PAST: Final[Spec] = {
+HISTORY: Final[Spec] = {
     "responses": {
-        **document(
+        **json_response(
             "Past", "One sample for each time step that any node has recorded, oldest first."
         ),
         **problems(503),
@@ -647,7 +647,7 @@ def _action(action: str, properties: Spec, required: Sequence[str]) -> Spec:
             },
         },
         "responses": {
-            **document("Done", "The action succeeded."),
+            **json_response("Done", "The action succeeded."),
             **problems(408, 409, 413, 415, 428, 503, 504),
         },
     }
@@ -687,7 +687,7 @@ TRANSFER: Final = _action("transfer", {"gid": _WHOLE, "node": {"type": "string"}
 COMPACT: Final[Spec] = {
     **_action("compact", {"node": {"type": "string", "description": "Default: all nodes."}}, []),
     "responses": {
-        **document("Compaction", "The outcome for each node. Check `complete`."),
+        **json_response("Compaction", "The outcome for each node. Check `complete`."),
         **problems(408, 413, 415, 428, 503, 504),
     },
 }
@@ -716,7 +716,7 @@ _IF_NEW: Final = parameter(
     "Write only if the key does not exist (`*`) or the file has none of these ETags.",
     _TEXT,
 )
-_ABOUT: Final[Spec] = {
+_FILE_FIELDS: Final[Spec] = {
     "size": {"type": "integer", "minimum": 0},
     "etag": {"type": "string", "description": "The `ETag` without its quotes."},
     "version": {"type": "integer", "description": "The key's version."},
@@ -776,7 +776,7 @@ PUT_FILE: Final[Spec] = {
                     "schema": {
                         "type": "object",
                         "required": ["size", "etag"],
-                        "properties": _ABOUT,
+                        "properties": _FILE_FIELDS,
                         "additionalProperties": False,
                     }
                 }
@@ -863,14 +863,14 @@ LIST_FILES: Final[Spec] = {
                                 "type": "array",
                                 "items": {
                                     "type": "object",
-                                    "required": [*_ABOUT, "modified"],
+                                    "required": [*_FILE_FIELDS, "modified"],
                                     "properties": {
                                         "key": {"type": "string"},
                                         "key_base64": {
                                             "type": "string",
                                             "description": "Replaces `key` if it is not UTF-8.",
                                         },
-                                        **_ABOUT,
+                                        **_FILE_FIELDS,
                                         "modified": {
                                             "type": "number",
                                             "description": "Seconds since the epoch.",
@@ -897,7 +897,7 @@ h3 code{font-size:1.1rem}@media(prefers-color-scheme:dark){body{background:#111;
 a{color:#8bf}}"""
 
 
-def page(document: dict[str, Any]) -> str:
+def render_page(document: dict[str, Any]) -> str:
     """Render the OpenAPI document as an HTML page."""
     info = document["info"]
     parts = [
@@ -905,19 +905,19 @@ def page(document: dict[str, Any]) -> str:
         "<meta name=viewport content='width=device-width'>",
         f"<title>{escape(info['title'])} HTTP</title><style>{_STYLE}</style>",
         f"<h1>{escape(info['title'])} {escape(info['version'])}</h1>",
-        *(f"<p>{_words(p)}</p>" for p in info["description"].split("\n\n")),
+        *(f"<p>{_render_markdown(p)}</p>" for p in info["description"].split("\n\n")),
         "<p>OpenAPI document: <a href=/openapi.json>/openapi.json</a>.</p>",
     ]
     for path, methods in document["paths"].items():
         for method, operation in methods.items():
-            parts.append(_operation(path, method, operation))
+            parts.append(_render_operation(path, method, operation))
     return "".join(parts)
 
 
-def _operation(path: str, method: str, operation: dict[str, Any]) -> str:
+def _render_operation(path: str, method: str, operation: dict[str, Any]) -> str:
     rows = [
         f"<tr><td><code>{escape(p['name'])}</code><td>{escape(p['in'])}"
-        f"<td>{_words(p.get('description', ''))}"
+        f"<td>{_render_markdown(p.get('description', ''))}"
         for p in operation.get("parameters", ())
     ]
     bodies = ", ".join(
@@ -925,13 +925,13 @@ def _operation(path: str, method: str, operation: dict[str, Any]) -> str:
         for kind in operation.get("requestBody", {}).get("content", {})
     )
     answers = [
-        f"<tr><td><code>{escape(status)}</code><td>{_words(answer['description'])}"
+        f"<tr><td><code>{escape(status)}</code><td>{_render_markdown(answer['description'])}"
         for status, answer in operation["responses"].items()
     ]
     return "".join(
         (
             f"<section><h3><code>{method.upper()} {escape(path)}</code></h3>",
-            f"<p>{_words(operation.get('summary', ''))}</p>",
+            f"<p>{_render_markdown(operation.get('summary', ''))}</p>",
             f"<table>{''.join(rows)}</table>" if rows else "",
             f"<p>Body: {bodies}</p>" if bodies else "",
             f"<table>{''.join(answers)}</table></section>",
@@ -940,17 +940,17 @@ def _operation(path: str, method: str, operation: dict[str, Any]) -> str:
 
 
 _STRONG: Final = re.compile(r"\*\*(.+?)\*\*")
-_STRESSED: Final = re.compile(r"\*(.+?)\*")
+_EMPHASIS: Final = re.compile(r"\*(.+?)\*")
 
 
-def _words(text: str) -> str:
+def _render_markdown(text: str) -> str:
     """Convert Markdown code spans, strong emphasis and emphasis to HTML."""
     pieces = escape(text).split("`")
-    return "".join(f"<code>{p}</code>" if n % 2 else _plain(p) for n, p in enumerate(pieces))
+    return "".join(f"<code>{p}</code>" if n % 2 else _emphasize(p) for n, p in enumerate(pieces))
 
 
-def _plain(text: str) -> str:
-    return _STRESSED.sub(r"<em>\1</em>", _STRONG.sub(r"<strong>\1</strong>", text))
+def _emphasize(text: str) -> str:
+    return _EMPHASIS.sub(r"<em>\1</em>", _STRONG.sub(r"<strong>\1</strong>", text))
 
 
 DESCRIPTION: Final = """Any node serves any key. Errors are problem documents (RFC 9457).
@@ -971,7 +971,7 @@ _SECURITY_SCHEMES: Final[Spec] = {
 }
 
 
-def document_of(routes: Iterable[Route]) -> dict[str, Any]:
+def build_document(routes: Iterable[Route]) -> dict[str, Any]:
     """Return the OpenAPI document for these routes."""
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
@@ -1004,18 +1004,18 @@ class OpenApiHandlers:
         self._routes = routes
 
     async def openapi(self, request: RequestContext) -> Reply:
-        query_of(request.query)
+        parse_query(request.query)
         return self._openapi
 
     async def docs(self, request: RequestContext) -> Reply:
-        query_of(request.query)
+        parse_query(request.query)
         return self._docs
 
     @cached_property
     def _openapi(self) -> Reply:
-        body = json.dumps(document_of(self._routes)).encode()
+        body = json.dumps(build_document(self._routes)).encode()
         return Reply(200, body, ((b"content-type", JSON.encode()),))
 
     @cached_property
     def _docs(self) -> Reply:
-        return Reply(200, page(document_of(self._routes)).encode(), _PAGE_HEADERS)
+        return Reply(200, render_page(build_document(self._routes)).encode(), _PAGE_HEADERS)

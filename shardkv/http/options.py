@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from shardkv.http.message import Headers
 from shardkv.http.problems import BadRequest, UnknownOption
-from shardkv.http.requests import JSON, SETS_TTL
+from shardkv.http.requests import JSON, TTL_HEADER_HINT
 from shardkv.http.schemas import COMPONENTS
 
 GUARDS: Final = (
@@ -30,7 +30,7 @@ _SYNONYMS: Final = {
     ("ifmatch", "ifversion", "version", "cas", "ifnonematch"): (
         'to make a write to /kv/KEY conditional, send a header such as `If-Match: "3"`'
     ),
-    ("shardkvttl", "ttl", "ttlseconds", "keepttl", "ex", "expire", "expires"): SETS_TTL,
+    ("shardkvttl", "ttl", "ttlseconds", "keepttl", "ex", "expire", "expires"): TTL_HEADER_HINT,
     ("idempotencykey", "once", "requestid"): (
         "to make a write to /kv/KEY idempotent, send the header `Idempotency-Key: NAME`"
     ),

@@ -15,7 +15,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from shardkv.http.conditions import ResourceState, Verdict, condition_of
+from shardkv.http.conditions import PreconditionResult, ResourceState, parse_condition
 from shardkv.http.message import Headers as RequestHeaders
 from shardkv.http.problems import Problem, no_such_path
 from shardkv.http.replies import Headers, Reply
@@ -23,9 +23,9 @@ from shardkv.http.requests import RequestContext, accepts_gzip
 
 STATIC: Final = Path(__file__).parent / "static"
 INDEX: Final = "index.html"
-HASHED: Final = "assets/"
+ASSETS_PREFIX: Final = "assets/"
 
-POLICY: Final = (
+CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; "
     "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
@@ -37,8 +37,8 @@ TYPES: Final[Mapping[str, str]] = {
     ".txt": "text/plain; charset=utf-8",
 }
 _GZIP_LEVEL: Final = 6
-_ALWAYS: Final[Headers] = (
-    (b"content-security-policy", POLICY.encode()),
+_COMMON_HEADERS: Final[Headers] = (
+    (b"content-security-policy", CONTENT_SECURITY_POLICY.encode()),
     (b"referrer-policy", b"no-referrer"),
     (b"cross-origin-opener-policy", b"same-origin"),
     (b"vary", b"accept-encoding"),
@@ -64,7 +64,7 @@ def bundled_assets() -> dict[str, bytes]:
     }
 
 
-class Page:
+class WebUiHandlers:
     """Handlers for the web UI's static files.
 
     Args:
@@ -84,7 +84,7 @@ class Page:
 
     async def asset(self, request: RequestContext) -> Reply:
         """Serve a file from `assets/`, whose name contains its content hash."""
-        return self.reply(HASHED + request.rest.decode("latin-1"), request.headers)
+        return self.reply(ASSETS_PREFIX + request.rest.decode("latin-1"), request.headers)
 
     def reply(self, name: str, headers: RequestHeaders) -> Reply:
         """Return the response to a request for a file.
@@ -97,19 +97,19 @@ class Page:
             raise no_such_path()
         is_zipped = accepts_gzip(headers)
         tag = asset.zipped_tag if is_zipped else asset.tag
-        sent = (*asset.headers, (b"etag", tag), *_ALWAYS)
-        match condition_of(headers, reads=True).evaluate(
+        sent = (*asset.headers, (b"etag", tag), *_COMMON_HEADERS)
+        match parse_condition(headers, reads=True).evaluate(
             ResourceState((tag.strip(b'"'),)), reads=True
         ):
-            case Verdict.KNOWN:
-                return Reply(304, b"", sent, kept=True)
-            case Verdict.UNMET:
+            case PreconditionResult.NOT_MODIFIED:
+                return Reply(304, b"", sent, cacheable=True)
+            case PreconditionResult.FAILED:
                 raise Problem(
                     412, "version-mismatch", f"precondition failed: the ETag is {tag.decode()}"
                 )
         if is_zipped:
-            return Reply(200, asset.zipped, (*sent, (b"content-encoding", b"gzip")), kept=True)
-        return Reply(200, asset.body, sent, kept=True)
+            return Reply(200, asset.zipped, (*sent, (b"content-encoding", b"gzip")), cacheable=True)
+        return Reply(200, asset.body, sent, cacheable=True)
 
     def _asset(self, name: str) -> Asset | None:
         if self._contents is None:
@@ -117,14 +117,14 @@ class Page:
         asset = self._assets.get(name)
         body = self._contents.get(name)
         if asset is None and body is not None:
-            asset = self._assets[name] = asset_of(name, body)
+            asset = self._assets[name] = build_asset(name, body)
         return asset
 
 
-def asset_of(name: str, body: bytes) -> Asset:
+def build_asset(name: str, body: bytes) -> Asset:
     """Compress a file, and compute its headers and ETags."""
     digest = blake2b(body, digest_size=12).hexdigest().encode()
-    kept = b"public, max-age=31536000, immutable" if name.startswith(HASHED) else b"no-cache"
+    kept = b"public, max-age=31536000, immutable" if name.startswith(ASSETS_PREFIX) else b"no-cache"
     return Asset(
         body,
         compress(body, _GZIP_LEVEL, mtime=0),

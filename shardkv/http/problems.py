@@ -40,7 +40,7 @@ from shardkv.http.limits import RETRY_SECONDS
 from shardkv.node.error_types import error_type
 
 MEDIA_TYPE: Final = "application/problem+json"
-NAMES_SECONDS: Final = 60.0
+IDEMPOTENCY_RETRY_SECONDS: Final = 60.0
 """`Retry-After` for a shard that has reached its limit of idempotency keys.
 
 Keys older than 24 hours are dropped once a minute.
@@ -78,10 +78,10 @@ TITLES: Final = {
 
 _CHALLENGE: Final = b'Bearer realm="shardkv"'
 """RFC 6750, section 3. Basic is not offered, so browsers never prompt for a password."""
-ASK: Final = ((b"www-authenticate", _CHALLENGE),)
+AUTH_CHALLENGE: Final = ((b"www-authenticate", _CHALLENGE),)
 _INVALID_TOKEN: Final = ((b"www-authenticate", _CHALLENGE + b', error="invalid_token"'),)
 _INSUFFICIENT_SCOPE: Final = ((b"www-authenticate", _CHALLENGE + b', error="insufficient_scope"'),)
-ANY_SIZE: Final = "use PUT /files/KEY for data of any size"
+USE_FILES_HINT: Final = "use PUT /files/KEY for data of any size"
 
 
 class Problem(Exception):
@@ -178,7 +178,7 @@ def _problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
     name, text = error_type(error), str(error)
     match error:
         case ValueTooLong() | BatchTooLong() | TransactionTooLong():
-            return Problem(413, name, f"{text}; {ANY_SIZE}")
+            return Problem(413, name, f"{text}; {USE_FILES_HINT}")
         case CheckFailed():
             return Problem(412, name, text, check=error.check)
         case KeyTooLong() if error.operation is None:
@@ -198,7 +198,7 @@ def _problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
         case Overloaded():
             return Problem(429, name, text, retry_after(error.retry_seconds))
         case NamesFull():
-            return Problem(429, name, text, retry_after(NAMES_SECONDS))
+            return Problem(429, name, text, retry_after(IDEMPOTENCY_RETRY_SECONDS))
         case WindowFull():
             return Problem(429, name, text, retry_after())
         case OutcomeUnknown() | ChangeUnknown():
@@ -206,7 +206,7 @@ def _problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
         case WrongLogin():
             return Problem(401, name, text, _INVALID_TOKEN)
         case NotLoggedIn():
-            return Problem(401, name, text, ASK)
+            return Problem(401, name, text, AUTH_CHALLENGE)
         case NotAllowed():
             return Problem(403, name, text, _INSUFFICIENT_SCOPE)
         case ConfigChanged() | ChangeRefused():
@@ -219,7 +219,7 @@ def no_such_path() -> Problem:
     return Problem(404, "no-such-path", "this path does not exist; see /docs")
 
 
-def internal() -> Problem:
+def internal_error() -> Problem:
     """Return the problem for an internal error. The details go only to the node's log."""
     return Problem(
         500, "internal-error", "internal error; see the node's log. A write may have been applied"

@@ -18,25 +18,25 @@ _TEXT_HEADERS: Final[Headers] = ((b"content-type", b"text/plain; charset=utf-8")
 _PROBLEM_HEADERS: Final[Headers] = ((b"content-type", MEDIA_TYPE.encode()),)
 _ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 
-AS_IT_IS: Final[Headers] = ((b"x-content-type-options", b"nosniff"),)
-ALWAYS: Final[Headers] = (*AS_IT_IS, (b"cache-control", b"no-store, no-transform"))
+NO_SNIFF: Final[Headers] = ((b"x-content-type-options", b"nosniff"),)
+DEFAULT_HEADERS: Final[Headers] = (*NO_SNIFF, (b"cache-control", b"no-store, no-transform"))
 """Default headers. Values are user data, so browsers must not sniff them, nor caches store them.
 
 A proxy that compresses a response also weakens its ETag, which `If-Match` then never matches.
 """
 
-AT_ONCE: Final[Headers] = (*ALWAYS, (b"x-accel-buffering", b"no"))
+EVENT_STREAM_HEADERS: Final[Headers] = (*DEFAULT_HEADERS, (b"x-accel-buffering", b"no"))
 """Headers for event streams. Proxies must not buffer them, or compress them, which also buffers."""
 
 EVENT_STREAM: Final = "text/event-stream"
-LINES: Final = "application/x-ndjson"
+NDJSON: Final = "application/x-ndjson"
 RETRY_MS: Final = 1000
 """Delay before a browser reconnects to an event stream."""
 
 STORED: Final = "Key-value pair stored successfully"
 APPENDED: Final = "Value appended successfully"
 DELETED: Final = "Key-value pair deleted successfully"
-KEPT: Final = "Stored on one node until a quorum is available"
+HINTED: Final = "Stored on one node until a quorum is available"
 
 
 class StreamingReply(NamedTuple):
@@ -44,7 +44,7 @@ class StreamingReply(NamedTuple):
 
     media_type: str
     pieces: AsyncIterator[bytes]
-    ended: Callable[[], None]  # Called once, when the response has ended.
+    on_close: Callable[[], None]  # Called once, when the response has ended.
     status: int = 200
     headers: Headers = ()
 
@@ -55,7 +55,7 @@ class Reply(NamedTuple):
     status: int
     body: bytes = b""
     headers: Headers = ()
-    kept: bool = False  # Whether `headers` set a cache policy. If not, caching is disabled.
+    cacheable: bool = False  # Whether `headers` set a cache policy. If not, caching is disabled.
 
 
 def problem_reply(problem: Problem) -> Reply:
@@ -80,7 +80,7 @@ def text_reply(body: bytes, headers: Headers = ()) -> Reply:
     return Reply(200, body, (*_TEXT_HEADERS, *headers))
 
 
-BY_FORM: Final = (b"vary", b"accept")
+VARY_ACCEPT: Final = (b"vary", b"accept")
 """A key has two representations, JSON and raw bytes, selected by `Accept`."""
 
 
@@ -119,7 +119,7 @@ def row_reply(key: bytes, row: Row, form: str) -> Reply:
     if row.value is None:
         raise Problem(404, "key-not-found", "the key does not exist")
     if form == OCTETS:
-        return Reply(200, row.value, (*_OCTETS_HEADERS, *etag(row.version), BY_FORM))
+        return Reply(200, row.value, (*_OCTETS_HEADERS, *etag(row.version), VARY_ACCEPT))
     name = key_text(key)
     try:
         value = row.value.decode()
@@ -131,7 +131,7 @@ def row_reply(key: bytes, row: Row, form: str) -> Reply:
         ) from None
     # Formatting the fields directly takes a third of the time that `json_reply` needs.
     body = f'{{"key":{_quoted(name)},"value":{_quoted(value)},"version":{row.version}}}'
-    return Reply(200, body.encode(), (*_JSON_HEADERS, *etag(row.version), BY_FORM))
+    return Reply(200, body.encode(), (*_JSON_HEADERS, *etag(row.version), VARY_ACCEPT))
 
 
 def row_with_ttl_reply(key: bytes, row_with_ttl: Living, form: str) -> Reply:
@@ -178,5 +178,5 @@ def hinted_write_reply(
     headers = ((b"shardkv-kept-by", taken.kept_by.encode()),)
     if form == OCTETS:
         return Reply(202, b"", headers)
-    document = {"key": key_text(key), "kept_by": taken.kept_by, "message": KEPT}
+    document = {"key": key_text(key), "kept_by": taken.kept_by, "message": HINTED}
     return json_reply(document, 202, headers)

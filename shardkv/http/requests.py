@@ -32,7 +32,7 @@ from shardkv.http.limits import (
 )
 from shardkv.http.message import CLOSE, ClientGone, HalfClosed, Headers, Request
 from shardkv.http.problems import (
-    ANY_SIZE,
+    USE_FILES_HINT,
     BadRequest,
     Problem,
     UnknownOption,
@@ -56,8 +56,8 @@ _UTF_8: Final = re.compile(r"utf[-_]?8|(us[-_]?)?ascii")
 _TIMEOUT: Final = re.compile(r"[0-9]{1,5}(\.[0-9]{1,6})?", re.ASCII)
 _WHOLE: Final = re.compile(r"0|[1-9][0-9]{0,18}", re.ASCII)
 
-_AS_BYTES: Final = f"To store the body itself, send it as {OCTETS}"
-SETS_TTL: Final = (
+_RAW_BODY_HINT: Final = f"To store the body itself, send it as {OCTETS}"
+TTL_HEADER_HINT: Final = (
     "to write a value with a TTL, send a header such as `Shardkv-Ttl: 60` (seconds); to change a "
     'TTL, PUT {"ttl": 60} to /ttl/KEY; /add, /batch and /txn take the JSON field "ttl"'
 )
@@ -88,7 +88,7 @@ def percent_decoded(raw: bytes, what: str = "the path") -> bytes:
     return _HEX.sub(byte, raw)
 
 
-def key_of(raw: bytes) -> bytes:
+def parse_key(raw: bytes) -> bytes:
     """Decode and validate the key in a path.
 
     Args:
@@ -105,7 +105,7 @@ def key_of(raw: bytes) -> bytes:
     return key
 
 
-def query_of(raw: bytes, *known: str) -> dict[str, bytes]:
+def parse_query(raw: bytes, *known: str) -> dict[str, bytes]:
     """Parse a query string, in which `+` means a space.
 
     Raises:
@@ -130,7 +130,7 @@ def query_of(raw: bytes, *known: str) -> dict[str, bytes]:
     return found
 
 
-def text_of(value: bytes, what: str) -> str:
+def decode_text(value: bytes, what: str) -> str:
     """Decode UTF-8, or raise `BadRequest`."""
     try:
         return value.decode()
@@ -138,12 +138,12 @@ def text_of(value: bytes, what: str) -> str:
         raise BadRequest(f"{what} is not valid UTF-8") from None
 
 
-def timeout_of(query: Mapping[str, bytes]) -> float:
+def parse_timeout(query: Mapping[str, bytes]) -> float:
     """Return the `timeout` parameter in seconds, or the default."""
     raw = query.get("timeout")
     if raw is None:
         return TIMEOUT_SECONDS_DEFAULT
-    seconds = seconds_in(raw, "timeout")
+    seconds = parse_seconds(raw, "timeout")
     if not TIMEOUT_SECONDS_MIN <= seconds <= TIMEOUT_SECONDS_MAX:
         raise BadRequest(
             f"timeout must be between {TIMEOUT_SECONDS_MIN:g} and {TIMEOUT_SECONDS_MAX:g} seconds"
@@ -151,7 +151,7 @@ def timeout_of(query: Mapping[str, bytes]) -> float:
     return seconds
 
 
-def seconds_in(raw: bytes, what: str) -> float:
+def parse_seconds(raw: bytes, what: str) -> float:
     """Parse a parameter that holds a number of seconds."""
     text = raw.decode("utf-8", "replace")
     if not _TIMEOUT.fullmatch(text):
@@ -162,11 +162,11 @@ def seconds_in(raw: bytes, what: str) -> float:
 def parse_read_options(query: Mapping[str, bytes]) -> ReadOptions:
     """Parse the `consistency`, `max_age` and `timeout` parameters of a read."""
     if not query:
-        return _PLAIN
-    timeout = timeout_of(query)
+        return _DEFAULT_READ_OPTIONS
+    timeout = parse_timeout(query)
     age = query.get("max_age")
-    max_age = None if age is None else seconds_in(age, "max_age")
-    name = text_of(query.get("consistency", b"linearizable").lower(), "consistency")
+    max_age = None if age is None else parse_seconds(age, "max_age")
+    name = decode_text(query.get("consistency", b"linearizable").lower(), "consistency")
     try:
         chosen = reading(name, max_age)
     except InvalidArgument as error:
@@ -174,7 +174,7 @@ def parse_read_options(query: Mapping[str, bytes]) -> ReadOptions:
     return ReadOptions(ONE if name == ONE else chosen.consistency, max_age, timeout)
 
 
-_PLAIN: Final = ReadOptions()
+_DEFAULT_READ_OPTIONS: Final = ReadOptions()
 
 
 def header(headers: Headers, name: bytes) -> bytes | None:
@@ -233,7 +233,7 @@ def negotiate_media_type(headers: Headers, *offered: str) -> str:
 @lru_cache(32)  # Clients send the same few values with every request.
 def _best_offer(value: bytes, offered: tuple[str, ...]) -> str:
     best, best_quality = "", 0.0
-    ranges = qualities(value)
+    ranges = parse_qualities(value)
     for offer in offered:
         kinds = (offer, offer.split("/")[0] + "/*", "*/*")
         quality = next((q for kind in kinds for name, q in ranges if name == kind), 0.0)
@@ -246,16 +246,17 @@ def _best_offer(value: bytes, offered: tuple[str, ...]) -> str:
 
 def accepts_gzip(headers: Headers) -> bool:
     """Return whether the client accepts gzip compression (RFC 9110, section 12.5.3)."""
-    given = dict(qualities(list_header(headers, b"accept-encoding") or b""))
+    given = dict(parse_qualities(list_header(headers, b"accept-encoding") or b""))
     return given.get("gzip", given.get("x-gzip", given.get("*", 0.0))) > 0
 
 
-def qualities(value: bytes) -> list[tuple[str, float]]:
+def parse_qualities(value: bytes) -> list[tuple[str, float]]:
     """Parse an `Accept`-style header into lower-case names and q-values (0 is unacceptable)."""
-    return [_range(part) for part in value.decode("latin-1").lower().split(",") if part.strip()]
+    parts = value.decode("latin-1").lower().split(",")
+    return [_parse_quality(part) for part in parts if part.strip()]
 
 
-def _range(part: str) -> tuple[str, float]:
+def _parse_quality(part: str) -> tuple[str, float]:
     name, *parameters = (piece.strip() for piece in part.split(";"))
     quality = 1.0
     for parameter in parameters:
@@ -274,7 +275,7 @@ def expect_json(headers: Headers) -> None:
         raise Problem(415, "unsupported-media-type", words)
 
 
-def json_of(
+def parse_json(
     body: bytes, fields: Mapping[str, Callable[[object, str], Any]], needed: str = ""
 ) -> dict[str, Any]:
     """Parse a JSON object, converting each field with its function in `fields`.
@@ -303,18 +304,20 @@ def json_of(
     return given
 
 
-def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) != len(pairs):
         raise BadRequest("the JSON body has a duplicate field")
     return found
 
 
-def _no_constant(name: str) -> NoReturn:
+def _reject_constant(name: str) -> NoReturn:
     raise BadRequest(f"{name} is not valid JSON")
 
 
-_DECODER: Final = json.JSONDecoder(object_pairs_hook=_without_repeats, parse_constant=_no_constant)
+_DECODER: Final = json.JSONDecoder(
+    object_pairs_hook=_reject_duplicates, parse_constant=_reject_constant
+)
 
 
 def json_fields(
@@ -355,27 +358,30 @@ def json_flag(value: object, what: str) -> bool:
     return value
 
 
-def put_value(body: bytes) -> bytes:
+def parse_put_body(body: bytes) -> bytes:
     """Return the value from a body such as `{"value": "hello"}`."""
     try:
-        value: str = json_of(body, {"value": json_text}, "value")["value"]
+        value: str = parse_json(body, {"value": json_text}, "value")["value"]
     except UnknownOption as error:
-        raise UnknownOption(error.option, error.rejection, f"{error.hint}. {_AS_BYTES}") from None
+        hint = f"{error.hint}. {_RAW_BODY_HINT}"
+        raise UnknownOption(error.option, error.rejection, hint) from None
     except BadRequest as error:
-        raise BadRequest(f"{error.detail}. {_AS_BYTES}") from None
+        raise BadRequest(f"{error.detail}. {_RAW_BODY_HINT}") from None
     return value.encode()
 
 
 def query_integer(
-    query: Mapping[str, bytes], name: str, default: int, least: int, most: int
+    query: Mapping[str, bytes], name: str, default: int, minimum: int, maximum: int
 ) -> int:
-    """Parse an integer query parameter in the range `least` to `most`, inclusive."""
+    """Parse an integer query parameter in the range `minimum` to `maximum`, inclusive."""
     raw = query.get(name)
     if raw is None:
         return default
     text = raw.decode("utf-8", "replace")
-    if not _WHOLE.fullmatch(text) or not least <= int(text) <= most:
-        raise BadRequest(f"{name} must be an integer from {least} to {most}, not {quoted(text)}")
+    if not _WHOLE.fullmatch(text) or not minimum <= int(text) <= maximum:
+        raise BadRequest(
+            f"{name} must be an integer from {minimum} to {maximum}, not {quoted(text)}"
+        )
     return int(text)
 
 
@@ -418,40 +424,40 @@ class BodyBudget:
     """Limits the total size of the request bodies that this node is reading."""
 
     def __init__(self, bytes_max: int = BODIES_BYTES_MAX) -> None:
-        self._left = bytes_max
+        self._available = bytes_max
 
-    def take(self, size: int) -> None:
+    def reserve(self, size: int) -> None:
         """Reserve `size` bytes, or raise `Problem` if that would exceed the budget."""
-        if size > self._left:
+        if size > self._available:
             raise Problem(
                 503,
                 "busy",
                 "too many large requests are in flight; retry later",
                 (*retry_after(), *CLOSE),
             )
-        self._left -= size
+        self._available -= size
 
-    def give_back(self, size: int) -> None:
-        self._left += size
+    def release(self, size: int) -> None:
+        self._available += size
 
 
 class Body:
     """The body of one request. Call `close` when the request ends.
 
     Args:
-        still: Raises an error if the client is no longer authorized. The body can arrive long after
-            the headers with which the request was authorized.
+        reauthorize: Raises an error if the client is no longer authorized. The body can arrive long
+            after the headers with which the request was authorized.
     """
 
-    __slots__ = ("_budget", "_request", "_still", "_taken")
+    __slots__ = ("_budget", "_reauthorize", "_request", "_reserved")
 
     def __init__(
-        self, request: Request, budget: BodyBudget, still: Callable[[], Awaitable[None]]
+        self, request: Request, budget: BodyBudget, reauthorize: Callable[[], Awaitable[None]]
     ) -> None:
-        self._still = still
+        self._reauthorize = reauthorize
         self._request = request
         self._budget = budget
-        self._taken = 0
+        self._reserved = 0
 
     async def read(self, bytes_max: int) -> bytes:
         """Read the whole body.
@@ -461,21 +467,21 @@ class Body:
                 read.
             ClientGone: The client disconnected before the end of the body.
         """
-        self._check_announced(bytes_max)
-        body, is_last = await self._next(BODY_SECONDS)
+        self._check_content_length(bytes_max)
+        body, is_last = await self._next_chunk(BODY_SECONDS)
         if is_last:  # Most bodies arrive in a single chunk.
-            self._check(len(body), bytes_max)
+            self._check_size(len(body), bytes_max)
             return body
         pieces = [body]
-        self._hold(len(body), bytes_max)
+        self._reserve(len(body), bytes_max)
         size = len(body)
         loop = asyncio.get_running_loop()
         until = loop.time() + BODY_SECONDS
         while not is_last:
-            piece, is_last = await self._next(until + size / BODY_RATE_MIN - loop.time())
+            piece, is_last = await self._next_chunk(until + size / BODY_RATE_MIN - loop.time())
             size += len(piece)
-            self._check(size, bytes_max)
-            self._hold(len(piece), bytes_max)
+            self._check_size(size, bytes_max)
+            self._reserve(len(piece), bytes_max)
             pieces.append(piece)
         return b"".join(pieces)
 
@@ -491,22 +497,22 @@ class Body:
         """
         is_last = False
         while not is_last:
-            piece, is_last = await self._next(FILE_SECONDS)
+            piece, is_last = await self._next_chunk(FILE_SECONDS)
             if piece:
                 yield piece
 
-    def staying(
+    def while_connected(
         self, half_close_seconds: float = HALF_CLOSE_SECONDS
     ) -> AbstractAsyncContextManager[None]:
         """Return `while_connected` for this request. The rest of the body is discarded."""
         return while_connected(self._request, half_close_seconds)
 
     def close(self) -> None:
-        if self._taken:
-            self._budget.give_back(self._taken)
-            self._taken = 0
+        if self._reserved:
+            self._budget.release(self._reserved)
+            self._reserved = 0
 
-    async def _next(self, seconds: float) -> tuple[bytes, bool]:
+    async def _next_chunk(self, seconds: float) -> tuple[bytes, bool]:
         """Return the next chunk of the body, and whether it is the last one."""
         try:
             piece = await self._request.receive(seconds)
@@ -515,30 +521,30 @@ class Body:
             raise Problem(408, "body-too-slow", words, CLOSE) from None
         # Read this first: more may arrive during the await below.
         is_last = self._request.is_complete
-        await self._still()
+        await self._reauthorize()
         return piece, is_last
 
-    def _check_announced(self, bytes_max: int) -> None:
+    def _check_content_length(self, bytes_max: int) -> None:
         length = header(self._request.headers, b"content-length")
         if length is not None and length.isdigit():
-            self._check(int(length[:20]), bytes_max)
+            self._check_size(int(length[:20]), bytes_max)
 
-    def _check(self, size: int, bytes_max: int) -> None:
+    def _check_size(self, size: int, bytes_max: int) -> None:
         if size > bytes_max:
-            words = f"the body is longer than {bytes_max} bytes; {ANY_SIZE}"
+            words = f"the body is longer than {bytes_max} bytes; {USE_FILES_HINT}"
             raise Problem(413, "body-too-long", words, CLOSE)
 
-    def _hold(self, size: int, bytes_max: int) -> None:
-        self._check(self._taken + size, bytes_max)
-        self._budget.take(size)
-        self._taken += size
+    def _reserve(self, size: int, bytes_max: int) -> None:
+        self._check_size(self._reserved + size, bytes_max)
+        self._budget.reserve(size)
+        self._reserved += size
 
 
 TTL: Final = b"shardkv-ttl"
 _SECONDS: Final = re.compile(r"[0-9]{1,9}(\.[0-9]{1,3})?", re.ASCII)
 
 
-def ttl_of(headers: Headers) -> float | Keep | None:
+def parse_ttl(headers: Headers) -> float | Keep | None:
     """Parse `Shardkv-Ttl`, or return None if it is absent. Raise `BadRequest` if it is invalid."""
     raw = header(headers, TTL)
     if raw is None:
@@ -583,4 +589,4 @@ class RequestContext(NamedTuple):
     headers: Headers
     body: Body
     client: str  # The source address.
-    by: Principal
+    principal: Principal

@@ -28,11 +28,11 @@ class Route:
     summary: str = ""
     spec: Mapping[str, Any] | None = None
     """The OpenAPI operation, or None to omit the route from the document."""
-    instead: str = ""
+    header_hint: str = ""
     """For a write, the hint that is shown when a request has an unsupported safety option."""
 
     @cached_property
     def options(self) -> WriteOptions | None:
         """The options that a write route accepts, or None for a read-only route."""
         is_read = self.method == "GET" and self.kind != "put"  # `GET /set` is a write.
-        return None if is_read else WriteOptions(self.spec or {}, self.instead)
+        return None if is_read else WriteOptions(self.spec or {}, self.header_hint)

@@ -12,9 +12,9 @@ from shardkv.http.files import FileHandlers
 from shardkv.http.key_watches import KeyWatches
 from shardkv.http.keys import KeyHandlers
 from shardkv.http.listing import ListHandler
-from shardkv.http.login import PageLogins
+from shardkv.http.login import UiSessions
 from shardkv.http.openapi import OpenApiHandlers
-from shardkv.http.page import Page
+from shardkv.http.page import WebUiHandlers
 from shardkv.http.route import Route
 from shardkv.http.siblings import SiblingHandlers
 from shardkv.http.status import StatusHandlers
@@ -85,12 +85,12 @@ ROUTES: Final = (
         "keys", "Count keys by prefix or range.", openapi.COUNT,
     ),
     Route(
-        "DELETE", "/kv", "delete_range", DeleteHandlers.range_, _KEYS,
+        "DELETE", "/kv", "delete_range", DeleteHandlers.delete_range, _KEYS,
         "keys", "Delete a prefix or a range of keys, not atomically.", openapi.DELETE_RANGE,
         _MANY_HINT,
     ),
     Route(
-        "POST", "/delete", "delete_many", DeleteHandlers.many, _KEYS,
+        "POST", "/delete", "delete_many", DeleteHandlers.delete_many, _KEYS,
         "keys", "Delete several keys and report which existed.", openapi.DELETE_MANY, _MANY_HINT,
     ),
     Route(
@@ -137,16 +137,16 @@ ROUTES: Final = (
         "send each key's version in the body",
     ),
     Route(
-        "GET", "/get", "get", KeyHandlers.old_get, _KEYS,
-        "keys", "Read a key as text.", openapi.OLD_GET,
+        "GET", "/get", "get", KeyHandlers.legacy_get, _KEYS,
+        "keys", "Read a key as text.", openapi.LEGACY_GET,
     ),
     Route(
-        "POST", "/set", "put", KeyHandlers.old_set, _KEYS,
-        "keys", "Write a key.", openapi.OLD_SET, "use PUT /kv/KEY",
+        "POST", "/set", "put", KeyHandlers.legacy_set, _KEYS,
+        "keys", "Write a key.", openapi.LEGACY_SET, "use PUT /kv/KEY",
     ),
     Route(
-        "GET", "/set", "put", KeyHandlers.old_set, _KEYS,
-        "keys", "Write a key with GET, from a shell on the node's machine.", openapi.OLD_SET,
+        "GET", "/set", "put", KeyHandlers.legacy_set, _KEYS,
+        "keys", "Write a key with GET, from a shell on the node's machine.", openapi.LEGACY_SET,
         "use PUT /kv/KEY",
     ),
     Route("GET", "/files", "list", FileHandlers.list_, _KEYS, "files", "List files.",
@@ -188,8 +188,8 @@ ROUTES: Final = (
         "cluster", "Stream cluster snapshots and events.", openapi.EVENTS,
     ),
     Route(
-        "GET", "/cluster/past", "cluster", StatusHandlers.past, _USER,
-        "cluster", "Get the load history of the last 5 minutes.", openapi.PAST,
+        "GET", "/cluster/past", "cluster", StatusHandlers.history, _USER,
+        "cluster", "Get the load history of the last 5 minutes.", openapi.HISTORY,
     ),
     Route(
         "POST", "/cluster/join", "join", ActionHandlers.join, _OPERATE,
@@ -212,23 +212,23 @@ ROUTES: Final = (
         "actions", "Free the disk space of deleted data on one node or all.", openapi.COMPACT,
     ),
     Route(
-        "GET", "/whoami", "login", PageLogins.whoami, _USER,
+        "GET", "/whoami", "login", UiSessions.whoami, _USER,
         "users", "Get the current user and permissions.", openapi.WHOAMI,
     ),
     Route(
-        "POST", "/login", "login", PageLogins.login, _OPEN,
+        "POST", "/login", "login", UiSessions.login, _OPEN,
         "users", "Log in to the web UI.", openapi.LOGIN,
     ),
     Route(
-        "POST", "/logout", "login", PageLogins.logout, _OPEN,
+        "POST", "/logout", "login", UiSessions.logout, _OPEN,
         "users", "Log out of the web UI.", openapi.LOGOUT,
     ),
     Route("GET", "/openapi.json", "other", OpenApiHandlers.openapi, _USER),
     Route("GET", "/docs", "other", OpenApiHandlers.docs, _USER),
-    Route("GET", "/", "page", Page.index, _OPEN),
-    Route("GET", "/index.html", "page", Page.index, _OPEN),
-    Route("GET", "/favicon.svg", "page", Page.icon, _OPEN),
-    Route("GET", "/assets/{file}", "page", Page.asset, _OPEN),
+    Route("GET", "/", "page", WebUiHandlers.index, _OPEN),
+    Route("GET", "/index.html", "page", WebUiHandlers.index, _OPEN),
+    Route("GET", "/favicon.svg", "page", WebUiHandlers.icon, _OPEN),
+    Route("GET", "/assets/{file}", "page", WebUiHandlers.asset, _OPEN),
 )  # fmt: skip
 
 

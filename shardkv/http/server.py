@@ -34,13 +34,13 @@ from httptools import (
     parse_url,
 )
 
-from labrpc.grpc.keepalive import UNANSWERED_PINGS_MIN, keep_alive, socket_of, unacked_data
+from labrpc.grpc.keepalive import UNANSWERED_PINGS_MIN, enable_keepalive, socket_of, unacked_data
 from labrpc.grpc.tls_port import TlsPort, has_certificate
-from shardkv.http.app import PROBES
+from shardkv.http.app import PROBE_PATHS
 from shardkv.http.limits import (
     CONNECTIONS_MAX,
+    DEAD_CLIENT_SECONDS,
     EVICTABLE_AFTER_SECONDS,
-    GONE_SECONDS,
     HEADERS_BYTES_MAX,
     HEADERS_MAX,
     HEADERS_SECONDS,
@@ -52,7 +52,7 @@ from shardkv.http.limits import (
     URL_BYTES_MAX,
 )
 from shardkv.http.message import CLOSE, Application, Header, Headers, Peer, Request
-from shardkv.http.problems import MEDIA_TYPE, Problem, internal, retry_after
+from shardkv.http.problems import MEDIA_TYPE, Problem, internal_error, retry_after
 from shardkv.node.auth.node_tls import peer_certificate_names
 from shardkv.node.open_files import connection_limits, open_file_limit
 
@@ -67,9 +67,9 @@ If the backlog overflows, a client may consider its connection open although it 
 """
 
 
-LOOK_SECONDS: Final = 1.0
+CHECK_SECONDS: Final = 1.0
 """Interval for checking that clients are receiving their responses, while any are connected."""
-ASK_SECONDS: Final = 5
+TCP_KEEPALIVE_SECONDS: Final = 5
 """Idle time after which the kernel sends TCP keepalive probes."""
 SPARE_CONNECTIONS: Final = 32
 """Connections beyond `CONNECTIONS_MAX` that are reserved for health probes.
@@ -93,7 +93,7 @@ def _bad(detail: str) -> Problem:
     return Problem(400, "bad-request", detail)
 
 
-def _too_many(connections_max: int) -> Problem:
+def _too_many_connections(connections_max: int) -> Problem:
     words = (
         f"this node has reached its limit of {connections_max} connections; use another node "
         "or retry later"
@@ -126,7 +126,7 @@ class HttpConnection(asyncio.Protocol):
 
     peer: Peer
 
-    def __init__(self, app: Application, state: "_State") -> None:
+    def __init__(self, app: Application, state: "_ServerState") -> None:
         self._app, self._state = app, state
         self._loop = asyncio.get_running_loop()
         self._parser = self._new_parser()
@@ -185,7 +185,7 @@ class HttpConnection(asyncio.Protocol):
                         raise  # The server is stopping.
                     app_log.exception("unexpected error while handling an HTTP request")
                     if not request.is_closed and not self._is_streaming:
-                        self._send_problem(internal(), request.method == "HEAD")
+                        self._send_problem(internal_error(), request.method == "HEAD")
                 if not request.is_closed:
                     return  # Closing the connection tells the client that the body is incomplete.
                 if requests:  # Yield, so that a long pipeline cannot starve Raft.
@@ -204,9 +204,10 @@ class HttpConnection(asyncio.Protocol):
         if request.is_closed:
             return
         if status in _WITHOUT_BODY:
-            self._transport.write(self._head(request, status, headers, b""))
+            self._transport.write(self._encode_head(request, status, headers, b""))
         else:
-            head = self._head(request, status, headers, b"content-length: %d\r\n" % len(body))
+            length = b"content-length: %d\r\n" % len(body)
+            head = self._encode_head(request, status, headers, length)
             self._transport.write(head if request.method == "HEAD" else head + body)
         self._finish(request)
 
@@ -220,7 +221,7 @@ class HttpConnection(asyncio.Protocol):
         # 6.3).
         self._is_chunked = self._bytes_due is None and request.version != "1.0"
         framing = b"transfer-encoding: chunked\r\n" if self._is_chunked else b""
-        self._transport.write(self._head(request, status, headers, framing))
+        self._transport.write(self._encode_head(request, status, headers, framing))
         self._is_streaming = True
 
     async def write_stream(self, request: Request, piece: bytes) -> None:
@@ -253,10 +254,10 @@ class HttpConnection(asyncio.Protocol):
             self._transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         self._resume_reading()
 
-    def authenticated(self) -> None:
+    def mark_authenticated(self) -> None:
         self._state.unauthenticated.pop(self, None)
 
-    def _head(
+    def _encode_head(
         self, request: Request, status: int, headers: Sequence[Header], framing: bytes
     ) -> bytes:
         """Encode the head of a response, and decide whether the connection outlives it."""
@@ -293,26 +294,26 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast(asyncio.Transport, transport)
-        self._transport = LingeringTransport(transport, self._is_sending)
+        self._transport = LingeringTransport(transport, self._is_client_sending)
         self.peer = _peer_of(transport)
-        keep_alive(socket_of(transport), ASK_SECONDS)
+        enable_keepalive(socket_of(transport), TCP_KEEPALIVE_SECONDS)
         state = self._state
         state.connections[self] = None
         state.schedule_check()
         if len(state.connections) > state.connections_max:
-            state.make_room()
+            state.evict_connection()
         state.unauthenticated[self] = None
         self._is_spare = len(state.connections) > state.connections_max
         if len(state.connections) > state.connections_max + SPARE_CONNECTIONS:
-            self._refuse(_too_many(state.connections_max))
+            self._refuse(_too_many_connections(state.connections_max))
             return
-        self._await_headers()
+        self._start_headers_timer()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._state.connections.pop(self, None)
         self._state.unauthenticated.pop(self, None)
-        self._stop_awaiting_headers()
-        self._transport.closed()
+        self._cancel_headers_timer()
+        self._transport.on_connection_lost()
         while self._requests:
             self._requests.pop().close()
         self._wake()
@@ -338,14 +339,14 @@ class HttpConnection(asyncio.Protocol):
             # The parser buffers an unfinished header or trailer without reporting it.
             self._refuse(Problem(431, "headers-too-long", "the request's headers are too long"))
         elif self._in_headers:
-            self._await_headers()
+            self._start_headers_timer()
 
     def eof_received(self) -> bool:
         """Keep the connection open until the complete requests are answered (RFC 9112, 9.6)."""
         # asyncio cannot keep a TLS connection half-open.
         if self._transport.is_closing() or self.peer.scheme == "https":
             return False
-        self._stop_awaiting_headers()
+        self._cancel_headers_timer()
         self._in_message = self._in_headers = False
         if self._incoming is not None and not self._incoming.is_closed:
             self._requests.pop().close()  # Its body is incomplete, so it must not be executed.
@@ -414,7 +415,7 @@ class HttpConnection(asyncio.Protocol):
         self._unread_bytes = 0
         self._in_headers = False
         if self._headers_timer is not None:
-            self._stop_awaiting_headers()
+            self._cancel_headers_timer()
         version = self._parser.get_http_version()
         if self._parser.should_upgrade():
             self._decline_upgrade(version)
@@ -422,8 +423,8 @@ class HttpConnection(asyncio.Protocol):
         headers = self._checked_headers(version)
         self._lines = []  # Trailers must not become request headers.
         url = parse_url(self._url)
-        if self._is_spare and url.path not in PROBES:
-            self._stop(_too_many(self._state.connections_max))
+        if self._is_spare and url.path not in PROBE_PATHS:
+            self._stop(_too_many_connections(self._state.connections_max))
         keeps = version == "1.1" and self._parser.should_keep_alive() and not self._is_spare
         request = self._incoming = Request(
             self, self._method.decode(), url.path, url.query or b"", headers, version, keeps
@@ -441,7 +442,7 @@ class HttpConnection(asyncio.Protocol):
         elif self._task is not None:
             self._wake()
         else:
-            self._task = self._state.start(self._serve())
+            self._task = self._state.start_task(self._serve())
 
     def on_body(self, body: bytes) -> None:
         self._unread_bytes = 0
@@ -531,7 +532,7 @@ class HttpConnection(asyncio.Protocol):
 
     def _refuse(self, problem: Problem) -> None:
         """Send a problem and close, after serving the requests that have arrived completely."""
-        self._stop_awaiting_headers()
+        self._cancel_headers_timer()
         if self._transport.is_closing():
             return
         log.debug("rejecting an HTTP connection: %s", problem.name)
@@ -568,21 +569,21 @@ class HttpConnection(asyncio.Protocol):
 
     # Timeouts and closing
 
-    def _await_headers(self) -> None:
+    def _start_headers_timer(self) -> None:
         if self._headers_timer is None:
-            self._headers_timer = self._loop.call_later(HEADERS_SECONDS, self._headers_late)
+            self._headers_timer = self._loop.call_later(HEADERS_SECONDS, self._on_headers_timeout)
 
-    def _stop_awaiting_headers(self) -> None:
+    def _cancel_headers_timer(self) -> None:
         if self._headers_timer is not None:
             self._headers_timer.cancel()
             self._headers_timer = None
 
-    def _headers_late(self) -> None:
+    def _on_headers_timeout(self) -> None:
         self._headers_timer = None
         if (
             self._is_read_paused
         ):  # The server is busy with earlier requests; the client is not slow.
-            self._await_headers()
+            self._start_headers_timer()
             return
         self._refuse(
             Problem(
@@ -592,11 +593,11 @@ class HttpConnection(asyncio.Protocol):
             )
         )
 
-    def _is_sending(self) -> bool:
+    def _is_client_sending(self) -> bool:
         """Return whether to wait for the client to finish sending before closing the socket."""
         return self._in_message and not self._is_spare
 
-    def look(self, now: float) -> None:
+    def check_timeouts(self, now: float) -> None:
         """Close the connection if it has been idle for too long, or its client is not reading.
 
         Output that has left asyncio's buffer waits in the kernel's buffer, which holds megabytes,
@@ -614,12 +615,12 @@ class HttpConnection(asyncio.Protocol):
         if not waiting and sent is None:
             self._taken_at = None
             return
-        arrived = -waiting if sent is None else sent.arrived
+        arrived = -waiting if sent is None else sent.acked_bytes
         if self._taken_at is None or arrived != self._arrived:
             self._arrived, self._taken_at = arrived, now
             return
         is_silent = sent is not None and sent.pings >= UNANSWERED_PINGS_MIN
-        if now - self._taken_at >= (GONE_SECONDS if is_silent else SEND_SECONDS):
+        if now - self._taken_at >= (DEAD_CLIENT_SECONDS if is_silent else SEND_SECONDS):
             # Reset the connection, or the kernel would keep buffering data that the client never
             # reads.
             if connection is not None:
@@ -664,8 +665,8 @@ class LingeringTransport:
     """
 
     def __init__(self, transport: asyncio.Transport, sends: Callable[[], bool]) -> None:
-        self._transport, self._sends = transport, sends
-        self._end: asyncio.TimerHandle | None = None
+        self._transport, self._is_client_sending = transport, sends
+        self._linger_timer: asyncio.TimerHandle | None = None
         # Every request calls these two methods, so they are bound directly to the transport until
         # output ends.
         self.write: Callable[[bytes], None] = transport.write
@@ -678,7 +679,7 @@ class LingeringTransport:
     def close(self) -> None:
         if self.is_closing():
             return
-        if not self._sends():
+        if not self._is_client_sending():
             self._transport.close()
             return
         # TLS cannot half-close, but the client knows the response's length.
@@ -687,26 +688,26 @@ class LingeringTransport:
         self._end_output()
         self._transport.resume_reading()
         loop = asyncio.get_running_loop()
-        self._end = loop.call_later(LINGER_SECONDS, self._transport.close)
+        self._linger_timer = loop.call_later(LINGER_SECONDS, self._transport.close)
 
-    def closed(self) -> None:
+    def on_connection_lost(self) -> None:
         """Stop waiting for the client to close, since the connection is lost."""
         self._end_output()
-        if self._end is not None:
-            self._end.cancel()
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
 
     def _end_output(self) -> None:
         self.write, self.is_closing = lambda data: None, lambda: True
 
 
-class _State:
+class _ServerState:
     """State shared by all connections of one server."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, wall_clock: Callable[[], float]) -> None:
         self._loop, self._wall_clock = loop, wall_clock
         self._date_at = float("-inf")
         self._date_line = b""
-        self._looks = False
+        self._is_check_scheduled = False
         self.connections: dict[HttpConnection, None] = {}
         self.connections_max = min(
             CONNECTIONS_MAX, connection_limits(open_file_limit(), tls=False).http
@@ -717,7 +718,7 @@ class _State:
         self.refused: dict[str, int] = {}
         self.is_protected: Callable[[], bool] = lambda: False
 
-    def start(self, serving: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    def start_task(self, serving: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """Start a connection's task. `HttpServer.close` waits for these tasks."""
         task = self._loop.create_task(serving)
         self.tasks[task] = None
@@ -727,7 +728,7 @@ class _State:
     def count_refusal(self, name: str) -> None:
         self.refused[name] = self.refused.get(name, 0) + 1
 
-    def make_room(self) -> None:
+    def evict_connection(self) -> None:
         """Evict a connection, if possible, to free a slot for a new one.
 
         If unauthenticated connections exceed their share, close the oldest of them. Otherwise close
@@ -752,16 +753,16 @@ class _State:
                 oldest.close()
 
     def schedule_check(self) -> None:
-        """Check all connections every `LOOK_SECONDS`, until there are none."""
-        if not self._looks:
-            self._looks = True
-            self._loop.call_later(LOOK_SECONDS, self._look)
+        """Check all connections every `CHECK_SECONDS`, until there are none."""
+        if not self._is_check_scheduled:
+            self._is_check_scheduled = True
+            self._loop.call_later(CHECK_SECONDS, self._check_connections)
 
-    def _look(self) -> None:
-        self._looks = False
+    def _check_connections(self) -> None:
+        self._is_check_scheduled = False
         now = self._loop.time()
         for connection in list(self.connections):
-            connection.look(now)
+            connection.check_timeouts(now)
         if self.connections:
             self.schedule_check()
 
@@ -791,7 +792,7 @@ class HttpServer:
     ) -> None:
         self._app = app
         self._loop = asyncio.get_running_loop()
-        self._state = _State(self._loop, wall_clock)
+        self._state = _ServerState(self._loop, wall_clock)
         self._state.is_protected = is_protected
         self._server: asyncio.AbstractServer | TlsPort | None = None
 
@@ -812,14 +813,14 @@ class HttpServer:
         """
         if tls is None:
             self._server = await self._loop.create_server(
-                self._protocol, host=host, port=port, backlog=BACKLOG
+                self._new_connection, host=host, port=port, backlog=BACKLOG
             )
         else:
-            listening = TlsPort(self._protocol, tls, handshakes_max=self._state.connections_max)
-            await listening.open(host, port, backlog=BACKLOG)
-            self._server = listening
+            server = TlsPort(self._new_connection, tls, handshakes_max=self._state.connections_max)
+            await server.open(host, port, backlog=BACKLOG)
+            self._server = server
 
-    def _protocol(self) -> HttpConnection:
+    def _new_connection(self) -> HttpConnection:
         return HttpConnection(self._app, self._state)
 
     async def close(self) -> None:

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple, TypeVar
 
 from labrpc.errors import CannotListen
-from labrpc.grpc.addresses import probe
+from labrpc.grpc.addresses import check_bindable
 from labrpc.transport import Address
 from shardkv.http.actions import ActionHandlers
 from shardkv.http.app import App
@@ -19,11 +19,11 @@ from shardkv.http.key_watches import KeyWatches
 from shardkv.http.keys import KeyHandlers
 from shardkv.http.listing import ListHandler
 from shardkv.http.load_history import LoadHistory
-from shardkv.http.login import PageLogins
+from shardkv.http.login import UiSessions
 from shardkv.http.metrics import Aside, HttpMetrics, HttpStats, NodeMetrics
 from shardkv.http.node_view import RunningNode, StartingNode
 from shardkv.http.openapi import OpenApiHandlers
-from shardkv.http.page import Page
+from shardkv.http.page import WebUiHandlers
 from shardkv.http.problems import not_ready
 from shardkv.http.routes import ROUTES, bind_routes
 from shardkv.http.server import HttpServer
@@ -60,7 +60,7 @@ class HttpConfig(NamedTuple):
     @classmethod
     def of(cls, settings: NodeConfig) -> "HttpConfig":
         """Extract the HTTP settings from a node's settings. HTTP must be enabled."""
-        bound = settings.bound(settings.http)
+        bound = settings.bind_address(settings.http)
         return cls(
             host_of(bound),
             int(bound.rpartition(":")[2]),
@@ -97,17 +97,17 @@ class NodeHttp:
     ) -> None:
         self.start_node = node
         self.node: RunningNode | None = None
-        self.measures = HttpMetrics(clock)
+        self.metrics = HttpMetrics(clock)
         self._config = config
         self._wall_clock = wall_clock
         self._tls = tls
         self._logins = logins
-        self._watching: ClusterMonitor | None = None
+        self._monitor: ClusterMonitor | None = None
         self._history: LoadHistory | None = None
         self._server: HttpServer | None = None
         self._watches = KeyWatches(self._clerk)
-        pages = PageLogins(logins, config.port, is_secure=tls is not None)
-        metrics = NodeMetrics(node, lambda: self.node, self._figures)
+        pages = UiSessions(logins, config.port, is_secure=tls is not None)
+        metrics = NodeMetrics(node, lambda: self.node, self._stats)
         handlers = (
             KeyHandlers(
                 self._clerk,
@@ -125,19 +125,19 @@ class NodeHttp:
             StatusHandlers(
                 node.status,
                 lambda: self.node,
-                lambda: _require_started(self._watching),
+                lambda: _require_started(self._monitor),
                 lambda: _require_started(self._history),
-                metrics.text,
+                metrics.render,
                 warnings,
             ),
             ActionHandlers(lambda: _require_started(self.node), config.actions),
             OpenApiHandlers(ROUTES),
-            Page(),
+            WebUiHandlers(),
             pages,
         )
         self.app = App(
             bind_routes(ROUTES, handlers),
-            self.measures,
+            self.metrics,
             RequestAuthenticator(logins, pages),
             host=None if config.any_host else config.host,
             tracing=node.tracing,
@@ -150,7 +150,7 @@ class NodeHttp:
             AddressInUse: Another process is listening on the address.
             CannotListen: The port cannot be opened for any other reason.
         """
-        await probe(self._config.address)
+        await check_bindable(self._config.address)
         server = HttpServer(self.app, self._wall_clock, self._is_protected)
         try:
             await server.start(self._config.host, self._config.port, self._tls)
@@ -162,39 +162,39 @@ class NodeHttp:
     def run(self, node: RunningNode) -> None:
         """Start serving all routes, now that the node is running."""
         self.node = node
-        around = node.monitor_context()
-        self._watching = ClusterMonitor(around, self._when)
-        self._watching.start()
-        self._history = LoadHistory(around, self._wall_clock)
+        context = node.monitor_context()
+        self._monitor = ClusterMonitor(context, self._timestamp)
+        self._monitor.start()
+        self._history = LoadHistory(context, self._wall_clock)
         self._history.start()
 
     async def close(self) -> None:
         await self._watches.close()
         if self._history is not None:
             await self._history.close()
-        if self._watching is not None:
-            await self._watching.close()
+        if self._monitor is not None:
+            await self._monitor.close()
         if self._server is not None:
             await self._server.close()
 
-    def _clerk(self, by: Principal) -> Store:
-        return by.store(_require_started(self.node).clerk)
+    def _clerk(self, principal: Principal) -> Store:
+        return principal.store(_require_started(self.node).clerk)
 
     def _is_protected(self) -> bool:
         authenticator = self._logins.authenticator
-        return authenticator.is_heard and authenticator.users.is_protected
+        return authenticator.has_table and authenticator.users.is_protected
 
-    def _when(self) -> str:
+    def _timestamp(self) -> str:
         now = datetime.fromtimestamp(self._wall_clock(), UTC)
         return now.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
-    def _figures(self) -> HttpStats:
-        server, watching = self._server, self._watching
+    def _stats(self) -> HttpStats:
+        server, monitor = self._server, self._monitor
         return HttpStats(
-            self.measures,
+            self.metrics,
             server.connections if server is not None else 0,
             server.refused if server is not None else {},
-            watching.watchers if watching is not None else 0,
+            monitor.watchers if monitor is not None else 0,
         )
 
 

@@ -5,25 +5,25 @@ See `shardkv/client/siblings.py`.
 
 from typing import Final
 
-from shardkv.client.siblings import merge_seen, siblings
-from shardkv.http.keys import value_of
+from shardkv.client.siblings import merge_seen, read_siblings
+from shardkv.http.keys import read_value
 from shardkv.http.listing import bytes_field, row_document
 from shardkv.http.problems import BadRequest
 from shardkv.http.replies import Reply, json_reply
 from shardkv.http.requests import (
     JSON,
     RequestContext,
-    key_of,
+    decode_text,
     negotiate_media_type,
-    query_of,
-    text_of,
-    timeout_of,
+    parse_key,
+    parse_query,
+    parse_timeout,
 )
 from shardkv.limits import PAGE_ROWS_MAX
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.lists import Listed
 
-_NOT_SEEN: Final = "the query parameter seen is missing; get its value from GET /copies/KEY"
+_SEEN_MISSING: Final = "the query parameter seen is missing; get its value from GET /copies/KEY"
 
 
 class SiblingHandlers:
@@ -38,18 +38,19 @@ class SiblingHandlers:
 
     async def keys(self, request: RequestContext) -> Reply:
         """Handle `GET /copies?prefix=`: list the keys that have siblings."""
-        query = query_of(request.query, "prefix", "timeout")
-        timeout = timeout_of(query)
+        query = parse_query(request.query, "prefix", "timeout")
+        timeout = parse_timeout(query)
         negotiate_media_type(request.headers, JSON)
-        keys = await self._clerk(request.by).with_copies(query.get("prefix", b""), timeout=timeout)
+        clerk = self._clerk(request.principal)
+        keys = await clerk.with_copies(query.get("prefix", b""), timeout=timeout)
         some = [bytes_field("key", key) for key in keys[:PAGE_ROWS_MAX]]
         return json_reply({"keys": some, "count": len(keys)})
 
     async def get(self, request: RequestContext) -> Reply:
         """Handle `GET /copies/{key}`: return the key and its siblings."""
-        key, timeout = key_of(request.rest), timeout_of(query_of(request.query, "timeout"))
+        key, timeout = parse_key(request.rest), parse_timeout(parse_query(request.query, "timeout"))
         negotiate_media_type(request.headers, JSON)
-        found = await siblings(self._clerk(request.by), key, timeout)
+        found = await read_siblings(self._clerk(request.principal), key, timeout)
         own = row_document(Listed(key=key, version=found.row.version, value=found.row.value))
         copies = [
             row_document(copy) | ({"deletion": True} if copy.is_deletion else {})
@@ -59,23 +60,25 @@ class SiblingHandlers:
 
     async def put(self, request: RequestContext) -> Reply:
         """Handle `PUT /copies/{key}?seen=`: replace the value and its siblings with one value."""
-        key, seen, timeout = _merge_of(request)
-        value, _ = await value_of(request)
-        return _merged(*await merge_seen(self._clerk(request.by), key, value, seen, timeout))
+        key, seen, timeout = _parse_merge(request)
+        value, _ = await read_value(request)
+        clerk = self._clerk(request.principal)
+        return _merge_reply(*await merge_seen(clerk, key, value, seen, timeout))
 
     async def delete(self, request: RequestContext) -> Reply:
         """Handle `DELETE /copies/{key}?seen=`: delete the siblings and keep the key's value."""
-        key, seen, timeout = _merge_of(request)
-        return _merged(*await merge_seen(self._clerk(request.by), key, None, seen, timeout))
+        key, seen, timeout = _parse_merge(request)
+        clerk = self._clerk(request.principal)
+        return _merge_reply(*await merge_seen(clerk, key, None, seen, timeout))
 
 
-def _merge_of(request: RequestContext) -> tuple[bytes, str, float]:
-    key, query = key_of(request.rest), query_of(request.query, "seen", "timeout")
+def _parse_merge(request: RequestContext) -> tuple[bytes, str, float]:
+    key, query = parse_key(request.rest), parse_query(request.query, "seen", "timeout")
     negotiate_media_type(request.headers, JSON)
     if "seen" not in query:
-        raise BadRequest(_NOT_SEEN)
-    return key, text_of(query["seen"], "seen"), timeout_of(query)
+        raise BadRequest(_SEEN_MISSING)
+    return key, decode_text(query["seen"], "seen"), parse_timeout(query)
 
 
-def _merged(version: int, copies: int) -> Reply:
+def _merge_reply(version: int, copies: int) -> Reply:
     return json_reply({"version": version, "merged": copies})

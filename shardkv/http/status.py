@@ -13,19 +13,19 @@ from shardkv.http.metrics import MEDIA_TYPE
 from shardkv.http.node_view import RunningNode
 from shardkv.http.problems import BadRequest, Problem, retry_after
 from shardkv.http.replies import EVENT_STREAM, Reply, StreamingReply, json_reply, text_reply
-from shardkv.http.requests import RequestContext, header, query_of
+from shardkv.http.requests import RequestContext, header, parse_query
 from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus
 
 
 def health_document(
     status: NodeStatus,
     warnings: tuple[str, ...] = (),
-    owed: Sequence[int] = (),
-    well: Collection[int] = (),
+    missing: Sequence[int] = (),
+    synced: Collection[int] = (),
 ) -> dict[str, Any]:
     """Return the body of `/health` and `/readyz`. `warnings` do not affect readiness."""
-    reasons = reasons_not_ready(status, owed, well)
-    leaderless = [f"group {one.gid} has no leader" for one in leaderless_replicas(status, well)]
+    reasons = reasons_not_ready(status, missing, synced)
+    leaderless = [f"group {one.gid} has no leader" for one in leaderless_replicas(status, synced)]
     former = [
         f"this node still has a replica of the former group {replica.gid}; delete it with "
         f"`shardkv ctl retire {replica.gid} {status.node} --cluster ID`"
@@ -41,7 +41,7 @@ def health_document(
 
 
 def status_document(
-    status: NodeStatus, owed: Sequence[int] = (), well: Collection[int] = ()
+    status: NodeStatus, missing: Sequence[int] = (), synced: Collection[int] = ()
 ) -> dict[str, Any]:
     """Return the body of `/status`: the node's local view of itself and its replicas."""
     return {
@@ -49,7 +49,7 @@ def status_document(
         "cluster": status.cluster.hex(),
         "version": status.version,
         "state": status.state,
-        "ready": not reasons_not_ready(status, owed, well),
+        "ready": not reasons_not_ready(status, missing, synced),
         "pid": status.pid,
         "uptime_seconds": status.uptime_ms // 1000,
         "addresses": {"client": status.client, "peer": status.peer, "http": status.http},
@@ -78,7 +78,7 @@ def replica_document(replica: ReplicaStatus) -> dict[str, Any]:
         "lost": _nodes(replica.lost),
         "config": replica.config_number,
         "shards": [
-            {"shard": s.shard, "phase": s.phase, "other": s.other or None, "progress": s.progress}
+            {"shard": s.shard, "phase": s.phase, "other": s.peer or None, "progress": s.progress}
             for s in replica.shards
         ],
     }
@@ -103,7 +103,7 @@ class StatusHandlers:
 
     Args:
         running: Returns the running node, or None while the node is starting.
-        watching: Returns the cluster monitor, or raises `Problem` while the node is starting.
+        monitor: Returns the cluster monitor, or raises `Problem` while the node is starting.
         history: Returns the load history, or raises `Problem` while the node is starting.
         metrics: Renders the body of `/metrics`.
         warnings: Returns the warnings that `/health` shows in addition to those of `RunningNode`.
@@ -114,59 +114,61 @@ class StatusHandlers:
         self,
         status: Callable[[], NodeStatus],
         running: Callable[[], RunningNode | None],
-        watching: Callable[[], ClusterMonitor],
+        monitor: Callable[[], ClusterMonitor],
         history: Callable[[], LoadHistory],
         metrics: Callable[[], Awaitable[bytes]],
         warnings: Warnings = no_warnings,
     ) -> None:
         self._status = status
         self._running = running
-        self._watching = watching
+        self._monitor = monitor
         self._history = history
         self._metrics = metrics
         self._warnings = warnings
 
     async def status(self, request: RequestContext) -> Reply:
-        query_of(request.query)
+        parse_query(request.query)
         node = self._running()
         if node is None:
             return json_reply(status_document(self._status()))
-        return json_reply(status_document(self._status(), node.owed(), node.well()))
+        document = status_document(self._status(), node.missing_replicas(), node.synced_groups())
+        return json_reply(document)
 
     async def health(self, request: RequestContext) -> Reply:
-        query_of(request.query)
+        parse_query(request.query)
         node, status = self._running(), self._status()
-        warnings = self._warnings(request.by.user.operates)
+        warnings = self._warnings(request.principal.user.is_operator)
         if node is None:
             document = health_document(status, warnings)
         else:
             warnings += node.warnings()
-            document = health_document(status, warnings, node.owed(), node.well())
+            missing, synced = node.missing_replicas(), node.synced_groups()
+            document = health_document(status, warnings, missing, synced)
         code = 503 if document["reasons"] else 200
         # An unauthenticated probe gets no details.
-        if not is_allowed(AccessRule.USER, request.by.user):
+        if not is_allowed(AccessRule.USER, request.principal.user):
             document |= {"reasons": [], "warnings": []}
         return json_reply(document, code)
 
     async def alive(self, request: RequestContext) -> Reply:
-        query_of(request.query)
+        parse_query(request.query)
         return text_reply(b"alive\n")
 
     async def metrics(self, request: RequestContext) -> Reply:
-        query_of(request.query)
+        parse_query(request.query)
         return Reply(200, await self._metrics(), ((b"content-type", MEDIA_TYPE.encode()),))
 
     async def cluster(self, request: RequestContext) -> Reply:
-        query_of(request.query)
-        return json_reply(await self._watching().document())
+        parse_query(request.query)
+        return json_reply(await self._monitor().document())
 
     async def events(self, request: RequestContext) -> StreamingReply:
-        query_of(request.query)
+        parse_query(request.query)
         raw = header(request.headers, b"last-event-id") or b"0"
         if not _NUMBER.fullmatch(raw):
             raise BadRequest("Last-Event-ID must be an event number")
-        watching = self._watching()
-        if watching.watchers >= STREAMS_MAX:
+        monitor = self._monitor()
+        if monitor.watchers >= STREAMS_MAX:
             raise Problem(
                 429,
                 "overloaded",
@@ -174,8 +176,8 @@ class StatusHandlers:
                 "later",
                 retry_after(),
             )
-        return StreamingReply(EVENT_STREAM, watching.stream(int(raw)), lambda: None)
+        return StreamingReply(EVENT_STREAM, monitor.stream(int(raw)), lambda: None)
 
-    async def past(self, request: RequestContext) -> Reply:
-        query_of(request.query)
+    async def history(self, request: RequestContext) -> Reply:
+        parse_query(request.query)
         return json_reply(await self._history().document())

@@ -37,12 +37,12 @@ from shardkv.http.requests import (
     expect_json,
     json_fields,
     json_integer,
-    json_of,
     json_text,
     json_ttl,
     negotiate_media_type,
-    query_of,
-    timeout_of,
+    parse_json,
+    parse_query,
+    parse_timeout,
 )
 from shardkv.limits import BATCH_OPERATIONS_MAX, INTEGER_MAX, TRANSACTION_OPERATIONS_MAX
 from shardkv.node.auth.principal import ClerkOf
@@ -52,18 +52,18 @@ from shardkv.types import Append, BatchOperation, Delete, Put
 from shardkv.util.text import quoted
 
 
-def operations_of(body: bytes) -> tuple[BatchOperation, ...]:
+def parse_batch(body: bytes) -> tuple[BatchOperation, ...]:
     """Parse the operations of a batch. The clerk checks the size limits of keys and values.
 
     Raises:
         BadRequest: The body is invalid. If one operation is the cause, `operation` is its index.
     """
-    fields = json_of(body, {"operations": _operations}, "operations")
+    fields = parse_json(body, {"operations": _parse_operations}, "operations")
     operations: tuple[BatchOperation, ...] = fields["operations"]
     return operations
 
 
-def _operations(value: object, what: str) -> tuple[BatchOperation, ...]:
+def _parse_operations(value: object, what: str) -> tuple[BatchOperation, ...]:
     if type(value) is not list or not 1 <= len(value) <= BATCH_OPERATIONS_MAX:
         raise BadRequest(
             f"field {quoted(what)} must be a list of 1 to {BATCH_OPERATIONS_MAX} operations"
@@ -99,11 +99,11 @@ def bytes_from_field(given: Mapping[str, Any], name: str) -> bytes:
     return data
 
 
-def _text(value: object, what: str) -> bytes:
+def _parse_text(value: object, what: str) -> bytes:
     return json_text(value, what).encode()
 
 
-def _base64(value: object, what: str) -> bytes:
+def _parse_base64(value: object, what: str) -> bytes:
     try:
         return b64decode(json_text(value, what), validate=True)
     except (binascii.Error, ValueError):
@@ -111,14 +111,14 @@ def _base64(value: object, what: str) -> bytes:
 
 
 KEY_FIELDS: Final[Mapping[str, Callable[[object, str], Any]]] = {
-    "key": _text,
-    "key_base64": _base64,
+    "key": _parse_text,
+    "key_base64": _parse_base64,
 }
 _FIELDS: Final[Mapping[str, Callable[[object, str], Any]]] = {
     "op": json_text,
     **KEY_FIELDS,
-    "value": _text,
-    "value_base64": _base64,
+    "value": _parse_text,
+    "value_base64": _parse_base64,
     "if_version": json_integer,
     "ttl": json_ttl,
 }
@@ -137,29 +137,30 @@ class TransactionHandlers:
 
     async def batch(self, request: RequestContext) -> Reply:
         """Handle `POST /batch`: write any set of keys atomically."""
-        timeout = timeout_of(query_of(request.query, "timeout"))
+        timeout = parse_timeout(parse_query(request.query, "timeout"))
         name = parse_idempotency_key(request.headers)
         negotiate_media_type(request.headers, JSON)
         expect_json(request.headers)
-        operations = operations_of(await request.body.read(BATCH_BODY_BYTES_MAX))
-        clerk = self._clerk(request.by)
+        operations = parse_batch(await request.body.read(BATCH_BODY_BYTES_MAX))
+        clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
         deadline = Deadline(timeout)
         with session_token_on_errors(session):
             once = None if name is None else await name.token(clerk, operations, timeout)
             versions = await clerk.batch(
-                operations, session=session, once=once, timeout=deadline.left
+                operations, session=session, once=once, timeout=deadline.remaining
             )
         return with_session_token(json_reply({"versions": versions}), session)
 
     async def txn(self, request: RequestContext) -> Reply:
         """Handle `POST /txn`: apply all writes if all checks pass, and none otherwise."""
-        timeout = _timeout_of(request)
-        fields = json_of(
-            await request.body.read(BATCH_BODY_BYTES_MAX), {"if": _checks, "then": _writes}
+        timeout = _validated_timeout(request)
+        fields = parse_json(
+            await request.body.read(BATCH_BODY_BYTES_MAX),
+            {"if": _parse_checks, "then": _parse_writes},
         )
         checks, writes = fields.get("if", ()), fields.get("then", ())
-        clerk = self._clerk(request.by)
+        clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
         with session_token_on_errors(session):
             done = await clerk.txn(checks, writes, session=session, timeout=timeout)
@@ -169,11 +170,11 @@ class TransactionHandlers:
 
     async def add(self, request: RequestContext) -> Reply:
         """Handle `POST /add`: add a number to the key's numeric value."""
-        timeout = _timeout_of(request)
-        known = {**KEY_FIELDS, "number": _signed, "ttl": json_ttl}
-        fields = json_of(await request.body.read(JSON_BODY_BYTES_MAX), known)
+        timeout = _validated_timeout(request)
+        known = {**KEY_FIELDS, "number": _parse_signed, "ttl": json_ttl}
+        fields = parse_json(await request.body.read(JSON_BODY_BYTES_MAX), known)
         key, number = bytes_from_field(fields, "key"), fields.get("number", 1)
-        clerk = self._clerk(request.by)
+        clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
         with session_token_on_errors(session):
             one = Add(key, number, ttl=fields.get("ttl"))
@@ -183,27 +184,29 @@ class TransactionHandlers:
 
     async def snapshot(self, request: RequestContext) -> Reply:
         """Handle `POST /snapshot`: read several keys at a single point in time."""
-        timeout = _timeout_of(request)
-        fields = json_of(await request.body.read(BATCH_BODY_BYTES_MAX), {"keys": json_keys}, "keys")
-        rows = await self._clerk(request.by).snapshot(fields["keys"], timeout=timeout)
-        await request.by.still()
+        timeout = _validated_timeout(request)
+        fields = parse_json(
+            await request.body.read(BATCH_BODY_BYTES_MAX), {"keys": json_keys}, "keys"
+        )
+        rows = await self._clerk(request.principal).snapshot(fields["keys"], timeout=timeout)
+        await request.principal.ensure_authorized()
         shown = [row_document(Listed(key, row.version, row.value)) for key, row in rows.items()]
         return json_reply({"keys": shown})
 
 
-def _timeout_of(request: RequestContext) -> float:
+def _validated_timeout(request: RequestContext) -> float:
     """Validate the request's media types, and return its timeout in seconds."""
-    timeout = timeout_of(query_of(request.query, "timeout"))
+    timeout = parse_timeout(parse_query(request.query, "timeout"))
     negotiate_media_type(request.headers, JSON)
     expect_json(request.headers)
     return timeout
 
 
-def _checks(value: object, what: str) -> tuple[Checked, ...]:
-    return tuple([_check(at, one) for at, one in enumerate(_several(value, what))])
+def _parse_checks(value: object, what: str) -> tuple[Checked, ...]:
+    return tuple([_parse_check(at, one) for at, one in enumerate(_parse_list(value, what))])
 
 
-def _check(at: int, value: object) -> Checked:
+def _parse_check(at: int, value: object) -> Checked:
     """Parse the check at index `at`. The field that accompanies the key determines its type."""
     try:
         if type(value) is not dict:
@@ -226,11 +229,11 @@ def _check(at: int, value: object) -> Checked:
         raise BadRequest(f"check {at}: {error.detail}") from None
 
 
-def _writes(value: object, what: str) -> tuple[Written, ...]:
-    return tuple([_write(at, one) for at, one in enumerate(_several(value, what))])
+def _parse_writes(value: object, what: str) -> tuple[Written, ...]:
+    return tuple([_parse_write(at, one) for at, one in enumerate(_parse_list(value, what))])
 
 
-def _write(at: int, value: object) -> Written:
+def _parse_write(at: int, value: object) -> Written:
     if type(value) is not dict or value.get("op") != "add":
         return operation(at, value)
     try:
@@ -244,7 +247,7 @@ def _write(at: int, value: object) -> Written:
 def json_keys(value: object, what: str) -> tuple[bytes, ...]:
     """Parse a list of keys, each a string or an object with `key_base64`."""
     keys: list[bytes] = []
-    for at, one in enumerate(_several(value, what)):
+    for at, one in enumerate(_parse_list(value, what)):
         if type(one) is str:
             keys.append(KEY_FIELDS["key"](one, f"key {at}"))
         elif type(one) is dict:
@@ -254,14 +257,14 @@ def json_keys(value: object, what: str) -> tuple[bytes, ...]:
     return tuple(keys)
 
 
-def _several(value: object, what: str) -> list[object]:
+def _parse_list(value: object, what: str) -> list[object]:
     if type(value) is not list or len(value) > TRANSACTION_OPERATIONS_MAX:
         most = TRANSACTION_OPERATIONS_MAX
         raise BadRequest(f"field {quoted(what)} must be a list of at most {most} items")
     return value
 
 
-def _signed(value: object, what: str) -> int:
+def _parse_signed(value: object, what: str) -> int:
     if type(value) is not int or not -INTEGER_MAX <= value <= INTEGER_MAX:
         raise BadRequest(f"field {quoted(what)} must be an integer of at most 63 bits")
     return value
@@ -270,14 +273,14 @@ def _signed(value: object, what: str) -> int:
 _CHECK_FIELDS: Final[Mapping[str, Callable[[object, str], Any]]] = {
     **KEY_FIELDS,
     "version": json_integer,
-    "at_least": _signed,
+    "at_least": _parse_signed,
     "value": KEY_FIELDS["key"],
     "value_base64": KEY_FIELDS["key_base64"],
 }
 _ADD_FIELDS: Final[Mapping[str, Callable[[object, str], Any]]] = {
     "op": lambda value, _: value,
     **KEY_FIELDS,
-    "number": _signed,
+    "number": _parse_signed,
     "if_version": json_integer,
     "ttl": json_ttl,
 }

@@ -23,11 +23,11 @@ from shardkv.http.requests import (
     json_fields,
     json_integer,
     json_new_ttl,
-    json_of,
-    key_of,
     negotiate_media_type,
-    query_of,
-    timeout_of,
+    parse_json,
+    parse_key,
+    parse_query,
+    parse_timeout,
 )
 from shardkv.http.transactions import KEY_FIELDS, bytes_from_field
 from shardkv.node.auth.principal import ClerkOf
@@ -54,42 +54,46 @@ class TtlHandlers:
 
     async def get(self, request: RequestContext) -> Reply:
         """Return the remaining TTL in seconds, or null if the key does not expire."""
-        key, timeout = _key_of(request)
-        ttl_result = await self._clerk(request.by).get_ttl(key, timeout=timeout)
+        key, timeout = _parse_request(request)
+        ttl_result = await self._clerk(request.principal).get_ttl(key, timeout=timeout)
         if not ttl_result.version:
             raise Problem(404, "key-not-found", ABSENT)
         return _ttl_reply(None if ttl_result.left_ms is None else ttl_result.left_ms / 1000)
 
     async def put(self, request: RequestContext) -> Reply:
         """Set the key's TTL, replacing any existing TTL."""
-        key, timeout = _key_of(request)
+        key, timeout = _parse_request(request)
         expect_json(request.headers)
-        fields = json_of(await request.body.read(JSON_BODY_BYTES_MAX), {"ttl": json_new_ttl}, "ttl")
+        fields = parse_json(
+            await request.body.read(JSON_BODY_BYTES_MAX), {"ttl": json_new_ttl}, "ttl"
+        )
         ttl: float = fields["ttl"]
-        if not await self._clerk(request.by).expire(key, ttl, timeout=timeout):
+        if not await self._clerk(request.principal).expire(key, ttl, timeout=timeout):
             raise Problem(404, "key-not-found", ABSENT)
         return _ttl_reply(ttl)
 
     async def delete(self, request: RequestContext) -> Reply:
         """Remove the key's TTL."""
-        key, timeout = _key_of(request)
-        if not await self._clerk(request.by).persist(key, timeout=timeout):
+        key, timeout = _parse_request(request)
+        if not await self._clerk(request.principal).persist(key, timeout=timeout):
             raise Problem(404, "key-not-found", ABSENT)
         return _ttl_reply(None)
 
     async def renew(self, request: RequestContext) -> Reply:
         """Reset the TTL of each key to its full duration."""
-        timeout = timeout_of(query_of(request.query, "timeout"))
+        timeout = parse_timeout(parse_query(request.query, "timeout"))
         negotiate_media_type(request.headers, JSON)
         expect_json(request.headers)
-        fields = json_of(await request.body.read(BATCH_BODY_BYTES_MAX), {"keys": _keys}, "keys")
+        fields = parse_json(
+            await request.body.read(BATCH_BODY_BYTES_MAX), {"keys": _parse_renewals}, "keys"
+        )
         keys: dict[bytes, Version] = fields["keys"]
-        gone = frozenset(await self._clerk(request.by).renew(keys, timeout=timeout))
+        gone = frozenset(await self._clerk(request.principal).renew(keys, timeout=timeout))
         return json_reply({"gone": [at for at, key in enumerate(keys) if key in gone]})
 
 
-def _key_of(request: RequestContext) -> tuple[bytes, float]:
-    key, timeout = key_of(request.rest), timeout_of(query_of(request.query, "timeout"))
+def _parse_request(request: RequestContext) -> tuple[bytes, float]:
+    key, timeout = parse_key(request.rest), parse_timeout(parse_query(request.query, "timeout"))
     negotiate_media_type(request.headers, JSON)
     return key, timeout
 
@@ -98,7 +102,7 @@ def _ttl_reply(seconds: float | None) -> Reply:
     return json_reply({"ttl": seconds})
 
 
-def _keys(value: object, what: str) -> dict[bytes, Version]:
+def _parse_renewals(value: object, what: str) -> dict[bytes, Version]:
     if type(value) is not list or not 1 <= len(value) <= RENEWED_MAX:
         raise BadRequest(f"field {quoted(what)} must be a list of 1 to {RENEWED_MAX} keys")
     found: dict[bytes, Version] = {}

@@ -7,7 +7,7 @@ from shardkv.http.listing import bytes_field
 from shardkv.http.openapi import TIMEOUT, parameter, problems
 from shardkv.http.problems import Problem, retry_after
 from shardkv.http.replies import Reply, json_reply
-from shardkv.http.requests import JSON, RequestContext, query_integer, query_of, timeout_of
+from shardkv.http.requests import JSON, RequestContext, parse_query, parse_timeout, query_integer
 from shardkv.http.schemas import Spec
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.usage import DEPTH_MAX, LIMIT_DEFAULT, LIMIT_MAX
@@ -24,33 +24,33 @@ class UsageHandlers:
         self._scans = 0
 
     async def usage(self, request: RequestContext) -> Reply:
-        query = query_of(request.query, "prefix", "delimiter", "depth", "limit", "timeout")
-        store = self._clerk(request.by)
+        query = parse_query(request.query, "prefix", "delimiter", "depth", "limit", "timeout")
+        store = self._clerk(request.principal)
         if self._scans >= SCANS_MAX:
             detail = f"this node is already running {SCANS_MAX} size scans; retry later"
             raise Problem(429, "overloaded", detail, retry_after())
         self._scans += 1
         try:
             # A scan can be long, so it ends when its client disconnects or loses its permission.
-            async with request.body.staying(), request.by.waiting():
+            async with request.body.while_connected(), request.principal.while_authorized():
                 report = await store.usage(
                     query.get("prefix", b""),
                     delimiter=query.get("delimiter", b"/"),
                     depth=query_integer(query, "depth", 1, 0, DEPTH_MAX),
                     limit=query_integer(query, "limit", LIMIT_DEFAULT, 0, LIMIT_MAX),
-                    timeout=timeout_of(query),
+                    timeout=parse_timeout(query),
                 )
         finally:
             self._scans -= 1
         return json_reply(usage_document(report, bytes_field))
 
     async def hot(self, request: RequestContext) -> Reply:
-        query = query_of(request.query, "prefix", "limit", "timeout")
-        async with request.by.waiting():
-            report = await self._clerk(request.by).hot(
+        query = parse_query(request.query, "prefix", "limit", "timeout")
+        async with request.principal.while_authorized():
+            report = await self._clerk(request.principal).hot(
                 query.get("prefix", b""),
                 limit=query_integer(query, "limit", LIMIT_DEFAULT, 0, LIMIT_MAX),
-                timeout=timeout_of(query),
+                timeout=parse_timeout(query),
             )
         return json_reply(hot_document(report, bytes_field))
 
@@ -67,7 +67,7 @@ _LIMIT: Final = parameter(
 )
 
 
-def _rows(name: str = "", **fields: Spec) -> Spec:
+def _rows_schema(name: str = "", **fields: Spec) -> Spec:
     """Return the schema of a list of objects with these fields and an optional binary `name`."""
     binary = {**_TEXT, "description": f"Replaces `{name}` if it is not UTF-8."}
     named = {name: _TEXT, f"{name}_base64": binary} if name else {}
@@ -98,9 +98,9 @@ USAGE: Final[Spec] = {
         "`prefixes` may be too low by up to `prefix_error`.",
         keys=_INTEGER,
         size=_INTEGER,
-        prefixes=_rows("prefix", keys=_INTEGER, size=_INTEGER),
-        largest=_rows("key", size=_INTEGER),
-        shards=_rows(shard=_INTEGER, keys=_INTEGER, size=_INTEGER),
+        prefixes=_rows_schema("prefix", keys=_INTEGER, size=_INTEGER),
+        largest=_rows_schema("key", size=_INTEGER),
+        shards=_rows_schema(shard=_INTEGER, keys=_INTEGER, size=_INTEGER),
         chunk_size=_INTEGER,
         prefix_error=_INTEGER,
     ),
@@ -110,9 +110,9 @@ HOT: Final[Spec] = {
     "responses": _responses(
         "Estimated operations per second. `missing` names the nodes that are not included. With "
         "`limit=0`, the response has only shards and needs no key permissions.",
-        shards=_rows(shard=_INTEGER, reads=_NUMBER, writes=_NUMBER),
-        read_keys=_rows("key", rate=_NUMBER),
-        written_keys=_rows("key", rate=_NUMBER),
+        shards=_rows_schema(shard=_INTEGER, reads=_NUMBER, writes=_NUMBER),
+        read_keys=_rows_schema("key", rate=_NUMBER),
+        written_keys=_rows_schema("key", rate=_NUMBER),
         missing={"type": "object", "additionalProperties": _TEXT},
     ),
 }

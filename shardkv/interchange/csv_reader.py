@@ -16,7 +16,7 @@ from typing import BinaryIO, Final, NamedTuple
 
 from shardkv.errors import InvalidArgument
 from shardkv.interchange import csv_escapes
-from shardkv.interchange.encoding import text_of
+from shardkv.interchange.encoding import open_text
 from shardkv.interchange.rows import (
     RECORD_CHARACTERS_MAX,
     WHOLE_RECORD,
@@ -25,10 +25,10 @@ from shardkv.interchange.rows import (
     Record,
     UnknownFormat,
     Warn,
-    ignored,
-    listed,
+    encode_utf8,
+    format_ignored,
+    format_names,
     parse_ttl,
-    utf8,
 )
 from shardkv.util.text import quoted
 from shardkv.util.text_files import BOM
@@ -89,13 +89,16 @@ class CsvReader:
         self._warnings: set[str] = set()
         self._joined_line: int | None = None
         """The first line with a quoted cell that may have joined several rows."""
-        with text_of(file, encoding) as text:
+        with open_text(file, encoding) as text:
             declared = _SEPARATOR_LINE.fullmatch(text.readline(100))
         self._first_line = 2 if declared else 1
         chosen = options.separator
         if chosen is None and declared:
             chosen = declared[1]
-        shape = self._detect_shape() if chosen is None else self._shape(_separator(chosen))
+        if chosen is None:
+            shape = self._detect_shape()
+        else:
+            shape = self._try_separator(_parse_separator(chosen))
         self._separator = shape.separator
         self._columns = self._read_header(shape.header_line)
 
@@ -108,8 +111,8 @@ class CsvReader:
                 self._check_quotes(row, columns)
                 if len(row.cells) < columns.width:
                     short_rows, first_short = short_rows + 1, first_short or row.line
-                    row = self._padded(row, columns)
-                yield _record(row, columns, self._separator)
+                    row = self._pad_row(row, columns)
+                yield _to_record(row, columns, self._separator)
         if short_rows:
             self._warn_once(
                 f"{short_rows} rows have fewer than {columns.width} cells, the first on line "
@@ -122,7 +125,7 @@ class CsvReader:
             self._warnings.add(message)
             self._warn(message)
 
-    def _padded(self, row: _Row, columns: _Columns) -> _Row:
+    def _pad_row(self, row: _Row, columns: _Columns) -> _Row:
         """Add the empty cells that a row omits, unless something else has shortened it."""
         line, cells = row
         found = f"expected {columns.width} columns but found {len(cells)}"
@@ -174,7 +177,7 @@ class CsvReader:
                 self._ends_with_newline = content.endswith(("\n", "\r"))
                 yield content
 
-        with text_of(self._file, self._encoding, newline="") as text:
+        with open_text(self._file, self._encoding, newline="") as text:
             for _ in range(1, self._first_line):
                 text.readline(RECORD_CHARACTERS_MAX + 1)
             reader = csv.reader(
@@ -196,7 +199,7 @@ class CsvReader:
                     line,
                 ) from None
 
-    def _shape(self, separator: str) -> _Shape:
+    def _try_separator(self, separator: str) -> _Shape:
         widths: list[int] = []
         header_line, is_valid = None, True
         may_be_header = self._options.header is not False
@@ -216,24 +219,24 @@ class CsvReader:
     def _is_header(self, cells: Sequence[str]) -> bool:
         options = self._options
         named = [
-            _folded(field)
+            _normalize_name(field)
             for field in (options.key_field, options.value_field, options.ttl_field)
             if field is not None and field != WHOLE_RECORD and not _is_number(field)
         ]
-        names = [_folded(cell) for cell in cells]
+        names = [_normalize_name(cell) for cell in cells]
         return len(names) > 1 and all(name in names for name in named or ["key", "value"])
 
     def _detect_shape(self) -> _Shape:
-        shapes = [self._shape(separator) for separator in SEPARATORS]
+        shapes = [self._try_separator(separator) for separator in SEPARATORS]
         possible = [shape for shape in shapes if shape.header_line is not None]
         possible = possible or [shape for shape in shapes if shape.splits]
         if len(possible) <= 1:
             return (possible or shapes)[0]
         regular = [shape for shape in possible if shape.is_regular]
         if len(regular) != 1:
+            names = format_names(shape.separator for shape in possible)
             raise MalformedFile(
-                f"the separator could be any of {listed(shape.separator for shape in possible)}; "
-                "choose one with --separator"
+                f"the separator could be any of {names}; choose one with --separator"
             )
         self._warn(
             f"the columns were split at {quoted(regular[0].separator)}; if that is wrong, import "
@@ -275,18 +278,18 @@ class CsvReader:
         key, value = (cell.strip()[:_GUESS_CHARACTERS_MAX] for cell in first.cells[:2])
         if not _LOOKS_LIKE_KEY.match(key) and not _LOOKS_LIKE_VALUE.match(value):
             raise MalformedFile(
-                f"cannot tell whether {listed(first.cells)} is a header or data; pass --header or "
-                "--no-header",
+                f"cannot tell whether {format_names(first.cells)} is a header or data; "
+                "pass --header or --no-header",
                 first.line,
             )
         self._warn(
-            f"line {first.line} ({listed(first.cells)}) was read as data, not as a header; pass "
-            "--header or --no-header to decide"
+            f"line {first.line} ({format_names(first.cells)}) was read as data, not as a header; "
+            "pass --header or --no-header to decide"
         )
         return False
 
 
-def _separator(chosen: str) -> str:
+def _parse_separator(chosen: str) -> str:
     separator = "\t" if chosen in ("tab", "\\t") else chosen
     if len(separator) != 1 or separator in '"\r\n':
         raise InvalidArgument(
@@ -296,7 +299,7 @@ def _separator(chosen: str) -> str:
     return separator
 
 
-def _folded(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return name.lstrip(BOM).strip().strip('"').casefold()
 
 
@@ -309,10 +312,10 @@ def _select_columns(first: _Row, has_header: bool, options: ImportOptions, warn:
     while len(cells) > 2 and not cells[-1].strip():
         cells.pop()
     width = len(cells) if has_header else len(first.cells)
-    names = [_folded(cell) for cell in cells] if has_header else []
+    names = [_normalize_name(cell) for cell in cells] if has_header else []
 
     def find(field: str | None, default: str | None) -> int | None:
-        name = default if field is None else _folded(field)
+        name = default if field is None else _normalize_name(field)
         if name is not None and name in names:
             if names.count(name) > 1:
                 reason = f"several columns are named {quoted(name)}; select one by its number"
@@ -322,7 +325,9 @@ def _select_columns(first: _Row, has_header: bool, options: ImportOptions, warn:
             return None
         if _is_number(field) and 1 <= int(field) <= width:
             return int(field) - 1
-        reason = f"there is no column {quoted(field)} in {listed(cells)}; use a name or a number"
+        reason = (
+            f"there is no column {quoted(field)} in {format_names(cells)}; use a name or a number"
+        )
         raise MalformedFile(f"{reason} from 1 to {width}", first.line)
 
     is_whole = options.value_field == WHOLE_RECORD
@@ -333,8 +338,8 @@ def _select_columns(first: _Row, has_header: bool, options: ImportOptions, warn:
         value = 1 - key if value is None and not is_whole else value
     if key is None or (value is None and not is_whole):
         raise MalformedFile(
-            f"cannot tell which of {listed(cells)} are the key and the value; select them with "
-            "--key-field and --value-field ('*' stores the whole row as JSON)",
+            f"cannot tell which of {format_names(cells)} are the key and the value; select them "
+            "with --key-field and --value-field ('*' stores the whole row as JSON)",
             first.line,
         )
     if is_whole and (not has_header or len(set(names)) < len(names)):
@@ -348,14 +353,14 @@ def _select_columns(first: _Row, has_header: bool, options: ImportOptions, warn:
     escaped = names.index("escaped") if is_escaped else None
     unused = [cell for at, cell in enumerate(cells) if at not in (key, value, ttl, escaped)]
     if unused and options.value_field is None:
-        warn(f"these columns were ignored: {ignored(unused)}")
+        warn(f"these columns were ignored: {format_ignored(unused)}")
     header = [cell.strip() for cell in cells] if has_header else None
     return _Columns(
         header, width if options.selects_fields else len(cells), key, value, ttl, escaped
     )
 
 
-def _record(row: _Row, columns: _Columns, separator: str) -> Record:
+def _to_record(row: _Row, columns: _Columns, separator: str) -> Record:
     line, cells = row
     if any(cells[columns.width :]):
         raise MalformedFile(
@@ -370,7 +375,7 @@ def _record(row: _Row, columns: _Columns, separator: str) -> Record:
 
     def content(name: str, column: int) -> bytes:
         if name not in escaped:
-            return utf8(cells[column], line)
+            return encode_utf8(cells[column], line)
         try:
             return csv_escapes.unescape(cells[column])
         except ValueError:
@@ -378,7 +383,7 @@ def _record(row: _Row, columns: _Columns, separator: str) -> Record:
 
     if columns.value is None:
         fields = dict(zip(names or (), cells, strict=False))
-        value = utf8(json.dumps(fields, ensure_ascii=False, separators=(",", ":")), line)
+        value = encode_utf8(json.dumps(fields, ensure_ascii=False, separators=(",", ":")), line)
     else:
         value = content("value", columns.value)
     ttl = None if columns.ttl is None else parse_ttl(cells[columns.ttl], line)

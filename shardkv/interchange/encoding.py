@@ -51,7 +51,7 @@ def detect_encoding(file: BinaryIO, chosen: str | None, warn: Warn) -> str:
     encoding = text_files.encoding_of(head)
     has_bom = head.startswith(text_files.BOM.encode(encoding))
     if chosen is not None:
-        codec = _codec(chosen)
+        codec = _lookup_codec(chosen)
         if not has_bom and not encoding.startswith(codec):  # "utf-16" leaves the byte order open.
             encoding = codec
     elif encoding == "utf-8" and b"\0" in head:
@@ -80,7 +80,7 @@ def detect_encoding(file: BinaryIO, chosen: str | None, warn: Warn) -> str:
 
 
 @contextmanager
-def text_of(file: BinaryIO, encoding: str, newline: str | None = None) -> Iterator[TextIO]:
+def open_text(file: BinaryIO, encoding: str, newline: str | None = None) -> Iterator[TextIO]:
     """Read a file as text from its beginning, without the BOM. The file stays open."""
     file.seek(0)
     text = io.TextIOWrapper(file, encoding, newline=newline)
@@ -93,7 +93,7 @@ def text_of(file: BinaryIO, encoding: str, newline: str | None = None) -> Iterat
             text.detach()
 
 
-def _codec(name: str) -> str:
+def _lookup_codec(name: str) -> str:
     try:
         "a".encode(name)  # Unlike `lookup`, this rejects codecs such as base64.
     except (LookupError, ValueError):

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import BinaryIO, Final, NamedTuple
 
-from shardkv.interchange.encoding import text_of
+from shardkv.interchange.encoding import open_text
 from shardkv.interchange.json_scanner import Scanner, Value
 from shardkv.interchange.rows import (
     RECORD_CHARACTERS_MAX,
@@ -17,10 +17,10 @@ from shardkv.interchange.rows import (
     MalformedFile,
     Record,
     Warn,
-    ignored,
-    listed,
+    encode_utf8,
+    format_ignored,
+    format_names,
     parse_ttl,
-    utf8,
 )
 from shardkv.util.text import quoted
 
@@ -42,8 +42,8 @@ class FirstObject(NamedTuple):
     is_one_line: bool = False
 
 
-def first_object(file: BinaryIO, encoding: str) -> FirstObject:
-    with text_of(file, encoding) as text:
+def inspect_first_object(file: BinaryIO, encoding: str) -> FirstObject:
+    with open_text(file, encoding) as text:
         scanner = Scanner(text)
         if scanner.peek() != "{":
             return FirstObject()
@@ -72,14 +72,14 @@ class JsonReader:
         self._has_warned = False
 
     def __iter__(self) -> Iterator[Record]:
-        with text_of(self._file, self._encoding) as text:
+        with open_text(self._file, self._encoding) as text:
             scanner = Scanner(text)
             if scanner.peek() == "[":
                 for _ in scanner.elements():
-                    yield self._record(scanner)
+                    yield self._read_record(scanner)
             elif self._is_lines:
                 while scanner.peek():
-                    yield self._line_record(scanner)
+                    yield self._read_line_record(scanner)
             elif self._options.selects_fields:
                 raise MalformedFile(
                     "fields can be selected only in JSON Lines or an array of records, but this "
@@ -87,29 +87,29 @@ class JsonReader:
                 )
             else:
                 for line, name, value in scanner.members():
-                    yield Record(line, utf8(name.text, line), utf8(value.text, line))
+                    yield Record(line, encode_utf8(name.text, line), encode_utf8(value.text, line))
             if scanner.peek():
                 raise MalformedFile("unexpected text after the end of the JSON", scanner.line)
 
-    def _line_record(self, scanner: Scanner) -> Record:
+    def _read_line_record(self, scanner: Scanner) -> Record:
         """Consume a JSON Lines record. A truncated one is detected only on the following line."""
         start = scanner.line
         try:
-            return self._record(scanner)
+            return self._read_record(scanner)
         except MalformedFile as error:
             if error.line == start:
                 raise
             raise MalformedFile(f"the record is invalid or incomplete ({error})", start) from None
 
-    def _record(self, scanner: Scanner) -> Record:
+    def _read_record(self, scanner: Scanner) -> Record:
         options, line = self._options, scanner.line
-        fields = _fields(scanner)
-        key = _content(fields, options.key_field, "key", line)
+        fields = _read_fields(scanner)
+        key = _field_bytes(fields, options.key_field, "key", line)
         if options.value_field == WHOLE_RECORD:
             members = (f"{name.source}:{value.compact}" for name, value in fields.values())
-            value = utf8("{" + ",".join(members) + "}", line)
+            value = encode_utf8("{" + ",".join(members) + "}", line)
         else:
-            value = _content(fields, options.value_field, "value", line)
+            value = _field_bytes(fields, options.value_field, "value", line)
         # In records of other data, such as DNS records, `ttl` must not make the keys expire.
         is_export = fields.keys() <= _EXPORTED_FIELDS and options.value_field != WHOLE_RECORD
         ttl_field = options.ttl_field or ("ttl" if is_export else None)
@@ -117,7 +117,8 @@ class JsonReader:
             used = {options.key_field, ttl_field, *_KEY_FIELDS, *_VALUE_FIELDS}
             if unused := [name for name in fields if name not in used]:
                 self._has_warned = True
-                self._warn(f"these fields were ignored, first on line {line}: {ignored(unused)}")
+                ignored = format_ignored(unused)
+                self._warn(f"these fields were ignored, first on line {line}: {ignored}")
         ttl = None
         if ttl_field is not None and ttl_field in fields:
             seconds = fields[ttl_field][1]
@@ -125,7 +126,7 @@ class JsonReader:
         return Record(line, key, value, ttl)
 
 
-def _fields(scanner: Scanner) -> dict[str, tuple[Value, Value]]:
+def _read_fields(scanner: Scanner) -> dict[str, tuple[Value, Value]]:
     """Consume a record, and return the name and value of each field by name."""
     line, size = scanner.line, 0
     if scanner.peek() != "{":
@@ -141,7 +142,7 @@ def _fields(scanner: Scanner) -> dict[str, tuple[Value, Value]]:
     return fields
 
 
-def _content(
+def _field_bytes(
     fields: Mapping[str, tuple[Value, Value]], chosen: str | None, role: str, line: int
 ) -> bytes:
     """Return the key or the value of a record, as `role` says."""
@@ -153,11 +154,12 @@ def _content(
         value = fields[name][1]
         if role == "key" and value.string is None and value.source[0] not in "-0123456789":
             raise MalformedFile(f"the key {quoted(value.text)} must be a string or a number", line)
-        return utf8(value.text, line)
+        return encode_utf8(value.text, line)
     if coded not in fields:
         whole = " ('*' stores the whole record)" if role == "value" else ""
         raise MalformedFile(
-            f"the record has no field {quoted(name)}, only {listed(fields) or 'an empty object'}; "
+            f"the record has no field {quoted(name)}, "
+            f"only {format_names(fields) or 'an empty object'}; "
             f"select the {role} with --{role}-field{whole}",
             line,
         )

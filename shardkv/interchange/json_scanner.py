@@ -102,34 +102,34 @@ class Scanner:
 
     def elements(self, brackets: str = "[]") -> Iterator[int]:
         """Enter an array, and yield the line of each element. The caller must consume it."""
-        self._take(brackets[0])
+        self._expect(brackets[0])
         if self.peek() == brackets[1]:
             self._at += 1
             return
         while True:
             self.peek()
             yield self.line
-            if self._take("," + brackets[1]) != ",":
+            if self._expect("," + brackets[1]) != ",":
                 return
 
     def members(self) -> Iterator[tuple[int, Value, Value]]:
         """Consume an object, and yield the line, name and value of each member."""
         for line in self.elements("{}"):
             if self.peek() != '"':
-                self._unexpected("a name in double quotes", self.line)
+                self._raise_unexpected("a name in double quotes", self.line)
             name = self.value()
-            self._take(":")
+            self._expect(":")
             yield line, name, self.value()
 
-    def _take(self, allowed: str) -> str:
+    def _expect(self, allowed: str) -> str:
         line = self.line  # A missing comma or bracket belongs to the line before the whitespace.
         character = self.peek()
         if not character or character not in allowed:
-            self._unexpected(" or ".join(map(quoted, allowed)), line)
+            self._raise_unexpected(" or ".join(map(quoted, allowed)), line)
         self._at += 1
         return character
 
-    def _unexpected(self, expected: str, line: int) -> NoReturn:
+    def _raise_unexpected(self, expected: str, line: int) -> NoReturn:
         found = quoted(self.peek()) if self.peek() else "the end of the file"
         raise MalformedFile(f"invalid JSON: expected {expected} but found {found}", line)
 

@@ -74,7 +74,7 @@ def ttl_of(row: tuple[bytes, bytes] | ExpiringRow) -> float | None:
     return row.ttl if isinstance(row, ExpiringRow) else None
 
 
-def prefixed(prefix: bytes, key: bytes) -> bytes:
+def add_prefix(prefix: bytes, key: bytes) -> bytes:
     """Prepend a prefix to a key. A sibling becomes a sibling of the prefixed key."""
     original = original_of(key) if prefix else None
     place = None if original is None else sibling_prefix(prefix + original)
@@ -88,9 +88,9 @@ def starts_with_header(file: BinaryIO, options: ImportOptions | None = None) -> 
         InvalidArgument: It does, but `options` describe another kind of file.
     """
     try:
-        with closing(_lines(file)) as lines:
+        with closing(_read_lines(file)) as lines:
             number, line = next(lines, (1, ""))
-        if _fields(line, number).get("shardkv") != KIND:
+        if _parse_line(line, number).get("shardkv") != KIND:
             return False
     except BadExport:
         return False
@@ -105,8 +105,8 @@ def starts_with_header(file: BinaryIO, options: ImportOptions | None = None) -> 
 
 def exported_prefix(file: BinaryIO) -> bytes:
     """Return the prefix of the keys that an export was made of."""
-    with closing(_lines(file)) as lines:
-        return _octets(_header(next(lines, None)), "prefix", 1)
+    with closing(_read_lines(file)) as lines:
+        return _field_bytes(_parse_header(next(lines, None)), "prefix", 1)
 
 
 def canonical_line(fields: dict[str, Any]) -> bytes:
@@ -135,10 +135,10 @@ def read_export(file: BinaryIO) -> Iterator[ExportRow | ExpiringRow | FilePart]:
     digest = blake2b(digest_size=16)
     rows = 0
     part: FilePart | None = None  # latest part of an incomplete file
-    lines = _lines(file)
-    digest.update(canonical_line(_header(next(lines, None))))
+    lines = _read_lines(file)
+    digest.update(canonical_line(_parse_header(next(lines, None))))
     for number, line in lines:
-        fields = _fields(line, number)
+        fields = _parse_line(line, number)
         if "end" in fields:
             if fields.get("rows") != rows or fields.get("digest") != digest.hexdigest():
                 raise BadExport(
@@ -149,7 +149,7 @@ def read_export(file: BinaryIO) -> Iterator[ExportRow | ExpiringRow | FilePart]:
                 raise BadExport("unexpected data after the last line of the export")
             return
         if "at" in fields:
-            part = _part(fields, number, part)
+            part = _parse_file_part(fields, number, part)
             rows += not part.at
             yield part
             if part.at + len(part.data) == part.size:
@@ -158,12 +158,12 @@ def read_export(file: BinaryIO) -> Iterator[ExportRow | ExpiringRow | FilePart]:
             raise BadExport(f"line {number}: a part of a file is missing")
         else:
             rows += 1
-            yield _row(fields, number)
+            yield _parse_row(fields, number)
         digest.update(canonical_line(fields))
     raise BadExport("the file is truncated: its last line is missing")
 
 
-def _lines(file: BinaryIO) -> Generator[tuple[int, str], None, None]:
+def _read_lines(file: BinaryIO) -> Generator[tuple[int, str], None, None]:
     """Yield each line that is not empty, with its number. Any Unicode encoding is accepted."""
     file.seek(0)
     encoding = text_files.encoding_of(file.read(text_files.HEAD_BYTES))
@@ -179,13 +179,13 @@ def _lines(file: BinaryIO) -> Generator[tuple[int, str], None, None]:
             text.detach()  # the caller reads the file again
 
 
-def _header(first: tuple[int, str] | None) -> dict[str, Any]:
+def _parse_header(first: tuple[int, str] | None) -> dict[str, Any]:
     """Return the fields of an export's header line, or raise `BadExport` with a diagnosis."""
     if first is None:
         raise NotAnExport("it is empty")
     number, line = first
     try:
-        fields = _fields(line, number)
+        fields = _parse_line(line, number)
     except BadExport as error:
         raise NotAnExport(str(error)) from None
     if fields.get("shardkv") != KIND:
@@ -195,7 +195,7 @@ def _header(first: tuple[int, str] | None) -> dict[str, Any]:
     return fields
 
 
-def _fields(line: str, number: int) -> dict[str, Any]:
+def _parse_line(line: str, number: int) -> dict[str, Any]:
     try:
         line.encode()
         fields = json.loads(line)
@@ -209,8 +209,8 @@ def _fields(line: str, number: int) -> dict[str, Any]:
     return fields
 
 
-def _row(fields: dict[str, Any], number: int) -> ExportRow | ExpiringRow:
-    key, value = _octets(fields, "key", number), _octets(fields, "value", number)
+def _parse_row(fields: dict[str, Any], number: int) -> ExportRow | ExpiringRow:
+    key, value = _field_bytes(fields, "key", number), _field_bytes(fields, "value", number)
     if not KEY_BYTES_MIN <= len(key) <= KEY_BYTES_MAX:
         raise BadExport(
             f"line {number}: a key must be {KEY_BYTES_MIN} to {KEY_BYTES_MAX} bytes long"
@@ -225,9 +225,9 @@ def _row(fields: dict[str, Any], number: int) -> ExportRow | ExpiringRow:
     return ExpiringRow(key, value, ms / 1000)
 
 
-def _part(fields: dict[str, Any], number: int, before: FilePart | None) -> FilePart:
+def _parse_file_part(fields: dict[str, Any], number: int, before: FilePart | None) -> FilePart:
     """Parse a file part that must follow `before`, or start a file if `before` is None."""
-    key, data = _octets(fields, "file", number), _octets(fields, "data", number)
+    key, data = _field_bytes(fields, "file", number), _field_bytes(fields, "data", number)
     size, at = fields.get("size"), fields.get("at")
     due = 0 if before is None else before.at + len(before.data)
     if (
@@ -241,7 +241,7 @@ def _part(fields: dict[str, Any], number: int, before: FilePart | None) -> FileP
     return FilePart(key, size, data, at)
 
 
-def _octets(fields: dict[str, Any], name: str, number: int) -> bytes:
+def _field_bytes(fields: dict[str, Any], name: str, number: int) -> bytes:
     text, coded = fields.get(name), fields.get(f"{name}_base64")
     try:
         if isinstance(text, str) and coded is None:

@@ -6,7 +6,7 @@ from enum import Enum
 from typing import Final
 
 from shardkv.protocol.files import is_chunk_key, is_record_key
-from shardkv.protocol.locks import CLAIM, lock_of
+from shardkv.protocol.locks import CLAIM, lock_name
 
 _CLAIM_KEY: Final = re.compile(rb".+%b[0-9a-f]{32}" % CLAIM, re.DOTALL)
 
@@ -32,7 +32,7 @@ def omission_of(key: bytes, ttl: float | None) -> Omission | None:
     released claim blocks the lock until the claim expires. A chunk must keep the TTL that the
     writer or the garbage collector of its file gave it.
     """
-    if ttl is not None and _CLAIM_KEY.fullmatch(key) and lock_of(key) is not None:
+    if ttl is not None and _CLAIM_KEY.fullmatch(key) and lock_name(key) is not None:
         return Omission.CLAIMS
     if is_chunk_key(key) or is_record_key(key):
         return Omission.CHUNKS

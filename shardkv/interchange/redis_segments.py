@@ -19,8 +19,6 @@ from shardkv.protocol.redis_segments import (
     TREE_HEAD,
     parse_segment_key,
 )
-from shardkv.protocol.redis_segments import new_home as new_home
-from shardkv.protocol.redis_segments import segment_key as segment_key
 
 _BEFORE_HOME: Final = re.compile(
     rb"%b|%b\xc4.(?:hash|set|zset|list|stream)" % (LEGACY_HEAD, TREE_HEAD), re.DOTALL

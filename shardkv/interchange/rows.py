@@ -118,7 +118,7 @@ def parse_ttl(text: str, line: int) -> float | None:
     )
 
 
-def utf8(text: str, line: int) -> bytes:
+def encode_utf8(text: str, line: int) -> bytes:
     """Encode a key or value."""
     try:
         return text.encode()
@@ -128,13 +128,13 @@ def utf8(text: str, line: int) -> bytes:
         ) from None
 
 
-def ignored(names: Sequence[str]) -> str:
+def format_ignored(names: Sequence[str]) -> str:
     """Format the names of unused fields for a warning."""
     has_ttl = any(name.strip().casefold() == "ttl" for name in names)
-    return listed(names) + ("; to make the keys expire, pass --ttl-field" if has_ttl else "")
+    return format_names(names) + ("; to make the keys expire, pass --ttl-field" if has_ttl else "")
 
 
-def listed(names: Iterable[str]) -> str:
+def format_names(names: Iterable[str]) -> str:
     """Format field names for a message."""
     some = [quoted(name) for name in islice(names, _NAMES_SHOWN_MAX + 1)]
     return ", ".join(some[:_NAMES_SHOWN_MAX]) + (", ..." if len(some) > _NAMES_SHOWN_MAX else "")

@@ -13,8 +13,8 @@ from shardkv.errors import InvalidArgument
 from shardkv.interchange import native
 from shardkv.interchange.csv_reader import CsvReader
 from shardkv.interchange.duplicates import count_duplicates
-from shardkv.interchange.encoding import detect_encoding, text_of
-from shardkv.interchange.json_reader import JsonReader, first_object
+from shardkv.interchange.encoding import detect_encoding, open_text
+from shardkv.interchange.json_reader import JsonReader, inspect_first_object
 from shardkv.interchange.json_scanner import Scanner
 from shardkv.interchange.omissions import omission_of
 from shardkv.interchange.redis_segments import CollectionSurvey, parse_segment
@@ -29,7 +29,7 @@ _NEUTRAL_SUFFIXES: Final = ("", ".txt")
 
 
 @contextmanager
-def rereadable(source: str | os.PathLike[str] | int) -> Iterator[BinaryIO]:
+def open_rereadable(source: str | os.PathLike[str] | int) -> Iterator[BinaryIO]:
     """Open a file so that it can be read twice. Piped input is spooled to a temporary file."""
     with open(source, "rb", closefd=source != 0) as file:
         if file.seekable() and file.tell() == 0:
@@ -62,7 +62,7 @@ class Source:
     def __init__(
         self, file: BinaryIO, name: str, prefix: bytes, options: ImportOptions, warn: Warn
     ) -> None:
-        self._records = _reader(file, PurePath(name).suffix.lower(), options, warn)
+        self._records = _open_reader(file, PurePath(name).suffix.lower(), options, warn)
         self.rows, self.empty_keys, self.survey = 0, 0, CollectionSurvey()
         self.duplicates = count_duplicates(self._checked_keys(prefix, options, warn))
 
@@ -124,7 +124,7 @@ def check_export(file: BinaryIO, prefix: bytes) -> CheckedExport:
 
 
 def _check_row(prefix: bytes, key: bytes, value: bytes, line: int | None) -> None:
-    length = len(native.prefixed(prefix, key))
+    length = len(native.add_prefix(prefix, key))
     if length > KEY_BYTES_MAX and parse_segment(key, value) is None:  # Segments are renamed.
         reason = f"the key is {length} bytes long{' with the prefix' if prefix else ''}"
         raise MalformedFile(f"{reason}, but the limit is {KEY_BYTES_MAX}: {quoted(key)}", line)
@@ -143,7 +143,9 @@ def _check_row(prefix: bytes, key: bytes, value: bytes, line: int | None) -> Non
         )
 
 
-def _reader(file: BinaryIO, suffix: str, options: ImportOptions, warn: Warn) -> Iterable[Record]:
+def _open_reader(
+    file: BinaryIO, suffix: str, options: ImportOptions, warn: Warn
+) -> Iterable[Record]:
     kind = None if options.format is None else check_format(options.format)
     is_table = options.describes_table
     if (
@@ -162,14 +164,14 @@ def _reader(file: BinaryIO, suffix: str, options: ImportOptions, warn: Warn) -> 
             raise InvalidArgument(f"separator, header and quotes apply to CSV, not to {kind}")
         return JsonReader(file, encoding, options, warn, lines=kind == "jsonl")
     if suffix == ".tsv" and options.separator is None:
-        with text_of(file, encoding) as text:
+        with open_text(file, encoding) as text:
             if "\t" in text.readline(KEY_BYTES_MAX + 3):
                 options = replace(options, separator="\t")
     return CsvReader(file, encoding, options, warn)
 
 
 def _detect_format(file: BinaryIO, encoding: str, suffix: str, options: ImportOptions) -> str:
-    with text_of(file, encoding) as text:
+    with open_text(file, encoding) as text:
         first = Scanner(text).peek()
     named = "csv" if suffix == ".tsv" else FORMAT_OF_SUFFIX.get(suffix)
     if named == "jsonl":  # An export of no keys is empty.
@@ -178,7 +180,7 @@ def _detect_format(file: BinaryIO, encoding: str, suffix: str, options: ImportOp
         raise UnknownFormat("it is empty; if it is an export of no keys, pass --format jsonl")
     if named == "csv" or (named is None and (first not in "[{" or options.describes_table)):
         return "csv"
-    found = first_object(file, encoding)
+    found = inspect_first_object(file, encoding)
     is_line = found.is_record and found.is_one_line
     if found.has_more or (named is None and (is_line or options.selects_fields)):
         return "jsonl"

@@ -28,26 +28,26 @@ from shardkv.server.config_feed import ConfigFeed
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ShardRecord
 
-Unsettled = Sequence[tuple[ShardId, ShardRecord]]
+MigratingShards = Sequence[tuple[ShardId, ShardRecord]]
 
 
-def waits_for_lost(unsettled: Unsettled, view: View | None) -> bool:
+def has_abandoned_peer(migrating: MigratingShards, view: View | None) -> bool:
     """Return whether any shard is migrating to or from an abandoned group."""
     if view is None:
         return False
     groups = view.directory.groups
     return any(
         (known := groups.get(record.peer)) is not None and known.uuid == RETIRED
-        for _, record in unsettled
+        for _, record in migrating
     )
 
 
-async def what_to_propose(
+async def plan_abandon(
     gid: GroupId,
     number: ConfigNumber,
-    unsettled: Unsettled,
+    migrating: MigratingShards,
     feed: ConfigFeed,
-    at_config: Callable[[GroupId], Awaitable[int]],
+    applied_config_of: Callable[[GroupId], Awaitable[int]],
 ) -> Abandoned | None:
     """Return the `Abandoned` command to propose, or None if the caller must retry later.
 
@@ -56,33 +56,33 @@ async def what_to_propose(
     Args:
         gid: This group's ID.
         number: The number of this group's current configuration.
-        unsettled: This group's incoming and outgoing shards.
-        at_config: Queries another group for the number of the configuration that it has applied.
-            Returns 0 if the group does not respond.
+        migrating: This group's incoming and outgoing shards.
+        applied_config_of: Queries another group for the number of the configuration that it has
+            applied. Returns 0 if the group does not respond.
     """
-    config = await _giving_up(number, unsettled, feed)
+    config = await _find_abandoning_config(number, migrating, feed)
     if config is None or feed.view is None:
         return None
-    lost = [(shard, it.phase) for shard, it in unsettled if it.peer in config.abandoned]
+    lost = [(shard, it.phase) for shard, it in migrating if it.peer in config.abandoned]
     if any(phase is not Phase.ARRIVING for _, phase in lost):
         return Abandoned(encode_config(config), arriving=False)
     owners: dict[GroupId, None] = {}
     for shard, _ in lost:
-        owner = await _owner_before(shard, number, feed)
+        owner = await _last_live_owner(shard, number, feed)
         if owner is None:
             return None
         owners[owner] = None
     for owner in owners:
-        if owner not in (gid, NO_GROUP) and await at_config(owner) < number:
+        if owner not in (gid, NO_GROUP) and await applied_config_of(owner) < number:
             return None
     return Abandoned(encode_config(config), arriving=True)
 
 
-async def _giving_up(
-    number: ConfigNumber, unsettled: Unsettled, feed: ConfigFeed
+async def _find_abandoning_config(
+    number: ConfigNumber, migrating: MigratingShards, feed: ConfigFeed
 ) -> ShardConfig | None:
     """Return the first configuration after `number` that abandons a peer of an unsettled shard."""
-    peers = [record.peer for _, record in unsettled]
+    peers = [record.peer for _, record in migrating]
     for later in range(number + 1, feed.number + 1):
         config = await feed.config(ConfigNumber(later))
         if config is None:
@@ -92,7 +92,9 @@ async def _giving_up(
     return None
 
 
-async def _owner_before(shard: ShardId, number: ConfigNumber, feed: ConfigFeed) -> GroupId | None:
+async def _last_live_owner(
+    shard: ShardId, number: ConfigNumber, feed: ConfigFeed
+) -> GroupId | None:
     """Return the shard's last owner before configuration `number` that is not abandoned.
 
     Returns `NO_GROUP` if there was no such owner, and None if the history is unavailable.

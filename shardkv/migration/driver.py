@@ -34,17 +34,17 @@ from shardkv.limits import (
     CHUNK_BYTES_MAX,
     COPIES_MAX,
 )
-from shardkv.migration.abandoned import waits_for_lost, what_to_propose
+from shardkv.migration.abandoned import has_abandoned_peer, plan_abandon
 from shardkv.migration.peers import Peers
 from shardkv.migration.plan import (
-    Advance,
+    AdvanceConfig,
     ConfirmTakeover,
-    GiveUp,
     MigrationStep,
     Pull,
-    answers,
+    StopWaiting,
+    due_install,
     due_steps,
-    install,
+    matches_pull,
     owners_since,
 )
 from shardkv.migration.progress import Progress, ProgressMeter
@@ -58,18 +58,18 @@ from shardkv.protocol.commands import (
     Freeze,
     Renew,
     Restart,
-    counter_at,
+    cursor_counter,
 )
 from shardkv.protocol.kv import BadFrame
 from shardkv.server.config_feed import ConfigFeed
 from shardkv.server.group import GroupServer
 from shardkv.statemachine.rows import ShardRecord
 from shardkv.types import Answer, Code, CopyId
-from shardkv.util.backoff import REST_SECONDS_MAX, Backoff, TransferThrottle
+from shardkv.util.backoff import PAUSE_SECONDS_MAX, Backoff, TransferThrottle
 
 log = logging.getLogger("shardkv.handover")
 
-LOOK_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 1.0
 """Interval at which the driver polls the applied state if it is not notified of a change."""
 
 BATCH_ROWS: Final = 1_024
@@ -90,28 +90,28 @@ The list is empty if the source returned nothing usable.
 """
 
 
-def _is_of_rows(step: MigrationStep) -> bool:
+def _pulls_data_rows(step: MigrationStep) -> bool:
     """Return whether the step pulls data rows, as opposed to change rows."""
-    return isinstance(step, Pull) and counter_at(step.cursor) is None
+    return isinstance(step, Pull) and cursor_counter(step.cursor) is None
 
 
-def _may_grow(batch: _Batch, chunks_max: int) -> bool:
+def _can_extend_batch(batch: _Batch, chunks_max: int) -> bool:
     """Return whether another chunk may join `batch`.
 
     A chunk with a single row ends its batch. That row can be a large value, which makes the chunk
     exceed `CHUNK_BYTES_MAX`. A series of such values gets one log entry each, which lets a node
     write each of them only once (`raft/disk/large_values.py`).
     """
-    rows = [len(got.chunk.rows) for got in batch if got.chunk is not None]
+    rows = [len(reply.chunk.rows) for reply in batch if reply.chunk is not None]
     return len(rows) < chunks_max and sum(rows) < BATCH_ROWS and rows[-1] > 1
 
 
-def _after(pull: Pull, chunk: Chunk) -> Pull:
+def _next_pull(pull: Pull, chunk: Chunk) -> Pull:
     """Return the pull for the chunk that follows `chunk`."""
     return pull._replace(copy_id=chunk.copy_id, cursor=chunk.next_cursor)
 
 
-def _seen(task: "asyncio.Task[_Batch]") -> None:
+def _retrieve_exception(task: "asyncio.Task[_Batch]") -> None:
     """Mark a prefetch task's exception as retrieved. Awaiting the task still raises it."""
     if not task.cancelled():
         task.exception()
@@ -120,21 +120,21 @@ def _seen(task: "asyncio.Task[_Batch]") -> None:
 class _UnresponsiveGroup:
     """Backoff state for a source group whose last pull made no progress."""
 
-    __slots__ = ("asked", "backoff")
+    __slots__ = ("backoff", "last_shard")
 
     def __init__(self, rng: Random) -> None:
-        self.asked = ShardId(-1)  # the shard that was requested last
+        self.last_shard = ShardId(-1)  # the shard that was requested last
         self.backoff = Backoff(rng)
 
 
 class _OwnerHistory:
     """The later owners of an outgoing shard, from the configurations scanned so far."""
 
-    __slots__ = ("ask", "number", "owners")
+    __slots__ = ("number", "owners", "step")
 
-    def __init__(self, ask: ConfirmTakeover) -> None:
-        self.ask = ask
-        self.number = ask.number  # the next configuration to scan
+    def __init__(self, step: ConfirmTakeover) -> None:
+        self.step = step
+        self.number = step.number  # the next configuration to scan
         self.owners: dict[GroupId, None] = {}
 
 
@@ -147,55 +147,58 @@ class MigrationDriver:
         feed: ConfigFeed,
         transport: Transport,
         rng: Random,
-        pace: TransferThrottle,
+        throttle: TransferThrottle,
     ) -> None:
         self._server = server
         self._feed = feed
         self._peers = Peers(feed, transport)
         self._rng = rng
-        self._pace = pace
+        self._throttle = throttle
         self._loop = asyncio.get_running_loop()
         self._steps: dict[ShardId, tuple[MigrationStep, asyncio.Task[None]]] = {}
         self._backoffs: dict[ShardId, Backoff] = {}
-        self._silent: dict[GroupId, _UnresponsiveGroup] = {}
-        self._held_up = ""  # why the group cannot reach the feature level of incoming rows
-        self._miscounted = ConfigNumber(0)  # the last configuration with a wrong shard count
-        self._since: dict[ShardId, _OwnerHistory] = {}
+        self._unresponsive: dict[GroupId, _UnresponsiveGroup] = {}
+        self._level_failure = ""  # why the group cannot reach the feature level of incoming rows
+        self._mismatched_config = ConfigNumber(0)  # the last configuration with a wrong shard count
+        self._owner_histories: dict[ShardId, _OwnerHistory] = {}
         self._meters: dict[ShardId, ProgressMeter] = {}
-        self._ahead: dict[ShardId, tuple[Pull, asyncio.Task[_Batch]]] = {}
+        self._prefetches: dict[ShardId, tuple[Pull, asyncio.Task[_Batch]]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
-        server.rsm.listen(self.look)
-        feed.listen(self.look)
-        self.look()
+        server.rsm.listen(self.reconcile)
+        feed.listen(self.reconcile)
+        self.reconcile()
 
     async def close(self) -> None:
         if not self._closed:
             self._closed = True
-            self._feed.unlisten(self.look)
+            self._feed.unlisten(self.reconcile)
         self._stop_timer()
-        await cancel_and_wait(*[task for _, task in (*self._steps.values(), *self._ahead.values())])
+        running = (*self._steps.values(), *self._prefetches.values())
+        await cancel_and_wait(*[task for _, task in running])
 
-    def look(self) -> None:
+    def reconcile(self) -> None:
         """Start the due steps that are not running, or cancel all steps on a non-leader."""
         if self._closed:
             return
-        if not self._server.rsm.leads:
-            self._rest()
+        if not self._server.rsm.is_leader:
+            self._cancel_steps()
             return
         machine = self._server.machine
-        unsettled = machine.unsettled
-        recovered = self._recovered()
-        steps = due_steps(machine.number, unsettled, machine.changes, CHANGE_ROWS_MAX, recovered)
+        migrating = machine.migrating
+        recovered = self._recovery_config()
+        steps = due_steps(
+            machine.config_number, migrating, machine.change_count, CHANGE_ROWS_MAX, recovered
+        )
         # Start with the shards that may be frozen.
-        for step in sorted(self._due(steps), key=_is_of_rows):
-            self._begin(step)
-        if waits_for_lost(unsettled, self._feed.view):
-            self._begin(GiveUp(machine.number))
+        for step in sorted(self._limit_probes(steps), key=_pulls_data_rows):
+            self._start_step(step)
+        if has_abandoned_peer(migrating, self._feed.view):
+            self._start_step(StopWaiting(machine.config_number))
         self._stop_timer()
-        self._timer = self._loop.call_later(LOOK_SECONDS, self.look)
+        self._timer = self._loop.call_later(POLL_SECONDS, self.reconcile)
 
-    def _recovered(self) -> ConfigNumber | None:
+    def _recovery_config(self) -> ConfigNumber | None:
         """Return the `recovered` argument for `due_steps`.
 
         The result is also None before the node has heard from the controller, and on a leftover
@@ -204,45 +207,45 @@ class MigrationDriver:
         machine, view = self._server.machine, self._feed.view
         if machine.is_named or view is None:
             return None
-        return view.config.number if self._server.is_meant else None
+        return view.config.number if self._server.has_current_uuid else None
 
-    def _rest(self) -> None:
+    def _cancel_steps(self) -> None:
         self._stop_timer()
-        for _, task in (*self._steps.values(), *self._ahead.values()):
+        for _, task in (*self._steps.values(), *self._prefetches.values()):
             task.cancel()
-        self._ahead.clear()
+        self._prefetches.clear()
         self._backoffs.clear()
-        self._silent.clear()
-        self._since.clear()
+        self._unresponsive.clear()
+        self._owner_histories.clear()
         self._meters.clear()
-        self._server.holds.end_all()
+        self._server.incoming.release_all()
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _begin(self, step: MigrationStep) -> None:
+    def _start_step(self, step: MigrationStep) -> None:
         match step:
-            case Advance():
+            case AdvanceConfig():
                 shard = _ADVANCE
-            case GiveUp():
+            case StopWaiting():
                 shard = _GIVE_UP
             case _:
                 shard = step.shard
         if shard in self._steps:
             return
-        if isinstance(step, Advance) and step.number > self._feed.number:
-            return  # the feed calls `look` when there is a new configuration
+        if isinstance(step, AdvanceConfig) and step.number > self._feed.number:
+            return  # the feed calls `reconcile` when there is a new configuration
         if (
             isinstance(step, Pull)
-            and step.source not in self._silent
+            and step.source not in self._unresponsive
             and self._active_transfers >= COPIES_MAX
         ):
             return  # the pull starts when another transfer finishes
-        task = self._loop.create_task(self._run(shard, step))
+        task = self._loop.create_task(self._run_step(shard, step))
         self._steps[shard] = (step, task)
-        task.add_done_callback(lambda ended: self._ended(shard, ended))
+        task.add_done_callback(lambda finished: self._on_step_done(shard, finished))
 
     @property
     def _active_transfers(self) -> int:
@@ -251,68 +254,68 @@ class MigrationDriver:
         An unresponsive group may be permanently lost, and must not block other transfers.
         """
         return sum(
-            isinstance(step, Pull) and step.source not in self._silent
+            isinstance(step, Pull) and step.source not in self._unresponsive
             for step, _ in self._steps.values()
         )
 
-    def _due(self, steps: Iterable[MigrationStep]) -> Iterator[MigrationStep]:
+    def _limit_probes(self, steps: Iterable[MigrationStep]) -> Iterator[MigrationStep]:
         """Yield the steps, but at most one pull for each unresponsive group.
 
         That pull probes whether the group is back. The group's shards take turns as the probe.
         """
         probes: dict[GroupId, Pull] = {}
         for step in steps:
-            if not isinstance(step, Pull) or step.source not in self._silent:
+            if not isinstance(step, Pull) or step.source not in self._unresponsive:
                 yield step
                 continue
-            last, best = self._silent[step.source].asked, probes.get(step.source)
+            last, best = self._unresponsive[step.source].last_shard, probes.get(step.source)
             if best is None or (step.shard <= last, step.shard) < (best.shard <= last, best.shard):
                 probes[step.source] = step
-        asked = {step.source for step, _ in self._steps.values() if isinstance(step, Pull)}
-        yield from (probe for source, probe in probes.items() if source not in asked)
+        pulling = {step.source for step, _ in self._steps.values() if isinstance(step, Pull)}
+        yield from (probe for source, probe in probes.items() if source not in pulling)
 
-    async def _run(self, shard: ShardId, step: MigrationStep) -> None:
+    async def _run_step(self, shard: ShardId, step: MigrationStep) -> None:
         """Execute one step, and back off if it made no progress."""
         try:
-            done = await self._do(step)
+            done = await self._execute(step)
         except (RaftError, RpcError, BadFrame) as error:
             log.debug("group %d, %s: %s", self._server.gid, step, error)
             done = False
         if isinstance(step, Pull):
             if done:
-                self._silent.pop(step.source, None)
+                self._unresponsive.pop(step.source, None)
                 return
-            silent = self._silent.setdefault(step.source, _UnresponsiveGroup(self._rng))
-            silent.asked = shard
-            await asyncio.sleep(silent.backoff.next())
+            source = self._unresponsive.setdefault(step.source, _UnresponsiveGroup(self._rng))
+            source.last_shard = shard
+            await asyncio.sleep(source.backoff.next())
         elif done:
             self._backoffs.pop(shard, None)
         else:
             backoff = self._backoffs.setdefault(shard, Backoff(self._rng))
             await asyncio.sleep(backoff.next())
 
-    async def _do(self, step: MigrationStep) -> bool:
+    async def _execute(self, step: MigrationStep) -> bool:
         """Execute a step, and return whether it made progress."""
         match step:
-            case Advance():
+            case AdvanceConfig():
                 return await self._advance(step)
             case Pull():
                 return await self._pull(step)
             case Freeze():
-                await self._server.key_expirer.say(step.shard)
+                await self._server.key_expirer.record_time(step.shard)
                 return await self._propose(encode(await self._freeze_or_restart(step)))
             case Restart() | Renew():
                 return await self._propose(encode(step))
             case ConfirmTakeover():
-                return await self._ask(step)
-            case GiveUp():
-                return await self._give_up()
+                return await self._confirm_takeover(step)
+            case StopWaiting():
+                return await self._abandon_lost_peers()
 
-    def _ended(self, shard: ShardId, task: "asyncio.Task[None]") -> None:
+    def _on_step_done(self, shard: ShardId, task: "asyncio.Task[None]") -> None:
         del self._steps[shard]
         if not task.cancelled() and (error := task.exception()) is not None:
             raise error  # this is a bug, so let the event loop's exception handler report it
-        self.look()
+        self.reconcile()
 
     async def _propose(self, command: bytes) -> bool:
         """Propose a step, and return whether the state machine accepted it, now or earlier."""
@@ -322,15 +325,15 @@ class MigrationDriver:
 
     # Steps
 
-    async def _advance(self, advance: Advance) -> bool:
+    async def _advance(self, advance: AdvanceConfig) -> bool:
         config = await self._feed.config(advance.number)
         if config is None:
             return False
         if len(config.shards) != self._server.machine.nshards:
             # The controller's leader or this node has the wrong shard count. Proposing the
             # configuration would stop the other replicas.
-            if self._miscounted != config.number:
-                self._miscounted = config.number
+            if self._mismatched_config != config.number:
+                self._mismatched_config = config.number
                 log.error(
                     "group %d: not applying configuration %d: it has %d shards, but this node "
                     "is configured for %d",
@@ -342,75 +345,76 @@ class MigrationDriver:
 
     async def _pull(self, pull: Pull) -> bool:
         """Stage the next batch. When pulling change rows, also request the freeze."""
-        near = counter_at(pull.cursor) is not None
-        if near:
-            self._server.holds.begin(pull.shard)
-        begun = self._loop.time()
+        is_catching_up = cursor_counter(pull.cursor) is not None
+        if is_catching_up:
+            self._server.incoming.hold(pull.shard)
+        started = self._loop.time()
         try:
             batch = await self._next_batch(pull)
             if not batch:
                 return False
-            got = batch[-1]
-            if got.code is Code.OLD:
-                return await self._start_over(pull)
-            if got.end is None:
-                self._server.holds.end(pull.shard)
-                if not near and not self._server.takes_rows:  # the source keeps serving the shard
-                    await asyncio.sleep(LOOK_SECONDS)
+            last = batch[-1]
+            if last.code is Code.OLD:
+                return await self._reset_lost_shard(pull)
+            if last.end is None:
+                self._server.incoming.release(pull.shard)
+                # Until this group pulls, the source keeps serving the shard.
+                if not is_catching_up and not self._server.should_pull_shards:
+                    await asyncio.sleep(POLL_SECONDS)
                     return True
             for reply in batch:
-                if reply.chunk is not None and not await self._knows(reply.chunk):
+                if reply.chunk is not None and not await self._ensure_level(reply.chunk):
                     return False
-            wait = self._pace.charge(sum([len(reply.data) for reply in batch]))
+            wait = self._throttle.charge(sum([len(reply.data) for reply in batch]))
             # A frozen shard is unavailable, so it is not throttled. Later transfers make up for it.
-            if wait and got.end is None:
+            if wait and last.end is None:
                 await asyncio.sleep(wait)  # do not prefetch: the response would go stale
-            elif self._look_ahead(pull, got):
-                begun = self._loop.time()
+            elif self._prefetch(pull, last):
+                started = self._loop.time()
             done = await self._stage(pull, batch)
         finally:
-            self._server.holds.end(pull.shard)
-        if done and got.end is None:  # never pause while the shard is frozen and unavailable
-            took = self._loop.time() - begun
-            if not near:
-                await asyncio.sleep(self._pace.rest(took))
-            elif got.changes_left:
-                await asyncio.sleep(min(took, REST_SECONDS_MAX))
+            self._server.incoming.release(pull.shard)
+        if done and last.end is None:  # never pause while the shard is frozen and unavailable
+            took = self._loop.time() - started
+            if not is_catching_up:
+                await asyncio.sleep(self._throttle.pause_after_commit(took))
+            elif last.changes_left:
+                await asyncio.sleep(min(took, PAUSE_SECONDS_MAX))
         return done
 
     async def _next_batch(self, pull: Pull) -> _Batch:
         """Return the batch that starts at `pull`, which may have been prefetched."""
-        asked, task = self._ahead.pop(pull.shard, (None, None))
+        prefetched, task = self._prefetches.pop(pull.shard, (None, None))
         if task is not None:
-            if asked == pull:
+            if prefetched == pull:
                 return await task
             task.cancel()
-        return await self._fetch(pull)
+        return await self._fetch_batch(pull)
 
-    async def _fetch(self, pull: Pull) -> _Batch:
+    async def _fetch_batch(self, pull: Pull) -> _Batch:
         """Fetch as many consecutive chunks as may be proposed together.
 
         A batch never extends into the change rows, because requesting those can freeze the shard.
         """
-        got = await self._ask_for(pull)
-        if got is None:
+        reply = await self._request_chunk(pull)
+        if reply is None:
             return []
-        batch = [got]
-        while got.chunk is not None and _may_grow(batch, self._pace.batch_chunks):
-            pull = _after(pull, got.chunk)
-            if not _is_of_rows(pull):
+        batch = [reply]
+        while reply.chunk is not None and _can_extend_batch(batch, self._throttle.batch_chunks):
+            pull = _next_pull(pull, reply.chunk)
+            if not _pulls_data_rows(pull):
                 break
             try:
-                got = await self._ask_for(pull)
+                reply = await self._request_chunk(pull)
             except (RpcError, BadFrame) as error:  # keep what arrived; the next batch retries
                 log.debug("group %d, %s: %s", self._server.gid, pull, error)
                 break
-            if got is None or got.chunk is None:
+            if reply is None or reply.chunk is None:
                 break
-            batch.append(got)
+            batch.append(reply)
         return batch
 
-    async def _ask_for(self, pull: Pull) -> migration.PullReply | None:
+    async def _request_chunk(self, pull: Pull) -> migration.PullReply | None:
         request = migration.PullRequest(
             pull.source,
             pull.shard,
@@ -418,34 +422,34 @@ class MigrationDriver:
             pull.copy_id,
             pull.cursor,
             CHUNK_BYTES_MAX,
-            freeze=counter_at(pull.cursor) is not None,
+            freeze=cursor_counter(pull.cursor) is not None,
         )
-        return await self._peers.pull(request, lambda reply: self._is_of_use(pull, reply))
+        return await self._peers.pull(request, lambda reply: self._is_usable(pull, reply))
 
-    def _look_ahead(self, pull: Pull, got: migration.PullReply) -> bool:
+    def _prefetch(self, pull: Pull, reply: migration.PullReply) -> bool:
         """Prefetch the batch after a chunk that is about to be staged; return whether it started.
 
         Change rows are not prefetched while the source still serves the shard. A request for them
         also asks for the freeze, and any delay after the freeze is downtime.
         """
-        if got.chunk is None:
+        if reply.chunk is None:
             return False
-        chunk = got.chunk
-        counter = counter_at(chunk.next_cursor)
-        if counter is not None and (got.end is None or counter >= got.end):
+        chunk = reply.chunk
+        counter = cursor_counter(chunk.next_cursor)
+        if counter is not None and (reply.end is None or counter >= reply.end):
             return False
-        after = _after(pull, chunk)
-        task = self._loop.create_task(self._fetch(after))
-        task.add_done_callback(_seen)
-        self._ahead[pull.shard] = (after, task)
+        after = _next_pull(pull, chunk)
+        task = self._loop.create_task(self._fetch_batch(after))
+        task.add_done_callback(_retrieve_exception)
+        self._prefetches[pull.shard] = (after, task)
         return True
 
-    async def _start_over(self, pull: Pull) -> bool:
+    async def _reset_lost_shard(self, pull: Pull) -> bool:
         """Reset an incoming shard to empty because the source has already dropped it.
 
         This happens in a recovered group that has lost the log entries that installed the shard.
         """
-        recovered = self._recovered()
+        recovered = self._recovery_config()
         if recovered is None:
             return False
         log.error(
@@ -455,11 +459,13 @@ class MigrationDriver:
         )  # fmt: skip
         return await self._propose(encode(Renew(pull.shard, pull.number, recovered, arriving=True)))
 
-    def _is_of_use(self, pull: Pull, got: migration.PullReply) -> bool:
+    def _is_usable(self, pull: Pull, reply: migration.PullReply) -> bool:
         """Return whether a reply lets the transfer make progress."""
-        if got.chunk is not None:
-            return answers(pull, got.chunk)
-        return got.end is not None or (got.code is Code.OLD and self._recovered() is not None)
+        if reply.chunk is not None:
+            return matches_pull(pull, reply.chunk)
+        if reply.end is not None:
+            return True
+        return reply.code is Code.OLD and self._recovery_config() is not None
 
     async def _stage(self, pull: Pull, batch: _Batch) -> bool:
         """Propose the chunks of a batch, and the install if they complete the copy.
@@ -469,12 +475,12 @@ class MigrationDriver:
         """
         commands: list[bytes] = []
         decoded: list[Command] = []
-        for got in batch:
-            if got.chunk is not None:
-                commands.append(got.data)
-                decoded.append(got.chunk)
-                self._meter(pull.shard, got.chunk.copy_id).took(len(got.data), got)
-        last = install(pull, batch[-1].chunk, batch[-1].end)
+        for reply in batch:
+            if reply.chunk is not None:
+                commands.append(reply.data)
+                decoded.append(reply.chunk)
+                self._meter(pull.shard, reply.chunk.copy_id).record_chunk(len(reply.data), reply)
+        last = due_install(pull, batch[-1].chunk, batch[-1].end)
         if last is not None:
             commands.append(encode(last))
             decoded.append(last)
@@ -482,8 +488,8 @@ class MigrationDriver:
         rsm = self._server.rsm
         submit = rsm.submit_entry if len(batch) > 1 else rsm.submit_frame
         outcomes = await submit(commands, decoded)
-        if _is_of_rows(pull):
-            self._pace.committed(len(batch), self._loop.time() - proposed_at)
+        if _pulls_data_rows(pull):
+            self._throttle.record_commit(len(batch), self._loop.time() - proposed_at)
         for outcome in outcomes:
             if isinstance(outcome, RaftError):
                 raise outcome
@@ -492,21 +498,21 @@ class MigrationDriver:
                 return False
         return True
 
-    async def _knows(self, chunk: Chunk) -> bool:
+    async def _ensure_level(self, chunk: Chunk) -> bool:
         """Return whether the group supports a chunk's rows, raising its feature level if needed."""
         if chunk.level <= self._server.machine.level:
             return True
         levels = self._server.levels
         failure = "this replica cannot raise the feature level"
         if levels is not None:
-            failure = await levels.reach(chunk.level, is_known=True)
-        if failure and failure != self._held_up:  # log once, not for every shard and retry
+            failure = await levels.ensure_level(chunk.level, is_in_use=True)
+        if failure and failure != self._level_failure:  # log once, not for every shard and retry
             log.warning(
                 "group %d cannot accept incoming shards yet because their rows require "
                 "feature level %d: %s",
                 self._server.gid, chunk.level, failure,
             )  # fmt: skip
-        self._held_up = failure
+        self._level_failure = failure
         return not failure
 
     async def _freeze_or_restart(self, freeze: Freeze) -> Freeze | Restart:
@@ -517,18 +523,19 @@ class MigrationDriver:
         unavailable until its turn came. In that case the transfer restarts instead, as often as
         necessary.
         """
-        to = self._server.machine.record(freeze.shard).peer
-        for _ in range(len(self._feed.members(to)) + 1):  # the known leader, then each member
-            settled = await self._peers.settled(to, freeze.shard, freeze.number)
+        destination = self._server.machine.record(freeze.shard).peer
+        # Query the known leader, then each member.
+        for _ in range(len(self._feed.members(destination)) + 1):
+            reply = await self._peers.query_takeover(destination, freeze.shard, freeze.number)
             if (
-                settled is not None
-                and settled.copy_id == freeze.copy_id
-                and self._peers.has_leader(to)
+                reply is not None
+                and reply.copy_id == freeze.copy_id
+                and self._peers.has_leader(destination)
             ):
                 return freeze
         return Restart(freeze.shard, freeze.number, freeze.copy_id)
 
-    async def _ask(self, ask: ConfirmTakeover) -> bool:
+    async def _confirm_takeover(self, step: ConfirmTakeover) -> bool:
         """Query the shard's later owners, and propose `Drop` once one confirms the takeover.
 
         The direct destination and the current owner are queried first, because one of them almost
@@ -536,58 +543,62 @@ class MigrationDriver:
         the direct destination has yet to install the shard: ownership passes from each owner to the
         next in order (S2), so no later owner can have it.
         """
-        drop = encode(Drop(ask.shard, ask.number))
-        first = await self._peers.settled(ask.owner, ask.shard, ask.number)
-        if first is not None and first.settled:
+        drop = encode(Drop(step.shard, step.number))
+        first = await self._peers.query_takeover(step.owner, step.shard, step.number)
+        if first is not None and first.taken_over:
             return await self._propose(drop)
         newest = await self._feed.config(ConfigNumber(self._feed.number))
-        likely = [ask.owner] if newest is None else [ask.owner, newest.shards[ask.shard]]
-        if likely[-1] != ask.owner and await self._any_is_in(likely[1:], ask):
+        likely = [step.owner] if newest is None else [step.owner, newest.shards[step.shard]]
+        if likely[-1] != step.owner and await self._has_any_taken_over(likely[1:], step):
             return await self._propose(drop)
-        if first is not None and first.leader and first.config_number <= ask.number:
+        if first is not None and first.leader and first.config_number <= step.number:
             return False  # a live group reported this, not a leftover replica
-        owners = await self._owners_since(ask)
+        owners = await self._owners_since(step)
         others = [owner for owner in owners if owner not in likely]
-        return await self._any_is_in(others, ask) and await self._propose(drop)
+        return await self._has_any_taken_over(others, step) and await self._propose(drop)
 
-    async def _owners_since(self, ask: ConfirmTakeover) -> Iterable[GroupId]:
+    async def _owners_since(self, step: ConfirmTakeover) -> Iterable[GroupId]:
         """Return the shard's owners since the migration, or nothing if the history is incomplete.
 
         The result is cached, so each configuration is scanned once however often an unresponsive
         owner is retried.
         """
-        since = self._since.get(ask.shard)
-        if since is None or since.ask != ask:
-            since = self._since[ask.shard] = _OwnerHistory(ask)
-        while since.number <= self._feed.number:
-            config = await self._feed.config(since.number)
+        history = self._owner_histories.get(step.shard)
+        if history is None or history.step != step:
+            history = self._owner_histories[step.shard] = _OwnerHistory(step)
+        while history.number <= self._feed.number:
+            config = await self._feed.config(history.number)
             if config is None:
                 return ()
-            since.owners.update(dict.fromkeys(owners_since(ask.shard, ask.number, (config,))))
-            since.number = ConfigNumber(since.number + 1)
-        return since.owners
+            history.owners.update(dict.fromkeys(owners_since(step.shard, step.number, (config,))))
+            history.number = ConfigNumber(history.number + 1)
+        return history.owners
 
-    async def _any_is_in(self, owners: Iterable[GroupId], ask: ConfirmTakeover) -> bool:
+    async def _has_any_taken_over(self, owners: Iterable[GroupId], step: ConfirmTakeover) -> bool:
         for owner in owners:
             if owner == self._server.gid:
-                if self._server.machine.is_in(ask.shard, ask.number):
+                if self._server.machine.has_taken_over(step.shard, step.number):
                     return True
             elif owner != NO_GROUP:
-                said = await self._peers.settled(owner, ask.shard, ask.number)
-                if said is not None and said.settled:
+                reply = await self._peers.query_takeover(owner, step.shard, step.number)
+                if reply is not None and reply.taken_over:
                     return True
         return False
 
-    async def _give_up(self) -> bool:
+    async def _abandon_lost_peers(self) -> bool:
         machine = self._server.machine
-        command = await what_to_propose(
-            machine.gid, machine.number, machine.unsettled, self._feed, self._applied_config_of
+        command = await plan_abandon(
+            machine.gid,
+            machine.config_number,
+            machine.migrating,
+            self._feed,
+            self._applied_config_of,
         )
         return command is not None and await self._propose(encode(command))
 
     async def _applied_config_of(self, gid: GroupId) -> int:
         """Return the number of the configuration that a group has applied, or 0 without a reply."""
-        settled = await self._peers.settled(gid, ShardId(0), ConfigNumber(1))
+        settled = await self._peers.query_takeover(gid, ShardId(0), ConfigNumber(1))
         return 0 if settled is None else settled.config_number
 
     # Progress reporting

@@ -15,7 +15,7 @@ from shardctrler.types import ConfigNumber, ShardId
 from shardkv.protocol import migration
 from shardkv.server.config_feed import ConfigFeed
 
-ASK_SECONDS: Final = 1.0
+RPC_SECONDS: Final = 1.0
 """Timeout of one RPC to another group."""
 ATTEMPTS: Final = 3
 """Maximum number of members that one pull tries, following leader hints, before it backs off."""
@@ -27,7 +27,7 @@ class Peers:
     def __init__(self, feed: ConfigFeed, transport: Transport) -> None:
         self._feed = feed
         self._transport = transport
-        self._turns: dict[tuple[ShardId, GroupId], int] = {}  # which member to try next
+        self._rotation: dict[tuple[ShardId, GroupId], int] = {}  # which member to try next
         self._leaders: dict[GroupId, Address] = {}  # the leader that each group last reported
 
     def has_leader(self, gid: GroupId) -> bool:
@@ -35,7 +35,7 @@ class Peers:
         return gid in self._leaders
 
     async def pull(
-        self, request: migration.PullRequest, is_of_use: Callable[[migration.PullReply], bool]
+        self, request: migration.PullRequest, is_usable: Callable[[migration.PullReply], bool]
     ) -> migration.PullReply | None:
         """Pull the next chunk from a group. Return None if it has nothing usable.
 
@@ -49,44 +49,44 @@ class Peers:
         gid, shard = request.gid, request.shard
         body = migration.encode_pull(request)
         for _ in range(ATTEMPTS):
-            member = self._whom(gid, shard, leader=request.freeze)
+            member = self._pick_member(gid, shard, leader=request.freeze)
             if member is None:
-                self._feed.look()
+                self._feed.refresh()
                 return None
-            got = migration.decode_pull_reply(
+            reply = migration.decode_pull_reply(
                 await self._call(member, gid, shard, migration.PULL, body)
             )
-            self._heard(gid, got.leader)
-            if is_of_use(got):
-                return got
+            self._update_leader(gid, reply.leader)
+            if is_usable(reply):
+                return reply
             if not request.freeze or self._leaders.get(gid) in (None, member):
                 break
-        self._next_turn(gid, shard)
+        self._rotate(gid, shard)
         return None
 
-    async def settled(
+    async def query_takeover(
         self, gid: GroupId, shard: ShardId, number: ConfigNumber
-    ) -> migration.SettledReply | None:
+    ) -> migration.TakeoverReply | None:
         """Query whether a group has taken over a shard in configuration `number` or later.
 
         The reply also describes the group's state. Returns None if the chosen member does not
         respond.
         """
-        member = self._whom(gid, shard, leader=True)
+        member = self._pick_member(gid, shard, leader=True)
         if member is None:
             return None
-        body = migration.encode_settled(migration.SettledRequest(gid, shard, number))
+        body = migration.encode_takeover(migration.TakeoverRequest(gid, shard, number))
         try:
-            reply = await self._call(member, gid, shard, migration.SETTLED, body)
+            data = await self._call(member, gid, shard, migration.TAKEOVER, body)
         except RpcError:
             return None
-        said = migration.decode_settled_reply(reply)
-        self._heard(gid, said.leader)
-        if not said.leader:  # the replica may have stopped, leaving its state stale
-            self._next_turn(gid, shard)
-        return said
+        status = migration.decode_takeover_reply(data)
+        self._update_leader(gid, status.leader)
+        if not status.leader:  # the replica may have stopped, leaving its state stale
+            self._rotate(gid, shard)
+        return status
 
-    def _whom(self, gid: GroupId, shard: ShardId, *, leader: bool) -> Address | None:
+    def _pick_member(self, gid: GroupId, shard: ShardId, *, leader: bool) -> Address | None:
         """Choose the member to contact about a shard, or return None if no member is known.
 
         This is the leader if `leader` is true and the leader is known, and otherwise the next
@@ -95,23 +95,23 @@ class Peers:
         if leader and gid in self._leaders:
             return self._leaders[gid]
         members = self._feed.members(gid)
-        return members[self._turns.get((shard, gid), 0) % len(members)] if members else None
+        return members[self._rotation.get((shard, gid), 0) % len(members)] if members else None
 
-    def _next_turn(self, gid: GroupId, shard: ShardId) -> None:
+    def _rotate(self, gid: GroupId, shard: ShardId) -> None:
         """Advance the rotation, so that the next request about the shard goes to another member."""
-        self._turns[shard, gid] = self._turns.get((shard, gid), 0) + 1
+        self._rotation[shard, gid] = self._rotation.get((shard, gid), 0) + 1
 
     async def _call(
         self, to: Address, gid: GroupId, shard: ShardId, method: str, body: bytes
     ) -> bytes:
         try:
-            return await self._transport.call(to, method, body, timeout=ASK_SECONDS)
+            return await self._transport.call(to, method, body, timeout=RPC_SECONDS)
         except RpcError:
-            self._next_turn(gid, shard)
+            self._rotate(gid, shard)
             self._leaders.pop(gid, None)
             raise
 
-    def _heard(self, gid: GroupId, leader: str) -> None:
+    def _update_leader(self, gid: GroupId, leader: str) -> None:
         """Record the leader address that a member reported, which is "" if it knows no leader."""
         if leader:
             self._leaders[gid] = Address(leader)

@@ -21,11 +21,12 @@ LEAVING                `ConfirmTakeover`: ask the owners since configuration n w
                        has taken over the shard in n or later. If so, propose `Drop`.
 MOVING or LEAVING, in  `Renew`, before any other step. This group may have lost its record of what
 a recovered group      it did with the shard, while others have acted on it (`transitions.renew`).
-No shard is migrating  `Advance`: fetch the next configuration and propose `Configure`.
+No shard is migrating  `AdvanceConfig`: fetch the next configuration and propose `Configure`.
 =====================  ===========================================================================
 
-`due_steps` never returns `GiveUp`, because that step does not follow from the applied state. The
-leader starts it when it learns that a group it is waiting for has been abandoned (`abandoned.py`).
+`due_steps` never returns `StopWaiting`, because that step does not follow from the applied state.
+The leader starts it when it learns that a group it is waiting for has been abandoned
+(`abandoned.py`).
 
 **No step waits for another (invariant L12).** A group serves pulls and takeover queries from its
 applied state, regardless of the progress of its own transfers. Two groups that swap shards
@@ -79,49 +80,54 @@ class ConfirmTakeover(NamedTuple):
     owner: GroupId
 
 
-class Advance(NamedTuple):
+class AdvanceConfig(NamedTuple):
     """Step that applies the next configuration, `number`, as soon as it exists."""
 
     number: ConfigNumber
 
 
-class GiveUp(NamedTuple):
+class StopWaiting(NamedTuple):
     """Step that stops waiting for groups that a later configuration abandons (`abandoned.py`)."""
 
     number: ConfigNumber  # this group's current configuration
 
 
-MigrationStep: TypeAlias = Pull | Freeze | Restart | Renew | ConfirmTakeover | Advance | GiveUp
+MigrationStep: TypeAlias = (
+    Pull | Freeze | Restart | Renew | ConfirmTakeover | AdvanceConfig | StopWaiting
+)
 
 
 def due_steps(
     number: ConfigNumber,
-    unsettled: Sequence[tuple[ShardId, ShardRecord]],
-    changes: Callable[[ShardId], int],
+    migrating: Sequence[tuple[ShardId, ShardRecord]],
+    change_count: Callable[[ShardId], int],
     changes_max: int = CHANGE_ROWS_MAX,
     recovered: ConfigNumber | None = None,
 ) -> tuple[MigrationStep, ...]:
     """Return the steps that are due, in shard order. The steps are independent of each other.
 
     Args:
-        number: The number of the group's current configuration (`StoreMachine.number`).
-        unsettled: The incoming and outgoing shards (`StoreMachine.unsettled`).
-        changes: Returns the number of change rows of a shard (`StoreMachine.changes`).
+        number: The number of the group's current configuration (`StoreMachine.config_number`).
+        migrating: The incoming and outgoing shards (`StoreMachine.migrating`).
+        change_count: Returns the number of change rows of a shard (`StoreMachine.change_count`).
         changes_max: The number of change rows above which a transfer restarts.
         recovered: For a recovered group that has not yet reached the configuration that names it,
             the number of that configuration or of a later one that names it identically. None for
             any other group.
     """
-    if not unsettled:
-        return (Advance(ConfigNumber(number + 1)),)
-    steps = [_step(shard, record, changes, changes_max, recovered) for shard, record in unsettled]
+    if not migrating:
+        return (AdvanceConfig(ConfigNumber(number + 1)),)
+    steps = [
+        _due_step(shard, record, change_count, changes_max, recovered)
+        for shard, record in migrating
+    ]
     return tuple([step for step in steps if step is not None])
 
 
-def _step(
+def _due_step(
     shard: ShardId,
     record: ShardRecord,
-    changes: Callable[[ShardId], int],
+    change_count: Callable[[ShardId], int],
     changes_max: int,
     recovered: ConfigNumber | None,
 ) -> MigrationStep | None:
@@ -137,14 +143,14 @@ def _step(
         case Phase.LEAVING:
             return ConfirmTakeover(shard, record.number, record.peer)
         case Phase.MOVING:
-            if changes(shard) <= changes_max:
+            if change_count(shard) <= changes_max:
                 return None
             step = Restart if record.restarts < RESTARTS_MAX else Freeze
             return step(shard, record.number, record.copy_id)
     raise AssertionError((shard, record))
 
 
-def answers(pull: Pull, chunk: Chunk) -> bool:
+def matches_pull(pull: Pull, chunk: Chunk) -> bool:
     """Return whether `chunk` is the one that `pull` requested, or the start of a newer transfer.
 
     Any other chunk is late or belongs to another pull, and is discarded. This check only saves log
@@ -157,7 +163,7 @@ def answers(pull: Pull, chunk: Chunk) -> bool:
     return chunk.copy_id > pull.copy_id and not chunk.cursor
 
 
-def install(pull: Pull, chunk: Chunk | None, end: int | None) -> Install | None:
+def due_install(pull: Pull, chunk: Chunk | None, end: int | None) -> Install | None:
     """Return the `Install` that is due once `chunk` is staged, or None if data is still missing.
 
     Args:

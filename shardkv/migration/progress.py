@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from shardkv.protocol.commands import counter_at
+from shardkv.protocol.commands import cursor_counter
 from shardkv.protocol.migration import PullReply
 from shardkv.types import NO_COPY, CopyId
 
@@ -20,7 +20,7 @@ class ProgressMeter:
 
     def __init__(self, copy_id: CopyId, now: float) -> None:
         self.copy_id = copy_id
-        self._began = now
+        self._started_at = now
         self._bytes = 0
         self._rows_bytes = 0
         self._shard_bytes = 0
@@ -28,17 +28,17 @@ class ProgressMeter:
         self._change_bytes = 0
         self._changes_left = 0
 
-    def took(self, size: int, reply: PullReply) -> None:
+    def record_chunk(self, size: int, reply: PullReply) -> None:
         """Record the receipt of a chunk of `size` bytes."""
         self._bytes += size
         self._shard_bytes = reply.shard_bytes
         self._changes_left = reply.changes_left
         if reply.chunk is not None:
-            before = counter_at(reply.chunk.cursor)
+            before = cursor_counter(reply.chunk.cursor)
             if before is None:
                 self._rows_bytes += size
             else:
-                self._changes += (counter_at(reply.chunk.next_cursor) or before) - before
+                self._changes += (cursor_counter(reply.chunk.next_cursor) or before) - before
                 self._change_bytes += size
 
     def progress(self, cursor: bytes, now: float) -> Progress:
@@ -48,11 +48,11 @@ class ProgressMeter:
         """
         if self.copy_id == NO_COPY:
             return Progress("waiting")
-        seconds = now - self._began
+        seconds = now - self._started_at
         rate = int(self._bytes / seconds) if seconds > 0 else 0
-        each = self._change_bytes / self._changes if self._changes else CHANGE_BYTES
-        left = int(self._changes_left * each)
-        if counter_at(cursor) is not None:
+        change_size = self._change_bytes / self._changes if self._changes else CHANGE_BYTES
+        left = int(self._changes_left * change_size)
+        if cursor_counter(cursor) is not None:
             return Progress("changes", left, rate)
         left += max(0, self._shard_bytes - self._rows_bytes)
         return Progress("rows", left, rate)

@@ -110,8 +110,10 @@ class AdminService:
         transport.serve(admin.CREATE_GROUP, rpc_handler(CreateGroup, self.create_group))
         transport.serve(admin.CREATE_REPLICA, rpc_handler(CreateReplica, self.create_replica))
         transport.serve(admin.CHANGE_MEMBERS, rpc_handler(ChangeMembers, self.change_members))
-        transport.serve(admin.TRANSFER, rpc_handler(Transfer, self.transfer))
-        transport.serve(admin.MEMBERSHIP_STATUS, rpc_handler(MembershipQuery, self.standing))
+        transport.serve(admin.TRANSFER, rpc_handler(Transfer, self.transfer_leadership))
+        transport.serve(
+            admin.MEMBERSHIP_STATUS, rpc_handler(MembershipQuery, self.membership_status)
+        )
 
     async def status(self, _: Nothing) -> NodeStatus:
         """Return the node's status from local state only."""
@@ -129,7 +131,7 @@ class AdminService:
 
         If the group already exists here, return its UUID.
         """
-        self._for_this_incarnation(command.boot)
+        self._check_boot_id(command.boot)
         if command.gid > GID_MAX:
             raise Refused("INVALID_ARGUMENT", f"gid must be between 0 and {GID_MAX}")
         gid = GroupId(command.gid)
@@ -141,7 +143,7 @@ class AdminService:
                     return GroupCreated(record.uuid)
             uuid = GroupUuid(self._rng.randbytes(16))
             try:
-                await self._host.found_group(gid, uuid, self._rng.getrandbits(63))
+                await self._host.bootstrap_group(gid, uuid, self._rng.getrandbits(63))
             except ReplicaRefused as error:  # dropped here, so the group exists elsewhere
                 raise Refused("ALREADY_EXISTS", str(error)) from None
             await self._groups.start(gid)
@@ -150,7 +152,7 @@ class AdminService:
 
     async def create_replica(self, command: CreateReplica) -> Done:
         """Create an empty replica with an ID that the group's log has just assigned."""
-        self._for_this_incarnation(command.boot)
+        self._check_boot_id(command.boot)
         gid, uuid = GroupId(command.gid), GroupUuid(command.uuid)
         record = ReplicaRecord(gid, uuid, ReplicaId(command.replica), self._rng.getrandbits(63))
         await check_placement(self._groups.client, [self._host.node])
@@ -159,7 +161,7 @@ class AdminService:
             if here is not None and (here.uuid, here.replica) == (uuid, record.replica):
                 return Done()
             if here is not None:
-                await self._make_room(here, uuid)
+                await self._delete_old_replica(here, uuid)
             try:
                 await self._host.create_replica(record)
             except ReplicaRefused as error:
@@ -168,7 +170,7 @@ class AdminService:
         log.info("replica created", extra={"gid": gid, "replica": record.replica})
         return Done()
 
-    async def _make_room(self, here: ReplicaRecord, uuid: GroupUuid) -> None:
+    async def _delete_old_replica(self, here: ReplicaRecord, uuid: GroupUuid) -> None:
         """Delete the local replica so that one with another ID can replace it.
 
         This is allowed only if the replica never participated in its group, and so has made no
@@ -176,7 +178,7 @@ class AdminService:
         group (`recovery/service.py`).
         """
         replica = self._host.replicas.get(here.gid)
-        superseded = replica is not None and replica.stopped_because == SUPERSEDED
+        superseded = replica is not None and replica.stop_reason == SUPERSEDED
         blank = (superseded and here.uuid != uuid) or (
             replica is not None
             and replica.core.term == 0
@@ -205,8 +207,8 @@ class AdminService:
             nodes = [node for node, _ in command.add]
             await self._groups.check_new_members(GroupId(command.gid), nodes)
             await check_placement(self._groups.client, nodes)
-        replica = self._replica(command.gid, command.uuid)
-        if not replica.leads:
+        replica = self._require_replica(command.gid, command.uuid)
+        if not replica.is_leader:
             raise Refused("ABORTED", str(NotLeader(replica.leader)))
         remove = [ReplicaId(id) for id in command.remove]
         membership = replica.core.membership
@@ -216,7 +218,7 @@ class AdminService:
             raise Refused(
                 "ABORTED", "a learner to be removed has become a voter; check the status and retry"
             )
-        self._check_cost(replica, len(command.add), remove)
+        self._check_quorum(replica, len(command.add), remove)
         first = membership.next_id
         add = [(NodeId(node), address) for node, address in command.add]
         try:
@@ -225,7 +227,7 @@ class AdminService:
             raise Refused("ABORTED", str(error)) from None
         except MembershipRefused as error:
             raise Refused("FAILED_PRECONDITION", str(error)) from None
-        await self._committed(replica, placed)
+        await self._wait_for_commit(replica, placed)
         ids = tuple(range(first, first + len(add)))
         # Check the committed membership: an ID from a truncated entry may go to another node.
         committed = members(replica.core.log.membership_at(replica.core.commit))
@@ -237,7 +239,7 @@ class AdminService:
             )
         return MembersChanging(ids)
 
-    def _check_cost(self, replica: Replica, adding: int, remove: Sequence[ReplicaId]) -> None:
+    def _check_quorum(self, replica: Replica, adding: int, remove: Sequence[ReplicaId]) -> None:
         """Reject a change that would leave the group without a quorum of live voters.
 
         A voter counts as live if it has responded to this leader within an election timeout.
@@ -250,8 +252,8 @@ class AdminService:
         active_since = asyncio.get_running_loop().time() - core.config.election_seconds_max
         heard = {replica.id: True}  # possibly live replica -> whether it has responded in this term
         for id, progress in core.progress.items():
-            if progress.heard >= active_since and not progress.lost:
-                heard[id] = progress.token > 0
+            if progress.last_contact >= active_since and not progress.lost_data:
+                heard[id] = progress.acked_round > 0
         count = len(staying) + adding
         reason = quorum_risk(count, sum(heard.get(id, False) for id in staying) + adding)
         if reason and not quorum_risk(count, sum(id in heard for id in staying) + adding):
@@ -262,11 +264,11 @@ class AdminService:
         if reason:
             raise Refused("FAILED_PRECONDITION", f"{reason} in group {replica.gid}")
 
-    async def _committed(self, replica: Replica, placed: EntryId) -> None:
+    async def _wait_for_commit(self, replica: Replica, placed: EntryId) -> None:
         try:
             async with asyncio.timeout(COMMIT_SECONDS):
                 while replica.applied < placed.index:
-                    if replica.core.term != placed.term or not replica.leads:
+                    if replica.core.term != placed.term or not replica.is_leader:
                         raise Refused(
                             "ABORTED",
                             "leadership was lost during the membership change; check the "
@@ -279,41 +281,41 @@ class AdminService:
                 "the membership change was not committed in time; check the status and retry",
             ) from None
 
-    async def transfer(self, command: Transfer) -> Done:
+    async def transfer_leadership(self, command: Transfer) -> Done:
         """Transfer leadership to another voter, and return once this replica has stepped down.
 
         The response does not identify the new leader, so the caller must check.
         """
-        replica = self._replica(command.gid, command.uuid)
+        replica = self._require_replica(command.gid, command.uuid)
         term = replica.core.term
         try:
-            replica.transfer(ReplicaId(command.replica))
+            replica.transfer_leadership(ReplicaId(command.replica))
         except NotLeader as error:
             raise Refused("ABORTED", str(error)) from None
         except TransferRefused as error:
             raise Refused("FAILED_PRECONDITION", str(error)) from None
-        while replica.leads and replica.core.term == term:
+        while replica.is_leader and replica.core.term == term:
             if replica.core.transfer_target == NO_REPLICA:
                 raise Refused("ABORTED", "timed out transferring leadership to the target")
             await asyncio.sleep(POLL_SECONDS)
         return Done()
 
-    async def standing(self, question: MembershipQuery) -> MembershipStatus:
+    async def membership_status(self, request: MembershipQuery) -> MembershipStatus:
         """Return a replica's status in the committed membership.
 
         "removed" is permanent, because replica IDs are never reused.
         """
-        replica = self._replica(question.gid, question.uuid)
-        return MembershipStatus(membership_of(ReplicaId(question.replica), replica))
+        replica = self._require_replica(request.gid, request.uuid)
+        return MembershipStatus(membership_of(ReplicaId(request.replica), replica))
 
-    def _for_this_incarnation(self, boot: int) -> None:
+    def _check_boot_id(self, boot: int) -> None:
         if boot != self._boot:
             raise Refused(
                 "ABORTED",
                 "the node restarted after this request was made; check the status and retry",
             )
 
-    def _replica(self, gid: int, uuid: bytes) -> Replica:
+    def _require_replica(self, gid: int, uuid: bytes) -> Replica:
         replica = self._host.replicas.get(GroupId(gid))
         if replica is None:
             raise Refused("NOT_FOUND", f"this node has no replica of group {gid}")
@@ -324,32 +326,32 @@ class AdminService:
     def _replica_status(self, replica: Replica) -> ReplicaStatus:
         core, gid = replica.core, replica.gid
         membership = core.membership
-        leader = replica.leader if replica.hears_leader else None
+        leader = replica.leader if replica.has_leader_contact else None
         return ReplicaStatus(
             gid=gid,
             uuid=replica.record.uuid,
             replica=replica.id,
             role=core.role.value,
-            stopped=replica.stopped_because or "",
+            stopped=replica.stop_reason or "",
             term=core.term,
             leader=leader.node if leader is not None else "",
             commit=core.commit,
             applied=replica.applied,
             last=core.log.last.index,
             log_bytes=self._host.log_bytes(gid),
-            voters=_members(membership.voters),
-            outgoing=_members(membership.outgoing),
-            learners=_members(membership.learners),
+            voters=_member_statuses(membership.voters),
+            outgoing=_member_statuses(membership.outgoing),
+            learners=_member_statuses(membership.learners),
             config_number=self._groups.config_number(gid),
             shards=self._groups.shards(gid),
-            lost=_members(
-                tuple(member for member in _everyone(replica) if member.id in core.lost_replicas)
+            lost=_member_statuses(
+                tuple(member for member in _all_members(replica) if member.id in core.lost_replicas)
             ),
             promote=membership.promote,
             leaving=membership.leaving,
             membership_at=core.log.membership_index,
             next_id=membership.next_id,
-            age_ms=int(min(1000 * replica.behind_seconds, AGE_MS_MAX)),
+            age_ms=int(min(1000 * replica.lag_seconds, AGE_MS_MAX)),
         )
 
 
@@ -365,10 +367,10 @@ def membership_of(id: ReplicaId, replica: Replica) -> str:
     return "removed" if id < membership.next_id else "unknown"
 
 
-def _everyone(replica: Replica) -> tuple[Member, ...]:
+def _all_members(replica: Replica) -> tuple[Member, ...]:
     membership = replica.core.membership
     return (*membership.learners, *membership.voters)
 
 
-def _members(members: tuple[Member, ...]) -> tuple[MemberStatus, ...]:
+def _member_statuses(members: tuple[Member, ...]) -> tuple[MemberStatus, ...]:
     return tuple(MemberStatus(member.id, member.node, member.address) for member in members)

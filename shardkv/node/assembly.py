@@ -29,7 +29,7 @@ from shardctrler.machine import ControllerMachine
 from shardctrler.server import ControllerServer
 from shardctrler.types import CONTROLLER, ConfigNumber, NodeAddresses, ShardId
 from shardkv.backup.service import BackupService
-from shardkv.backup.transaction_pause import stand_still
+from shardkv.backup.transaction_pause import pause_transactions
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.deliveries import Deliveries
 from shardkv.client.txn.transaction_runner import ControlOperations
@@ -74,9 +74,9 @@ from shardkv.statemachine.store_machine import StoreMachine
 
 log = logging.getLogger("shardkv.assembly")
 
-SIGN_SECONDS: Final = 1.0
+FORMAT_MARKER_SECONDS: Final = 1.0
 """How long shutdown waits for the format marker for older versions to be written."""
-LEVEL_WITHOUT_SIGN: Final = 2
+LEVEL_WITHOUT_MARKER: Final = 2
 """The highest feature level that needs no format marker.
 
 Versions that support only this level read only the first directory format. The directory is
@@ -89,14 +89,14 @@ class _Group(NamedTuple):
 
     server: GroupServer
     migration: MigrationDriver
-    settling: TransactionResolver
-    files: FileGarbageCollector
+    resolver: TransactionResolver
+    file_gc: FileGarbageCollector
     sessions: SessionExpiry
 
     async def close(self) -> None:
         self.server.key_expirer.close()
         closing = [
-            part.close() for part in (self.migration, self.settling, self.files, self.sessions)
+            part.close() for part in (self.migration, self.resolver, self.file_gc, self.sessions)
         ]
         if self.server.levels is not None:
             closing.append(self.server.levels.close())
@@ -142,15 +142,15 @@ class GroupServices:
             self.client, transport, self.feed, self._leads_a_group, rng
         )
         self.service = StoreService(transport, services := services or NodeServices())
-        self.reads = ReadService(transport, self.service, lambda: self.feed.view, self.page)
+        self.reads = ReadService(transport, self.service, lambda: self.feed.view, self.config_page)
         self.change_feed = ChangeFeedService(transport, self.service)
         self.queues = QueueService(transport, self.change_feed)
         self._batcher = Batcher()
         self.shard_sizes = ShardSizes(self.service)
         self.usage = UsageService(transport, self.service, self.shard_sizes)
         owners = SessionOwners(transport, self.service.groups, lambda: self.feed.view)
-        self.limited = AuthorizingService(
-            self.service, self.reads, owners, ChunkOwners(self._clean_by)
+        self.authorizing = AuthorizingService(
+            self.service, self.reads, owners, ChunkOwners(self._get_gc_clerk)
         )
         self.controller: ControllerServer | None = None
         self.backups = BackupService(host, self, rng)
@@ -158,17 +158,17 @@ class GroupServices:
         self._controller_rsm: ReplicatedStateMachine | None = None
         self.groups: dict[GroupId, _Group] = {}
         self._closed = False
-        self._sign: asyncio.Task[None] | None = None  # writes the format marker
-        self._signed_level = LEVEL_WITHOUT_SIGN
+        self._marker_task: asyncio.Task[None] | None = None  # writes the format marker
+        self._marked_level = LEVEL_WITHOUT_MARKER
         self._control_operations: ControlOperations | None = None
-        self._cleaner: Clerk | None = None
+        self._gc_clerk: Clerk | None = None
         self.hint_queue: HintedWriteQueue | None = None
-        host.watch_disk(services.has_disk_space)
+        host.set_disk_space_check(services.has_disk_space)
         self._services = services
         self._rng = rng
         self._routing = routing or SlotRouting(nshards)
         self._new_machine = new_machine
-        self._reporter = Registrar(host, self.feed, self.client, addresses)
+        self._registrar = Registrar(host, self.feed, self.client, addresses)
         self._redirect = ControllerRedirect(self.client, Address(addresses.client))
         self._addresses = addresses
         if (book := book_of(transport)) is not None:
@@ -203,18 +203,18 @@ class GroupServices:
         self.backups.serve(self.transport)
         self.recovery.serve(self.transport)
         self.feed.start()
-        self._reporter.start()
+        self._registrar.start()
         self.cluster_level.start()
 
     async def start(self, gid: GroupId) -> None:
         """Start a replica that exists on disk."""
         if gid in self.groups or (gid == CONTROLLER and self.controller is not None):
-            await self._stop(gid)  # the services of an earlier replica that was deleted
+            await self._stop_group(gid)  # the services of an earlier replica that was deleted
         if gid == CONTROLLER:
             await self._start_controller()
             return
         machine = self._new_machine(gid, self.nshards)
-        machine.be(next(record.uuid for record in self.host.records() if record.gid == gid))
+        machine.set_uuid(next(record.uuid for record in self.host.records() if record.gid == gid))
         services, host = self._services, self.host
         tracer = None if services.tracing is None else services.tracing.group(gid)
         rsm = GroupStateMachine(machine, services, tracer, self._batcher)
@@ -228,18 +228,20 @@ class GroupServices:
             machine,
             self.feed,
             self._routing,
-            has_disk_space=lambda: services.has_disk_space() and host.has_room(gid),
+            has_disk_space=lambda: services.has_disk_space() and host.quorum_has_space(gid),
             levels=FeatureLevelUpgrader(replica, rsm, machine, self.cluster_level),
             services=services,
         )
         rsm.listen(partial(self._publish_feature_level, machine))
         self._publish_feature_level(machine)
-        migration = MigrationDriver(server, self.feed, self.transport, self._rng, self.service.pace)
+        migration = MigrationDriver(
+            server, self.feed, self.transport, self._rng, self.service.throttle
+        )
         self.groups[gid] = _Group(
             server,
             migration,
-            TransactionResolver(server, self._settle_by),
-            FileGarbageCollector(server, self._clean_by),
+            TransactionResolver(server, self._get_control_operations),
+            FileGarbageCollector(server, self._get_gc_clerk),
             SessionExpiry(server),
         )
         self.service.groups[gid] = server
@@ -247,17 +249,17 @@ class GroupServices:
     async def check_new_members(self, gid: GroupId, nodes: Sequence[str]) -> None:
         """See `shardkv.node.admin_service.Groups`."""
         server = self.service.groups.get(gid)
-        if server is not None and server.levels is not None and server.replica.leads:
+        if server is not None and server.levels is not None and server.replica.is_leader:
             await server.levels.check_new_members(nodes)
 
     def _leads_a_group(self) -> bool:
-        return any(replica.leads for replica in self.host.replicas.values())
+        return any(replica.is_leader for replica in self.host.replicas.values())
 
     def local_reads(self) -> LocalReads:
         """Return a reader of this node's replicas, for a `NodeClerk`."""
         return LocalReads(self.service, lambda: self.feed.view, self._routing)
 
-    def keep_writes(
+    def start_hinted_handoff(
         self,
         disk: Disk,
         prefixes: Sequence[str],
@@ -298,7 +300,7 @@ class GroupServices:
         HintedHandoffService(self.hint_queue).serve(self.transport)
         return self.hint_queue
 
-    def _settle_by(self) -> ControlOperations:
+    def _get_control_operations(self) -> ControlOperations:
         """Return the client that resolves abandoned transactions, creating it on first use."""
         if self._control_operations is None:
             self._control_operations = ControlOperations(
@@ -306,28 +308,30 @@ class GroupServices:
             )
         return self._control_operations
 
-    def _clean_by(self) -> Clerk:
+    def _get_gc_clerk(self) -> Clerk:
         """Return the client for file records and garbage collection, created on first use."""
-        if self._cleaner is None:
-            self._cleaner = Clerk(self.transport, self.client, rng=self._rng, routing=self._routing)
-        return self._cleaner
+        if self._gc_clerk is None:
+            self._gc_clerk = Clerk(
+                self.transport, self.client, rng=self._rng, routing=self._routing
+            )
+        return self._gc_clerk
 
     def _publish_feature_level(self, machine: StoreMachine) -> None:
         """Write the format marker once a group accepts commands that older versions cannot read.
 
         An older version then reports why it cannot use the directory.
         """
-        if machine.level > self._signed_level and not self._closed:
-            self._signed_level = machine.level
+        if machine.level > self._marked_level and not self._closed:
+            self._marked_level = machine.level
             flags = FLAG_LEVEL_5 if machine.level >= hinted_codec.FORMAT else 0
             without = (
                 "failed to write the format marker, so an older version will stop without an "
                 "explanation"
             )
-            self._sign = start_background_task(self.host.put_up_sign(flags), without)
+            self._marker_task = start_background_task(self.host.raise_format_marker(flags), without)
 
     async def _start_controller(self) -> None:
-        rsm = ReplicatedStateMachine(ControllerMachine(self.nshards), late_seconds=LATE_SECONDS)
+        rsm = ReplicatedStateMachine(ControllerMachine(self.nshards), wait_seconds_max=LATE_SECONDS)
         replica = await self.host.start_replica(CONTROLLER, rsm)
         if self._closed:
             return
@@ -339,21 +343,21 @@ class GroupServices:
     async def retire(self, gid: GroupId) -> None:
         """Stop and durably delete a replica that was permanently removed from its group."""
         replica = self.host.replicas.get(gid)
-        await self._stop(gid)
+        await self._stop_group(gid)
         if self.host.replicas.get(gid) is replica:  # otherwise it was replaced in the meantime
             await self.host.drop_replica(gid)
 
     async def recreate_group(self, gid: GroupId, uuid: GroupUuid) -> None:
         """See `shardkv.recovery.service.Groups`."""
-        await self._stop(gid)
+        await self._stop_group(gid)
         await self.host.recreate_group(gid, uuid)
         await self.start(gid)
 
     async def redirect_controller_calls(self) -> None:
         """See `shardkv.recovery.service.Groups`."""
-        await self._stop(CONTROLLER)
+        await self._stop_group(CONTROLLER)
 
-    async def _stop(self, gid: GroupId) -> None:
+    async def _stop_group(self, gid: GroupId) -> None:
         """Stop the services that run on top of a replica."""
         if gid == CONTROLLER and self.controller is not None:
             controller, self.controller = self.controller, None
@@ -368,17 +372,17 @@ class GroupServices:
     async def close(self) -> None:
         """Stop all services. The replicas belong to the host and keep running."""
         self._closed = True
-        if self._sign is not None:
+        if self._marker_task is not None:
             # This is one write, and the disk is still open. The timeout covers a hung disk.
             with suppress(TimeoutError):
-                async with asyncio.timeout(SIGN_SECONDS):
-                    await self._sign
+                async with asyncio.timeout(FORMAT_MARKER_SECONDS):
+                    await self._marker_task
         if self.hint_queue is not None:
             await self.hint_queue.close()
         self.backups.close()
         self.change_feed.close()
         await asyncio.gather(
-            self._reporter.close(),
+            self._registrar.close(),
             self.shard_sizes.close(),
             self.cluster_level.close(),
             self.recovery.close(),
@@ -387,8 +391,8 @@ class GroupServices:
         )
         if self._control_operations is not None:
             await self._control_operations.close()
-        if self._cleaner is not None:
-            await self._cleaner.close()
+        if self._gc_clerk is not None:
+            await self._gc_clerk.close()
         if self.controller is not None:
             await self.controller.close()
         await self.client.close()
@@ -398,21 +402,21 @@ class GroupServices:
     @property
     def copied_bytes(self) -> int:
         """Bytes of shard data transferred to the groups led here since startup."""
-        return self.service.pace.taken
+        return self.service.throttle.charged_bytes
 
     def config_number(self, gid: GroupId) -> int:
         """Return the number of the configuration that a group has applied here, or 0 if none."""
         group = self.groups.get(gid)
-        return 0 if group is None else group.server.machine.number
+        return 0 if group is None else group.server.machine.config_number
 
-    def page(self, number: ConfigNumber) -> Page:
+    def config_page(self, number: ConfigNumber) -> Page:
         """Look up a configuration in the feed's cache and in the local groups."""
         applied = [
             config
             for group in self.groups.values()
             if (config := group.server.machine.config) is not None
         ]
-        page = self.feed.kept(number)
+        page = self.feed.cached_config(number)
         if page is None:
             page = next((config for config in applied if config.number == number), None)
         return Page(max([self.feed.number, *[config.number for config in applied]]), page)
@@ -425,7 +429,7 @@ class GroupServices:
             raise ReplicaStopped(f"no replica of group {gid} is running on this node")
         await rsm.read()
 
-    def at_config(self, gid: GroupId) -> int:
+    def latest_config_number(self, gid: GroupId) -> int:
         """Return the latest configuration number of a group or of the controller (gid 0)."""
         if gid == CONTROLLER and self._controller_rsm is not None:
             machine = self._controller_rsm.machine
@@ -440,7 +444,7 @@ class GroupServices:
             return None
         named = (str(self.host.node), int(gid), replica.record.uuid)
         if gid == CONTROLLER:
-            number = self.at_config(gid)
+            number = self.latest_config_number(gid)
             if whole:
                 machine = await replay_log(replica, ControllerMachine(self.nshards))
                 number = machine.view.config.number
@@ -451,37 +455,37 @@ class GroupServices:
         shards = group.server.machine
         if whole:
             shards = await replay_log(replica, StoreMachine(gid, self.nshards), concerns_shards)
-        records = enumerate(shards.facts.records)
+        records = enumerate(shards.status.records)
         known = [(shard, record) for shard, record in records if record != ABSENT_RECORD]
         return ShardStates(
             *named,
-            shards.number,
+            shards.config_number,
             tuple(
                 [
-                    ShardState(shard, record.phase, record.number, record.taken, record.peer)
+                    ShardState(shard, record.phase, record.number, record.taken_in, record.peer)
                     for shard, record in known
                 ]
             ),
         )
 
-    async def stand_still(self, gid: GroupId, seconds: float) -> LeaderState | None:
+    async def pause_transactions(self, gid: GroupId, seconds: float) -> LeaderState | None:
         """See `shardkv.backup.service.Groups`."""
         group = self.groups.get(gid)
-        return None if group is None else await stand_still(group.server, seconds)
+        return None if group is None else await pause_transactions(group.server, seconds)
 
-    def unsettled(self, gid: GroupId) -> tuple[MigratingShard, ...]:
+    def migrating_shards(self, gid: GroupId) -> tuple[MigratingShard, ...]:
         """Return a group's incoming and outgoing shards."""
         group = self.groups.get(gid)
         if group is None:
             return ()
         return tuple(
             MigratingShard(shard, record.phase.name.lower(), record.peer)
-            for shard, record in group.server.machine.unsettled
+            for shard, record in group.server.machine.migrating
         )
 
     def locks(self) -> dict[GroupId, list[LockInfo]]:
         """Return the locks of each group that is led here."""
-        led = {gid: group.server for gid, group in self.groups.items() if group.server.rsm.leads}
+        led = {gid: g.server for gid, g in self.groups.items() if g.server.rsm.is_leader}
         return {
             gid: [*locks_held(server.machine, server.replica.store.reader)]
             for gid, server in led.items()
@@ -492,15 +496,15 @@ class GroupServices:
         group = self.groups.get(gid)
         if group is None:
             return ()
-        records = enumerate(group.server.machine.facts.records)
+        records = enumerate(group.server.machine.status.records)
         return tuple(
-            _status(ShardId(shard), record, group.migration)
+            _shard_status(ShardId(shard), record, group.migration)
             for shard, record in records
             if record.phase is not Phase.ABSENT
         )
 
 
-def _status(shard: ShardId, record: ShardRecord, migration: MigrationDriver) -> ShardStatus:
+def _shard_status(shard: ShardId, record: ShardRecord, migration: MigrationDriver) -> ShardStatus:
     words = (shard, record.phase.name.lower(), record.peer)
     if record.phase is not Phase.ARRIVING:
         return ShardStatus(*words, "")

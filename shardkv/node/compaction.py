@@ -16,7 +16,7 @@ from typing import Final, Protocol
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.disk.dead_space import Piece
-from raft.disk.leveldb_space import CompactionDeferred, Survey
+from raft.disk.leveldb_space import CompactionDeferred, SpaceEstimate
 from raft.errors import StorageFailed
 from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
@@ -45,13 +45,13 @@ class Space(Protocol):
 
     async def check_free_space(self) -> None: ...
 
-    async def catch_up(self) -> None: ...
+    async def drain_buffer(self) -> None: ...
 
     async def flush(self) -> None: ...
 
     async def discard_old_wal(self) -> None: ...
 
-    async def survey(self) -> Survey: ...
+    async def estimate(self) -> SpaceEstimate: ...
 
     async def compact(self, piece: Piece) -> int: ...
 
@@ -95,7 +95,7 @@ class Compactor:
         self._clock = asyncio.get_running_loop().time
         self._requests: list[asyncio.Future[Compacted | str]] = []  # a string says why it failed
         self._requested = asyncio.Event()
-        self._stopped_because = ""
+        self._stop_reason = ""
         self._old_wal = True
         self._task: asyncio.Task[None] | None = None
 
@@ -106,7 +106,7 @@ class Compactor:
         spaces = {DATA_DATABASE: databases.data_disk.space, LOG_DATABASE: databases.log_disk.space}
         return cls(
             spaces,
-            lambda busy: trimmer.trim(busy_too=busy),
+            lambda busy: trimmer.trim(include_busy=busy),
             host.collect_garbage,
             databases.disk_bytes,
         )
@@ -114,7 +114,7 @@ class Compactor:
     @property
     def is_stopped(self) -> bool:
         """Whether the compactor was closed, or the storage has failed."""
-        return bool(self._stopped_because)
+        return bool(self._stop_reason)
 
     def serve(self, transport: Transport) -> None:
         """Register the RPC handler on `transport`."""
@@ -136,7 +136,7 @@ class Compactor:
         Raises:
             Refused: The node is shutting down, or the compaction failed.
         """
-        outcome: Compacted | str = self._stopped_because
+        outcome: Compacted | str = self._stop_reason
         if not outcome:
             request = asyncio.get_running_loop().create_future()
             self._requests.append(request)
@@ -146,15 +146,16 @@ class Compactor:
             raise Refused("UNAVAILABLE", f"the node did not finish compacting: {outcome}")
         return outcome
 
-    def _stop(self, because: str) -> None:
-        self._stopped_because = because
-        _answer(self._requests, because)
+    def _stop(self, reason: str) -> None:
+        self._stop_reason = reason
+        _resolve_requests(self._requests, reason)
 
     async def _run(self) -> None:
         try:
             while True:
                 await self._sleep(CHECK_SECONDS)
-                await (self._serve_requests() if self._requested.is_set() else self._check())
+                requested = self._requested.is_set()
+                await (self._serve_requests() if requested else self._periodic_check())
         except StorageFailed:  # the database has reported it, and accepts no more work
             self._stop("its storage failed")
 
@@ -164,22 +165,22 @@ class Compactor:
             async with asyncio.timeout(seconds):
                 await self._requested.wait()
 
-    async def _check(self) -> None:
+    async def _periodic_check(self) -> None:
         await self._discard_old_wal()
-        if await self._may_flush(DATA_DATABASE):  # trimming flushes the data
+        if await self._can_flush(DATA_DATABASE):  # trimming flushes the data
             await self._trim_logs(False)
         for name, database in self.databases.items():
-            if not await self._may_flush(name):
+            if not await self._can_flush(name):
                 continue
             space, policy = database.space, database.policy
-            await space.catch_up()
+            await space.drain_buffer()
             policy.observe(space.written)
-            if policy.wants_flush(self._clock(), space.obsolete_bytes):
+            if policy.should_flush(self._clock(), space.obsolete_bytes):
                 await space.flush()
-                policy.flushed(self._clock())
-            if policy.wants_survey(self._clock()):
+                policy.record_flush(self._clock())
+            if policy.should_survey(self._clock()):
                 survey = await self._survey(database)
-                if pieces := policy.choose(self._clock(), *survey):
+                if pieces := policy.choose_pieces(self._clock(), *survey):
                     await self._compact(name, pieces, requested=False)
                 else:
                     database.deferred = ""
@@ -188,14 +189,14 @@ class Compactor:
         requests, self._requests = self._requests, []
         self._requested.clear()
         try:
-            _answer(requests, await self._compact_everything())
+            _resolve_requests(requests, await self._compact_everything())
         finally:
-            _answer(requests, self._stopped_because or "an error occurred; see its log")
+            _resolve_requests(requests, self._stop_reason or "an error occurred; see its log")
 
     async def _compact_everything(self) -> Compacted:
         before, incomplete = await self._measure(), ""
         await self._discard_old_wal()
-        if not await self._may_flush(DATA_DATABASE):
+        if not await self._can_flush(DATA_DATABASE):
             return Compacted(before, await self._measure(), self.databases[DATA_DATABASE].deferred)
         await self._trim_logs(True)
         try:
@@ -204,21 +205,21 @@ class Compactor:
         except TimeoutError:
             incomplete = "moved shards or removed replicas are still being deleted; retry later"
         for name, database in self.databases.items():
-            if await self._may_flush(name):
-                await database.space.catch_up()
+            if await self._can_flush(name):
+                await database.space.drain_buffer()
                 await database.space.flush()
                 await self._compact(name, (await self._survey(database)).pieces, requested=True)
             incomplete = incomplete or database.deferred
         return Compacted(before, await self._measure(), incomplete)
 
-    async def _may_flush(self, name: str) -> bool:
+    async def _can_flush(self, name: str) -> bool:
         """Return whether a flush fits on the disk. If not, record the reason for deferring it."""
         database = self.databases[name]
         try:
             await database.space.check_free_space()
         except CompactionDeferred as reason:
             self._set_deferred(name, str(reason))
-            database.policy.deferred()
+            database.policy.record_deferral()
             return False
         return True
 
@@ -233,8 +234,8 @@ class Compactor:
             await self.databases[DATA_DATABASE].space.discard_old_wal()
             self._old_wal = False
 
-    async def _survey(self, database: Database) -> Survey:
-        survey = await database.space.survey()
+    async def _survey(self, database: Database) -> SpaceEstimate:
+        survey = await database.space.estimate()
         database.dead_bytes = sum(piece.dead for piece in survey.pieces)
         return survey
 
@@ -265,12 +266,12 @@ class Compactor:
                 await self._sleep(took)
         self._set_deferred(name, deferred)
         if done < len(pieces):
-            database.policy.deferred()
+            database.policy.record_deferral()
         if done:
             await database.space.flush()
-            database.policy.flushed(self._clock())
+            database.policy.record_flush(self._clock())
             if not requested:
-                database.policy.compacted(self._clock(), seconds, expected, freed)
+                database.policy.record_compaction(self._clock(), seconds, expected, freed)
             database.compactions += 1
             database.freed_bytes += freed
             database.seconds += seconds
@@ -299,7 +300,7 @@ async def compact_embedded(compactor: Compactor | None, timeout: float | None) -
     return sizes.freed
 
 
-def _answer(
+def _resolve_requests(
     requests: "Sequence[asyncio.Future[Compacted | str]]", outcome: Compacted | str
 ) -> None:
     for request in requests:

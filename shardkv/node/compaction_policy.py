@@ -53,25 +53,25 @@ class CompactionPolicy:
         self._changed = self._changed or written != self._written
         self._written = written
 
-    def wants_flush(self, now: float, obsolete_bytes: int) -> bool:
+    def should_flush(self, now: float, obsolete_bytes: int) -> bool:
         """Return whether a flush would free enough space in the WAL or in large-value files."""
         if obsolete_bytes >= OBSOLETE_BYTES_MIN:
             return self._quiet or now >= self._flushed_at + OBSOLETE_SECONDS
         return self._quiet and self._written - self._flushed_written >= WAL_BYTES_MIN
 
-    def flushed(self, now: float) -> None:
+    def record_flush(self, now: float) -> None:
         """Record a flush. It may have moved dead rows from the WAL into a table."""
         self._flushed_written, self._flushed_at, self._changed = self._written, now, True
 
-    def wants_survey(self, now: float) -> bool:
+    def should_survey(self, now: float) -> bool:
         """Return whether the dead space may have changed and may be measured again."""
         is_due = self._changed or (self._held_back and now >= self._futile_until)
         return is_due and now >= self._survey_from
 
-    def choose(self, now: float, pieces: Sequence[Piece], cpu_seconds: float) -> list[Piece]:
+    def choose_pieces(self, now: float, pieces: Sequence[Piece], cpu_seconds: float) -> list[Piece]:
         """Record a survey, and return the pieces to compact, with the least live data first."""
         self._changed = self._held_back = False
-        self._pause(now, cpu_seconds / SURVEY_SHARE)
+        self._delay_survey(now, cpu_seconds / SURVEY_SHARE)
         chosen = [one for one in pieces if one.dead and one.dead >= one.size * DEAD_SHARE_MIN]
         dead = sum(piece.dead for piece in chosen)
         if dead < DEAD_BYTES_MIN:
@@ -82,23 +82,23 @@ class CompactionPolicy:
             return []
         return sorted(chosen, key=lambda piece: piece.size - piece.dead)
 
-    def deferred(self) -> None:
+    def record_deferral(self) -> None:
         """Record that chosen pieces were left, so that they are retried even without writes."""
         self._changed = True
 
-    def compacted(self, now: float, seconds: float, expected: int, freed: int) -> None:
+    def record_compaction(self, now: float, seconds: float, expected: int, freed: int) -> None:
         """Record a compaction.
 
         An estimate can be wrong, for example after a change of the `compression` setting. To avoid
         rewriting the same tables again and again, a futile compaction is repeated only after an
         exponential backoff, or when the estimate has doubled.
         """
-        self._pause(now, seconds / COMPACTION_SHARE)
+        self._delay_survey(now, seconds / COMPACTION_SHARE)
         if freed < expected * FUTILE_SHARE:
             self._futile_bytes, self._futile_until = expected, now + self._backoff
             self._backoff = min(4 * self._backoff, BACKOFF_SECONDS_MAX)
         else:
             self._futile_until, self._backoff = -inf, BACKOFF_SECONDS
 
-    def _pause(self, now: float, seconds: float) -> None:
+    def _delay_survey(self, now: float, seconds: float) -> None:
         self._survey_from = max(self._survey_from, now + min(seconds, PAUSE_SECONDS_MAX))

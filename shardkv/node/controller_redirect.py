@@ -34,9 +34,9 @@ class ControllerRedirect:
     def serve(self, transport: Transport) -> None:
         """Register the handlers on `transport`. A local controller server replaces them later."""
         for method in METHODS:
-            transport.serve(method, self._answer)
+            transport.serve(method, self._handle_redirect)
 
-    async def _answer(self, body: bytes) -> bytes:
+    async def _handle_redirect(self, body: bytes) -> bytes:
         """Return a redirect without executing the request."""
         hint = self._client.leader
         if hint is None or hint == self._own:

@@ -25,16 +25,16 @@ from labrpc.transport import Transport
 from raft.errors import DataInUse
 from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.types import NodeId
-from shardkv.diagnosis.ask_nodes import ask
+from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.protocol import admin
 from shardkv.protocol.admin import NodeStatus
 from shardkv.server.config_feed import ConfigFeed
 
 log = logging.getLogger("shardkv.namesakes")
 
-ASK_SECONDS: Final = 1.0
-LOOK_SECONDS: Final = 0.5
-REPEAT_SECONDS: Final = 30.0
+RPC_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 0.5
+LOG_INTERVAL_SECONDS: Final = 30.0
 """Interval at which the error is logged again while a duplicate keeps running."""
 
 
@@ -43,7 +43,7 @@ async def find_duplicate(
 ) -> NodeStatus | None:
     """Return the status of another process with this node's name at one of `addresses`, or None."""
     requests = [
-        ask(transport, address, admin.STATUS, NodeStatus, seconds=ASK_SECONDS)
+        try_call(transport, address, admin.STATUS, NodeStatus, seconds=RPC_SECONDS)
         for address in addresses
     ]
     for status in await asyncio.gather(*requests):
@@ -52,7 +52,7 @@ async def find_duplicate(
     return None
 
 
-def duplicate_message(other: NodeStatus) -> DataInUse:
+def duplicate_node_error(other: NodeStatus) -> DataInUse:
     """Return the error with which this process exits because `other` is running."""
     return DataInUse(
         f"node {other.node} is already running at {other.client} (process {other.pid}): this "
@@ -68,7 +68,7 @@ class DuplicateNodeDetector:
     Args:
         client: This node's client address.
         uptime: Returns the uptime of this process in milliseconds.
-        end: Stops this process with the given error.
+        on_duplicate: Stops this process with the given error.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class DuplicateNodeDetector:
         client: str,
         boot: int,
         uptime: Callable[[], int],
-        end: Callable[[Exception], None],
+        on_duplicate: Callable[[Exception], None],
     ) -> None:
         self._transport = transport
         self._feed = feed
@@ -88,42 +88,42 @@ class DuplicateNodeDetector:
         self._client = client
         self._boot = boot
         self._uptime = uptime
-        self._end = end
-        self._elsewhere = ""  # the last foreign address registered under this node's name
+        self._on_duplicate = on_duplicate
+        self._other_address = ""  # the last foreign address registered under this node's name
         self._reported_at = float("-inf")
         self.warnings: tuple[str, ...] = ()
         """The warning for `/health` while a duplicate is running."""
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._feed.listen(self._heard)
+        self._feed.listen(self._on_directory_update)
         self._task = start_supervised_task(self._run, "duplicate node detection failed")
 
     async def close(self) -> None:
         if self._task is not None:
-            self._feed.unlisten(self._heard)
+            self._feed.unlisten(self._on_directory_update)
             await cancel_and_wait(self._task)
 
-    def _heard(self) -> None:
+    def _on_directory_update(self) -> None:
         """Check every directory update, since the processes keep overwriting each other."""
         view = self._feed.view
         found = view.directory.nodes.get(NodeId(self._node)) if view is not None else None
         if found is not None and found.client not in ("", self._client):
-            self._elsewhere = found.client
+            self._other_address = found.client
 
     async def _run(self) -> None:
         while True:
-            if self._elsewhere:
-                await self._look(self._elsewhere)
-            await asyncio.sleep(LOOK_SECONDS)
+            if self._other_address:
+                await self._check_address(self._other_address)
+            await asyncio.sleep(POLL_SECONDS)
 
-    async def _look(self, elsewhere: str) -> None:
-        other = await find_duplicate(self._transport, self._node, self._boot, [elsewhere])
+    async def _check_address(self, address: str) -> None:
+        other = await find_duplicate(self._transport, self._node, self._boot, [address])
         if other is None:  # this node has moved here from that address
-            self._elsewhere, self.warnings = "", ()
+            self._other_address, self.warnings = "", ()
             return
         if (self._uptime(), self._boot) < (other.uptime_ms, other.boot):
-            self._end(duplicate_message(other))
+            self._on_duplicate(duplicate_node_error(other))
             return
         text = (
             f"another process with this node's name is running at {other.client} (process "
@@ -131,6 +131,6 @@ class DuplicateNodeDetector:
         )
         self.warnings = (f"{text}: stop it, because both processes vote as {self._node}",)
         now = asyncio.get_running_loop().time()
-        if now - self._reported_at > REPEAT_SECONDS:
+        if now - self._reported_at > LOG_INTERVAL_SECONDS:
             self._reported_at = now
             log.error("%s; it was started later and must be stopped", text)

@@ -27,7 +27,7 @@ from raft import file_checks
 from raft.core.config import RaftConfig
 from raft.disk.log_store import LogStore
 from raft.disk.memory import MemoryDisk, MemorySlot
-from raft.disk.records import START_AGAIN, NodeIdentity
+from raft.disk.records import REJOIN_ADVICE, NodeIdentity
 from raft.errors import DataInUse, StorageFailed
 from raft.host.frames import FrameCodec
 from raft.host.host import CompactionConfig, Host
@@ -61,14 +61,14 @@ MEMORY: Final = ":memory:"
 MEMORY_COMPACTION: Final = CompactionConfig(log_bytes_max=1024 * 1024, keep_entries=0)
 """An in-memory store keeps its Raft log short: flushes are free, and there are no followers."""
 GROUP: Final = GroupId(1)
-BIRTH_SECONDS: Final = 30.0
-END_SECONDS: Final = 1.0
+BOOTSTRAP_SECONDS: Final = 30.0
+STARTUP_EXPIRY_SECONDS: Final = 1.0
 """How long opening may spend deleting keys that expired while the store was closed.
 
 Any remaining keys are deleted soon afterward.
 """
 LEVEL_POLL_SECONDS: Final = 0.002
-PUT_BACK: Final = (
+RESTORE_ADVICE: Final = (
     "The store is unusable: restore its whole directory from a copy, or open a new store."
 )
 
@@ -107,12 +107,14 @@ async def open_store(
         )
     try:
         opening = (
-            _in_memory(shards, timeout) if path is None else _locked(Path(path), shards, timeout)
+            _open_in_memory(shards, timeout)
+            if path is None
+            else _open_on_disk(Path(path), shards, timeout)
         )
         async with opening as clerk:
             yield clerk
     except (raft.errors.DataUnusable, table.ConfigError) as error:
-        raise DataUnusable(_advice(error)) from error
+        raise DataUnusable(_storage_error_message(error)) from error
 
 
 def directory_of(path: str | PathLike[str]) -> Path | None:
@@ -143,7 +145,7 @@ def directory_of(path: str | PathLike[str]) -> Path | None:
 
 
 @asynccontextmanager
-async def _in_memory(shards: int | None, timeout: float) -> AsyncIterator[Clerk]:
+async def _open_in_memory(shards: int | None, timeout: float) -> AsyncIterator[Clerk]:
     identity = NodeIdentity(secrets.token_bytes(16), NODE)
     log_store = await LogStore.create(MemoryDisk(), (MemorySlot(), MemorySlot()), identity)
     closing = AsyncExitStack()
@@ -156,35 +158,37 @@ async def _in_memory(shards: int | None, timeout: float) -> AsyncIterator[Clerk]
             shards or SHARDS_DEFAULT,
             compaction=MEMORY_COMPACTION,
         )
-        clerk = await _start(storage, timeout, _StorageFailureHandler(), closing)
+        clerk = await _start_node(storage, timeout, _StorageFailureHandler(), closing)
         clerk.compacts_with(partial(compact_embedded, None))
         yield clerk
     finally:
         await run_shielded(closing.aclose())
 
 
-def _advice(error: BaseException) -> str:
+def _storage_error_message(error: BaseException) -> str:
     """Return a storage error's message with its advice adapted to an embedded store."""
-    text = str(error).replace(START_AGAIN, PUT_BACK)
-    return text.replace(node_directory.NEW_NODE, "open a new store")
+    text = str(error).replace(REJOIN_ADVICE, RESTORE_ADVICE)
+    return text.replace(node_directory.NEW_NODE_HINT, "open a new store")
 
 
 @asynccontextmanager
-async def _locked(directory: Path, shards: int | None, timeout: float) -> AsyncIterator[Clerk]:
+async def _open_on_disk(
+    directory: Path, shards: int | None, timeout: float
+) -> AsyncIterator[Clerk]:
     if not node_directory.exists(directory):
-        await asyncio.get_running_loop().run_in_executor(None, _create, directory, shards)
+        await asyncio.get_running_loop().run_in_executor(None, _create_directory, directory, shards)
     try:
         lock = node_directory.NodeLock(directory)
     except DataInUse as error:
         raise StoreInUse(os.fspath(directory)) from error
     try:
-        async with _opened(directory, shards, timeout) as clerk:
+        async with _open_locked(directory, shards, timeout) as clerk:
             yield clerk
     finally:
         lock.release()
 
 
-def _create(directory: Path, shards: int | None) -> None:
+def _create_directory(directory: Path, shards: int | None) -> None:
     """Create the store's directory. Call this in a thread: it blocks and runs an event loop."""
     settings = {"node": str(NODE), "shards": shards if shards is not None else SHARDS_DEFAULT}
     try:
@@ -198,7 +202,7 @@ def _create(directory: Path, shards: int | None) -> None:
 
 
 @asynccontextmanager
-async def _opened(directory: Path, shards: int | None, timeout: float) -> AsyncIterator[Clerk]:
+async def _open_locked(directory: Path, shards: int | None, timeout: float) -> AsyncIterator[Clerk]:
     identity = node_directory.identity(directory)
     if identity.node != NODE:
         raise DataUnusable(
@@ -206,7 +210,7 @@ async def _opened(directory: Path, shards: int | None, timeout: float) -> AsyncI
             "`shardkv node`, or open another directory"
         )
     settings = sources.load(file=directory / node_directory.SETTINGS_FILE)
-    _check_shards(directory, shards, shard_count.remembered(directory))
+    _check_shards(directory, shards, shard_count.read_saved(directory))
     end = _StorageFailureHandler()
     closing = AsyncExitStack()  # closes in reverse order
     try:
@@ -216,7 +220,7 @@ async def _opened(directory: Path, shards: int | None, timeout: float) -> AsyncI
                 identity,
                 compression=settings.config.compression,
                 bloom_filter_bits=settings.config.bloom_filter_bits,
-                on_failure=end.begin,
+                on_failure=end.on_failure,
             )
             closing.push_async_callback(databases.close)
             nshards = await _count_shards(directory, settings, databases, shards)
@@ -225,7 +229,7 @@ async def _opened(directory: Path, shards: int | None, timeout: float) -> AsyncI
             storage = _Storage(
                 identity, databases.log_store, databases.data_disk, nshards, has_disk_space
             )
-            clerk = await _start(storage, timeout, end, closing)
+            clerk = await _start_node(storage, timeout, end, closing)
             assert end.host is not None
             compactor = Compactor.of(end.host, databases)
             closing.push_async_callback(compactor.close)
@@ -248,31 +252,31 @@ class _Storage(NamedTuple):
     compaction: CompactionConfig = CompactionConfig()
 
 
-async def _start(
+async def _start_node(
     storage: _Storage, timeout: float, end: "_StorageFailureHandler", closing: AsyncExitStack
 ) -> Clerk:
     """Start the node and return its client. `closing` receives the callbacks that stop them."""
     identity, nshards = storage.identity, storage.nshards
     transport, rng = InprocTransport(Address(str(NODE))), Random(secrets.randbits(128))
-    host = end.host = _host(storage, transport, rng)
+    host = end.host = _create_host(storage, transport, rng)
     closing.callback(host.stop, "the store was closed")
     closing.push_async_callback(transport.close)
-    await _found_groups(host)
-    assembly = _assembly(storage.has_disk_space, host, transport, nshards, rng)
+    await _bootstrap_groups(host)
+    assembly = _create_services(storage.has_disk_space, host, transport, nshards, rng)
     closing.push_async_callback(assembly.close)
     await assembly.open()
-    await _join(assembly, host, transport.address)
+    await _join_store_group(assembly, host, transport.address)
     group = assembly.groups[GROUP]
-    await _raise_level(group.server)
-    closing.push_async_callback(group.server.key_expirer.say)
-    closing.push_async_callback(group.sessions.say)
-    await group.server.key_expirer.end_all(END_SECONDS)
-    await group.sessions.forget_all()
+    await _raise_feature_level(group.server)
+    closing.push_async_callback(group.server.key_expirer.record_time)
+    closing.push_async_callback(group.sessions.record_ages)
+    await group.server.key_expirer.expire_all_due(STARTUP_EXPIRY_SECONDS)
+    await group.sessions.expire_all()
     clerk = end.clerk = Clerk(
         transport, assembly.client, rng=rng, timeout=timeout, cluster=identity.cluster
     )
     closing.push_async_callback(clerk.close)
-    closing.push_async_callback(end.over)
+    closing.push_async_callback(end.wait_closed)
     return clerk
 
 
@@ -289,19 +293,19 @@ class _StorageFailureHandler:
         self._loop = asyncio.get_running_loop()
         self._closing: list[asyncio.Task[None]] = []
 
-    def begin(self, failure: BaseException) -> None:
+    def on_failure(self, failure: BaseException) -> None:
         """Start closing the store. This may be called from any thread."""
         self._loop.call_soon_threadsafe(self._stop, failure)
 
     def _stop(self, failure: BaseException) -> None:
-        log.critical("the store is closed: %s", _advice(failure))
+        log.critical("the store is closed: %s", _storage_error_message(failure))
         if self.host is not None:
             self.host.stop("the storage failed")
         if self.clerk is not None:
             self._closing.append(self._loop.create_task(self.clerk.close()))
 
-    async def over(self) -> None:
-        """Wait until the shutdown started by `begin` has finished."""
+    async def wait_closed(self) -> None:
+        """Wait until the shutdown started by `on_failure` has finished."""
         await asyncio.gather(*self._closing)
 
 
@@ -311,7 +315,7 @@ def _reporting_damage() -> Iterator[None]:
     try:
         yield
     except StorageFailed as error:
-        raise DataUnusable(_advice(error)) from error
+        raise DataUnusable(_storage_error_message(error)) from error
 
 
 async def _count_shards(
@@ -322,14 +326,14 @@ async def _count_shards(
 ) -> int:
     """Return the store's number of shards. Raise `InvalidArgument` if it is not `requested`."""
     log_store, data_disk = databases.log_store, databases.data_disk
-    counted = await shard_count.count(directory, settings, log_store, data_disk)
+    counted = await shard_count.determine(directory, settings, log_store, data_disk)
     _check_shards(directory, requested, counted.nshards)
     if not counted.certain:  # there is no other node to confirm it
-        shard_count.remember(directory, counted.nshards)
+        shard_count.save(directory, counted.nshards)
     return counted.nshards
 
 
-def _host(storage: _Storage, transport: InprocTransport, rng: Random) -> Host:
+def _create_host(storage: _Storage, transport: InprocTransport, rng: Random) -> Host:
     codec = FrameCodec(storage.identity.cluster, NODE, transport.address)
     host = Host(
         node=NODE,
@@ -347,16 +351,16 @@ def _host(storage: _Storage, transport: InprocTransport, rng: Random) -> Host:
     return host
 
 
-async def _found_groups(host: Host) -> None:
+async def _bootstrap_groups(host: Host) -> None:
     """Bootstrap the controller and the store group unless they already exist."""
     known = [record.gid for record in host.records()]
     for gid in (CONTROLLER, GROUP):
         if gid not in known:
             uuid = GroupUuid(secrets.token_bytes(16))
-            await host.found_group(gid, uuid, secrets.randbits(63))
+            await host.bootstrap_group(gid, uuid, secrets.randbits(63))
 
 
-def _assembly(
+def _create_services(
     has_disk_space: Callable[[], bool],
     host: Host,
     transport: InprocTransport,
@@ -383,7 +387,7 @@ def _check_shards(directory: Path, requested: int | None, nshards: int | None) -
         raise InvalidArgument(f"{directory} was created with {nshards} shards, not {requested}")
 
 
-async def _raise_level(server: GroupServer) -> None:
+async def _raise_feature_level(server: GroupServer) -> None:
     """Bring the group to the newest feature level before the store is used.
 
     The store opens even if that fails. The node keeps trying, and a call that needs the level
@@ -391,20 +395,21 @@ async def _raise_level(server: GroupServer) -> None:
     """
     assert server.levels is not None
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + END_SECONDS
-    while (failure := await server.levels.reach(NEWEST_FORMAT)) and loop.time() < deadline:
+    deadline = loop.time() + STARTUP_EXPIRY_SECONDS
+    while (failure := await server.levels.ensure_level(NEWEST_FORMAT)) and loop.time() < deadline:
         log.debug("the store is not at the newest feature level yet: %s", failure)
         await asyncio.sleep(LEVEL_POLL_SECONDS)
 
 
-async def _join(assembly: GroupServices, host: Host, address: Address) -> None:
+async def _join_store_group(assembly: GroupServices, host: Host, address: Address) -> None:
     """Assign every shard to the store group unless that was already done."""
     uuid = next(record.uuid for record in host.records() if record.gid == GROUP)
     group = JoiningGroup(GROUP, uuid, (GroupMember(NODE, address),))
+    client = assembly.client
     try:
-        view = await assembly.client.newest(timeout=BIRTH_SECONDS)
+        view = await client.newest(timeout=BOOTSTRAP_SECONDS)
         if GROUP not in view.config.groups:
-            await assembly.client.let_grow(True, timeout=BIRTH_SECONDS)  # in case other nodes join
-            await assembly.client.join([group], expect=view.config.number, timeout=BIRTH_SECONDS)
+            await client.set_auto_grow(True, timeout=BOOTSTRAP_SECONDS)  # in case other nodes join
+            await client.join([group], expect=view.config.number, timeout=BOOTSTRAP_SECONDS)
     except ShardCtrlerError as error:
         raise Unavailable(f"the store failed to start: {error}") from error

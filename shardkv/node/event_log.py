@@ -35,7 +35,7 @@ from shardkv.diagnosis.events import (
     local_events,
     silent_event,
 )
-from shardkv.diagnosis.readiness import LAG_ENTRIES_MAX, OLD_MS
+from shardkv.diagnosis.readiness import LAG_ENTRIES_MAX, STATE_AGE_MS_MAX
 from shardkv.diagnosis.survey import Survey, survey
 from shardkv.healing.cluster_view import NodeView
 from shardkv.protocol import admin
@@ -45,12 +45,12 @@ from shardkv.protocol.events import EVENTS, RECENT_EVENTS, Events, NodeEvent, Re
 
 log = logging.getLogger("shardkv.noticing")
 
-LOOK_SECONDS: Final = 1.0
-SILENT_SECONDS: Final = 3.0
+POLL_SECONDS: Final = 1.0
+UNRESPONSIVE_SECONDS: Final = 3.0
 """How long a node must be unresponsive before it is reported. It may only be restarting."""
-ASK_AGAIN_SECONDS: Final = 10.0
+HEALTH_POLL_SECONDS: Final = 10.0
 """Interval at which the nodes are polled while a group has no leader."""
-TELL_SECONDS: Final = 1.0
+SEND_TIMEOUT_SECONDS: Final = 1.0
 
 
 class NodeCondition(NamedTuple):
@@ -70,9 +70,9 @@ class RecorderContext(NamedTuple):
     nodes: Callable[[], Sequence[NodeView]]
     """Returns the health of all nodes if this node leads the controller, otherwise ()."""
     transport: Transport
-    when: Callable[[float], str]
+    format_time: Callable[[float], str]
     """Formats the time that was the given number of seconds ago."""
-    homes: Callable[[], Iterable[NodeLocation]] = tuple
+    locations: Callable[[], Iterable[NodeLocation]] = tuple
 
 
 class EventRecorder:
@@ -80,45 +80,45 @@ class EventRecorder:
 
     Args:
         check_readiness: Called when the node's readiness may have changed.
-        keep: Persists the whole log after a change. If it returns False, it is called again later.
+        save: Persists the whole log after a change. If it returns False, it is called again later.
     """
 
     def __init__(
         self,
-        around: RecorderContext,
+        context: RecorderContext,
         events: EventLog,
         *,
         check_readiness: Callable[[], Awaitable[None]],
-        keep: Callable[[Sequence[Mapping[str, Any]]], bool] = lambda _: True,
+        save: Callable[[Sequence[Mapping[str, Any]]], bool] = lambda _: True,
     ) -> None:
         self.events = events
-        self.well: set[int] = set()
+        self.synced_groups: set[int] = set()
         """The groups whose local replica has been up to date at least once since startup."""
         self.survey: Survey | None = None
         """The result of the last poll of all nodes, while a group has no leader."""
-        self._around = around
-        self._check_readiness, self._keep = check_readiness, keep
+        self._context = context
+        self._check_readiness, self._save = check_readiness, save
         self._loop = asyncio.get_running_loop()
         self._local: dict[int, LocalGroupView] = {}
         self._condition: tuple[object, ...] = ()
-        self._ways: dict[str, NodeCondition] = {}
+        self._node_conditions: dict[str, NodeCondition] = {}
         self._leaderless_since: float | None = None
         self._requested_at = float("-inf")
-        self._kept = events.last
+        self._last_saved = events.last
         self._task: asyncio.Task[None] | None = None
 
     def serve(self) -> None:
         """Register the RPCs that receive events from the controller and list them."""
 
         async def receive_events(recent: RecentEvents) -> Done:
-            self._note(recent.notices)
+            self._record_events(recent.events)
             return Done()
 
         async def events(_: Nothing) -> Events:
-            return Events(tuple(map(_text, self.events.after(0))))
+            return Events(tuple(map(_encode_event, self.events.after(0))))
 
-        self._around.transport.serve(RECENT_EVENTS, rpc_handler(RecentEvents, receive_events))
-        self._around.transport.serve(EVENTS, rpc_handler(Nothing, events))
+        self._context.transport.serve(RECENT_EVENTS, rpc_handler(RecentEvents, receive_events))
+        self._context.transport.serve(EVENTS, rpc_handler(Nothing, events))
 
     def start(self) -> None:
         self._task = start_supervised_task(self._run, "the event recorder failed")
@@ -130,36 +130,37 @@ class EventRecorder:
         while True:
             if self._check_local_state():
                 await self._check_readiness()
-            await self._poll_cluster()
+            await self._broadcast_health_changes()
             if self._leaderless_since is not None:
                 await self._poll_node_health(self._leaderless_since)
-            if self._kept != self.events.last and self._keep(self.events.after(0)):
-                self._kept = self.events.last
-            await asyncio.sleep(LOOK_SECONDS)
+            if self._last_saved != self.events.last and self._save(self.events.after(0)):
+                self._last_saved = self.events.last
+            await asyncio.sleep(POLL_SECONDS)
 
     # Events from the local replicas
 
     def _check_local_state(self) -> bool:
         """Record local changes, and return whether the node's readiness may have changed."""
-        around = self._around
-        view = around.view()
+        context = self._context
+        view = context.view()
         number = 0 if view is None else int(view.config.number)
         version = 0 if view is None else view.directory.version
         condition: list[object] = [number, version]
         before, self._local = self._local, {}
-        for gid, replica in sorted(around.host.replicas.items()):
-            self._local[gid] = _local(replica, before.get(gid))
+        for gid, replica in sorted(context.host.replicas.items()):
+            self._local[gid] = _local_group_view(replica, before.get(gid))
             behind = replica.core.commit - replica.applied > LAG_ENTRIES_MAX
-            current = not behind and replica.behind_seconds * 1000 <= OLD_MS
+            current = not behind and replica.lag_seconds * 1000 <= STATE_AGE_MS_MAX
             if current and self._local[gid].leader:
-                self.well.add(gid)
+                self.synced_groups.add(gid)
             leaderless = not self._local[gid].leader
-            condition.append((gid, leaderless, replica.stopped_because, current))
+            condition.append((gid, leaderless, replica.stop_reason, current))
         if self._local != before:
-            receive_events = [one for gid, one in self._local.items() if before.get(gid) != one]
-            self.events.add(local_events(around.node, receive_events, 0, before), around.when(0.0))
+            updated = [one for gid, one in self._local.items() if before.get(gid) != one]
+            events = local_events(context.node, updated, 0, before)
+            self.events.add(events, context.format_time(0.0))
         if self._condition[:1] != (number,):
-            self.events.add(local_events(around.node, (), number), around.when(0.0))
+            self.events.add(local_events(context.node, (), number), context.format_time(0.0))
         if any(not one.leader and not one.stopped for one in self._local.values()):
             self._leaderless_since = self._leaderless_since or self._loop.time()
         else:
@@ -169,61 +170,62 @@ class EventRecorder:
 
     # Events from the controller's leader
 
-    async def _poll_cluster(self) -> None:
+    async def _broadcast_health_changes(self) -> None:
         """Send changes in node health to the other nodes if this node leads the controller."""
-        nodes = self._around.nodes()
+        nodes = self._context.nodes()
         if not nodes:
-            self._ways.clear()  # report all nodes again after regaining leadership
+            self._node_conditions.clear()  # report all nodes again after regaining leadership
             return
         notices: list[NodeEvent] = []
         for node in nodes:
-            if 0 < node.silent_seconds < SILENT_SECONDS:
+            if 0 < node.silent_seconds < UNRESPONSIVE_SECONDS:
                 continue
-            before = self._ways.get(node.node)
+            before = self._node_conditions.get(node.node)
             way = NodeCondition(node.silent_seconds > 0, not node.has_disk_space, not node.quick)
             if way.silent and before is not None:
                 way = before._replace(silent=True)
-            self._ways[node.node] = way
-            notices += _changes(node, before, way)
-        view = self._around.view()
+            self._node_conditions[node.node] = way
+            notices += _health_events(node, before, way)
+        view = self._context.view()
         if not notices or view is None:
             return
-        self._note(notices)
+        self._record_events(notices)
         body = admin.encode(RecentEvents(tuple(notices)))
         others = [
-            at.client for name, at in view.directory.nodes.items() if name != self._around.node
+            at.client for name, at in view.directory.nodes.items() if name != self._context.node
         ]
-        await asyncio.gather(*(self._tell(Address(to), body) for to in others if to))
+        await asyncio.gather(*(self._send_events(Address(to), body) for to in others if to))
 
-    async def _tell(self, to: Address, body: bytes) -> None:
+    async def _send_events(self, to: Address, body: bytes) -> None:
         try:
-            await self._around.transport.call(to, RECENT_EVENTS, body, timeout=TELL_SECONDS)
+            await self._context.transport.call(
+                to, RECENT_EVENTS, body, timeout=SEND_TIMEOUT_SECONDS
+            )
         except RpcError as error:  # the node is down or runs an older version
             log.debug("failed to send events to %s: %s", to, error)
 
-    def _note(self, notices: Iterable[NodeEvent]) -> None:
+    def _record_events(self, notices: Iterable[NodeEvent]) -> None:
         for notice in notices:
-            self.events.add(
-                [_event(notice, self.events.last)], self._around.when(notice.ago_ms / 1000)
-            )
+            event = _to_event(notice, self.events.last)
+            self.events.add([event], self._context.format_time(notice.ago_ms / 1000))
 
     # Events without a controller
 
     async def _poll_node_health(self, since: float) -> None:
         now = self._loop.time()
-        if now - since < SILENT_SECONDS or now - self._requested_at < ASK_AGAIN_SECONDS:
+        if now - since < UNRESPONSIVE_SECONDS or now - self._requested_at < HEALTH_POLL_SECONDS:
             return
         self._requested_at = now
-        view = self._around.view()
+        view = self._context.view()
         known = [] if view is None else [at.client for at in view.directory.nodes.values()]
-        homes = tuple(self._around.homes())
-        found = await survey(self._around.transport, filter(None, known), homes)
+        homes = tuple(self._context.locations())
+        found = await survey(self._context.transport, filter(None, known), homes)
         if self._leaderless_since is None:
             return  # all groups have a leader again
         self.survey = found
         for name, status in found.seen.items():
             what = "silent" if status is None else "back"
-            self._note([NodeEvent(name, what, 0)])
+            self._record_events([NodeEvent(name, what, 0)])
 
 
 def missing_replicas(node: str, host: Host, view: View) -> list[int]:
@@ -239,16 +241,16 @@ def missing_replicas(node: str, host: Host, view: View) -> list[int]:
     ]
 
 
-def _local(replica: Replica, before: LocalGroupView | None) -> LocalGroupView:
+def _local_group_view(replica: Replica, before: LocalGroupView | None) -> LocalGroupView:
     core = replica.core
-    leader = replica.leader if replica.hears_leader else None
+    leader = replica.leader if replica.has_leader_contact else None
     at = core.log.membership_index
     same = before is not None and before.membership_at == at
     return LocalGroupView(
         replica.gid,
         core.term,
         "" if leader is None else str(leader.node),
-        replica.stopped_because or "",
+        replica.stop_reason or "",
         before.voters
         if same and before is not None
         else tuple(str(member.node) for member in core.membership.voters),
@@ -256,7 +258,9 @@ def _local(replica: Replica, before: LocalGroupView | None) -> LocalGroupView:
     )
 
 
-def _changes(node: NodeView, before: NodeCondition | None, now: NodeCondition) -> list[NodeEvent]:
+def _health_events(
+    node: NodeView, before: NodeCondition | None, now: NodeCondition
+) -> list[NodeEvent]:
     """Return the events for a change in a node's health.
 
     A node that was not observed before is reported in full, because the previous leader may not
@@ -275,22 +279,22 @@ def _changes(node: NodeView, before: NodeCondition | None, now: NodeCondition) -
     return found
 
 
-def _event(notice: NodeEvent, number: int) -> Event:
+def _to_event(notice: NodeEvent, number: int) -> Event:
     """Convert a node notification to an event.
 
     Args:
         number: The number of the last event, which distinguishes repeated occurrences.
     """
-    match notice.what:
+    match notice.kind:
         case "silent":
             return silent_event(notice.node, number)
         case "full" | "roomy" | "slow" | "quick":
-            return disk_event(notice.node, notice.what, number)
+            return disk_event(notice.node, notice.kind, number)
         case _:
             return back_event(notice.node, number)
 
 
-def _text(document: Mapping[str, Any]) -> str:
+def _encode_event(document: Mapping[str, Any]) -> str:
     """Encode an event as JSON, omitting its list of shards if that makes it too long."""
     text = json.dumps(document, ensure_ascii=False)
     if len(text) <= admin.TEXT_CHARACTERS_MAX:

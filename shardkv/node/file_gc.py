@@ -6,17 +6,17 @@ in its shards. If there are none, it only scans its own rows periodically and se
 
 **Progress survives leader changes.** A leader may fail before a file is old enough to collect, so
 the collection state is stored as the TTL of the file's record and timed by the shard's clock
-(`shardkv/server/key_expiry.py`). The length of the TTL encodes the stage (`NOTICED_MS` or
-`ENDING_MS`), and its elapsed part gives the time spent in that stage. Both TTLs are about 10 years,
-because the record must remain to lead collectors to the chunks. Setting a TTL changes neither the
-value nor the version, so it does not affect a writer at w4. At c4, a chunk that already has a short
-TTL keeps it, so successive leaders make cumulative progress on a large file.
+(`shardkv/server/key_expiry.py`). The length of the TTL encodes the stage (`UNREFERENCED_MS` or
+`EXPIRING_MS`), and its elapsed part gives the time spent in that stage. Both TTLs are about 10
+years, because the record must remain to lead collectors to the chunks. Setting a TTL changes
+neither the value nor the version, so it does not affect a writer at w4. At c4, a chunk that already
+has a short TTL keeps it, so successive leaders make cumulative progress on a large file.
 
 A leader may also fail before it has scanned all records, so each leader starts at a different
 position.
 
 **One file cannot starve the others.** The chunk count in a record comes from the writer and may be
-arbitrarily large. Step c4 therefore pauses after `CHUNKS_A_LOOK` chunks and resumes in the next
+arbitrarily large. Step c4 therefore pauses after `CHUNKS_PER_SCAN` chunks and resumes in the next
 scan. That position is the only state in the leader's memory; a new leader starts the file again.
 Resuming needs no new c3 while the record is unchanged since c2, because no head can refer to it any
 more. A chunk that was counted as deleted stays deleted, because chunks are written only at w1.
@@ -40,25 +40,25 @@ from shardkv.types import Answer, Version
 
 log = logging.getLogger("shardkv.files")
 
-LOOK_SECONDS: Final = 20.0
+SCAN_INTERVAL_SECONDS: Final = 20.0
 GRACE_SECONDS: Final = 60.0
 """How long an unreferenced record must remain unchanged before its file is collected."""
-KEPT_SECONDS: Final = 900.0
+CHUNK_RETENTION_SECONDS: Final = 900.0
 """How long the chunks stay available to existing readers without being renewed."""
-SLACK: Final = 1.1
+RETENTION_FACTOR: Final = 1.1
 """Safety factor for chunks that expire late, by several seconds after an election."""
 PAUSE_SECONDS: Final = 0.01
 """Pause after each record. A complete scan has no deadline."""
 SLOW_SEARCH_SECONDS: Final = 0.01
 """If scanning a shard takes longer than this, the collector pauses for the same time."""
-RECORDS_AT_ONCE: Final = 100
-CHUNKS_AT_ONCE: Final = 8
+RECORD_BATCH_SIZE: Final = 100
+CHUNK_CONCURRENCY: Final = 8
 """Chunks processed concurrently. Reading their rows takes a few milliseconds."""
-CHUNKS_A_LOOK: Final = 8192
+CHUNKS_PER_SCAN: Final = 8192
 """Maximum number of chunks of one file processed per scan, which corresponds to 4 GiB."""
-NOTICED_MS: Final = int(TTL_SECONDS_MAX * 1000)
+UNREFERENCED_MS: Final = int(TTL_SECONDS_MAX * 1000)
 """The TTL that marks a record as not referenced by any file head."""
-ENDING_MS: Final = NOTICED_MS - 24 * 3600 * 1000
+EXPIRING_MS: Final = UNREFERENCED_MS - 24 * 3600 * 1000
 """The TTL that marks a record whose chunks have all been given a TTL."""
 _GOLDEN: Final = 0x9E3779B97F4A7C15
 """The golden ratio constant, whose multiples modulo 2^64 are spread as evenly as possible."""
@@ -83,7 +83,7 @@ class _DeleteProgress(NamedTuple):
 
     touched: Version
     """The record's version after step c2."""
-    looked: int = 0
+    processed: int = 0
     """The number of chunks processed so far."""
     gone: int = 0
     """How many of those chunks no longer existed."""
@@ -112,23 +112,19 @@ class FileGarbageCollector:
     def __init__(self, server: GroupServer, clerk: Callable[[], Clerk]) -> None:
         self._server = server
         self._clerk = clerk
-        self.ended = 0
-        """The number of files completely deleted since the node started."""
         self._unfinished: dict[str, _DeleteProgress] = {}
-        self._task = LeaderTask(
-            server.rsm, self._go_round, "garbage collection of deleted files failed"
-        )
+        self._task = LeaderTask(server.rsm, self._run, "garbage collection of deleted files failed")
 
     async def close(self) -> None:
         """Stop the collector. The replica may keep running."""
         await self._task.close()
 
-    async def _go_round(self) -> None:
+    async def _run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
-            await self.clean()
+            await asyncio.sleep(SCAN_INTERVAL_SECONDS)
+            await self.collect()
 
-    async def clean(self) -> None:
+    async def collect(self) -> None:
         """Process every file record once."""
         loop = asyncio.get_running_loop()
         nshards = self._server.machine.nshards
@@ -139,14 +135,14 @@ class FileGarbageCollector:
             lo = begin.key if turn == 0 else None
             hi = begin.key if turn == nshards else None
             begun = loop.time()
-            for key, version, value in self._records(shard, lo, hi):
+            for key, version, value in self._iter_records(shard, lo, hi):
                 # A client can write anything under this prefix. An invalid record must not block
                 # the others.
                 file = key[len(RECORDS) :].decode(errors="replace")
                 try:
-                    record, ending = decode_record(value), unfinished.get(file)
-                    if ending is not None and ending.touched == version:
-                        await self._end(file, record.chunks, ending)
+                    record, progress = decode_record(value), unfinished.get(file)
+                    if progress is not None and progress.touched == version:
+                        await self._continue_delete(file, record.chunks, progress)
                     else:
                         await self._check_file(shard, file, version, record)
                 except ShardKVError as error:  # retry in the next scan
@@ -156,7 +152,7 @@ class FileGarbageCollector:
             if self._server.machine.serves(shard):
                 await _yield_to_clients(begun)
 
-    def _records(
+    def _iter_records(
         self, shard: ShardId, after: bytes | None, end: bytes | None
     ) -> Iterator[tuple[bytes, Version, bytes]]:
         """Yield a served shard's records with keys in `(after, end]`, in key order.
@@ -164,7 +160,7 @@ class FileGarbageCollector:
         Each batch of records is read from the current state.
         """
         while True:
-            some = self._some_records(shard, after)
+            some = self._read_record_batch(shard, after)
             for after, version, value in some:
                 if end is not None and after > end:
                     return
@@ -172,7 +168,7 @@ class FileGarbageCollector:
             if not some:
                 return
 
-    def _some_records(
+    def _read_record_batch(
         self, shard: ShardId, after: bytes | None
     ) -> list[tuple[bytes, Version, bytes]]:
         (span,) = self._server.machine.spans([shard], [after], RECORDS)
@@ -180,7 +176,7 @@ class FileGarbageCollector:
             return []
         rows = self._server.replica.store.reader.range(*span)
         found = []
-        for key, data in first_rows(rows, RECORDS_AT_ONCE, MIB, DATA_KEY_BYTES).rows:
+        for key, data in first_rows(rows, RECORD_BATCH_SIZE, MIB, DATA_KEY_BYTES).rows:
             value, version = decode_row(key, data)
             assert value is not None, "a stored row always has a value"
             found.append((key, version, value))
@@ -190,50 +186,50 @@ class FileGarbageCollector:
         self, shard: ShardId, file: str, version: Version, record: Record
     ) -> None:
         clerk, key = self._clerk(), record_key(file)
-        passed = self._server.key_expirer.passed(shard, key)
-        if passed and passed.ttl == ENDING_MS and passed.ms < KEPT_SECONDS * SLACK * 1000:
+        passed = self._server.key_expirer.elapsed_ttl(shard, key)
+        retention_ms = CHUNK_RETENTION_SECONDS * RETENTION_FACTOR * 1000
+        if passed and passed.ttl == EXPIRING_MS and passed.ms < retention_ms:
             return
         if await clerk.files.names(record.key, file, None):  # c1
             if passed:  # it was marked as unreferenced before w4
                 await clerk.set_ttls({key: version}, 0)
             return
         if not passed:
-            await clerk.set_ttls({key: version}, NOTICED_MS)
+            await clerk.set_ttls({key: version}, UNREFERENCED_MS)
             return
         if passed.ms < GRACE_SECONDS * 1000:
             return
         try:  # c2
             touched = await clerk.put(
-                key, record.encode(), ttl=NOTICED_MS / 1000, if_version=version
+                key, record.encode(), ttl=UNREFERENCED_MS / 1000, if_version=version
             )
         except VersionMismatch:
             return
         if await clerk.files.names(record.key, file, None):  # c3
             return
-        await self._end(file, record.chunks, _DeleteProgress(touched))
+        await self._continue_delete(file, record.chunks, _DeleteProgress(touched))
 
-    async def _end(self, file: str, chunks: int, ending: _DeleteProgress) -> None:
+    async def _continue_delete(self, file: str, chunks: int, progress: _DeleteProgress) -> None:
         """Run step c4 for the next chunks, and step c5 after the last one."""
         clerk, key = self._clerk(), record_key(file)
-        self._unfinished[file] = ending  # an error loses only this scan's progress
-        numbers = range(ending.looked, chunks)[:CHUNKS_A_LOOK]
-        gone = ending.gone + await self._shorten(file, numbers)
+        self._unfinished[file] = progress  # an error loses only this scan's progress
+        numbers = range(progress.processed, chunks)[:CHUNKS_PER_SCAN]
+        gone = progress.gone + await self._expire_chunks(file, numbers)
         if numbers.stop < chunks:
-            self._unfinished[file] = _DeleteProgress(ending.touched, numbers.stop, gone)
+            self._unfinished[file] = _DeleteProgress(progress.touched, numbers.stop, gone)
             return
         del self._unfinished[file]
         if gone >= chunks:  # c5
-            await clerk.delete(key, if_version=ending.touched)
-            self.ended += 1
+            await clerk.delete(key, if_version=progress.touched)
             log.info("finished deleting the %d chunks of file %s", chunks, file)
         else:
-            await clerk.set_ttls({key: ending.touched}, ENDING_MS)
+            await clerk.set_ttls({key: progress.touched}, EXPIRING_MS)
 
-    async def _shorten(self, file: str, numbers: range) -> int:
+    async def _expire_chunks(self, file: str, numbers: range) -> int:
         """Set a TTL on the chunks that would last longer, and return how many are gone."""
-        clerk, gone, ms = self._clerk(), 0, int(KEPT_SECONDS * 1000)
-        for at in range(0, len(numbers), CHUNKS_AT_ONCE):
-            keys = [chunk_key(file, number) for number in numbers[at : at + CHUNKS_AT_ONCE]]
+        clerk, gone, ms = self._clerk(), 0, int(CHUNK_RETENTION_SECONDS * 1000)
+        for at in range(0, len(numbers), CHUNK_CONCURRENCY):
+            keys = [chunk_key(file, number) for number in numbers[at : at + CHUNK_CONCURRENCY]]
             ttl_results = await asyncio.gather(*[clerk.get_ttl(key) for key in keys])
             gone += len([ttl_result for ttl_result in ttl_results if not ttl_result.version])
             stay = {

@@ -10,7 +10,7 @@ from shardkv.client.recipes.files import FileInfo
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KIB, MIB
 from shardkv.node.auth.authorized_store import Store
-from shardkv.node.uploads import CHUNKS_EACH, UploadSlots
+from shardkv.node.uploads import CHUNKS_PER_UPLOAD, UploadSlots
 
 DOWNLOADS_MAX: Final = 64
 PIECE_BYTES: Final = 512 * KIB
@@ -27,20 +27,20 @@ class TypedFiles:
         self,
         store: Store,
         requests: AsyncIterator[kv.PutFileRequest],
-        still: Callable[[], Awaitable[None]],
+        reauthorize: Callable[[], Awaitable[None]],
     ) -> kv.PutFileReply:
         """Write a file, which becomes visible only if the stream reaches its last message.
 
         Args:
-            still: Raises if the caller has lost the permission to write the file.
+            reauthorize: Raises if the caller has lost the permission to write the file.
         """
         first = await anext(requests, None)
         if first is None:
             raise InvalidArgument("the stream is empty: its first message must give the file's key")
         wanted = first.if_version if first.HasField("if_version") else None
         opening = store.files.open(first.key, "wb", if_version=wanted)
-        async with self._uploads.place(opening) as out:
-            out.expect = still
+        async with self._uploads.acquire(opening) as out:
+            out.expect = reauthorize
             request: kv.PutFileRequest | None = first
             while request is not None:
                 check_known_fields(request)
@@ -48,7 +48,7 @@ class TypedFiles:
                     raise InvalidArgument("only the first message may set key or if_version")
                 if len(request.data) > MIB:
                     raise InvalidArgument(f"a message may carry at most {MIB} bytes of file data")
-                await still()
+                await reauthorize()
                 await out.write(request.data)
                 if request.last:
                     version = await out.close()
@@ -68,7 +68,7 @@ class TypedFiles:
         self._downloads += 1
         try:
             async with store.files.open(request.key) as source:
-                source.ahead_max = CHUNKS_EACH
+                source.ahead_max = CHUNKS_PER_UPLOAD
                 source.seek(request.offset)
                 yield kv.GetFileReply(file=_info_message(source.info))
                 left = request.length if request.HasField("length") else source.size

@@ -28,7 +28,7 @@ from shardkv.access.table import User
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.range_delete import selected_range
-from shardkv.client.siblings import merge_seen, siblings
+from shardkv.client.siblings import merge_seen, read_siblings
 from shardkv.client.watches import Watch, split_changes
 from shardkv.consistency import ONE, Consistency, allows_hinted_write
 from shardkv.coordination import Change
@@ -57,7 +57,7 @@ from shardkv.node.error_types import error_type
 from shardkv.node.grpc_files import TypedFiles
 from shardkv.node.range_deletes import RunningDelete, check_key_count
 from shardkv.protocol.admin import NodeStatus
-from shardkv.protocol.commands import NAME_BYTES_MAX, IdempotencyKey, check_key
+from shardkv.protocol.commands import ONCE_BYTES_MAX, IdempotencyKey, check_key
 from shardkv.transactions import Add, AtLeast, Checked, Value, Version, Written
 from shardkv.types import KEEP, Append, BatchOperation, Delete, Keep, Put
 from shardkv.types import Version as RowVersion
@@ -66,7 +66,7 @@ WATCHES_MAX: Final = 64
 """Maximum number of concurrent watches per node for this service."""
 SNAPSHOT_BYTES_MAX: Final = 3 * MIB
 """Limit on the values in one response. By default, gRPC clients accept messages up to 4 MiB."""
-CHANGES_AT_ONCE: Final = 100
+CHANGES_PER_REPLY: Final = 100
 RENEWED_MAX: Final = 1024
 """Maximum number of keys in one `Renew` call."""
 
@@ -75,7 +75,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def _translated(
+def _translate_errors(
     call: Callable[Concatenate["TypedService", P], Awaitable[T]],
 ) -> Callable[Concatenate["TypedService", P], Coroutine[Any, Any, T]]:
     """Wrap an RPC handler so that it raises transport errors instead of store errors."""
@@ -103,7 +103,7 @@ METHODS: Final[Mapping[str, AccessRule]] = {
 }
 """The access rule of each method."""
 _OPEN: Final = AccessRule.OPEN  # Looking up an enum member is slow, and every call needs it.
-_LASTING: Final = frozenset(
+_LONG_RUNNING: Final = frozenset(
     {"DeleteRange", "Snapshot", "List", "ListRange", "Count", "Watch", "PutFile", "GetFile"}
 )
 
@@ -131,33 +131,33 @@ class TypedAuthenticator:
         logins: CredentialVerifier,
     ) -> None:
         self._clerk, self._status, self._logins = clerk, status, logins
-        self._places = CallLimits()
+        self._limits = CallLimits()
 
-    async def admitted(self, method: str, asking: CallerInfo) -> "TypedService":
+    async def authorize(self, method: str, caller: CallerInfo) -> "TypedService":
         rule = METHODS.get(method)
-        who, audit_event = partial(self._who, asking), partial(_audit_event, asking, method)
+        authenticate = partial(self._authenticate, caller)
+        audit_event = partial(_audit_event, caller, method)
         # Any caller may read the cluster ID. Authenticated users get the full status.
-        by = Principal(
-            self._logins.authenticator, AccessRule.USER if rule is _OPEN else rule, who, audit_event
-        )
-        by.lasts = method in _LASTING
+        required = AccessRule.USER if rule is _OPEN else rule
+        principal = Principal(self._logins.authenticator, required, authenticate, audit_event)
+        principal.is_long_running = method in _LONG_RUNNING
         try:
             if rule is not _OPEN:
-                await by.still()
+                await principal.ensure_authorized()
         except ShardKVError as error:
-            by.failed(error)
-            _translate(error)
+            principal.audit_failure(error)
+            _raise_rpc_error(error)
 
         def store() -> Store | None:
             clerk = self._clerk()
-            return None if clerk is None else by.store(clerk)
+            return None if clerk is None else principal.store(clerk)
 
-        return TypedService(store, self._status, self._places, by)
+        return TypedService(store, self._status, self._limits, principal)
 
-    def _who(self, asking: CallerInfo) -> Awaitable[User]:
+    def _authenticate(self, asking: CallerInfo) -> Awaitable[User]:
         # A credential overrides the certificate, whose names are expensive to get.
         shown = asking.authorization
-        return self._logins.who(shown, asking.address, () if shown else asking.names)
+        return self._logins.authenticate(shown, asking.address, () if shown else asking.names)
 
 
 def _audit_event(asking: CallerInfo, method: str, name: str, action: str) -> AuditEvent:
@@ -170,40 +170,40 @@ class TypedService:
     Args:
         store: Returns the client for this caller, or None while the node is starting.
         status: Returns the node's status, including its replicas.
-        by: The caller, or None if no authorization is needed.
+        principal: The caller, or None if no authorization is needed.
     """
 
     def __init__(
         self,
         store: Callable[[], Store | None],
         status: Callable[[], NodeStatus],
-        places: CallLimits | None = None,
-        by: Principal | None = None,
+        limits: CallLimits | None = None,
+        principal: Principal | None = None,
     ) -> None:
-        self._store_now = store
+        self._get_store = store
         self._status = status
-        self._places = places or CallLimits()
-        self._by = by
+        self._limits = limits or CallLimits()
+        self._principal = principal
 
     def fail(self, error: ShardKVError) -> NoReturn:
         """Audit `error` and fail the call with the corresponding transport error."""
-        if self._by is not None:
-            self._by.failed(error)
-        _translate(error)
+        if self._principal is not None:
+            self._principal.audit_failure(error)
+        _raise_rpc_error(error)
 
-    async def _still(self) -> None:
-        if self._by is not None:
-            await self._by.still()
+    async def _ensure_authorized(self) -> None:
+        if self._principal is not None:
+            await self._principal.ensure_authorized()
 
-    @_translated
+    @_translate_errors
     async def get(self, request: kv.GetRequest, timeout: float) -> kv.GetReply:
         if request.with_ttl:
             return await self._get_with_ttl(request, timeout)
         session = self._session(request)
         row = await self._clerk.get_row(
-            request.key, session=session, timeout=timeout, **_reading(request)
+            request.key, session=session, timeout=timeout, **_read_options(request)
         )
-        await self._still()
+        await self._ensure_authorized()
         return kv.GetReply(
             found=row.value is not None,
             value=row.value or b"",
@@ -211,12 +211,12 @@ class TypedService:
             session=_token(session),
         )
 
-    @_translated
+    @_translate_errors
     async def _get_with_ttl(self, request: kv.GetRequest, timeout: float) -> kv.GetReply:
         if request.consistency or request.HasField("session"):
             raise InvalidArgument("with_ttl requires a linearizable read without a session")
         row = await self._clerk.get_living(request.key, timeout=timeout)
-        await self._still()
+        await self._ensure_authorized()
         return kv.GetReply(
             found=row.value is not None,
             value=row.value or b"",
@@ -224,12 +224,12 @@ class TypedService:
             ttl_seconds=row.remaining,
         )
 
-    @_translated
+    @_translate_errors
     async def put(self, request: kv.PutRequest, timeout: float) -> kv.PutReply:
         check_known_fields(request)
         if_version = request.if_version if request.HasField("if_version") else None
         session = self._session(request)
-        if request.consistency and _is_kept(request, if_version, _ttl(request), session):
+        if request.consistency and _allows_hint(request, if_version, _ttl(request), session):
             taken = await self._clerk.write_or_keep(request.key, request.value, timeout=timeout)
             return kv.PutReply(version=taken.version, kept_by=taken.kept_by)
         version = await self._clerk.put(
@@ -238,12 +238,12 @@ class TypedService:
             ttl=_ttl(request),
             if_version=if_version,
             session=session,
-            once=_once(request),
+            once=_idempotency_key(request),
             timeout=timeout,
         )
         return kv.PutReply(version=version, session=_token(session))
 
-    @_translated
+    @_translate_errors
     async def append(self, request: kv.AppendRequest, timeout: float) -> kv.AppendReply:
         check_known_fields(request)
         session = self._session(request)
@@ -252,29 +252,29 @@ class TypedService:
             request.value,
             ttl=_ttl(request),
             session=session,
-            once=_once(request),
+            once=_idempotency_key(request),
             timeout=timeout,
         )
         return kv.AppendReply(version=version, session=_token(session))
 
-    @_translated
+    @_translate_errors
     async def delete(self, request: kv.DeleteRequest, timeout: float) -> kv.DeleteReply:
         check_known_fields(request)
         if_version = request.if_version if request.HasField("if_version") else None
         session = self._session(request)
-        if request.consistency and _is_kept(request, if_version, session):
+        if request.consistency and _allows_hint(request, if_version, session):
             taken = await self._clerk.write_or_keep(request.key, None, timeout=timeout)
             return kv.DeleteReply(kept_by=taken.kept_by)
         await self._clerk.delete(
             request.key,
             if_version=if_version,
             session=session,
-            once=_once(request),
+            once=_idempotency_key(request),
             timeout=timeout,
         )
         return kv.DeleteReply(session=_token(session))
 
-    @_translated
+    @_translate_errors
     async def delete_many(
         self, request: kv.DeleteManyRequest, timeout: float
     ) -> kv.DeleteManyReply:
@@ -299,12 +299,13 @@ class TypedService:
             )
             if request.dry_run:
                 count = await keys.count_in(self._clerk, None)
-                await self._still()
+                await self._ensure_authorized()
                 yield kv.DeleteRangeReply(deleted=count, done=True)
                 return
             running, done = RunningDelete(self._clerk, keys, None), False
             while not done:
-                async with nullcontext() if self._by is None else self._by.waiting():
+                principal = self._principal
+                async with nullcontext() if principal is None else principal.while_authorized():
                     done = await running.wait()
                 yield kv.DeleteRangeReply(deleted=running.deleted, done=done)
         except ShardKVError as error:
@@ -314,27 +315,27 @@ class TypedService:
             if running is not None:
                 running.stop()
 
-    @_translated
+    @_translate_errors
     async def batch(self, request: kv.BatchRequest, timeout: float) -> kv.BatchReply:
         check_known_fields(request, *request.operations)
         session = self._session(request)
-        operations = [_operation(at, one) for at, one in enumerate(request.operations)]
+        operations = [_parse_operation(at, one) for at, one in enumerate(request.operations)]
         versions = await self._clerk.batch(
-            operations, session=session, once=_once(request), timeout=timeout
+            operations, session=session, once=_idempotency_key(request), timeout=timeout
         )
         return kv.BatchReply(versions=versions, session=_token(session))
 
-    @_translated
+    @_translate_errors
     async def transact(self, request: kv.TransactRequest, timeout: float) -> kv.TransactReply:
         check_known_fields(request, *request.checks, *request.writes)
         session = self._session(request)
-        checks = [_check(at, one) for at, one in enumerate(request.checks)]
-        writes = [_write(at, one) for at, one in enumerate(request.writes)]
+        checks = [_parse_check(at, one) for at, one in enumerate(request.checks)]
+        writes = [_parse_write(at, one) for at, one in enumerate(request.writes)]
         done = await self._clerk.txn(checks, writes, session=session, timeout=timeout)
         numbers = [number or 0 for number in done.numbers]
         return kv.TransactReply(versions=done.versions, numbers=numbers, session=_token(session))
 
-    @_translated
+    @_translate_errors
     async def add(self, request: kv.AddRequest, timeout: float) -> kv.AddReply:
         check_known_fields(request)
         number = request.number if request.HasField("number") else 1
@@ -345,10 +346,10 @@ class TypedService:
         (total,), (version,) = done.numbers, done.versions
         return kv.AddReply(number=total, version=version, session=_token(session))
 
-    @_translated
+    @_translate_errors
     async def snapshot(self, request: kv.SnapshotRequest, timeout: float) -> kv.SnapshotReply:
         rows = await self._clerk.snapshot(request.keys, timeout=timeout)
-        await self._still()
+        await self._ensure_authorized()
         found = [rows[key] for key in request.keys]
         if sum(len(row.value or b"") for row in found) > SNAPSHOT_BYTES_MAX:
             text = f"the values of a snapshot must total at most {SNAPSHOT_BYTES_MAX} bytes"
@@ -360,13 +361,13 @@ class TypedService:
             ]
         )
 
-    @_translated
+    @_translate_errors
     async def list(self, request: kv.ListRequest, timeout: float) -> kv.ListReply:
-        return await self._page(request, timeout)
+        return await self._list_page(request, timeout)
 
-    @_translated
+    @_translate_errors
     async def list_range(self, request: kv.ListRangeRequest, timeout: float) -> kv.ListReply:
-        return await self._page(
+        return await self._list_page(
             request,
             timeout,
             start=request.start,
@@ -375,7 +376,7 @@ class TypedService:
             delimiter=request.delimiter or None,
         )
 
-    @_translated
+    @_translate_errors
     async def count(self, request: kv.CountRequest, timeout: float) -> kv.CountReply:
         session = self._session(request)
         try:
@@ -386,15 +387,15 @@ class TypedService:
                     end=request.end if request.HasField("end") else None,
                     session=session,
                     timeout=timeout,
-                    **_reading(request),
+                    **_read_options(request),
                 )
         except TimeoutError:
             text = "the count did not finish in time; set a later deadline or count a smaller range"
-            raise _named(Refused("DEADLINE_EXCEEDED", text), "unavailable") from None
-        await self._still()
+            raise _with_error_type(Refused("DEADLINE_EXCEEDED", text), "unavailable") from None
+        await self._ensure_authorized()
         return kv.CountReply(count=keys, session=_token(session))
 
-    async def _page(
+    async def _list_page(
         self, request: kv.ListRequest | kv.ListRangeRequest, timeout: float, **selection: Any
     ) -> kv.ListReply:
         session = self._session(request)
@@ -406,10 +407,10 @@ class TypedService:
             values=request.values,
             session=session,
             timeout=timeout,
-            **_reading(request),
+            **_read_options(request),
             **selection,
         )
-        await self._still()
+        await self._ensure_authorized()
         rows = [
             kv.ListedRow(key=row.key, version=row.version, value=row.value, is_prefix=row.is_prefix)
             for row in page.rows
@@ -418,14 +419,14 @@ class TypedService:
 
     async def watch(self, request: kv.WatchRequest) -> AsyncIterator[kv.WatchReply]:
         """See `Clerk.watch`."""
-        if self._places.watches >= WATCHES_MAX:
+        if self._limits.watches >= WATCHES_MAX:
             raise Refused(
                 "RESOURCE_EXHAUSTED",
                 f"this node is at its limit of {WATCHES_MAX} watches; retry later or use "
                 "another node",
             )
         whole = request.WhichOneof("keys") == "key"
-        self._places.watches += 1
+        self._limits.watches += 1
         try:
             watching = self._clerk.watch(
                 b"" if whole else request.prefix,
@@ -433,45 +434,45 @@ class TypedService:
                 existing=request.existing,
             )
             async with watching as watch:
-                while changes := await watch.some(CHANGES_AT_ONCE, until_listed=True):
+                while changes := await watch.some(CHANGES_PER_REPLY, until_listed=True):
                     for part in split_changes(changes, MIB):
-                        await self._still()
-                        yield _changed(part)
+                        await self._ensure_authorized()
+                        yield _watch_reply(part)
                 yield kv.WatchReply(ready=True)
                 while changes := await self._next_changes(watch):
                     for part in split_changes(changes, MIB):
-                        await self._still()
-                        yield _changed(part)
+                        await self._ensure_authorized()
+                        yield _watch_reply(part)
         except ShardKVError as error:
             self.fail(error)
         finally:
-            self._places.watches -= 1
+            self._limits.watches -= 1
 
     async def _next_changes(self, watch: Watch) -> Sequence[Change]:
         """Wait for changes, which may take days, or until the caller loses its permission."""
-        async with nullcontext() if self._by is None else self._by.waiting():
-            return await watch.some(CHANGES_AT_ONCE)
+        async with nullcontext() if self._principal is None else self._principal.while_authorized():
+            return await watch.some(CHANGES_PER_REPLY)
 
-    @_translated
+    @_translate_errors
     async def expire(self, request: kv.ExpireRequest, timeout: float) -> kv.ExpireReply:
         check_known_fields(request)
         found = await self._clerk.expire(request.key, request.ttl_seconds, timeout=timeout)
         return kv.ExpireReply(found=found)
 
-    @_translated
+    @_translate_errors
     async def persist(self, request: kv.PersistRequest, timeout: float) -> kv.PersistReply:
         check_known_fields(request)
         found = await self._clerk.persist(request.key, timeout=timeout)
         return kv.PersistReply(found=found)
 
-    @_translated
+    @_translate_errors
     async def remaining(self, request: kv.RemainingRequest, timeout: float) -> kv.RemainingReply:
         ttl_result = await self._clerk.get_ttl(request.key, timeout=timeout)
-        await self._still()
+        await self._ensure_authorized()
         seconds = None if ttl_result.left_ms is None else ttl_result.left_ms / 1000
         return kv.RemainingReply(found=ttl_result.version > 0, seconds=seconds)
 
-    @_translated
+    @_translate_errors
     async def renew(self, request: kv.RenewRequest, timeout: float) -> kv.RenewReply:
         check_known_fields(request, *request.keys)
         keys = {one.key: RowVersion(one.version) for one in request.keys}
@@ -484,29 +485,29 @@ class TypedService:
         gone = await self._clerk.renew(keys, timeout=timeout)
         return kv.RenewReply(gone=gone)
 
-    @_translated
+    @_translate_errors
     async def put_file(self, requests: AsyncIterator[kv.PutFileRequest]) -> kv.PutFileReply:
-        return await self._places.files.put(self._clerk, requests, self._still)
+        return await self._limits.files.put(self._clerk, requests, self._ensure_authorized)
 
     async def get_file(self, request: kv.GetFileRequest) -> AsyncIterator[kv.GetFileReply]:
         try:
-            async for reply in self._places.files.get(self._clerk, request):
-                await self._still()
+            async for reply in self._limits.files.get(self._clerk, request):
+                await self._ensure_authorized()
                 yield reply
         except ShardKVError as error:
             self.fail(error)
 
-    @_translated
+    @_translate_errors
     async def copies(self, request: kv.CopiesRequest, timeout: float) -> kv.CopiesReply:
-        found = await siblings(self._clerk, request.key, timeout)
-        await self._still()
+        found = await read_siblings(self._clerk, request.key, timeout)
+        await self._ensure_authorized()
         values = [found.row.value, *(copy.value for copy in found.copies)]
         if sum(len(value or b"") for value in values) > SNAPSHOT_BYTES_MAX:
             text = (
                 f"the key's sibling values total more than {SNAPSHOT_BYTES_MAX} bytes; use the "
                 "HTTP API instead"
             )
-            raise _named(Refused("RESOURCE_EXHAUSTED", text), "value-too-long")
+            raise _with_error_type(Refused("RESOURCE_EXHAUSTED", text), "value-too-long")
         return kv.CopiesReply(
             own=kv.ListedRow(key=request.key, version=found.row.version, value=found.row.value),
             copies=[
@@ -516,7 +517,7 @@ class TypedService:
             seen=found.seen,
         )
 
-    @_translated
+    @_translate_errors
     async def merge(self, request: kv.MergeRequest, timeout: float) -> kv.MergeReply:
         check_known_fields(request)
         if not request.seen:
@@ -534,11 +535,11 @@ class TypedService:
     async def status(self, request: kv.StatusRequest, timeout: float) -> kv.StatusReply:
         status = self._status()
         reply = kv.StatusReply(cluster=status.cluster)
-        users = self._by.users if self._by is not None else None
+        users = self._principal.users if self._principal is not None else None
         if users is not None:
             reply.salt, reply.protected = users.table.salt, users.is_protected
         try:
-            await self._still()
+            await self._ensure_authorized()
         except ShardKVError:
             return reply
         reply.node, reply.config_number = status.node, status.config_number
@@ -559,7 +560,7 @@ class TypedService:
 
     @property
     def _clerk(self) -> Store:
-        store = self._store_now()
+        store = self._get_store()
         if store is None:
             raise Unreachable("the node is starting")
         return store
@@ -590,7 +591,7 @@ class _ReadOptions(TypedDict):
     max_age: float | None
 
 
-def _reading(
+def _read_options(
     request: kv.GetRequest | kv.ListRequest | kv.ListRangeRequest | kv.CountRequest,
 ) -> _ReadOptions:
     """Return a request's read options. Raise `InvalidArgument` for an unknown consistency."""
@@ -601,7 +602,7 @@ def _reading(
     return _ReadOptions(consistency=consistency, max_age=max_age)
 
 
-def _is_kept(request: kv.PutRequest | kv.DeleteRequest, *terms: object) -> bool:
+def _allows_hint(request: kv.PutRequest | kv.DeleteRequest, *terms: object) -> bool:
     """Return whether a write with an explicit consistency may become a hinted write.
 
     Raises:
@@ -609,19 +610,19 @@ def _is_kept(request: kv.PutRequest | kv.DeleteRequest, *terms: object) -> bool:
     """
     if request.consistency != kv.ONE:
         raise InvalidArgument("the consistency of a write must be LINEARIZABLE or ONE")
-    return allows_hinted_write(ONE, _once(request), *terms)
+    return allows_hinted_write(ONE, _idempotency_key(request), *terms)
 
 
-def _operation(at: int, said: kv.BatchOperation) -> BatchOperation:
+def _parse_operation(at: int, message: kv.BatchOperation) -> BatchOperation:
     """Convert a batch operation. Raise `InvalidArgument` if it is unknown or invalid."""
-    if_version = said.if_version if said.HasField("if_version") else None
-    match said.WhichOneof("write"):
+    if_version = message.if_version if message.HasField("if_version") else None
+    match message.WhichOneof("write"):
         case "put":
-            return Put(said.key, said.put, if_version, _ttl(said))
+            return Put(message.key, message.put, if_version, _ttl(message))
         case "append":
-            return Append(said.key, said.append, if_version, _ttl(said))
-        case "delete" if said.delete and _ttl(said) is None:
-            return Delete(said.key, if_version)
+            return Append(message.key, message.append, if_version, _ttl(message))
+        case "delete" if message.delete and _ttl(message) is None:
+            return Delete(message.key, if_version)
     error = InvalidArgument(
         "the operation must set put, append, or delete=true, and a delete must not have a TTL"
     )
@@ -629,56 +630,56 @@ def _operation(at: int, said: kv.BatchOperation) -> BatchOperation:
     raise error
 
 
-def _write(at: int, said: kv.BatchOperation) -> Written:
+def _parse_write(at: int, message: kv.BatchOperation) -> Written:
     """Convert a transaction's write, which unlike a batch operation may be an addition."""
-    if said.WhichOneof("write") != "add":
-        return _operation(at, said)
-    if_version = said.if_version if said.HasField("if_version") else None
-    return Add(said.key, said.add, if_version, _ttl(said))
+    if message.WhichOneof("write") != "add":
+        return _parse_operation(at, message)
+    if_version = message.if_version if message.HasField("if_version") else None
+    return Add(message.key, message.add, if_version, _ttl(message))
 
 
 def _ttl(
-    said: kv.PutRequest | kv.AppendRequest | kv.AddRequest | kv.BatchOperation,
+    message: kv.PutRequest | kv.AppendRequest | kv.AddRequest | kv.BatchOperation,
 ) -> float | Keep | None:
     """Return the requested TTL in seconds, `KEEP` or None. The clerk validates the value.
 
     Raises:
         InvalidArgument: Both `ttl_seconds` and `keep_ttl` are set.
     """
-    if said.keep_ttl:
-        if said.HasField("ttl_seconds"):
+    if message.keep_ttl:
+        if message.HasField("ttl_seconds"):
             raise InvalidArgument("ttl_seconds and keep_ttl are mutually exclusive")
         return KEEP
-    return said.ttl_seconds if said.HasField("ttl_seconds") else None
+    return message.ttl_seconds if message.HasField("ttl_seconds") else None
 
 
-def _check(at: int, said: kv.Check) -> Checked:
+def _parse_check(at: int, message: kv.Check) -> Checked:
     """Convert a transaction's check. Raise `InvalidArgument` if it is unknown or invalid."""
-    match said.WhichOneof("is"):
+    match message.WhichOneof("is"):
         case "version":
-            return Version(said.key, said.version)
+            return Version(message.key, message.version)
         case "value":
-            return Value(said.key, said.value)
+            return Value(message.key, message.value)
         case "at_least":
-            return AtLeast(said.key, said.at_least)
-        case "there" if said.there:
-            return Version(said.key)
+            return AtLeast(message.key, message.at_least)
+        case "there" if message.there:
+            return Version(message.key)
     raise InvalidArgument(f"check {at} must set version, value, at_least, or there=true")
 
 
-def _once(
+def _idempotency_key(
     request: kv.PutRequest | kv.AppendRequest | kv.DeleteRequest | kv.BatchRequest,
 ) -> IdempotencyKey | None:
     """Return the idempotency key for `request_id`. Raise `InvalidArgument` for a bad length."""
     if not request.HasField("request_id"):
         return None
     name = request.request_id.encode()
-    if not 1 <= len(name) <= NAME_BYTES_MAX:
-        raise InvalidArgument(f"request_id must be 1 to {NAME_BYTES_MAX} bytes, not {len(name)}")
+    if not 1 <= len(name) <= ONCE_BYTES_MAX:
+        raise InvalidArgument(f"request_id must be 1 to {ONCE_BYTES_MAX} bytes, not {len(name)}")
     return IdempotencyKey.named(name)
 
 
-def _changed(changes: Iterable[Change]) -> kv.WatchReply:
+def _watch_reply(changes: Iterable[Change]) -> kv.WatchReply:
     return kv.WatchReply(
         changes=[kv.ChangedKey(key=c.key, value=c.value, version=c.version) for c in changes]
     )
@@ -688,12 +689,12 @@ def _token(session: ReadSession | None) -> str:
     return "" if session is None else session.token
 
 
-def _translate(error: ShardKVError) -> NoReturn:
+def _raise_rpc_error(error: ShardKVError) -> NoReturn:
     """Raise the transport error that corresponds to a store error."""
-    raise _named(_transport_error(error), error_type(error)) from error
+    raise _with_error_type(_transport_error(error), error_type(error)) from error
 
 
-def _named(failure: RpcError, name: str) -> RpcError:
+def _with_error_type(failure: RpcError, name: str) -> RpcError:
     failure.error_type = name
     return failure
 

@@ -2,9 +2,9 @@
 
 HTTP and typed gRPC read through the node's client. On the leader, routing, tracking, encoding and
 decoding such a read cost more than the read itself. `LocalReads` instead collects the keys into a
-frame and passes it, unencoded, to `StoreService.answer`, which also serves the frames of remote
-clients. Admission, metrics, the ReadIndex barrier and the check of shard ownership are therefore
-the same code for both.
+frame and passes it, unencoded, to `StoreService.handle_frame`, which also serves the frames of
+remote clients. Admission, metrics, the ReadIndex barrier and the check of shard ownership are
+therefore the same code for both.
 
 Invariants:
 
@@ -21,7 +21,7 @@ from typing import Any, Final
 from raft.types import GroupId
 from shardctrler.types import View
 from shardkv.client.clerk import Clerk, reject_file_head
-from shardkv.client.engine.arguments import key_of
+from shardkv.client.engine.arguments import encode_key
 from shardkv.client.engine.leader_link import FRAME_OPERATIONS
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.consistency import Consistency
@@ -37,7 +37,7 @@ TIMEOUT_SECONDS_MIN: Final = 2 * FRAME_SECONDS + 0.05
 """Minimum timeout for a local read, which may also have to wait for the preceding frame."""
 GATHER_ITERATIONS: Final = 16
 GATHER_SECONDS: Final = 0.005
-"""Limits on the pause between two frames (`LocalReads._gather`).
+"""Limits on the pause between two frames (`LocalReads._wait_for_batch`).
 
 A caller needs about 3 event loop iterations to send its next read through HTTP, and about 12
 through gRPC.
@@ -71,7 +71,7 @@ class LocalReads:
         gid = view.config.shards[self._routing(key)]
         waiting = self._waiting.get(gid)
         if waiting is None:
-            if not _may_read(self._service.groups.get(gid)):
+            if not _can_read(self._service.groups.get(gid)):
                 return None
             waiting = self._waiting[gid] = []
             task = self._loop.create_task(self._serve(gid, waiting))
@@ -91,24 +91,24 @@ class LocalReads:
     async def _serve(self, gid: GroupId, waiting: list[_Read]) -> None:
         reads: list[_Read] = []
         try:
-            while waiting and _may_read(self._service.groups.get(gid)):
+            while waiting and _can_read(self._service.groups.get(gid)):
                 reads = waiting.copy()
                 waiting.clear()
-                results = await self._results(gid, reads)
+                results = await self._read_batch(gid, reads)
                 if not results:
                     return
                 for (_, future), result in zip(reads, results, strict=True):
                     if not future.done():
                         future.set_result(result if type(result) is Row else None)
                 if waiting:
-                    await self._gather(waiting, len(waiting) + len(reads))
+                    await self._wait_for_batch(waiting, len(waiting) + len(reads))
         finally:
             del self._waiting[gid]
             for _, future in reads + waiting:
                 if not future.done():
                     future.set_result(None)
 
-    async def _gather(self, waiting: list[_Read], expected: int) -> None:
+    async def _wait_for_batch(self, waiting: list[_Read], expected: int) -> None:
         """Give the callers that were just served a chance to join the next frame.
 
         This only yields to other work and never sleeps, so it takes microseconds on an idle node.
@@ -119,24 +119,29 @@ class LocalReads:
             if len(waiting) >= min(expected, FRAME_OPERATIONS) or self._loop.time() >= until:
                 return
 
-    async def _results(self, gid: GroupId, reads: list[_Read]) -> tuple[Result, ...]:
+    async def _read_batch(self, gid: GroupId, reads: list[_Read]) -> tuple[Result, ...]:
         """Return one result for each read, or () if the group did not serve them."""
         frame = Frame(gid, 0, tuple([get for get, _ in reads]))
         try:
             async with asyncio.timeout(FRAME_SECONDS):
-                return (await self._service.answer(frame)).results
+                return (await self._service.handle_frame(frame)).results
         except TimeoutError:
             return ()
 
 
-def _may_read(server: GroupServer | None) -> bool:
+def _can_read(server: GroupServer | None) -> bool:
     """Return whether a replica leads its group and would serve a frame without delay.
 
     A replica of a group that was recovered without it is excluded, since clients no longer route to
     it. So is one that holds requests for an incoming shard, which would delay reads of all other
     shards.
     """
-    return server is not None and server.rsm.leads and server.is_meant and not server.holds
+    return (
+        server is not None
+        and server.rsm.is_leader
+        and server.has_current_uuid
+        and not server.incoming
+    )
 
 
 class NodeClerk(Clerk):
@@ -161,7 +166,7 @@ class NodeClerk(Clerk):
             and session is None
             and timeout is not None
             and timeout >= TIMEOUT_SECONDS_MIN
-            and (read := self._local.read(key_of(key))) is not None
+            and (read := self._local.read(encode_key(key))) is not None
         ):
             begun = self.clock()
             row = await read

@@ -53,7 +53,7 @@ class Maintenance:
             transport,
             view=lambda: assembly.feed.view,
             own=own,
-            moving=lambda gid: bool(assembly.unsettled(GroupId(gid))),
+            moving=lambda gid: bool(assembly.migrating_shards(GroupId(gid))),
             controller=assembly.client,
             policy=policy,
         )

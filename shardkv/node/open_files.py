@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from labrpc.limits import CONNECTIONS_MAX, RESERVED_CONNECTIONS, PortLimits
 
-FILES_WANTED: Final = 65536
+FILES_RECOMMENDED: Final = 65536
 """The limit at which the client port can accept its maximum number of connections."""
 FILES_MIN: Final = 1024
 """The minimum limit with which a node starts."""

@@ -13,8 +13,8 @@ never votes. The group's leader makes the same check before it adds the learner.
 would leave a gap, but it rejects the usual case without any effect, and it covers targets that run
 an older release.
 
-A new group has no log before its first replica exists. `shardkv.admin.configuration.join` closes
-that gap by reading the states again before the group is given shards.
+A new group has no log before its first replica exists. `shardkv.admin.configuration.join_groups`
+closes that gap by reading the states again before the group is given shards.
 """
 
 from collections.abc import Sequence

@@ -31,15 +31,15 @@ class RunningDelete:
 
     def __init__(self, store: Store, keys: KeyRange, timeout: float | None) -> None:
         self.deleted = 0
-        self._task = asyncio.create_task(keys.delete_in(store, self._note, timeout))
-        self._ended = asyncio.Event()
-        self._task.add_done_callback(lambda _: self._ended.set())
+        self._task = asyncio.create_task(keys.delete_in(store, self._on_progress, timeout))
+        self._done = asyncio.Event()
+        self._task.add_done_callback(lambda _: self._done.set())
 
     async def wait(self) -> bool:
         """Wait for up to `REPORT_SECONDS`. Return whether the delete is done; raise its error."""
         with suppress(TimeoutError):
             async with asyncio.timeout(REPORT_SECONDS):
-                await self._ended.wait()
+                await self._done.wait()
         if self._task.done():
             self._task.result()
         return self._task.done()
@@ -49,5 +49,5 @@ class RunningDelete:
         if not self._task.cancel() and not self._task.cancelled():
             self._task.exception()  # The caller has either seen the error or disconnected.
 
-    def _note(self, deleted: int) -> None:
+    def _on_progress(self, deleted: int) -> None:
         self.deleted = deleted

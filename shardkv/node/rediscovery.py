@@ -16,14 +16,14 @@ from labrpc.transport import Transport
 from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.types import NodeId
-from shardkv.diagnosis.ask_nodes import ask
+from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.protocol.admin import STATUS, NodeStatus
 
 log = logging.getLogger("shardkv.reunion")
 
-LOOK_SECONDS: Final = 3.0
+POLL_SECONDS: Final = 3.0
 """Interval between checks for leaderless replicas. It is longer than an election."""
-ASK_SECONDS: Final = 1.0
+RPC_SECONDS: Final = 1.0
 
 
 class Rediscovery:
@@ -31,7 +31,7 @@ class Rediscovery:
 
     Args:
         seeds: Client addresses at which the cluster's nodes may be listening.
-        met: Called with the name and the seed of each node that responds.
+        on_discovered: Called with the name and the seed of each node that responds.
     """
 
     def __init__(
@@ -39,9 +39,10 @@ class Rediscovery:
         host: Host,
         transport: Transport,
         seeds: Sequence[str],
-        met: Callable[[str, str], None] = lambda node, seed: None,
+        on_discovered: Callable[[str, str], None] = lambda node, seed: None,
     ) -> None:
-        self._host, self._transport, self._seeds, self._met = host, transport, seeds, met
+        self._host, self._transport, self._seeds = host, transport, seeds
+        self._on_discovered = on_discovered
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -54,23 +55,23 @@ class Rediscovery:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             alone = [
                 replica
                 for replica in self._host.replicas.values()
-                if replica.stopped_because is None and not replica.hears_leader
+                if replica.stop_reason is None and not replica.has_leader_contact
             ]
             if not alone:
                 continue
-            answers = await asyncio.gather(*map(self._ask, self._seeds))
+            answers = await asyncio.gather(*map(self._query_seed, self._seeds))
             for seed, status in zip(self._seeds, answers, strict=True):
                 if status is not None and status.node != self._host.node:
-                    self._met(status.node, seed)
+                    self._on_discovered(status.node, seed)
                     for replica in alone:
-                        replica.find(NodeId(status.node), status.peer)
+                        replica.override_address(NodeId(status.node), status.peer)
 
-    async def _ask(self, seed: str) -> NodeStatus | None:
-        found = await ask(self._transport, seed, STATUS, NodeStatus, seconds=ASK_SECONDS)
+    async def _query_seed(self, seed: str) -> NodeStatus | None:
+        found = await try_call(self._transport, seed, STATUS, NodeStatus, seconds=RPC_SECONDS)
         if found is None:
             log.debug("seed %s did not return its status", seed)
         return found

@@ -21,7 +21,7 @@ log = logging.getLogger("shardkv.reporter")
 
 REPORT_SECONDS: Final = 1.0
 """Interval between comparisons of the controller's directory with the local state."""
-FIRST_SECONDS: Final = 0.05
+STARTUP_POLL_SECONDS: Final = 0.05
 """Interval at which a starting node checks for its first view from the controller."""
 
 
@@ -49,22 +49,22 @@ class Registrar:
 
     async def _run(self) -> None:
         while self._feed.view is None:  # noqa: ASYNC110 - the first view, and no other news
-            await asyncio.sleep(FIRST_SECONDS)
+            await asyncio.sleep(STARTUP_POLL_SECONDS)
         while True:
             view = self._feed.view
             if view is not None:
                 try:
-                    await self._compare(view.directory)
+                    await self._sync_directory(view.directory)
                 except ShardCtrlerError as error:  # the next comparison retries
                     log.debug("failed to report to the controller: %s", error)
             await asyncio.sleep(REPORT_SECONDS)
 
-    async def _compare(self, directory: Directory) -> None:
+    async def _sync_directory(self, directory: Directory) -> None:
         if directory.nodes.get(self._host.node) != self._addresses:
             await self._client.register_node(self._host.node, self._addresses)
         for gid, replica in list(self._host.replicas.items()):
             known = directory.groups.get(gid)
-            if known is None or not replica.leads or known.uuid != replica.record.uuid:
+            if known is None or not replica.is_leader or known.uuid != replica.record.uuid:
                 continue
             version = replica.core.log.membership_index
             if version > replica.core.commit or version <= known.version:

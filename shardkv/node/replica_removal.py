@@ -1,9 +1,9 @@
 """Deletion of local replicas that were removed from their groups.
 
-A removed replica normally learns of its removal from the leader (`RaftStatus.removed`: the removal
-is committed in its own log). One that was down at the time is still a voter according to its own
-log, and would request votes forever without success. A replica without a leader therefore asks the
-cluster's nodes whether it is still a member.
+A removed replica normally learns of its removal from the leader (`RaftStatus.is_removed`: the
+removal is committed in its own log). One that was down at the time is still a voter according to
+its own log, and would request votes forever without success. A replica without a leader therefore
+asks the cluster's nodes whether it is still a member.
 
 Invariant: a replica that is still a member is never deleted. A node responds only from its
 *committed* membership, and reports "removed" only if the replica ID was assigned and no longer
@@ -22,20 +22,20 @@ from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
 from raft.types import GroupId
-from shardkv.diagnosis.ask_nodes import ask
+from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.protocol.admin import MEMBERSHIP_STATUS, MembershipQuery, MembershipStatus
 from shardkv.server.config_feed import ConfigFeed
 
 log = logging.getLogger("shardkv.departing")
 
-LOOK_SECONDS: Final = 0.5
+POLL_SECONDS: Final = 0.5
 REMOVAL_GRACE_SECONDS: Final = 1.0
 """How long a removed replica keeps running, so that its last reply reaches the leader and the
 leader stops notifying it.
 """
-ALONE_SECONDS: Final = 3.0
+LEADERLESS_SECONDS: Final = 3.0
 """Time without a leader after which a replica checks its membership, and the retry interval."""
-ASK_SECONDS: Final = 1.0
+RPC_SECONDS: Final = 1.0
 
 
 class ReplicaRemoval:
@@ -58,8 +58,8 @@ class ReplicaRemoval:
         self._transport = transport
         self._retire = retire
         self._loop = asyncio.get_running_loop()
-        self._known_since: dict[GroupId, float] = {}  # when the removal became known
-        self._alone_since: dict[GroupId, float] = {}
+        self._removed_since: dict[GroupId, float] = {}  # when the removal became known
+        self._leaderless_since: dict[GroupId, float] = {}
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -70,9 +70,10 @@ class ReplicaRemoval:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             for gid, replica in list(self._host.replicas.items()):
-                removed = not self._is_well(gid, replica) and await self._is_removed(gid, replica)
+                healthy = self._is_healthy(gid, replica)
+                removed = not healthy and await self._is_removed(gid, replica)
                 # The replica may have been replaced while the peers were queried.
                 if removed and self._host.replicas.get(gid) is replica:
                     log.warning(
@@ -80,27 +81,27 @@ class ReplicaRemoval:
                         "(last known term: %d)", replica.id, gid, replica.core.term,
                     )  # fmt: skip
                     await self._retire(gid)
-                    self._known_since.pop(gid, None)
-                    self._alone_since.pop(gid, None)
+                    self._removed_since.pop(gid, None)
+                    self._leaderless_since.pop(gid, None)
 
-    def _is_well(self, gid: GroupId, replica: Replica) -> bool:
+    def _is_healthy(self, gid: GroupId, replica: Replica) -> bool:
         """Return whether the replica considers itself a member and has a live leader."""
-        if replica.core.removed:
+        if replica.core.is_removed:
             return False
-        self._known_since.pop(gid, None)
-        if not replica.hears_leader:
+        self._removed_since.pop(gid, None)
+        if not replica.has_leader_contact:
             return False
-        self._alone_since.pop(gid, None)
+        self._leaderless_since.pop(gid, None)
         return True
 
     async def _is_removed(self, gid: GroupId, replica: Replica) -> bool:
-        """Return whether a replica that failed `_is_well` is confirmed as removed."""
+        """Return whether a replica that failed `_is_healthy` is confirmed as removed."""
         now = self._loop.time()
-        if replica.core.removed:
-            return now - self._known_since.setdefault(gid, now) >= REMOVAL_GRACE_SECONDS
-        if now - self._alone_since.setdefault(gid, now) < ALONE_SECONDS:
+        if replica.core.is_removed:
+            return now - self._removed_since.setdefault(gid, now) >= REMOVAL_GRACE_SECONDS
+        if now - self._leaderless_since.setdefault(gid, now) < LEADERLESS_SECONDS:
             return False
-        self._alone_since[gid] = now
+        self._leaderless_since[gid] = now
         return await self._peers_confirm_removal(gid, replica)
 
     async def _peers_confirm_removal(self, gid: GroupId, replica: Replica) -> bool:
@@ -109,12 +110,12 @@ class ReplicaRemoval:
             return False
         nodes = self._feed.view.directory.nodes
         others = [found.client for node, found in nodes.items() if node != self._host.node]
-        question = MembershipQuery(gid, replica.record.uuid, replica.id)
-        answers = await asyncio.gather(*(self._ask(to, question) for to in others if to))
+        request = MembershipQuery(gid, replica.record.uuid, replica.id)
+        answers = await asyncio.gather(*(self._query(to, request) for to in others if to))
         return "removed" in answers
 
-    async def _ask(self, to: str, question: MembershipQuery) -> str:
-        found = await ask(
-            self._transport, to, MEMBERSHIP_STATUS, MembershipStatus, question, seconds=ASK_SECONDS
+    async def _query(self, to: str, request: MembershipQuery) -> str:
+        found = await try_call(
+            self._transport, to, MEMBERSHIP_STATUS, MembershipStatus, request, seconds=RPC_SECONDS
         )
-        return "unknown" if found is None else found.standing
+        return "unknown" if found is None else found.status

@@ -158,7 +158,7 @@ class Tracing:
             span.end()
 
 
-class _Traced:
+class _TracedEntry:
     """The parent contexts and open spans of one in-flight entry on one replica."""
 
     __slots__ = ("appended", "applied", "committing", "parents", "sending")
@@ -182,10 +182,10 @@ class GroupTracer:
 
     def __init__(self, spans: trace.Tracer, about: Mapping[str, str | int]) -> None:
         self._tracer = spans
-        self._about = about
+        self._attributes = about
         # command -> the context of its `node.write`, and its `raft.propose`
         self._expected: dict[bytes, tuple[Context, Span]] = {}
-        self._traced: dict[EntryId, _Traced] = {}
+        self._traced: dict[EntryId, _TracedEntry] = {}
         self._applying: Sequence[Span] = ()
         self._applied = Index(0)
 
@@ -196,7 +196,7 @@ class GroupTracer:
         """
         if len(self._expected) < ENTRIES_MAX and command not in self._expected:
             context = trace.set_span_in_context(write)
-            self._expected[command] = (context, self._start("raft.propose", context))
+            self._expected[command] = (context, self._start_span("raft.propose", context))
 
     def forget(self, command: bytes) -> None:
         """Unregister a completed command. If it is still registered, it was never proposed."""
@@ -207,7 +207,7 @@ class GroupTracer:
 
     # Callbacks from the replica
 
-    def placed(self, id: EntryId, commands: Sequence[bytes]) -> None:
+    def on_proposed(self, id: EntryId, commands: Sequence[bytes]) -> None:
         if not self._expected:
             return
         found = [self._expected.pop(without_time(command), None) for command in commands]
@@ -218,10 +218,10 @@ class GroupTracer:
                 each[1].end()
                 parents.append(each[0])
         if parents:
-            entry = self._follow(id, parents)
-            entry.committing = self._start_each("raft.commit", parents, id)
+            entry = self._track_entry(id, parents)
+            entry.committing = self._start_spans("raft.commit", parents, id)
 
-    def sending(self, message: AnyMessage) -> Traces:
+    def on_send(self, message: AnyMessage) -> Traces:
         if not self._traced or not isinstance(message, AppendEntries):
             return ()
         found: list[tuple[Index, str]] = []
@@ -230,111 +230,113 @@ class GroupTracer:
             if traced is not None and len(found) < TRACES_MAX:
                 span = traced.sending.get(message.target)
                 if span is None:  # with several writes in one entry, use the first as the parent
-                    span = self._start("raft.replicate", traced.parents[0], entry.id)
+                    span = self._start_span("raft.replicate", traced.parents[0], entry.id)
                     span.set_attribute("shardkv.to", message.target)
                     traced.sending[message.target] = span
                 found.append((entry.index, traceparent(span)))
         return tuple(found)
 
-    def taken(self, content: AnyMessage | SnapshotChunk | ChunkReply, traces: Traces) -> None:
+    def on_receive(self, content: AnyMessage | SnapshotChunk | ChunkReply, traces: Traces) -> None:
         if isinstance(content, AppendReply):
             if self._traced and not content.rejected:
-                self._acknowledged(content.source, content.match)
+                self._on_acknowledged(content.source, content.match)
         elif traces and isinstance(content, AppendEntries):
             ids = {entry.index: entry.id for entry in content.entries}
             for index, parent in traces:
                 context = context_of(parent)
                 is_new = index > self._applied and index in ids and ids[index] not in self._traced
                 if is_new and context is not None:  # otherwise it is a duplicate
-                    span = self._start("raft.append", context, ids[index], SpanKind.SERVER)
-                    entry = self._follow(ids[index], [trace.set_span_in_context(span)])
+                    span = self._start_span("raft.append", context, ids[index], SpanKind.SERVER)
+                    entry = self._track_entry(ids[index], [trace.set_span_in_context(span)])
                     entry.appended = (span,)
 
-    def saving(self, entries: Sequence[Entry], saved: "asyncio.Future[None]") -> None:
+    def on_save(self, entries: Sequence[Entry], saved: "asyncio.Future[None]") -> None:
         if not self._traced:
             return
         for entry in entries:
             traced = self._traced.get(entry.id)
             if traced is not None:
-                syncs = self._start_each("raft.fsync", traced.parents, entry.id)
-                saved.add_done_callback(partial(self._saved, syncs, traced))
+                syncs = self._start_spans("raft.fsync", traced.parents, entry.id)
+                saved.add_done_callback(partial(self._on_saved, syncs, traced))
 
-    def committed(self, entries: Sequence[Entry]) -> None:
+    def on_committed(self, entries: Sequence[Entry]) -> None:
         if self._traced:
             for entry in entries:
                 traced = self._traced.get(entry.id)
                 if traced is not None:
-                    _end(traced.committing)
+                    _end_spans(traced.committing)
                     traced.committing = ()
 
-    def applying(self, entries: Sequence[Entry]) -> None:
+    def before_apply(self, entries: Sequence[Entry]) -> None:
         if self._traced:
             begun: list[Span] = []
             for entry in entries:
                 traced = self._traced.get(entry.id)
                 if traced is not None:
-                    begun += self._start_each("raft.apply", traced.parents, entry.id)
+                    begun += self._start_spans("raft.apply", traced.parents, entry.id)
             for span in begun:
                 span.set_attribute("shardkv.entries", len(entries))
             self._applying = begun
 
-    def applied(self, entries: Sequence[Entry]) -> None:
+    def after_apply(self, entries: Sequence[Entry]) -> None:
         self._applied = entries[-1].index
         if self._applying:
-            _end(self._applying)
+            _end_spans(self._applying)
             self._applying = ()
             for entry in entries:
                 traced = self._traced.get(entry.id)
                 if traced is not None:
                     traced.applied = True
-                    self._let_go(entry.id, traced)
+                    self._untrack_if_done(entry.id, traced)
 
-    def abandoned(self, because: str) -> None:
+    def on_abandoned(self, reason: str) -> None:
         for traced in self._traced.values():
-            traced.end(because)
+            traced.end(reason)
         self._traced.clear()
 
     # Spans
 
-    def _follow(self, id: EntryId, parents: Sequence[Context]) -> _Traced:
+    def _track_entry(self, id: EntryId, parents: Sequence[Context]) -> _TracedEntry:
         if len(self._traced) >= ENTRIES_MAX:
             oldest = next(iter(self._traced))
             self._traced.pop(oldest).end("too many traced entries")
-        traced = self._traced[id] = _Traced(parents)
+        traced = self._traced[id] = _TracedEntry(parents)
         return traced
 
-    def _acknowledged(self, source: ReplicaId, match: Index) -> None:
+    def _on_acknowledged(self, source: ReplicaId, match: Index) -> None:
         for id, traced in list(self._traced.items()):
             if id.index <= match and source in traced.sending:
                 traced.sending.pop(source).end()
-                self._let_go(id, traced)
+                self._untrack_if_done(id, traced)
 
-    def _let_go(self, id: EntryId, traced: _Traced) -> None:
+    def _untrack_if_done(self, id: EntryId, traced: _TracedEntry) -> None:
         """Stop tracking an entry once it is applied here and acknowledged by every recipient."""
         if traced.applied and not traced.sending:
             del self._traced[id]
 
-    def _saved(self, syncs: Sequence[Span], traced: _Traced, saved: "asyncio.Future[None]") -> None:
-        _end(syncs)
-        _end(traced.appended)
+    def _on_saved(
+        self, syncs: Sequence[Span], traced: _TracedEntry, saved: "asyncio.Future[None]"
+    ) -> None:
+        _end_spans(syncs)
+        _end_spans(traced.appended)
         traced.appended = ()
 
-    def _start_each(self, name: str, parents: Sequence[Context], id: EntryId) -> Sequence[Span]:
-        return [self._start(name, parent, id) for parent in parents]
+    def _start_spans(self, name: str, parents: Sequence[Context], id: EntryId) -> Sequence[Span]:
+        return [self._start_span(name, parent, id) for parent in parents]
 
-    def _start(
+    def _start_span(
         self,
         name: str,
         parent: Context,
         id: EntryId | None = None,
         kind: SpanKind = SpanKind.INTERNAL,
     ) -> Span:
-        about: dict[str, str | int] = dict(self._about)
+        about: dict[str, str | int] = dict(self._attributes)
         if id is not None:
             about |= {"shardkv.index": id.index, "shardkv.term": id.term}
         return self._tracer.start_span(name, parent, kind, about)
 
 
-def _end(spans: Iterable[Span]) -> None:
+def _end_spans(spans: Iterable[Span]) -> None:
     for span in spans:
         span.end()

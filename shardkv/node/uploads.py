@@ -15,29 +15,29 @@ UPLOADS_MAX: Final = 64
 """Maximum number of concurrent uploads per node. Further uploads wait for a slot."""
 CHUNKS_MAX: Final = 72
 """Maximum number of chunks in flight across all uploads, at 0.5 MiB each."""
-CHUNKS_EACH: Final = 6
+CHUNKS_PER_UPLOAD: Final = 6
 
 
 class UploadSlots:
     """The uploads in progress on a node."""
 
     def __init__(self) -> None:
-        self._places = asyncio.Semaphore(UPLOADS_MAX)
+        self._slots = asyncio.Semaphore(UPLOADS_MAX)
         self._files: dict[FileWriter, None] = {}
 
     @asynccontextmanager
-    async def place(self, opening: Opening[FileWriter]) -> AsyncIterator[FileWriter]:
+    async def acquire(self, opening: Opening[FileWriter]) -> AsyncIterator[FileWriter]:
         """Wait for a free slot, then open the file for writing."""
-        async with self._places, opening as out:
+        async with self._slots, opening as out:
             self._files[out] = None
-            self._share()
+            self._divide_chunk_budget()
             try:
                 yield out
             finally:
                 del self._files[out]
-                self._share()
+                self._divide_chunk_budget()
 
-    def _share(self) -> None:
+    def _divide_chunk_budget(self) -> None:
         each = CHUNKS_MAX // max(len(self._files), 1)
         for out in self._files:
-            out.pace.most = min(max(each, 1), CHUNKS_EACH)
+            out.pace.limit = min(max(each, 1), CHUNKS_PER_UPLOAD)

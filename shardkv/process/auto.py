@@ -24,28 +24,28 @@ from typing import TYPE_CHECKING, Final
 
 from labrpc.errors import Refused, RpcError
 from labrpc.grpc import discovery
-from labrpc.grpc.addresses import probe
-from labrpc.grpc.discovery import cluster_at
+from labrpc.grpc.addresses import check_bindable
+from labrpc.grpc.discovery import fetch_cluster_info
 from labrpc.grpc.tls import Tls
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
-from raft.disk.process import holder
+from raft.disk.process import describe_lock_holder
 from raft.errors import DataInUse
 from raft.host.background import cancel_and_wait
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
-from shardkv.admin.auth_setup import admin_password, check_joining, enable_initial_auth
+from shardkv.admin.auth_setup import check_join_auth, enable_initial_auth, read_admin_password
 from shardkv.admin.bootstrap import Wait
 from shardkv.admin.configuration import endpoints_of, join_initial_groups
 from shardkv.admin.operator import Operator
 from shardkv.admin.replication_factor import record_initial_replication
 from shardkv.datadir import location_check, node_directory, node_secret
-from shardkv.datadir.shard_count import agreed
-from shardkv.diagnosis.ask_nodes import answer_of
+from shardkv.datadir.shard_count import agreed_count
+from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import ShardKVError
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import CredentialVerifier
-from shardkv.node.auth.node_tls import NodeTls, addresses_of, files_of
+from shardkv.node.auth.node_tls import NodeTls, advertised_addresses, tls_files_of
 from shardkv.node.grpc_kv import TypedAuthenticator
 from shardkv.process import logs
 from shardkv.process.cluster_formation import (
@@ -58,7 +58,7 @@ from shardkv.process.cluster_formation import (
     next_for_bootstrap_node,
     next_for_new_node,
 )
-from shardkv.process.node import aside
+from shardkv.process.node import run_in_thread
 from shardkv.process.run import loop_factory
 from shardkv.process.run import run as run_node
 from shardkv.process.startup import restore_sigterm
@@ -76,18 +76,18 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("shardkv.auto")
 
-ASK_SECONDS: Final = 2.0
+SEED_TIMEOUT_SECONDS: Final = 2.0
 """The timeout for a request to a seed."""
-LOOK_SECONDS: Final = 0.5
+POLL_SECONDS: Final = 0.5
 """The polling interval."""
-TELL_SECONDS: Final = 30.0
+LOG_INTERVAL_SECONDS: Final = 30.0
 """The interval at which an unchanged reason for waiting is logged again."""
-GROW_SECONDS: Final = 60.0
+BOOTSTRAP_SECONDS: Final = 60.0
 """The timeout for one bootstrap attempt."""
 CONTROLLER_SECONDS: Final = 2.0
 """The timeout for a request to the controller."""
 LOCK_SUFFIX: Final = ".lock"
-PORTS_BESIDE: Final = {"peer": 1, "http": 2}
+PORT_OFFSETS: Final = {"peer": 1, "http": 2}
 """The default offsets of the peer and HTTP ports from the client port."""
 
 
@@ -130,9 +130,9 @@ def run(
             "seeds must list the client addresses of the cluster's initial nodes, in the same "
             f"order on every node; set {variable('seeds')}"
         )
-    node_directory.check_place(directory)
+    node_directory.reject_mount_point(directory)
     location_check.check(directory, new=not node_directory.exists(directory))
-    lock = _lock(directory)
+    lock = _lock_directory(directory)
     try:
         if not node_directory.exists(directory):
             logs.to_stream(level=settings.config.log_level, form=settings.config.log_format)
@@ -144,7 +144,7 @@ def run(
             restore_sigterm()  # Closing the event loop removed its signal handlers.
         leads = settings.config.client == settings.config.seeds[0]
         beside = partial(_bootstrap, directory, bootstrap) if leads else None
-        return run_node(directory, flags=given, file=file, lifeline=lifeline, beside=beside)
+        return run_node(directory, flags=given, file=file, lifeline=lifeline, background=beside)
     finally:
         os.close(lock)
 
@@ -171,22 +171,22 @@ def with_default_addresses(
     except ValueError as error:
         raise ConfigError(f"client: {error}") from error
     host, port = client.rpartition(":")[0], int(client.rpartition(":")[2])
-    for key, beside in PORTS_BESIDE.items():
+    for key, beside in PORT_OFFSETS.items():
         if key not in given and variable(key) not in environment:
             given[key] = f"{host}:{port + beside}"
     return given
 
 
-def _lock(directory: Path) -> int:
+def _lock_directory(directory: Path) -> int:
     """Lock the directory's name until exit, so that two processes cannot both create it."""
-    with location_check.unusable(directory):
+    with location_check.as_data_unusable(directory):
         directory.parent.mkdir(parents=True, exist_ok=True)
         path = directory.with_name(directory.name + LOCK_SUFFIX)
         handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
-        by = holder(handle)
+        by = describe_lock_holder(handle)
         os.close(handle)
         raise DataInUse(f"{directory}: in use by {by}; a node is already running there") from error
     return handle
@@ -200,22 +200,22 @@ class _UninitializedNode:
         self._settings = settings
         self._config = settings.config
         self._boot = secrets.randbits(63)
-        self._waits_for = "starting"
+        self._wait_reason = "starting"
         self._reported_at = float("-inf")
-        self._silences: dict[str, str] = {}
-        self._found: dict[str, discovery.ClusterInfo] = {}  # the cluster that each seed reported
-        files = files_of(self._config)
-        self._guard = files and NodeTls(
+        self._seed_errors: dict[str, str] = {}
+        self._cluster_infos: dict[str, discovery.ClusterInfo] = {}  # as reported by each seed
+        files = tls_files_of(self._config)
+        self._node_tls = files and NodeTls(
             files,
             ask_clients=self._config.tls_client_auth,
             known=None,
             clock=time.monotonic,
-            addresses=addresses_of(self._config),
+            addresses=advertised_addresses(self._config),
         )
 
     @property
     def _tls(self) -> Tls | None:
-        return self._guard.clients if self._guard is not None else None
+        return self._node_tls.clients if self._node_tls is not None else None
 
     async def wait_for_directory(self, stopped: asyncio.Event) -> None:
         """Join or create a cluster, unless a signal sets `stopped` first."""
@@ -240,7 +240,7 @@ class _UninitializedNode:
             b"",
             settings.node,
             address=Address(settings.client),
-            bind=Address(settings.bound(settings.client)),
+            bind=Address(settings.bind_address(settings.client)),
             tls=self._tls,
         )
 
@@ -248,14 +248,14 @@ class _UninitializedNode:
             return admin.encode(self._status())
 
         transport.serve(admin.STATUS, status)
-        nobody = Authenticator(None, _nothing)  # Without a cluster, there are no users.
-        logins = CredentialVerifier(nobody, aside, time.monotonic, secrets.token_bytes)
+        nobody = Authenticator(None, _noop)  # Without a cluster, there are no users.
+        logins = CredentialVerifier(nobody, run_in_thread, time.monotonic, secrets.token_bytes)
         transport.serve_kv(TypedAuthenticator(lambda: None, self._status, logins))
         close_http = await self._open_http()
         try:
             await transport.server.set_serving(False)
             await transport.start()
-            made = await self._decide(transport)
+            made = await self._discover_cluster(transport)
         finally:
             await close_http()
             await transport.close()
@@ -273,23 +273,23 @@ class _UninitializedNode:
     async def _open_http(self) -> Callable[[], Awaitable[None]]:
         settings = self._config
         if settings.http == values.OFF:
-            return _nothing
+            return _noop
         from shardkv.http.server import HttpServer
 
-        server = HttpServer(self._answer, time.time)
-        bound = settings.bound(settings.http)
-        tls = self._guard.http() if self._guard is not None else None
-        await probe(Address(bound))
+        server = HttpServer(self._handle_http, time.time)
+        bound = settings.bind_address(settings.http)
+        tls = self._node_tls.http_context() if self._node_tls is not None else None
+        await check_bindable(Address(bound))
         await server.start(host_of(bound), int(bound.rpartition(":")[2]), tls)
         return server.close
 
-    async def _answer(self, request: "Request") -> None:
+    async def _handle_http(self, request: "Request") -> None:
         """Respond to any HTTP request by reporting that the node is live but not ready."""
         alive = request.path == b"/livez"
         document = {
             "status": "unhealthy",
             "node": self._config.node,
-            "reasons": [self._waits_for],
+            "reasons": [self._wait_reason],
             "warnings": list(self._settings.warnings),
         }
         body = b"alive\n" if alive else json.dumps(document).encode()
@@ -298,35 +298,38 @@ class _UninitializedNode:
 
     # Choosing a cluster
 
-    async def _decide(self, transport: GrpcTransport) -> Callable[[], None]:
+    async def _discover_cluster(self, transport: GrpcTransport) -> Callable[[], None]:
         """Poll the seeds until the cluster is known, and return a directory-creating callback."""
         settings = self._config
         while True:
-            answers = await self._ask_seeds(transport)
+            answers = await self._query_seeds(transport)
             step = next_for_new_node(settings.client, self._boot, settings.seeds, answers)
             match step:
                 case CreateCluster():
                     cluster = secrets.token_bytes(16)
-                    secret = self._first_secret()
+                    secret = self._new_cluster_secret()
                     log.info("all seeds are uninitialized; bootstrapping a new cluster")
-                    return lambda: self._make(cluster, settings.shards, secret, drew=True)
+                    return lambda: self._create_directory(
+                        cluster, settings.shards, secret, generated_id=True
+                    )
                 case JoinCluster(cluster, address):
                     secret = self._secret(cluster)
-                    await self._check_joining(cluster, address)
+                    await self._check_join_auth(cluster, address)
                     at = [seed for seed, said in answers.items() if said and said.cluster]
-                    found = await asyncio.gather(*(self._status_of(cluster, seed) for seed in at))
+                    fetches = (self._fetch_status(cluster, seed) for seed in at)
+                    found = await asyncio.gather(*fetches)
                     statuses = [status for status in found if status is not None]
-                    shards = agreed(statuses)
-                    if shards is not None and await self._may_join(cluster, statuses):
+                    shards = agreed_count(statuses)
+                    if shards is not None and await self._can_join(cluster, statuses):
                         log.info("joining an existing cluster", extra={"at": address})
-                        return lambda: self._make(cluster, shards, secret)
+                        return lambda: self._create_directory(cluster, shards, secret)
                 case Conflict(reason):
                     raise ConfigError(reason)
                 case Wait(reason):
-                    self._wait(reason)
-            await asyncio.sleep(LOOK_SECONDS)
+                    self._report_wait(reason)
+            await asyncio.sleep(POLL_SECONDS)
 
-    def _first_secret(self) -> bytes:
+    def _new_cluster_secret(self) -> bytes:
         """Return the node secret for a new cluster.
 
         A secret is generated only if all seeds are on this machine, where they can read it.
@@ -337,9 +340,9 @@ class _UninitializedNode:
         settings = self._config
         secret = node_secret.read(self._directory, settings.node_secret_file)
         if not secret and len({host_of(seed) for seed in settings.seeds}) == 1:
-            secret = node_secret.shared_by(())
+            secret = node_secret.find_or_generate(())
         if settings.admin_password_file is not None:
-            admin_password(settings.admin_password_file)
+            read_admin_password(settings.admin_password_file)
             if not secret:
                 raise ConfigError(
                     "admin_password_file requires node_secret_file, with the same secret on "
@@ -353,26 +356,28 @@ class _UninitializedNode:
         given = node_secret.read(self._directory, self._config.node_secret_file)
         return given or node_directory.secret_from_sibling_node(self._directory, cluster)
 
-    def _dialling(self, cluster: bytes) -> GrpcTransport:
+    def _client_transport(self, cluster: bytes) -> GrpcTransport:
         shown = node_secret.proof(self._secret(cluster), cluster, self._config.node)
         return GrpcTransport(cluster, self._config.node, tls=self._tls, credential=shown)
 
-    async def _check_joining(self, cluster: bytes, address: str) -> None:
+    async def _check_join_auth(self, cluster: bytes, address: str) -> None:
         """Raise `ConfigError` if the cluster has users and would not authenticate this node."""
-        settings, transport = self._config, self._dialling(cluster)
+        settings, transport = self._config, self._client_transport(cluster)
         proves = bool(self._secret(cluster)) or (settings.tls and settings.tls_client_auth)
         try:
-            await check_joining(transport, address, self._found[address], proves=proves)
+            await check_join_auth(transport, address, self._cluster_infos[address], proves=proves)
         finally:
             await transport.close()
 
-    def _wait(self, reason: str) -> None:
+    def _report_wait(self, reason: str) -> None:
         now = asyncio.get_running_loop().time()
-        if reason != self._waits_for or now - self._reported_at > TELL_SECONDS:
+        if reason != self._wait_reason or now - self._reported_at > LOG_INTERVAL_SECONDS:
             log.info("%s", reason)
-            self._waits_for, self._reported_at = reason, now
+            self._wait_reason, self._reported_at = reason, now
 
-    def _make(self, cluster: bytes, shards: int, secret: bytes, *, drew: bool = False) -> None:
+    def _create_directory(
+        self, cluster: bytes, shards: int, secret: bytes, *, generated_id: bool = False
+    ) -> None:
         settings = self._config
         node_directory.create(
             self._directory,
@@ -385,23 +390,25 @@ class _UninitializedNode:
                 "seeds": settings.seeds,
                 "shards": shards,
             },
-            drew=drew,
+            generated_id=generated_id,
             secret=secret if settings.node_secret_file is None else b"",
         )
 
-    async def _ask_seeds(self, transport: GrpcTransport) -> Answers:
+    async def _query_seeds(self, transport: GrpcTransport) -> Answers:
         seeds = self._config.seeds
-        found = await asyncio.gather(*(self._ask(transport, address) for address in seeds))
+        found = await asyncio.gather(*(self._query_seed(transport, address) for address in seeds))
         return dict(zip(seeds, found, strict=True))
 
-    async def _ask(self, transport: GrpcTransport, address: str) -> SeedReply | None:
+    async def _query_seed(self, transport: GrpcTransport, address: str) -> SeedReply | None:
         try:
-            found = await cluster_at(Address(address), timeout=ASK_SECONDS, tls=self._tls)
+            found = await fetch_cluster_info(
+                Address(address), timeout=SEED_TIMEOUT_SECONDS, tls=self._tls
+            )
             if found.cluster:
-                self._found[address] = found
+                self._cluster_infos[address] = found
                 return SeedReply(found.cluster)
-            status = await answer_of(
-                transport, address, admin.STATUS, NodeStatus, seconds=ASK_SECONDS
+            status = await call_node(
+                transport, address, admin.STATUS, NodeStatus, seconds=SEED_TIMEOUT_SECONDS
             )
             return SeedReply(b"", status.boot)
         except (RpcError, admin.BadAdmin) as error:
@@ -415,47 +422,47 @@ class _UninitializedNode:
         once per reason. A seed that is merely unreachable may not have started yet.
         """
         refused = isinstance(error, Refused) and error.code == "UNAUTHENTICATED"
-        if refused and self._silences.get(address) != str(error):
+        if refused and self._seed_errors.get(address) != str(error):
             log.warning("cannot query seed %s: %s", address, error)
-            self._silences[address] = str(error)
+            self._seed_errors[address] = str(error)
         else:
             log.debug("%s is not responding: %s", address, error)
 
-    async def _status_of(self, cluster: bytes, address: str) -> NodeStatus | None:
-        transport = self._dialling(cluster)
+    async def _fetch_status(self, cluster: bytes, address: str) -> NodeStatus | None:
+        transport = self._client_transport(cluster)
         try:
-            return await answer_of(
-                transport, address, admin.STATUS, NodeStatus, seconds=ASK_SECONDS
+            return await call_node(
+                transport, address, admin.STATUS, NodeStatus, seconds=SEED_TIMEOUT_SECONDS
             )
         except (RpcError, admin.BadAdmin) as error:
             lacks = self._config.admin_password_file is not None and not self._secret(cluster)
             hint = "; with admin_password_file, every node needs node_secret_file" if lacks else ""
-            self._wait(f"cannot get the cluster status from {address}: {error}{hint}")
+            self._report_wait(f"cannot get the cluster status from {address}: {error}{hint}")
             return None
         finally:
             await transport.close()
 
-    async def _may_join(self, cluster: bytes, statuses: Sequence[NodeStatus]) -> bool:
+    async def _can_join(self, cluster: bytes, statuses: Sequence[NodeStatus]) -> bool:
         """Return whether this node's name is free. Peers cannot tell duplicates apart."""
         settings = self._config
         where = find_duplicate(settings.node, settings.client, settings.seeds, statuses)
         if isinstance(where, Wait):
-            self._wait(where.reason)
+            self._report_wait(where.reason)
             return False
-        if where and await self._status_of(cluster, where) is not None:
+        if where and await self._fetch_status(cluster, where) is not None:
             raise ConfigError(
                 f"node {settings.node} is already running at {where}; give this node another name"
             )
         return True
 
 
-async def _nothing() -> None:
+async def _noop() -> None:
     pass
 
 
 async def _bootstrap(directory: Path, options: BootstrapOptions, settings: NodeConfig) -> None:
     """Bootstrap the cluster with the running node's settings, which include its `node.yaml`."""
-    await _Bootstrapper(settings, directory, options).work()
+    await _Bootstrapper(settings, directory, options).run()
 
 
 class _Bootstrapper:
@@ -464,9 +471,9 @@ class _Bootstrapper:
     def __init__(self, settings: NodeConfig, directory: Path, bootstrap: BootstrapOptions) -> None:
         self._settings, self._directory, self._bootstrap = settings, directory, bootstrap
 
-    async def work(self) -> None:
+    async def run(self) -> None:
         """Retry until the cluster is bootstrapped and its replication factor is recorded."""
-        files = files_of(self._settings)
+        files = tls_files_of(self._settings)
         tls = files.dialling(time.monotonic) if files is not None else None
         cluster = node_directory.identity(self._directory).cluster
         secret = node_secret.read(self._directory, self._settings.node_secret_file)
@@ -482,17 +489,18 @@ class _Bootstrapper:
         try:
             reported = ""
             while not (is_bootstrapped := await self._is_bootstrapped(client)):
-                reason = await self._found(client, transport, answers=is_bootstrapped is not None)
+                responds = is_bootstrapped is not None
+                reason = await self._try_bootstrap(client, transport, answers=responds)
                 if reason and reason != reported:
                     reported = reason
                     log.info("bootstrap: %s", reason)
-                await asyncio.sleep(LOOK_SECONDS)
-            await self._tell(client, transport)
+                await asyncio.sleep(POLL_SECONDS)
+            await self._record_replication(client, transport)
         finally:
             await client.close()
             await transport.close()
 
-    async def _tell(self, client: ControllerClient, transport: GrpcTransport) -> None:
+    async def _record_replication(self, client: ControllerClient, transport: GrpcTransport) -> None:
         """Record the requested replication factor in the controller.
 
         If there are fewer seeds than that, the remaining replicas are added as nodes join.
@@ -509,7 +517,7 @@ class _Bootstrapper:
                     return
             except ShardCtrlerError as error:
                 log.debug("failed to record the replication factor: %s", error)
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     async def _is_bootstrapped(self, client: ControllerClient) -> bool | None:
         """Return whether configuration 1 exists, or None if the controller does not respond."""
@@ -520,7 +528,7 @@ class _Bootstrapper:
             return None
         return view.config.number > 0
 
-    async def _found(
+    async def _try_bootstrap(
         self, client: ControllerClient, transport: GrpcTransport, *, answers: bool
     ) -> str:
         """Make one bootstrap attempt and return what it is waiting for, or "" on success.
@@ -535,7 +543,7 @@ class _Bootstrapper:
             seeds,
             seen,
             answers=answers,
-            drew=node_directory.generated_cluster_id(self._directory),
+            generated_id=node_directory.generated_cluster_id(self._directory),
             groups=self._bootstrap.groups,
             replicas=self._bootstrap.replicas,
         )
@@ -543,10 +551,10 @@ class _Bootstrapper:
             return step.reason
         names = {status.node: address for address, status in seen.items() if status is not None}
         operator = Operator(transport, names)
-        deadline = asyncio.get_running_loop().time() + GROW_SECONDS
+        deadline = asyncio.get_running_loop().time() + BOOTSTRAP_SECONDS
         controller, *initial_groups = step
         try:
-            await operator.grow([controller], deadline=deadline)
+            await operator.bootstrap_groups([controller], deadline=deadline)
             password_file = self._settings.admin_password_file
             await enable_initial_auth(client, password_file, secrets.token_bytes, deadline=deadline)
             await join_initial_groups(client, operator, initial_groups, deadline=deadline)

@@ -33,7 +33,7 @@ def check_resources(directory: Path) -> None:
     if files < open_files.FILES_MIN:
         raise ConfigError(
             f"the open file limit is {files}, but a node needs at least "
-            f"{open_files.FILES_MIN}; run `ulimit -n {open_files.FILES_WANTED}` before "
+            f"{open_files.FILES_MIN}; run `ulimit -n {open_files.FILES_RECOMMENDED}` before "
             "starting it"
         )
     free = shutil.disk_usage(directory).free

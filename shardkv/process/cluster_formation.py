@@ -76,21 +76,21 @@ def next_for_new_node(own: str, boot: int, seeds: Sequence[str], answers: Answer
         seeds: The seed addresses, at least one.
         answers: The response of every seed, including this node if it is one.
     """
-    itself = [address for address, said in answers.items() if said and said.boot == boot]
+    itself = [address for address, reply in answers.items() if reply and reply.boot == boot]
     wrong = [address for address in itself if address != own]
     if wrong:
         return Wait(
             f"seed {wrong[0]} resolves to this node, whose configured address is {own}; the "
             "address must be identical in SHARDKV_CLIENT and SHARDKV_SEEDS"
         )
-    found = {address: said for address, said in answers.items() if said and said.cluster}
+    found = {address: reply for address, reply in answers.items() if reply and reply.cluster}
     if found:
         address, first = next(iter(found.items()))
-        for other, said in found.items():
-            if said.cluster != first.cluster:
+        for other, reply in found.items():
+            if reply.cluster != first.cluster:
                 return Conflict(
                     f"{address} belongs to cluster {first.cluster.hex()}, but {other} belongs "
-                    f"to cluster {said.cluster.hex()}; all seeds must be in the same cluster"
+                    f"to cluster {reply.cluster.hex()}; all seeds must be in the same cluster"
                 )
         return JoinCluster(first.cluster, address)
     if own != seeds[0]:
@@ -132,7 +132,7 @@ def next_for_bootstrap_node(
     statuses: Mapping[str, NodeStatus | None],
     *,
     answers: bool,
-    drew: bool,
+    generated_id: bool,
     groups: int | None,
     replicas: int,
 ) -> tuple[GroupSpec, ...] | Wait | Conflict:
@@ -141,7 +141,7 @@ def next_for_bootstrap_node(
     Args:
         statuses: The status of every seed by address, or None if it did not respond.
         answers: Whether the controller responded, confirming that there is no configuration 1.
-        drew: Whether the cluster ID was generated for the first seed's directory.
+        generated_id: Whether the cluster ID was generated for the first seed's directory.
         groups: The number of initial groups, or None for as many as fit on disjoint sets of nodes.
         replicas: The number of voters per group, including the controller group.
 
@@ -174,7 +174,7 @@ def next_for_bootstrap_node(
         return Wait(
             "the controller is not responding; the cluster may already exist on other nodes"
         )
-    if not held and not drew:
+    if not held and not generated_id:
         return Conflict(
             "this node joined an existing cluster, and no seed holds a replica, so the "
             "controller is on other nodes and is not responding. If this node's disk was lost "

@@ -52,7 +52,7 @@ class EventFile:
         self._path = directory / NAME
         self._writing: asyncio.Future[None] | None = None
 
-    def keep(self, events: Sequence[Mapping[str, Any]]) -> bool:
+    def save(self, events: Sequence[Mapping[str, Any]]) -> bool:
         """Start writing these events, or return False if the previous write is still running."""
         if self._writing is not None and not self._writing.done():
             return False
@@ -61,9 +61,9 @@ class EventFile:
         return True
 
     def _write(self, text: str) -> None:
-        aside = self._path.with_name(f"{NAME}.new")
+        temporary = self._path.with_name(f"{NAME}.new")
         try:
-            aside.write_text(text, encoding="utf-8")
-            aside.replace(self._path)
+            temporary.write_text(text, encoding="utf-8")
+            temporary.replace(self._path)
         except OSError as error:  # for example a full disk, which is reported elsewhere
             log.debug("failed to save events: %s", error)

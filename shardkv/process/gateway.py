@@ -32,12 +32,12 @@ from shardkv.process.run import loop_factory, tune_garbage_collector, watch_life
 from shardkv.protocol.access import GATEWAY, GATEWAY_ITSELF, Identity
 from shardkv.redis.accounts import StoreSession
 from shardkv.redis.gateway import Gateway
-from shardkv.redis.listener import cannot_listen, serving
+from shardkv.redis.listener import listen_error, serving
 from shardkv.redis.scripts import DISABLED, NO_LUA, has_lua
 from shardkv.settings.tls import CertificateReloader, TlsFiles
 
 log = logging.getLogger("shardkv.redis")
-FOUND_SECONDS: Final = 1.0
+DISCOVERY_CACHE_SECONDS: Final = 1.0
 """How long the discovered cluster information, such as having no users, is cached."""
 
 
@@ -52,23 +52,23 @@ class GatewayConfig:
     files: TlsFiles | None
     listen_tls: bool
     tls_client_auth: bool
-    clear_login: bool
+    allow_cleartext: bool
     """Whether credentials may be sent to other machines without TLS."""
     lifeline: int | None
     scripts: bool = True
     """Whether clients may run Lua scripts."""
 
 
-def run(config: GatewayConfig, say: Callable[[str], None]) -> None:
-    """Serve until SIGINT or SIGTERM, calling `say` with the URL once clients are accepted."""
+def run(config: GatewayConfig, report: Callable[[str], None]) -> None:
+    """Serve until SIGINT or SIGTERM, calling `report` with the URL once clients are accepted."""
     open_files.raise_open_file_limit()
     if not (config.scripts and has_lua()):
         log.warning("%s", NO_LUA if config.scripts else DISABLED)
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
-        runner.run(_serve(config, say))
+        runner.run(_serve(config, report))
 
 
-async def _serve(config: GatewayConfig, say: Callable[[str], None]) -> None:
+async def _serve(config: GatewayConfig, report: Callable[[str], None]) -> None:
     loop, ended = asyncio.get_running_loop(), asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, ended.set)
@@ -86,7 +86,7 @@ async def _serve(config: GatewayConfig, say: Callable[[str], None]) -> None:
         if config.http is not None:
             stack.push_async_callback((await _http(gateway, *config.http, https)).close)
         tune_garbage_collector()
-        say(f"{'redis' if tls is None else 'rediss'}://{host}:{gateway.port}")
+        report(f"{'redis' if tls is None else 'rediss'}://{host}:{gateway.port}")
         await ended.wait()
 
 
@@ -96,33 +96,38 @@ class ClusterStore:
     def __init__(self, config: GatewayConfig) -> None:
         self._config = config
         self._tls = None if config.files is None else config.files.dialling(time.monotonic)
-        self._found: ClusterInfo | None = None
-        self._found_at = 0.0
-        self._finding = asyncio.Lock()
+        self._cluster_info: ClusterInfo | None = None
+        self._discovered_at = 0.0
+        self._discovery_lock = asyncio.Lock()
 
-    async def _find(self) -> ClusterInfo:
-        async with self._finding:
-            if self._found is None or time.monotonic() - self._found_at > FOUND_SECONDS:
-                self._found = await find_cluster(
-                    self._config.endpoints, timeout=aio.WHO_SECONDS, tls=self._tls, again=False
+    async def _discover(self) -> ClusterInfo:
+        async with self._discovery_lock:
+            if (
+                self._cluster_info is None
+                or time.monotonic() - self._discovered_at > DISCOVERY_CACHE_SECONDS
+            ):
+                self._cluster_info = await find_cluster(
+                    self._config.endpoints, timeout=aio.IDENTITY_SECONDS, tls=self._tls, retry=False
                 )
-                self._found_at = time.monotonic()
-            return self._found
+                self._discovered_at = time.monotonic()
+            return self._cluster_info
 
     async def salt(self) -> bytes:
-        if self._found is not None and self._found.salt:  # The salt never changes.
-            return self._found.salt
-        return (await self._find()).salt
+        if self._cluster_info is not None and self._cluster_info.salt:  # The salt never changes.
+            return self._cluster_info.salt
+        return (await self._discover()).salt
 
     @asynccontextmanager
-    async def opened(self, credential: Credential) -> AsyncIterator[tuple[StoreSession, Identity]]:
+    async def open_session(
+        self, credential: Credential
+    ) -> AsyncIterator[tuple[StoreSession, Identity]]:
         config = self._config
-        login = Login(credential, may_be_seen=config.clear_login or credential == NOBODY)
+        login = Login(credential, allow_cleartext=config.allow_cleartext or credential == NOBODY)
         login.check(config.endpoints, self._tls)
-        found = await self._find()
+        found = await self._discover()
         if credential == NOBODY and found.is_protected:
             raise NotLoggedIn
-        shown = await login.shown(found, self._tls)
+        shown = await login.credential_provider(found, self._tls)
         dialling = partial(GrpcTransport, found.cluster, tls=self._tls, credential=shown)
         sender = GATEWAY_ITSELF if credential == NOBODY else GATEWAY
         transport, name = dialling(sender), sender
@@ -135,7 +140,7 @@ class ClusterStore:
                 await transport.close()
                 transport, name = dialling(wanted), wanted
             for _ in config.endpoints:
-                if who := await fetch_identity(transport, nodes[:1], aio.WHO_SECONDS):
+                if who := await fetch_identity(transport, nodes[:1], aio.IDENTITY_SECONDS):
                     return who
                 nodes.append(nodes.pop(0))  # Try this node last next time.
             return None
@@ -180,7 +185,7 @@ async def _http(gateway: Gateway, host: str, port: int, tls: ssl.SSLContext | No
     try:
         await server.start(host.strip("[]"), port, tls)
     except OSError as error:
-        raise cannot_listen(f"{host}:{port}", error) from error
+        raise listen_error(f"{host}:{port}", error) from error
     return server
 
 

@@ -19,7 +19,7 @@ WAITING_BYTES_MAX: Final = 4 * 1024 * 1024
 """The capacity of the queue."""
 FLUSH_SECONDS: Final = 1.0
 """How long unwritten lines may delay process exit."""
-LOOK_SECONDS: Final = 0.2
+POLL_SECONDS: Final = 0.2
 """The polling interval while the destination is not writable."""
 
 
@@ -48,7 +48,7 @@ class LogWriter:
         # held.
         self._lock = threading.RLock()
         self._waiting_bytes = 0
-        self._missing = 0  # lines dropped since the last report
+        self._unreported_drops = 0  # lines dropped since the last report
         self.lost = 0
         """The total number of lines dropped because the queue was full or a write failed."""
         self._thread = threading.Thread(target=self._run, name="log", daemon=True)
@@ -58,10 +58,10 @@ class LogWriter:
         """Queue a line without blocking."""
         with self._lock:
             if self._waiting_bytes + len(line) > self._bytes_max:
-                self._lose()
+                self._count_drop()
                 return
             self._report_dropped_lines()
-            self._add(line)
+            self._enqueue(line)
 
     def flush(self, seconds: float = FLUSH_SECONDS) -> bool:
         """Wait until all queued lines are written, or return False after `seconds`."""
@@ -78,18 +78,18 @@ class LogWriter:
             self._queue.put(None)
         self._thread.join(seconds)
 
-    def _add(self, line: bytes) -> None:
+    def _enqueue(self, line: bytes) -> None:
         self._waiting_bytes += len(line)
         self._queue.put(line)
 
-    def _lose(self) -> None:
-        self._missing += 1
+    def _count_drop(self) -> None:
+        self._unreported_drops += 1
         self.lost += 1
 
     def _report_dropped_lines(self) -> None:
-        if self._missing:
-            missing, self._missing = self._missing, 0
-            self._add(self._lost_line(missing))
+        if self._unreported_drops:
+            missing, self._unreported_drops = self._unreported_drops, 0
+            self._enqueue(self._lost_line(missing))
 
     def _run(self) -> None:
         while (item := self._queue.get()) is not None:
@@ -104,7 +104,7 @@ class LogWriter:
             with self._lock:
                 self._waiting_bytes -= len(item)
                 if not written:
-                    self._lose()
+                    self._count_drop()
                 elif self._queue.empty():
                     self._report_dropped_lines()
         with contextlib.suppress(OSError):
@@ -123,7 +123,7 @@ class DescriptorSink:
             try:
                 rest = rest[os.write(self._descriptor, rest) :]
             except BlockingIOError:
-                _writable(self._descriptor, LOOK_SECONDS)
+                _wait_writable(self._descriptor, POLL_SECONDS)
 
     def close(self) -> None:
         """Leave the descriptor open, because it is shared."""
@@ -160,7 +160,7 @@ class FileSink:
         self._file = self._open()
 
     def write(self, line: bytes) -> None:
-        size = self._size_there()
+        size = self._current_size()
         if size is None:
             self._reopen()
         elif size and size + len(line) > self._bytes_max:
@@ -180,7 +180,7 @@ class FileSink:
         self._file.close()
         self._file = file
 
-    def _size_there(self) -> int | None:
+    def _current_size(self) -> int | None:
         """Return the open file's size, or None if the path no longer refers to it."""
         ours = os.fstat(self._file.fileno())
         try:
@@ -201,13 +201,13 @@ class FileSink:
 class LazySink:
     """A sink that opens on its first line. If opening fails, only that line is lost."""
 
-    def __init__(self, opened: Callable[[], Sink]) -> None:
-        self._opened = opened
+    def __init__(self, open_sink: Callable[[], Sink]) -> None:
+        self._open_sink = open_sink
         self._sink: Sink | None = None
 
     def write(self, line: bytes) -> None:
         if self._sink is None:
-            self._sink = self._opened()
+            self._sink = self._open_sink()
         self._sink.write(line)
 
     def close(self) -> None:
@@ -215,7 +215,7 @@ class LazySink:
             self._sink.close()
 
 
-def _writable(descriptor: int, seconds: float) -> bool:
+def _wait_writable(descriptor: int, seconds: float) -> bool:
     """Wait up to `seconds` for the descriptor to become writable."""
     poll = select.poll()
     poll.register(descriptor, select.POLLOUT)

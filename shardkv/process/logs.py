@@ -33,12 +33,12 @@ from shardkv.util.text import shown
 LINE_CHARACTERS_MAX: Final = 8192
 TRACE_CHARACTERS_MAX: Final = 16384
 STANDARD_ERROR: Final = 2
-_STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
+_STANDARD_FIELDS: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 
 
 def extra_fields(record: logging.LogRecord) -> Mapping[str, object]:
     """Return the fields that the caller passed as `extra=`."""
-    return {key: value for key, value in vars(record).items() if key not in _STANDARD}
+    return {key: value for key, value in vars(record).items() if key not in _STANDARD_FIELDS}
 
 
 def time_of(record: logging.LogRecord) -> str:
@@ -56,7 +56,7 @@ class TextFormatter(logging.Formatter):
             record.levelname,
             record.name,
             shown(record.getMessage(), LINE_CHARACTERS_MAX),
-            *(f"{key}={_value(value)}" for key, value in extra_fields(record).items()),
+            *(f"{key}={_format_value(value)}" for key, value in extra_fields(record).items()),
         ]
         if record.exc_info:
             trace = self.formatException(record.exc_info)
@@ -76,18 +76,18 @@ class JsonFormatter(logging.Formatter):
         }
         for key, value in extra_fields(record).items():
             plain = isinstance(value, int | float | bool | None)
-            line[key] = value if plain else _text(value)
+            line[key] = value if plain else _escape(value)
         if record.exc_info:
             line["trace"] = shown(self.formatException(record.exc_info), TRACE_CHARACTERS_MAX)
         return json.dumps(line, ensure_ascii=True)
 
 
-def _text(value: object) -> str:
+def _escape(value: object) -> str:
     return shown(value if isinstance(value, bytes) else str(value))
 
 
-def _value(value: object) -> str:
-    text = _text(value)
+def _format_value(value: object) -> str:
+    text = _escape(value)
     return f'"{text}"' if text == "" or " " in text or "=" in text or '"' in text else text
 
 
@@ -97,11 +97,11 @@ class BackgroundHandler(logging.Handler):
     def __init__(self, sink: Sink, form: str) -> None:
         super().__init__()
         self.setFormatter(JsonFormatter() if form == "json" else TextFormatter())
-        self.writer = LogWriter(sink, self._lost)
+        self.writer = LogWriter(sink, self._dropped_lines_notice)
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            self.writer.put(self._line(record))
+            self.writer.put(self._encode_record(record))
         except Exception:
             self.handleError(record)
 
@@ -113,14 +113,14 @@ class BackgroundHandler(logging.Handler):
         self.writer.close()
         super().close()
 
-    def _line(self, record: logging.LogRecord) -> bytes:
+    def _encode_record(self, record: logging.LogRecord) -> bytes:
         return f"{self.format(record)}\n".encode(errors="backslashreplace")
 
-    def _lost(self, lines: int) -> bytes:
+    def _dropped_lines_notice(self, lines: int) -> bytes:
         text = "log lines were dropped because the destination was too slow or a write failed"
         record = logging.LogRecord(__name__, logging.WARNING, __file__, 0, text, (), None)
         record.lines = lines
-        return self._line(record)
+        return self._encode_record(record)
 
 
 def to_file(path: Path, *, level: str, form: str, bytes_max: int, files: int) -> None:

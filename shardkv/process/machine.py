@@ -24,8 +24,8 @@ from shardkv.settings import sources, values
 from shardkv.settings.shared import addresses
 from shardkv.settings.table import NodeConfig
 
-PORTS_APART: Final = 10
-AGAIN_SECONDS: Final = 2.0
+PORT_STEP: Final = 10
+RESTART_DELAY_SECONDS: Final = 2.0
 """The delay before a node that exited is restarted."""
 FATAL_EXIT_STATUSES: Final = frozenset({2, 4})
 """The exit statuses for invalid settings or data. They stop all nodes, with no restart."""
@@ -42,22 +42,23 @@ def node_settings(config: NodeConfig, number: int) -> dict[str, str]:
         address = getattr(config, key)
         if address != values.OFF:
             host, _, port = address.rpartition(":")
-            found[key] = f"{host}:{int(port) + PORTS_APART * (number - 1)}"
+            found[key] = f"{host}:{int(port) + PORT_STEP * (number - 1)}"
     return found
 
 
-class Machine:
+class NodeSupervisor:
     """The supervisor of one machine's node processes.
 
     Args:
         commands: The `shardkv` arguments of each node.
-        say: Called with each line for standard error.
+        report: Called with each line for standard error.
     """
 
-    def __init__(self, commands: Sequence[Sequence[str]], say: Callable[[str], None]) -> None:
+    def __init__(self, commands: Sequence[Sequence[str]], report: Callable[[str], None]) -> None:
         self._commands = commands
-        self._say = say
-        self._reading, self._writing = os.pipe()  # The nodes stop when this process exits.
+        self._report = report
+        # The nodes stop when this process exits.
+        self._lifeline_read, self._lifeline_write = os.pipe()
         self._stop = threading.Event()
         self._signal = signal.SIGTERM
 
@@ -65,37 +66,37 @@ class Machine:
         """Run until a signal arrives or a node fails fatally, and return the exit status."""
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, self._on_signal)
-        running = [self._started(command) for command in self._commands]
+        running = [self._spawn(command) for command in self._commands]
         status = 0
         while not self._stop.wait(0.2):
             for at, process in enumerate(running):
                 if (ended := process.poll()) is None:
                     continue
-                self._say(f"{' '.join(self._commands[at])} exited with status {ended}")
+                self._report(f"{' '.join(self._commands[at])} exited with status {ended}")
                 if ended in FATAL_EXIT_STATUSES:
                     status = ended
                     self._stop.set()
                     break
-                self._stop.wait(AGAIN_SECONDS)
+                self._stop.wait(RESTART_DELAY_SECONDS)
                 if not self._stop.is_set():
-                    running[at] = self._started(self._commands[at])
-        return self._stopped(running) or status
+                    running[at] = self._spawn(self._commands[at])
+        return self._stop_all(running) or status
 
     def _on_signal(self, number: int, _: FrameType | None) -> None:
         self._signal = signal.Signals(number)
         self._stop.set()
 
-    def _started(self, command: Sequence[str]) -> "subprocess.Popen[bytes]":
+    def _spawn(self, command: Sequence[str]) -> "subprocess.Popen[bytes]":
         program = [sys.executable, "-P", "-m", "shardkv", *command]
         return subprocess.Popen(  # noqa: S603  (our own program, no shell)
-            [*program, "--lifeline", str(self._reading)],
+            [*program, "--lifeline", str(self._lifeline_read)],
             stdin=subprocess.DEVNULL,
-            pass_fds=(self._reading,),
+            pass_fds=(self._lifeline_read,),
             env=without_logins(sources.environment()),
             start_new_session=True,  # Only this process receives Ctrl-C, and forwards it.
         )
 
-    def _stopped(self, running: Sequence["subprocess.Popen[bytes]"]) -> int:
+    def _stop_all(self, running: Sequence["subprocess.Popen[bytes]"]) -> int:
         """Stop all nodes, and return 1 if any had to be killed."""
         for process in running:
             process.send_signal(self._signal)
@@ -117,7 +118,7 @@ def run(
     flags: Mapping[str, str],
     others: Sequence[str],
     file: Path | None,
-    say: Callable[[str], None],
+    report: Callable[[str], None],
 ) -> int:
     """Run `processes` nodes until a signal arrives, and return the exit status.
 
@@ -134,7 +135,7 @@ def run(
     named = {} if file is None else addresses(file, environment)
     settings = with_default_addresses(named | dict(flags), environment)
     config = sources.load(flags=settings, environment=environment, file=file).config
-    node_directory.check_place(directory)
+    node_directory.reject_mount_point(directory)
     commands = []
     for number in range(1, processes + 1):
         given = dict(flags) | node_settings(config, number)
@@ -143,4 +144,4 @@ def run(
         name = directory.name if number == 1 else f"{directory.name}-{number}"
         place = str(directory.with_name(name))
         commands.append(["auto", "--data", place, "--processes", "1", *others, *words])
-    return Machine(commands, say).run()
+    return NodeSupervisor(commands, report).run()

@@ -10,23 +10,23 @@ from shardctrler.client import ControllerClient
 from shardkv.admin.configuration import endpoints_of
 from shardkv.backup.replication import complete_restore, pending_plan
 from shardkv.datadir import cluster_file, location_check, node_directory, node_secret
-from shardkv.node.auth.node_tls import files_of
+from shardkv.node.auth.node_tls import tls_files_of
 from shardkv.settings import sources
-from shardkv.settings.backup_settings import CARRIED
+from shardkv.settings.backup_settings import SAVED_KEYS
 from shardkv.settings.table import NodeConfig
 
 
 def inherited_settings(directory: Path) -> dict[str, sources.RawValue]:
     """Return the settings in `node.yaml` that still apply when `--config` replaces that file.
 
-    These are the ones that came from the cluster: `restore` writes all of `CARRIED` there, and `up`
-    and `init` write `keep_writes`.
+    These are the ones that came from the cluster: `restore` writes all of `SAVED_KEYS` there, and
+    `up` and `init` write `keep_writes`.
     """
     own = directory / node_directory.SETTINGS_FILE
     if not location_check.is_present(own):
         return {}
     is_restored = location_check.is_present(directory / cluster_file.RESTORED)
-    keys = CARRIED if is_restored else ("keep_writes",)
+    keys = SAVED_KEYS if is_restored else ("keep_writes",)
     return {key: given for key, given in sources.read_file(own).items() if key in keys}
 
 
@@ -42,7 +42,7 @@ def must_complete_restore(directory: Path, *, is_child: bool) -> bool:
 
 async def replicate(directory: Path, settings: NodeConfig) -> None:
     """Give the restored groups their replicas, acting with this node's credentials."""
-    files = files_of(settings)
+    files = tls_files_of(settings)
     tls = files.dialling(time.monotonic) if files is not None else None
     cluster = node_directory.identity(directory).cluster
     secret = node_secret.read(directory, settings.node_secret_file)

@@ -25,7 +25,7 @@ from shardkv.process import logs, restored
 from shardkv.process.checks import check_identity, check_resources
 from shardkv.process.node import Node
 from shardkv.settings import sources
-from shardkv.settings.shared import check_replaced
+from shardkv.settings.shared import with_override_warnings
 from shardkv.settings.sources import Settings
 from shardkv.settings.table import ConfigError, NodeConfig
 
@@ -33,14 +33,14 @@ log = logging.getLogger("shardkv.node")
 
 CLOSE_SECONDS: Final = 4.0
 """The shutdown timeout. Aborting a shutdown is safe."""
-COLLECT_AFTER: Final = (20_000, 10, 10)
+GC_THRESHOLDS: Final = (20_000, 10, 10)
 """The garbage collector's thresholds.
 
 A node allocates hundreds of tuples per frame but creates few reference cycles. With Python's
 default of 700, collection took a fifteenth of an idle node's time.
 """
 
-Beside = Callable[[NodeConfig], Awaitable[None]]
+BackgroundWork = Callable[[NodeConfig], Awaitable[None]]
 
 
 def run(
@@ -49,7 +49,7 @@ def run(
     flags: Mapping[str, str],
     file: Path | None = None,
     lifeline: int | None = None,
-    beside: Beside | None = None,
+    background: BackgroundWork | None = None,
 ) -> int:
     """Run the node in a directory until SIGINT or SIGTERM, and return the exit status.
 
@@ -57,7 +57,7 @@ def run(
         flags: The settings given on the command line.
         file: A settings file to use instead of the directory's `node.yaml`.
         lifeline: The read end of a pipe held by the parent. The node stops when the pipe closes.
-        beside: A background task to start, with the node's settings, once the node is running.
+        background: A background task to start, with the node's settings, once the node is running.
 
     Raises:
         DataUnusable, DataInUse, ConfigError, CannotListen: The node failed to start.
@@ -67,16 +67,16 @@ def run(
         identity = node_directory.identity(directory)
         settings = load_settings(directory, flags, file)
         check_identity(directory, settings.config, identity)
-        if (nshards := shard_count.remembered(directory)) is not None:
+        if (nshards := shard_count.read_saved(directory)) is not None:
             shard_count.check(directory, settings, nshards)
         check_resources(directory)
         _open_log(directory, settings)
         if lifeline is None:  # Otherwise `up` reports on its nodes.
-            _say_where(directory, settings.config)
+            _print_log_path(directory, settings.config)
         if restored.must_complete_restore(directory, is_child=lifeline is not None):
             # A restored cluster is already bootstrapped, so this replaces the bootstrap task.
-            beside = partial(restored.replicate, directory)
-        return _run_logged(directory, settings, identity, lifeline, beside)
+            background = partial(restored.replicate, directory)
+        return _run_logged(directory, settings, identity, lifeline, background)
     finally:
         lock.release()
 
@@ -94,7 +94,7 @@ def load_settings(directory: Path, flags: Mapping[str, str], file: Path | None) 
         file=file or own,
         fallback=restored.inherited_settings(directory),
     )
-    return settings if file is None else check_replaced(own, file, settings)
+    return settings if file is None else with_override_warnings(own, file, settings)
 
 
 def _run_logged(
@@ -102,11 +102,11 @@ def _run_logged(
     settings: Settings,
     identity: NodeIdentity,
     lifeline: int | None,
-    beside: Beside | None,
+    background: BackgroundWork | None,
 ) -> int:
     try:
         with asyncio.Runner(loop_factory=loop_factory()) as runner:
-            return runner.run(_live(directory, settings, identity, lifeline, beside))
+            return runner.run(_run_node(directory, settings, identity, lifeline, background))
     except BaseException as error:
         log.error("the node is exiting: %s: %s", type(error).__name__, error)
         raise
@@ -136,19 +136,19 @@ def _open_log(directory: Path, settings: Settings) -> None:
         log.warning("%s", warning)
 
 
-def _say_where(directory: Path, chosen: NodeConfig) -> None:
+def _print_log_path(directory: Path, chosen: NodeConfig) -> None:
     """Print the log file's path if standard error is a terminal, which gets no further output."""
     if chosen.log_to != "stderr" and os.isatty(logs.STANDARD_ERROR):
         log_file = directory / node_directory.LOG_FILE
         sys.stderr.write(f"starting {chosen.node} at {chosen.client}; logging to {log_file}\n")
 
 
-async def _live(
+async def _run_node(
     directory: Path,
     settings: Settings,
     identity: NodeIdentity,
     lifeline: int | None,
-    beside: Beside | None,
+    background: BackgroundWork | None,
 ) -> int:
     """Start the node, run it until a stop is requested, and shut it down."""
     loop = asyncio.get_running_loop()
@@ -173,11 +173,11 @@ async def _live(
 
     node = Node(directory, settings, identity, end)
     try:
-        await _unless(stopping, node.start())
+        await _run_until_stopped(stopping, node.start())
         if not stopping.done():
             log.info("running", extra={"client": settings.config.client})
             tune_garbage_collector()
-            async with _beside(beside, settings.config):
+            async with _in_background(background, settings.config):
                 await stopping
         why = stopping.result()  # Raises the error passed to `end`, if any.
         log.info("stopping", extra={"by": why})
@@ -204,26 +204,26 @@ async def _live(
 
 
 @asynccontextmanager
-async def _beside(work: Beside | None, config: NodeConfig) -> AsyncIterator[None]:
+async def _in_background(work: BackgroundWork | None, config: NodeConfig) -> AsyncIterator[None]:
     """Run `work` in the background during the block. A failure is only logged."""
     if work is None:
         yield
         return
 
-    async def told() -> None:
+    async def run_and_log() -> None:
         try:
             await work(config)
         except Exception:
             log.exception("the background bootstrap or restore task failed")
 
-    task = asyncio.create_task(told())
+    task = asyncio.create_task(run_and_log())
     try:
         yield
     finally:
         await cancel_and_wait(task)
 
 
-async def _unless(stopping: "asyncio.Future[str]", work: Awaitable[None]) -> None:
+async def _run_until_stopped(stopping: "asyncio.Future[str]", work: Awaitable[None]) -> None:
     """Await `work`, canceling it if the process is asked to stop."""
     task = asyncio.ensure_future(work)
     stopping.add_done_callback(lambda _: task.cancel())
@@ -256,7 +256,7 @@ def tune_garbage_collector() -> None:
     """Make garbage collection cheaper for a server process that has finished starting."""
     gc.collect()
     gc.freeze()  # Exclude long-lived objects from future collections.
-    gc.set_threshold(*COLLECT_AFTER)
+    gc.set_threshold(*GC_THRESHOLDS)
 
 
 def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:

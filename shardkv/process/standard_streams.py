@@ -31,9 +31,9 @@ def make_streams_nonblocking() -> None:
     """Keep later writes to standard output and error from blocking on a reader."""
     for descriptor, name in ((1, "stdout"), (2, "stderr")):
         with contextlib.suppress(OSError):  # The descriptor is closed or cannot be changed.
-            _loosen(descriptor)
+            _set_nonblocking(descriptor)
         stream = getattr(sys, name)
-        if isinstance(stream, io.TextIOWrapper) and _number_of(stream) == descriptor:
+        if isinstance(stream, io.TextIOWrapper) and _fileno_of(stream) == descriptor:
             with contextlib.suppress(OSError):
                 stream.flush()
             setattr(sys, name, _blocking_stream(descriptor, stream))
@@ -63,7 +63,7 @@ class BestEffortWriter(io.RawIOBase):
     def write(self, data: "ReadableBuffer", /) -> int:
         view = memoryview(data).cast("B")
         rest = view
-        while rest and self._has_room():
+        while rest and self._wait_writable():
             try:
                 rest = rest[os.write(self._descriptor, rest[:PIECE_BYTES]) :]
             except BlockingIOError:
@@ -72,10 +72,10 @@ class BestEffortWriter(io.RawIOBase):
                 break
         return len(view)
 
-    def _has_room(self) -> bool:
-        has_room = bool(self._poll.poll(self._wait_seconds * 1000))
-        self._wait_seconds = WAIT_SECONDS if has_room else 0.0
-        return has_room
+    def _wait_writable(self) -> bool:
+        is_writable = bool(self._poll.poll(self._wait_seconds * 1000))
+        self._wait_seconds = WAIT_SECONDS if is_writable else 0.0
+        return is_writable
 
 
 def _blocking_stream(descriptor: int, like: io.TextIOWrapper) -> io.TextIOWrapper:
@@ -87,31 +87,31 @@ def _blocking_stream(descriptor: int, like: io.TextIOWrapper) -> io.TextIOWrappe
     )
 
 
-def _number_of(stream: io.TextIOWrapper) -> int | None:
+def _fileno_of(stream: io.TextIOWrapper) -> int | None:
     try:
         return stream.fileno()
     except (OSError, ValueError):
         return None
 
 
-def _loosen(descriptor: int) -> None:
+def _set_nonblocking(descriptor: int) -> None:
     """Make writes to a descriptor fail instead of blocking.
 
     Regular files are left unchanged, because they do not support non-blocking writes.
     """
     kind = os.fstat(descriptor).st_mode
     if stat.S_ISSOCK(kind):
-        _bound_socket(descriptor)
+        _set_send_timeout(descriptor)
     elif stat.S_ISFIFO(kind):
         try:
-            _open_again(descriptor)
+            _reopen_nonblocking(descriptor)
         except OSError:  # The pipe belongs to another user or has no reader.
             os.set_blocking(descriptor, False)
     elif stat.S_ISCHR(kind):
-        _open_again(descriptor)
+        _reopen_nonblocking(descriptor)
 
 
-def _open_again(descriptor: int) -> None:
+def _reopen_nonblocking(descriptor: int) -> None:
     """Reopen a pipe or terminal as non-blocking for this process only.
 
     `O_NONBLOCK` belongs to the open file description, which the shell and other processes may
@@ -125,7 +125,7 @@ def _open_again(descriptor: int) -> None:
         os.close(own)
 
 
-def _bound_socket(descriptor: int) -> None:
+def _set_send_timeout(descriptor: int) -> None:
     """Set a send timeout. A socket cannot be reopened, so this affects every process sharing it."""
     with socket.socket(fileno=os.dup(descriptor)) as shared:
         shared.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, pack("ll", 0, SOCKET_MICROSECONDS))

@@ -6,7 +6,7 @@ import os
 import signal
 from typing import Final
 
-ENDED: Final = 128 + signal.SIGTERM
+SIGTERM_EXIT_STATUS: Final = 128 + signal.SIGTERM
 COLLECT_AFTER_OBJECTS: Final = 100_000
 """More container objects than a short command allocates, imports included."""
 
@@ -17,7 +17,7 @@ def restore_sigterm() -> None:
     PID 1 in a container receives only the signals for which it has a handler.
     """
     if os.getpid() == 1:
-        signal.signal(signal.SIGTERM, lambda *_: os._exit(ENDED))
+        signal.signal(signal.SIGTERM, lambda *_: os._exit(SIGTERM_EXIT_STATUS))
 
 
 def silence_grpc() -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from labrpc.transport import Transport
 from shardkv import __version__
 from shardkv.access.tokens import secret_fingerprint
-from shardkv.admin.auth_setup import NO_NODE
+from shardkv.admin.auth_setup import NODE_AUTH_REQUIRED
 from shardkv.datadir.disk_space import DatabaseSizes, DiskSpace
 from shardkv.node.auth.access_feed import AccessFeed
 from shardkv.node.auth.node_tls import NodeTls
@@ -23,14 +23,14 @@ from shardkv.protocol import access as access_protocol
 from shardkv.protocol import admin
 from shardkv.protocol import backup as backups
 from shardkv.protocol.admin import LOAD, STORAGE, NodeLoad, NodeStatus, NodeStorage
-from shardkv.protocol.alarms import TROUBLES, Alarms
-from shardkv.protocol.data_directories import HOMES, NodeLocations
-from shardkv.protocol.locks import LOCKS, NAMED_MAX, Locks
+from shardkv.protocol.alarms import ALARMS, Alarms
+from shardkv.protocol.data_directories import DATA_DIRECTORIES, NodeLocations
+from shardkv.protocol.locks import LISTED_LOCKS_MAX, LOCKS, Locks
 from shardkv.server.request_metrics import node_load
 from shardkv.settings import values
 from shardkv.settings.backup_settings import settings_for_backup
 from shardkv.settings.sources import Settings
-from shardkv.settings.table import PROTECT, NodeConfig
+from shardkv.settings.table import AUTH_HINT, NodeConfig
 
 if TYPE_CHECKING:
     from shardkv.http.node_view import AccessStats
@@ -83,8 +83,10 @@ class StatusReporter:
 
         transport.serve(LOAD, _handler(self.load))
         transport.serve(STORAGE, storage)
-        transport.serve(HOMES, _handler(lambda: NodeLocations(self._peer_directories.known())))
-        transport.serve(TROUBLES, _handler(self._alarms))
+        transport.serve(
+            DATA_DIRECTORIES, _handler(lambda: NodeLocations(self._peer_directories.known()))
+        )
+        transport.serve(ALARMS, _handler(self._alarms))
         transport.serve(LOCKS, _handler(self._held_locks))
         backup_settings = backups.NodeSettings(tuple(settings_for_backup(self._config).items()))
         transport.serve(backups.SETTINGS, _handler(lambda: backup_settings))
@@ -120,11 +122,11 @@ class StatusReporter:
     def load(self) -> NodeLoad:
         """Return the node's request and disk sync statistics."""
         components = self._components
-        http = components.http.measures if components.http is not None else None
+        http = components.http.metrics if components.http is not None else None
         service = components.replicas.assembly.service if components.replicas is not None else None
         return node_load(
             self._state.boot_id,
-            service.meter if service is not None else None,
+            service.metrics if service is not None else None,
             service.operations if service is not None else 0,
             (http.total, http.errors) if http is not None else (0, 0),
             components.databases.log_disk.syncs if components.databases is not None else None,
@@ -132,10 +134,10 @@ class StatusReporter:
 
     async def storage(self) -> NodeStorage:
         """Return the sizes of the databases and the read counters of the data database."""
-        data_bytes, log_bytes = await self._database_sizes.now()
+        data_bytes, log_bytes = await self._database_sizes.get()
         databases = self._components.databases
         disk = databases.data_disk if databases is not None else None
-        reads = (disk.reads_of_memory, disk.reads_of_tables) if disk is not None else (0, 0)
+        reads = (disk.buffer_reads, disk.table_reads) if disk is not None else (0, 0)
         return NodeStorage(*reads, data_bytes, log_bytes)
 
     def auth_metrics(self) -> "AccessStats":
@@ -156,13 +158,13 @@ class StatusReporter:
         background, authenticator = self._components.background, self._access.authenticator
         expiring = self._tls.warnings(time.time()) if self._tls is not None else ()
         at_risk = background.maintenance.healer.warnings() if background is not None else ()
-        is_open = not authenticator.is_heard or authenticator.users.is_open
+        is_open = not authenticator.has_table or authenticator.users.is_open
         return (
-            *(warning for warning in self._config_warnings if is_open or PROTECT not in warning),
+            *(warning for warning in self._config_warnings if is_open or AUTH_HINT not in warning),
             *self._disk_space.warnings,
             *expiring,
-            *((NO_NODE,) if self._access.is_refused else ()),
-            *self._alarms(show_keys).found,
+            *((NODE_AUTH_REQUIRED,) if self._access.is_refused else ()),
+            *self._alarms(show_keys).messages,
             *at_risk,
         )
 
@@ -172,7 +174,7 @@ class StatusReporter:
         diverged = background.scrubber.warnings if background is not None else ()
         duplicates = background.duplicate_detector.warnings if background is not None else ()
         groups = replicas.assembly.groups.values() if replicas is not None else ()
-        stuck = [text for group in groups for text in group.settling.problems(named=show_keys)]
+        stuck = [text for group in groups for text in group.resolver.problems(list_keys=show_keys)]
         return Alarms((*diverged, *duplicates, *stuck))
 
     def _held_locks(self) -> Locks:
@@ -180,7 +182,7 @@ class StatusReporter:
         replicas = self._components.replicas
         groups = replicas.assembly.locks().values() if replicas is not None else ()
         held = sorted(lock for locks in groups for lock in locks)
-        return Locks(len(held), sum(lock.waiting for lock in held), tuple(held[:NAMED_MAX]))
+        return Locks(len(held), sum(lock.waiting for lock in held), tuple(held[:LISTED_LOCKS_MAX]))
 
     def _auth_status(self) -> access_protocol.AccessStatus:
         return access_protocol.AccessStatus(
@@ -193,7 +195,7 @@ class StatusReporter:
     def _users_version(self) -> int:
         """Return the version of the user table, or 0 if the node has not received one."""
         authenticator = self._access.authenticator
-        return authenticator.users.version if authenticator.is_heard else 0
+        return authenticator.users.version if authenticator.has_table else 0
 
 
 def http_address(config: NodeConfig) -> str:

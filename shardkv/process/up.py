@@ -46,17 +46,17 @@ from raft.host.background import cancel_and_wait
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, View
-from shardkv.admin.auth_setup import admin_password, enable_initial_auth
+from shardkv.admin.auth_setup import enable_initial_auth, read_admin_password
 from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.cluster_init import (
     BOOTSTRAP_FILE,
     BOOTSTRAPPED_FILE,
     ClusterOptions,
     DirectoryLock,
+    check_directory_empty,
     check_owner,
-    check_vacant,
     group_specs,
-    prepare,
+    prepare_cluster,
 )
 from shardkv.admin.configuration import endpoints_of, join_initial_groups, wait_for_groups
 from shardkv.admin.operator import Operator
@@ -68,7 +68,7 @@ from shardkv.datadir.cluster_file import ClusterFile, NodeEntry
 from shardkv.datadir.membership import known_membership
 from shardkv.errors import ShardKVError, Unavailable
 from shardkv.process import child_lock
-from shardkv.protocol.admin import Seen, leader_of
+from shardkv.protocol.admin import Statuses, leader_of
 from shardkv.settings import sources, tls
 from shardkv.settings.table import ConfigError, NodeConfig
 from shardkv.util import portable
@@ -78,11 +78,11 @@ START_SECONDS: Final = 180.0
 """The startup timeout, until every group has all its voters and every node knows that."""
 RESTORED_SECONDS: Final = 1800.0
 """The timeout for replicating the groups of a restored cluster to all their nodes."""
-QUIET_SECONDS: Final = 5.0
+PROGRESS_SECONDS: Final = 5.0
 """The interval between "waiting for" messages."""
 STOP_SECONDS: Final = 10.0
 """How long a node may take to stop before it is killed."""
-REDIS_BESIDE_CLIENT: Final = 3
+REDIS_PORT_OFFSET: Final = 3
 OWN_VARIABLES: Final = ("node", "client", "peer", "http", "seeds", "shards")
 """Node-specific and cluster-wide settings that nodes do not inherit from the environment."""
 
@@ -99,27 +99,27 @@ class NodeProcess(ABC):
         self.command = ["shardkv", "node", "--data", place.data]
         if shared is not None:
             self.command += ["--config", str(shared)]
-        self.told = False
+        self.exit_reported = False
 
     @abstractmethod
-    def end(self) -> str:
+    def exit_reason(self) -> str:
         """Describe how the process exited, or return "" while it is running."""
 
     def exit_report(self) -> str:
         """Describe how the process exited and how to restart it."""
-        return f"{self.name} {self.end()}; restart it with: {shlex.join(self.command)}"
+        return f"{self.name} {self.exit_reason()}; restart it with: {shlex.join(self.command)}"
 
 
-def _inherited() -> dict[str, str]:
+def _child_environment() -> dict[str, str]:
     """Return the environment for a node process."""
     own = {sources.variable(key) for key in OWN_VARIABLES}
     given = without_logins(sources.environment())
     return {key: value for key, value in given.items() if key not in own}
 
 
-def _common(shared: Path | None) -> NodeConfig:
+def _shared_config(shared: Path | None) -> NodeConfig:
     """Return the settings that all nodes share."""
-    return sources.load(flags={"node": "n1"}, environment=_inherited(), file=shared).config
+    return sources.load(flags={"node": "n1"}, environment=_child_environment(), file=shared).config
 
 
 class ExternalProcess(NodeProcess):
@@ -132,7 +132,7 @@ class ExternalProcess(NodeProcess):
         self._handle = portable.process_descriptor(pid)
         self._has_ended = False
 
-    def end(self) -> str:
+    def exit_reason(self) -> str:
         self._has_ended = self._has_ended or not self._is_running()
         return "exited" if self._has_ended else ""
 
@@ -151,7 +151,7 @@ class ExternalProcess(NodeProcess):
             os.close(self._handle)
 
 
-def _begun(
+def _spawn(
     command: list[str], lifeline: int, locks: Sequence[int], stdout: int
 ) -> "subprocess.Popen[bytes]":
     return subprocess.Popen(  # noqa: S603  (our own program, no shell)
@@ -160,7 +160,7 @@ def _begun(
         stdout=stdout,
         pass_fds=(lifeline, *locks),
         start_new_session=True,  # Only `up` receives Ctrl-C, and then stops its nodes.
-        env=_inherited(),
+        env=_child_environment(),
     )
 
 
@@ -169,12 +169,12 @@ class GatewayProcess:
 
     def __init__(self, file: ClusterFile, lifeline: int, locks: Sequence[int]) -> None:
         host, _, port = file.endpoints[0].rpartition(":")
-        self.command = ["shardkv", "redis", "--listen", f"{host}:{int(port) + REDIS_BESIDE_CLIENT}"]
+        self.command = ["shardkv", "redis", "--listen", f"{host}:{int(port) + REDIS_PORT_OFFSET}"]
         self.command += ["--endpoints", ",".join(file.endpoints)]
-        self.process = _begun(self.command, lifeline, locks, subprocess.PIPE)
-        self.told = False
+        self.process = _spawn(self.command, lifeline, locks, subprocess.PIPE)
+        self.exit_reported = False
 
-    async def url(self) -> str:
+    async def read_url(self) -> str:
         """Wait for the gateway's URL, or return "" if it exited after printing an error."""
         assert self.process.stdout is not None
         return (await asyncio.to_thread(self.process.stdout.readline)).decode().strip()
@@ -196,21 +196,21 @@ class ChildProcess(NodeProcess):
         locks: Sequence[int] = (),
     ) -> None:
         super().__init__(name, place, shared)
-        self.process = _begun(self.command, lifeline, locks, subprocess.DEVNULL)
+        self.process = _spawn(self.command, lifeline, locks, subprocess.DEVNULL)
 
     @property
     def status(self) -> int | None:
         """The exit status, the negated signal number if killed, or None while running."""
         return self.process.poll()
 
-    def end(self) -> str:
+    def exit_reason(self) -> str:
         status = self.status
         if status is None:
             return ""
         return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
 
 
-def _left(deadline: float) -> float:
+def _remaining_timeout(deadline: float) -> float:
     """Return the timeout for a request before the deadline, which is at least a second."""
     return max(deadline - asyncio.get_running_loop().time(), 1.0)
 
@@ -220,7 +220,7 @@ class Launcher:
 
     Args:
         shared: A settings file shared by all nodes.
-        say: Called with each line for standard output.
+        report: Called with each line for standard output.
         warn: Called with each line for standard error.
         redis: Whether to run a Redis gateway as well.
     """
@@ -230,22 +230,22 @@ class Launcher:
         file: ClusterFile,
         shared: Path | None,
         *,
-        say: Callable[[str], None],
+        report: Callable[[str], None],
         warn: Callable[[str], None],
         redis: bool = False,
     ) -> None:
         self._redis = redis
         self._gateway: GatewayProcess | None = None
         self._file, self._shared = file, shared
-        self._say, self._warn = say, warn
+        self._report, self._warn = report, warn
         self._data = Path(next(iter(file.nodes.values())).data).parent
         self._known = known_membership(self._data, file)
         self._child_lock = child_lock.acquire(self._data)
-        self._reading, self._lifeline = os.pipe()
+        self._lifeline_read, self._lifeline = os.pipe()
         self._processes: dict[str, NodeProcess] = {}
         self._stopping = asyncio.Event()
         self._signals = 0
-        self._waits_for = ""
+        self._wait_reason = ""
 
     async def run(self) -> int:
         """Start the nodes, finish the bootstrap, run until a signal, and return the exit status."""
@@ -258,16 +258,16 @@ class Launcher:
         status = 0
         try:
             self._start_members()
-            status = await self._until_ready()
+            status = await self._wait_until_ready()
             if self._redis and status == 0 and not self._stopping.is_set():
                 status = await self._start_gateway()
             if status == 0 and not self._stopping.is_set():
                 first = next(iter(self._processes.values())).place
                 scheme = "http" if tls.of_environment(sources.environment()) is None else "https"
                 # Wire format: `shardkv demo`, the Makefile and the benchmarks parse these lines.
-                self._say(f"page {scheme}://{first.http}/")
-                self._say("ready")
-                watch = loop.create_task(self._watch())
+                self._report(f"page {scheme}://{first.http}/")
+                self._report("ready")
+                watch = loop.create_task(self._monitor_processes())
                 await self._stopping.wait()
         finally:
             if watch is not None:
@@ -279,17 +279,17 @@ class Launcher:
                 if isinstance(process, ExternalProcess):
                     process.close()
             os.close(self._lifeline)
-            os.close(self._reading)
+            os.close(self._lifeline_read)
             os.close(self._child_lock)
         return status or (1 if killed and self._signals < 2 else 0)
 
     def _start_members(self) -> None:
         """Start the nodes that are not running, except those that appear to be forgotten."""
         for name, place in self._file.nodes.items():
-            if found := self._found(name, place):
+            if found := self._find_running(name, place):
                 self._processes[name] = found
             elif name not in self._known.forgotten:
-                self._processes[name] = self._started(name, place)
+                self._processes[name] = self._spawn_node(name, place)
         if not self._processes:
             raise ConfigError(
                 f"all the nodes in {self._data / cluster_file.NAME} have been forgotten; start "
@@ -298,17 +298,17 @@ class Launcher:
 
     async def _start_gateway(self) -> int:
         """Start the Redis gateway, and return 0 or its failure status."""
-        self._gateway = GatewayProcess(self._file, self._reading, [self._child_lock])
-        if url := await self._gateway.url():
+        self._gateway = GatewayProcess(self._file, self._lifeline_read, [self._child_lock])
+        if url := await self._gateway.read_url():
             # Wire format: scripts parse this line.
-            self._say(f"redis {url}")
+            self._report(f"redis {url}")
             return 0
         return max(self._gateway.process.wait(), 1)
 
-    def _started(self, name: str, place: NodeEntry) -> ChildProcess:
-        return ChildProcess(name, place, self._shared, self._reading, [self._child_lock])
+    def _spawn_node(self, name: str, place: NodeEntry) -> ChildProcess:
+        return ChildProcess(name, place, self._shared, self._lifeline_read, [self._child_lock])
 
-    def _found(self, name: str, place: NodeEntry) -> ExternalProcess | None:
+    def _find_running(self, name: str, place: NodeEntry) -> ExternalProcess | None:
         """Return the process already running in the node's directory, or None."""
         pid = node_directory.running_pid(Path(place.data))
         if pid is None:
@@ -324,7 +324,7 @@ class Launcher:
         return found
 
     @property
-    def _own(self) -> list[ChildProcess]:
+    def _children(self) -> list[ChildProcess]:
         return [node for node in self._processes.values() if isinstance(node, ChildProcess)]
 
     def _on_signal(self) -> None:
@@ -333,23 +333,23 @@ class Launcher:
         if self._signals > 1:
             self._kill_all()
 
-    async def _until_ready(self) -> int:
+    async def _wait_until_ready(self) -> int:
         """Bring every node to a serving state, and return 0 or a failure status."""
         files = tls.of_environment(sources.environment())
         secured = files.dialling() if files is not None else None
         cluster = bytes.fromhex(self._file.cluster)
         shown = node_secret.proof(self._secret(), cluster, "up")
         transport = GrpcTransport(cluster, "up", tls=secured, credential=shown)
-        work = asyncio.create_task(self._establish(transport))
+        work = asyncio.create_task(self._bring_up_cluster(transport))
         stopped = asyncio.create_task(self._stopping.wait())
-        died = asyncio.create_task(self._first_death())
+        died = asyncio.create_task(self._wait_for_child_exit())
         try:
-            await self._first_of(work, stopped, died)
+            await self._wait_for_any(work, stopped, died)
             if work.done():
                 work.result()
                 return 0
             if died.done():
-                return self._explain_death(died.result())
+                return self._report_exit(died.result())
             return 0
         except (ShardKVError, ShardCtrlerError, RpcError) as error:
             self._warn(f"not ready: {error}")
@@ -361,46 +361,48 @@ class Launcher:
     def _secret(self) -> bytes:
         """Return the node secret, which this process uses to authenticate during the bootstrap."""
         place = next(iter(self._processes.values())).place
-        return node_secret.read(Path(place.data), _common(self._shared).node_secret_file)
+        return node_secret.read(Path(place.data), _shared_config(self._shared).node_secret_file)
 
-    async def _first_of(self, *tasks: asyncio.Task[Any]) -> None:
+    async def _wait_for_any(self, *tasks: asyncio.Task[Any]) -> None:
         """Wait for any of the tasks to finish, periodically reporting what is pending."""
         while True:
             done, _ = await asyncio.wait(
-                tasks, timeout=QUIET_SECONDS, return_when=asyncio.FIRST_COMPLETED
+                tasks, timeout=PROGRESS_SECONDS, return_when=asyncio.FIRST_COMPLETED
             )
             if done:
                 return
-            self._warn(f"waiting for {self._waits_for}")
+            self._warn(f"waiting for {self._wait_reason}")
 
-    async def _establish(self, transport: GrpcTransport) -> None:
+    async def _bring_up_cluster(self, transport: GrpcTransport) -> None:
         deadline = asyncio.get_running_loop().time() + START_SECONDS
         operator = self._operator(transport)
-        await self._introduce(list(self._processes.values()), operator, deadline)
+        await self._announce_nodes(list(self._processes.values()), operator, deadline)
         controller, *initial_groups = group_specs(self._file)
         marker = self._data / BOOTSTRAPPED_FILE
-        self._waits_for = "the controller"
+        self._wait_reason = "the controller"
         if not location_check.is_present(marker):
-            await operator.grow([controller], deadline=deadline)
+            await operator.bootstrap_groups([controller], deadline=deadline)
         client = ControllerClient(
             transport, endpoints_of(self._file.endpoints), Random(secrets.randbits(64))
         )
         try:
             if resumed := await self._start_still_registered(client, deadline):
                 operator = self._operator(transport)
-                await self._introduce(resumed, operator, deadline)
-            self._waits_for = "every group to have a leader and all its replicas" + self._left_out()
+                await self._announce_nodes(resumed, operator, deadline)
+            self._wait_reason = (
+                "every group to have a leader and all its replicas" + self._unstarted_nodes_note()
+            )
             if not location_check.is_present(marker):
-                password_file = _common(self._shared).admin_password_file
+                password_file = _shared_config(self._shared).admin_password_file
                 await enable_initial_auth(
                     client, password_file, secrets.token_bytes, deadline=deadline
                 )
                 finish = partial(complete_restore, client=client, transport=transport)
-                await self._grow_restored(operator, initial_groups, finish)
+                await self._replicate_restored(operator, initial_groups, finish)
                 # Replication may have taken a long time.
                 deadline = asyncio.get_running_loop().time() + START_SECONDS
                 await join_initial_groups(client, operator, initial_groups, deadline=deadline)
-                await self._until_users_are_known(deadline)
+                await self._wait_for_user_table(deadline)
                 cluster_file.replace_file(marker, "Step 4 of `shardkv up` is done.\n")
             await wait_for_groups(client, operator, deadline=deadline)
             await record_initial_replication(
@@ -408,9 +410,9 @@ class Launcher:
                 operator,
                 requested=self._file.requested_replicas,
                 initial_nodes=len(self._file.nodes),
-                timeout=_left(deadline),
+                timeout=_remaining_timeout(deadline),
             )
-            view = await client.newest(timeout=_left(deadline))
+            view = await client.newest(timeout=_remaining_timeout(deadline))
             others = {str(node): at.client for node, at in view.directory.nodes.items()}
             self._report_absent(view, await operator.with_nodes(others).observe())
         finally:
@@ -421,7 +423,7 @@ class Launcher:
             transport, {name: one.place.client for name, one in self._processes.items()}
         )
 
-    def _left_out(self) -> str:
+    def _unstarted_nodes_note(self) -> str:
         """Return a remark on the nodes that a quorum may need but `up` has not started, or ""."""
         names = [
             name for name in (*self._file.nodes, *self._known.joined) if name not in self._processes
@@ -437,14 +439,15 @@ class Launcher:
         held_back = [name for name in self._file.nodes if name not in self._processes]
         if not held_back:
             return []
-        self._waits_for = "the controller" + self._left_out()
-        registered = (await client.newest(timeout=_left(deadline))).directory.nodes
+        self._wait_reason = "the controller" + self._unstarted_nodes_note()
+        registered = (await client.newest(timeout=_remaining_timeout(deadline))).directory.nodes
         for name in held_back:
             place = self._file.nodes[name]
             if name in map(str, registered):
                 if node_directory.exists(Path(place.data)):  # Otherwise the node reports that.
                     check_owner(Path(place.data), name, self._file.cluster)
-                self._processes[name] = self._found(name, place) or self._started(name, place)
+                process = self._find_running(name, place) or self._spawn_node(name, place)
+                self._processes[name] = process
             else:
                 self._warn(
                     f"{name} was forgotten and is not started; remove it from `nodes:` in "
@@ -452,7 +455,7 @@ class Launcher:
                 )
         return [self._processes[name] for name in held_back if name in self._processes]
 
-    def _report_absent(self, view: View, seen: Seen) -> None:
+    def _report_absent(self, view: View, seen: Statuses) -> None:
         """Name each voter that joined later and is not running, since `ready` does not cover it."""
         absent: dict[str, list[str]] = {}
         for gid in (CONTROLLER, *view.config.groups):
@@ -471,20 +474,20 @@ class Launcher:
                 f"joined later; start it with: {shlex.join(words)}"
             )
 
-    async def _until_users_are_known(self, deadline: float) -> None:
+    async def _wait_for_user_table(self, deadline: float) -> None:
         """Wait until every new node has stored the user table.
 
         A node rejects clients until then, and would keep rejecting them if the controller lost its
         quorum.
         """
         for name, place in self._file.nodes.items():
-            self._waits_for = f"{name} to receive the user table"
+            self._wait_reason = f"{name} to receive the user table"
             while access_file.read(Path(place.data)) is None:
                 if asyncio.get_running_loop().time() > deadline:
                     raise Unavailable(f"{name} has not received the user table; see {place.log}")
                 await asyncio.sleep(0.05)
 
-    async def _grow_restored(
+    async def _replicate_restored(
         self,
         operator: Operator,
         initial_groups: list[GroupSpec],
@@ -498,12 +501,12 @@ class Launcher:
         if not location_check.is_present(mark):
             return
         deadline = asyncio.get_running_loop().time() + RESTORED_SECONDS
-        await operator.grow(initial_groups, deadline=deadline, progress=self._warn)
+        await operator.bootstrap_groups(initial_groups, deadline=deadline, progress=self._warn)
         await finish(mark.parent / self._file.controller[0])
         mark.unlink()
         cluster_file.sync_directory(mark.parent)
 
-    async def _introduce(
+    async def _announce_nodes(
         self, nodes: Sequence[NodeProcess], operator: Operator, deadline: float
     ) -> None:
         """Print a line for each node, in order, as soon as the node responds."""
@@ -512,19 +515,19 @@ class Launcher:
             seen = await operator.observe()
             while waiting and (status := seen[waiting[0].name]) is not None:
                 if status.state == "stopping":
-                    break  # `_first_death` restarts the node after it exits.
+                    break  # `_wait_for_child_exit` restarts the node after it exits.
                 node = waiting.pop(0)
                 # Wire format: `shardkv demo` and the benchmarks split this line into words.
-                self._say(f"{node.name} client {node.place.client} pid {status.pid}")
+                self._report(f"{node.name} client {node.place.client} pid {status.pid}")
             if waiting and asyncio.get_running_loop().time() > deadline:
                 raise Unavailable(
                     f"{waiting[0].name} is not responding; see {waiting[0].place.log}"
                 )
             if waiting:
-                self._waits_for = f"{waiting[0].name} to respond"
+                self._wait_reason = f"{waiting[0].name} to respond"
                 await asyncio.sleep(0.05)
 
-    async def _first_death(self) -> ChildProcess:
+    async def _wait_for_child_exit(self) -> ChildProcess:
         """Wait for a child process to exit and return it.
 
         An external process that exits is restarted as a child. It was probably already shutting
@@ -532,30 +535,34 @@ class Launcher:
         """
         while True:
             for name, process in self._processes.items():
-                if not process.end():
+                if not process.exit_reason():
                     continue
                 if isinstance(process, ChildProcess):
                     return process
-                self._processes[name] = self._started(name, process.place)
+                self._processes[name] = self._spawn_node(name, process.place)
                 if isinstance(process, ExternalProcess):
                     process.close()
             await asyncio.sleep(0.05)
 
-    def _explain_death(self, process: ChildProcess) -> int:
+    def _report_exit(self, process: ChildProcess) -> int:
         self._warn(f"{process.exit_report()}; its log: {process.place.log}")
         status = process.status or 0
         return status if status > 0 else 1
 
-    async def _watch(self) -> None:
+    async def _monitor_processes(self) -> None:
         """Report each process that exits, with its restart command, but do not restart it."""
         while True:
             for process in self._processes.values():
-                if process.end() and not process.told:
-                    process.told = True
+                if process.exit_reason() and not process.exit_reported:
+                    process.exit_reported = True
                     self._warn(process.exit_report())
             gateway = self._gateway
-            if gateway is not None and gateway.process.poll() is not None and not gateway.told:
-                gateway.told = True
+            if (
+                gateway is not None
+                and gateway.process.poll() is not None
+                and not gateway.exit_reported
+            ):
+                gateway.exit_reported = True
                 self._warn(
                     f"the Redis gateway exited; restart it with: {shlex.join(gateway.command)}"
                 )
@@ -566,12 +573,12 @@ class Launcher:
 
         The nodes get SIGINT, which skips leadership transfers, because all of them are stopping.
         """
-        running = [node for node in self._own if not node.end()]
+        running = [node for node in self._children if not node.exit_reason()]
         for node in running:
             with suppress(ProcessLookupError):
                 node.process.send_signal(signal.SIGINT)
         began, told = asyncio.get_running_loop().time(), False
-        while left := [node.name for node in running if not node.end()]:
+        while left := [node.name for node in running if not node.exit_reason()]:
             waited = asyncio.get_running_loop().time() - began
             if waited > STOP_SECONDS:
                 self._kill_all()
@@ -583,8 +590,8 @@ class Launcher:
         return False
 
     def _kill_all(self) -> None:
-        for node in self._own:
-            if not node.end():
+        for node in self._children:
+            if not node.exit_reason():
                 node.process.kill()
                 node.process.wait()
 
@@ -592,7 +599,7 @@ class Launcher:
 def up(
     plan: ClusterOptions,
     *,
-    say: Callable[[str], None],
+    report: Callable[[str], None],
     warn: Callable[[str], None],
     redis: bool = False,
 ) -> int:
@@ -604,27 +611,27 @@ def up(
     Raises:
         ConfigError, DataUnusable, AddressInUse, DataInUse: Nothing was started.
     """
-    password_file = _common(plan.config).admin_password_file
+    password_file = _shared_config(plan.config).admin_password_file
     if (seeds := sources.variable("seeds")) in sources.environment():
         warn(f"{seeds} is only for clients here: `up` runs its own cluster and joins no other")
-    with location_check.unusable(plan.data):
+    with location_check.as_data_unusable(plan.data):
         marker = plan.data / BOOTSTRAPPED_FILE
         if password_file is not None and not location_check.is_present(marker):
-            admin_password(password_file)  # Validate the password before creating anything.
+            read_admin_password(password_file)  # Validate the password before creating anything.
         plan.data.mkdir(parents=True, exist_ok=True)
         names = (cluster_file.NAME, BOOTSTRAP_FILE)
         if not any(location_check.is_present(plan.data / name) for name in names):
-            check_vacant(plan.data)  # Check this before the lock file is created.
+            check_directory_empty(plan.data)  # Check this before the lock file is created.
         lock = DirectoryLock(plan.data)
     try:
-        with location_check.unusable(plan.data):
+        with location_check.as_data_unusable(plan.data):
             child_lock.wait_for_release(plan.data, STOP_SECONDS, warn)
-            file = prepare(plan)
+            file = prepare_cluster(plan)
         places = file.nodes.values()
         tls.check_names(
             tls.of_environment(sources.environment()),
             [address for place in places for address in (place.client, place.peer)],
         )
-        return asyncio.run(Launcher(file, plan.config, say=say, warn=warn, redis=redis).run())
+        return asyncio.run(Launcher(file, plan.config, report=report, warn=warn, redis=redis).run())
     finally:
         lock.release()

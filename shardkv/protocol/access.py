@@ -7,7 +7,7 @@ effect. All of these RPCs take an empty request.
 
 from typing import Final, NamedTuple
 
-WHO: Final = "access.who"
+WHO_AM_I: Final = "access.who"
 CALLERS: Final = "access.callers"
 VERSION: Final = "access.version"
 TABLE: Final = "access.table"
@@ -33,14 +33,14 @@ class Identity(NamedTuple):
     """The user that a client is authenticated as, and that user's permissions."""
 
     name: str
-    operates: int  # 1 if the user has every permission
+    is_operator: int  # 1 if the user has every permission
     reads: tuple[bytes, ...]
     writes: tuple[bytes, ...]
-    backs_up: int = 0  # 1 if the user has the backup permission
+    can_back_up: int = 0  # 1 if the user has the backup permission
 
     def compatible(self) -> tuple[object, ...]:
-        """Return the fields to send. Version 0.3.0 rejects a reply that has `backs_up`."""
-        return self if self.backs_up else self[:-1]
+        """Return the fields to send. Version 0.3.0 rejects a reply that has `can_back_up`."""
+        return self if self.can_back_up else self[:-1]
 
 
 class TokenUsage(NamedTuple):
@@ -56,7 +56,7 @@ class ConnectedClient(NamedTuple):
     address: str
     sender: str  # the name that it sent in the handshake
     seconds: int  # time since it connected
-    stays: int  # 1 if it would stay connected when authentication is required
+    stays_connected: int  # 1 if it would stay connected when authentication is required
 
 
 class ConnectedClients(NamedTuple):
@@ -71,5 +71,5 @@ class AccessStatus(NamedTuple):
 
     version: int  # 0 if there is no table or the node has not received it yet
     age_ms: int  # for how long the node may have missed a change
-    secret_mark: bytes  # `shardkv.access.tokens.secret_fingerprint` of the node secret
-    asks_certificates: int  # 1 if the node requires client certificates
+    secret_fingerprint: bytes  # `shardkv.access.tokens.secret_fingerprint` of the node secret
+    requires_certificates: int  # 1 if the node requires client certificates

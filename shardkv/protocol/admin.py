@@ -50,7 +50,7 @@ MEMBERSHIP_STATUS: Final = "admin.standing"
 
 INTEGER_MAX: Final = 2**63 - 1
 TEXT_CHARACTERS_MAX: Final = 4096
-OCTETS_MAX: Final = 4096
+FIELD_BYTES_MAX: Final = 4096
 """Maximum length of a bytes field, which is enough for any key or lock name."""
 ITEMS_MAX: Final = 16_384
 
@@ -74,7 +74,7 @@ class ShardStatus(NamedTuple):
 
     shard: int
     phase: str
-    other: int  # the source or destination group; 0 if none
+    peer: int  # the source or destination group; 0 if none
     progress: str  # "waiting", "rows" or "changes" for an incoming transfer; otherwise ""
     bytes_left: int = 0  # estimate for an incoming transfer; 0 on replicas that do not pull it
     bytes_per_second: int = 0
@@ -216,7 +216,7 @@ class MembershipQuery(NamedTuple):
 class MembershipStatus(NamedTuple):
     """A replica's committed membership status: "member", "removed" (permanently) or "unknown"."""
 
-    standing: str
+    status: str
 
 
 class Done(NamedTuple):
@@ -274,86 +274,86 @@ Reader: TypeAlias = Callable[[Any], Any]
 
 
 @cache
-def _reader(kind: Any, place: str, is_reply: bool) -> Reader:
-    """Return the reader for an int, str, bytes, NamedTuple or tuple; its errors name `place`.
+def _reader(kind: Any, path: str, is_reply: bool) -> Reader:
+    """Return the reader for an int, str, bytes, NamedTuple or tuple; its errors name `path`.
 
     Readers are cached by type and place. The self-healing node decodes every node's report on all
     its groups once per second, and inspecting the types and building the names each time would cost
     more than the rest of the decoding.
     """
     if kind is int:
-        return partial(_integer, place)
+        return partial(_read_integer, path)
     if kind is str:
-        return partial(_text, place)
+        return partial(_read_text, path)
     if kind is bytes:
-        return partial(_octets, place)
+        return partial(_read_bytes, path)
     if isinstance(kind, types.GenericAlias) and get_origin(kind) is tuple:
         inner = get_args(kind)
         if len(inner) == 2 and inner[1] is Ellipsis:
-            return partial(_items, place, _reader(inner[0], f"{place}[]", is_reply))
-        readers = [_reader(one, place, is_reply) for one in inner]
-        return partial(_fields, place, tuple, "items", readers)
+            return partial(_read_items, path, _reader(inner[0], f"{path}[]", is_reply))
+        readers = [_reader(one, path, is_reply) for one in inner]
+        return partial(_read_fields, path, tuple, "items", readers)
     hints = get_type_hints(kind).items()
-    readers = [_reader(type_, f"{place}.{name}", is_reply) for name, type_ in hints]
+    readers = [_reader(type_, f"{path}.{name}", is_reply) for name, type_ in hints]
     if is_reply:
         required = len(readers) - len(kind._field_defaults)
-        return partial(_reply_fields, place, kind, required, readers)
-    return partial(_fields, place, kind._make, "fields", readers)
+        return partial(_read_reply_fields, path, kind, required, readers)
+    return partial(_read_fields, path, kind._make, "fields", readers)
 
 
-def _integer(place: str, value: Any) -> int:
+def _read_integer(path: str, value: Any) -> int:
     if type(value) is not int or not 0 <= value <= INTEGER_MAX:
-        raise BadAdmin(f"{place} must be an integer from 0 to 2^63 - 1")
+        raise BadAdmin(f"{path} must be an integer from 0 to 2^63 - 1")
     return value
 
 
-def _text(place: str, value: Any) -> str:
+def _read_text(path: str, value: Any) -> str:
     if type(value) is not str or len(value) > TEXT_CHARACTERS_MAX:
-        raise BadAdmin(f"{place} must be a string of at most {TEXT_CHARACTERS_MAX} characters")
+        raise BadAdmin(f"{path} must be a string of at most {TEXT_CHARACTERS_MAX} characters")
     return value
 
 
-def _octets(place: str, value: Any) -> bytes:
-    if type(value) is not bytes or len(value) > OCTETS_MAX:
-        raise BadAdmin(f"{place} must be at most {OCTETS_MAX} bytes")
+def _read_bytes(path: str, value: Any) -> bytes:
+    if type(value) is not bytes or len(value) > FIELD_BYTES_MAX:
+        raise BadAdmin(f"{path} must be at most {FIELD_BYTES_MAX} bytes")
     return value
 
 
-def _items(place: str, read: Reader, value: Any) -> tuple[Any, ...]:
+def _read_items(path: str, read: Reader, value: Any) -> tuple[Any, ...]:
     if type(value) is not list or len(value) > ITEMS_MAX:
-        raise BadAdmin(f"{place} must be an array")
+        raise BadAdmin(f"{path} must be an array")
     return tuple([read(item) for item in value])
 
 
-def _fields(
-    place: str, make: Callable[[list[Any]], Any], what: str, readers: list[Reader], value: Any
+def _read_fields(
+    path: str, make: Callable[[list[Any]], Any], what: str, readers: list[Reader], value: Any
 ) -> Any:
     if type(value) is not list or len(value) > ITEMS_MAX:
-        raise BadAdmin(f"{place} must be an array")
+        raise BadAdmin(f"{path} must be an array")
     if len(value) != len(readers):
-        raise BadAdmin(f"{place} must have {len(readers)} {what}")
+        raise BadAdmin(f"{path} must have {len(readers)} {what}")
     return make([read(item) for read, item in zip(readers, value, strict=True)])
 
 
-def _reply_fields(
-    place: str, kind: Callable[..., Any], required: int, readers: list[Reader], value: Any
+def _read_reply_fields(
+    path: str, kind: Callable[..., Any], required: int, readers: list[Reader], value: Any
 ) -> Any:
     if type(value) is not list or len(value) > ITEMS_MAX:
-        raise BadAdmin(f"{place} must be an array")
+        raise BadAdmin(f"{path} must be an array")
     if len(value) < required:
-        raise BadAdmin(f"{place} must have at least {required} fields")
+        raise BadAdmin(f"{path} must have at least {required} fields")
     return kind(*[read(item) for read, item in zip(readers, value, strict=False)])
 
 
-Seen: TypeAlias = Mapping[str, NodeStatus | None]
+Statuses: TypeAlias = Mapping[str, NodeStatus | None]
 """The status of each node by name, or None for a node that did not respond."""
 
 
-def leader_of(gid: int, seen: Seen) -> tuple[str, ReplicaStatus] | None:
+def leader_of(gid: int, statuses: Statuses) -> tuple[str, ReplicaStatus] | None:
     """Return the node and replica that lead a group. If several claim to, the latest term wins."""
     leaders = [
         (node, replica)
-        for node, status in seen.items()
+        for node, status in statuses.items()
         if status is not None
         for replica in status.replicas
         if replica.gid == gid and replica.leads
@@ -361,25 +361,25 @@ def leader_of(gid: int, seen: Seen) -> tuple[str, ReplicaStatus] | None:
     return max(leaders, key=lambda found: found[1].term, default=None)
 
 
-Question = TypeVar("Question", bound=tuple[object, ...])
+RequestT = TypeVar("RequestT", bound=tuple[object, ...])
 
 
 def rpc_handler(
-    kind: type[Question], answer: Callable[[Question], Awaitable[tuple[object, ...] | bytes]]
+    kind: type[RequestT], handle: Callable[[RequestT], Awaitable[tuple[object, ...] | bytes]]
 ) -> Callable[[bytes], Awaitable[bytes]]:
     """Return a transport handler that decodes requests of type `kind` and rejects all others.
 
     Args:
-        answer: Returns a message, or bytes that are sent unchanged.
+        handle: Returns a message, or bytes that are sent unchanged.
     """
 
     async def handler(body: bytes) -> bytes:
         try:
-            question = admin.decode(kind, body)
+            request = admin.decode(kind, body)
         except admin.BadAdmin as error:
             raise Refused("INVALID_ARGUMENT", str(error)) from None
-        answered = await answer(question)
-        return answered if isinstance(answered, bytes) else admin.encode(answered)
+        reply = await handle(request)
+        return reply if isinstance(reply, bytes) else admin.encode(reply)
 
     return handler
 
@@ -456,16 +456,16 @@ BEAT: Final = "admin.beat"
 BEAT_2: Final = "admin.beat2"
 """Like `BEAT`, plus the node's load and location. Older nodes lack it and are sent `BEAT`."""
 HEALTH: Final = "admin.health"
-# Wire format: clients search the controller leader's report for it (`HealthReport.coming`).
-IT_WILL: Final = " s it will "
+# Wire format: clients search the controller leader's report for it (`HealthReport.planned_steps`).
+PLANNED_MARKER: Final = " s it will "
 """The marker of a sentence in `HealthReport.why` that announces a future step."""
 # Wire format: clients search the controller leader's report for it (`HealthReport.at_risk`).
-STOPS_IF: Final = " stops if "
+AT_RISK_MARKER: Final = " stops if "
 """The marker of a sentence in `HealthReport.why` about a group that is needlessly at risk.
 
 The loss of a single failure domain would stop such a group.
 """
-SILENT: Final = "admin.silent"
+SILENT_NODES: Final = "admin.silent"
 """The RPC that reports unresponsive nodes to a node that may take over the monitoring."""
 
 
@@ -501,19 +501,19 @@ class Beat(NamedTuple):
     boot: int  # random ID that changes whenever the process starts
     running: int  # 0 if it is stopping; 2 if it has just restarted and should not lead yet
     has_disk_space: int  # 0 if its free disk space is below the watermark
-    quick: int  # 0 if its disk has recently stalled a group
+    is_disk_fast: int  # 0 if its disk has recently stalled a group
     replicas: tuple[tuple[int, int], ...]  # (gid, replica ID) of each running replica
     led: tuple[LedGroup, ...]
 
 
-class GroupWork(NamedTuple):
+class GroupUtilization(NamedTuple):
     """The load that a group puts on the node that leads it."""
 
     gid: int
-    busy: int  # the group's share of `Work.busy`, in proportion to its operations
+    busy: int  # the group's share of `Utilization.busy`, in proportion to its operations
 
 
-class Work(NamedTuple):
+class Utilization(NamedTuple):
     """A node's utilization over the last few seconds, in thousandths.
 
     A node's capacity is that of one event loop, however many cores its machine has.
@@ -522,17 +522,17 @@ class Work(NamedTuple):
     busy: int  # time in which the event loop had work
     waited: int  # the part of `busy` that was spent waiting for a CPU core
     machine: str  # an ID shared by exactly the nodes on one machine; "" if unknown
-    groups: tuple[GroupWork, ...]
+    groups: tuple[GroupUtilization, ...]
 
 
 class FullBeat(NamedTuple):
     """The reply to `BEAT_2`."""
 
     beat: Beat
-    work: Work
+    work: Utilization
     new: int  # 1 if the node has never held a replica
     location: str  # failure domains from largest to smallest, separated by "/"; "" if not set
-    filled: int  # disk usage in thousandths
+    disk_used: int  # disk usage in thousandths
 
 
 class SilentNode(NamedTuple):
@@ -543,7 +543,7 @@ class SilentNode(NamedTuple):
 
 
 class SilentNodes(NamedTuple):
-    """The request of `SILENT`. The reply is `Nothing`."""
+    """The request of `SILENT_NODES`. The reply is `Nothing`."""
 
     nodes: tuple[SilentNode, ...]
 
@@ -555,7 +555,7 @@ class NodeHealth(NamedTuple):
     health: str  # "alive", "suspect" or "dead"
     silent_ms: int  # time since the first failed check; 0 if it responds
     has_disk_space: int
-    quick: int
+    is_disk_fast: int
     leads: int  # number of groups that it leads
     replicas: int  # number of groups whose leaders list it as a member
 
@@ -594,11 +594,11 @@ class HealthReport(NamedTuple):
     done: tuple[str, ...]  # the most recent steps, oldest first
 
     @property
-    def coming(self) -> tuple[str, ...]:
+    def planned_steps(self) -> tuple[str, ...]:
         """The next step, and the steps that will follow unless the situation changes."""
-        return (*filter(None, [self.step]), *(line for line in self.why if IT_WILL in line))
+        return (*filter(None, [self.step]), *(line for line in self.why if PLANNED_MARKER in line))
 
     @property
     def at_risk(self) -> tuple[str, ...]:
         """One sentence for each group that the loss of one failure domain would needlessly stop."""
-        return tuple([line for line in self.why if STOPS_IF in line])
+        return tuple([line for line in self.why if AT_RISK_MARKER in line])

@@ -6,7 +6,7 @@ reply is `Alarms`. Older nodes reject the RPC, and callers continue without it.
 
 from typing import Final, NamedTuple
 
-TROUBLES: Final = "admin.troubles"
+ALARMS: Final = "admin.troubles"
 
 
 class Alarms(NamedTuple):
@@ -15,4 +15,4 @@ class Alarms(NamedTuple):
     See `verify/scrubber.py` and `node/duplicate_nodes.py`.
     """
 
-    found: tuple[str, ...]
+    messages: tuple[str, ...]

@@ -15,7 +15,7 @@ All of these RPCs are safe to retry, because none of them modifies any key.
 
 from typing import Final, NamedTuple
 
-STILL: Final = "backup.still"
+PAUSE_TRANSACTIONS: Final = "backup.still"
 OPEN: Final = "backup.open"
 NEXT: Final = "backup.next"
 CLOSE: Final = "backup.close"
@@ -53,8 +53,8 @@ class LeaderState(NamedTuple):
     level: int  # feature level; cross-group transactions require 3
     term: int
     number: int  # the configuration that the group has applied
-    unsettled: int  # the number of incoming and outgoing shards
-    parts_made: int
+    migrating: int  # the number of incoming and outgoing shards
+    parts_prepared: int
     waiting: tuple[PendingParticipant, ...]
 
 
@@ -70,7 +70,7 @@ class MigratingShard(NamedTuple):
 
     shard: int
     phase: str
-    other: int  # the source or destination group
+    peer: int  # the source or destination group
 
 
 class SnapshotOpened(NamedTuple):
@@ -83,7 +83,7 @@ class SnapshotOpened(NamedTuple):
     term: int  # that entry's term
     newest_term: int  # the highest term that the replica has seen
     number: int  # the configuration that the group has applied; for the controller, its newest
-    unsettled: tuple[MigratingShard, ...]
+    migrating: tuple[MigratingShard, ...]
 
 
 class NextChunk(NamedTuple):
@@ -104,6 +104,6 @@ class SnapshotClosed(NamedTuple):
 
 
 class NodeSettings(NamedTuple):
-    """The items of a node's `shardkv.settings.backup_settings.Carried`."""
+    """The items of a node's `shardkv.settings.backup_settings.BackupSettings`."""
 
     items: tuple[tuple[str, tuple[str, ...]], ...]

@@ -11,11 +11,11 @@ shard is at or beyond the mark. For each key, this gives the session these guara
   session has seen is already committed.
 
 **Epochs.** A shard's epoch identifies the log that its state comes from. It is 2n + 1, where n is
-the configuration in which the owner took over the shard (`ShardRecord.taken`). In a recovered group
-it is 2m, where m is the configuration that names the group (`StoreMachine.epoch`). A later owner
-that took over the shard in m or later serves it under an epoch of at least 2m + 1. A later owner
-may instead have taken it over in an earlier configuration, which the recovered group had not yet
-reached. That owner serves nothing until it has reached m itself, and then uses epoch 2m, under
+the configuration in which the owner took over the shard (`ShardRecord.taken_in`). In a recovered
+group it is 2m, where m is the configuration that names the group (`StoreMachine.epoch`). A later
+owner that took over the shard in m or later serves it under an epoch of at least 2m + 1. A later
+owner may instead have taken it over in an earlier configuration, which the recovered group had not
+yet reached. That owner serves nothing until it has reached m itself, and then uses epoch 2m, under
 which the recovered group never served the shard.
 
 **Comparing marks.** The index of a mark is the applied index of the responding replica. Whether a
@@ -56,5 +56,5 @@ class Mark(NamedTuple):
         return epoch > self.epoch or (epoch == self.epoch and applied >= self.index)
 
 
-NOTHING: Final = Mark(0, 0)
+NO_MARK: Final = Mark(0, 0)
 """The mark that every replica covers."""

@@ -1,7 +1,7 @@
 """Messages of the change feed, through which a watch polls a group's leader for change events.
 
 =========  ============================================================================
-request    [format, gid, config number, wait_ms, prefix, whole, [position, ...]]
+request    [format, gid, config number, wait_ms, prefix, is_exact, [position, ...]]
 position   [shards, epoch, index] | [shards]
 response   [format, status, config number, leader, applied, [part, ...], [row, ...]]
 part       [shards, 200, epoch] | [shards, 109] | [shards, code, fact, ...]
@@ -10,8 +10,8 @@ shards     a bitmap: shard s is included if bit s % 8 of byte s // 8 is set
 =========  ============================================================================
 
 The response contains the *current state* of each key that starts with `prefix` (or equals it, if
-`whole` is set) and has changed after its shard's position. The leader responds as soon as there is
-something to report, or after `wait_ms`. If `wait_ms` is 0, it responds immediately and includes
+`is_exact` is set) and has changed after its shard's position. The leader responds as soon as there
+is something to report, or after `wait_ms`. If `wait_ms` is 0, it responds immediately and includes
 every write that was acknowledged before the request. To continue, the client sends `applied` and
 the part's epoch as its next position. `causal_tokens.py` defines epochs.
 
@@ -32,10 +32,20 @@ from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.limits import FRAME_OPERATIONS_MAX, INTEGER_MAX, KEY_BYTES_MAX, KIB, SLOTS
 from shardkv.protocol.causal_tokens import Mark
-from shardkv.protocol.fields import array, each, flag, group_id, integer, name, octets, raw, whole
-from shardkv.protocol.kv import FORMAT, BadFrame, Status, message, pack, status_of
-from shardkv.protocol.lists import Listed, listed
-from shardkv.protocol.reads import Refusal, refusal_of
+from shardkv.protocol.fields import (
+    array,
+    blob,
+    flag,
+    group_id,
+    integer,
+    list_of,
+    octets,
+    string,
+    uint,
+)
+from shardkv.protocol.kv import FORMAT, BadFrame, Status, decode_status, message, pack
+from shardkv.protocol.lists import Listed, decode_listed
+from shardkv.protocol.reads import Refusal, decode_refusal
 from shardkv.types import Answer
 
 CHANGE_FEED: Final = "news"
@@ -43,10 +53,10 @@ CHANGE_FEED: Final = "news"
 WAIT_MS_MAX: Final = 20_000
 KEYS_MAX: Final = 10_000
 """Number of changed keys that a leader remembers, and therefore the maximum in one response."""
-ROWS: Final = 1_000
+REPLY_ROWS_MAX: Final = 1_000
 """Number of rows after which a response stops at the next log entry, omitting later changes."""
-_FOLLOWED: Final = 200
-_FORGOTTEN: Final = 109
+_CAUGHT_UP: Final = 200
+_HISTORY_LOST: Final = 109
 
 
 Shards: TypeAlias = tuple[ShardId, ...]
@@ -74,7 +84,7 @@ class ShardChanges(NamedTuple):
     """The result for a set of shards."""
 
     shards: Shards
-    said: CaughtUp | HistoryLost | Answer
+    result: CaughtUp | HistoryLost | Answer
 
 
 class ChangeFeedRequest(NamedTuple):
@@ -84,8 +94,8 @@ class ChangeFeedRequest(NamedTuple):
     config_number: int
     wait_ms: int
     prefix: bytes
-    whole: bool
-    places: tuple[WatchPosition, ...]
+    is_exact: bool
+    positions: tuple[WatchPosition, ...]
 
 
 class ChangeFeedReply(NamedTuple):
@@ -102,76 +112,80 @@ class ChangeFeedReply(NamedTuple):
     rows: tuple[Listed, ...] = ()
 
 
-def encode_feed_request(question: ChangeFeedRequest) -> bytes:
-    *head, places = question
-    wire = [(_set(shards),) if mark is None else (_set(shards), *mark) for shards, mark in places]
+def encode_feed_request(request: ChangeFeedRequest) -> bytes:
+    *head, positions = request
+    wire = [
+        (_to_bitmap(shards),) if mark is None else (_to_bitmap(shards), *mark)
+        for shards, mark in positions
+    ]
     return pack((FORMAT, *head, wire))
 
 
-def _place(row: Any) -> WatchPosition:
+def _decode_position(row: Any) -> WatchPosition:
     if type(row) is not list or len(row) not in (1, 3):
         raise BadFrame("a watch position must be [shards] or [shards, epoch, index]")
     shards, *mark = row
-    return WatchPosition(_shards(shards), _mark(mark) if mark else None)
+    return WatchPosition(_decode_shards(shards), _decode_mark(mark) if mark else None)
 
 
-_mark: Final = array(Mark, whole("epoch"), whole("index"))
+_decode_mark: Final = array(Mark, uint("epoch"), uint("index"))
 decode_feed_request: Final = message(
-    ChangeFeedRequest, group_id, whole("config number"), whole("wait_ms", 0, WAIT_MS_MAX),
-    raw("prefix", KEY_BYTES_MAX), flag("exact-key flag"),
-    each("places", _place, 1, FRAME_OPERATIONS_MAX),
+    ChangeFeedRequest, group_id, uint("config number"), uint("wait_ms", 0, WAIT_MS_MAX),
+    blob("prefix", KEY_BYTES_MAX), flag("exact-key flag"),
+    list_of("places", _decode_position, 1, FRAME_OPERATIONS_MAX),
     bytes_max=KEY_BYTES_MAX + 256 * FRAME_OPERATIONS_MAX + KIB,
 )  # fmt: skip
 
 
 def encode_feed_reply(reply: ChangeFeedReply) -> bytes:
-    return pack((FORMAT, *reply[:4], [_wire(part) for part in reply.parts], reply.rows))
+    return pack((FORMAT, *reply[:4], [_encode_part(part) for part in reply.parts], reply.rows))
 
 
-def _wire(part: ShardChanges) -> tuple[bytes | int, ...]:
-    shards, said = part
-    if isinstance(said, CaughtUp):
-        return (_set(shards), _FOLLOWED, said.epoch)
-    if isinstance(said, HistoryLost):
-        return (_set(shards), _FORGOTTEN)
-    return (_set(shards), said.code, *said.facts)
+def _encode_part(part: ShardChanges) -> tuple[bytes | int, ...]:
+    shards, result = part
+    if isinstance(result, CaughtUp):
+        return (_to_bitmap(shards), _CAUGHT_UP, result.epoch)
+    if isinstance(result, HistoryLost):
+        return (_to_bitmap(shards), _HISTORY_LOST)
+    return (_to_bitmap(shards), result.code, *result.facts)
 
 
-def _part(row: Any) -> ShardChanges:
+def _decode_part(row: Any) -> ShardChanges:
     if type(row) is not list or not row:
         raise BadFrame("a shard result must be an array that starts with a shard set")
-    shards, said = _shards(row[0]), row[1:]
-    if len(said) == 2 and said[0] == _FOLLOWED:
-        return ShardChanges(shards, CaughtUp(integer("epoch", said[1])))
-    if said == [_FORGOTTEN]:
+    shards, result = _decode_shards(row[0]), row[1:]
+    if len(result) == 2 and result[0] == _CAUGHT_UP:
+        return ShardChanges(shards, CaughtUp(integer("epoch", result[1])))
+    if result == [_HISTORY_LOST]:
         return ShardChanges(shards, HistoryLost())
-    refusal = refusal_of(said)
+    refusal = decode_refusal(result)
     if isinstance(refusal, Refusal):
         raise BadFrame("a change feed response must not contain a replica read failure code")
     return ShardChanges(shards, refusal)
 
 
 decode_feed_reply: Final = message(
-    ChangeFeedReply, status_of, whole("config number"), name("leader"), whole("index"),
-    each("parts", _part, 0, FRAME_OPERATIONS_MAX), each("rows", listed, 0, INTEGER_MAX),
+    ChangeFeedReply, decode_status, uint("config number"), string("leader"), uint("index"),
+    list_of("parts", _decode_part, 0, FRAME_OPERATIONS_MAX),
+    list_of("rows", decode_listed, 0, INTEGER_MAX),
 )  # fmt: skip
 
 
-def _shards(value: object) -> Shards:
-    shards = _members(octets("shards", value, SLOTS // 8))
+def _decode_shards(value: object) -> Shards:
+    shards = _from_bitmap(octets("shards", value, SLOTS // 8))
     if not shards:
         raise BadFrame("the shard set must not be empty")
     return shards
 
 
 @lru_cache(maxsize=1024)
-def _members(raw: bytes) -> Shards:
+def _from_bitmap(raw: bytes) -> Shards:
     bits = int.from_bytes(raw, "little")
     return tuple([ShardId(shard) for shard in range(8 * len(raw)) if bits >> shard & 1])
 
 
 @lru_cache(maxsize=1024)
-def _set(shards: Shards) -> bytes:
+def _to_bitmap(shards: Shards) -> bytes:
     bits = 0
     for shard in shards:
         bits |= 1 << shard

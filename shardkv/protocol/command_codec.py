@@ -46,7 +46,7 @@ from shardkv.protocol import (
 )
 from shardkv.protocol.commands import (
     COPY_END,
-    PASS_MS_MAX,
+    PASS_TIME_MS_MAX,
     Abandoned,
     Batch,
     BatchWrite,
@@ -68,27 +68,27 @@ from shardkv.protocol.commands import (
     check_batch,
     check_if_version,
     check_value,
-    counter_at,
+    cursor_counter,
 )
 from shardkv.protocol.fields import (
-    Plain,
+    Codec,
     array,
     as_tuple,
+    blob,
+    codec,
+    command_fields,
     config_number,
     copy_id,
-    each,
+    decode_idempotency_key,
+    decode_key,
     flag,
     integer,
-    key_of,
-    name,
+    list_of,
     octets,
-    plain,
-    raw,
-    request_name,
     session_id,
     shard_id,
-    take,
-    whole,
+    string,
+    uint,
 )
 from shardkv.types import Answer, Code, SessionId, Version
 
@@ -103,23 +103,23 @@ _pack: Final[Callable[[Any], bytes]] = msgpack.Packer(use_bin_type=True).pack
 
 _BATCH: Final = 4  # follows the kinds in `Op`
 _CHUNK: Final = 24  # 21 and 22 belonged to an older migration protocol that froze the shard first
-_configuration: Final = raw("config", 1 << 20)  # enough for thousands of members
+_configuration: Final = blob("config", 1 << 20)  # enough for thousands of members
 
-_PLAIN: Final[tuple[Plain, ...]] = (
-    plain(OpenSession, FORMAT, 10, shard_id),
-    plain(
+_PLAIN: Final[tuple[Codec, ...]] = (
+    codec(OpenSession, FORMAT, 10, shard_id),
+    codec(
         ExpireSessions, FORMAT, 11, shard_id,
-        each("sessions", array(as_tuple, session_id, whole("last seq")), 1, EXPIRE_SESSIONS_MAX),
+        list_of("sessions", array(as_tuple, session_id, uint("last seq")), 1, EXPIRE_SESSIONS_MAX),
     ),
-    plain(PassTime, FORMAT, 12, shard_id, whole("ms", 0, PASS_MS_MAX)),
-    plain(Configure, FORMAT, 20, _configuration),
-    plain(Drop, FORMAT, 23, shard_id, config_number),
-    plain(Install, FORMAT, 25, shard_id, config_number, copy_id, whole("end")),
-    plain(Freeze, FORMAT, 26, shard_id, config_number, copy_id),
-    plain(Restart, FORMAT, 27, shard_id, config_number, copy_id),
-    plain(Abandoned, FORMAT, 28, _configuration, flag("arriving flag")),
-    plain(Renew, FORMAT, 29, shard_id, config_number, config_number, flag("arriving flag")),
-    plain(OpenSessionFor, transaction_codec.FINE_FORMAT, 38, shard_id, name("user")),
+    codec(PassTime, FORMAT, 12, shard_id, uint("ms", 0, PASS_TIME_MS_MAX)),
+    codec(Configure, FORMAT, 20, _configuration),
+    codec(Drop, FORMAT, 23, shard_id, config_number),
+    codec(Install, FORMAT, 25, shard_id, config_number, copy_id, uint("end")),
+    codec(Freeze, FORMAT, 26, shard_id, config_number, copy_id),
+    codec(Restart, FORMAT, 27, shard_id, config_number, copy_id),
+    codec(Abandoned, FORMAT, 28, _configuration, flag("arriving flag")),
+    codec(Renew, FORMAT, 29, shard_id, config_number, config_number, flag("arriving flag")),
+    codec(OpenSessionFor, transaction_codec.FINE_TTL_FORMAT, 38, shard_id, string("user")),
     *two_phase_codec.PLAIN,
     *ttl_codec.PLAIN,
     *hinted_codec.PLAIN,
@@ -216,12 +216,12 @@ _DELETE: Final = int(Op.DELETE)
 _new: Final = tuple.__new__
 
 
-def _mutation(fields: list[Any]) -> Mutation:
+def _decode_mutation(fields: list[Any]) -> Mutation:
     once = None
     if len(fields) != 9:
         if len(fields) != 10:
             raise BadCommand(f"a write must have 9 or 10 fields, got {len(fields)}")
-        once = request_name(fields.pop())
+        once = decode_idempotency_key(fields.pop())
     _, op, shard, session, seq, floor, key, value, if_version = fields
     # The hot path validates everything in one expression. The code below finds the specific error.
     if (
@@ -238,7 +238,7 @@ def _mutation(fields: list[Any]) -> Mutation:
     ):
         # Bypass the NamedTuple constructor to save a call. All fields were validated above.
         return _new(Mutation, (_OPS[op], shard, session, seq, floor, key, value, if_version, once))
-    key_of(key)
+    decode_key(key)
     octets("value", value)
     check_value(value)
     if if_version is not None:
@@ -252,13 +252,13 @@ def _mutation(fields: list[Any]) -> Mutation:
     raise BadCommand("a delete must not have a value")
 
 
-def _batch(fields: list[Any]) -> Batch:
-    shard, session, seq, floor, rows, once = take(fields, "Batch", 6)
+def _decode_batch(fields: list[Any]) -> Batch:
+    shard, session, seq, floor, rows, once = command_fields(fields, "Batch", 6)
     if type(rows) is not list:
         raise BadCommand(f"writes must be an array, got {type(rows).__name__}")
     if len(rows) > BATCH_OPERATIONS_MAX:
         raise BatchCount(len(rows))
-    writes = tuple([_batch_write(row) for row in rows])
+    writes = tuple([_decode_batch_write(row) for row in rows])
     check_batch(writes)
     return Batch(
         shard_id(shard),
@@ -266,11 +266,11 @@ def _batch(fields: list[Any]) -> Batch:
         integer("seq", seq, 1),
         integer("floor", floor, 0, seq),
         writes,
-        None if once is None else request_name(once),
+        None if once is None else decode_idempotency_key(once),
     )
 
 
-def _batch_write(row: Any) -> BatchWrite:
+def _decode_batch_write(row: Any) -> BatchWrite:
     if type(row) is not list or len(row) != 4:
         raise BadCommand("a batch write must be an array of operation, key, value and version")
     op, key, value, if_version = row
@@ -284,25 +284,25 @@ def _batch_write(row: Any) -> BatchWrite:
     return BatchWrite(_OPS[op], key, value, if_version)
 
 
-def _chunk(fields: list[Any]) -> Chunk:
+def _decode_chunk(fields: list[Any]) -> Chunk:
     """Decode and validate a chunk.
 
     Invariant: a malformed chunk never reaches the state, and all replicas make the same decision.
     Every `Chunk` that a state machine applies was returned by this function for exactly the bytes
     in the log. Replicas of all versions must therefore accept the same set of chunks.
     """
-    shard, number, copied, cursor, next_cursor, pairs = take(fields, "Chunk", 6)
-    counter, _ = change_at(cursor), change_at(next_cursor)
+    shard, number, transfer, cursor, next_cursor, pairs = command_fields(fields, "Chunk", 6)
+    counter, _ = decode_cursor(cursor), decode_cursor(next_cursor)
     if next_cursor <= cursor:
         raise BadCommand("the next cursor of a chunk must be greater than its cursor")
     if counter is None:
-        rows = _chunk_rows(pairs, cursor, min(next_cursor, COPY_END), allow_absent=False)
+        rows = _decode_chunk_rows(pairs, cursor, min(next_cursor, COPY_END), allow_absent=False)
     else:  # a change can name any key, including a deleted one
-        rows = _chunk_rows(pairs, b"", COPY_END, allow_absent=True)
+        rows = _decode_chunk_rows(pairs, b"", COPY_END, allow_absent=True)
     return Chunk(
         shard_id(shard),
         config_number(number),
-        copy_id(copied),
+        copy_id(transfer),
         cursor,
         next_cursor,
         rows,
@@ -310,7 +310,7 @@ def _chunk(fields: list[Any]) -> Chunk:
     )
 
 
-def _chunk_rows(
+def _decode_chunk_rows(
     pairs: Any, lo: bytes, hi: bytes, *, allow_absent: bool
 ) -> tuple[tuple[bytes, bytes | None], ...]:
     """Validate the rows of a chunk, whose keys must ascend within `[lo, hi)`.
@@ -350,30 +350,30 @@ def _column_bytes(what: str, column: list[Any], length_max: int) -> int:
     return sum(lengths)
 
 
-def change_at(value: Any) -> int | None:
+def decode_cursor(value: Any) -> int | None:
     """Return a cursor's position in the change rows, or None if it is still in the data rows."""
     try:
-        return counter_at(octets("cursor", value, _ROW_KEY_BYTES_MAX))
+        return cursor_counter(octets("cursor", value, _ROW_KEY_BYTES_MAX))
     except ValueError as error:
         raise BadCommand(str(error)) from None
 
 
 _DECODERS: Final[dict[int, Callable[[list[Any]], Command]]] = {
-    int(Op.PUT): _mutation,
-    int(Op.APPEND): _mutation,
-    int(Op.DELETE): _mutation,
-    _BATCH: _batch,
-    _CHUNK: _chunk,
+    int(Op.PUT): _decode_mutation,
+    int(Op.APPEND): _decode_mutation,
+    int(Op.DELETE): _decode_mutation,
+    _BATCH: _decode_batch,
+    _CHUNK: _decode_chunk,
     **{head[1]: read for _, head, read in _PLAIN if head[0] == FORMAT},
 }
 _NEWEST_KIND: Final = max(_DECODERS)
 _NEWER_DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {
-    (two_phase_codec.FORMAT, _CHUNK): _chunk,
-    (transaction_codec.FINE_FORMAT, _CHUNK): _chunk,
-    (hinted_codec.FORMAT, _CHUNK): _chunk,
-    (hinted_codec.FORMAT, transaction_codec.RAISE): transaction_codec.read_raise,
-    (range_delete_codec.FORMAT, _CHUNK): _chunk,
-    (range_delete_codec.FORMAT, transaction_codec.RAISE): transaction_codec.read_raise,
+    (two_phase_codec.FORMAT, _CHUNK): _decode_chunk,
+    (transaction_codec.FINE_TTL_FORMAT, _CHUNK): _decode_chunk,
+    (hinted_codec.FORMAT, _CHUNK): _decode_chunk,
+    (hinted_codec.FORMAT, transaction_codec.RAISE): transaction_codec.decode_raise,
+    (range_delete_codec.FORMAT, _CHUNK): _decode_chunk,
+    (range_delete_codec.FORMAT, transaction_codec.RAISE): transaction_codec.decode_raise,
     **{head: read for _, head, read in _PLAIN if head[0] != FORMAT},
     **transaction_codec.DECODERS,
     **two_phase_codec.DECODERS,

@@ -53,7 +53,7 @@ def changes_cursor(counter: int) -> bytes:
 ROWS_DONE: Final = changes_cursor(0)
 
 
-def counter_at(cursor: bytes) -> int | None:
+def cursor_counter(cursor: bytes) -> int | None:
     """Return the change row that a cursor points to, or None if it is still in the data rows.
 
     Raises:
@@ -68,9 +68,9 @@ def counter_at(cursor: bytes) -> int | None:
 
 
 TOKEN_BYTES: Final = 16
-NAME_BYTES_MAX: Final = 255
+ONCE_BYTES_MAX: Final = 255
 """Maximum length of an idempotency key as supplied by the client."""
-PASS_MS_MAX: Final = 900 * 1000
+PASS_TIME_MS_MAX: Final = 900 * 1000
 """Maximum time that one `PassTime` adds to a shard's age, however long its leader was paused."""
 
 
@@ -93,14 +93,14 @@ class IdempotencyKey(NamedTuple):
         return IdempotencyKey(blake2b(key, digest_size=TOKEN_BYTES, key=self.token).digest())
 
 
-_no_digest: Final = blake2b(digest_size=8).copy  # copying is cheaper than constructing a hash
+_new_hasher: Final = blake2b(digest_size=8).copy  # copying is cheaper than constructing a hash
 _DIGEST_HEAD: Final = Struct(">BqI")  # op, if_version or -1, key length
 
 
-KEEP_MS: Final = 0
+KEEP_TTL_MS: Final = 0
 """The TTL value that tells a write to keep the key's current expiration time."""
 WHOLE_SECOND_MS: Final = 1000
-"""TTLs below this value, including `KEEP_MS`, require format 4."""
+"""TTLs below this value, including `KEEP_TTL_MS`, require format 4."""
 
 
 class Op(IntEnum):
@@ -141,7 +141,7 @@ class Mutation(NamedTuple):
         """
         op, _, _, _, _, key, value, if_version, _ = self
         head = _DIGEST_HEAD.pack(op, -1 if if_version is None else if_version, len(key))
-        hash_ = _no_digest()
+        hash_ = _new_hasher()
         hash_.update(b"".join((head, key, value)))
         return hash_.digest()
 
@@ -220,10 +220,10 @@ class HintedWrite(NamedTuple):
         """A digest that identifies the command within its session, like `Mutation.digest`."""
         version, horizon = (-1, -1) if self.base is None else self.base
         fields = (self.op, version, horizon, self.stamp.writer, self.stamp.counter, len(self.key))
-        whole = blake2b(b"hinted %d %d %d %d %d %d " % fields, digest_size=8)
-        whole.update(self.key)
-        whole.update(self.value or b"")
-        return whole.digest()
+        hasher = blake2b(b"hinted %d %d %d %d %d %d " % fields, digest_size=8)
+        hasher.update(self.key)
+        hasher.update(self.value or b"")
+        return hasher.digest()
 
 
 class TrackKeys(NamedTuple):
@@ -244,7 +244,7 @@ class BatchWrite(NamedTuple):
     value: bytes = b""
     if_version: Version | None = None
     ttl_ms: int | None = None
-    """The key's new TTL: None for no expiration, or `KEEP_MS` to keep the current expiration time.
+    """The key's new TTL: None for no expiration, or `KEEP_TTL_MS` to leave it unchanged.
 
     Only transactions of format 3 or later can carry a TTL.
     """
@@ -272,13 +272,13 @@ class Batch(NamedTuple):
         The two cannot be confused, because a mutation's hash input starts with an operation number
         and a batch's starts with `b`.
         """
-        whole = blake2b(b"batch", digest_size=8)
+        hasher = blake2b(b"batch", digest_size=8)
         for op, key, value, if_version, _ in self.writes:
             guard = -1 if if_version is None else if_version
-            whole.update(b" %d %d %d %d " % (op, guard, len(key), len(value)))
-            whole.update(key)
-            whole.update(value)
-        return whole.digest()
+            hasher.update(b" %d %d %d %d " % (op, guard, len(key), len(value)))
+            hasher.update(key)
+            hasher.update(value)
+        return hasher.digest()
 
 
 class DeleteRange(NamedTuple):
@@ -302,9 +302,9 @@ class DeleteRange(NamedTuple):
         """A digest like `Mutation.digest`."""
         end_length = -1 if self.end is None else len(self.end)
         lengths = (self.keys_max, len(self.prefix), len(self.start), end_length)
-        whole = blake2b(b"range %d %d %d %d " % lengths, digest_size=8)
-        whole.update(self.prefix + self.start + (self.end or b""))
-        return whole.digest()
+        hasher = blake2b(b"range %d %d %d %d " % lengths, digest_size=8)
+        hasher.update(self.prefix + self.start + (self.end or b""))
+        return hasher.digest()
 
 
 class CheckKind(IntEnum):
@@ -375,11 +375,11 @@ class Commit(NamedTuple):
 
     `shard` is the home shard (coordinator), which holds the client's session and records the
     result. `parts` contains the checks and writes that this log entry itself applies, one part per
-    shard with the home shard first. All of those shards belong to one group. `others` lists, in
-    ascending order, the participant shards that have already received a `Prepare`. `once` is
+    shard with the home shard first. All of those shards belong to one group. `participants` lists,
+    in ascending order, the participant shards that have already received a `Prepare`. `once` is
     allowed only for a single-shard transaction.
 
-    The `Commit` of a large transaction has no parts, and `others` includes the home shard.
+    The `Commit` of a large transaction has no parts, and `participants` includes the home shard.
     """
 
     shard: ShardId
@@ -387,7 +387,7 @@ class Commit(NamedTuple):
     seq: int
     floor: int
     parts: tuple[Part, ...]
-    others: tuple[ShardId, ...] = ()
+    participants: tuple[ShardId, ...] = ()
     once: IdempotencyKey | None = None
 
     @property
@@ -400,24 +400,24 @@ class Commit(NamedTuple):
         return self.id.digest
 
     @property
-    def content(self) -> bytes:
+    def content_digest(self) -> bytes:
         """An 8-byte digest of the checks and writes, to which an idempotency key is bound."""
-        whole = blake2b(b"transaction", digest_size=8)
+        hasher = blake2b(b"transaction", digest_size=8)
         for part in self.parts:
             for check in part.checks:
                 operand = check.operand
                 value = operand if isinstance(operand, bytes) else b"%d" % (operand or 0)
                 kind = -check.kind if operand is None else check.kind
-                whole.update(b" %d %d %d " % (kind, len(check.key), len(value)))
-                whole.update(check.key + value)
+                hasher.update(b" %d %d %d " % (kind, len(check.key), len(value)))
+                hasher.update(check.key + value)
             for write in part.writes:
                 guard = -1 if write.if_version is None else write.if_version
                 ttl = -1 if write.ttl_ms is None else write.ttl_ms
                 op = 5 if isinstance(write, Addition) else int(write.op)
                 value = b"%d" % write.number if isinstance(write, Addition) else write.value
-                whole.update(b" %d %d %d %d %d " % (op, guard, ttl, len(write.key), len(value)))
-                whole.update(write.key + value)
-        return whole.digest()
+                hasher.update(b" %d %d %d %d %d " % (op, guard, ttl, len(write.key), len(value)))
+                hasher.update(write.key + value)
+        return hasher.digest()
 
 
 class Prepare(NamedTuple):
@@ -448,13 +448,13 @@ class Prepare(NamedTuple):
 class Finish(NamedTuple):
     """The second phase of two-phase commit: apply or discard a participant's prepared writes.
 
-    `done` is the home shard's decision. The command is safe to repeat. It finishes one piece of a
-    large transaction, and its result is `LOCKED` as long as the shard has more of them.
+    `committed` is the home shard's decision. The command is safe to repeat. It finishes one piece
+    of a large transaction, and its result is `LOCKED` as long as the shard has more of them.
     """
 
     shard: ShardId
     id: TransactionId
-    done: bool
+    committed: bool
 
 
 class Settle(NamedTuple):
@@ -501,14 +501,14 @@ class At(NamedTuple):
 class Expire(NamedTuple):
     """Advance a shard's clock to `time`, and delete the keys that have expired by then.
 
-    `most` is the number of keys to examine, in the order of the expiration index. If it is 0, the
+    `limit` is the number of keys to examine, in the order of the expiration index. If it is 0, the
     command only advances the clock. `keys` are examined first.
     """
 
     shard: ShardId
     time: int
     wall: int
-    most: int
+    limit: int
     keys: tuple[bytes, ...] = ()
 
 
@@ -534,11 +534,11 @@ class RenewTtls(NamedTuple):
     @property
     def digest(self) -> bytes:
         """A digest like `Mutation.digest`."""
-        whole = blake2b(b"prolong", digest_size=8)
+        hasher = blake2b(b"prolong", digest_size=8)
         for (key, version), ttl in zip(self.keys, self.ttls, strict=True):
-            whole.update(b" %d %d %d " % (version, -1 if ttl is None else ttl, len(key)))
-            whole.update(key)
-        return whole.digest()
+            hasher.update(b" %d %d %d " % (version, -1 if ttl is None else ttl, len(key)))
+            hasher.update(key)
+        return hasher.digest()
 
 
 class Raise(NamedTuple):
@@ -688,13 +688,13 @@ class Renew(NamedTuple):
 
     shard: ShardId
     number: ConfigNumber
-    named: ConfigNumber
+    recovered_in: ConfigNumber
     """The configuration that names the group, or a later one that names it identically."""
     arriving: bool
     """True for an incoming shard that the source has already dropped; false for an outgoing one."""
 
 
-Lifetimes: TypeAlias = At | Expire | RenewTtls
+TtlCommand: TypeAlias = At | Expire | RenewTtls
 """The commands that implement TTLs."""
 ShardStep: TypeAlias = Chunk | Install | Freeze | Restart | Renew | Drop
 """The commands that implement shard migration."""
@@ -706,19 +706,19 @@ ClientRequest: TypeAlias = (
 )  # fmt: skip
 """The commands that a group logs on behalf of clients."""
 Command: TypeAlias = (
-    ClientRequest | Lifetimes | ExpireSessions | PassTime | TrackKeys | Configure | Abandoned
+    ClientRequest | TtlCommand | ExpireSessions | PassTime | TrackKeys | Configure | Abandoned
     | Raise | ShardStep
 )  # fmt: skip
 
 
-def frees_keys(command: ClientRequest) -> bool:
+def unlocks_keys(command: ClientRequest) -> bool:
     """Return whether a command unlocks keys or is needed to, so that others may be waiting for it.
 
     Renewals are included, because delaying them under overload would expire leases and add more
     load.
     """
     if isinstance(command, Commit):
-        return bool(command.others)
+        return bool(command.participants)
     return isinstance(command, Finish | Settle | Forget | RenewTtls)
 
 

@@ -10,7 +10,7 @@ continue without it.
 import shlex
 from typing import Final, NamedTuple
 
-HOMES: Final = "admin.homes"
+DATA_DIRECTORIES: Final = "admin.homes"
 
 
 class NodeLocation(NamedTuple):

@@ -15,14 +15,14 @@ class NodeEvent(NamedTuple):
     """A change in a node's health, as observed by the controller's leader."""
 
     node: str
-    what: str  # "silent", "back", "full", "roomy", "slow" or "quick"
+    kind: str  # "silent", "back", "full", "roomy", "slow" or "quick"
     ago_ms: int
 
 
 class RecentEvents(NamedTuple):
     """The request of `admin.news`: recent changes in the health of nodes."""
 
-    notices: tuple[NodeEvent, ...]
+    events: tuple[NodeEvent, ...]
 
 
 class Events(NamedTuple):

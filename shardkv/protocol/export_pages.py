@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from shardkv.limits import PAGE_ROWS_MAX
-from shardkv.protocol.fields import each, whole
+from shardkv.protocol.fields import list_of, uint
 from shardkv.protocol.kv import message, pack
 from shardkv.protocol.lists import (
     REPLY_FIELDS,
@@ -37,15 +37,15 @@ def encode_export_page(page: ListReply, with_ttl: Sequence[int] = ()) -> bytes:
     return pack((*reply_fields(page), with_ttl))
 
 
-def _export_page(*fields: Any) -> ListReply:
+def _make_export_page(*fields: Any) -> ListReply:
     page, with_ttl = ListReply(*fields[:-1]), set(fields[-1])
     rows = [row if at in with_ttl else PermanentRow(*row) for at, row in enumerate(page.rows)]
     return page._replace(rows=tuple(rows))
 
 
 decode_export_page: Final = message(
-    _export_page,
+    _make_export_page,
     *REPLY_FIELDS,
-    each("rows with a TTL", whole("position"), 0, PAGE_ROWS_MAX),
+    list_of("rows with a TTL", uint("position"), 0, PAGE_ROWS_MAX),
     rule=check_progress,
 )

@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from shardkv.protocol.fields import whole
+from shardkv.protocol.fields import uint
 from shardkv.protocol.kv import message
 
-SPEAKS: Final = "admin.speaks"
+FORMAT_QUERY: Final = "admin.speaks"
 """The RPC that returns the newest command format that a node can read."""
-decode_newest_format: Final = message(int, whole("format"))
+decode_newest_format: Final = message(int, uint("format"))

@@ -64,14 +64,14 @@ def session_id(value: Any) -> SessionId:
     return SessionId(integer("session", value, 1))
 
 
-def key_of(value: object) -> bytes:
+def decode_key(value: object) -> bytes:
     """Return `value` if it is a valid user key. May also raise `KeyEmpty` or `KeyTooLong`."""
     key = octets("key", value)
     check_key(key)
     return key
 
 
-def request_name(value: object) -> IdempotencyKey:
+def decode_idempotency_key(value: object) -> IdempotencyKey:
     if type(value) is not list or len(value) != 1 or type(value[0]) is not bytes:
         raise BadCommand("an idempotency key must be an array that contains one digest")
     if len(value[0]) != TOKEN_BYTES:
@@ -81,7 +81,7 @@ def request_name(value: object) -> IdempotencyKey:
     return IdempotencyKey(value[0])
 
 
-def take(fields: list[Any], what: str, count: int) -> list[Any]:
+def command_fields(fields: list[Any], what: str, count: int) -> list[Any]:
     """Return the `count` fields that follow a command's format and kind."""
     if len(fields) != 2 + count:
         raise BadCommand(f"{what} must have {count} fields, got {len(fields) - 2}")
@@ -91,15 +91,15 @@ def take(fields: list[Any], what: str, count: int) -> list[Any]:
 # Declarative decoders
 
 
-def whole(what: str, lo: int = 0, hi: int = INTEGER_MAX) -> Callable[[Any], int]:
+def uint(what: str, lo: int = 0, hi: int = INTEGER_MAX) -> Callable[[Any], int]:
     return lambda value: integer(what, value, lo, hi)
 
 
-def raw(what: str, length_max: int) -> Callable[[Any], bytes]:
+def blob(what: str, length_max: int) -> Callable[[Any], bytes]:
     return lambda value: octets(what, value, length_max)
 
 
-def name(what: str) -> Callable[[Any], str]:
+def string(what: str) -> Callable[[Any], str]:
     return lambda value: text(what, value)
 
 
@@ -116,7 +116,9 @@ def optional(read: Callable[[Any], T]) -> Callable[[Any], T | None]:
     return lambda value: None if value is None else read(value)
 
 
-def each(what: str, read: Callable[[Any], T], lo: int, hi: int) -> Callable[[Any], tuple[T, ...]]:
+def list_of(
+    what: str, read: Callable[[Any], T], lo: int, hi: int
+) -> Callable[[Any], tuple[T, ...]]:
     """Return a decoder for a list of `lo` to `hi` items."""
 
     def read_all(value: Any) -> tuple[T, ...]:
@@ -144,15 +146,15 @@ def array(
     def read(row: Any) -> T:
         if type(row) is not list or len(row) != len(readers):
             raise BadCommand(f"{make.__name__} must be an array of {len(readers)} fields")
-        made = make(*[check(field) for check, field in zip(readers, row, strict=True)])
+        value = make(*[check(field) for check, field in zip(readers, row, strict=True)])
         if rule is not None:
-            rule(made)
-        return made
+            rule(value)
+        return value
 
     return read
 
 
-class Plain(NamedTuple):
+class Codec(NamedTuple):
     """A command type encoded as `[format, number, field, ...]`, in the order of its class."""
 
     kind: type
@@ -160,12 +162,12 @@ class Plain(NamedTuple):
     read: Callable[[list[Any]], Any]
 
 
-def plain(
+def codec(
     kind: type[T],
     version: int,
     number: int,
     *readers: Callable[[Any], Any],
     rule: Callable[[T], None] | None = None,
-) -> Plain:
+) -> Codec:
     read = array(kind, *readers, rule=rule)
-    return Plain(kind, (version, number), lambda fields: read(fields[2:]))
+    return Codec(kind, (version, number), lambda fields: read(fields[2:]))

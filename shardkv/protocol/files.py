@@ -28,7 +28,7 @@ HEAD: Final = b"\xffshardkv file\xff\x01"
 CHUNK_BYTES: Final = 512 * KIB
 INLINE_BYTES_MAX: Final = 16 * KIB
 """Maximum size of a file that is stored inline in its head, without chunks or a record."""
-SEAL_BYTES: Final = 16
+CHECKSUM_BYTES: Final = 16
 _CHUNKS: Final = HIDDEN + b"c/"
 RECORDS: Final = HIDDEN + b"f/"
 _FORMAT: Final = 1
@@ -90,9 +90,9 @@ class IdempotencyRecord(NamedTuple):
         return packed
 
 
-def decode_note(value: bytes) -> IdempotencyRecord:
+def decode_idempotency_record(value: bytes) -> IdempotencyRecord:
     """Decode an idempotency record. Raise `FileDamaged` if it is invalid."""
-    _, digest, size = _fields(value, 3)
+    _, digest, size = _unpack_fields(value, 3)
     return IdempotencyRecord(digest, size)
 
 
@@ -102,22 +102,22 @@ def is_head(value: bytes | None) -> bool:
 
 def decode_head(value: bytes) -> Head:
     """Decode a head. Raise `FileDamaged` if it is invalid."""
-    at = len(HEAD) + SEAL_BYTES
+    at = len(HEAD) + CHECKSUM_BYTES
     body = value[at:]
     if value[len(HEAD) : at] != digest_of(body):
         raise FileDamaged("the file's metadata is corrupt: its checksum does not match")
-    return Head(*_fields(body, len(Head._fields)))
+    return Head(*_unpack_fields(body, len(Head._fields)))
 
 
 def decode_record(value: bytes) -> Record:
     """Decode a record. Raise `FileDamaged` if it is invalid or has an unknown format."""
-    form, key, chunks = _fields(value, 3)
+    form, key, chunks = _unpack_fields(value, 3)
     if form != _FORMAT or type(key) is not bytes or type(chunks) is not int:
         raise FileDamaged("the value is not a valid file record")
     return Record(key, chunks)
 
 
-def _fields(body: bytes, count: int) -> list[Any]:
+def _unpack_fields(body: bytes, count: int) -> list[Any]:
     try:
         fields = msgpack.unpackb(body)
     except (ValueError, msgpack.UnpackException):
@@ -151,31 +151,31 @@ def is_record_key(key: bytes) -> bool:
     return _RECORD_KEY.fullmatch(key) is not None
 
 
-def note_key(name: bytes) -> bytes:
+def idempotency_record_key(name: bytes) -> bytes:
     return HIDDEN + b"n/" + name.hex().encode()
 
 
 def digest_of(data: bytes | bytearray | memoryview) -> bytes:
-    return blake2b(data, digest_size=SEAL_BYTES).digest()
+    return blake2b(data, digest_size=CHECKSUM_BYTES).digest()
 
 
-def _seal(key: bytes, digest: bytes) -> bytes:
-    return blake2b(key + digest, digest_size=SEAL_BYTES).digest()
+def _chunk_checksum(key: bytes, digest: bytes) -> bytes:
+    return blake2b(key + digest, digest_size=CHECKSUM_BYTES).digest()
 
 
-def seal(key: bytes, data: bytes | bytearray | memoryview, digest: bytes) -> bytes:
+def encode_chunk(key: bytes, data: bytes | bytearray | memoryview, digest: bytes) -> bytes:
     """Return a chunk's stored value: the data, followed by a checksum of the key and the data.
 
     Args:
         digest: `digest_of(data)`.
     """
-    return b"".join((data, _seal(key, digest)))
+    return b"".join((data, _chunk_checksum(key, digest)))
 
 
-def unseal(key: bytes, value: bytes, length: int) -> bytes:
+def decode_chunk(key: bytes, value: bytes, length: int) -> bytes:
     """Return a chunk's data. Raise `FileDamaged` if its length or checksum is wrong."""
-    data = value[:-SEAL_BYTES]
-    if len(data) != length or value[-SEAL_BYTES:] != _seal(key, digest_of(data)):
+    data = value[:-CHECKSUM_BYTES]
+    if len(data) != length or value[-CHECKSUM_BYTES:] != _chunk_checksum(key, digest_of(data)):
         raise FileDamaged(
             f"chunk {key[len(_CHUNKS) :].decode()} is corrupt: wrong length or checksum"
         )
@@ -186,11 +186,11 @@ class Digest:
     """The digest of a whole file, computed from the digests of its chunks in order."""
 
     def __init__(self) -> None:
-        self._whole = blake2b(digest_size=SEAL_BYTES)
+        self._hasher = blake2b(digest_size=CHECKSUM_BYTES)
 
     def add(self, digest: bytes) -> None:
-        self._whole.update(digest)
+        self._hasher.update(digest)
 
     @property
     def value(self) -> bytes:
-        return self._whole.digest()
+        return self._hasher.digest()

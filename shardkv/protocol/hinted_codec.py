@@ -14,24 +14,24 @@ from shardkv.errors import BadCommand
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.commands import Base, HintedWrite, Stamp, TrackKeys
 from shardkv.protocol.fields import (
-    Plain,
+    Codec,
     array,
-    each,
-    key_of,
+    blob,
+    codec,
+    decode_key,
+    list_of,
     optional,
-    plain,
-    raw,
     session_id,
     shard_id,
-    whole,
+    uint,
 )
 
 FORMAT: Final = 5
 PREFIXES_MAX: Final = 128
 """Maximum number of prefixes in one `TrackKeys` command."""
 
-read_base: Final = array(Base, whole("version"), whole("horizon"))
-read_stamp: Final = array(Stamp, whole("writer"), whole("counter"))
+read_base: Final = array(Base, uint("version"), uint("horizon"))
+read_stamp: Final = array(Stamp, uint("writer"), uint("counter"))
 
 
 def _check_floor(write: HintedWrite) -> None:
@@ -39,14 +39,14 @@ def _check_floor(write: HintedWrite) -> None:
         raise BadCommand(f"floor {write.floor} must not exceed seq {write.seq}")
 
 
-PLAIN: Final[tuple[Plain, ...]] = (
-    plain(
-        HintedWrite, FORMAT, 40, shard_id, session_id, whole("seq", 1), whole("floor"), key_of,
-        optional(raw("value", VALUE_BYTES_MAX)), optional(read_base), read_stamp,
+PLAIN: Final[tuple[Codec, ...]] = (
+    codec(
+        HintedWrite, FORMAT, 40, shard_id, session_id, uint("seq", 1), uint("floor"), decode_key,
+        optional(blob("value", VALUE_BYTES_MAX)), optional(read_base), read_stamp,
         rule=_check_floor,
     ),
-    plain(
+    codec(
         TrackKeys, FORMAT, 41, shard_id,
-        each("prefixes", raw("prefix", KEY_BYTES_MAX), 1, PREFIXES_MAX),
+        list_of("prefixes", blob("prefix", KEY_BYTES_MAX), 1, PREFIXES_MAX),
     ),
 )  # fmt: skip

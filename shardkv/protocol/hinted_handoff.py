@@ -20,28 +20,28 @@ from typing import Final, NamedTuple
 from shardkv.errors import BadCommand, ShardKVError
 from shardkv.limits import KEY_BYTES_MAX, KIB, MIB, VALUE_BYTES_MAX
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
-from shardkv.protocol.fields import key_of, name, optional, raw, whole
+from shardkv.protocol.fields import blob, decode_key, optional, string, uint
 from shardkv.protocol.hinted_codec import read_base, read_stamp
 from shardkv.protocol.kv import FORMAT, message, pack
 from shardkv.types import Version
 
-KEEP: Final = "keep"
-KEEP_2: Final = "keep.2"
-ABOUT: Final = "keep.about"
+HINT: Final = "keep"
+HINT_2: Final = "keep.2"
+HINT_STATUS: Final = "keep.about"
 """The RPC method names."""
 HINTED_KEYS_MAX: Final = 100_000
 HINTED_BYTES_MAX: Final = 64 * MIB
 """Maximum number of keys and bytes that one node holds as hinted writes."""
 WAIT_MS_MAX: Final = 3_600_000
-COPY: Final = b"/copy/"
+SIBLING: Final = b"/copy/"
 """The separator between the original key and the sibling ID in a sibling's key."""
 ID_BYTES: Final = 8
 _DELETION: Final = bytes.fromhex("de1e7ed0")
 """The prefix of the ID of a sibling that represents a delete."""
-HINTED_KEY_BYTES_MAX: Final = KEY_BYTES_MAX - len(b"{}") - len(COPY) - 2 * ID_BYTES
+HINTED_KEY_BYTES_MAX: Final = KEY_BYTES_MAX - len(b"{}") - len(SIBLING) - 2 * ID_BYTES
 """Maximum length of a hinted key, such that its siblings' keys are still within the limit."""
-_A_COPY: Final = re.compile(rb"(.+)%b[0-9a-f]{%d}" % (COPY, 2 * ID_BYTES), re.DOTALL)
-_WHY_CHARACTERS_MAX: Final = 300
+_SIBLING_KEY: Final = re.compile(rb"(.+)%b[0-9a-f]{%d}" % (SIBLING, 2 * ID_BYTES), re.DOTALL)
+_REASON_CHARACTERS_MAX: Final = 300
 
 
 class HintedOp(IntEnum):
@@ -57,35 +57,35 @@ class HintedStatus(IntEnum):
     """The outcome of a request. The numeric values are part of the wire format."""
 
     DONE = 1  # the key's group applied the write, or a read was served
-    KEPT = 2  # the node stored the write as a hint, or responded from its hints
+    HINTED = 2  # the node stored the write as a hint, or responded from its hints
     NOT_HERE = 3  # this node does not handle the key; send the request to its group
     REFUSED = 4  # the write was not applied
     UNKNOWN = 5  # the write may have been applied
     SUPERSEDED = 6  # `keep.2` only: the client has a later write than this write or value
-    FORKED = 7  # `keep.2` only: like `KEPT`, and the write's stamp is now `Stamp.forked()`
+    FORKED = 7  # `keep.2` only: like `HINTED`, and the write's stamp is now `Stamp.forked()`
 
 
-class Question(NamedTuple):
+class HintedRequest(NamedTuple):
     """A request to read or write one key."""
 
-    act: HintedOp
+    op: HintedOp
     key: bytes
     value: bytes | None
     wait_ms: int
-    own: Base = NO_BASE
+    own_base: Base = NO_BASE
     """The state in which the client's own last write left the key."""
     stamp: Stamp = NO_STAMP
     """The stamp of this write; for a read, that of the client's last write."""
 
 
 class HintedReply(NamedTuple):
-    """The response to a `Question`."""
+    """The response to a `HintedRequest`."""
 
-    end: HintedStatus
+    status: HintedStatus
     version: Version = Version(0)
     value: bytes | None = None
     node: str = ""
-    why: str = ""
+    reason: str = ""
     base: Base = NO_BASE
     """The state that was read or written; for a hinted write, the state that it is based on."""
     changed_at: int | None = None
@@ -127,7 +127,7 @@ class HintQueueStatus(NamedTuple):
         return is_covered(key, tuple(prefix.encode() for prefix in self.prefixes))
 
     @property
-    def sentences(self) -> tuple[str, ...]:
+    def warnings(self) -> tuple[str, ...]:
         """Warnings for an operator about the queue, or an empty tuple if the queue is empty."""
         keys = f"{self.keys:,} key" + "s" * (self.keys != 1)
         kept = (
@@ -138,48 +138,50 @@ class HintQueueStatus(NamedTuple):
         return (kept,) * bool(self.keys) + (lost,) * bool(self.damaged)
 
 
-def encode_question(question: Question, method: str = KEEP) -> bytes:
-    return pack((FORMAT, *(question if method == KEEP_2 else question[:4])))
+def encode_hinted_request(request: HintedRequest, method: str = HINT) -> bytes:
+    return pack((FORMAT, *(request if method == HINT_2 else request[:4])))
 
 
-def _fits(question: Question) -> None:
-    if (question.value is None) is (question.act is HintedOp.PUT):
+def _check_value(request: HintedRequest) -> None:
+    if (request.value is None) is (request.op is HintedOp.PUT):
         raise BadCommand("a put must have a value, and no other request may have one")
 
 
-_QUESTION: Final = (
-    lambda act: HintedOp(whole("act", 1, max(HintedOp))(act)), key_of,
-    optional(raw("value", VALUE_BYTES_MAX)), whole("ms", 1, WAIT_MS_MAX),
+_REQUEST_FIELDS: Final = (
+    lambda act: HintedOp(uint("act", 1, max(HintedOp))(act)), decode_key,
+    optional(blob("value", VALUE_BYTES_MAX)), uint("ms", 1, WAIT_MS_MAX),
 )  # fmt: skip
-_QUESTION_BYTES_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX + KIB
-_READ_QUESTION: Final = {
-    method: message(Question, *_QUESTION, *more, bytes_max=_QUESTION_BYTES_MAX, rule=_fits)
-    for method, more in ((KEEP, ()), (KEEP_2, (read_base, read_stamp)))
+_REQUEST_BYTES_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX + KIB
+_REQUEST_READERS: Final = {
+    method: message(
+        HintedRequest, *_REQUEST_FIELDS, *more, bytes_max=_REQUEST_BYTES_MAX, rule=_check_value
+    )
+    for method, more in ((HINT, ()), (HINT_2, (read_base, read_stamp)))
 }
 
 
-def decode_question(body: bytes, method: str = KEEP) -> Question:
+def decode_hinted_request(body: bytes, method: str = HINT) -> HintedRequest:
     """Decode a request. Raise `BadFrame` if it is invalid."""
-    return _READ_QUESTION[method](body)
+    return _REQUEST_READERS[method](body)
 
 
-def encode_hinted_reply(reply: HintedReply, method: str = KEEP) -> bytes:
-    reply = reply._replace(why=reply.why[:_WHY_CHARACTERS_MAX])
-    return pack((FORMAT, *(reply if method == KEEP_2 else reply[:5])))
+def encode_hinted_reply(reply: HintedReply, method: str = HINT) -> bytes:
+    reply = reply._replace(reason=reply.reason[:_REASON_CHARACTERS_MAX])
+    return pack((FORMAT, *(reply if method == HINT_2 else reply[:5])))
 
 
 _REPLY_FIELDS: Final = (
-    lambda end: HintedStatus(whole("end", 1, max(HintedStatus))(end)),
-    lambda at: Version(whole("version")(at)),
-    optional(raw("value", VALUE_BYTES_MAX)), name("node"), name("why"),
+    lambda end: HintedStatus(uint("end", 1, max(HintedStatus))(end)),
+    lambda at: Version(uint("version")(at)),
+    optional(blob("value", VALUE_BYTES_MAX)), string("node"), string("why"),
 )  # fmt: skip
 _REPLY_READERS: Final = {
-    KEEP: message(HintedReply, *_REPLY_FIELDS),
-    KEEP_2: message(HintedReply, *_REPLY_FIELDS, read_base, optional(whole("last change"))),
+    HINT: message(HintedReply, *_REPLY_FIELDS),
+    HINT_2: message(HintedReply, *_REPLY_FIELDS, read_base, optional(uint("last change"))),
 }
 
 
-def decode_hinted_reply(body: bytes, method: str = KEEP) -> HintedReply:
+def decode_hinted_reply(body: bytes, method: str = HINT) -> HintedReply:
     """Decode a response. Raise `BadFrame` if it is invalid."""
     return _REPLY_READERS[method](body)
 
@@ -213,19 +215,19 @@ def sibling_prefix(key: bytes) -> bytes | None:
     if len(key) > HINTED_KEY_BYTES_MAX:
         return None
     if b"}" not in key:
-        return b"{" + key + b"}" + COPY
+        return b"{" + key + b"}" + SIBLING
     start = key.find(b"{")
     end = key.find(b"}", start + 1)
     has_tag = 0 <= start < end - 1 and not (start == 0 and end == len(key) - 1)
-    return key + COPY if has_tag else None
+    return key + SIBLING if has_tag else None
 
 
 def original_of(key: bytes) -> bytes | None:
     """Return the key that this key is a sibling of, or None if it is not a sibling."""
-    found = _A_COPY.fullmatch(key)
+    found = _SIBLING_KEY.fullmatch(key)
     if found is None:
         return None
     head = found[1]
     return next(
-        (one for one in (head[1:-1], head) if one and sibling_prefix(one) == head + COPY), None
+        (one for one in (head[1:-1], head) if one and sibling_prefix(one) == head + SIBLING), None
     )

@@ -64,15 +64,15 @@ from shardkv.protocol.commands import (
     Prepare,
     RenewTtls,
 )
-from shardkv.protocol.fields import GID_MAX, T, array, integer, key_of, octets, text
+from shardkv.protocol.fields import GID_MAX, T, array, decode_key, integer, octets, text
 from shardkv.protocol.transaction_codec import LARGE_FORMAT, commit_format
 from shardkv.protocol.ttl_codec import FORMAT as LIFE_FORMAT
-from shardkv.protocol.ttl_codec import oldest_format, timed_shards
+from shardkv.protocol.ttl_codec import oldest_format, shards_needing_clock
 from shardkv.types import Answer, Code, Row, Version
 
 KV: Final = "kv"
 """The RPC method for ordinary client frames."""
-TOO_EARLY: Final = "FAILED_PRECONDITION"
+LEVEL_TOO_LOW: Final = "FAILED_PRECONDITION"
 """The code that rejects a whole `KV_2` or `KV_3` frame while the feature level is too low.
 
 The error message gives the reason.
@@ -119,14 +119,14 @@ class GetTtl(NamedTuple):
     """A read of a key's remaining TTL. It never returns a key that has expired."""
 
     key: bytes
-    life: bool = True
+    ttl: bool = True
 
 
 class GetWithTtl(NamedTuple):
     """A read of a key's value and remaining TTL, with the same guarantee as `GetTtl`."""
 
     key: bytes
-    life: bool = True
+    ttl: bool = True
     value: bool = True
 
 
@@ -155,7 +155,7 @@ class TtlResult(NamedTuple):
 
     version: Version
     left_ms: int | None
-    any_ends: bool = True
+    shard_has_ttls: bool = True
     """Whether any key in the shard may have a TTL. If not, the other keys need not be queried."""
 
 
@@ -177,7 +177,7 @@ class Denied(NamedTuple):
     Clients of protocol version 1 do not support this result.
     """
 
-    why: str
+    reason: str
 
 
 Result: TypeAlias = Answer | Row | TtlResult | RowWithTtl | FailureReason | Denied
@@ -220,7 +220,7 @@ class Frame(NamedTuple):
     """The position in the frame and the W3C `traceparent` of each traced operation."""
     is_urgent: bool = False
     """Whether the frame unlocks keys, so that other operations may be waiting for it."""
-    timed: bool = False
+    needs_clock: bool = False
     """Whether the leader needs the shard clock, because the frame sets or reads a TTL."""
 
 
@@ -270,22 +270,25 @@ def decode_frame(body: bytes, method: str = KV) -> Frame:
     if len(body) > FRAME_BYTES_MAX:
         raise BadFrame(f"a frame must be at most {FRAME_BYTES_MAX} bytes, got {len(body)}")
     try:
-        fields = unpack(body, 3, most=5)
+        fields = unpack(body, 3, count_max=5)
         gid, config_number, rows = fields[0], fields[1], fields[2]
         marks = len(fields) > 3 and fields[3]
         if type(marks) is not bool:
             raise BadFrame("the marks flag must be a boolean")
         if type(rows) is not list or not 1 <= len(rows) <= FRAME_OPERATIONS_MAX:
             raise BadFrame(f"a frame must contain 1 to {FRAME_OPERATIONS_MAX} operations")
-        operations = tuple(map(_operation, rows)) if method == KV else _transactions(rows, method)
+        if method == KV:
+            operations = tuple(map(_decode_operation, rows))
+        else:
+            operations = _decode_txn_operations(rows, method)
         frame = (
             integer("gid", gid, 0, GID_MAX),
             integer("config number", config_number),
             operations,
             marks,
-            _traces(fields[4], len(rows)) if len(fields) > 4 else (),
-            method in _TIMED and any(map(_frees_keys, operations)),
-            method in _TIMED and any(map(_is_timed, operations)),
+            _decode_traces(fields[4], len(rows)) if len(fields) > 4 else (),
+            method in _TTL_METHODS and any(map(_unlocks_keys, operations)),
+            method in _TTL_METHODS and any(map(_needs_clock, operations)),
         )
         return _new(Frame, frame)
     except (InvalidArgument, StopReplica) as error:
@@ -294,15 +297,15 @@ def decode_frame(body: bytes, method: str = KV) -> Frame:
         raise BadFrame(str(error)) from None
 
 
-def _frees_keys(operation: Operation) -> bool:
-    return isinstance(operation, Proposal) and commands.frees_keys(operation.command)
+def _unlocks_keys(operation: Operation) -> bool:
+    return isinstance(operation, Proposal) and commands.unlocks_keys(operation.command)
 
 
-def _is_timed(operation: Operation) -> bool:
-    return not isinstance(operation, Proposal) or bool(timed_shards(operation.command))
+def _needs_clock(operation: Operation) -> bool:
+    return not isinstance(operation, Proposal) or bool(shards_needing_clock(operation.command))
 
 
-def _traces(rows: Any, operations: int) -> tuple[tuple[int, str], ...]:
+def _decode_traces(rows: Any, operations: int) -> tuple[tuple[int, str], ...]:
     if type(rows) is not list or len(rows) > TRACES_MAX:
         raise BadFrame(f"a frame must contain at most {TRACES_MAX} traces")
     found = []
@@ -317,7 +320,7 @@ def _traces(rows: Any, operations: int) -> tuple[tuple[int, str], ...]:
 
 def encode_reply(reply: Reply) -> bytes:
     status, config_number, leader, results, applied, epochs = reply
-    fields = (FORMAT, status, config_number, leader, tuple(map(_wire_result, results)))
+    fields = (FORMAT, status, config_number, leader, tuple(map(_encode_result, results)))
     return pack((*fields, applied, epochs) if epochs else fields)
 
 
@@ -331,12 +334,12 @@ def decode_reply(body: bytes, marks: int | None = None) -> Reply:
         BadFrame: The body is not a valid reply of this version.
     """
     try:
-        status, config_number, leader, rows, *more = unpack(body, 4, most=6)
+        status, config_number, leader, rows, *more = unpack(body, 4, count_max=6)
         if type(rows) is not list or len(rows) > FRAME_OPERATIONS_MAX:
             raise BadFrame("a reply must contain a list of results")
         is_plain = type(status) is type(config_number) is int and leader is None and not more
         if is_plain and status == 0 and 0 <= config_number <= INTEGER_MAX:  # the hot path
-            results = tuple(map(_result, rows))
+            results = tuple(map(_decode_result, rows))
             return _new(Reply, (_STATUSES[0], config_number, None, results, 0, ()))
         if len(more) not in (0, 2):
             raise BadFrame("a reply must contain both the applied index and the epochs, or neither")
@@ -349,8 +352,8 @@ def decode_reply(body: bytes, marks: int | None = None) -> Reply:
         return Reply(
             _STATUSES[integer("status", status, 0, len(_STATUSES) - 1)],
             integer("config number", config_number),
-            None if leader is None else _leader(leader),
-            tuple([_result(row) for row in rows]),
+            None if leader is None else _decode_leader(leader),
+            tuple([_decode_result(row) for row in rows]),
             integer("index", applied),
             tuple([integer("epoch", epoch) for epoch in epochs]),
         )
@@ -358,23 +361,23 @@ def decode_reply(body: bytes, marks: int | None = None) -> Reply:
         raise BadFrame(str(error)) from None
 
 
-def _transactions(rows: list[Any], method: str) -> tuple[Operation, ...]:
-    return tuple([_transaction(row, method) for row in rows])
+def _decode_txn_operations(rows: list[Any], method: str) -> tuple[Operation, ...]:
+    return tuple([_decode_txn_operation(row, method) for row in rows])
 
 
-def _transaction(row: object, method: str) -> Operation:
+def _decode_txn_operation(row: object, method: str) -> Operation:
     """Decode an operation of `KV_2` or later: a transaction command, `OpenSession` or TTL read."""
     if type(row) is list and method != KV_2:
         if len(row) == 2 and row[1] is True:
-            return GetTtl(key_of(row[0]))
+            return GetTtl(decode_key(row[0]))
         if method != KV_3 and len(row) == 3 and row[1] is row[2] is True:
-            return _new(GetWithTtl, (key_of(row[0]), True, True))
+            return _new(GetWithTtl, (decode_key(row[0]), True, True))
     if type(row) is not bytes:
         raise BadFrame("a transaction operation must be an encoded command")
     command = decode(row)
     if isinstance(command, OpenSession):
         return Proposal(row, command)
-    if isinstance(command, _OF_TRANSACTIONS):
+    if isinstance(command, _TRANSACTION_COMMANDS):
         if method == KV_2 and not (isinstance(command, Commit) and commit_format(command) == 2):
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_3}")
         needed = oldest_format(command) if isinstance(command, Commit | Prepare | RenewTtls) else 0
@@ -386,7 +389,7 @@ def _transaction(row: object, method: str) -> Operation:
     raise BadFrame(f"{type(command).__name__} is not a transaction command")
 
 
-def _operation(row: object) -> Operation:
+def _decode_operation(row: object) -> Operation:
     if type(row) is bytes:
         command = decode(row)
         if isinstance(command, _CLIENT_COMMANDS):
@@ -398,7 +401,7 @@ def _operation(row: object) -> Operation:
     raise BadFrame("an operation must be an array with one key, or an encoded command")
 
 
-def _wire_result(result: Result) -> tuple[object, ...]:
+def _encode_result(result: Result) -> tuple[object, ...]:
     if isinstance(result, Answer):
         return (result.code, *result.facts)
     if isinstance(result, Row):
@@ -408,13 +411,13 @@ def _wire_result(result: Result) -> tuple[object, ...]:
     if isinstance(result, RowWithTtl):
         return (_ROW_WITH_TTL, result.version, result.value, result.left_ms)
     if isinstance(result, Denied):
-        return (DENIED, result.why)
+        return (DENIED, result.reason)
     return (result,)
 
 
-_TIMED: Final = (KV_3, KV_4, KV_6)
+_TTL_METHODS: Final = (KV_3, KV_4, KV_6)
 _CLIENT_COMMANDS: Final = (Mutation, Batch, OpenSession, HintedWrite, DeleteRange)
-_OF_TRANSACTIONS: Final = (*get_args(commands.Transaction), RenewTtls)
+_TRANSACTION_COMMANDS: Final = (*get_args(commands.Transaction), RenewTtls)
 _STATUSES: Final = tuple(Status)
 _OK: Final = Code.OK
 _pack_frame: Final[Callable[[Any], bytes]] = msgpack.Packer().pack  # `packb` creates one per call
@@ -423,7 +426,7 @@ _CODES: Final = {int(code): code for code in Code}
 _FAILURE_REASONS: Final = {int(failure): failure for failure in FailureReason}
 
 
-def _result(row: Any) -> Result:
+def _decode_result(row: Any) -> Result:
     if type(row) is not list or not row or type(row[0]) is not int:
         raise BadFrame("a result must be an array that starts with its code")
     number = row[0]
@@ -452,7 +455,7 @@ def _result(row: Any) -> Result:
         )
         return _new(RowWithTtl, fields)
     if number == DENIED:
-        return denied_of(row)
+        return decode_denied(row)
     code = _CODES.get(number)
     if code is not None and len(row) <= 1 + FACTS_MAX:
         return Answer(code, tuple([integer("fact", fact) for fact in row[1:]]))
@@ -462,19 +465,19 @@ def _result(row: Any) -> Result:
     return failure
 
 
-def denied_of(row: list[Any]) -> Denied:
+def decode_denied(row: list[Any]) -> Denied:
     if len(row) != 2 or type(row[1]) is not str:
         raise BadFrame("a permission-denied result must contain a reason")
     return Denied(row[1])
 
 
-def _leader(row: Any) -> Leader:
+def _decode_leader(row: Any) -> Leader:
     if type(row) is not list or len(row) != 2:
         raise BadFrame("a leader must be an array of a node and an address")
     return Leader(NodeId(text("node", row[0])), text("address", row[1]))
 
 
-def status_of(value: object) -> Status:
+def decode_status(value: object) -> Status:
     return _STATUSES[integer("status", value, 0, len(_STATUSES) - 1)]
 
 
@@ -508,8 +511,8 @@ It is thread-safe, because it holds the GIL throughout a call.
 """
 
 
-def unpack(body: bytes, count: int, *, most: int = 0) -> list[Any]:
-    """Return the `count` to `most` fields after the format number, or raise `BadFrame`."""
+def unpack(body: bytes, count: int, *, count_max: int = 0) -> list[Any]:
+    """Return the `count` to `count_max` fields after the format number, or raise `BadFrame`."""
     try:
         fields = msgpack.unpackb(body)
     except (ValueError, msgpack.UnpackException) as error:
@@ -521,6 +524,6 @@ def unpack(body: bytes, count: int, *, most: int = 0) -> list[Any]:
             f"unsupported message format {fields[0]}; this version supports format {FORMAT}"
         )
     del fields[0]
-    if not count <= len(fields) <= (most or count):
+    if not count <= len(fields) <= (count_max or count):
         raise BadFrame(f"expected {count} fields, got {len(fields)}")
     return fields

@@ -40,21 +40,21 @@ from shardkv.limits import (
     PAGE_ROWS_MAX,
     VALUE_BYTES_MAX,
 )
-from shardkv.protocol.causal_tokens import NOTHING, Mark
+from shardkv.protocol.causal_tokens import NO_MARK, Mark
 from shardkv.protocol.fields import (
     array,
-    each,
+    blob,
     flag,
     group_id,
     integer,
+    list_of,
     optional,
-    raw,
     shard_id,
-    whole,
+    uint,
 )
 from shardkv.protocol.hinted_handoff import is_deletion
-from shardkv.protocol.kv import FORMAT, BadFrame, Status, message, pack, status_of
-from shardkv.protocol.reads import AGE_MS_MAX, Refusal, refusal_of, wire_refusal
+from shardkv.protocol.kv import FORMAT, BadFrame, Status, decode_status, message, pack
+from shardkv.protocol.reads import AGE_MS_MAX, Refusal, decode_refusal, encode_refusal
 from shardkv.types import Answer, Version
 
 LIST: Final = "list"
@@ -113,7 +113,7 @@ class ListFrame(NamedTuple):
     values: bool
     rows_max: int
     bytes_max: int
-    starts: tuple[ShardCursor, ...]
+    cursors: tuple[ShardCursor, ...]
 
 
 class ListReply(NamedTuple):
@@ -135,18 +135,19 @@ def encode_list(frame: ListFrame) -> bytes:
     return pack(list_fields(frame))
 
 
-def _start(shard: ShardId, after: bytes | None, epoch: int, index: int) -> ShardCursor:
+def _make_cursor(shard: ShardId, after: bytes | None, epoch: int, index: int) -> ShardCursor:
     # A list without a session shares one mark among all its shards.
-    return ShardCursor(shard, after, Mark(epoch, index) if epoch or index else NOTHING)
+    return ShardCursor(shard, after, Mark(epoch, index) if epoch or index else NO_MARK)
 
 
 LIST_FIELDS: Final[tuple[Callable[[Any], Any], ...]] = (
-    group_id, whole("config number"), flag("stale"), whole("age", 0, AGE_MS_MAX),
-    raw("prefix", KEY_BYTES_MAX), flag("values"), whole("rows_max", 1), whole("bytes_max", 1),
-    each(
+    group_id, uint("config number"), flag("stale"), uint("age", 0, AGE_MS_MAX),
+    blob("prefix", KEY_BYTES_MAX), flag("values"), uint("rows_max", 1), uint("bytes_max", 1),
+    list_of(
         "shards",
         array(
-            _start, shard_id, optional(raw("after", KEY_BYTES_MAX)), whole("epoch"), whole("index")
+            _make_cursor, shard_id, optional(blob("after", KEY_BYTES_MAX)),
+            uint("epoch"), uint("index"),
         ),
         1, FRAME_OPERATIONS_MAX,
     ),
@@ -157,7 +158,7 @@ decode_list: Final = message(ListFrame, *LIST_FIELDS, bytes_max=LIST_BYTES_MAX)
 
 def reply_fields(reply: ListReply) -> tuple[object, ...]:
     parts = [
-        (_PART, *part) if isinstance(part, ShardPage) else wire_refusal(part)
+        (_PART, *part) if isinstance(part, ShardPage) else encode_refusal(part)
         for part in reply.parts
     ]
     return (FORMAT, reply.status, reply.config_number, reply.applied, parts, reply.rows)
@@ -167,7 +168,7 @@ def encode_list_reply(reply: ListReply) -> bytes:
     return pack(reply_fields(reply))
 
 
-def _parts(rows: Any) -> Parts:
+def _decode_parts(rows: Any) -> Parts:
     """Decode the parts. Most are identical, so each is decoded only if it differs from the last."""
     if type(rows) is not list or len(rows) > FRAME_OPERATIONS_MAX:
         raise BadFrame("a reply must contain a list of shard results")
@@ -175,17 +176,17 @@ def _parts(rows: Any) -> Parts:
     last: Any = None
     for fields in rows:
         if not found or fields != last or type(fields[-1]) is not type(last[-1]):
-            found.append(_part(fields))
+            found.append(_decode_part(fields))
             last = fields
         else:
             found.append(found[-1])
     return tuple(found)
 
 
-def _part(fields: Any) -> ShardPage | Answer | Refusal:
+def _decode_part(fields: Any) -> ShardPage | Answer | Refusal:
     if type(fields) is list and len(fields) == 3 and fields[0] == _PART:
-        return ShardPage(integer("epoch", fields[1]), _more(fields[2]))
-    return refusal_of(fields)
+        return ShardPage(integer("epoch", fields[1]), _decode_more(fields[2]))
+    return decode_refusal(fields)
 
 
 def check_progress(reply: ListReply) -> None:
@@ -194,13 +195,13 @@ def check_progress(reply: ListReply) -> None:
         raise BadFrame("an empty page must not report that more rows follow")
 
 
-_more: Final = flag("more-rows flag")
-listed: Final = array(
-    Listed, raw("key", KEY_BYTES_MAX), whole("version"), optional(raw("value", VALUE_BYTES_MAX))
+_decode_more: Final = flag("more-rows flag")
+decode_listed: Final = array(
+    Listed, blob("key", KEY_BYTES_MAX), uint("version"), optional(blob("value", VALUE_BYTES_MAX))
 )
 """The decoder for one row."""
 REPLY_FIELDS: Final[tuple[Callable[[Any], Any], ...]] = (
-    status_of, whole("config number"), whole("index"), _parts,
-    each("rows", listed, 0, PAGE_ROWS_MAX),
+    decode_status, uint("config number"), uint("index"), _decode_parts,
+    list_of("rows", decode_listed, 0, PAGE_ROWS_MAX),
 )  # fmt: skip
 decode_list_reply: Final = message(ListReply, *REPLY_FIELDS, rule=check_progress)

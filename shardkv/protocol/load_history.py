@@ -4,7 +4,7 @@ from typing import Final, NamedTuple
 
 from shardkv.protocol.admin import NodeLoad
 
-PAST: Final = "admin.past"
+LOAD_HISTORY: Final = "admin.past"
 
 
 class LoadSample(NamedTuple):
@@ -17,4 +17,4 @@ class LoadSample(NamedTuple):
 class LoadSamples(NamedTuple):
     """A node's recorded samples, oldest first."""
 
-    notes: tuple[LoadSample, ...]
+    samples: tuple[LoadSample, ...]

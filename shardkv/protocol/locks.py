@@ -22,13 +22,13 @@ from typing import Any, Final, NamedTuple
 from raft.types import GroupId
 from shardkv.limits import KEY_BYTES_MAX, KIB
 from shardkv.protocol.change_feed import WAIT_MS_MAX
-from shardkv.protocol.fields import group_id, integer, raw, whole
-from shardkv.protocol.kv import FORMAT, BadFrame, Status, message, pack, status_of
+from shardkv.protocol.fields import blob, group_id, integer, uint
+from shardkv.protocol.kv import FORMAT, BadFrame, Status, decode_status, message, pack
 
 LOCKS: Final = "admin.locks"
 CLAIM: Final = b"/lock/"
 """The separator between the lock name and the contender in a claim's key."""
-NAMED_MAX: Final = 500
+LISTED_LOCKS_MAX: Final = 500
 """Maximum number of locks listed in one response."""
 
 
@@ -46,17 +46,17 @@ class Locks(NamedTuple):
 
     held: int
     waiting: int  # total number of clients waiting for these locks
-    named: tuple[LockInfo, ...]  # the first locks in name order
+    listed: tuple[LockInfo, ...]  # the first locks in name order
 
 
-def lock_of(key: bytes) -> bytes | None:
+def lock_name(key: bytes) -> bytes | None:
     """Return the name of the lock that a key claims, or None if the key is not a claim."""
-    place, claim, _ = key.rpartition(CLAIM)
-    start = place.find(b"{")
-    end = place.find(b"}", start + 2)
+    head, claim, _ = key.rpartition(CLAIM)
+    start = head.find(b"{")
+    end = head.find(b"}", start + 2)
     if not claim or start < 0 or end < 0:
         return None
-    return place[1:-1] if start == 0 and end == len(place) - 1 else place
+    return head[1:-1] if start == 0 and end == len(head) - 1 else head
 
 
 QUEUE: Final = "queue"
@@ -72,7 +72,7 @@ class QueueStatus(IntEnum):
     ABSENT = 3
 
 
-class QueueQuestion(NamedTuple):
+class QueueRequest(NamedTuple):
     """A request to a group's leader for a key's position in a queue."""
 
     gid: GroupId
@@ -82,19 +82,19 @@ class QueueQuestion(NamedTuple):
     key: bytes
 
 
-def encode_queue(question: QueueQuestion) -> bytes:
-    return pack((FORMAT, *question))
+def encode_queue(request: QueueRequest) -> bytes:
+    return pack((FORMAT, *request))
 
 
-def _in_queue(question: QueueQuestion) -> None:
-    if not question.key.startswith(question.prefix):
+def _check_prefix(request: QueueRequest) -> None:
+    if not request.key.startswith(request.prefix):
         raise BadFrame("the key must start with the queue prefix")
 
 
 decode_queue: Final = message(
-    QueueQuestion, group_id, whole("config number"), whole("wait_ms", 0, WAIT_MS_MAX),
-    raw("prefix", KEY_BYTES_MAX), raw("key", KEY_BYTES_MAX),
-    bytes_max=2 * KEY_BYTES_MAX + KIB, rule=_in_queue,
+    QueueRequest, group_id, uint("config number"), uint("wait_ms", 0, WAIT_MS_MAX),
+    blob("prefix", KEY_BYTES_MAX), blob("key", KEY_BYTES_MAX),
+    bytes_max=2 * KEY_BYTES_MAX + KIB, rule=_check_prefix,
 )  # fmt: skip
 
 
@@ -108,4 +108,4 @@ def _queue_status(status: Status, queue_status: Any) -> QueueStatus:
     return QueueStatus(integer("standing", queue_status, 0, max(QueueStatus)))
 
 
-decode_queue_status: Final = message(_queue_status, status_of, lambda queue_status: queue_status)
+decode_queue_status: Final = message(_queue_status, decode_status, lambda status: status)

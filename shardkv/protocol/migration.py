@@ -28,25 +28,25 @@ from raft.errors import StopReplica
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.limits import CHUNK_BYTES_MAX, MIB
-from shardkv.protocol.command_codec import change_at, decode, encode
+from shardkv.protocol.command_codec import decode, decode_cursor, encode
 from shardkv.protocol.commands import Chunk
 from shardkv.protocol.fields import (
     GID_MAX,
+    blob,
     config_number,
     flag,
     integer,
-    name,
     octets,
     optional,
-    raw,
     shard_id,
-    whole,
+    string,
+    uint,
 )
 from shardkv.protocol.kv import FORMAT, BadFrame, message, pack
 from shardkv.types import NO_COPY, Code, CopyId
 
 PULL: Final = "shard.pull"
-SETTLED: Final = "shard.settled"
+TAKEOVER: Final = "shard.settled"
 
 _CODES: Final = {int(code): code for code in Code}
 
@@ -82,7 +82,7 @@ class PullReply(NamedTuple):
     leader: str = ""
 
 
-class SettledRequest(NamedTuple):
+class TakeoverRequest(NamedTuple):
     """A query whether the group has taken over `shard` in configuration `number` or later."""
 
     gid: GroupId
@@ -90,8 +90,8 @@ class SettledRequest(NamedTuple):
     number: ConfigNumber
 
 
-class SettledReply(NamedTuple):
-    settled: bool
+class TakeoverReply(NamedTuple):
+    taken_over: bool
     config_number: int  # the configuration that the group has applied
     copy_id: CopyId = NO_COPY  # the transfer that the group is receiving or sending
     leader: str = ""
@@ -101,15 +101,15 @@ def encode_pull(request: PullRequest) -> bytes:
     return pack((FORMAT, *request))
 
 
-def _cursor(value: Any) -> bytes:
-    change_at(value)
+def _check_cursor(value: Any) -> bytes:
+    decode_cursor(value)
     return octets("cursor", value)
 
 
-_PLACE: Final = (whole("gid", 1, GID_MAX), shard_id, config_number)
-_copy_id: Final = whole("transfer ID")  # may be NO_COPY
+_SHARD_FIELDS: Final = (uint("gid", 1, GID_MAX), shard_id, config_number)
+_copy_id: Final = uint("transfer ID")  # may be NO_COPY
 decode_pull: Final = message(
-    PullRequest, *_PLACE, _copy_id, _cursor, whole("bytes_max", 1, CHUNK_BYTES_MAX),
+    PullRequest, *_SHARD_FIELDS, _copy_id, _check_cursor, uint("bytes_max", 1, CHUNK_BYTES_MAX),
     flag("freeze flag"),
 )  # fmt: skip
 
@@ -120,14 +120,14 @@ def encode_pull_reply(reply: PullReply) -> bytes:
     return pack((FORMAT, data, code, end, changes_left, shard_bytes, leader))
 
 
-def _code(value: object) -> Code:
+def _decode_code(value: object) -> Code:
     code = _CODES.get(integer("code", value))
     if code is None:
         raise BadFrame(f"unknown result code {value}")
     return code
 
 
-def _pull_reply(data: bytes | None, *rest: Any) -> PullReply:
+def _make_pull_reply(data: bytes | None, *rest: Any) -> PullReply:
     if data is None:
         return PullReply(None, b"", *rest)
     try:
@@ -140,22 +140,22 @@ def _pull_reply(data: bytes | None, *rest: Any) -> PullReply:
 
 
 decode_pull_reply: Final = message(
-    _pull_reply, optional(raw("chunk", 2 * MIB)), _code, optional(whole("end")),
-    whole("remaining change rows"), whole("shard size"), name("leader"),
+    _make_pull_reply, optional(blob("chunk", 2 * MIB)), _decode_code, optional(uint("end")),
+    uint("remaining change rows"), uint("shard size"), string("leader"),
 )  # fmt: skip
 
 
-def encode_settled(request: SettledRequest) -> bytes:
+def encode_takeover(request: TakeoverRequest) -> bytes:
     return pack((FORMAT, *request))
 
 
-decode_settled: Final = message(SettledRequest, *_PLACE)
+decode_takeover: Final = message(TakeoverRequest, *_SHARD_FIELDS)
 
 
-def encode_settled_reply(reply: SettledReply) -> bytes:
+def encode_takeover_reply(reply: TakeoverReply) -> bytes:
     return pack((FORMAT, *reply))
 
 
-decode_settled_reply: Final = message(
-    SettledReply, flag("settled flag"), whole("config number"), _copy_id, name("leader")
+decode_takeover_reply: Final = message(
+    TakeoverReply, flag("settled flag"), uint("config number"), _copy_id, string("leader")
 )

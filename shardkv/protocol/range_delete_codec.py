@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from shardkv.errors import BadCommand
 from shardkv.limits import DELETE_KEYS_MAX, FACTS_MAX, KEY_BYTES_MAX
 from shardkv.protocol.commands import DeleteRange
-from shardkv.protocol.fields import Plain, optional, plain, raw, session_id, shard_id, whole
+from shardkv.protocol.fields import Codec, blob, codec, optional, session_id, shard_id, uint
 
 FORMAT: Final = 6
 _WORD_BYTES: Final = 7
@@ -47,11 +47,11 @@ def _check_floor(command: DeleteRange) -> None:
         raise BadCommand(f"floor {command.floor} must not exceed seq {command.seq}")
 
 
-PLAIN: Final[tuple[Plain, ...]] = (
-    plain(
-        DeleteRange, FORMAT, 42, shard_id, session_id, whole("seq", 1), whole("floor"),
-        raw("prefix", KEY_BYTES_MAX), raw("start", KEY_BYTES_MAX),
-        optional(raw("end", KEY_BYTES_MAX)), whole("keys_max", 1, DELETE_KEYS_MAX),
+PLAIN: Final[tuple[Codec, ...]] = (
+    codec(
+        DeleteRange, FORMAT, 42, shard_id, session_id, uint("seq", 1), uint("floor"),
+        blob("prefix", KEY_BYTES_MAX), blob("start", KEY_BYTES_MAX),
+        optional(blob("end", KEY_BYTES_MAX)), uint("keys_max", 1, DELETE_KEYS_MAX),
         rule=_check_floor,
     ),
 )  # fmt: skip

@@ -25,7 +25,7 @@ client advances the cursors only when it adds the count, so no retry counts a ke
 from typing import Any, Final, NamedTuple
 
 from shardkv.limits import KEY_BYTES_MAX, KIB
-from shardkv.protocol.fields import flag, optional, raw, whole
+from shardkv.protocol.fields import blob, flag, optional, uint
 from shardkv.protocol.kv import BadFrame, message, pack
 from shardkv.protocol.lists import (
     LIST_BYTES_MAX,
@@ -46,8 +46,8 @@ BOUND_BYTES_MAX: Final = KEY_BYTES_MAX + 1
 
 def prefix_end(prefix: bytes) -> bytes | None:
     """Return the smallest byte string above all that start with `prefix`, or None if none is."""
-    kept = prefix.rstrip(b"\xff")
-    return kept[:-1] + bytes([kept[-1] + 1]) if kept else None
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
 
 
 class Descending(bytes):
@@ -80,7 +80,7 @@ class Bounds(NamedTuple):
     def is_empty(self) -> bool:
         return self.end is not None and self.start >= self.end
 
-    def within(self, start: bytes, end: bytes | None) -> "Bounds":
+    def intersect(self, start: bytes, end: bytes | None) -> "Bounds":
         """Return the intersection with the range from `start` to `end`."""
         ends = [bound for bound in (self.end, end) if bound is not None]
         return self._replace(start=max(self.start, start), end=min(ends, default=None))
@@ -90,15 +90,15 @@ class Bounds(NamedTuple):
         at = key.find(self.delimiter, self.depth) if self.delimiter else -1
         return None if at < 0 else key[: at + len(self.delimiter)]
 
-    def beyond(self, cursor: bytes | None) -> "Bounds":
+    def after_cursor(self, cursor: bytes | None) -> "Bounds":
         """Return the bounds of what follows the entry that `cursor` is or belongs to."""
         if cursor is None:
             return self
         common = self.common_prefix(cursor)
         if self.reverse:
-            return self.within(b"", common or cursor)
+            return self.intersect(b"", common or cursor)
         start = cursor + b"\0" if common is None else prefix_end(common)
-        return self.within(b"", b"") if start is None else self.within(start, None)
+        return self.intersect(b"", b"") if start is None else self.intersect(start, None)
 
 
 class RangeFrame(NamedTuple):
@@ -125,9 +125,9 @@ def _range_frame(*fields: Any) -> RangeFrame:
 
 
 decode_range: Final = message(
-    _range_frame, *LIST_FIELDS, raw("start", BOUND_BYTES_MAX),
-    optional(raw("end", BOUND_BYTES_MAX)), flag("reverse"), raw("delimiter", KEY_BYTES_MAX),
-    whole("depth", 0, KEY_BYTES_MAX),
+    _range_frame, *LIST_FIELDS, blob("start", BOUND_BYTES_MAX),
+    optional(blob("end", BOUND_BYTES_MAX)), flag("reverse"), blob("delimiter", KEY_BYTES_MAX),
+    uint("depth", 0, KEY_BYTES_MAX),
     bytes_max=LIST_BYTES_MAX + 16 * KIB,
 )  # fmt: skip
 
@@ -144,4 +144,4 @@ def _count_reply(*fields: Any) -> CountReply:
     return CountReply(page, fields[-1])
 
 
-decode_count_reply: Final = message(_count_reply, *REPLY_FIELDS, whole("count"))
+decode_count_reply: Final = message(_count_reply, *REPLY_FIELDS, uint("count"))

@@ -22,14 +22,14 @@ from shardkv.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX, VALUE_BYTES_MA
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.fields import (
     array,
-    each,
+    blob,
+    decode_key,
     flag,
     group_id,
     integer,
-    key_of,
+    list_of,
     optional,
-    raw,
-    whole,
+    uint,
 )
 from shardkv.protocol.kv import (
     DENIED,
@@ -37,10 +37,10 @@ from shardkv.protocol.kv import (
     BadFrame,
     Denied,
     Status,
-    denied_of,
+    decode_denied,
+    decode_status,
     message,
     pack,
-    status_of,
 )
 from shardkv.types import Answer, Code, Row, Version
 
@@ -93,7 +93,7 @@ class ReadFrame(NamedTuple):
     config_number: int
     stale: bool
     age_ms_max: int
-    questions: tuple[KeyRead, ...]
+    reads: tuple[KeyRead, ...]
 
 
 class ReadReply(NamedTuple):
@@ -110,18 +110,18 @@ class ReadReply(NamedTuple):
 
 
 def encode_read(frame: ReadFrame) -> bytes:
-    rows = [(key, mark.epoch, mark.index) for key, mark in frame.questions]
+    rows = [(key, mark.epoch, mark.index) for key, mark in frame.reads]
     return pack((FORMAT, frame.gid, frame.config_number, frame.stale, frame.age_ms_max, rows))
 
 
-def _question(key: bytes, epoch: int, index: int) -> KeyRead:
+def _make_key_read(key: bytes, epoch: int, index: int) -> KeyRead:
     return KeyRead(key, Mark(epoch, index))
 
 
 decode_read: Final = message(
-    ReadFrame, group_id, whole("config number"), flag("stale"), whole("age", 0, AGE_MS_MAX),
-    each(
-        "questions", array(_question, key_of, whole("epoch"), whole("index")),
+    ReadFrame, group_id, uint("config number"), flag("stale"), uint("age", 0, AGE_MS_MAX),
+    list_of(
+        "questions", array(_make_key_read, decode_key, uint("epoch"), uint("index")),
         1, FRAME_OPERATIONS_MAX,
     ),
     bytes_max=FRAME_BYTES_MAX,
@@ -129,16 +129,16 @@ decode_read: Final = message(
 
 
 def encode_read_reply(reply: ReadReply) -> bytes:
-    results = [_wire(result) for result in reply.results]
+    results = [_encode_result(result) for result in reply.results]
     return pack((FORMAT, reply.status, reply.config_number, reply.applied, results))
 
 
-def _wire(result: Result) -> tuple[object, ...]:
+def _encode_result(result: Result) -> tuple[object, ...]:
     if isinstance(result, ServedRow):
         return (_ROW, result.row.version, result.row.value, result.epoch)
     if isinstance(result, Denied):
-        return (DENIED, result.why)
-    return wire_refusal(result)
+        return (DENIED, result.reason)
+    return encode_refusal(result)
 
 
 # Shared with lists (`shardkv/protocol/lists.py`)
@@ -147,13 +147,13 @@ _CODES: Final = {int(code): code for code in Code}
 _FAILURE_REASONS: Final = {int(failure): failure for failure in ReadFailureReason}
 
 
-def wire_refusal(result: Answer | Refusal) -> tuple[object, ...]:
+def encode_refusal(result: Answer | Refusal) -> tuple[object, ...]:
     if isinstance(result, Refusal):
         return (result.failure, result.age_ms)
     return (result.code, *result.facts)
 
 
-def refusal_of(row: Any) -> Answer | Refusal:
+def decode_refusal(row: Any) -> Answer | Refusal:
     if type(row) is not list or not 1 <= len(row) <= 5:
         raise BadFrame("a result must be an array that starts with its code")
     number, *facts = [integer("result field", field) for field in row]
@@ -166,21 +166,21 @@ def refusal_of(row: Any) -> Answer | Refusal:
     return Answer(code, tuple(facts))
 
 
-_value: Final = optional(raw("value", VALUE_BYTES_MAX))
+_decode_value: Final = optional(blob("value", VALUE_BYTES_MAX))
 
 
-def _result(row: Any) -> Result:
+def _decode_result(row: Any) -> Result:
     if type(row) is list and len(row) == 4 and row[0] == _ROW:
         _, version, value, epoch = row
         return ServedRow(
-            Row(_value(value), Version(integer("version", version))), integer("epoch", epoch)
+            Row(_decode_value(value), Version(integer("version", version))), integer("epoch", epoch)
         )
     if type(row) is list and row and row[0] == DENIED:
-        return denied_of(row)
-    return refusal_of(row)
+        return decode_denied(row)
+    return decode_refusal(row)
 
 
 decode_read_reply: Final = message(
-    ReadReply, status_of, whole("config number"), whole("index"),
-    each("results", _result, 0, FRAME_OPERATIONS_MAX),
+    ReadReply, decode_status, uint("config number"), uint("index"),
+    list_of("results", _decode_result, 0, FRAME_OPERATIONS_MAX),
 )  # fmt: skip

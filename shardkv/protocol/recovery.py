@@ -28,13 +28,13 @@ from raft.core.membership import IDS_SKIPPED
 from raft.types import Member
 from shardkv.protocol.admin import SUPERSEDED
 
-LEFT: Final = "recover.left"
+SURVIVOR: Final = "recover.left"
 SHARD_STATES: Final = "recover.stands"
 RECREATE_GROUP: Final = "recover.rebirth"
 RETIRE: Final = "recover.retire"
 
 
-class AskLeft(NamedTuple):
+class SurvivorQuery(NamedTuple):
     """Request for the state of this node's replica of a group."""
 
     gid: int
@@ -75,16 +75,16 @@ class SurvivingReplica(NamedTuple):
     outgoing: tuple[Voter, ...]  # not empty if the group was in joint consensus
 
     @property
-    def reach(self) -> tuple[int, int]:
+    def log_position(self) -> tuple[int, int]:
         """The (term, index) of its last entry, by which Raft compares logs."""
         return self.last_term, self.last_index
 
     @property
-    def lives(self) -> bool:
+    def is_running(self) -> bool:
         """Whether a process is running the replica."""
         return self.boot > 0 and self.stopped in ("", SUPERSEDED)
 
-    def succeeds(self, uuid: bytes, replica: int) -> bool:
+    def descends_from(self, uuid: bytes, replica: int) -> bool:
         """Return whether this replica's group descends from group `uuid` by one or more recoveries.
 
         `replica` is the ID of a replica of that group. The replica IDs alone determine the result,
@@ -111,7 +111,7 @@ class ShardState(NamedTuple):
     shard: int
     phase: int
     number: int
-    taken: int
+    taken_in: int
     peer: int
 
 

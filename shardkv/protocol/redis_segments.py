@@ -62,19 +62,19 @@ def parse_segment_key(name: bytes) -> tuple[bytes, int | None] | None:
     return found and (found[1], None if found[2] is None else int(found[2]))
 
 
-def homes_of(name: bytes) -> bytes:
+def homes_prefix(name: bytes) -> bytes:
     """Return the key prefix of the homes of all collections that were segmented at this key."""
     return b"{%b}%b" % (name[:NAME_BYTES_MAX], INFIX)
 
 
-def name_in(home: bytes) -> bytes:
+def key_of_home(home: bytes) -> bytes:
     """Return the key at which a home's collection was segmented, cut to `NAME_BYTES_MAX`."""
     return home[1 : home.rindex(b"}" + INFIX)]
 
 
 def new_home(name: bytes, rng: Random) -> bytes:
     """Return a random home for the collection at this key, which `is_home_of` recognizes."""
-    return _with_checksum(homes_of(name) + b"%010x" % rng.getrandbits(40))
+    return _with_checksum(homes_prefix(name) + b"%010x" % rng.getrandbits(40))
 
 
 def is_home_of(home: bytes, name: bytes) -> bool:
@@ -82,7 +82,7 @@ def is_home_of(home: bytes, name: bytes) -> bool:
 
     A home's value is only a key, so its content cannot tell it from another program's row.
     """
-    return home[:-16] == homes_of(name) and home == _with_checksum(home[:-6])
+    return home[:-16] == homes_prefix(name) and home == _with_checksum(home[:-6])
 
 
 def _with_checksum(start: bytes) -> bytes:

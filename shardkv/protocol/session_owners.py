@@ -2,10 +2,10 @@
 
 from typing import Final
 
-from shardkv.protocol.fields import as_tuple, name, optional, session_id, shard_id
+from shardkv.protocol.fields import as_tuple, optional, session_id, shard_id, string
 from shardkv.protocol.kv import message
 
 OWNER: Final = "session.owner"
 
 decode_owner_request: Final = message(as_tuple, shard_id, session_id)
-decode_owner_reply: Final = message(lambda owner: owner, optional(name("user")))
+decode_owner_reply: Final = message(lambda owner: owner, optional(string("user")))

@@ -41,12 +41,19 @@ from shardkv.protocol.commands import (
     Raise,
     check_transaction,
 )
-from shardkv.protocol.fields import integer, octets, request_name, session_id, shard_id, take
+from shardkv.protocol.fields import (
+    command_fields,
+    decode_idempotency_key,
+    integer,
+    octets,
+    session_id,
+    shard_id,
+)
 from shardkv.types import Version
 
 FORMAT: Final = 2
-LATER_FORMAT: Final = 3
-FINE_FORMAT: Final = 4
+TWO_PHASE_FORMAT: Final = 3
+FINE_TTL_FORMAT: Final = 4
 """Format 3 extended with TTLs below 1 s and with 0, which keeps the key's expiration time.
 
 See `needs_fine_grained_ttl`.
@@ -75,52 +82,53 @@ def commit_format(command: Commit) -> int:
     The command is always encoded in this format, so a group can use it to decide whether every node
     can read the command.
     """
-    home, _, _, _, parts, others, once = command
+    home, _, _, _, parts, participants, once = command
     if not parts:
         return LARGE_FORMAT
-    oldest = LATER_FORMAT if others or once is not None else FORMAT
+    oldest = TWO_PHASE_FORMAT if participants or once is not None else FORMAT
     for shard, _, writes in parts:
         if shard > home:
-            oldest = LATER_FORMAT
+            oldest = TWO_PHASE_FORMAT
         for write in writes:
             if write.ttl_ms is not None:
                 if write.ttl_ms < WHOLE_SECOND_MS:
-                    return FINE_FORMAT
-                oldest = LATER_FORMAT
+                    return FINE_TTL_FORMAT
+                oldest = TWO_PHASE_FORMAT
     return oldest
 
 
 def commit_fields(command: Commit) -> tuple[Any, ...]:
     """Return the fields to pack for a `Commit`."""
-    shard, session, seq, floor, parts, others, once = command
+    shard, session, seq, floor, parts, participants, once = command
     rows = [(part.shard, part.checks, write_rows(part.writes)) for part in parts]
-    return (commit_format(command), COMMIT, shard, session, seq, floor, rows, others, once)
+    return (commit_format(command), COMMIT, shard, session, seq, floor, rows, participants, once)
 
 
 def write_rows(writes: Sequence[BatchWrite | Addition]) -> list[tuple[Any, ...]]:
     return [(_ADD, *write) if isinstance(write, Addition) else write for write in writes]
 
 
-def read_raise(fields: list[Any]) -> Raise:
-    take(fields, "Raise", 0)
+def decode_raise(fields: list[Any]) -> Raise:
+    command_fields(fields, "Raise", 0)
     return Raise(fields[0])
 
 
-def _commit(fields: list[Any]) -> Commit:
-    home, session, seq, floor, rows, others, once = take(fields, "Commit", 7)
-    plain = plain_parts(rows)  # fast path; the code below handles other cases and all errors
-    if plain is not None and is_numbered(session, seq, floor) and plain[0].shard == home:
+def _decode_commit(fields: list[Any]) -> Commit:
+    home, session, seq, floor, rows, participants, once = command_fields(fields, "Commit", 7)
+    # This is the fast path. The code below handles the other cases and all errors.
+    plain = decode_simple_parts(rows)
+    if plain is not None and has_valid_sequence(session, seq, floor) and plain[0].shard == home:
         home = plain[0].shard  # a true int, whereas 9.0 and True only compare equal to one
-        if fields[0] == FORMAT and others == [] and once is None:
+        if fields[0] == FORMAT and participants == [] and once is None:
             return _new(Commit, (home, session, seq, floor, plain, (), None))
-        if fields[0] == LATER_FORMAT and others and once is None:
-            after = _others(others, [part.shard for part in plain])
+        if fields[0] == TWO_PHASE_FORMAT and participants and once is None:
+            after = _decode_participants(participants, [part.shard for part in plain])
             return _new(Commit, (home, session, seq, floor, plain, after, None))
     if type(rows) is not list:
         raise BadCommand(f"parts must be an array, got {type(rows).__name__}")
     if len(rows) > TRANSACTION_OPERATIONS_MAX:
         raise TransactionCount(len(rows))
-    parts = tuple([_part(row, fields[0]) for row in rows])
+    parts = tuple([_decode_part(row, fields[0]) for row in rows])
     check_transaction(parts)
     shards = [part.shard for part in parts]
     rest = shards[1:]
@@ -130,8 +138,8 @@ def _commit(fields: list[Any]) -> Commit:
             "descending order"
         )
     if fields[0] == FORMAT:
-        if others != [] or once is not None:
-            raise _later("cross-group transaction or idempotency key in format 2")
+        if participants != [] or once is not None:
+            raise _unsupported("cross-group transaction or idempotency key in format 2")
         if rest and rest[0] > home:
             raise BadCommand("in format 2, the home shard must be the highest shard")
     command = Commit(
@@ -140,15 +148,15 @@ def _commit(fields: list[Any]) -> Commit:
         integer("seq", seq, 1),
         integer("floor", floor, 0, seq),
         parts,
-        _others(others, shards) if others != [] else (),
-        None if once is None else _name(once, shards, others),
+        _decode_participants(participants, shards) if participants != [] else (),
+        None if once is None else _decode_once(once, shards, participants),
     )
     if fields[0] != FORMAT and commit_format(command) != fields[0]:  # format 2 was checked above
         raise BadCommand(f"this transaction must be encoded in format {commit_format(command)}")
     return command
 
 
-def is_numbered(session: Any, seq: Any, floor: Any) -> bool:
+def has_valid_sequence(session: Any, seq: Any, floor: Any) -> bool:
     """Return whether the session, sequence number and floor are all integers in range."""
     return (
         type(session) is type(seq) is type(floor) is int
@@ -158,7 +166,7 @@ def is_numbered(session: Any, seq: Any, floor: Any) -> bool:
     )
 
 
-def plain_parts(rows: Any) -> tuple[Part, ...] | None:
+def decode_simple_parts(rows: Any) -> tuple[Part, ...] | None:
     """Decode the parts of a simple transaction, or return None if it is not simple or not valid.
 
     A simple transaction has only version checks and unconditional puts without a TTL, and lists its
@@ -208,10 +216,10 @@ def plain_parts(rows: Any) -> tuple[Part, ...] | None:
     return tuple(parts) if parts and left >= 0 and length >= 0 else None
 
 
-def _others(others: Any, shards: Sequence[ShardId]) -> tuple[ShardId, ...]:
-    if type(others) is not list or len(others) > TRANSACTION_OPERATIONS_MAX:
+def _decode_participants(participants: Any, shards: Sequence[ShardId]) -> tuple[ShardId, ...]:
+    if type(participants) is not list or len(participants) > TRANSACTION_OPERATIONS_MAX:
         raise BadCommand("the participant shards must be a list")
-    found = [shard_id(other) for other in others]
+    found = [shard_id(other) for other in participants]
     if len(found) == 1 and found[0] not in shards:  # the common case
         return (found[0],)
     if found != sorted(set(found) - set(shards)):
@@ -222,14 +230,14 @@ def _others(others: Any, shards: Sequence[ShardId]) -> tuple[ShardId, ...]:
     return tuple(found)
 
 
-def _name(once: Any, shards: Sequence[ShardId], others: Any) -> IdempotencyKey:
-    if len(shards) > 1 or others:
+def _decode_once(once: Any, shards: Sequence[ShardId], participants: Any) -> IdempotencyKey:
+    if len(shards) > 1 or participants:
         raise BadCommand("a transaction with an idempotency key must stay within one shard")
-    return request_name(once)
+    return decode_idempotency_key(once)
 
 
-def _part(row: Any, version: int) -> Part:
-    shard, checks, writes = several(row, "part", 3)
+def _decode_part(row: Any, version: int) -> Part:
+    shard, checks, writes = expect_fields(row, "part", 3)
     return Part(shard_id(shard), *checks_and_writes(checks, writes, version))
 
 
@@ -242,16 +250,16 @@ def checks_and_writes(
     if len(checks) + len(writes) > TRANSACTION_OPERATIONS_MAX:
         raise TransactionCount(len(checks) + len(writes))
     return (
-        tuple([_check(each) for each in checks]),
-        tuple([_write(each, version) for each in writes]),
+        tuple([_decode_check(each) for each in checks]),
+        tuple([_decode_write(each, version) for each in writes]),
     )
 
 
-def _check(row: Any) -> Check:
-    number, key, operand = several(row, "check", 3)
+def _decode_check(row: Any) -> Check:
+    number, key, operand = expect_fields(row, "check", 3)
     kind = _CHECKS.get(integer("check", number, 1))
     if kind is None:
-        raise _later(f"check kind {number}")
+        raise _unsupported(f"check kind {number}")
     octets("key", key, INTEGER_MAX)
     match kind:
         case CheckKind.VERSION:
@@ -264,14 +272,14 @@ def _check(row: Any) -> Check:
     return Check(kind, key, operand)
 
 
-def _write(row: Any, version: int) -> BatchWrite | Addition:
+def _decode_write(row: Any, version: int) -> BatchWrite | Addition:
     # Fast path for unconditional puts, which are most writes. Every replica decodes every write.
     if type(row) is list and len(row) == 5 and type(row[0]) is int and row[0] == _PUT:
         _, key, value, if_version, ttl = row
         if type(key) is type(value) is bytes and if_version is ttl is None:
             return _new(BatchWrite, (Op.PUT, key, value, None, None))
-    number, key, value, if_version, ttl = several(row, "write", 5)
-    ttl_ms = None if ttl is None else _ttl_ms(ttl, version)
+    number, key, value, if_version, ttl = expect_fields(row, "write", 5)
+    ttl_ms = None if ttl is None else _decode_ttl(ttl, version)
     octets("key", key, INTEGER_MAX)
     if if_version is not None:
         if_version = Version(integer("if_version", if_version, 0))
@@ -279,26 +287,26 @@ def _write(row: Any, version: int) -> BatchWrite | Addition:
         return Addition(key, integer("number", value, -INTEGER_MAX), if_version, ttl_ms)
     op = _OPS.get(integer("operation", number, 1))
     if op is None:
-        raise _later(f"operation {number}")
+        raise _unsupported(f"operation {number}")
     if op is Op.DELETE and (value != b"" or ttl_ms is not None):
         raise BadCommand("a delete must not have a value or a TTL")
     return BatchWrite(op, key, octets("value", value, INTEGER_MAX), if_version, ttl_ms)
 
 
-def _ttl_ms(ttl: object, version: int) -> int:
+def _decode_ttl(ttl: object, version: int) -> int:
     """Validate and return the TTL of a write in a command of format `version`."""
     if version == FORMAT:
-        raise _later("TTL in format 2")
+        raise _unsupported("TTL in format 2")
     return integer("ttl", ttl, 0)
 
 
-def several(row: Any, what: str, count: int) -> list[Any]:
+def expect_fields(row: Any, what: str, count: int) -> list[Any]:
     if type(row) is not list or len(row) != count:
         raise BadCommand(f"a {what} must have {count} fields")
     return row
 
 
-def _later(what: str) -> StopReplica:
+def _unsupported(what: str) -> StopReplica:
     return StopReplica(f"unsupported {what}; a newer version wrote this command")
 
 
@@ -307,10 +315,10 @@ FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {
     Commit: commit_fields,
 }
 DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {
-    (FORMAT, RAISE): read_raise,
-    (FORMAT, COMMIT): _commit,
-    (LATER_FORMAT, RAISE): read_raise,
-    (LATER_FORMAT, COMMIT): _commit,
-    (FINE_FORMAT, RAISE): read_raise,
-    (FINE_FORMAT, COMMIT): _commit,
+    (FORMAT, RAISE): decode_raise,
+    (FORMAT, COMMIT): _decode_commit,
+    (TWO_PHASE_FORMAT, RAISE): decode_raise,
+    (TWO_PHASE_FORMAT, COMMIT): _decode_commit,
+    (FINE_TTL_FORMAT, RAISE): decode_raise,
+    (FINE_TTL_FORMAT, COMMIT): _decode_commit,
 }

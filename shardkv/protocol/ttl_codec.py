@@ -26,7 +26,7 @@ from shardkv.limits import (
     SLOTS,
 )
 from shardkv.protocol.commands import (
-    KEEP_MS,
+    KEEP_TTL_MS,
     WHOLE_SECOND_MS,
     Addition,
     At,
@@ -34,24 +34,24 @@ from shardkv.protocol.commands import (
     ClientRequest,
     Commit,
     Expire,
-    Lifetimes,
     Prepare,
     RenewTtls,
+    TtlCommand,
     check_ttl,
 )
 from shardkv.protocol.fields import (
-    Plain,
-    each,
+    Codec,
+    codec,
+    command_fields,
+    decode_key,
     integer,
-    key_of,
+    list_of,
     octets,
-    plain,
     session_id,
     shard_id,
-    take,
-    whole,
+    uint,
 )
-from shardkv.protocol.transaction_codec import FINE_FORMAT, commit_format
+from shardkv.protocol.transaction_codec import FINE_TTL_FORMAT, commit_format
 from shardkv.protocol.two_phase_codec import prepare_format
 from shardkv.types import Version
 
@@ -61,26 +61,28 @@ RENEW_TTLS: Final = 37
 _AT_HEAD: Final = bytes((0x90 + 5, FORMAT, AT))  # a 5-element msgpack array and two small integers
 
 
-def timed_shards(command: ClientRequest) -> list[ShardId]:
+def shards_needing_clock(command: ClientRequest) -> list[ShardId]:
     """Return the shards in which a command sets or renews TTLs. It is logged with their times."""
     if isinstance(command, Prepare):
-        return [command.shard] if _ends(command.writes) else []
+        return [command.shard] if _sets_ttl(command.writes) else []
     if isinstance(command, Commit):
-        return [part.shard for part in command.parts if _ends(part.writes)]
+        return [part.shard for part in command.parts if _sets_ttl(part.writes)]
     return [command.shard] if isinstance(command, RenewTtls) else []
 
 
 def keys_keeping_ttl(command: ClientRequest) -> list[tuple[ShardId, bytes]]:
     """Return the shard and key of each write in a command that keeps the key's expiration time."""
     if isinstance(command, Prepare):
-        return _kept(command.shard, command.writes)
+        return _keep_ttl_keys(command.shard, command.writes)
     if isinstance(command, Commit):
-        return [key for shard, _, writes in command.parts for key in _kept(shard, writes)]
+        return [key for shard, _, writes in command.parts for key in _keep_ttl_keys(shard, writes)]
     return []
 
 
-def _kept(shard: ShardId, writes: Sequence[BatchWrite | Addition]) -> list[tuple[ShardId, bytes]]:
-    return [(shard, write.key) for write in writes if write.ttl_ms == KEEP_MS]
+def _keep_ttl_keys(
+    shard: ShardId, writes: Sequence[BatchWrite | Addition]
+) -> list[tuple[ShardId, bytes]]:
+    return [(shard, write.key) for write in writes if write.ttl_ms == KEEP_TTL_MS]
 
 
 def oldest_format(command: Commit | Prepare | RenewTtls) -> int:
@@ -90,10 +92,10 @@ def oldest_format(command: Commit | Prepare | RenewTtls) -> int:
     if isinstance(command, Prepare):
         return prepare_format(command)
     short = [ttl for ttl in command.ttls if ttl and ttl < WHOLE_SECOND_MS]
-    return FINE_FORMAT if short else FORMAT
+    return FINE_TTL_FORMAT if short else FORMAT
 
 
-def _ends(writes: Sequence[BatchWrite | Addition]) -> bool:
+def _sets_ttl(writes: Sequence[BatchWrite | Addition]) -> bool:
     return bool([write for write in writes if write.ttl_ms is not None])  # faster than `any`
 
 
@@ -109,11 +111,11 @@ def _at_fields(command: At) -> tuple[Any, ...]:
     return (FORMAT, AT, *command)
 
 
-def _at(fields: list[Any]) -> At:
-    times, wall, command = take(fields, "At", 3)
+def _decode_at(fields: list[Any]) -> At:
+    times, wall, command = command_fields(fields, "At", 3)
     if type(times) is not list or len(times) > SLOTS:
         raise BadCommand("times must be a list with at most one entry per shard")
-    pairs = [_pair(each, "a shard and its time") for each in times]
+    pairs = [_expect_pair(each, "a shard and its time") for each in times]
     return At(
         tuple([(shard_id(shard), integer("time", time, 0)) for shard, time in pairs]),
         integer("wall clock", wall, 0),
@@ -125,20 +127,18 @@ def _renew_ttls_fields(command: RenewTtls) -> tuple[Any, ...]:
     return (oldest_format(command), RENEW_TTLS, *(command if command.ttls else command[:2]))
 
 
-def _renew_ttls(fields: list[Any]) -> RenewTtls:
-    renews = len(fields) == 4
-    shard, keys, *more = take(fields, "RenewTtls", 2 if renews else 6)
+def _decode_renew_ttls(fields: list[Any]) -> RenewTtls:
+    is_renewal = len(fields) == 4
+    shard, keys, *more = command_fields(fields, "RenewTtls", 2 if is_renewal else 6)
     if type(keys) is not list or not 1 <= len(keys) <= RENEW_KEYS_MAX:
         raise BadCommand(f"RenewTtls must have 1 to {RENEW_KEYS_MAX} keys")
-    pairs = [_pair(each, "a key and its version") for each in keys]
-    least = 1 if renews else 0
+    pairs = [_expect_pair(each, "a key and its version") for each in keys]
+    lowest = 1 if is_renewal else 0
     renewal = RenewTtls(
         shard_id(shard),
-        tuple(
-            [(key_of(key), Version(integer("version", version, least))) for key, version in pairs]
-        ),
+        tuple([(decode_key(key), Version(integer("version", raw, lowest))) for key, raw in pairs]),
     )
-    if renews:
+    if is_renewal:
         if fields[0] != FORMAT:
             raise BadCommand("a renewal must be encoded in format 3")
         return renewal
@@ -147,35 +147,35 @@ def _renew_ttls(fields: list[Any]) -> RenewTtls:
         raise BadCommand("RenewTtls must have either one TTL per key or none")
     for ttl in ttls:
         check_ttl(None if ttl is None else integer("ttl", ttl, 0) or None)
-    given = renewal._replace(
+    command_with_ttls = renewal._replace(
         ttls=tuple(ttls),
         session=session_id(session),
         seq=integer("sequence", seq, 1),
         floor=integer("floor", floor, 1),
     )
-    if fields[0] != oldest_format(given):
-        raise BadCommand(f"these TTLs must be encoded in format {oldest_format(given)}")
-    return given
+    if fields[0] != oldest_format(command_with_ttls):
+        raise BadCommand(f"these TTLs must be encoded in format {oldest_format(command_with_ttls)}")
+    return command_with_ttls
 
 
-def _pair(row: Any, what: str) -> list[Any]:
+def _expect_pair(row: Any, what: str) -> list[Any]:
     if type(row) is not list or len(row) != 2:
         raise BadCommand(f"expected {what}")
     return row
 
 
-PLAIN: Final[tuple[Plain, ...]] = (
-    plain(
-        Expire, FORMAT, 36, shard_id, whole("time"), whole("wall clock"),
-        whole("key limit", 0, EXPIRE_KEYS_MAX), each("keys", key_of, 0, RENEW_KEYS_MAX),
+PLAIN: Final[tuple[Codec, ...]] = (
+    codec(
+        Expire, FORMAT, 36, shard_id, uint("time"), uint("wall clock"),
+        uint("key limit", 0, EXPIRE_KEYS_MAX), list_of("keys", decode_key, 0, RENEW_KEYS_MAX),
     ),
 )  # fmt: skip
 FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {
     At: _at_fields,
     RenewTtls: _renew_ttls_fields,
 }
-DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Lifetimes]]] = {
-    (FORMAT, AT): _at,
-    (FORMAT, RENEW_TTLS): _renew_ttls,
-    (FINE_FORMAT, RENEW_TTLS): _renew_ttls,
+DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], TtlCommand]]] = {
+    (FORMAT, AT): _decode_at,
+    (FORMAT, RENEW_TTLS): _decode_renew_ttls,
+    (FINE_TTL_FORMAT, RENEW_TTLS): _decode_renew_ttls,
 }

@@ -39,25 +39,25 @@ from shardkv.protocol.commands import (
     needs_fine_grained_ttl,
 )
 from shardkv.protocol.fields import (
-    Plain,
+    Codec,
     array,
-    each,
+    codec,
+    command_fields,
     flag,
     integer,
-    plain,
+    list_of,
     session_id,
     shard_id,
-    take,
-    whole,
+    uint,
 )
 from shardkv.protocol.transaction_codec import (
     COMMIT,
-    FINE_FORMAT,
+    FINE_TTL_FORMAT,
     LARGE_FORMAT,
     checks_and_writes,
-    is_numbered,
-    plain_parts,
-    several,
+    decode_simple_parts,
+    expect_fields,
+    has_valid_sequence,
     write_rows,
 )
 
@@ -70,28 +70,28 @@ def prepare_format(command: Prepare) -> int:
     """Return the oldest format that can represent the command."""
     if command.is_piece:
         return LARGE_FORMAT
-    return FINE_FORMAT if needs_fine_grained_ttl(command.writes) else FORMAT
+    return FINE_TTL_FORMAT if needs_fine_grained_ttl(command.writes) else FORMAT
 
 
 def _prepare_fields(command: Prepare) -> tuple[Any, ...]:
     shard, session, seq, floor, id_, home_floor, checks, writes, _ = command
-    known_by = (*id_, home_floor)
+    txn = (*id_, home_floor)
     return (
         prepare_format(command),
-        PREPARE, shard, session, seq, floor, known_by, checks, write_rows(writes),
+        PREPARE, shard, session, seq, floor, txn, checks, write_rows(writes),
     )  # fmt: skip
 
 
-def _prepare(fields: list[Any]) -> Prepare:
-    shard, session, seq, floor, known_by, checks, writes = take(fields, "Prepare", 7)
-    home, home_session, home_seq, home_floor = several(known_by, "transaction", 4)
-    plain = plain_parts([[shard, checks, writes]])
+def _decode_prepare(fields: list[Any]) -> Prepare:
+    shard, session, seq, floor, txn, checks, writes = command_fields(fields, "Prepare", 7)
+    home, home_session, home_seq, home_floor = expect_fields(txn, "transaction", 4)
+    plain = decode_simple_parts([[shard, checks, writes]])
     is_piece = fields[0] == LARGE_FORMAT
     if (
         plain is not None
-        and fields[0] != FINE_FORMAT
-        and is_numbered(session, seq, floor)
-        and is_numbered(home_session, home_seq, home_floor)
+        and fields[0] != FINE_TTL_FORMAT
+        and has_valid_sequence(session, seq, floor)
+        and has_valid_sequence(home_session, home_seq, home_floor)
         and type(home) is int
         and 0 <= home < SLOTS
         and (home != shard or is_piece)
@@ -100,7 +100,7 @@ def _prepare(fields: list[Any]) -> Prepare:
         return _new(Prepare, (shard, session, seq, floor, id_, home_floor, *plain[0][1:], is_piece))
     part = Part(shard_id(shard), *checks_and_writes(checks, writes, FORMAT))
     check_transaction((part,))
-    oldest = FINE_FORMAT if needs_fine_grained_ttl(part.writes) else FORMAT
+    oldest = FINE_TTL_FORMAT if needs_fine_grained_ttl(part.writes) else FORMAT
     if fields[0] != oldest and not is_piece:
         raise BadCommand(f"a Prepare with these TTLs must not be encoded in format {fields[0]}")
     if home == shard and not is_piece:
@@ -120,11 +120,11 @@ def _prepare(fields: list[Any]) -> Prepare:
     )
 
 
-def _large_commit(fields: list[Any]) -> Commit:
-    home, session, seq, floor, parts, others, once = take(fields, "Commit", 7)
+def _decode_large_commit(fields: list[Any]) -> Commit:
+    home, session, seq, floor, parts, participants, once = command_fields(fields, "Commit", 7)
     if parts != [] or once is not None:
         raise BadCommand("the Commit of a large transaction must have no parts or idempotency key")
-    shards = _participants(others)
+    shards = _participants(participants)
     if list(shards) != sorted(set(shards)) or shard_id(home) not in shards:
         raise BadCommand("the participant shards must ascend and include the home shard")
     return Commit(
@@ -137,33 +137,33 @@ def _large_commit(fields: list[Any]) -> Commit:
     )
 
 
-def _floor_fits(settle: Settle) -> None:
+def _check_floor(settle: Settle) -> None:
     integer("floor", settle.floor, 0, settle.seq)
 
 
-def _own_only(forget: Forget) -> None:
+def _check_home_shard(forget: Forget) -> None:
     if any(each.home != forget.shard for each in forget.ids):
         raise BadCommand("Forget must list only transactions whose home is this shard")
 
 
-_transaction_id: Final = array(TransactionId, shard_id, session_id, whole("seq", 1))
-_participants: Final = each("participant shards", shard_id, 1, SHARDS_MAX)
-PLAIN: Final[tuple[Plain, ...]] = (
-    plain(Finish, FORMAT, 32, shard_id, _transaction_id, flag("commit flag")),
-    plain(
-        Settle, FORMAT, 33, shard_id, session_id, whole("seq", 1), whole("floor"), rule=_floor_fits
+_transaction_id: Final = array(TransactionId, shard_id, session_id, uint("seq", 1))
+_participants: Final = list_of("participant shards", shard_id, 1, SHARDS_MAX)
+PLAIN: Final[tuple[Codec, ...]] = (
+    codec(Finish, FORMAT, 32, shard_id, _transaction_id, flag("commit flag")),
+    codec(
+        Settle, FORMAT, 33, shard_id, session_id, uint("seq", 1), uint("floor"), rule=_check_floor
     ),
-    plain(
-        Forget, FORMAT, 34, shard_id, each("transactions", _transaction_id, 0, OUTCOMES_MAX),
-        rule=_own_only,
+    codec(
+        Forget, FORMAT, 34, shard_id, list_of("transactions", _transaction_id, 0, OUTCOMES_MAX),
+        rule=_check_home_shard,
     ),
 )  # fmt: skip
 FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {
     Prepare: _prepare_fields,
 }
 DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {
-    (FORMAT, PREPARE): _prepare,
-    (FINE_FORMAT, PREPARE): _prepare,
-    (LARGE_FORMAT, PREPARE): _prepare,
-    (LARGE_FORMAT, COMMIT): _large_commit,
+    (FORMAT, PREPARE): _decode_prepare,
+    (FINE_TTL_FORMAT, PREPARE): _decode_prepare,
+    (LARGE_FORMAT, PREPARE): _decode_prepare,
+    (LARGE_FORMAT, COMMIT): _decode_large_commit,
 }

@@ -114,6 +114,6 @@ def check_options(options: ScanOptions) -> None:
         )
 
 
-def _check_range(name: str, value: object, most: int) -> None:
-    if type(value) is not int or not 0 <= value <= most:
-        raise InvalidArgument(f"{name} must be an integer from 0 to {most}, not {value!r:.40}")
+def _check_range(name: str, value: object, maximum: int) -> None:
+    if type(value) is not int or not 0 <= value <= maximum:
+        raise InvalidArgument(f"{name} must be an integer from 0 to {maximum}, not {value!r:.40}")

@@ -3,7 +3,7 @@
 - `Begin` -> `Begun`. The replica waits for a marker entry in its group's log. When it applies the
   marker, it takes a snapshot of its state and hashes it incrementally.
 - `Mark` -> `Marked`. The group's leader appends a marker to the log.
-- `Ask` -> `VerifyProgress`. The replica reports its progress.
+- `ProgressQuery` -> `VerifyProgress`. The replica reports its progress.
 - `Condemn` -> `Condemned`. The replica has diverged from the others, so it stops and is removed.
 
 A node that predates these RPCs rejects them with `UNIMPLEMENTED`. It applies a marker like any
@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 BEGIN: Final = "verify.begin"
 MARK: Final = "verify.mark"
-ASK: Final = "verify.ask"
+PROGRESS: Final = "verify.ask"
 CONDEMN: Final = "verify.condemn"
-METHODS: Final = (BEGIN, MARK, ASK, CONDEMN)
+METHODS: Final = (BEGIN, MARK, PROGRESS, CONDEMN)
 
 WAITING: Final = "waiting"
 READING: Final = "reading"
@@ -53,7 +53,7 @@ class Marked(NamedTuple):
     term: int
 
 
-class Ask(NamedTuple):
+class ProgressQuery(NamedTuple):
     """Request for the progress of a verification."""
 
     ticket: int

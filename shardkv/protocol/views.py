@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from shardctrler.codec import BadConfig, decode_config, decode_view, encode_config, encode_view
 from shardctrler.types import ConfigNumber, ShardConfig, View
-from shardkv.protocol.fields import octets, whole
+from shardkv.protocol.fields import octets, uint
 from shardkv.protocol.kv import FORMAT, BadFrame, message, pack
 
 T = TypeVar("T")
@@ -27,11 +27,11 @@ PAGE: Final = "view.page"
 """The RPC method names."""
 
 
-def encode_last(view: View | None) -> bytes:
+def encode_view_reply(view: View | None) -> bytes:
     return pack((FORMAT, None if view is None else encode_view(view)))
 
 
-def _decoded(read: Callable[[bytes], T]) -> Callable[[Any], T | None]:
+def _optional_config(read: Callable[[bytes], T]) -> Callable[[Any], T | None]:
     """Wrap a decoder from `shardctrler/codec.py` so that it also accepts nil."""
 
     def decoded(data: Any) -> T | None:
@@ -43,8 +43,8 @@ def _decoded(read: Callable[[bytes], T]) -> Callable[[Any], T | None]:
     return decoded
 
 
-decode_last: Final[Callable[[bytes], View | None]] = message(
-    lambda view: view, _decoded(decode_view)
+decode_view_reply: Final[Callable[[bytes], View | None]] = message(
+    lambda view: view, _optional_config(decode_view)
 )
 
 
@@ -63,7 +63,7 @@ def encode_page_request(number: int) -> bytes:
     return pack((FORMAT, number))
 
 
-decode_page_request: Final = message(ConfigNumber, whole("config number"))
+decode_page_request: Final = message(ConfigNumber, uint("config number"))
 
 
 def encode_page(page: Page) -> bytes:
@@ -71,4 +71,4 @@ def encode_page(page: Page) -> bytes:
     return pack((FORMAT, newest, None if config is None else encode_config(config)))
 
 
-decode_page: Final = message(Page, whole("config number"), _decoded(decode_config))
+decode_page: Final = message(Page, uint("config number"), _optional_config(decode_config))

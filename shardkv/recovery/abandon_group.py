@@ -23,17 +23,17 @@ from shardctrler.types import (
 )
 from shardkv.admin.operator import Operator
 from shardkv.errors import Unavailable
-from shardkv.protocol.admin import ReplicaStatus, Seen, leader_of
-from shardkv.recovery.abandoned_shards import Losses, losses
+from shardkv.protocol.admin import ReplicaStatus, Statuses, leader_of
+from shardkv.recovery.abandoned_shards import Losses, compute_losses
 from shardkv.recovery.assessment import RecoveryRefused
 from shardkv.recovery.survivors import PAUSE_SECONDS, Survivors
 
-SETTLES_SECONDS: Final = 1.5
+SETTLE_SECONDS: Final = 1.5
 """The pause between two observations of the groups' shards.
 
-It exceeds the timeout of a request between groups (`migration.peers.ASK_SECONDS`).
+It exceeds the timeout of a request between groups (`migration.peers.RPC_SECONDS`).
 """
-LOOKS_MAX: Final = 20
+OBSERVATIONS_MAX: Final = 20
 
 
 class AbandonProcedure(Survivors):
@@ -78,7 +78,7 @@ class AbandonProcedure(Survivors):
             ChangeRefused, ShardCtrlerError: A controller request failed.
         """
         view = await client.newest()
-        record, lost = await self.to_abandon(
+        record, lost = await self.plan_abandon(
             client, view, gid, although_held=although_held, lost_too=lost_too
         )
         number = await client.change(
@@ -87,7 +87,7 @@ class AbandonProcedure(Survivors):
         )
         self._progress(f"configuration {number}: group {gid} is abandoned")
         if not lost_too:
-            await self._all_at(client, number, deadline)
+            await self._wait_for_config(client, number, deadline)
         return number, lost
 
     async def was_abandoned(
@@ -105,10 +105,10 @@ class AbandonProcedure(Survivors):
         if record is None or record.uuid != RETIRED:
             return None
         if not lost_too:
-            await self._all_at(client, view.config.number, deadline)
+            await self._wait_for_config(client, view.config.number, deadline)
         return view.config.number
 
-    async def to_abandon(
+    async def plan_abandon(
         self,
         client: ControllerClient,
         view: View,
@@ -122,7 +122,7 @@ class AbandonProcedure(Survivors):
         Raises:
             RecoveryRefused, Unavailable, ShardCtrlerError: See `abandon`.
         """
-        record = await self._fully_lost(view, gid, although_held=although_held)
+        record = await self._require_fully_lost(view, gid, although_held=although_held)
         if not any(other != gid for other in view.config.groups):
             raise RecoveryRefused(
                 f"group {gid} is the last one, so no group could take its shards; add another "
@@ -131,16 +131,16 @@ class AbandonProcedure(Survivors):
         if lost_too:
             retired = {
                 GroupId(other): (
-                    await self._fully_lost(view, other, although_held=although_held)
+                    await self._require_fully_lost(view, other, although_held=although_held)
                 )._replace(uuid=RETIRED)
                 for other in lost_too
                 if other != gid
             }
             groups = {**view.directory.groups, **retired}
             view = view._replace(directory=replace(view.directory, groups=groups))
-        lost = await self.losses(client, view, gid)
-        if lost.given_on and not although_held:
-            held = ", ".join(f"shard {shard} in group {other}" for shard, other in lost.given_on)
+        lost = await self.stable_losses(client, view, gid)
+        if lost.at_previous_owner and not although_held:
+            held = ", ".join(f"shard {shard} in group {at}" for shard, at in lost.at_previous_owner)
             raise RecoveryRefused(
                 f"previous owners still hold data of lost shards ({held}), but later "
                 "configurations reassigned those shards, so the data cannot be kept; back up "
@@ -148,7 +148,9 @@ class AbandonProcedure(Survivors):
             )
         return record, lost
 
-    async def _fully_lost(self, view: View, gid: int, *, although_held: bool) -> GroupRecord:
+    async def _require_fully_lost(
+        self, view: View, gid: int, *, although_held: bool
+    ) -> GroupRecord:
         """Return the controller's record of a group that has no replica on any responding node.
 
         Raises:
@@ -165,8 +167,8 @@ class AbandonProcedure(Survivors):
                 "can be recovered"
             )
         # The replica may hit the same error after every restart.
-        if found.left and not although_held:
-            stopped = found.left[0]
+        if found.survivors and not although_held:
+            stopped = found.survivors[0]
             raise RecoveryRefused(
                 f"{stopped.node} still has group {gid} on its disk, but the replica has "
                 f"stopped: {stopped.stopped}. Restart that node; if the replica stops again, "
@@ -174,7 +176,7 @@ class AbandonProcedure(Survivors):
             )
         return record
 
-    async def losses(self, client: ControllerClient, view: View, gid: int) -> Losses:
+    async def stable_losses(self, client: ControllerClient, view: View, gid: int) -> Losses:
         """Return what abandoning a group would do to its shards, given what other groups hold now.
 
         The lost group's last messages may still take effect: a confirmation after which a source
@@ -188,11 +190,11 @@ class AbandonProcedure(Survivors):
                 shards keep changing.
             ShardCtrlerError: The controller did not return the configuration history.
         """
-        found, others = await self._losses(client, view, gid)
-        for _ in range(LOOKS_MAX):
-            await asyncio.sleep(SETTLES_SECONDS)
+        found, others = await self._observe_losses(client, view, gid)
+        for _ in range(OBSERVATIONS_MAX):
+            await asyncio.sleep(SETTLE_SECONDS)
             before, logged = found, {one: status.last for one, status in others.items()}
-            found, others = await self._losses(client, view, gid)
+            found, others = await self._observe_losses(client, view, gid)
             if found == before and all(
                 one in others and others[one].applied >= last for one, last in logged.items()
             ):
@@ -201,12 +203,12 @@ class AbandonProcedure(Survivors):
             "the other groups' shards are still changing; retry when shard migration has finished"
         )
 
-    async def _losses(
+    async def _observe_losses(
         self, client: ControllerClient, view: View, gid: int
     ) -> tuple[Losses, Mapping[GroupId, ReplicaStatus]]:
         """Return the losses from a single observation, and the status of the other leaders."""
         seen = await Operator(self._transport, self._nodes).observe()
-        others = _leaders(view, gid, seen)
+        others = _other_leaders(view, gid, seen)
         silent = await self._leaderless_holder(client, view, gid, others)
         if silent is not None:
             raise Unavailable(
@@ -219,7 +221,7 @@ class AbandonProcedure(Survivors):
             await client.config(ConfigNumber(number))
             for number in range(min(oldest, view.config.number), view.config.number)
         ]
-        return losses(GroupId(gid), [*history, view.config], others), others
+        return compute_losses(GroupId(gid), [*history, view.config], others), others
 
     async def _leaderless_holder(
         self,
@@ -232,7 +234,7 @@ class AbandonProcedure(Survivors):
 
         Groups that have left are included, since they may still hold shards.
         """
-        held = {other: _holds(status) for other, status in others.items()}
+        held = {other: _held_shards(status) for other, status in others.items()}
         unsettled = dict.fromkeys(range(len(view.config.shards)))
         at = view.config
         while unsettled and at.number:
@@ -251,7 +253,7 @@ class AbandonProcedure(Survivors):
                 at = await client.config(ConfigNumber(at.number - 1))
         return None
 
-    async def _all_at(
+    async def _wait_for_config(
         self, client: ControllerClient, number: ConfigNumber, deadline: float
     ) -> None:
         """Wait until every joined group has reached a configuration and finished its migrations."""
@@ -260,7 +262,7 @@ class AbandonProcedure(Survivors):
         while True:
             view = await client.newest()
             seen = await operator.observe()
-            waits = _waits(view.config, number, seen)
+            waits = _wait_reason(view.config, number, seen)
             if not waits:
                 return
             if loop.time() > deadline:
@@ -270,7 +272,7 @@ class AbandonProcedure(Survivors):
             await asyncio.sleep(PAUSE_SECONDS)
 
 
-def _leaders(view: View, gid: int, seen: Seen) -> dict[GroupId, ReplicaStatus]:
+def _other_leaders(view: View, gid: int, seen: Statuses) -> dict[GroupId, ReplicaStatus]:
     """Return the leader's status for each other group that has one, including groups that left."""
     found = {}
     for other, record in view.directory.groups.items():
@@ -280,7 +282,7 @@ def _leaders(view: View, gid: int, seen: Seen) -> dict[GroupId, ReplicaStatus]:
     return found
 
 
-def _holds(status: ReplicaStatus) -> frozenset[int]:
+def _held_shards(status: ReplicaStatus) -> frozenset[int]:
     """Return the shards whose data a group holds."""
     return frozenset(one.shard for one in status.shards if one.phase != "arriving")
 
@@ -290,7 +292,7 @@ def _is_retired(view: View, gid: GroupId) -> bool:
     return record is None or record.uuid == RETIRED
 
 
-def _waits(config: ShardConfig, number: int, seen: Seen) -> str:
+def _wait_reason(config: ShardConfig, number: int, seen: Statuses) -> str:
     """Return why some group is not yet stable at configuration `number` or later, or ""."""
     for gid in config.groups:
         leader = leader_of(gid, seen)

@@ -18,7 +18,7 @@ class Losses(NamedTuple):
     kept: tuple[tuple[ShardId, GroupId], ...]  # intact at the source of a pending migration
     owned: tuple[ShardId, ...]  # lost: owned by the abandoned group
     awaited: tuple[ShardId, ...]  # lost: migrating from the abandoned group to another
-    given_on: tuple[tuple[ShardId, GroupId], ...]
+    at_previous_owner: tuple[tuple[ShardId, GroupId], ...]
     """Lost shards whose rows still exist at a previous owner and should be backed up first."""
     stale: tuple[tuple[ShardId, GroupId], ...]
     """Shards that survive but had been frozen for migration to the abandoned group.
@@ -31,7 +31,7 @@ class Losses(NamedTuple):
         return tuple(sorted((*self.owned, *self.awaited)))
 
 
-def losses(
+def compute_losses(
     gid: GroupId, history: Sequence[ShardConfig], others: Mapping[GroupId, ReplicaStatus]
 ) -> Losses:
     """Return what would happen to each shard if group `gid` were abandoned.
@@ -53,8 +53,10 @@ def losses(
     stale: list[tuple[ShardId, GroupId]] = []
     for number, owner in enumerate(config.shards):
         shard = ShardId(number)
-        holder, way = _way(shard, history, others)
-        if gid not in way and (holder is not None or not _was_of(gid, shard, history, others)):
+        holder, way = _trace_shard(shard, history, others)
+        if gid not in way and (
+            holder is not None or not _may_have_owned(gid, shard, history, others)
+        ):
             continue
         if holder is not None and set(way) <= {gid, holder}:
             if owner == gid:
@@ -68,7 +70,7 @@ def losses(
     return Losses(tuple(kept), tuple(owned), tuple(awaited), tuple(given_on), tuple(stale))
 
 
-def _way(
+def _trace_shard(
     shard: ShardId, history: Sequence[ShardConfig], others: Mapping[GroupId, ReplicaStatus]
 ) -> tuple[GroupId | None, list[GroupId]]:
     """Return the group that holds a shard's rows, and the later owners up to the newest one.
@@ -79,7 +81,7 @@ def _way(
     for gid in sorted(others):
         for one in others[gid].shards:
             if one.shard == shard and one.phase != "arriving":
-                peer = one.other if one.phase in ("moving", "leaving") else 0
+                peer = one.peer if one.phase in ("moving", "leaving") else 0
                 has = (one.phase != "leaving", others[gid].config_number, gid, peer)
                 found = has if found is None else max(found, has)
     if found is None:
@@ -93,7 +95,7 @@ def _way(
     return holder, way
 
 
-def _was_of(
+def _may_have_owned(
     gid: GroupId,
     shard: ShardId,
     history: Sequence[ShardConfig],
@@ -104,7 +106,5 @@ def _was_of(
     If not, the shard is new and has not been created yet.
     """
     return any(gid in (config.shards[shard], config.previous[shard]) for config in history) or any(
-        (one.shard, one.other) == (shard, gid)
-        for status in others.values()
-        for one in status.shards
+        (one.shard, one.peer) == (shard, gid) for status in others.values() for one in status.shards
     )

@@ -16,7 +16,7 @@ class Assessment(NamedTuple):
     """The assessment of a group's surviving replicas."""
 
     gid: int
-    left: tuple[SurvivingReplica, ...]  # longest log first
+    survivors: tuple[SurvivingReplica, ...]  # longest log first
     silent: tuple[str, ...]  # unresponsive nodes, and the nodes of missing voters
     choice: SurvivingReplica | None  # the running replica with the longest log, if any
     alive: bool  # the group has a quorum or a leader, so it needs no recovery
@@ -25,10 +25,10 @@ class Assessment(NamedTuple):
     former: bool = False  # the survivors predate an earlier recovery
 
     @property
-    def longer(self) -> SurvivingReplica | None:
+    def longer_replica(self) -> SurvivingReplica | None:
         """A replica with a longer log than `choice` that is not running and should be started."""
-        best = self.left[0] if self.left else None
-        if best is None or self.choice is None or best.reach == self.choice.reach:
+        best = self.survivors[0] if self.survivors else None
+        if best is None or self.choice is None or best.log_position == self.choice.log_position:
             return None
         return best
 
@@ -39,24 +39,26 @@ class Assessment(NamedTuple):
         The longest log contains every entry that a survivor knows to be committed. Any other
         replica is only certain of the entries up to its own commit index.
         """
-        if self.choice is None or self.longer is None:
+        if self.choice is None or self.longer_replica is None:
             return self.commit
         return self.choice.commit
 
 
 def assess(
-    gid: int, left: Sequence[SurvivingReplica], silent: Sequence[str], *, former: bool = False
+    gid: int, survivors: Sequence[SurvivingReplica], silent: Sequence[str], *, former: bool = False
 ) -> Assessment:
     """Assess the surviving replicas of a group.
 
     Args:
-        left: Replicas with the same UUID, from responding nodes and from directories that were
+        survivors: Replicas with the same UUID, from responding nodes and from directories that were
             read, at most one per node.
         silent: The nodes that did not respond.
         former: Whether the group ID was reassigned to a newer group that has no survivors.
     """
-    ranked = tuple(sorted(left, key=lambda one: (one.reach, one.lives, one.node), reverse=True))
-    running = [one for one in ranked if one.lives]
+    ranked = sorted(
+        survivors, key=lambda one: (one.log_position, one.is_running, one.node), reverse=True
+    )
+    running = [one for one in ranked if one.is_running]
     choice = running[0] if running else None
     commit = max((one.commit for one in ranked), default=0)
     if not ranked:
@@ -74,13 +76,14 @@ def assess(
     nodes = {one.node for one in ranked}
     voting = [voter.node for voters in voter_sets for voter in voters]
     missing = [node for node in (*silent, *voting) if node not in nodes]
+    has_best_log = choice is not None and choice.log_position == ranked[0].log_position
     return Assessment(
         gid,
-        ranked,
+        tuple(ranked),
         tuple(dict.fromkeys(missing)),
         choice,
         has_quorum or any(one.leads for one in running),
-        meets_all and choice is not None and choice.reach == ranked[0].reach and not former,
+        meets_all and has_best_log and not former,
         commit,
         former,
     )
@@ -107,21 +110,24 @@ def total_loss_advice(gid: int) -> str:
 def describe_assessment(found: Assessment) -> list[str]:
     """Return the assessment as lines of text, stating explicitly what may be lost."""
     gid = found.gid
-    if not found.left:
+    if not found.survivors:
         no_response = f"; no response from {', '.join(found.silent)}" if found.silent else ""
         return [
             f"group {gid}: no replica found on the nodes that responded{no_response}",
             f"if it is permanently lost, {total_loss_advice(gid)}",
         ]
-    voters = [voter.replica for voter in (*found.left[0].voters, *found.left[0].outgoing)]
-    lines = [_line(one) + ("" if one.replica in voters else "; not a voter") for one in found.left]
+    voters = [voter.replica for voter in (*found.survivors[0].voters, *found.survivors[0].outgoing)]
+    lines = [
+        _describe_replica(one) + ("" if one.replica in voters else "; not a voter")
+        for one in found.survivors
+    ]
     lines += [f"{node}: no response, or no replica" for node in found.silent]
     if found.alive:
         return [*lines, f"group {gid}: has a quorum or a leader; nothing to recover"]
     choice = found.choice
     if choice is None:
         return [*lines, f"group {gid}: no running node holds a replica; start one of these nodes"]
-    longer = found.longer
+    longer = found.longer_replica
     if longer is not None:
         lines.append(
             f"{longer.node} has a longer log, up to entry {longer.last_index} of term "
@@ -155,7 +161,7 @@ def describe_assessment(found: Assessment) -> list[str]:
                 "other groups"
             )
     if gid:
-        lines.append(_versions(found, choice))
+        lines.append(_describe_versions(found, choice))
     how = " --although-former" if found.former else ""
     lines.append(
         f"to recover from {choice.node}, run: shardkv ctl recover apply {gid} --cluster ID{how}"
@@ -163,7 +169,7 @@ def describe_assessment(found: Assessment) -> list[str]:
     return lines
 
 
-def _versions(found: Assessment, choice: SurvivingReplica) -> str:
+def _describe_versions(found: Assessment, choice: SurvivingReplica) -> str:
     """Describe the effect on key versions that clients remember (`statemachine/shard.py`)."""
     text = (
         "versions: writes after the recovery get higher versions than any issued before, so a "
@@ -177,8 +183,9 @@ def _versions(found: Assessment, choice: SurvivingReplica) -> str:
     return text
 
 
-def _line(one: SurvivingReplica) -> str:
-    where = "running" if one.lives else (f"stopped: {one.stopped}" if one.stopped else "on disk")
+def _describe_replica(one: SurvivingReplica) -> str:
+    not_running = f"stopped: {one.stopped}" if one.stopped else "on disk"
+    where = "running" if one.is_running else not_running
     known = f"commit {one.commit}" if one.boot else "commit unknown"
     return (
         f"{one.node}: replica {one.replica} of {one.uuid.hex()[:8]}, entry {one.last_index} of "
@@ -190,18 +197,20 @@ def latest_controller_replicas(found: Iterable[SurvivingReplica]) -> list[Surviv
     """Return the controller replicas that no other replica in `found` supersedes."""
     every = list(found)
     return [
-        one for one in every if not any(other.succeeds(one.uuid, one.replica) for other in every)
+        one
+        for one in every
+        if not any(other.descends_from(one.uuid, one.replica) for other in every)
     ]
 
 
 def decided_survivor(
-    left: Sequence[SurvivingReplica], record: GroupRecord
+    survivors: Sequence[SurvivingReplica], record: GroupRecord
 ) -> SurvivingReplica | None:
     """Return the survivor that an interrupted `apply` chose but did not re-create, or None."""
-    if len(record.members) != 1 or any(one.uuid == record.uuid for one in left):
+    if len(record.members) != 1 or any(one.uuid == record.uuid for one in survivors):
         return None
     node = record.members[0].node
-    return next((one for one in left if one.node == node and one.lives), None)
+    return next((one for one in survivors if one.node == node and one.is_running), None)
 
 
 def choose_survivor(found: Assessment, *, although_former: bool = False) -> SurvivingReplica:
@@ -211,7 +220,7 @@ def choose_survivor(found: Assessment, *, although_former: bool = False) -> Surv
         RecoveryRefused: Recovery is unnecessary, impossible, or would lose data avoidably.
     """
     if found.alive:
-        leader = next((one.node for one in found.left if one.leads), "")
+        leader = next((one.node for one in found.survivors if one.leads), "")
         how = f"{leader} is its leader" if leader else "a quorum is running"
         raise RecoveryRefused(f"group {found.gid} is alive: {how}; nothing to recover")
     if found.choice is None:
@@ -219,7 +228,7 @@ def choose_survivor(found: Assessment, *, although_former: bool = False) -> Surv
             f"no running node holds group {found.gid}; start a node that does. If the group is "
             f"permanently lost, {total_loss_advice(found.gid)}"
         )
-    longer = found.longer
+    longer = found.longer_replica
     if longer is not None:
         raise RecoveryRefused(
             f"{longer.node} has a longer log of group {found.gid} than {found.choice.node}, up "

@@ -46,7 +46,7 @@ class MissedChanges(NamedTuple):
 
     at_config: int  # its newest configuration if its whole log were committed
     newest: int  # the newest configuration known to any node
-    nowhere: tuple[int, ...]
+    unavailable: tuple[int, ...]
     """The configurations between the two that no responding node has."""
 
 

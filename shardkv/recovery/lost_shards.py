@@ -23,7 +23,7 @@ from shardctrler.types import NO_GROUP, ConfigNumber, ShardConfig, ShardId
 from shardkv.protocol.recovery import ShardState, ShardStates
 from shardkv.statemachine.phases import Phase
 
-Others = Mapping[GroupId, ShardStates | None]
+OtherShardStates = Mapping[GroupId, ShardStates | None]
 """The shard states at each other group's leader, or None if no leader reported them.
 
 Abandoned groups are omitted, since they hold nothing.
@@ -50,7 +50,7 @@ class ShardOutcomes(NamedTuple):
 
 
 def shard_outcomes(
-    gid: GroupId, survivor: ShardStates, history: Sequence[ShardConfig], others: Others
+    gid: GroupId, survivor: ShardStates, history: Sequence[ShardConfig], others: OtherShardStates
 ) -> ShardOutcomes:
     """Return the outcome for each shard whose arrival the survivor has missed.
 
@@ -66,7 +66,7 @@ def shard_outcomes(
     nshards = len(history[0].shards) if history else max(records, default=-1) + 1
     for number in range(nshards):
         shard = ShardId(number)
-        outcome = _Walk(gid, shard, known).along(records.get(shard), history)
+        outcome = _ShardTrace(gid, shard, known).follow(records.get(shard), history)
         if outcome is not None and outcome[1] is None:
             emptied.append(outcome[0])
         elif outcome is not None and outcome[1] is not None:
@@ -85,7 +85,7 @@ _Outcome = tuple[ForgottenShard, GroupId | None]
 """A shard with None if it will restart empty, or with the group that would know if it may."""
 
 
-class _Walk:
+class _ShardTrace:
     """A trace of one shard from the survivor's configuration to the newest."""
 
     def __init__(
@@ -97,10 +97,10 @@ class _Walk:
         self._gid, self._shard, self._others = gid, shard, others
         self._outcome: _Outcome | None = None
 
-    def along(self, record: ShardState | None, history: Iterable[ShardConfig]) -> _Outcome | None:
+    def follow(self, record: ShardState | None, history: Iterable[ShardConfig]) -> _Outcome | None:
         left = 0  # the last configuration in which the shard left the group
         if record is not None and record.phase == Phase.ARRIVING:
-            self._comes(ConfigNumber(record.number), GroupId(record.peer), left)
+            self._on_arrival(ConfigNumber(record.number), GroupId(record.peer), left)
         elif record is not None and record.phase in (Phase.MOVING, Phase.LEAVING):
             left = record.number
         for config in history:
@@ -108,13 +108,13 @@ class _Walk:
             if source == NO_GROUP:
                 self._outcome = None  # The shard had no owner, or was already abandoned.
             elif owner == self._gid and source != self._gid:
-                self._comes(config.number, source, left)
+                self._on_arrival(config.number, source, left)
             elif source == self._gid and owner not in (self._gid, NO_GROUP):
                 left = config.number
-                self._goes(left)
+                self._on_departure(left)
         return self._outcome
 
-    def _comes(self, number: ConfigNumber, source: GroupId, left: int) -> None:
+    def _on_arrival(self, number: ConfigNumber, source: GroupId, left: int) -> None:
         """Handle the shard's arrival from a source that may or may not still have it."""
         forgotten = ForgottenShard(self._shard, number, source)
         if source not in self._others:
@@ -128,17 +128,17 @@ class _Walk:
         if there.number > number or (there.number == number and there.phase == Phase.ABSENT):
             self._outcome = (forgotten, None)
         # Otherwise the source has yet to receive the shard that restarts empty here.
-        elif there.taken >= left:
+        elif there.taken_in >= left:
             self._outcome = None
 
-    def _goes(self, number: int) -> None:
+    def _on_departure(self, number: int) -> None:
         """Handle the shard's departure. Nothing is lost if any later owner received it."""
         if self._outcome is None:
             return
         reports = [
             shard_states for shard_states in self._others.values() if shard_states is not None
         ]
-        if any(self._record(shard_states).taken >= number for shard_states in reports):
+        if any(self._record(shard_states).taken_in >= number for shard_states in reports):
             self._outcome = None
             return
         silent = next(
@@ -159,7 +159,7 @@ def describe_shard_outcomes(found: ShardOutcomes) -> list[str]:
             f"{found.node} is out of date: its log ends at configuration {found.at_config}, "
             f"but the newest is {found.newest}"
         )
-    for (number, source), shards in _gathered(found.emptied).items():
+    for (number, source), shards in _group_by_source(found.emptied).items():
         lines.append(
             f"WILL RESTART EMPTY: {shards}, received from group {source} in configuration "
             f"{number}. No survivor has those log entries, and group {source} has since "
@@ -168,7 +168,7 @@ def describe_shard_outcomes(found: ShardOutcomes) -> list[str]:
     silent = dict.fromkeys(group for _, group in found.unsure)
     for group in silent:
         of_it = [one for one, reporter in found.unsure if reporter == group]
-        for (number, source), shards in _gathered(of_it).items():
+        for (number, source), shards in _group_by_source(of_it).items():
             lines.append(
                 f"MAY RESTART EMPTY: {shards}, received from group {source} in configuration "
                 f"{number}. Group {group} has no leader, so it is unknown whether the data "
@@ -177,7 +177,7 @@ def describe_shard_outcomes(found: ShardOutcomes) -> list[str]:
     return lines
 
 
-def _gathered(forgotten: Iterable[ForgottenShard]) -> dict[tuple[int, int], str]:
+def _group_by_source(forgotten: Iterable[ForgottenShard]) -> dict[tuple[int, int], str]:
     """Return formatted shard lists, keyed by configuration number and source group."""
     found: dict[tuple[int, int], list[int]] = {}
     for shard, number, source in forgotten:

@@ -16,7 +16,7 @@ from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.client import ControllerClient
 from shardctrler.commands import Adopt, Recover
 from shardctrler.errors import ShardCtrlerError
-from shardctrler.recovery_marker import has_recovery_marker, skips_lost, with_recovery_marker
+from shardctrler.recovery_marker import count_lost_skips, has_recovery_marker, with_recovery_marker
 from shardctrler.types import (
     CONTROLLER,
     RETIRED,
@@ -29,15 +29,15 @@ from shardkv.admin.operator import Operator
 from shardkv.errors import Unavailable
 from shardkv.protocol.admin import SUPERSEDED
 from shardkv.protocol.recovery import (
-    LEFT,
     RECREATE_GROUP,
     RETIRE,
-    AskLeft,
+    SURVIVOR,
     GroupRecreated,
     RecreateGroup,
     Retire,
     Retired,
     SurvivingReplica,
+    SurvivorQuery,
 )
 from shardkv.recovery.assessment import (
     RecoveryRefused,
@@ -46,7 +46,7 @@ from shardkv.recovery.assessment import (
     sole_leader,
 )
 from shardkv.recovery.controller_history import MissedChanges, find_missing_history, newest_users
-from shardkv.recovery.survivors import ASK_SECONDS, PAUSE_SECONDS, STEP_SECONDS, Survivors
+from shardkv.recovery.survivors import PAUSE_SECONDS, RPC_SECONDS, STEP_SECONDS, Survivors
 from shardkv.util.text import quoted
 
 UUID_BYTES: Final = 16
@@ -106,7 +106,7 @@ class Recoverer(Survivors):
         if record is None or record.uuid == RETIRED:
             raise RecoveryRefused(f"the controller has no record of group {gid}")
         found = await self.plan(gid, record, directories)
-        decided = decided_survivor(found.left, record)
+        decided = decided_survivor(found.survivors, record)
         if decided is None:
             choice = choose_survivor(found, although_former=although_former)
             uuid = GroupUuid(self._rng.randbytes(UUID_BYTES))
@@ -119,7 +119,7 @@ class Recoverer(Survivors):
             choice, uuid, number = decided, record.uuid, view.config.number
             self._progress(f"resuming: group {gid} will be re-created on {choice.node}")
         await self._bootstrap_survivor(choice, uuid)
-        await self._come_to(gid, choice.node, uuid, number, deadline)
+        await self._wait_for_group(gid, choice.node, uuid, number, deadline)
         return choice.node, number
 
     async def _apply_controller(
@@ -135,21 +135,21 @@ class Recoverer(Survivors):
         issues the next configuration number, so all the history it missed must be available
         beforehand and is restored immediately. If the command is interrupted in between, the
         controller has a leader that is unaware of the missing history. The next `apply` detects
-        this (`_take_over`).
+        this (`_restore_history`).
         """
         found = await self.plan(CONTROLLER, None, directories)
-        leader = next((one.node for one in found.left if one.leads), "")
-        if leader and await self.caught_up(client):
+        leader = next((one.node for one in found.survivors if one.leads), "")
+        if leader and await self.resume_controller_recovery(client):
             return leader
         choice = choose_survivor(found, although_former=although_former)
-        check_history(choice, await self.missed(found))
+        check_history(choice, await self.missed_configs(found))
         uuid = GroupUuid(self._rng.randbytes(UUID_BYTES))
         await self._bootstrap_survivor(choice, uuid)
-        await self._come_to(CONTROLLER, choice.node, uuid, 0, deadline)
-        await self._take_over(client, None)
+        await self._wait_for_group(CONTROLLER, choice.node, uuid, 0, deadline)
+        await self._restore_history(client, None)
         return choice.node
 
-    async def caught_up(self, client: ControllerClient) -> bool:
+    async def resume_controller_recovery(self, client: ControllerClient) -> bool:
         """Resume a controller recovery that was interrupted after the group was re-created.
 
         Returns:
@@ -158,16 +158,18 @@ class Recoverer(Survivors):
         Raises:
             RecoveryRefused: The superseded group also has a leader, which the client might reach.
         """
-        found, _ = await self.left(CONTROLLER)
+        found, _ = await self.find_survivors(CONTROLLER)
         leader = sole_leader(CONTROLLER, found)
         if leader is None:
             return False
         try:
-            return await self._take_over(client, leader)
+            return await self._restore_history(client, leader)
         except ShardCtrlerError:  # A leader that has lost its quorum cannot respond.
             return False
 
-    async def _take_over(self, client: ControllerClient, leader: SurvivingReplica | None) -> bool:
+    async def _restore_history(
+        self, client: ControllerClient, leader: SurvivingReplica | None
+    ) -> bool:
         """Restore the history that the nodes know and the survivor lacked.
 
         A newly re-created controller is always updated once, even if nothing is missing, because it
@@ -182,7 +184,7 @@ class Recoverer(Survivors):
         """
         view = await client.newest()
         lacks = await find_missing_history(self._transport, self._addresses, view)
-        born = leader or sole_leader(CONTROLLER, (await self.left(CONTROLLER))[0])
+        born = leader or sole_leader(CONTROLLER, (await self.find_survivors(CONTROLLER))[0])
         # A group that has assigned 1,000 replica IDs on its own may be updated once too often,
         # which only skips more numbers.
         recoveries = born.replica // IDS_SKIPPED if born is not None else 0
@@ -192,7 +194,7 @@ class Recoverer(Survivors):
             return False
         directory = view.directory if lacks.directory is None else lacks.directory
         configs = lacks.configs or (view.config,)
-        again = skips_lost(view.directory, directory) - len(configs)
+        again = count_lost_skips(view.directory, directory) - len(configs)
         for config in (*configs, *configs[-1:] * again):
             newest = await client.change(Adopt(View(config, directory)))
             if lacks.configs:
@@ -220,10 +222,10 @@ class Recoverer(Survivors):
             choice.last_term,
             uuid,
         )
-        await self._ask(choice.node, RECREATE_GROUP, command, GroupRecreated, STEP_SECONDS)
+        await self._call(choice.node, RECREATE_GROUP, command, GroupRecreated, STEP_SECONDS)
         self._progress(f"re-created group {choice.gid} on {choice.node}")
 
-    async def _come_to(
+    async def _wait_for_group(
         self, gid: int, node: str, uuid: bytes, number: int, deadline: float
     ) -> None:
         """Wait until the group has a leader and has reached the configuration that records it."""
@@ -243,23 +245,23 @@ class Recoverer(Survivors):
                 )
             await asyncio.sleep(PAUSE_SECONDS)
 
-    async def grow(self, gid: int, nodes: Sequence[str], *, deadline: float) -> None:
+    async def add_voters(self, gid: int, nodes: Sequence[str], *, deadline: float) -> None:
         """Add voters on these nodes, deleting their replicas of the superseded group.
 
         Raises:
             RecoveryRefused: The superseded group also still has a leader.
             Unavailable: The group has no leader, or the deadline passed.
         """
-        found, _ = await self.left(gid)
+        found, _ = await self.find_survivors(gid)
         leader = sole_leader(gid, found)
         if leader is None:
             raise Unavailable(f"group {gid} has no leader")
         for one in found:
             if one.node in nodes and one.uuid != leader.uuid:
-                await self._delete(one)
+                await self._delete_replica(one)
         spec = GroupSpec(gid, (leader.node, *(node for node in nodes if node != leader.node)))
         operator = Operator(self._transport, {node: self._nodes[node] for node in spec.nodes})
-        await operator.grow([spec], deadline=deadline, progress=self._progress)
+        await operator.bootstrap_groups([spec], deadline=deadline, progress=self._progress)
 
     async def retire(self, gid: int, node: str, *, dry_run: bool = False) -> bool:
         """Delete a node's replica of a superseded group, and return whether there was one.
@@ -275,24 +277,25 @@ class Recoverer(Survivors):
         if node not in self._nodes:
             known = ", ".join(sorted(self._nodes))
             raise RecoveryRefused(f"unknown node {quoted(node)}; known nodes: {known}")
+        query = SurvivorQuery(gid)
         try:
-            found = await self._ask(node, LEFT, AskLeft(gid), SurvivingReplica, ASK_SECONDS)
+            found = await self._call(node, SURVIVOR, query, SurvivingReplica, RPC_SECONDS)
         except Refused as error:
             if error.code == "NOT_FOUND":
                 return False
             raise
         if not dry_run:
-            await self._delete(found)
+            await self._delete_replica(found)
         elif found.stopped != SUPERSEDED:
             raise RecoveryRefused(
                 f"the replica of group {gid} on {node} is not known to be superseded"
             )
         return True
 
-    async def _delete(self, former: SurvivingReplica) -> None:
+    async def _delete_replica(self, former: SurvivingReplica) -> None:
         gid = former.gid
         retire = Retire(gid, former.boot, former.uuid, former.replica)
-        await self._ask(former.node, RETIRE, retire, Retired, STEP_SECONDS)
+        await self._call(former.node, RETIRE, retire, Retired, STEP_SECONDS)
         self._progress(f"{former.node}: deleted its replica of the superseded group {gid}")
 
 
@@ -302,8 +305,8 @@ def check_history(choice: SurvivingReplica, missed: MissedChanges | None) -> Non
         raise RecoveryRefused(
             f"{choice.node} did not report which configurations it has; nothing was changed"
         )
-    if missed.nowhere:
-        numbers = ", ".join(str(number) for number in missed.nowhere)
+    if missed.unavailable:
+        numbers = ", ".join(str(number) for number in missed.unavailable)
         raise RecoveryRefused(
             f"no responding node has configuration {numbers}, but later ones are in use; "
             "nothing was changed. Start the nodes that are down and run the command again"

@@ -21,20 +21,20 @@ from shardkv.protocol.commands import (
     DeleteRange,
     ExpireSessions,
     HintedWrite,
-    Lifetimes,
     Mutation,
     OpenSession,
     OpenSessionFor,
     PassTime,
     TrackKeys,
     Transaction,
+    TtlCommand,
 )
 
 PAGE_BYTES: Final = 256 * 1024
 
-_OF_CLIENTS: Final = (
+_CLIENT_COMMANDS: Final = (
     Mutation, Batch, OpenSession, OpenSessionFor, ExpireSessions, PassTime, HintedWrite, TrackKeys,
-    DeleteRange, *get_args(Transaction), *get_args(Lifetimes),
+    DeleteRange, *get_args(Transaction), *get_args(TtlCommand),
 )  # fmt: skip
 
 M = TypeVar("M", bound=Machine)
@@ -83,4 +83,4 @@ def concerns_shards(command: bytes) -> bool:
         decoded = decode(command)
     except InvalidArgument:
         return False
-    return not isinstance(decoded, _OF_CLIENTS)
+    return not isinstance(decoded, _CLIENT_COMMANDS)

@@ -7,7 +7,7 @@ survivors, one of them therefore fails that check and has no effect.
 
 The controller group itself has no higher authority, so it is re-created on the operator's word
 alone. Its superseded replicas are recognized by the replica IDs on other nodes
-(`SurvivingReplica.succeeds`).
+(`SurvivingReplica.descends_from`).
 """
 
 import asyncio
@@ -24,14 +24,13 @@ from raft.types import NO_REPLICA, GroupId, GroupUuid
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, View
-from shardkv.diagnosis.ask_nodes import ask
+from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.protocol.admin import SUPERSEDED, rpc_handler
 from shardkv.protocol.recovery import (
-    LEFT,
     RECREATE_GROUP,
     RETIRE,
     SHARD_STATES,
-    AskLeft,
+    SURVIVOR,
     GroupRecreated,
     RecreateGroup,
     Retire,
@@ -39,6 +38,7 @@ from shardkv.protocol.recovery import (
     ShardStates,
     ShardStatesQuery,
     SurvivingReplica,
+    SurvivorQuery,
     voters_of,
 )
 from shardkv.recovery.replay import ReplicaAdvanced
@@ -46,8 +46,8 @@ from shardkv.server.config_feed import ConfigFeed
 
 log = logging.getLogger("shardkv.recovery_service")
 
-ASK_SECONDS: Final = 5.0
-LEFT_SECONDS: Final = 1.0
+CONTROLLER_SECONDS: Final = 5.0
+SURVIVOR_QUERY_SECONDS: Final = 1.0
 ALONE_SECONDS, LEADS_SECONDS = 2.0, 10.0
 """How often a controller replica checks for a successor group: without a leader, and as leader."""
 INSTALLING_SECONDS: Final = 0.05
@@ -97,31 +97,31 @@ class RecoveryService:
         self._feed = feed
         self._boot = boot
         self._transport: Transport | None = None
-        self._changing = asyncio.Lock()
-        self._looking: asyncio.Task[None] | None = None
-        self._asking: asyncio.Task[None] | None = None
+        self._change_lock = asyncio.Lock()
+        self._superseded_task: asyncio.Task[None] | None = None
+        self._successor_task: asyncio.Task[None] | None = None
 
     def serve(self, transport: Transport) -> None:
         """Register the RPC handlers and start checking for superseded replicas."""
         self._transport = transport
-        transport.serve(LEFT, rpc_handler(AskLeft, self._left))
-        transport.serve(SHARD_STATES, rpc_handler(ShardStatesQuery, self._shard_states))
-        transport.serve(RECREATE_GROUP, rpc_handler(RecreateGroup, self._recreate_group))
-        transport.serve(RETIRE, rpc_handler(Retire, self._retire))
-        self._feed.listen(self._look)
-        self._asking = start_supervised_task(
-            self._ask_for_successors, "a superseded controller replica may keep running"
+        transport.serve(SURVIVOR, rpc_handler(SurvivorQuery, self._handle_survivor_query))
+        transport.serve(SHARD_STATES, rpc_handler(ShardStatesQuery, self._handle_shard_states))
+        transport.serve(RECREATE_GROUP, rpc_handler(RecreateGroup, self._handle_recreate))
+        transport.serve(RETIRE, rpc_handler(Retire, self._handle_retire))
+        self._feed.listen(self._on_config_update)
+        self._successor_task = start_supervised_task(
+            self._poll_for_successors, "a superseded controller replica may keep running"
         )
 
     async def close(self) -> None:
-        await cancel_and_wait(self._looking, self._asking)
+        await cancel_and_wait(self._superseded_task, self._successor_task)
 
     # Queries
 
-    async def _left(self, question: AskLeft) -> SurvivingReplica:
-        replica = self._host.replicas.get(GroupId(question.gid))
+    async def _handle_survivor_query(self, request: SurvivorQuery) -> SurvivingReplica:
+        replica = self._host.replicas.get(GroupId(request.gid))
         if replica is None:
-            raise Refused("NOT_FOUND", f"this node has no replica of group {question.gid}")
+            raise Refused("NOT_FOUND", f"this node has no replica of group {request.gid}")
         core = replica.core
         leader = replica.leader
         return SurvivingReplica(
@@ -135,17 +135,17 @@ class RecoveryService:
             last_term=core.log.last.term,
             commit=core.commit,
             applied=replica.applied,
-            leads=int(replica.leads),
+            leads=int(replica.is_leader),
             leader=leader.node if leader is not None else "",
-            stopped=replica.stopped_because or "",
+            stopped=replica.stop_reason or "",
             voters=voters_of(core.membership.voters),
             outgoing=voters_of(core.membership.outgoing),
         )
 
-    async def _shard_states(self, question: ShardStatesQuery) -> ShardStates:
-        gid = GroupId(question.gid)
+    async def _handle_shard_states(self, request: ShardStatesQuery) -> ShardStates:
+        gid = GroupId(request.gid)
         try:
-            shard_states = await self._groups.shard_states(gid, whole=bool(question.whole))
+            shard_states = await self._groups.shard_states(gid, whole=bool(request.whole))
         except ReplicaAdvanced:
             raise Refused(
                 "ABORTED", f"this node's replica of group {gid} has advanced; retry"
@@ -158,16 +158,16 @@ class RecoveryService:
 
     # Commands
 
-    async def _recreate_group(self, command: RecreateGroup) -> GroupRecreated:
+    async def _handle_recreate(self, command: RecreateGroup) -> GroupRecreated:
         gid, uuid = GroupId(command.gid), GroupUuid(command.new_uuid)
         if len(uuid) != 16:
             raise Refused("INVALID_ARGUMENT", "a UUID must be 16 bytes")
-        async with self._changing:
-            replica = self._meant(gid, command.boot, command.uuid, command.replica, uuid)
+        async with self._change_lock:
+            replica = self._require_replica(gid, command.boot, command.uuid, command.replica, uuid)
             if replica.record.uuid == uuid:
                 return GroupRecreated(replica.id)  # a retry of a completed command
             if gid != CONTROLLER:
-                await self._allowed(gid, uuid)
+                await self._confirm_with_controller(gid, uuid)
             self._check_unchanged(replica, command)
             replica.stop("it is being re-created as a new group by recovery")
             log.warning(
@@ -176,7 +176,9 @@ class RecoveryService:
             await self._groups.recreate_group(gid, uuid)
             return GroupRecreated(self._host.replicas[gid].id)
 
-    def _meant(self, gid: GroupId, boot: int, uuid: bytes, id: int, new: bytes = b"") -> Replica:
+    def _require_replica(
+        self, gid: GroupId, boot: int, uuid: bytes, id: int, new: bytes = b""
+    ) -> Replica:
         if boot != self._boot:
             raise Refused("ABORTED", "this node has restarted in the meantime; retry")
         replica = self._host.replicas.get(gid)
@@ -188,8 +190,8 @@ class RecoveryService:
             raise Refused("ABORTED", f"this node holds a different replica of group {gid}; retry")
         return replica
 
-    async def _allowed(self, gid: GroupId, uuid: GroupUuid) -> None:
-        record = (await self._newest()).directory.groups.get(gid)
+    async def _confirm_with_controller(self, gid: GroupId, uuid: GroupUuid) -> None:
+        record = (await self._newest_view()).directory.groups.get(gid)
         if record is None or record.uuid != uuid:
             raise Refused(
                 "FAILED_PRECONDITION", f"the controller has a different UUID for group {gid}"
@@ -199,9 +201,9 @@ class RecoveryService:
                 "FAILED_PRECONDITION", f"the controller chose another node to re-create group {gid}"
             )
 
-    async def _newest(self) -> View:
+    async def _newest_view(self) -> View:
         try:
-            return await self._client.newest(timeout=ASK_SECONDS)
+            return await self._client.newest(timeout=CONTROLLER_SECONDS)
         except ShardCtrlerError as error:
             raise Refused(
                 "UNAVAILABLE", f"cannot confirm the request with the controller: {error}"
@@ -221,32 +223,30 @@ class RecoveryService:
         """Check that the replica matches the command. Do not await between this and stopping it."""
         self._check_still_here(replica)
         core = replica.core
-        if replica.stopped_because is not None and replica.stopped_because != SUPERSEDED:
-            raise Refused(
-                "FAILED_PRECONDITION", f"the replica has stopped: {replica.stopped_because}"
-            )
+        if replica.stop_reason is not None and replica.stop_reason != SUPERSEDED:
+            raise Refused("FAILED_PRECONDITION", f"the replica has stopped: {replica.stop_reason}")
         if replica.installing:
             raise Refused("ABORTED", "the replica is installing a snapshot; retry")
-        if replica.stopped_because is None and (replica.leads or core.leader != NO_REPLICA):
+        if replica.stop_reason is None and (replica.is_leader or core.leader != NO_REPLICA):
             raise Refused(
                 "FAILED_PRECONDITION", f"group {replica.gid} has a leader and needs no recovery"
             )
         if core.log.last != (command.last_index, command.last_term):
             raise Refused("ABORTED", "the replica's log has changed in the meantime; retry")
 
-    async def _retire(self, command: Retire) -> Retired:
+    async def _handle_retire(self, command: Retire) -> Retired:
         gid = GroupId(command.gid)
-        async with self._changing:
-            replica = self._meant(gid, command.boot, command.uuid, command.replica)
+        async with self._change_lock:
+            replica = self._require_replica(gid, command.boot, command.uuid, command.replica)
             if gid == CONTROLLER:
-                requests = (self._succeeded_at(to, replica) for to in self._client.endpoints)
+                requests = (self._has_successor_at(to, replica) for to in self._client.endpoints)
                 if not any(await asyncio.gather(*requests)):
                     raise Refused(
                         "FAILED_PRECONDITION",
                         "no responding node has a newer incarnation of group 0",
                     )
             else:
-                record = (await self._newest()).directory.groups.get(gid)
+                record = (await self._newest_view()).directory.groups.get(gid)
                 if record is None or record.uuid == replica.record.uuid:
                     raise Refused(
                         "FAILED_PRECONDITION", f"this replica of group {gid} is not superseded"
@@ -256,40 +256,40 @@ class RecoveryService:
             await self._groups.retire(gid)
         return Retired()
 
-    async def _succeeded_at(self, to: Address, replica: Replica) -> bool:
+    async def _has_successor_at(self, to: Address, replica: Replica) -> bool:
         """Return whether a node reports a replica that supersedes this one."""
         assert self._transport is not None, "serve() must be called first"
-        question = AskLeft(replica.gid)
-        left = await ask(
-            self._transport, to, LEFT, SurvivingReplica, question, seconds=LEFT_SECONDS
+        request = SurvivorQuery(replica.gid)
+        left = await try_call(
+            self._transport, to, SURVIVOR, SurvivingReplica, request, seconds=SURVIVOR_QUERY_SECONDS
         )
-        return left is not None and left.succeeds(replica.record.uuid, replica.id)
+        return left is not None and left.descends_from(replica.record.uuid, replica.id)
 
     # Superseded replicas
 
-    def superseded(self, gid: GroupId) -> bool:
+    def is_superseded(self, gid: GroupId) -> bool:
         """Return whether this node stopped its replica of a group as superseded."""
         replica = self._host.replicas.get(gid)
-        return replica is not None and replica.stopped_because == SUPERSEDED
+        return replica is not None and replica.stop_reason == SUPERSEDED
 
-    def _look(self) -> None:
+    def _on_config_update(self) -> None:
         """On a configuration update, check whether a local replica's group has been superseded."""
-        under_way = self._looking is not None and not self._looking.done()
-        if not under_way and any(self._differs(gid) for gid in self._host.replicas):
-            self._looking = start_background_task(
-                self._silence(), "replicas of superseded groups may keep running"
+        is_running = self._superseded_task is not None and not self._superseded_task.done()
+        if not is_running and any(self._has_other_uuid(gid) for gid in self._host.replicas):
+            self._superseded_task = start_background_task(
+                self._stop_superseded(), "replicas of superseded groups may keep running"
             )
 
-    def _differs(self, gid: GroupId) -> bool:
+    def _has_other_uuid(self, gid: GroupId) -> bool:
         replica, view = self._host.replicas[gid], self._feed.view
         record = view.directory.groups.get(gid) if view is not None else None
         return (
             record is not None
             and record.uuid != replica.record.uuid
-            and replica.stopped_because is None
+            and replica.stop_reason is None
         )
 
-    async def _silence(self) -> None:
+    async def _stop_superseded(self) -> None:
         """Stop the replicas of superseded groups.
 
         The cached view may be older than a replica that was just created. The replicas are
@@ -299,7 +299,7 @@ class RecoveryService:
         here = {gid: replica for gid, replica in self._host.replicas.items() if gid != CONTROLLER}
         while True:
             try:
-                view = await self._client.newest(timeout=ASK_SECONDS)
+                view = await self._client.newest(timeout=CONTROLLER_SECONDS)
                 break
             # Retry, since no further update may trigger this check.
             except ShardCtrlerError as error:
@@ -310,9 +310,9 @@ class RecoveryService:
             if record is not None and record.uuid != replica.record.uuid:
                 # A replica stopped during a snapshot installation would never finish it, and cannot
                 # be re-created until it has.
-                while replica.installing and replica.stopped_because is None:  # noqa: ASYNC110
+                while replica.installing and replica.stop_reason is None:  # noqa: ASYNC110
                     await asyncio.sleep(INSTALLING_SECONDS)
-                _silence(replica)
+                _stop_replica(replica)
 
     # No directory records the current UUID of the controller group itself. If a quorum of a
     # superseded controller came back, it would serve alongside the new one and issue configuration
@@ -322,27 +322,27 @@ class RecoveryService:
     # so prompt responses arrive before an election can finish. Known limitation: a quorum that was
     # partitioned rather than lost keeps serving until it reaches such a node.
 
-    async def _ask_for_successors(self) -> None:
+    async def _poll_for_successors(self) -> None:
         while True:
             replica = self._host.replicas.get(CONTROLLER)
-            runs = replica is not None and replica.stopped_because is None
+            runs = replica is not None and replica.stop_reason is None
             if (
                 replica is not None
                 and runs
-                and (replica.leads or replica.core.leader == NO_REPLICA)
+                and (replica.is_leader or replica.core.leader == NO_REPLICA)
             ):
                 nodes = self._client.endpoints
-                await asyncio.gather(*(self._apply_successors(to, replica) for to in nodes))
-            leads = replica is not None and replica.leads
+                await asyncio.gather(*(self._stop_if_superseded(to, replica) for to in nodes))
+            leads = replica is not None and replica.is_leader
             await asyncio.sleep(LEADS_SECONDS if leads else ALONE_SECONDS)
 
-    async def _apply_successors(self, to: Address, replica: Replica) -> None:
+    async def _stop_if_superseded(self, to: Address, replica: Replica) -> None:
         """Handle one node's response independently, without waiting for nodes that are down."""
-        if await self._succeeded_at(to, replica) and replica.stopped_because is None:
-            _silence(replica)
+        if await self._has_successor_at(to, replica) and replica.stop_reason is None:
+            _stop_replica(replica)
             await self._groups.redirect_controller_calls()
 
 
-def _silence(replica: Replica) -> None:
+def _stop_replica(replica: Replica) -> None:
     log.warning("group %d: stopping replica %d: %s", replica.gid, replica.id, SUPERSEDED)
     replica.stop(SUPERSEDED)

@@ -16,15 +16,15 @@ from shardctrler.types import (
     View,
 )
 from shardkv.admin.operator import Operator
-from shardkv.diagnosis.ask_nodes import answer_of
+from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.protocol.admin import SUPERSEDED, BadAdmin, leader_of
 from shardkv.protocol.recovery import (
-    LEFT,
     SHARD_STATES,
-    AskLeft,
+    SURVIVOR,
     ShardStates,
     ShardStatesQuery,
     SurvivingReplica,
+    SurvivorQuery,
 )
 from shardkv.recovery.assessment import (
     Assessment,
@@ -35,7 +35,7 @@ from shardkv.recovery.assessment import (
 from shardkv.recovery.controller_history import MissedChanges, find_missed_changes
 from shardkv.recovery.lost_shards import ShardOutcomes, shard_outcomes
 
-ASK_SECONDS: Final = 2.0
+RPC_SECONDS: Final = 2.0
 STEP_SECONDS: Final = 15.0
 PAUSE_SECONDS: Final = 0.1
 
@@ -53,18 +53,19 @@ class Survivors:
         self._transport = transport
         self._nodes = dict(nodes)
 
-    async def left(self, gid: int) -> tuple[list[SurvivingReplica], list[str]]:
+    async def find_survivors(self, gid: int) -> tuple[list[SurvivingReplica], list[str]]:
         """Return the group's replicas on running nodes, and the nodes that did not respond."""
         names = sorted(self._nodes)
-        answers = await asyncio.gather(*(self._left(name, gid) for name in names))
+        answers = await asyncio.gather(*(self._query_survivor(name, gid) for name in names))
         found = [answer for answer in answers if isinstance(answer, SurvivingReplica)]
         silent = [name for name, answer in zip(names, answers, strict=True) if answer is None]
         return found, silent
 
-    async def _left(self, node: str, gid: int) -> SurvivingReplica | bool | None:
+    async def _query_survivor(self, node: str, gid: int) -> SurvivingReplica | bool | None:
         """Return a node's replica, False if it has none, or None if it did not respond."""
+        query = SurvivorQuery(gid)
         try:
-            found = await self._ask(node, LEFT, AskLeft(gid), SurvivingReplica, ASK_SECONDS)
+            found = await self._call(node, SURVIVOR, query, SurvivingReplica, RPC_SECONDS)
         except RpcError as error:
             return False if getattr(error, "code", "") == "NOT_FOUND" else None
         except BadAdmin:
@@ -87,7 +88,7 @@ class Survivors:
                 controller is unavailable.
             directories: Replicas read from the directories of nodes that are not running.
         """
-        found, silent = await self.left(gid)
+        found, silent = await self.find_survivors(gid)
         running = {one.node for one in found}
         found += [one for one in directories if one.gid == gid and one.node not in running]
         if record is None:
@@ -101,7 +102,7 @@ class Survivors:
         former = not meant and decided_survivor(found, record) is None
         return assess(gid, meant or found, silent, former=former)
 
-    async def forgotten(
+    async def predict_lost_shards(
         self, client: ControllerClient, view: View, found: Assessment
     ) -> ShardOutcomes | None:
         """Return the shards that would restart empty after a recovery from the chosen survivor.
@@ -134,7 +135,7 @@ class Survivors:
                 )
         return shard_outcomes(GroupId(found.gid), survivor, history, others)
 
-    async def missed(self, found: Assessment) -> MissedChanges | None:
+    async def missed_configs(self, found: Assessment) -> MissedChanges | None:
         """Return the configurations that the controller's survivor has missed.
 
         Returns:
@@ -158,19 +159,19 @@ class Survivors:
     ) -> ShardStates | None:
         """Return the group's shard states on a node, or None if the node does not report them."""
         try:
-            return await self._ask(
+            return await self._call(
                 node, SHARD_STATES, ShardStatesQuery(gid, int(whole)), ShardStates, STEP_SECONDS
             )
         except (RpcError, BadAdmin):
             return None
 
-    async def _ask(
+    async def _call(
         self,
         node: str,
         method: str,
-        question: tuple[object, ...],
+        request: tuple[object, ...],
         answer: type[Answer],
         seconds: float,
     ) -> Answer:
         to = self._nodes[node]
-        return await answer_of(self._transport, to, method, answer, question, seconds=seconds)
+        return await call_node(self._transport, to, method, answer, request, seconds=seconds)

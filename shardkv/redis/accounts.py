@@ -24,7 +24,7 @@ from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from raft.host.background import cancel_and_wait, start_background_task
 from shardkv.access import tokens
-from shardkv.access.passwords import Aside, PasswordChecker, is_valid_login
+from shardkv.access.passwords import PasswordChecker, RunInThread, is_valid_login
 from shardkv.access.table import ANYBODY
 from shardkv.access.tokens import Credential
 from shardkv.errors import (
@@ -46,13 +46,13 @@ from shardkv.redis.pubsub import Channels
 from shardkv.redis.scripts import Scripts, ScriptWorkerPool
 from shardkv.redis.segment_gc import sweep_forever
 from shardkv.redis.store_client import StoreClient
-from shardkv.redis.subscriber_counts import GatewayTally, SubscriberCounts
+from shardkv.redis.subscriber_counts import LocalCounts, SubscriberCounts
 from shardkv.redis.value_cache import CACHE_BYTES_MAX
 from shardkv.redis.waiters import Waiters
 
 log = logging.getLogger("shardkv.redis")
 ACCOUNTS_MAX: Final = 64
-LOOK_SECONDS: Final = 1.0
+CREDENTIAL_CHECK_SECONDS: Final = 1.0
 """Interval for checking that a credential is still valid.
 
 The cluster authorizes every call anyway; this check closes connections that make no calls.
@@ -69,7 +69,7 @@ class StoreSession(NamedTuple):
     """A connection to the store under one credential."""
 
     kv: StoreClient
-    who: Callable[[bool], Awaitable[Identity | None]]
+    fetch_identity: Callable[[bool], Awaitable[Identity | None]]
     """Returns the identity that the cluster now assigns to the credential, or None if no node
     responds.
 
@@ -82,7 +82,7 @@ class StoreSession(NamedTuple):
 class Store(Protocol):
     """The store behind a gateway."""
 
-    def opened(
+    def open_session(
         self, credential: Credential
     ) -> AbstractAsyncContextManager[tuple[StoreSession, Identity]]:
         """Open a session with this credential.
@@ -130,22 +130,22 @@ class Account:
         who: Identity,
         runner: CommandExecutor,
         rng: Random,
-        audience: GatewayTally,
+        audience: LocalCounts,
         clock: Callable[[], float],
     ) -> None:
-        self.kv, self.ask_who = access
-        self.who = who
-        self.runner = CommandBatcher(runner)
-        self.waiters = Waiters(self.kv, self.runner)
+        self.kv, self.fetch_identity = access
+        self.identity = who
+        self.batcher = CommandBatcher(runner)
+        self.waiters = Waiters(self.kv, self.batcher)
         self.channels = Channels(self.kv, audience, clock)
-        self.subscribers = SubscriberCounts(self.kv, audience, lambda: self.who)
-        runner.reader.count_subscribers = self.subscribers.receivers
+        self.subscribers = SubscriberCounts(self.kv, audience, lambda: self.identity)
+        runner.reader.count_subscribers = self.subscribers.count_receivers
         self.counters = Counters(self.kv)
         self._sweeping = start_background_task(
             sweep_forever(self.kv), "garbage collection of list segments has stopped"
         )
         self.listing = KeyspaceScanner(self.kv, rng)
-        runner.reader.list_keys = self.listing.row
+        runner.reader.list_keys = self.listing.query_as_row
         self.connections: dict[Peer, None] = {}
         self.was_used = False
         self.hints: dict[bytes, bytes] = {}
@@ -154,7 +154,7 @@ class Account:
         await cancel_and_wait(self._sweeping)
         await self.channels.close()
         await self.waiters.close()
-        await self.runner.close()
+        await self.batcher.close()
         await self.subscribers.close()
 
 
@@ -167,7 +167,7 @@ class Accounts:
         scripts: Whether clients may run Lua scripts.
 
     Attributes:
-        anybody: The account of unauthenticated clients, or None if the cluster rejects them.
+        anonymous: The account of unauthenticated clients, or None if the cluster rejects them.
         failure: The reason why the cluster has not been reached yet, or None once it has.
         logins: The number of login attempts by outcome.
         lookups: The number of keys that read commands did not find, and the number that they found.
@@ -178,12 +178,12 @@ class Accounts:
         store: Store,
         clock: Callable[[], float],
         rng: Random,
-        aside: Aside,
+        aside: RunInThread,
         *,
         scripts: bool = True,
     ) -> None:
         self._store, self._clock, self._rng = store, clock, rng
-        self.anybody: Account | None = None
+        self.anonymous: Account | None = None
         self.failure: ShardKVError | None = Unavailable("the cluster has not been contacted yet")
         self.logins = dict.fromkeys(("ok", "wrong", "slowed"), 0)
         self.lookups = [0, 0]
@@ -191,7 +191,7 @@ class Accounts:
         self._opening: dict[Credential, asyncio.Future[Account | None]] = {}
         self._account_tasks: dict[asyncio.Task[None], None] = {}
         self._helpers = ScriptWorkerPool(enabled=scripts)
-        self._audience = GatewayTally(rng)
+        self._audience = LocalCounts(rng)
         self._passwords = PasswordChecker(aside, _now, rng.randbytes(32))
 
     def __len__(self) -> int:
@@ -202,12 +202,12 @@ class Accounts:
         """The number of clients that are blocked on a key."""
         return sum([len(account.waiters) for account in self._open.values()])
 
-    async def look(self) -> None:
+    async def check_cluster(self) -> None:
         """Check whether the cluster is reachable and whether it serves unauthenticated clients."""
-        if self.anybody is not None:
+        if self.anonymous is not None:
             return
         try:
-            await self._account(tokens.NOBODY)
+            await self._get_or_open(tokens.NOBODY)
         except NotLoggedIn:
             self.failure = None
         except ShardKVError as error:
@@ -230,12 +230,12 @@ class Accounts:
             Unavailable: The cluster is unreachable.
         """
         try:
-            token = tokens.read_token(secret)
+            token = tokens.parse_token(secret)
             if token is None:
-                found = await self._by_password(name or DEFAULT_USER, secret, address)
+                found = await self._login_with_password(name or DEFAULT_USER, secret, address)
             elif name in (None, DEFAULT_USER, token.name) and token.name != ANYBODY:
                 # Clients send `default` if they have no user name.
-                found = await self._account(token)
+                found = await self._get_or_open(token)
             else:
                 raise WrongLogin
             if found is not None and found not in self._open.values():
@@ -251,18 +251,18 @@ class Accounts:
         self.logins["ok"] += 1
         return found
 
-    async def _by_password(self, name: str, password: str, address: str) -> Account | None:
+    async def _login_with_password(self, name: str, password: str, address: str) -> Account | None:
         salt = await self._store.salt()
         if not salt:
             return None
-        is_open = self.anybody is not None and self.anybody.who.operates
+        is_open = self.anonymous is not None and self.anonymous.identity.is_operator
         if is_open and not is_valid_login(name, password):
             return None
         # A cluster without authentication ignores a wrong password, but `ACL WHOAMI` reveals that
         # it was wrong. The checker therefore counts a None result as a failed guess.
-        return await self._passwords.check(name, password, salt, address, self._account)
+        return await self._passwords.check(name, password, salt, address, self._get_or_open)
 
-    async def _account(self, credential: Credential) -> Account | None:
+    async def _get_or_open(self, credential: Credential) -> Account | None:
         """Return the credential's account, opening it if necessary. See `login`."""
         if (account := self._open.get(credential)) is not None:
             return account
@@ -283,7 +283,7 @@ class Accounts:
         """Open an account, monitor it while it is in use, and then close it."""
         async with AsyncExitStack() as stack:
             try:
-                access, who = await stack.enter_async_context(self._store.opened(credential))
+                access, who = await stack.enter_async_context(self._store.open_session(credential))
                 if who.name != credential.name:
                     opening.set_result(None)
                     return
@@ -317,38 +317,38 @@ class Accounts:
             del self._open[credential]
         else:
             self._open[credential] = account
-        self.anybody = self._open.get(tokens.NOBODY)
+        self.anonymous = self._open.get(tokens.NOBODY)
         for each in self._open.values():
-            each.runner.cache.resize(CACHE_BYTES_MAX // len(self._open))
+            each.batcher.cache.resize(CACHE_BYTES_MAX // len(self._open))
 
     async def _watch_session(self, account: Account) -> None:
         """Return when the account is revoked or idle, or the cluster is replaced."""
         used, served = _now(), -math.inf
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
-            if account.connections or account is self.anybody:
+            await asyncio.sleep(CREDENTIAL_CHECK_SECONDS)
+            if account.connections or account is self.anonymous:
                 used = _now()
             elif _now() - used > IDLE_SECONDS:
                 return
             if account.was_used or any(each.has_run_commands for each in account.connections):
                 served, account.was_used = _now(), False
             try:
-                who = await account.ask_who(_now() - served < REMEMBERED_SECONDS)
+                who = await account.fetch_identity(_now() - served < REMEMBERED_SECONDS)
                 if who is None:
                     await account.kv.check_cluster()
                     continue
             except IncompatibleCluster as error:
                 # Clients reconnect, and their new account connects to the new cluster.
-                log.warning("closing the connections of %s: %s", account.who.name, error)
-                if account is self.anybody:
+                log.warning("closing the connections of %s: %s", account.identity.name, error)
+                if account is self.anonymous:
                     self.failure = error
                 return
             except NotLoggedIn as error:
-                log.info("the login of %s is no longer valid: %s", account.who.name, error)
+                log.info("the login of %s is no longer valid: %s", account.identity.name, error)
                 return
-            if who.name != account.who.name:
+            if who.name != account.identity.name:
                 return
-            account.who = who
+            account.identity = who
 
     async def close(self) -> None:
         for task in self._account_tasks:

@@ -20,7 +20,7 @@ from typing import Any, Final
 from raft.host.background import cancel_and_wait
 from shardkv.errors import InvalidArgument, NotAllowed
 from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX
-from shardkv.redis.commands.blocking import keys_of
+from shardkv.redis.commands.blocking import stream_keys
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import store_key
@@ -54,28 +54,28 @@ class Request:
         is_wanted: Callable[[], bool] = lambda: True,
     ) -> None:
         self.calls, self.is_whole, self.ticket, self.is_wanted = calls, is_whole, ticket, is_wanted
-        self.names = names_of(calls)
+        self.names = store_keys_of(calls)
         self.has_scripts = any(call.name in SCRIPTS for call in calls)
         self.deadline = deadline
         self.size = sum([len(arg) for call in calls for arg in call.args])
-        self.answers: asyncio.Future[list[Reply] | None]
-        self.answers = asyncio.get_running_loop().create_future()
+        self.replies: asyncio.Future[list[Reply] | None]
+        self.replies = asyncio.get_running_loop().create_future()
         self.held: list[bytes] = []  # The request's keys that map to its lane.
 
-    def end(self, outcome: list[Reply] | Exception | None) -> None:
-        if self.answers.done():  # The client has disconnected, or the request has expired.
+    def finish(self, outcome: list[Reply] | Exception | None) -> None:
+        if self.replies.done():  # The client has disconnected, or the request has expired.
             return
         if isinstance(outcome, Exception):
-            self.answers.set_exception(outcome)
+            self.replies.set_exception(outcome)
         else:
-            self.answers.set_result(outcome)
+            self.replies.set_result(outcome)
 
 
 class CommandBatcher:
     """Batches commands by key and runs them with a `CommandExecutor`."""
 
     def __init__(self, runner: CommandExecutor) -> None:
-        self.runner = runner
+        self.executor = runner
         self.cache = runner.cache
         # The lanes of keys that have unfinished requests.
         self._lanes: dict[bytes, deque[Request]] = {}
@@ -95,7 +95,7 @@ class CommandBatcher:
             Disconnect: The store did not become available in time.
         """
         waits = watched is not None or waits_for_store(calls)
-        deadline = Deadline(self.runner.timeout, waits=waits)
+        deadline = Deadline(self.executor.timeout, waits=waits)
         return await deadline.run(partial(self._run, calls, watched, deadline))
 
     async def _run(
@@ -108,46 +108,46 @@ class CommandBatcher:
             raise ErrorReply(f"ERR transaction too large: the limit is {limit} keys")
         # A changed watched key would fail the whole round.
         if watched or not request.names or (len(request.names) > 1 and not writes):
-            retry_policy = RunDeadline(self.runner.start_timeout(), lambda: None)
+            retry_policy = RunDeadline(self.executor.start_timeout(), lambda: None)
             retry_policy.serve([deadline])
-            return await self.runner.run(calls, watched, retry_policy=retry_policy)
-        return await self.join(request)
+            return await self.executor.run(calls, watched, retry_policy=retry_policy)
+        return await self.enqueue(request)
 
-    def join(self, request: Request) -> "asyncio.Future[list[Reply] | None]":
+    def enqueue(self, request: Request) -> "asyncio.Future[list[Reply] | None]":
         """Queue a request for the next round on its keys. The result is None if it is skipped."""
         lanes = self._lanes
         lane = next((lanes[name] for name in request.names if name in lanes), None)
         if lane is None:
             lane = deque()
-            task = asyncio.ensure_future(self._drive(lane))
+            task = asyncio.ensure_future(self._run_lane(lane))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         lane.append(request)
         request.held = [name for name in request.names if lanes.setdefault(name, lane) is lane]
         self._uses.update(request.held)
-        return request.answers
+        return request.replies
 
-    async def _drive(self, lane: deque[Request]) -> None:
+    async def _run_lane(self, lane: deque[Request]) -> None:
         """Run rounds until the lane is empty."""
-        some: list[Request] = []
+        batch: list[Request] = []
         try:
             while lane:
-                if seconds := self.runner.pace.pause(lane[0].names):
+                if seconds := self.executor.pace.delay_for(lane[0].names):
                     await asyncio.sleep(seconds)
-                _fill(some, lane, is_whole=True)
-                await self._run_round(some, lane)
-                self._release(some)
-                some = []
+                _fill_round(batch, lane, is_whole=True)
+                await self._run_round(batch, lane)
+                self._release(batch)
+                batch = []
                 if lane:
                     await asyncio.sleep(0)  # Let the waiters that were just woken join the lane.
         except asyncio.CancelledError:
-            for each in (*some, *lane):
-                each.answers.cancel()
+            for each in (*batch, *lane):
+                each.replies.cancel()
             raise
 
-    def _release(self, some: Sequence[Request]) -> None:
-        for each in some:
-            each.end(None)  # Has an effect only if the request was skipped.
+    def _release(self, batch: Sequence[Request]) -> None:
+        for each in batch:
+            each.finish(None)  # Has an effect only if the request was skipped.
             for name in each.held:
                 self._uses[name] -= 1
                 if not self._uses[name]:
@@ -156,61 +156,63 @@ class CommandBatcher:
     async def _run_round(self, taken: list[Request], lane: deque[Request]) -> None:
         """Run one round. After a conflict, the retry includes newly queued requests."""
         is_whole = any(each.is_whole for each in taken)
-        some: list[Request] = []
+        batch: list[Request] = []
 
         def calls() -> list[Call]:
             if scope.when() is None:  # An abandoned round is about to be canceled.
-                _fill(taken, lane, is_whole)
-            some[:] = _in_order([e for e in taken if e.is_wanted() and not e.answers.done()])
-            retry_policy.serve([each.deadline for each in some])
-            return [call for each in some for call in each.calls]
+                _fill_round(taken, lane, is_whole)
+            wanted = [each for each in taken if each.is_wanted() and not each.replies.done()]
+            batch[:] = _order_by_ticket(wanted)
+            retry_policy.serve([each.deadline for each in batch])
+            return [call for each in batch for call in each.calls]
 
         def is_current() -> bool:
-            return not any(each.answers.done() for each in some)
+            return not any(each.replies.done() for each in batch)
 
         def stop_if_abandoned() -> None:
             # This also withdraws a commit that is waiting for a leader.
-            if is_running and scope.when() is None and all(each.answers.done() for each in some):
+            if is_running and scope.when() is None and all(each.replies.done() for each in batch):
                 scope.reschedule(0)
 
-        is_running, retry_policy = True, RunDeadline(self.runner.start_timeout(), stop_if_abandoned)
+        retry_policy = RunDeadline(self.executor.start_timeout(), stop_if_abandoned)
+        is_running = True
         try:
             async with asyncio.timeout(None) as scope:
                 try:
                     watched: dict[bytes, int] | None = {} if is_whole else None
-                    answers = await self.runner.run(
+                    answers = await self.executor.run(
                         calls(), watched, calls, is_current, retry_policy
                     )
                 finally:
                     is_running = False
         except (ErrorReply, InvalidArgument, NotAllowed) as error:  # Nothing was applied.
-            if len(some) <= 1:
-                for each in some:
-                    each.end(error)
+            if len(batch) <= 1:
+                for each in batch:
+                    each.finish(error)
                 return
         except Exception as error:
-            for each in some:
-                each.end(error)
+            for each in batch:
+                each.finish(error)
             return
         else:
             assert answers is not None, "a run without watched keys always returns replies"
             left = iter(answers)
-            for each in some:
-                each.end([next(left) for _ in each.calls])
+            for each in batch:
+                each.finish([next(left) for _ in each.calls])
             return
         # Bisect, so that an error affects only the request that caused it.
-        for half in (some[: len(some) // 2], some[len(some) // 2 :]):
+        for half in (batch[: len(batch) // 2], batch[len(batch) // 2 :]):
             await self._run_round(half, deque())
 
     async def close(self) -> None:
         await cancel_and_wait(*self._tasks)
-        await self.runner.close()
+        await self.executor.close()
 
 
-def _fill(some: list[Request], lane: deque[Request], is_whole: bool) -> None:
-    """Move requests from `lane` to `some` while they fit into one transaction.
+def _fill_round(batch: list[Request], lane: deque[Request], is_whole: bool) -> None:
+    """Move requests from `lane` to `batch` while they fit into one transaction.
 
-    If `some` is empty, the first request is moved regardless of its size. Requests that need
+    If `batch` is empty, the first request is moved regardless of its size. Requests that need
     another kind of round stay at the front of the lane.
 
     Args:
@@ -218,15 +220,15 @@ def _fill(some: list[Request], lane: deque[Request], is_whole: bool) -> None:
     """
     if not lane:
         return
-    if not some:
-        some.append(lane.popleft())
-    has_scripts = some[0].has_scripts
+    if not batch:
+        batch.append(lane.popleft())
+    has_scripts = batch[0].has_scripts
     # Only a `MULTI` lets a script list keys without seeing earlier writes, so it shares no round.
-    if has_scripts and some[0].is_whole:
+    if has_scripts and batch[0].is_whole:
         return
     count_max = ROUND_SCRIPTS_MAX if has_scripts else ROUND_COMMANDS_MAX
-    names = {name for each in some for name in each.names}
-    count, size = sum([len(each.calls) for each in some]), sum([each.size for each in some])
+    names = {name for each in batch for name in each.names}
+    count, size = sum([len(each.calls) for each in batch]), sum([each.size for each in batch])
     passed: list[Request] = []
     while lane and len(passed) < ROUND_COMMANDS_MAX:
         if lane[0].has_scripts != has_scripts or (has_scripts and lane[0].is_whole):
@@ -237,26 +239,26 @@ def _fill(some: list[Request], lane: deque[Request], is_whole: bool) -> None:
         is_full = count > count_max or size > ROUND_BYTES_MAX or len(names) > ROUND_KEYS_MAX
         if is_full or (lane[0].is_whole and not is_whole):
             break
-        some.append(lane.popleft())
+        batch.append(lane.popleft())
     lane.extendleft(reversed(passed))
 
 
-def _in_order(some: list[Request]) -> list[Request]:
+def _order_by_ticket(batch: list[Request]) -> list[Request]:
     """Sort the blocking commands by ticket, and group them at the position of the first one."""
-    waiters = [each for each in some if each.ticket is not None]
+    waiters = [each for each in batch if each.ticket is not None]
     if len(waiters) < 2:
-        return some
-    at = some.index(waiters[0])
+        return batch
+    at = batch.index(waiters[0])
     waiters.sort(key=lambda each: each.ticket or 0)
-    return [*some[:at], *waiters, *[each for each in some[at:] if each.ticket is None]]
+    return [*batch[:at], *waiters, *[each for each in batch[at:] if each.ticket is None]]
 
 
-def names_of(calls: Sequence[Call]) -> list[bytes]:
+def store_keys_of(calls: Sequence[Call]) -> list[bytes]:
     """Return the store keys that these commands refer to."""
     names: dict[bytes, None] = {}
     for call in calls:
         try:
-            for key in keys_of(call.name, call.args) or call.named():
+            for key in stream_keys(call.name, call.args) or call.declared_keys():
                 names[store_key(key, call.db)] = None
         except ErrorReply:  # The command reports the error when it runs.
             continue

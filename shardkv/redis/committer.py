@@ -20,7 +20,7 @@ from shardkv.redis import segment_gc
 from shardkv.redis.contention_backoff import ContentionBackoff
 from shardkv.redis.data.pubsub_messages import MESSAGES, MessageIdGenerator, channel_of
 from shardkv.redis.data.rows import ReadRow, is_loaded
-from shardkv.redis.segment_staging import stage, staged_homes
+from shardkv.redis.segment_staging import stage_segments, staged_homes
 from shardkv.redis.store_client import RetryPolicy, StoreClient
 from shardkv.redis.value_cache import ValueCache
 from shardkv.redis.writer_block import WriterBlock
@@ -51,7 +51,7 @@ class Committer:
         self._kv = kv
         self._clock = clock
         self._cache = cache
-        self._pace = pace
+        self._backoff = pace
         self._stamps = MessageIdGenerator(kv.rng)
         self._background_tasks: set[asyncio.Task[None]] = set()
 
@@ -74,36 +74,38 @@ class Committer:
             returned False.
         """
         kv, name = self._kv, b""
-        if not retry_policy.turn and kv.turns.is_wanted(contended_keys(checks, writes)):
+        if not retry_policy.turn and kv.turns.is_contended(contended_keys(checks, writes)):
             return None, b""
         try:
-            staged = await stage(kv, writes, retry_policy)  # Its writes are unconditional.
+            staged = await stage_segments(kv, writes, retry_policy)  # Its writes are unconditional.
             checks = [*checks, *staged.checks]
-            stamped = [self._stamped(write) for write in staged.writes]
+            stamped = [self._add_message_id(write) for write in staged.writes]
             await writers.release()
             if is_current():
-                done = await kv.txn(checks, stamped, timeout=retry_policy.left)
+                done = await kv.txn(checks, stamped, timeout=retry_policy.remaining)
                 await self._await_messages(checks, stamped)
                 committed = iter(done.versions)
-                return [staged.versions.get(_name(w.key)) or next(committed) for w in writes], b""
+                return [
+                    staged.versions.get(_key_bytes(w.key)) or next(committed) for w in writes
+                ], b""
         except CheckFailed as lost:
-            name = _name(checks[lost.check].key)
+            name = _key_bytes(checks[lost.check].key)
         except VersionMismatch as lost:
-            name = _name(stamped[lost.operation or 0].key)
+            name = _key_bytes(stamped[lost.operation or 0].key)
         except (NotAllowed, InvalidArgument, DiskFull):
             for home in staged_homes(writes):
                 self._start_background_task(segment_gc.sweep(kv, home))
             raise
         if name:
-            self._pace.lost(name)
+            self._backoff.record_conflict(name)
         if staged.versions:
-            self._start_background_task(segment_gc.delete(kv, list(staged.versions)))
+            self._start_background_task(segment_gc.delete_segments(kv, list(staged.versions)))
         return None, name
 
-    def _stamped(self, write: Written) -> Written:
-        if not _name(write.key).startswith(MESSAGES):
+    def _add_message_id(self, write: Written) -> Written:
+        if not _key_bytes(write.key).startswith(MESSAGES):
             return write
-        return write._replace(key=_name(write.key) + self._stamps.next(self._clock()))
+        return write._replace(key=_key_bytes(write.key) + self._stamps.next(self._clock()))
 
     async def _await_messages(self, checks: Sequence[Version], writes: Sequence[Written]) -> None:
         """Wait until the published messages are applied, to preserve their order.
@@ -111,7 +113,7 @@ class Committer:
         A cross-group transaction returns before all participants have applied their writes, so the
         client's next message could overtake these. Reading the message keys waits for the writes.
         """
-        names = [_name(write.key) for write in writes]
+        names = [_key_bytes(write.key) for write in writes]
         last = {channel_of(name): name for name in names if name.startswith(MESSAGES)}
         if len(last) > 1 or (last and contended_keys(checks, writes)):
             # The transaction has committed regardless, and must be reported as such.
@@ -120,7 +122,7 @@ class Committer:
 
     def unread_heads(self, writes: Sequence[Written], seen: Mapping[bytes, ReadRow]) -> list[bytes]:
         """Return the large collections that these writes would replace without freeing them."""
-        names = [_name(write.key) for write in writes if write.if_version is None]
+        names = [_key_bytes(write.key) for write in writes if write.if_version is None]
         return [n for n in names if n in self._cache.large and not is_loaded(seen.get(n))]
 
     def collect_segments(self, writes: Sequence[Written], dropped: Sequence[bytes]) -> None:
@@ -130,20 +132,20 @@ class Committer:
         the garbage is that of earlier collections at the same key.
         """
         if dropped:
-            self._start_background_task(segment_gc.delete(self._kv, dropped))
+            self._start_background_task(segment_gc.delete_segments(self._kv, dropped))
         for write in writes:
-            if (parsed := parse_segment_key(name := _name(write.key))) is None:
+            if (parsed := parse_segment_key(name := _key_bytes(write.key))) is None:
                 if isinstance(write, Delete):
-                    self._cache.large.note(name, None)
+                    self._cache.large.update(name, None)
                 elif isinstance(write, Put) and isinstance(write.value, bytes):
-                    self._cache.large.note(name, write.value)
+                    self._cache.large.update(name, write.value)
                 continue
             home, number = parsed
             if number is None:
                 prefix = home[: home.rindex(b"/") + 1] if write.if_version == 0 else home
                 self._start_background_task(segment_gc.sweep(self._kv, prefix))
             elif isinstance(write, Delete):
-                self._cache.take(name)
+                self._cache.pop(name)
 
     def _start_background_task(self, work: Coroutine[Any, Any, None]) -> None:
         def end(task: "asyncio.Task[None]") -> None:
@@ -164,7 +166,7 @@ class Committer:
 
 def contended_keys(checks: Sequence[Version], writes: Sequence[Written]) -> list[bytes]:
     """Return the keys of a transaction on which other transactions can conflict."""
-    names = [_name(each.key) for each in (*checks, *writes)]
+    names = [_key_bytes(each.key) for each in (*checks, *writes)]
     return [name for name in names if not name.startswith(MESSAGES) and not is_segment_key(name)]
 
 
@@ -173,7 +175,7 @@ def defer_deletes(writes: Sequence[Written]) -> tuple[Sequence[Written], list[by
 
     A home is always deleted by the commit, because that is what starts the garbage collector.
     """
-    deleted = [_name(write.key) for write in writes if isinstance(write, Delete)]
+    deleted = [_key_bytes(write.key) for write in writes if isinstance(write, Delete)]
     dropped = list(filter(is_immutable, deleted))
     later = dropped[DROPPED_MAX:]
     if not later:
@@ -182,6 +184,6 @@ def defer_deletes(writes: Sequence[Written]) -> tuple[Sequence[Written], list[by
     return [write for write in writes if write.key not in left_out], later
 
 
-def _name(key: bytes | str) -> bytes:
+def _key_bytes(key: bytes | str) -> bytes:
     assert isinstance(key, bytes), "store keys must be bytes"
     return key

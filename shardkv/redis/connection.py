@@ -36,7 +36,7 @@ from shardkv.file_errors import IsAFile
 from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX, MIB
 from shardkv.redis import fast_path
 from shardkv.redis.accounts import Account
-from shardkv.redis.commands.blocking import KINDS, may_wait
+from shardkv.redis.commands.blocking import KINDS, can_block
 from shardkv.redis.commands.table import COMMANDS, Call, check_arity
 from shardkv.redis.data.replies import (
     NULL_ARRAY,
@@ -49,9 +49,9 @@ from shardkv.redis.data.replies import (
 )
 from shardkv.redis.data.rows import store_key
 from shardkv.redis.disconnects import GAVE_UP_SECONDS, LingeringClose
-from shardkv.redis.errors import NO_AUTH, error_reply_for, loading
+from shardkv.redis.errors import NO_AUTH, error_reply_for, loading_reply
 from shardkv.redis.gateway import Gateway
-from shardkv.redis.keyspace_commands import WHOLE, check_permissions
+from shardkv.redis.keyspace_commands import KEYSPACE_COMMANDS, check_permissions
 from shardkv.redis.outages import Deadline, Disconnect, is_outage, waits_for_store
 from shardkv.redis.parsing import MalformedRequest, OversizedRequest, Parser, single_get_or_set
 from shardkv.redis.pubsub import (
@@ -62,10 +62,10 @@ from shardkv.redis.pubsub import (
     time_subscriptions,
 )
 from shardkv.redis.server_commands import (
-    ABOUT,
-    LOGINS,
+    ARITIES,
+    LOGIN_COMMANDS,
     NO_AUTH_COMMANDS,
-    SERVED,
+    SERVER_COMMANDS,
     TRANSACTIONS,
     WHILE_LOADING,
     user_name,
@@ -116,10 +116,10 @@ class ReplySlot:
     A `protocol` of 0 means that the reply is suppressed. `work` is set for a fast-path command.
     """
 
-    __slots__ = ("began", "data", "protocol", "work")
+    __slots__ = ("data", "protocol", "started_at", "work")
 
     def __init__(self, protocol: int, began: float) -> None:
-        self.protocol, self.began = protocol, began
+        self.protocol, self.started_at = protocol, began
         self.data: bytes | None = None
         self.work: asyncio.Future[Any] | None = None
 
@@ -184,7 +184,7 @@ class Connection(asyncio.Protocol):
         peer = transport.get_extra_info("peername")
         self.address = f"{peer[0]}:{peer[1]}".encode() if isinstance(peer, tuple) else b"unix"
         self.passed_cert_check = has_certificate(transport)
-        self.id = self.gateway.connected(self)
+        self.id = self.gateway.register(self)
         self.set_user(self._default_user)
         if not self.id:
             # Wire format: redis-py compares the whole text.
@@ -214,7 +214,7 @@ class Connection(asyncio.Protocol):
         if self._is_eof or self._is_aborted or not self._replies:
             return
         oldest = self._replies[0]
-        waited = self.gateway.timer() - max(oldest.began, self._last_read_at)
+        waited = self.gateway.timer() - max(oldest.started_at, self._last_read_at)
         if oldest.protocol and waited >= GAVE_UP_SECONDS:
             self._withdraw_commands()
 
@@ -222,17 +222,17 @@ class Connection(asyncio.Protocol):
         """Drop the queued commands and cancel those in flight, since the client may resend them."""
         self._is_aborted = True
         self.close_after_replies()
-        for work in (self._task, *[answer.work for answer in self._replies]):
+        for work in (self._task, *[slot.work for slot in self._replies]):
             if work is not None:
                 work.cancel()
 
-    def _disconnect(self, why: Exception) -> None:
+    def _disconnect(self, reason: Exception) -> None:
         """Send the completed replies and drop the connection, as a failing Redis does."""
         if not self._is_aborted:
             log.warning(
                 "closing the connection of %s because the cluster is unavailable: %s",
                 self.address.decode(),
-                why,
+                reason,
             )
         self._withdraw_commands()
         self._flush()
@@ -253,12 +253,12 @@ class Connection(asyncio.Protocol):
         self._transaction.clear()
         if self._task is not None:
             self._task.cancel()
-        self._subscriber.leave()
+        self._subscriber.unsubscribe_all()
         # Keep `self.user`, because in-flight commands continue under that account.
         if self.user is not None:
             self.user.connections.pop(self, None)
             self.user.was_used |= self.has_run_commands
-        self.gateway.disconnected(self)
+        self.gateway.unregister(self)
 
     def eof_received(self) -> bool:
         """Run the commands already received, even if the client will not read the replies.
@@ -328,7 +328,7 @@ class Connection(asyncio.Protocol):
                 raise MalformedRequest("the gateway's request buffers are full")
             if self._parser.stalled and self.needs_auth and not data:
                 raise MalformedRequest(self._parser.stalled)
-            self._parser.is_strange = self.needs_auth
+            self._parser.is_unauthenticated = self.needs_auth
             self._parser.feed(data, requests)
         except MalformedRequest as error:
             self._requests.extend(requests)
@@ -356,7 +356,7 @@ class Connection(asyncio.Protocol):
         )
 
     @property
-    def _may_read_ahead(self) -> bool:
+    def _can_read_ahead(self) -> bool:
         has_room = (
             self._buffered_bytes < AHEAD_BYTES_MAX and self.gateway.held_bytes < ALL_AHEAD_BYTES_MAX
         )
@@ -371,7 +371,7 @@ class Connection(asyncio.Protocol):
         if not self._is_backlogged:
             if is_stuck or not self._requests:
                 transport.resume_reading()
-        elif is_stuck and self._may_read_ahead:
+        elif is_stuck and self._can_read_ahead:
             transport.resume_reading()
         else:
             transport.pause_reading()
@@ -390,7 +390,7 @@ class Connection(asyncio.Protocol):
         """
         assert self._transport is not None, "the connection must have been established"
         self._stall_timer = None
-        if self._may_read_ahead or self._transport.get_write_buffer_size() != unsent:
+        if self._can_read_ahead or self._transport.get_write_buffer_size() != unsent:
             self._update_flow_control()
             return
         log.warning(
@@ -425,7 +425,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def _default_user(self) -> Account | None:
-        return self.gateway.accounts.anybody if self.passed_cert_check else None
+        return self.gateway.accounts.anonymous if self.passed_cert_check else None
 
     @property
     def needs_auth(self) -> bool:
@@ -460,7 +460,7 @@ class Connection(asyncio.Protocol):
         except Overloaded:
             raise
         except Unavailable as error:
-            raise loading(error) from None
+            raise loading_reply(error) from None
         if user is None and not self.passed_cert_check:
             raise WrongLogin
         self.set_user(user or self._default_user)
@@ -468,13 +468,13 @@ class Connection(asyncio.Protocol):
     def check_authenticated(self, name: str) -> None:
         """Raise `ErrorReply` if the connection has no account and the command requires one."""
         self.set_user(self.user or self._default_user)
-        if self.user is not None or name in NO_AUTH_COMMANDS or name not in SERVED:
+        if self.user is not None or name in NO_AUTH_COMMANDS or name not in ARITIES:
             return
         failure = self.gateway.accounts.failure
         if failure is None or not self.passed_cert_check:
             raise ErrorReply(NO_AUTH)
         if name not in WHILE_LOADING:
-            raise loading(failure)
+            raise loading_reply(failure)
 
     def close_gracefully(self) -> None:
         """Close the connection after replying to its in-flight commands."""
@@ -489,7 +489,7 @@ class Connection(asyncio.Protocol):
 
     def reset(self) -> None:
         """Restore the connection's initial state."""
-        self._subscriber.leave()
+        self._subscriber.unsubscribe_all()
         self.db, self.protocol, self.name, self.replies_to_skip = 0, 2, b"", 0
         self._transaction.clear()
         self.set_user(self._default_user)
@@ -578,7 +578,7 @@ class Connection(asyncio.Protocol):
         if name is None or not is_begun:
             name = words[0].decode("utf-8", "replace").lower()
             is_begun = self._dispatch_by_name(name, words)
-        if is_begun and name in SERVED:
+        if is_begun and name in ARITIES:
             self._last_command = name
             self.gateway.commands[name] += 1
         return is_begun
@@ -588,15 +588,17 @@ class Connection(asyncio.Protocol):
         user = self.user
         if user is None or self._transaction.queue is not None or self._subscriber.topics:
             return False
-        call, cache = Call(command, words[1:], self.db), user.runner.cache
+        call, cache = Call(command, words[1:], self.db), user.batcher.cache
         try:
             name = store_key(words[1], self.db)
-            if name in self._keys_in_flight or user.runner.is_busy(name):
+            if name in self._keys_in_flight or user.batcher.is_busy(name):
                 return False
             if command == "get":
-                begun = fast_path.begin_get(user.kv, name, cache)
+                begun = fast_path.start_get(user.kv, name, cache)
             else:
-                begun = fast_path.begin(user.kv, call, self.gateway.clock, cache, user.counters)
+                begun = fast_path.start_command(
+                    user.kv, call, self.gateway.clock, cache, user.counters
+                )
         except (ErrorReply, ShardKVError):  # Nothing was sent. Normal dispatch reports the error.
             return False
         if begun is not None:
@@ -606,9 +608,9 @@ class Connection(asyncio.Protocol):
     def _track(self, call: Call, name: bytes, begun: fast_path.PendingCall, busy: int) -> None:
         """Reserve the reply of a fast-path command, and set its key's `_keys_in_flight` entry."""
         self._keys_in_flight[name] = busy
-        answer = self._reserve_reply()
-        answer.work = begun.future
-        done = partial(self._on_fast_path_done, answer, call, name, begun.answer)
+        slot = self._reserve_reply()
+        slot.work = begun.future
+        done = partial(self._on_fast_path_done, slot, call, name, begun.to_reply)
         begun.future.add_done_callback(done)
 
     def _dispatch_by_name(self, name: str, words: list[bytes]) -> bool:
@@ -624,13 +626,13 @@ class Connection(asyncio.Protocol):
             if name in TRANSACTIONS:
                 check_arity(name, TRANSACTIONS[name], len(words))
                 return self._start_transaction_command(name, words[1:])
-            if name in ABOUT:
+            if name in SERVER_COMMANDS:
                 return self._start_server_command(name, words)
-            if name in LOGINS:
+            if name in LOGIN_COMMANDS:
                 return self._start_login(name, words)
             if name in SUBSCRIPTIONS:
                 return self._start_subscription(name, words)
-            if name in WHOLE:
+            if name in KEYSPACE_COMMANDS:
                 return self._start_keyspace_command(name, words)
             if name in FROM_BROWSERS:
                 self.close_after_replies()
@@ -647,12 +649,12 @@ class Connection(asyncio.Protocol):
         return True
 
     def _start_keyspace_command(self, name: str, words: Sequence[bytes]) -> bool:
-        act, arity = WHOLE[name]
+        handler, arity = KEYSPACE_COMMANDS[name]
         check_arity(name, arity, len(words))
-        work = partial(act, self.account.listing, self.db, words[1:])
+        work = partial(handler, self.account.listing, self.db, words[1:])
         is_flush = name in ("flushall", "flushdb")
         if self._transaction.queue is None:
-            check_permissions(name, self.db, self.account.who)
+            check_permissions(name, self.db, self.account.identity)
             # A resent flush would also delete the keys that were written in the meantime.
             run = work if is_flush else partial(self._wait_out_outage, work)
             return self._start_task(run)
@@ -664,13 +666,13 @@ class Connection(asyncio.Protocol):
 
     def _start_login(self, name: str, words: Sequence[bytes]) -> bool:
         """Run AUTH or HELLO as a barrier, so that every other command runs as the right user."""
-        act, arity = LOGINS[name]
+        handler, arity = LOGIN_COMMANDS[name]
         check_arity(name, arity, len(words))
         if self._transaction.queue is not None:
             raise ErrorReply(f"ERR {name.upper()} inside MULTI is not allowed")
 
         async def work() -> Reply:
-            reply = await act(self, words[1:])
+            reply = await handler(self, words[1:])
             self._replies[-1].protocol = self._replies[-1].protocol and self.protocol
             return reply
 
@@ -687,14 +689,16 @@ class Connection(asyncio.Protocol):
 
     async def _change_subscriptions(self, words: Sequence[bytes]) -> Reply:
         try:
-            return await self._subscriber.answer(self.account.channels, words, self._requests)
+            return await self._subscriber.handle_command(
+                self.account.channels, words, self._requests
+            )
         except ShardKVError as error:
             if is_outage(error):  # It may have dropped the other subscriptions, so do not retry.
                 raise Disconnect(str(error)) from error
             raise
 
     def _start_server_command(self, name: str, words: Sequence[bytes]) -> bool:
-        act, arity = ABOUT[name]
+        handler, arity = SERVER_COMMANDS[name]
         check_arity(name, arity, len(words))
         if name in ("reset", "quit"):
             self._flush()
@@ -703,16 +707,16 @@ class Connection(asyncio.Protocol):
         queue = self._transaction.queue
         counts = name == "info" and b"keyspace" in map(bytes.lower, words)
         if counts and queue is None and self.user is not None:
-            return self._start_task(lambda: self._info_with_keyspace(act(self, words[1:])))
+            return self._start_task(lambda: self._info_with_keyspace(handler(self, words[1:])))
         if queue is None or name in ("reset", "quit"):
-            self._reply(act(self, words[1:]))
+            self._reply(handler(self, words[1:]))
         # SELECT takes effect now, for the commands that are queued after it.
         elif name == "select":
-            done = act(self, words[1:])
+            done = handler(self, words[1:])
             queue.append(lambda: done)
             self._reply(QUEUED)
         else:
-            queue.append(lambda: act(self, words[1:]))
+            queue.append(lambda: handler(self, words[1:]))
             self._reply(QUEUED)
         return True
 
@@ -723,7 +727,7 @@ class Connection(asyncio.Protocol):
         clients send a plain INFO when they connect.
         """
         with suppress(NotAllowed):  # Do not reveal keys that this user may not read.
-            info += await self._wait_out_outage(self.account.listing.keyspace)
+            info += await self._wait_out_outage(self.account.listing.keyspace_info)
         return info
 
     def _start_key_command(self, name: str, words: Sequence[bytes]) -> bool:
@@ -733,9 +737,9 @@ class Connection(asyncio.Protocol):
             self._transaction.queue.append(call)
             self._reply(QUEUED)
             return True
-        if name in KINDS and may_wait(name, call.args):
+        if name in KINDS and can_block(name, call.args):
             return self._start_blocking_command(call)
-        names = [store_key(key, self.db) for key in call.named()]
+        names = [store_key(key, self.db) for key in call.declared_keys()]
         if len(names) == 1 and not (
             name in LARGE_READS and (self._keys_in_flight or len(self._requests) > 1)
         ):
@@ -752,18 +756,18 @@ class Connection(asyncio.Protocol):
             self.close_after_replies()
             return True
         waiters = self.account.waiters
-        self._is_blocked = self._start_task(lambda: waiters.answer(self.id, call))
+        self._is_blocked = self._start_task(lambda: waiters.run_blocking(self.id, call))
         if self._is_blocked:
-            self._replies[-1].began = 0.0
+            self._replies[-1].started_at = 0.0
         return self._is_blocked
 
     def _try_fast_path(self, call: Call, name: bytes) -> fast_path.PendingCall | None:
         account = self.account
-        runner = account.runner
+        runner = account.batcher
         if runner.is_busy(name):  # Joining the key's next round costs nothing extra.
             return None
         try:
-            return fast_path.begin(
+            return fast_path.start_command(
                 account.kv, call, self.gateway.clock, runner.cache, account.counters
             )
         except Overloaded:  # Requests pile up during an outage, and the slow path can wait.
@@ -771,15 +775,15 @@ class Connection(asyncio.Protocol):
 
     def _on_fast_path_done(
         self,
-        answer: ReplySlot,
+        slot: ReplySlot,
         call: Call,
         name: bytes,
-        made: Callable[[Any], Reply],
+        to_reply: Callable[[Any], Reply],
         future: "asyncio.Future[Any]",
     ) -> None:
         try:
             result = future.result()
-            reply = made(result)
+            reply = to_reply(result)
             if self._keys_in_flight[name] > 0:
                 self.gateway.accounts.lookups[result.version != 0] += 1
         except asyncio.CancelledError:  # The client has timed out.
@@ -787,14 +791,14 @@ class Connection(asyncio.Protocol):
         except Exception as error:
             waits = waits_for_store([call])
             if isinstance(error, SLOW_PATH_ERRORS) or (waits and is_outage(error)):
-                self._start_slow_path(answer, call, name)
+                self._start_slow_path(slot, call, name)
                 return
             if waits and isinstance(error, OutcomeUnknown):
                 self._disconnect(error)
                 return
             reply = error_reply(error)
         self._release_key(name)
-        self._set_reply(answer, reply)
+        self._set_reply(slot, reply)
         if len(self._replies) == 1 and not (self._requests or self._buffered_bytes or self._is_eof):
             self._flush()  # No other reply can share the write, and no request is waiting.
         elif not self._is_flush_scheduled:
@@ -802,15 +806,15 @@ class Connection(asyncio.Protocol):
             self._is_flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._process_requests)
 
-    def _start_slow_path(self, answer: ReplySlot, call: Call, name: bytes) -> None:
+    def _start_slow_path(self, slot: ReplySlot, call: Call, name: bytes) -> None:
         if not self._is_aborted:
-            task = answer.work = asyncio.ensure_future(self._retry_on_slow_path(answer, call, name))
+            task = slot.work = asyncio.ensure_future(self._retry_on_slow_path(slot, call, name))
             self.gateway.tasks.add(task)
             task.add_done_callback(self.gateway.tasks.discard)
 
-    async def _retry_on_slow_path(self, answer: ReplySlot, call: Call, name: bytes) -> None:
+    async def _retry_on_slow_path(self, slot: ReplySlot, call: Call, name: bytes) -> None:
         """Run a command on the slow path after the fast path could not produce its reply."""
-        await self._run_and_set_replies(partial(self._execute_calls, [call]), [answer])
+        await self._run_and_set_replies(partial(self._execute_calls, [call]), [slot])
         self._release_key(name)
         self._process_requests()
 
@@ -832,7 +836,7 @@ class Connection(asyncio.Protocol):
             words = self._requests[0]
             name = words[0].decode("utf-8", "replace").lower() if words else ""
             size += sum(map(len, words))
-            if name not in COMMANDS or size > BATCH_BYTES_MAX or may_wait(name, words):
+            if name not in COMMANDS or size > BATCH_BYTES_MAX or can_block(name, words):
                 break
             try:
                 check_arity(name, COMMANDS[name].arity, len(words))
@@ -841,24 +845,24 @@ class Connection(asyncio.Protocol):
             self._requests.popleft()
             self.gateway.commands[name] += 1
             calls.append(Call(name, words[1:], self.db))
-        answers = [self._reserve_reply() for _ in calls]
-        self._task = asyncio.ensure_future(self._run_batch(calls, answers))
+        slots = [self._reserve_reply() for _ in calls]
+        self._task = asyncio.ensure_future(self._run_batch(calls, slots))
         return True
 
-    async def _run_batch(self, calls: Sequence[Call], answers: Sequence[ReplySlot]) -> None:
+    async def _run_batch(self, calls: Sequence[Call], slots: Sequence[ReplySlot]) -> None:
         """Run pipelined commands as one transaction.
 
         If they cannot run together, run each separately, waiting until the output buffer has space
         for its reply.
         """
-        if not await self._run_and_set_replies(partial(self._execute_calls, calls), answers):
-            for call, answer in zip(calls, answers, strict=True):
+        if not await self._run_and_set_replies(partial(self._execute_calls, calls), slots):
+            for call, slot in zip(calls, slots, strict=True):
                 if self._is_aborted:
                     break
                 self._process_requests()
                 if self._is_write_paused:
                     await self._drained.wait()
-                await self._run_and_set_replies(partial(self._execute_calls, [call]), [answer])
+                await self._run_and_set_replies(partial(self._execute_calls, [call]), [slot])
         self._subscriber.barrier()
         self._task = None
         self._process_requests()
@@ -869,35 +873,35 @@ class Connection(asyncio.Protocol):
         self._task = asyncio.ensure_future(self._run_task(work, self._reserve_reply()))
         return True
 
-    async def _run_task(self, work: Callable[[], Awaitable[Reply]], answer: ReplySlot) -> None:
+    async def _run_task(self, work: Callable[[], Awaitable[Reply]], slot: ReplySlot) -> None:
         async def replies() -> Sequence[Reply]:
             return [await work()]
 
-        await self._run_and_set_replies(replies, [answer])
+        await self._run_and_set_replies(replies, [slot])
         if self._is_blocked or self._last_command == "exec":
             self._subscriber.barrier()
         self._task, self._is_blocked = None, False
         self._process_requests()
 
     async def _run_and_set_replies(
-        self, work: Callable[[], Awaitable[Sequence[Reply]]], answers: Sequence[ReplySlot]
+        self, work: Callable[[], Awaitable[Sequence[Reply]]], slots: Sequence[ReplySlot]
     ) -> bool:
         """Run `work` and fill the slots with its replies. Return False if it returned none."""
         try:
             replies = await work()
-        except Disconnect as why:
-            self._disconnect(why)
+        except Disconnect as reason:
+            self._disconnect(reason)
             return True
         except Exception as error:
-            replies = [error_reply(error)] * len(answers)
+            replies = [error_reply(error)] * len(slots)
         if not replies:
             return False
-        for answer, reply in zip(answers, replies, strict=True):
-            self._set_reply(answer, reply)
+        for slot, reply in zip(slots, replies, strict=True):
+            self._set_reply(slot, reply)
         return True
 
     async def _wait_out_outage(self, work: Callable[[], Awaitable[T]]) -> T:
-        return await Deadline(self.account.runner.runner.timeout).run(work)
+        return await Deadline(self.account.batcher.executor.timeout).run(work)
 
     async def _execute_calls(self, calls: Sequence[Call]) -> Sequence[Reply]:
         """Run commands as one transaction. Return no replies if they must run separately."""
@@ -906,7 +910,7 @@ class Connection(asyncio.Protocol):
         try:
             if deletes and len(first.args) > LARGE_TRANSACTION_OPERATIONS_MAX:
                 return [await self._delete_in_chunks(first, LARGE_TRANSACTION_OPERATIONS_MAX)]
-            replies = await self.account.runner.run(calls)
+            replies = await self.account.batcher.run(calls)
         except (ErrorReply, InvalidArgument, NotAllowed) as error:  # Nothing was applied.
             if len(calls) > 1:
                 return []
@@ -999,39 +1003,39 @@ class Connection(asyncio.Protocol):
         queries = [each for each in queued if isinstance(each, KeyspaceQuery)]
         listed = iter(await self._wait_out_outage(partial(_run_keyspace_queries, queries)))
         calls = [each for each in queued if isinstance(each, Call)]
-        replies = await self.account.runner.run(calls, watched)
+        replies = await self.account.batcher.run(calls, watched)
         if replies is None:
             return NULL_ARRAY
         self.db = db
-        made, answers = iter(replies), []
+        to_reply, slots = iter(replies), []
         for each in queued:
             if isinstance(each, Call | KeyspaceQuery):
-                answers.append(next(made if isinstance(each, Call) else listed))
+                slots.append(next(to_reply if isinstance(each, Call) else listed))
             else:
-                answers.append(_run_local_command(each))
-        return answers
+                slots.append(_run_local_command(each))
+        return slots
 
     # Replies
 
     def _reserve_reply(self) -> ReplySlot:
-        answer = ReplySlot(self.protocol, self.gateway.timer())
+        slot = ReplySlot(self.protocol, self.gateway.timer())
         if self.replies_to_skip:
             self.replies_to_skip -= 1
-            answer.protocol = 0
-        self._replies.append(answer)
-        return answer
+            slot.protocol = 0
+        self._replies.append(slot)
+        return slot
 
     def _reply(self, reply: Reply) -> None:
         self._set_reply(self._reserve_reply(), reply)
 
-    def _set_reply(self, answer: ReplySlot, reply: Reply) -> None:
-        if not answer.protocol or self._is_disconnected:
-            answer.data = b""
+    def _set_reply(self, slot: ReplySlot, reply: Reply) -> None:
+        if not slot.protocol or self._is_disconnected:
+            slot.data = b""
             return
         try:
-            answer.data = data = encode(reply, answer.protocol)
+            slot.data = data = encode(reply, slot.protocol)
         except ErrorReply as too_long:
-            answer.data = data = encode(too_long)
+            slot.data = data = encode(too_long)
         if data and data[0] == 45:  # "-" starts an error reply.
             self.gateway.count_error(data)
 
@@ -1052,12 +1056,12 @@ class Connection(asyncio.Protocol):
         """Send the completed replies, up to the first one that is still pending."""
         self._is_flush_scheduled = False
         ready: list[bytes] = []
-        answers = self._replies
+        slots = self._replies
         now, observe = self.gateway.timer(), self.gateway.latency.observe
-        while answers and (data := answers[0].data) is not None:
+        while slots and (data := slots[0].data) is not None:
             ready.append(data)
             # Time spent blocked on a key does not count as latency.
-            if began := answers.popleft().began:
+            if began := slots.popleft().started_at:
                 observe(now - began)
         transport = self._transport
         if transport is None or self._is_disconnected or self._lingering or transport.is_closing():
@@ -1068,11 +1072,11 @@ class Connection(asyncio.Protocol):
             room = WAITING_BYTES_MAX * len(ready) // max(len(data), 1)
             self._window = max(min(room, 2 * self._window, IN_FLIGHT_MAX), IN_FLIGHT_MIN)
             transport.write(data)
-        if self._is_closing and not answers:
+        if self._is_closing and not slots:
             if self._is_eof or not self._may_be_sending:
                 transport.close()
             elif self._lingering is None:
-                self._subscriber.leave()
+                self._subscriber.unsubscribe_all()
                 self._lingering = LingeringClose(transport)
 
 
@@ -1086,25 +1090,25 @@ def error_reply(error: Exception) -> ErrorReply:
     return ErrorReply("ERR internal error")
 
 
-async def _run_keyspace_queries(questions: Sequence[KeyspaceQuery]) -> list[Reply]:
+async def _run_keyspace_queries(queries: Sequence[KeyspaceQuery]) -> list[Reply]:
     """Run queued keyspace queries. Raise `ErrorReply` if their replies are too long."""
-    answers: list[Reply] = []
+    slots: list[Reply] = []
     size = 0
-    for each in questions:
+    for each in queries:
         try:
-            answer = await each.run()
-            size += len(encode(answer))
+            slot = await each.run()
+            size += len(encode(slot))
         except ErrorReply as refused:
-            answer = refused
-        answers.append(answer)
+            slot = refused
+        slots.append(slot)
         if size > REPLY_BYTES_MAX:
             raise ErrorReply("ERR transaction too large: its replies are too long")
-    return answers
+    return slots
 
 
-def _run_local_command(act: Callable[[], Reply]) -> Reply:
+def _run_local_command(handler: Callable[[], Reply]) -> Reply:
     try:
-        return act()
+        return handler()
     except ErrorReply as refused:
         return refused
 

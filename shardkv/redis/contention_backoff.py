@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
-IN_A_ROW_MAX: Final = 32
+STREAK_MAX: Final = 32
 GAP_COMMITS: Final = 2.0
 """Length of a gap, as a multiple of the preceding commit's duration."""
 GAP_SECONDS_MAX: Final = 0.25
@@ -25,7 +25,7 @@ KEYS_MAX: Final = 4_096
 
 @dataclass(slots=True)
 class _Streak:
-    allowed: int = IN_A_ROW_MAX
+    allowed: int = STREAK_MAX
     count: int = 0
     gap_ends: float = 0.0
 
@@ -46,26 +46,26 @@ class ContentionBackoff:
         self._streaks: OrderedDict[bytes, _Streak] = OrderedDict()
         self.commits = self.races_lost = 0
 
-    def pause(self, names: Iterable[bytes]) -> float:
+    def delay_for(self, names: Iterable[bytes]) -> float:
         """Return the seconds to wait before the next transaction on these keys."""
         streaks = [self._streaks[name] for name in names if name in self._streaks]
         ends = [each.gap_ends for each in streaks if each.count >= each.allowed]
         return max(max(ends) - self._clock(), 0.0) if ends else 0.0
 
-    def won(self, names: Iterable[bytes], begun: float) -> None:
+    def record_commit(self, names: Iterable[bytes], begun: float) -> None:
         """Record a successful commit to these keys whose attempt started at `begun`."""
         self.commits += 1
         now = self._clock()
         for name in names:
             streak = self._streak(name)
             if streak.count >= streak.allowed:
-                streak.allowed, streak.count = min(2 * streak.allowed, IN_A_ROW_MAX), 0
+                streak.allowed, streak.count = min(2 * streak.allowed, STREAK_MAX), 0
             elif begun >= streak.gap_ends:  # A gap occurred naturally.
                 streak.count = 0
             streak.count += 1
             streak.gap_ends = now + min(GAP_COMMITS * (now - begun), GAP_SECONDS_MAX)
 
-    def lost(self, name: bytes) -> None:
+    def record_conflict(self, name: bytes) -> None:
         """Record that another client wrote this key first."""
         self.races_lost += 1
         streak = self._streak(name)

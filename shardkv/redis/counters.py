@@ -20,7 +20,7 @@ from typing import Final
 from zlib import crc32
 
 from shardkv.errors import CheckFailed, NotANumber
-from shardkv.redis.commands.strings import integer
+from shardkv.redis.commands.strings import parse_integer
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.store_client import StoreClient
 from shardkv.transactions import Add, Checked, Value, Version
@@ -68,19 +68,19 @@ class Counters:
             if self._time() < expected.contended_until:
                 break
             if expected.is_refuted or not (expected.is_reliable or name in self._adding):
-                await self._refresh(name, expected, retry_policy.left)
+                await self._refresh(name, expected, retry_policy.remaining)
             before, expected.value = expected.value, (expected.value or 0) + number
             check = Version(name, 0) if before is None else Value(name, b"%d" % before)
             generation = expected.generation
             with suppress(CheckFailed):
-                return await self._send(name, number, [check], retry_policy.left)
+                return await self._send(name, number, [check], retry_policy.remaining)
             expected.is_refuted |= generation == expected.generation
         else:
             expected.contended_until = self._time() + CONTENDED_SECONDS
         expected.is_reliable = False
         if name not in self._adding:
-            await self._read(name, retry_policy.left)
-        return await self._send(name, number, (), retry_policy.left)
+            await self._read(name, retry_policy.remaining)
+        return await self._send(name, number, (), retry_policy.remaining)
 
     def _expectation(self, name: bytes) -> _Expectation:
         expected = self._known.setdefault(slot := crc32(name), _Expectation())
@@ -101,7 +101,7 @@ class Counters:
     async def _read(self, name: bytes, seconds: float) -> int | None:
         row = await self._kv.get_row(name, timeout=seconds)
         try:
-            return None if row.value is None else integer(row.value)
+            return None if row.value is None else parse_integer(row.value)
         except ErrorReply:
             raise NotANumber from None
 

@@ -30,7 +30,7 @@ from shardkv.util.text import one_line
 NO_AUTH: Final = "NOAUTH Authentication required."
 
 
-def loading(why: ShardKVError) -> ErrorReply:
+def loading_reply(why: ShardKVError) -> ErrorReply:
     """Return the reply for an unreachable cluster, which makes clients wait and retry."""
     return ErrorReply(f"LOADING the gateway has not reached the cluster: {one_line(str(why), 500)}")
 

@@ -34,7 +34,7 @@ def execute_calls(calls: Sequence[Call], rows: Rows) -> list[Reply]:
     answers: list[Reply] = []
     size = 0  # The approximate size of the replies.
     for call in calls:
-        rows.begin(call.db, is_loose=call.name in LOOSE, look=call.look)
+        rows.begin_command(call.db, is_loose=call.name in LOOSE, look=call.look)
         was_whole = rows.is_whole
         try:
             answers.append(call.command.run(rows, call.args))
@@ -72,20 +72,20 @@ def keys_to_read(calls: Sequence[Call], seen: dict[bytes, ReadRow]) -> Iterable[
     """
     wanted: dict[bytes, None] = {}
     for call in calls:
-        for key in call.named():
+        for key in call.declared_keys():
             try:
                 name = store_key(key, call.db)
             except ErrorReply:  # The command reports the error when it runs.
                 continue
             if name not in seen and name not in wanted:
-                if overwrites(call):
+                if is_blind_write(call):
                     seen[name] = UNREAD
                 else:
                     wanted[name] = None
     return wanted
 
 
-def overwrites(call: Call) -> bool:
+def is_blind_write(call: Call) -> bool:
     """Return whether the command is a blind write that does not need the old value."""
     if call.name == "set":
         return len(call.args) == 2 or (

@@ -30,7 +30,7 @@ from shardkv.protocol.redis_segments import is_immutable
 from shardkv.redis.commands.table import Call
 from shardkv.redis.committer import Committer, contended_keys, defer_deletes
 from shardkv.redis.contention_backoff import ContentionBackoff
-from shardkv.redis.data.pubsub_messages import prefix_of
+from shardkv.redis.data.pubsub_messages import channel_prefix
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import (
     UNREAD,
@@ -43,11 +43,11 @@ from shardkv.redis.data.rows import (
 )
 from shardkv.redis.data.values import is_segmented
 from shardkv.redis.evaluation import execute_calls, keys_to_read
-from shardkv.redis.locked_reads import holds, read_locked
+from shardkv.redis.locked_reads import checks_hold, read_locked
 from shardkv.redis.row_reader import ROWS_BYTES_MAX, RowReader, drop_segments
 from shardkv.redis.script_rows import ScriptRows, version_checks
 from shardkv.redis.scripts import SCRIPTS, Scripts
-from shardkv.redis.store_client import RetryPolicy, StoreClient, next_turn
+from shardkv.redis.store_client import RetryPolicy, StoreClient, wait_for_turn
 from shardkv.redis.value_cache import ValueCache
 from shardkv.redis.writer_block import WriterBlock
 from shardkv.transactions import Written
@@ -138,9 +138,13 @@ class CommandExecutor:
                 answers, checks, rows = ran.answers, ran.checks, ran.rows
                 writes, later = defer_deletes(ran.writes)
                 is_whole = watched is not None or ran.is_whole
-                if not writes and refusal is None and (not is_whole or holds(checks, snapshot)):
+                if (
+                    not writes
+                    and refusal is None
+                    and (not is_whole or checks_hold(checks, snapshot))
+                ):
                     if rows is not None:
-                        self.cache.keep_all(rows.read)
+                        self.cache.put_all(rows.unchanged_rows)
                     self._count_lookups(calls, seen)
                     return answers
                 begun = self._time()
@@ -165,10 +169,10 @@ class CommandExecutor:
                     continue  # Commands that arrived since must not read from this snapshot.
                 await self._back_off(used, retry_policy, self._time() - begun)
                 if lost in used and self._time() - started > STARVATION_SECONDS:
-                    await writers.block(lost, retry_policy.left)
+                    await writers.block(lost, retry_policy.remaining)
                 calls = calls if next_calls is None else next_calls()
         finally:
-            self._kv.turns.leave(retry_policy.turn)
+            self._kv.turns.release(retry_policy.turn)
             await writers.release()
 
     async def _evaluate(
@@ -231,10 +235,10 @@ class CommandExecutor:
             since: When the work began that a competing gateway would have to repeat.
         """
         if rows is not None:
-            self.cache.keep_all(rows.left(writes, versions))
+            self.cache.put_all(rows.rows_after_commit(writes, versions))
         self._committer.collect_segments(writes, dropped)
         names = contended_keys((), writes)
-        self.pace.won(names, since)
+        self.pace.record_commit(names, since)
         self.on_commit(names)
 
     async def _back_off(
@@ -249,9 +253,9 @@ class CommandExecutor:
             Unavailable: The deadline has passed.
         """
         if not retry_policy.turn or not set(names) <= set(retry_policy.turn):
-            await next_turn(self._kv.turns, names, retry_policy)
+            await wait_for_turn(self._kv.turns, names, retry_policy)
             return
-        retry_policy.pause()
+        retry_policy.next_backoff()
         await asyncio.sleep(self._kv.rng.uniform(0, min(took / 2, BACKOFF_SECONDS_MAX)))
 
     def _count_lookups(self, calls: Sequence[Call], seen: Mapping[bytes, ReadRow]) -> None:
@@ -261,7 +265,7 @@ class CommandExecutor:
         written: set[bytes] = set()
         for call in calls:
             with suppress(ErrorReply):  # The command has reported the invalid key.
-                names = [store_key(key, call.db) for key in call.named()]
+                names = [store_key(key, call.db) for key in call.declared_keys()]
                 if call.command.flags == "write":
                     written.update(names)
                 elif call.name not in SCRIPTS:
@@ -313,14 +317,14 @@ class CommandExecutor:
         nonce = self._kv.rng.getrandbits(64)
         rows = Rows(seen, self._clock(), self.cache.segment, nonce=nonce, seed=seed)
         try:
-            return rows.ran(execute_calls(calls, rows), watched or {}), None
+            return rows.run_result(execute_calls(calls, rows), watched or {}), None
         except SegmentMissing as refusal:
             return RunResult([], is_whole=True, checks=version_checks(seen)), refusal
 
     @property
     def timeout(self) -> float:
         """The number of seconds after which a run gives up."""
-        return self._kv.engine.seconds(None)
+        return self._kv.engine.resolve_timeout(None)
 
     def start_timeout(self) -> RetryPolicy:
         """Return the deadline of a run that starts now. Large runs extend it."""
@@ -341,10 +345,10 @@ class CommandExecutor:
         ):
             return {}
         names = [*keys_to_read(calls, {})]
-        known = self.cache.look(names[0]) if len(names) == 1 else None
+        known = self.cache.get(names[0]) if len(names) == 1 else None
         if known is None or not is_segmented(known.row.data):
             return {}
-        self.cache.take(names[0])
+        self.cache.pop(names[0])
         return {names[0]: known.row}
 
 
@@ -354,7 +358,7 @@ def _channels_to_count(calls: Sequence[Call], seen: Mapping[bytes, ReadRow]) -> 
     for call in calls:
         if call.name == "publish":
             with suppress(ErrorReply):  # The command reports the error when it runs.
-                wanted[prefix_of(call.args[0])] = None
+                wanted[channel_prefix(call.args[0])] = None
     return [name for name in wanted if name not in seen]
 
 

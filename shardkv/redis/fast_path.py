@@ -14,12 +14,12 @@ from shardkv.limits import TTL_SECONDS_MIN
 from shardkv.protocol.files import HEAD
 from shardkv.protocol.kv import RowWithTtl, TtlResult
 from shardkv.protocol.redis_segments import MARK
-from shardkv.redis.commands.strings import checked_value, integer, parse_expiry
+from shardkv.redis.commands.strings import checked_value, parse_expiry, parse_integer
 from shardkv.redis.commands.table import Call
 from shardkv.redis.counters import Counters
 from shardkv.redis.data.replies import OK, Reply
 from shardkv.redis.data.rows import ReadRow, Rows, store_key
-from shardkv.redis.evaluation import execute_calls, overwrites
+from shardkv.redis.evaluation import execute_calls, is_blind_write
 from shardkv.redis.store_client import StoreClient
 from shardkv.redis.value_cache import ValueCache
 from shardkv.transactions import Version, Written
@@ -27,7 +27,7 @@ from shardkv.types import Append, Delete
 
 TTL_COMMANDS: Final = frozenset({"exists", "touch", "ttl", "pttl", "expiretime", "pexpiretime"})
 """Commands that do not need the key's value."""
-NO_TEXTS: Final = (MARK, HEAD)
+NON_STRING_PREFIXES: Final = (MARK, HEAD)
 """Prefixes of stored values that are not strings: other Redis types, and files."""
 ADDITIONS: Final = {"incr": 1, "decr": -1, "incrby": 1, "decrby": -1}
 
@@ -40,10 +40,10 @@ class PendingCall(NamedTuple):
     """An in-flight store call, and the function that converts its result to a reply."""
 
     future: "asyncio.Future[Any]"
-    answer: Callable[[Any], Reply]
+    to_reply: Callable[[Any], Reply]
 
 
-def begin(
+def start_command(
     kv: StoreClient, call: Call, clock: Callable[[], float], cache: ValueCache, counters: Counters
 ) -> PendingCall | None:
     """Start a command, or return None if it has no fast path.
@@ -51,11 +51,11 @@ def begin(
     Raises:
         ErrorReply, ShardKVError: The error to reply with.
     """
-    keys = call.named()
+    keys = call.declared_keys()
     if len(keys) != 1 or not call.command.first:
         return None
     name = store_key(keys[0], call.db)
-    known = cache.look(name)
+    known = cache.get(name)
     if name in cache.large and call.name not in TTL_COMMANDS:
         return None  # Only the slow path reads segments and cleans them up.
     if call.command.flags == "readonly":
@@ -75,28 +75,28 @@ def begin(
             lambda row: _reply_from_read(call, name, row.value, row, clock, cache),
         )
     if call.name != "set" or len(call.args) != 2:
-        begun = _begin_write(kv, call, name, clock, counters)
+        begun = _start_write(kv, call, name, clock, counters)
     else:
-        begun = PendingCall(kv.start_put(name, checked_value(call.args[1])), _ok)
+        begun = PendingCall(kv.start_put(name, checked_value(call.args[1])), _ok_reply)
     if begun is not None:
-        cache.take(name)  # The write makes the entry stale.
+        cache.pop(name)  # The write makes the entry stale.
     return begun
 
 
-def begin_get(kv: StoreClient, name: bytes, cache: ValueCache) -> PendingCall | None:
-    """Start a `GET` more cheaply than `begin`, or return None if the caller must use `begin`."""
-    if cache.look(name) is not None or name in cache.large:
+def start_get(kv: StoreClient, name: bytes, cache: ValueCache) -> PendingCall | None:
+    """Start a `GET` more cheaply than `start_command`, or return None if that must be used."""
+    if cache.get(name) is not None or name in cache.large:
         return None
-    return PendingCall(kv.start_get(name), _text)
+    return PendingCall(kv.start_get(name), _string_reply)
 
 
-def _text(row: RowWithTtl) -> Reply:
-    if row.value is not None and row.value.startswith(NO_TEXTS):
+def _string_reply(row: RowWithTtl) -> Reply:
+    if row.value is not None and row.value.startswith(NON_STRING_PREFIXES):
         raise NeedsSlowPath
     return row.value
 
 
-def _ok(_: object) -> Reply:
+def _ok_reply(_: object) -> Reply:
     return OK
 
 
@@ -116,7 +116,7 @@ def _reply_from_cache(
     call: Call, name: bytes, ttl_result: TtlResult, clock: Callable[[], float], cache: ValueCache
 ) -> Reply:
     """Return the command's reply for a cached row, if its version is still current."""
-    known = cache.look(name)
+    known = cache.get(name)
     if known is None or known.row.version != ttl_result.version:
         raise NeedsSlowPath
     return _run_on_row(call, name, known.row._replace(ttl_ms=ttl_result.left_ms), clock(), cache)
@@ -126,44 +126,44 @@ def _run_on_row(
     call: Call, name: bytes, seen: ReadRow, now: float, cache: ValueCache | None
 ) -> Reply:
     if cache is not None:
-        cache.large.note(name, seen.data)
+        cache.large.update(name, seen.data)
     rows = Rows({name: seen}, now, cache.segment if cache else lambda name: None)
     (answer,) = execute_calls((call,), rows) or (None,)
     if rows.missing or rows.is_whole:
         raise NeedsSlowPath
     if cache is not None:
-        cache.keep_all(rows.read)
+        cache.put_all(rows.unchanged_rows)
     return answer
 
 
-def _begin_write(
+def _start_write(
     kv: StoreClient, call: Call, name: bytes, clock: Callable[[], float], counters: Counters
 ) -> PendingCall | None:
     """Start a write that needs an asyncio task, or return None if it has no fast path."""
     args = call.args
     if call.name in ADDITIONS:
-        number = integer(args[1]) if len(args) > 1 else 1
+        number = parse_integer(args[1]) if len(args) > 1 else 1
         if number == -(2**63):  # Its negation is outside the store's integer range.
             return None
-        return _task(counters.add(name, number * ADDITIONS[call.name]), lambda total: total)
-    if overwrites(call) and call.name != "mset":
+        return _start_task(counters.add(name, number * ADDITIONS[call.name]), lambda total: total)
+    if is_blind_write(call) and call.name != "mset":
         unit = {"setex": b"EX", "psetex": b"PX"}.get(call.name) or args[2].upper()
         value, time = (args[1], args[3]) if call.name == "set" else (args[2], args[1])
         now = clock()
         ttl = parse_expiry(unit, time, now, call.name) - now
         if ttl < TTL_SECONDS_MIN:
             return None
-        return _task(kv.put(name, checked_value(value), ttl=ttl), _ok)
+        return _start_task(kv.put(name, checked_value(value), ttl=ttl), _ok_reply)
     if call.name in ("del", "unlink"):
-        return _task(_write_if_exists(kv, Delete(name)), int)
+        return _start_task(_write_if_exists(kv, Delete(name)), int)
     if call.name in ("expire", "pexpire") and len(args) == 2:
         now = clock()
-        count = integer(args[1])
+        count = parse_integer(args[1])
         if count <= 0:
             return None
         unit = b"EX" if call.name == "expire" else b"PX"
         ttl = parse_expiry(unit, args[1], now, call.name) - now
-        return _task(_expire(kv, name, max(ttl, TTL_SECONDS_MIN)), int)
+        return _start_task(_expire(kv, name, max(ttl, TTL_SECONDS_MIN)), int)
     return None
 
 
@@ -182,14 +182,14 @@ async def _write_if_exists(kv: StoreClient, write: Written) -> bool:
     """Apply a write and return True, unless its key does not exist or has expired."""
     retry_policy = kv.retry_policy(None)
     # The query makes the store remove a key whose TTL has elapsed, which the check would not do.
-    if not (await kv.get_ttl(write.key, timeout=retry_policy.left)).version:
+    if not (await kv.get_ttl(write.key, timeout=retry_policy.remaining)).version:
         return False
     try:
-        await kv.txn([Version(write.key)], [write], timeout=retry_policy.left)
+        await kv.txn([Version(write.key)], [write], timeout=retry_policy.remaining)
     except CheckFailed:
         return False
     return True
 
 
-def _task(work: Any, answer: Callable[[Any], Reply]) -> PendingCall:
+def _start_task(work: Any, answer: Callable[[Any], Reply]) -> PendingCall:
     return PendingCall(asyncio.ensure_future(work), answer)

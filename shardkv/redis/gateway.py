@@ -63,7 +63,7 @@ class Gateway:
         self._begun = clock()
 
     @property
-    def age(self) -> float:
+    def uptime(self) -> float:
         """The gateway's uptime in seconds."""
         return self.clock() - self._begun
 
@@ -76,7 +76,7 @@ class Gateway:
         word = answer[1:16].partition(b" ")[0].decode("ascii", "replace")
         self.errors[word if word in ERRORS else "ERR"] += 1
 
-    def connected(self, connection: Peer) -> int:
+    def register(self, connection: Peer) -> int:
         """Register a connection and return its client ID, or 0 if the gateway is full.
 
         At the limit, the oldest unauthenticated connection is evicted, so that unauthenticated
@@ -89,13 +89,13 @@ class Gateway:
             self.connections_refused += 1
             if unauthenticated is None:
                 return 0
-            self.disconnected(unauthenticated)
+            self.unregister(unauthenticated)
             unauthenticated.abort()
         self.connections_made += 1
         self.connections[self.connections_made] = connection
         return self.connections_made
 
-    def disconnected(self, connection: Peer) -> None:
+    def unregister(self, connection: Peer) -> None:
         self.connections.pop(connection.id, None)
 
 
@@ -106,10 +106,12 @@ class NoAuthStore:
         self._kv = kv
 
     @asynccontextmanager
-    async def opened(self, credential: Credential) -> AsyncIterator[tuple[StoreSession, Identity]]:
-        yield StoreSession(self._kv, self._who), await self._who(False)
+    async def open_session(
+        self, credential: Credential
+    ) -> AsyncIterator[tuple[StoreSession, Identity]]:
+        yield StoreSession(self._kv, self._fetch_identity), await self._fetch_identity(False)
 
-    async def _who(self, is_used: bool) -> Identity:
+    async def _fetch_identity(self, is_used: bool) -> Identity:
         return Identity(ANYBODY, 1, (), ())
 
     async def salt(self) -> bytes:

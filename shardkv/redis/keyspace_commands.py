@@ -13,20 +13,20 @@ from typing import Final
 
 import msgpack
 
-from shardkv.access.rules import denial_message
+from shardkv.access.rules import denial_error
 from shardkv.errors import OutcomeUnknown, Overloaded, Unavailable
 from shardkv.limits import KEY_BYTES_MAX, MIB, PAGE_ROWS_MAX
 from shardkv.protocol.access import Identity
 from shardkv.protocol.lists import Listed
-from shardkv.protocol.redis_segments import homes_of, is_segment_key
-from shardkv.redis.commands.arguments import cursor_of
-from shardkv.redis.commands.strings import SYNTAX, integer
+from shardkv.protocol.redis_segments import homes_prefix, is_segment_key
+from shardkv.redis.commands.arguments import parse_cursor
+from shardkv.redis.commands.strings import SYNTAX, parse_integer
 from shardkv.redis.commands.table import check_arity
-from shardkv.redis.data.matching import matcher
+from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.replies import OK, REPLY_BYTES_MAX, ErrorReply, Reply
 from shardkv.redis.data.rows import DATABASES, LISTINGS, ReadRow, store_key
 from shardkv.redis.data.values import type_of_data
-from shardkv.redis.segment_gc import may_list, sweep
+from shardkv.redis.segment_gc import can_list, sweep
 from shardkv.redis.store_client import StoreClient, for_each_key
 
 CURSORS_MAX: Final = 65_536
@@ -72,7 +72,7 @@ class KeyspaceScanner:
                     go_on = max(go_on, high) if go_on else b""
         return rows, go_on
 
-    async def names(self, db: int, prefix: bytes = b"") -> AsyncIterator[list[bytes]]:
+    async def iter_keys(self, db: int, prefix: bytes = b"") -> AsyncIterator[list[bytes]]:
         """Yield the store keys of a database, one page at a time."""
         after = b""
         while True:
@@ -82,7 +82,7 @@ class KeyspaceScanner:
                 return
 
     async def scan(self, db: int, args: Sequence[bytes]) -> Reply:
-        cursor = cursor_of(args[0])
+        cursor = parse_cursor(args[0])
         pattern, kind, count, at = b"*", b"", 10, 1
         while at < len(args):
             word = args[at].upper()
@@ -92,10 +92,10 @@ class KeyspaceScanner:
                 pattern = args[at + 1]
             elif word == b"TYPE":
                 kind = args[at + 1].lower()
-            elif (count := integer(args[at + 1])) < 1:
+            elif (count := parse_integer(args[at + 1])) < 1:
                 raise ErrorReply(SYNTAX)
             at += 2
-        prefix, matches = literal_prefix(pattern), matcher(pattern).fullmatch
+        prefix, matches = literal_prefix(pattern), compile_glob(pattern).fullmatch
         limit = min(max(count, SCANNED_MIN), PAGE_ROWS_MAX)
         after = self._cursors.get(cursor, b"")  # An unknown cursor restarts the scan.
         rows, after = await self.page(db, after, prefix, limit, values=bool(kind))
@@ -119,10 +119,10 @@ class KeyspaceScanner:
         return self._last
 
     async def keys(self, db: int, args: Sequence[bytes]) -> Reply:
-        cut, matches = len(store_key(b"", db)), matcher(args[0]).fullmatch
+        cut, matches = len(store_key(b"", db)), compile_glob(args[0]).fullmatch
         found: list[Reply] = []
         size = 0
-        async for names in self.names(db, literal_prefix(args[0])):
+        async for names in self.iter_keys(db, literal_prefix(args[0])):
             more = [name[cut:] for name in names if matches(name[cut:])]
             found += more
             size += sum(map(len, more))
@@ -133,7 +133,7 @@ class KeyspaceScanner:
         return found
 
     async def dbsize(self, db: int, args: Sequence[bytes]) -> Reply:
-        return sum([len(names) async for names in self.names(db)])
+        return sum([len(names) async for names in self.iter_keys(db)])
 
     async def randomkey(self, db: int, args: Sequence[bytes]) -> Reply:
         """Return one of the 1,000 keys that follow a random position."""
@@ -147,10 +147,10 @@ class KeyspaceScanner:
                 return self._rng.choice(rows).key[cut:]
         return None
 
-    async def row(self, name: bytes) -> ReadRow:
-        """Run the query that a script requested through `Rows.listed`, and return it as a row."""
+    async def query_as_row(self, name: bytes) -> ReadRow:
+        """Run a script's `Rows.query_keyspace` query, and return the result as a row."""
         command, db, args = msgpack.unpackb(name[len(LISTINGS) :])
-        act, arity = WHOLE[command]
+        act, arity = KEYSPACE_COMMANDS[command]
         try:
             check_arity(command, arity, 1 + len(args))
             answer = await act(self, db, args)
@@ -158,7 +158,7 @@ class KeyspaceScanner:
             answer = refused.text
         return ReadRow(msgpack.packb(answer), None, None)
 
-    async def keyspace(self) -> bytes:
+    async def keyspace_info(self) -> bytes:
         """Return the Keyspace section of `INFO`. `expires` is 0 because listings omit TTLs."""
         counts = [await self.dbsize(db, ()) for db in range(DATABASES)]
         line = b"db%d:keys=%d,expires=0,avg_ttl=0\r\n"
@@ -178,12 +178,12 @@ class KeyspaceScanner:
     async def _flush(self, db: int) -> None:
         kv, segments = self._kv, b"{" + store_key(b"", db)
         # Permission for one database covers the segments of each key, but not their common prefix.
-        sweeps_all = await may_list(kv, segments)
+        sweeps_all = await can_list(kv, segments)
         try:
-            async for names in self.names(db):
+            async for names in self.iter_keys(db):
                 await asyncio.gather(*[kv.delete(name) for name in names])
                 if not sweeps_all:
-                    homes = [homes_of(name) for name in names]
+                    homes = [homes_prefix(name) for name in names]
                     _, failure = await for_each_key(partial(sweep, kv), homes, SWEPT_AT_ONCE)
                     if failure is not None:
                         raise failure
@@ -205,10 +205,10 @@ def check_permissions(command: str, db: int, who: Identity) -> None:
     Raises:
         NotAllowed: The command needs write permission on all keys, and the user lacks it.
     """
-    if command in ("flushdb", "flushall") and not who.operates:
+    if command in ("flushdb", "flushall") and not who.is_operator:
         begins = store_key(b"", db if command == "flushdb" else 0)
         if not begins.startswith(who.writes):
-            raise denial_message(who.name, "write every key")
+            raise denial_error(who.name, "write every key")
 
 
 def _check_flush(args: Sequence[bytes]) -> None:
@@ -223,8 +223,8 @@ def literal_prefix(pattern: bytes) -> bytes:
     return found[0]
 
 
-Act = Callable[[KeyspaceScanner, int, Sequence[bytes]], Awaitable[Reply]]
-WHOLE: Final[Mapping[str, tuple[Act, int]]] = {
+KeyspaceHandler = Callable[[KeyspaceScanner, int, Sequence[bytes]], Awaitable[Reply]]
+KEYSPACE_COMMANDS: Final[Mapping[str, tuple[KeyspaceHandler, int]]] = {
     "dbsize": (KeyspaceScanner.dbsize, 1),
     "flushall": (KeyspaceScanner.flushall, -1),
     "flushdb": (KeyspaceScanner.flushdb, -1),

@@ -24,7 +24,7 @@ class LargeKeys:
     def __contains__(self, name: bytes) -> bool:
         return bool(self._checksums) and crc32(name) in self._checksums
 
-    def note(self, name: bytes, data: bytes | None) -> None:
+    def update(self, name: bytes, data: bytes | None) -> None:
         """Record the value that a key has now, or None if it does not exist."""
         if self._checksums:
             self._checksums.pop(crc32(name), None)

@@ -22,9 +22,9 @@ from shardkv.redis.store_client import StoreClient
 
 log = logging.getLogger("shardkv.redis")
 BACKLOG: Final = 4096
-LOOK_SECONDS: Final = 0.5
+CONNECT_POLL_SECONDS: Final = 0.5
 """Interval for polling a cluster that has not been reached yet."""
-CLOSED_SECONDS: Final = 5.0
+ANONYMOUS_POLL_SECONDS: Final = 5.0
 """Interval for checking whether the cluster has started to accept unauthenticated clients."""
 
 
@@ -51,17 +51,17 @@ async def serving(
     """
     store = store if isinstance(store, Store) else NoAuthStore(store)
     gateway = Gateway(store, time.time, Random(secrets.randbits(256)), scripts=scripts)
-    server = await _listening(gateway, host, port, tls)
+    server = await _listen(gateway, host, port, tls)
     accounts = gateway.accounts
     try:
-        await accounts.look()
+        await accounts.check_cluster()
         if accounts.failure is not None:
             if not isinstance(accounts.failure, Unavailable):
                 raise accounts.failure
             log.warning(
                 "replying LOADING to clients until the cluster is reachable: %s", accounts.failure
             )
-        gateway.tasks.add(asyncio.ensure_future(_keep_looking(accounts)))
+        gateway.tasks.add(asyncio.ensure_future(_poll_cluster(accounts)))
         yield gateway
     finally:
         server.close()
@@ -71,7 +71,7 @@ async def serving(
         await accounts.close()
 
 
-async def _listening(
+async def _listen(
     gateway: Gateway, host: str, port: int, tls: ssl.SSLContext | None
 ) -> asyncio.AbstractServer | TlsPort:
     try:
@@ -87,19 +87,19 @@ async def _listening(
         gateway.port = port
         return secured
     except OSError as error:
-        raise cannot_listen(f"{host}:{port}", error) from error
+        raise listen_error(f"{host}:{port}", error) from error
 
 
-def cannot_listen(address: str, error: OSError) -> CannotListen:
+def listen_error(address: str, error: OSError) -> CannotListen:
     if error.errno == errno.EADDRINUSE:
         return AddressInUse(address)
     return CannotListen(address, str(error.strerror))
 
 
-async def _keep_looking(accounts: Accounts) -> None:
+async def _poll_cluster(accounts: Accounts) -> None:
     while True:
         was_loading = accounts.failure is not None
-        await asyncio.sleep(LOOK_SECONDS if was_loading else CLOSED_SECONDS)
-        await accounts.look()
+        await asyncio.sleep(CONNECT_POLL_SECONDS if was_loading else ANONYMOUS_POLL_SECONDS)
+        await accounts.check_cluster()
         if was_loading and accounts.failure is None:
             log.info("connected to the cluster")

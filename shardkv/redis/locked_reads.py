@@ -12,7 +12,7 @@ from typing import Final
 from shardkv.errors import CheckFailed, OutcomeUnknown
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import ReadRow
-from shardkv.redis.store_client import RetryPolicy, StoreClient, octets
+from shardkv.redis.store_client import RetryPolicy, StoreClient, to_bytes
 from shardkv.transactions import Version
 
 LOCKED_SECONDS_MAX: Final = 30.0
@@ -36,8 +36,8 @@ async def read_locked(
         ErrorReply: `read` raised it.
         Unavailable: The deadline has passed.
     """
-    retry_policy.pause()
-    exists = {octets(key, "key"): version != 0 for key, version in checks}
+    retry_policy.next_backoff()
+    exists = {to_bytes(key, "key"): version != 0 for key, version in checks}
     rows: dict[bytes, ReadRow] = {}
     refusals: list[ErrorReply] = []
 
@@ -49,14 +49,15 @@ async def read_locked(
             refusals.append(refusal)
 
     with suppress(CheckFailed, OutcomeUnknown):  # Nothing is written, whatever the outcome.
-        await kv.read_locked(exists, attempt, timeout=min(retry_policy.left, LOCKED_SECONDS_MAX))
+        seconds = min(retry_policy.remaining, LOCKED_SECONDS_MAX)
+        await kv.read_locked(exists, attempt, timeout=seconds)
         if refusals:
             raise refusals[0]
         return rows
     return {}
 
 
-def holds(checks: Sequence[Version], rows: Mapping[bytes, ReadRow]) -> bool:
+def checks_hold(checks: Sequence[Version], rows: Mapping[bytes, ReadRow]) -> bool:
     """Return whether all checks held at the instant at which `read_locked` read these rows."""
-    found = ((rows.get(octets(key, "key")), version) for key, version in checks)
+    found = ((rows.get(to_bytes(key, "key")), version) for key, version in checks)
     return all(row is not None and row.version == version for row, version in found)

@@ -58,7 +58,7 @@ class RunDeadline(RetryPolicy):
         super().__init__(policy._clock, policy._deadline, policy._rng)
         self.on_abandoned, self.waits = on_abandoned, False
         self._attempt_began = self._clock()
-        self._attempt_seconds_max = policy.left / ATTEMPTS_MIN
+        self._attempt_seconds_max = policy.remaining / ATTEMPTS_MIN
 
     def serve(self, requests: Sequence["Deadline"]) -> None:
         """Record the requests of the next attempt, before it sends anything to the store."""
@@ -67,17 +67,17 @@ class RunDeadline(RetryPolicy):
             each.served_by = self
 
     @property
-    def left(self) -> float:
-        return STORE_CALL_SECONDS if self.waits else super().left
+    def remaining(self) -> float:
+        return STORE_CALL_SECONDS if self.waits else super().remaining
 
-    def pause(self) -> float:
+    def next_backoff(self) -> float:
         """Return the backoff after a conflict, or raise `Contended` at the deadline."""
         now = self._clock()
         if self.waits:  # A slow attempt was waiting for the store.
             self._deadline += max(0.0, now - self._attempt_began - self._attempt_seconds_max)
         self._attempt_began = now
         try:
-            return super().pause()
+            return super().next_backoff()
         except Unavailable as error:
             raise Contended(str(error)) from None
 

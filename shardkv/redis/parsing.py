@@ -44,14 +44,14 @@ class Parser:
     """Splits the input of one connection into requests.
 
     Attributes:
-        is_strange: Whether the client has yet to authenticate.
+        is_unauthenticated: Whether the client has yet to authenticate.
         stalled: The error text if a request exceeds the limits for unauthenticated clients,
             otherwise empty. Parsing pauses at that request, because an earlier `AUTH` may still be
             in flight. The next `feed` checks it again.
     """
 
     def __init__(self) -> None:
-        self.is_strange = False
+        self.is_unauthenticated = False
         self.stalled = ""
         self._rest = b""
         self._parts: list[bytes] = []  # Chunks of a long bulk string, as received.
@@ -96,14 +96,17 @@ class Parser:
         elif self._rest:
             data = self._rest + data
         self._rest, self._parts_bytes, self.stalled = b"", 0, ""
-        at, may_split = 0, not self.is_strange
+        at, may_split = 0, not self.is_unauthenticated
         while at < len(data):
             if may_split and not self._left:
-                at, may_split = at + _split_off(data[at : at + SPLIT_BYTES_MAX], requests), False
+                at += _parse_complete(data[at : at + SPLIT_BYTES_MAX], requests)
+                may_split = False
                 continue
-            after = self._text(data, at) if self._left else self._begin(data, at, requests)
+            after = (
+                self._parse_bulk(data, at) if self._left else self._parse_header(data, at, requests)
+            )
             if after < 0:
-                self._keep(data[at:])
+                self._buffer_rest(data[at:])
                 return
             at = after
             if self._oversized is not None:
@@ -117,13 +120,13 @@ class Parser:
             requests.append(self._oversized)
             self._oversized = None
 
-    def _keep(self, rest: bytes) -> None:
+    def _buffer_rest(self, rest: bytes) -> None:
         if self._missing:
             self._parts, self._parts_bytes = [rest], len(rest)
         else:
             self._rest = rest
 
-    def _begin(self, data: bytes, at: int, requests: list[list[bytes]]) -> int:
+    def _parse_header(self, data: bytes, at: int, requests: list[list[bytes]]) -> int:
         """Parse the start of a request. Return the next offset, or -1 if more input is needed."""
         if data[at] != 42:  # *
             end = data.find(b"\n", at)
@@ -131,7 +134,7 @@ class Parser:
                 raise MalformedRequest("too big inline request")
             if end < 0:
                 return -1
-            if words := split(data[at:end]):
+            if words := split_inline(data[at:end]):
                 requests.append(words)
             return end + 1
         end = data.find(b"\r\n", at, at + NUMBER_BYTES_MAX)
@@ -139,10 +142,10 @@ class Parser:
             if len(data) - at >= NUMBER_BYTES_MAX:
                 raise MalformedRequest("invalid multibulk length")
             return -1
-        count = _count(data[at + 1 : end])
+        count = _parse_length(data[at + 1 : end])
         if count is None or count >= 2**31:
             raise MalformedRequest("invalid multibulk length")
-        if self.is_strange and count > UNAUTHENTICATED_WORDS_MAX:
+        if self.is_unauthenticated and count > UNAUTHENTICATED_WORDS_MAX:
             self.stalled = "unauthenticated multibulk length"
             return -1
         if count > WORDS_MAX:
@@ -150,7 +153,7 @@ class Parser:
         self._left = max(count, 0)
         return end + 2
 
-    def _text(self, data: bytes, at: int) -> int:
+    def _parse_bulk(self, data: bytes, at: int) -> int:
         """Parse a bulk string. Return the next offset, or -1 if more input is needed."""
         if data[at] != 36:  # $
             raise MalformedRequest(f"expected '$', got '{chr(data[at])}'")
@@ -159,10 +162,10 @@ class Parser:
             if len(data) - at >= NUMBER_BYTES_MAX:
                 raise MalformedRequest("invalid bulk length")
             return -1
-        length = _count(data[at + 1 : end])
+        length = _parse_length(data[at + 1 : end])
         if length is None or not 0 <= length <= SKIPPED_BYTES_MAX:
             raise MalformedRequest("invalid bulk length")
-        if self.is_strange and length > UNAUTHENTICATED_BYTES_MAX:
+        if self.is_unauthenticated and length > UNAUTHENTICATED_BYTES_MAX:
             self.stalled = "unauthenticated bulk length"
             return -1
         if self._size + length > REQUEST_BYTES_MAX:
@@ -200,7 +203,7 @@ def single_get_or_set(data: bytes) -> list[bytes] | None:
     return [lines[2], lines[4], last] if lines[3] == b"$%d" % len(lines[4]) else None
 
 
-def _split_off(data: bytes, requests: list[list[bytes]]) -> int:
+def _parse_complete(data: bytes, requests: list[list[bytes]]) -> int:
     """Parse the leading complete requests with a single split, and return the bytes consumed.
 
     Splitting on CRLF is much faster than searching for each word. The result is the same because
@@ -218,13 +221,13 @@ def _split_off(data: bytes, requests: list[list[bytes]]) -> int:
     return sum(map(len, lines[:at])) + 2 * at
 
 
-def _count(text: bytes) -> int | None:
+def _parse_length(text: bytes) -> int | None:
     """Parse a length prefix, or return None if it is invalid."""
     digits = text[1:] if text[:1] == b"-" else text
     return int(text) if digits.isdigit() else None
 
 
-def split(line: bytes) -> list[bytes]:
+def split_inline(line: bytes) -> list[bytes]:
     """Split an inline command as `redis-cli` does, with quotes, and escapes in double quotes.
 
     Raises:
@@ -243,14 +246,14 @@ def split(line: bytes) -> list[bytes]:
         while at < len(line) and line[at] not in _BLANKS:
             mark = line[at : at + 1]
             if mark in (b'"', b"'"):
-                at = _quoted(line, at + 1, mark, word)
+                at = _parse_quoted(line, at + 1, mark, word)
             else:
                 word += mark
                 at += 1
         words.append(bytes(word))
 
 
-def _quoted(line: bytes, at: int, mark: bytes, word: bytearray) -> int:
+def _parse_quoted(line: bytes, at: int, mark: bytes, word: bytearray) -> int:
     """Append a quoted string to `word`, and return the offset after its closing quote."""
     while at < len(line):
         one = line[at : at + 1]

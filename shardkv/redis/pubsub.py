@@ -23,20 +23,20 @@ from typing import Any, Final
 from raft.host.background import cancel_and_wait
 from shardkv.errors import Closed, NotAllowed, ShardKVError
 from shardkv.limits import MIB
-from shardkv.redis.data.matching import matcher
+from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.pubsub_messages import (
     channel_of,
+    channel_prefix,
+    decode_message,
     message_key_prefix,
-    prefix_of,
     published_at,
-    text_of,
 )
 from shardkv.redis.data.pubsub_registrations import Topic
 from shardkv.redis.data.replies import Encoded, ErrorReply, Push, Reply, encode
 from shardkv.redis.errors import error_reply_for
 from shardkv.redis.keyspace_commands import literal_prefix
 from shardkv.redis.store_client import StoreClient
-from shardkv.redis.subscriber_counts import GatewayTally, Registrar, Tally
+from shardkv.redis.subscriber_counts import LocalCounts, Registrar, TopicCounts
 
 UNSENT_BYTES_MAX: Final = 32 * MIB
 """A subscriber is disconnected when it has more than this much unread output."""
@@ -101,7 +101,7 @@ def _key_prefix(topic: Topic) -> bytes:
     """Return the key prefix of all the topic's messages."""
     if topic.is_pattern:
         return message_key_prefix(literal_prefix(topic.name))
-    return prefix_of(topic.name)
+    return channel_prefix(topic.name)
 
 
 class Subscriber:
@@ -138,11 +138,11 @@ class Subscriber:
             self._send(message)
             return
         self._held.append(message)
-        self._held_bytes += len(message.two)
+        self._held_bytes += len(message.resp2)
         if self._held_bytes > UNSENT_BYTES_MAX:
-            self._overflow()
+            self._on_overflow()
 
-    async def answer(
+    async def handle_command(
         self, channels: "Channels", words: Sequence[bytes], queued: Sequence[Sequence[bytes]]
     ) -> Reply:
         """Subscribe or unsubscribe.
@@ -167,27 +167,27 @@ class Subscriber:
             await self._confirm(channels)
         return NO_REPLY
 
-    def leave(self) -> None:
+    def unsubscribe_all(self) -> None:
         """Remove all subscriptions without notifying the client."""
         for topic, channels in [*self.topics.items()]:
             channels.remove(self, topic)
         self.barrier()
 
-    def _hold(self) -> list[Encoded]:
+    def _held_messages(self) -> list[Encoded]:
         if self._held is None:
             self._held = []
         return self._held
 
-    def _overflow(self) -> None:
-        self._hold().clear()
+    def _on_overflow(self) -> None:
+        self._held_messages().clear()
         self._held_bytes = 0
-        self.leave()
+        self.unsubscribe_all()
         self.end(ErrorReply("ERR too many messages arrived while subscribing; subscribe again"))
 
     async def _confirm(self, channels: "Channels") -> None:
         if self._held is None:
             return
-        await channels.registrar.settled()
+        await channels.registrar.wait_stored()
         held, self._held = self._held, None
         self._held_bytes = self._unconfirmed = 0
         for message in held:
@@ -205,7 +205,9 @@ class Subscriber:
         if not may_return or len(self._left) > TOPICS_MAX:
             self._left.clear()
             self.barrier()
-        self._hold().append(_encoded(replies or [Push([word, None, len(self.topics)])]))
+        self._held_messages().append(
+            _encode_pushes(replies or [Push([word, None, len(self.topics)])])
+        )
 
     async def _subscribe(
         self, channels: "Channels", word: bytes, topics: Sequence[Topic], since: float
@@ -213,24 +215,24 @@ class Subscriber:
         while self._left and self._left[oldest := next(iter(self._left))] < since:
             del self._left[oldest]
         new = [topic for topic in dict.fromkeys(topics) if topic not in self.topics]
-        sources = await channels.watched(new)
+        sources = await channels.start_watches(new)
         replies = []
         for topic in topics:
             if topic not in self.topics:
                 channels.add(self, topic, sources[topic])
             replies.append(Push([word, topic.name, len(self.topics)]))
-        missed = channels.passed({topic: self._left.get(topic, since) for topic in new})
-        held = self._hold()
+        missed = channels.missed_messages({topic: self._left.get(topic, since) for topic in new})
+        held = self._held_messages()
         at = len(held)
         try:
             replies += await channels.fetch(missed)
         except (ErrorReply, ShardKVError):
             # Messages for the new topics are already held, so the command cannot simply fail.
             held.clear()
-            self.leave()
+            self.unsubscribe_all()
             self.end(ErrorReply("ERR the subscription has missed messages; subscribe again"))
             raise
-        held.insert(at, _encoded(replies))
+        held.insert(at, _encode_pushes(replies))
 
 
 class _Source:
@@ -247,7 +249,7 @@ class _Source:
         self.failure: ShardKVError | None = None
         self.task: asyncio.Task[None] | None = None
 
-    def of(self, topic: Topic) -> dict[bytes, dict[Subscriber, None]]:
+    def subscribers_for(self, topic: Topic) -> dict[bytes, dict[Subscriber, None]]:
         return self.patterns if topic.is_pattern else self.channels
 
     def passed_since(self, since: float) -> list[tuple[bytes, float]]:
@@ -261,18 +263,18 @@ class _Source:
                 found.append((key, at))
         return found[::-1]
 
-    def tell(self, channel: bytes, text: bytes, audience: Tally) -> None:
+    def deliver(self, channel: bytes, text: bytes, audience: TopicCounts) -> None:
         deliveries = [
-            (_message(Topic(channel, False), channel, text), [*self.channels.get(channel, ())])
+            (_message_push(Topic(channel, False), channel, text), [*self.channels.get(channel, ())])
         ]
         deliveries += [
-            (_message(Topic(pattern, True), channel, text), [*subscribers])
+            (_message_push(Topic(pattern, True), channel, text), [*subscribers])
             for pattern, subscribers in self.patterns.items()
             if audience.matches(pattern, channel)
         ]
         for message, subscribers in deliveries:
             if subscribers:
-                data = _encoded([message])
+                data = _encode_pushes([message])
                 for subscriber in subscribers:
                     subscriber.push(data)
 
@@ -280,7 +282,7 @@ class _Source:
 class Channels:
     """The subscriptions of one user's clients, and the watches that feed them."""
 
-    def __init__(self, kv: StoreClient, audience: GatewayTally, clock: Callable[[], float]) -> None:
+    def __init__(self, kv: StoreClient, audience: LocalCounts, clock: Callable[[], float]) -> None:
         self._kv, self._audience, self._clock = kv, audience, clock
         self.registrar = Registrar(kv, audience)
         self._sources: dict[bytes, _Source] = {}
@@ -288,20 +290,20 @@ class Channels:
         self._bytes = self._patterns = 0
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    async def watched(self, topics: Sequence[Topic]) -> dict[Topic, _Source]:
+    async def start_watches(self, topics: Sequence[Topic]) -> dict[Topic, _Source]:
         """Return a started watch for each topic. The caller must subscribe before its next await.
 
         Raises:
             ErrorReply, ShardKVError: Not all watches could be started.
         """
-        self._check_room(topics)
+        self._check_limits(topics)
         sources: dict[Topic, _Source] = {}
         held: list[_Source] = []
         try:
             for may_widen in (True, False):
                 for topic in topics:
                     if topic not in sources:
-                        sources[topic] = self._source(topic, may_widen)
+                        sources[topic] = self._source_for(topic, may_widen)
                         sources[topic].expected += 1
                         held.append(sources[topic])
                 for source in held:
@@ -318,29 +320,29 @@ class Channels:
         finally:
             for source in held:
                 source.expected -= 1
-            asyncio.get_running_loop().call_soon(self._end_unused, held)
+            asyncio.get_running_loop().call_soon(self._stop_unused, held)
 
     def add(self, subscriber: Subscriber, topic: Topic, source: _Source) -> None:
         if topic not in self._topics:
             self._topics[topic] = source
             self._bytes += len(topic.name)
             self._patterns += topic.is_pattern
-        self._topics[topic].of(topic).setdefault(topic.name, {})[subscriber] = None
+        self._topics[topic].subscribers_for(topic).setdefault(topic.name, {})[subscriber] = None
         subscriber.topics[topic] = self
         self.registrar.add(topic, 1)
 
     def remove(self, subscriber: Subscriber, topic: Topic) -> None:
         source = self._topics[topic]
-        subscribers = source.of(topic)[topic.name]
+        subscribers = source.subscribers_for(topic)[topic.name]
         del subscribers[subscriber], subscriber.topics[topic]
         self.registrar.add(topic, -1)
         if not subscribers:
-            del source.of(topic)[topic.name], self._topics[topic]
+            del source.subscribers_for(topic)[topic.name], self._topics[topic]
             self._bytes -= len(topic.name)
             self._patterns -= topic.is_pattern
-            self._end_unused([source])
+            self._stop_unused([source])
 
-    def passed(self, since: Mapping[Topic, float]) -> list[tuple[Topic, bytes]]:
+    def missed_messages(self, since: Mapping[Topic, float]) -> list[tuple[Topic, bytes]]:
         """Return the keys of the messages since these times that the watches have passed."""
         oldest = min(since.values(), default=math.inf)
         recent: dict[_Source, list[tuple[bytes, float]]] = {}
@@ -366,8 +368,8 @@ class Channels:
             some = missed[at : at + CAUGHT_UP_AT_ONCE]
             values = await asyncio.gather(*[self._kv.get(key) for _, key in some])
             for (topic, key), value in zip(some, values, strict=True):
-                if (text := text_of(value)) is not None:
-                    found.append(_message(topic, channel_of(key), text))
+                if (text := decode_message(value)) is not None:
+                    found.append(_message_push(topic, channel_of(key), text))
                     size += len(key) + len(text)
             if size > UNSENT_BYTES_MAX:
                 raise ErrorReply("ERR too many messages arrived while subscribing")
@@ -377,7 +379,7 @@ class Channels:
         await cancel_and_wait(*self._tasks)
         await self.registrar.close()
 
-    def _check_room(self, topics: Sequence[Topic]) -> None:
+    def _check_limits(self, topics: Sequence[Topic]) -> None:
         new = [topic for topic in topics if topic not in self._topics]
         if (
             len(self._topics) + len(new) > TOPICS_MAX
@@ -391,9 +393,9 @@ class Channels:
             )
         for topic in new:
             if topic.is_pattern:
-                matcher(topic.name)  # Validate the pattern now, or it would fail on every message.
+                compile_glob(topic.name)  # Validate it now, or it would fail on every message.
 
-    def _source(self, topic: Topic, may_widen: bool) -> _Source:
+    def _source_for(self, topic: Topic, may_widen: bool) -> _Source:
         """Return a watch that covers all messages of this topic. It may not have started yet."""
         if topic in self._topics:
             return self._topics[topic]
@@ -412,12 +414,12 @@ class Channels:
             shared = [commonprefix([prefix, k]) for k in self._sources]  # noqa: RUF071  (bytes)
             prefix = prefix[: sorted(map(len, shared))[-SHARED_PREFIX_WATCHES]]
         source = self._sources[prefix] = _Source(prefix)
-        task = source.task = asyncio.ensure_future(self._follow(source))
+        task = source.task = asyncio.ensure_future(self._run_watch(source))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return source
 
-    def _end_unused(self, sources: Iterable[_Source]) -> None:
+    def _stop_unused(self, sources: Iterable[_Source]) -> None:
         for source in sources:
             is_used = source.channels or source.patterns or source.expected
             if not is_used and self._sources.get(source.prefix) is source:
@@ -425,7 +427,7 @@ class Channels:
                 assert source.task is not None, "a source gets its task when it is created"
                 source.task.cancel()
 
-    async def _follow(self, source: _Source) -> None:
+    async def _run_watch(self, source: _Source) -> None:
         try:
             async with self._kv.watch(source.prefix) as watch:
                 # The watch does not report what it found at its start. This later listing includes
@@ -435,11 +437,11 @@ class Channels:
                 del keys
                 source.begun.set()
                 async for key, value, _ in watch:
-                    if (text := text_of(value)) is None:
+                    if (text := decode_message(value)) is None:
                         passed.pop(key, None)
                     elif key not in passed:
                         passed[key] = self._clock()
-                        source.tell(channel_of(key), text, self._audience)
+                        source.deliver(channel_of(key), text, self._audience)
             raise Closed()
         except ShardKVError as error:
             source.failure = error
@@ -450,15 +452,15 @@ class Channels:
         # let the client reconnect.
         heard = (*source.channels.values(), *source.patterns.values())
         for subscriber in dict.fromkeys([each for some in heard for each in some]):
-            subscriber.leave()
+            subscriber.unsubscribe_all()
             subscriber.end(error_reply_for(source.failure))
 
 
-def _message(topic: Topic, channel: bytes, text: bytes) -> Push:
+def _message_push(topic: Topic, channel: bytes, text: bytes) -> Push:
     kind = [b"pmessage", topic.name] if topic.is_pattern else [b"message"]
     return Push([*kind, channel, text])
 
 
-def _encoded(pushes: Sequence[Push]) -> Encoded:
+def _encode_pushes(pushes: Sequence[Push]) -> Encoded:
     two, three = (b"".join([encode(each, protocol) for each in pushes]) for protocol in (2, 3))
     return Encoded(two, three)

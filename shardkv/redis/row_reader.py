@@ -27,7 +27,7 @@ class RowReader:
 
     Attributes:
         count_subscribers: Returns the number of subscribers of a channel.
-        list_keys: Loads the rows for `Rows.listed`.
+        list_keys: Loads the rows for `Rows.query_keyspace`.
     """
 
     def __init__(self, kv: StoreClient, cache: ValueCache) -> None:
@@ -47,13 +47,13 @@ class RowReader:
             ErrorReply: The rows in `seen` exceed `ROWS_BYTES_MAX`.
         """
         todo = list(names)
-        retry_policy.allow(extra_seconds(len(seen) + len(todo)))
+        retry_policy.allow_extra(extra_seconds(len(seen) + len(todo)))
         size = sum([len(row.data or b"") for row in seen.values()]) if todo else 0
         for at in range(0, len(todo), READ_AT_ONCE):
             some = todo[at : at + READ_AT_ONCE]
             # The timeout is for outages. A large read is limited by its size instead.
             with retry_policy.uncounted() if len(todo) > READ_AT_ONCE else nullcontext():
-                found = await self._rows(some, seen, retry_policy)
+                found = await self._read_rows(some, seen, retry_policy)
             for name, row in zip(some, found, strict=True):
                 if isinstance(row, BaseException):
                     raise row
@@ -87,22 +87,22 @@ class RowReader:
         being read needs this call first.
         """
         _, failure = await for_each_key(
-            lambda name: self._kv.get_ttl(name, timeout=retry_policy.left), names
+            lambda name: self._kv.get_ttl(name, timeout=retry_policy.remaining), names
         )
         if failure is not None:
             raise failure
 
-    async def _rows(
+    async def _read_rows(
         self, names: Sequence[bytes], seen: Mapping[bytes, ReadRow], retry_policy: RetryPolicy
     ) -> Sequence[ReadRow | BaseException]:
         if len(names) == 1:  # This needs no task.
-            return [await self._row(names[0], seen.get(names[0]), retry_policy, False)]
+            return [await self._read_row(names[0], seen.get(names[0]), retry_policy, False)]
         # Reads of the same kind share a request, so a head and its segments all use a plain read.
         is_mixed = len(set(map(is_immutable, names))) > 1
-        reads = [self._row(name, seen.get(name), retry_policy, is_mixed) for name in names]
+        reads = [self._read_row(name, seen.get(name), retry_policy, is_mixed) for name in names]
         return await asyncio.gather(*reads, return_exceptions=True)
 
-    async def _row(
+    async def _read_row(
         self, name: bytes, known: ReadRow | None, retry_policy: RetryPolicy, is_plain: bool
     ) -> ReadRow:
         """Return a key's current row.
@@ -116,25 +116,28 @@ class RowReader:
         if name.startswith(LISTINGS):
             return await self.list_keys(name)
         if is_immutable(name):
-            return self._cache.segment(name) or await self._segment(name, retry_policy, is_plain)
+            cached = self._cache.segment(name)
+            return cached or await self._read_segment(name, retry_policy, is_plain)
         if known is None or known.value is None:
-            entry = self._cache.take(name)
+            entry = self._cache.pop(name)
             known = None if entry is None else entry.row
         if known is not None and not is_plain:
-            ttl = await self._kv.get_ttl(name, timeout=retry_policy.left)
+            ttl = await self._kv.get_ttl(name, timeout=retry_policy.remaining)
             if ttl.version == known.version:
                 return known._replace(ttl_ms=ttl.left_ms)
         try:
-            row = await self._kv.get_with_ttl(name, timeout=retry_policy.left)
+            row = await self._kv.get_with_ttl(name, timeout=retry_policy.remaining)
         except IsAFile:
             return ReadRow(*await asyncio.shield(self._kv.start_get(name)))
-        self._cache.large.note(name, row.value)
+        self._cache.large.update(name, row.value)
         ttl_ms = None if row.remaining is None else round(row.remaining * 1000)
         if known is not None and known.version == row.version:
             return known._replace(ttl_ms=ttl_ms)
         return ReadRow(row.value, row.version, ttl_ms)
 
-    async def _segment(self, name: bytes, retry_policy: RetryPolicy, is_plain: bool) -> ReadRow:
+    async def _read_segment(
+        self, name: bytes, retry_policy: RetryPolicy, is_plain: bool
+    ) -> ReadRow:
         """Read a segment, and decode it once for all the runs that will use it.
 
         A segment never changes, so any replica that has it may serve it. Only the leader can say
@@ -143,13 +146,13 @@ class RowReader:
         data, version = None, 0
         if not is_plain:
             with suppress(TooStale):
-                data, version = await self._kv.near_row_of(name, retry_policy.left)
+                data, version = await self._kv.near_row_of(name, retry_policy.remaining)
         if data is None:
             with suppress(IsAFile):  # Another program has replaced the segment.
-                data, version, _ = await self._kv.get_with_ttl(name, timeout=retry_policy.left)
+                data, version, _ = await self._kv.get_with_ttl(name, timeout=retry_policy.remaining)
         row = ReadRow(data, version, None, Segment(data))
         if data is not None:
-            self._cache.keep(name, row)
+            self._cache.put(name, row)
         return row
 
 

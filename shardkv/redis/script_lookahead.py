@@ -50,7 +50,7 @@ class Lookahead:
         """Whether this process is the child, which must call `report` instead of reading rows."""
         return self._pipe is not None
 
-    def missed(self, rows_read: int) -> list[bytes]:
+    def on_miss(self, rows_read: int) -> list[bytes]:
         """Count a miss, and return the guessed keys if a lookahead is due.
 
         In that case, this method also returns in the child, where `is_child` is true.

@@ -46,7 +46,7 @@ def main() -> None:
     sys.stdout.buffer.flush()
     cache = ValueCache(CACHE_BYTES_MAX)
     while True:
-        lua.prepare()
+        lua.prewarm_interpreter()
         _send(ScriptRun(_receive(), cache).result())
 
 
@@ -82,7 +82,7 @@ class ScriptRun:
         try:
             answers = execute_calls(self._calls, rows)
             self._lookahead.finish()
-            ran = rows.ran(answers, self._watched)
+            ran = rows.run_result(answers, self._watched)
             if self._refusal is not None:
                 raise self._refusal
             # A key that was declared or guessed but never used cannot have affected the result.
@@ -105,7 +105,7 @@ class ScriptRun:
             self._refusal = ErrorReply(f"ERR transaction too large: the limit is {limit} keys")
             return
         lookahead = self._lookahead
-        guessed = [] if lookahead.is_child else lookahead.missed(len(used))
+        guessed = [] if lookahead.is_child else lookahead.on_miss(len(used))
         if lookahead.is_child:
             lookahead.report(names)
             self._seen.update(dict.fromkeys(names, ABSENT))
@@ -117,7 +117,7 @@ class ScriptRun:
     def _add(self, rows: Mapping[bytes, ReadRow]) -> None:
         """Add rows to the read set, with their decoded values if those are cached."""
         for name, row in rows.items():
-            known = self._cache.take(name)
+            known = self._cache.pop(name)
             if known is not None and known.row.data == row.data:
                 row = known.row._replace(version=row.version, ttl_ms=row.ttl_ms)
             self._seen[name] = row
@@ -126,8 +126,8 @@ class ScriptRun:
         """Cache the values as they will be stored if the commit succeeds."""
         rows = self._rows
         unused = {name: row for name, row in self._seen.items() if name not in rows.used}
-        self._cache.keep_all(unused)
-        self._cache.keep_all(rows.left(ran.writes, [0] * len(ran.writes)))
+        self._cache.put_all(unused)
+        self._cache.put_all(rows.rows_after_commit(ran.writes, [0] * len(ran.writes)))
 
 
 if __name__ == "__main__":

@@ -45,7 +45,7 @@ to the gateway on a busy machine can therefore use up the limit.
 BATCH_SECONDS: Final = 0.5
 BATCH_SECONDS_PER_COMMAND: Final = 0.02
 """Commands that are only batched share a shorter limit. If they exceed it, they run separately."""
-AT_ONCE_MAX: Final = 2
+RUNNING_MAX: Final = 2
 """Number of workers that run concurrently, so that one slow script does not block the others."""
 BUSY_MAX: Final = 8
 """Maximum number of workers that are running a script or waiting for its rows."""
@@ -74,13 +74,13 @@ class Scripts:
     """One user's script cache, keyed by SHA-1 hash.
 
     Args:
-        helpers: The gateway's worker pool, which the caller closes. None creates a private pool.
+        pool: The gateway's worker pool, which the caller closes. None creates a private pool.
     """
 
-    def __init__(self, helpers: "ScriptWorkerPool | None" = None) -> None:
+    def __init__(self, pool: "ScriptWorkerPool | None" = None) -> None:
         self._texts: OrderedDict[bytes, bytes] = OrderedDict()
         self._bytes = 0
-        self._helpers = helpers or ScriptWorkerPool()
+        self._pool = pool or ScriptWorkerPool()
         self._user = _User()
 
     async def run(
@@ -105,35 +105,35 @@ class Scripts:
         seconds = SECONDS_MAX
         if is_batch:
             seconds = min(seconds, BATCH_SECONDS + BATCH_SECONDS_PER_COMMAND * len(calls))
-        return decode_result(await self._helpers.ask(self._user, request, load, seconds))
+        return decode_result(await self._pool.execute(self._user, request, load, seconds))
 
     def _resolve_hash(self, call: Call) -> Call:
         """Update the script cache for a command, and replace a script's hash with its source."""
         if call.name in ("eval", "eval_ro"):
-            self._remember(call.args[0])
+            self._cache_source(call.args[0])
         elif call.name in ("evalsha", "evalsha_ro"):
-            text = self._text(call.args[0])
+            text = self._get_source(call.args[0])
             if text is not None:
                 return call._replace(name=call.name.replace("sha", ""), args=[text, *call.args[1:]])
         elif call.name == "script":
             word, *words = call.args
             if word.upper() == b"EXISTS":
-                known = [b"+" if self._text(sha) is not None else b"-" for sha in words]
+                known = [b"+" if self._get_source(sha) is not None else b"-" for sha in words]
                 return call._replace(args=[word, *known])
             if b" ".join(call.args).upper() in (b"FLUSH", b"FLUSH SYNC", b"FLUSH ASYNC"):
                 self._texts.clear()
                 self._bytes = 0
             elif word.upper() == b"LOAD" and len(words) == 1:
-                self._remember(words[0])
+                self._cache_source(words[0])
         return call
 
-    def _text(self, sha: bytes) -> bytes | None:
+    def _get_source(self, sha: bytes) -> bytes | None:
         text = self._texts.get(sha.lower())
         if text is not None:
             self._texts.move_to_end(sha.lower())
         return text
 
-    def _remember(self, text: bytes) -> None:
+    def _cache_source(self, text: bytes) -> None:
         sha = hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
         if sha not in self._texts:
             self._texts[sha] = text
@@ -145,7 +145,7 @@ class Scripts:
 
     async def close(self) -> None:
         """Stop this user's workers."""
-        await self._helpers.release(self._user)
+        await self._pool.release(self._user)
 
 
 def has_lua() -> bool:
@@ -169,10 +169,10 @@ class ScriptWorkerPool:
     def __init__(self, *, enabled: bool = True) -> None:
         self._enabled = enabled
         self._idle: list[_ScriptWorker] = []  # Least recently used first.
-        self._places = asyncio.Semaphore(AT_ONCE_MAX)
+        self._running = asyncio.Semaphore(RUNNING_MAX)
         self._busy = asyncio.Semaphore(BUSY_MAX)
 
-    async def ask(self, user: _User, request: bytes, load: Load, seconds: float) -> bytes:
+    async def execute(self, user: _User, request: bytes, load: Load, seconds: float) -> bytes:
         """Send a request to one of the user's workers and return its result.
 
         Any exception of `load` ends the run and is passed on.
@@ -183,10 +183,10 @@ class ScriptWorkerPool:
         if not self._enabled:
             raise ErrorReply(f"ERR {DISABLED}")
         async with self._busy:
-            helper = self._take_idle(user) or await _ScriptWorker.started(user)
-            helper.runs += 1
+            worker = self._take_idle(user) or await _ScriptWorker.spawn(user)
+            worker.runs += 1
             try:
-                answer = await self._resume(helper, request, seconds)
+                answer = await self._resume(worker, request, seconds)
                 while answer.startswith(ROW_REQUEST):
                     wanted = decode_row_request(answer)
                     left = seconds - wanted.cpu_seconds
@@ -195,19 +195,19 @@ class ScriptWorkerPool:
                     except Exception:
                         # Without its rows the run ends, which is cheaper than a new process.
                         with suppress(ErrorReply):
-                            await self._resume(helper, encode_rows({}), left)
+                            await self._resume(worker, encode_rows({}), left)
                         raise
-                    answer = await self._resume(helper, encode_rows(rows), left)
+                    answer = await self._resume(worker, encode_rows(rows), left)
             finally:
-                await self._put_back(helper)
+                await self._return_worker(worker)
         return answer
 
-    async def _resume(self, helper: "_ScriptWorker", message: bytes, seconds: float) -> bytes:
+    async def _resume(self, worker: "_ScriptWorker", message: bytes, seconds: float) -> bytes:
         """Let a worker run until it requests rows or finishes, and return its message."""
-        async with self._places:
+        async with self._running:
             try:
                 async with asyncio.timeout(seconds):
-                    return await helper.ask(message)
+                    return await worker.exchange(message)
             except TimeoutError:
                 raise ErrorReply(
                     f"ERR script exceeded the time limit of {SECONDS_MAX:.0f} seconds; no "
@@ -219,25 +219,25 @@ class ScriptWorkerPool:
                 ) from None
 
     def _take_idle(self, user: _User) -> "_ScriptWorker | None":
-        for helper in reversed(self._idle):
-            if helper.user is user:
-                self._idle.remove(helper)
-                return helper
+        for worker in reversed(self._idle):
+            if worker.user is user:
+                self._idle.remove(worker)
+                return worker
         return None
 
-    async def _put_back(self, helper: "_ScriptWorker") -> None:
-        if not helper.is_idle or helper.runs >= RUNS_MAX or helper.user.is_gone:
-            await helper.kill()
+    async def _return_worker(self, worker: "_ScriptWorker") -> None:
+        if not worker.is_idle or worker.runs >= RUNS_MAX or worker.user.is_gone:
+            await worker.kill()
             return
-        self._idle.append(helper)
+        self._idle.append(worker)
         if len(self._idle) > IDLE_MAX:
             await self._idle.pop(0).kill()
 
     async def release(self, user: _User) -> None:
         """Stop the user's idle workers now, and the busy ones when they finish."""
         user.is_gone = True
-        while (helper := self._take_idle(user)) is not None:
-            await helper.kill()
+        while (worker := self._take_idle(user)) is not None:
+            await worker.kill()
 
     async def close(self) -> None:
         while self._idle:
@@ -256,7 +256,7 @@ class _ScriptWorker:
         self.runs = 0
 
     @classmethod
-    async def started(cls, user: _User) -> "_ScriptWorker":
+    async def spawn(cls, user: _User) -> "_ScriptWorker":
         if not has_lua():
             raise ErrorReply(f"ERR {NO_LUA}")
         # The gateway's environment may hold secrets, so only pass what Python needs to start.
@@ -273,21 +273,21 @@ class _ScriptWorker:
             )
         except OSError as error:  # For example, the gateway is out of file descriptors.
             raise ErrorReply(f"ERR cannot start a script worker: {error.strerror}") from error
-        helper = cls(process, user)
+        worker = cls(process, user)
         try:
-            await helper._from.readexactly(1)  # Wait for the ready signal.
+            await worker._from.readexactly(1)  # Wait for the ready signal.
         except asyncio.IncompleteReadError:
-            await helper.kill()
+            await worker.kill()
             raise ErrorReply(
                 "ERR the script worker process failed to start; see the gateway's log"
             ) from None
         # The client has disconnected, and nothing else refers to this process.
         except asyncio.CancelledError:
-            await helper.kill()
+            await worker.kill()
             raise
-        return helper
+        return worker
 
-    async def ask(self, request: bytes) -> bytes:
+    async def exchange(self, request: bytes) -> bytes:
         self.is_idle = False
         self._to.write(HEAD.pack(len(request)))
         self._to.write(request)

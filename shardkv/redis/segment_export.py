@@ -13,7 +13,7 @@ from shardkv.interchange.redis_segments import parse_head
 from shardkv.protocol.lists import Listed
 from shardkv.protocol.redis_segments import segment_key
 from shardkv.redis.data.values import decode_value
-from shardkv.redis.segment_gc import Branches, reachable
+from shardkv.redis.segment_gc import Branches, reachable_segments
 from shardkv.redis.store_client import RowToExport, StoreClient
 from shardkv.util.text import quoted
 
@@ -51,7 +51,7 @@ class SegmentExporter:
             if value.owner != row.key:  # The head is malformed, or was copied from another key.
                 self.damaged += 1
                 return
-            numbers = await reachable(self._kv, value, branches.setdefault(value.home, {}))
+            numbers = await reachable_segments(self._kv, value, branches.setdefault(value.home, {}))
             names = {segment_key(value.home, number) for number in numbers or ()}
             async for segment in self._read(sorted(names - exported)):
                 exported.add(segment.key)

@@ -32,7 +32,7 @@ from typing import Final
 from shardkv.errors import InvalidArgument, NotAllowed, ShardKVError, VersionMismatch
 from shardkv.file_errors import IsAFile
 from shardkv.limits import KEY_BYTES_MAX
-from shardkv.protocol.redis_segments import is_home_of, name_in, parse_segment_key, segment_key
+from shardkv.protocol.redis_segments import is_home_of, key_of_home, parse_segment_key, segment_key
 from shardkv.redis.data.segments import decode_segment
 from shardkv.redis.data.structures import Value
 from shardkv.redis.data.tree import Branch
@@ -42,7 +42,7 @@ from shardkv.util.text import quoted
 
 log = logging.getLogger("shardkv.redis")
 SWEEP_SECONDS: Final = 3600.0
-SECOND_LOOK_SECONDS: Final = 600.0
+RECHECK_SECONDS: Final = 600.0
 SWEEPER: Final = b"\0\xffsweeper"
 """The gateway that creates this key runs the sweep. The key expires when the next sweep is due."""
 DELETED_AT_ONCE: Final = 256
@@ -60,13 +60,13 @@ async def sweep_forever(kv: StoreClient) -> None:
     One gateway in the cluster sweeps each hour, as a user who may write every key.
     """
     while True:
-        await asyncio.sleep(kv.rng.uniform(0.5, 1) * SECOND_LOOK_SECONDS)
+        await asyncio.sleep(kv.rng.uniform(0.5, 1) * RECHECK_SECONDS)
         try:
-            if not await may_list(kv, b"{"):  # Claiming the sweep would block other gateways.
+            if not await can_list(kv, b"{"):  # Claiming the sweep would block other gateways.
                 continue
             await kv.put(SWEEPER, b"", if_version=0, ttl=SWEEP_SECONDS)
             if suspects := await find_orphans(kv, b"{"):
-                await asyncio.sleep(SECOND_LOOK_SECONDS)
+                await asyncio.sleep(RECHECK_SECONDS)
                 for home, segments in suspects.items():
                     await _collect(kv, home, segments)
         except (VersionMismatch, NotAllowed):  # Another gateway or user is responsible.
@@ -82,7 +82,7 @@ async def sweep(kv: StoreClient, prefix: bytes) -> None:
             await _collect(kv, home, segments)
 
 
-async def may_list(kv: StoreClient, prefix: bytes) -> bool:
+async def can_list(kv: StoreClient, prefix: bytes) -> bool:
     """Return whether the user has permission to list the segments under this prefix."""
     try:
         await kv.list_page(prefix, limit=1)
@@ -91,7 +91,7 @@ async def may_list(kv: StoreClient, prefix: bytes) -> bool:
     return True
 
 
-async def delete(kv: StoreClient, names: Sequence[bytes]) -> None:
+async def delete_segments(kv: StoreClient, names: Sequence[bytes]) -> None:
     """Delete segments that the caller has written or has dropped from its collection."""
     for at in range(0, len(names), DELETED_AT_ONCE):
         await asyncio.gather(*[kv.delete(name) for name in names[at : at + DELETED_AT_ONCE]])
@@ -108,9 +108,9 @@ async def find_orphans(kv: StoreClient, prefix: bytes) -> dict[bytes, dict[bytes
             listed.setdefault(found[0], []).append(row.key)
     orphans = {}
     for home, names in listed.items():
-        with _skipping(home):
+        with _skip_on_error(home):
             owner = await kv.get(home)
-            unused = await _unused(kv, home, owner, names)
+            unused = await _unreferenced_keys(kv, home, owner, names)
             segments = await _verified_segments(kv, [name for name in unused if name != home])
             if segments or (home in unused and is_home_of(home, owner or b"")):
                 orphans[home] = segments
@@ -118,7 +118,7 @@ async def find_orphans(kv: StoreClient, prefix: bytes) -> dict[bytes, dict[bytes
 
 
 @contextmanager
-def _skipping(home: bytes) -> Iterator[None]:
+def _skip_on_error(home: bytes) -> Iterator[None]:
     """Leave a home for the next sweep if an error concerns only that home."""
     try:
         yield
@@ -140,11 +140,11 @@ async def _verified_segments(kv: StoreClient, names: Sequence[bytes]) -> dict[by
 
 async def _collect(kv: StoreClient, home: bytes, suspects: Mapping[bytes, int]) -> None:
     """Take steps 2 to 4 for one result of `find_orphans`."""
-    with _skipping(home):
+    with _skip_on_error(home):
         owner, version = await kv.get_row(home)
         if owner is not None:
             version = await kv.put(home, owner, if_version=version)
-        unused = await _unused(kv, home, owner, [home, *suspects])
+        unused = await _unreferenced_keys(kv, home, owner, [home, *suspects])
         if home in unused:
             await kv.delete(home, if_version=version)
         names = [name for name in unused if name != home]
@@ -158,7 +158,7 @@ async def _delete_version(kv: StoreClient, name: bytes, version: int) -> None:
         await kv.delete(name, if_version=version)
 
 
-async def _unused(
+async def _unreferenced_keys(
     kv: StoreClient, home: bytes, owner: bytes | None, names: Collection[bytes]
 ) -> list[bytes]:
     """Return those of a home's keys that no collection refers to, as far as that is certain.
@@ -169,7 +169,7 @@ async def _unused(
     if len(owner or b"") > KEY_BYTES_MAX:
         return []  # This is not a key, so another program wrote it.
     # If another program has deleted or overwritten the home, the head is still at its first key.
-    if owner != (first := name_in(home)):
+    if owner != (first := key_of_home(home)):
         value = await _value_at(kv, first)
         if value is not None and value.home == home:
             return []
@@ -180,7 +180,7 @@ async def _unused(
             return []
         if value is None or value.home != home:
             return list(names)
-        if (numbers := await reachable(kv, value, branches)) is not None:
+        if (numbers := await reachable_segments(kv, value, branches)) is not None:
             used = {home, *[segment_key(home, number) for number in numbers]}
             return [name for name in names if name not in used]
     return []
@@ -192,7 +192,7 @@ async def _value_at(kv: StoreClient, name: bytes | None) -> Value | None:
     return value if isinstance(value, Value) else None
 
 
-async def reachable(kv: StoreClient, value: Value, branches: Branches) -> set[int] | None:
+async def reachable_segments(kv: StoreClient, value: Value, branches: Branches) -> set[int] | None:
     """Return the numbers of a value's segments, or None if a branch is missing."""
     found: set[int] = set()
     for tree in value.trees:

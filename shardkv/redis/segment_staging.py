@@ -32,13 +32,15 @@ class Staged(NamedTuple):
     """The keys that were written, which are garbage if the commit is rejected."""
 
 
-async def stage(kv: StoreClient, writes: Sequence[Written], retry_policy: RetryPolicy) -> Staged:
+async def stage_segments(
+    kv: StoreClient, writes: Sequence[Written], retry_policy: RetryPolicy
+) -> Staged:
     """Write the new segments among these writes now, if they are too many for the transaction.
 
     Raises:
         ShardKVError: A write failed. The error never leaves the commands' outcome in doubt.
     """
-    segments, homes, new_homes = _plan(writes)
+    segments, homes, new_homes = _plan_staging(writes)
     if not segments:
         return Staged([], writes, {})
 
@@ -47,25 +49,28 @@ async def stage(kv: StoreClient, writes: Sequence[Written], retry_policy: RetryP
     try:
         for home in homes:
             if home in new_homes:
-                versions[home] = await kv.put(home, new_homes[home], timeout=retry_policy.left)
+                versions[home] = await kv.put(home, new_homes[home], timeout=retry_policy.remaining)
             version = (
-                versions.get(home) or (await kv.get_ttl(home, timeout=retry_policy.left)).version
+                versions.get(home)
+                or (await kv.get_ttl(home, timeout=retry_policy.remaining)).version
             )
             checks.append(Version(home, version))
-        for some in _rounds(segments):
+        for some in _split_into_rounds(segments):
             with retry_policy.uncounted():
-                versions.update(await kv.put_many(some, timeout=retry_policy.left))
+                versions.update(await kv.put_many(some, timeout=retry_policy.remaining))
     except OutcomeUnknown as error:
         raise Unavailable(f"could not write the segments of a large collection: {error}") from error
     return Staged(checks, [write for write in writes if write.key not in versions], versions)
 
 
 def staged_homes(writes: Sequence[Written]) -> list[bytes]:
-    """Return the homes under which `stage` writes, where a failed commit leaves garbage."""
-    return _plan(writes)[1]
+    """Return the homes that `stage_segments` writes to, where a failed commit leaves garbage."""
+    return _plan_staging(writes)[1]
 
 
-def _plan(writes: Sequence[Written]) -> tuple[dict[bytes, bytes], list[bytes], dict[bytes, bytes]]:
+def _plan_staging(
+    writes: Sequence[Written],
+) -> tuple[dict[bytes, bytes], list[bytes], dict[bytes, bytes]]:
     """Return the segments to stage, their homes, and the values of the homes that are new."""
     segments: dict[bytes, bytes] = {}
     new_homes: dict[bytes, bytes] = {}
@@ -83,7 +88,7 @@ def _plan(writes: Sequence[Written]) -> tuple[dict[bytes, bytes], list[bytes], d
     return segments, list(homes), new_homes
 
 
-def _rounds(segments: dict[bytes, bytes]) -> Iterator[dict[bytes, bytes]]:
+def _split_into_rounds(segments: dict[bytes, bytes]) -> Iterator[dict[bytes, bytes]]:
     """Split the segments into rounds, so that the gateway's other clients are not crowded out."""
     some: dict[bytes, bytes] = {}
     size = 0

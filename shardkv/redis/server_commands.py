@@ -8,14 +8,14 @@ from shardkv.access.table import ANYBODY
 from shardkv.limits import INTEGER_MAX, VALUE_BYTES_MAX
 from shardkv.redis.accounts import Account, Peer
 from shardkv.redis.commands.key_positions import all_keys
-from shardkv.redis.commands.keys import database
-from shardkv.redis.commands.strings import SYNTAX, integer
+from shardkv.redis.commands.keys import parse_database
+from shardkv.redis.commands.strings import SYNTAX, parse_integer
 from shardkv.redis.commands.table import COMMANDS, Call, check_arity
-from shardkv.redis.data.matching import matcher
+from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.replies import OK, ErrorReply, Reply, SimpleString
 from shardkv.redis.errors import NO_AUTH
 from shardkv.redis.gateway import Gateway
-from shardkv.redis.keyspace_commands import WHOLE
+from shardkv.redis.keyspace_commands import KEYSPACE_COMMANDS
 from shardkv.redis.process_usage import cpu_fields, memory_fields
 from shardkv.redis.pubsub import SUBSCRIPTIONS
 from shardkv.version import __version__
@@ -23,7 +23,7 @@ from shardkv.version import __version__
 REDIS_VERSION: Final = b"7.0.15"
 """The Redis version that the gateway reports. Clients avoid commands that are newer."""
 NAME_BYTES_MAX: Final = 1024
-UNANSWERED: Final = {b"ON": 0, b"SKIP": 2, b"OFF": INTEGER_MAX}
+SKIPPED_REPLIES: Final = {b"ON": 0, b"SKIP": 2, b"OFF": INTEGER_MAX}
 """The number of replies that each `CLIENT REPLY` mode suppresses, including its own."""
 Args = Sequence[bytes]
 
@@ -43,38 +43,38 @@ class Caller(Peer, Protocol):
     def reset(self) -> None: ...
 
 
-def ping(here: Caller, args: Args) -> Reply:
+def ping(conn: Caller, args: Args) -> Reply:
     if len(args) > 1:
         raise ErrorReply("ERR wrong number of arguments for 'ping' command")
-    if here.is_subscribed and here.protocol == 2:
+    if conn.is_subscribed and conn.protocol == 2:
         return [b"pong", args[0] if args else b""]
     return args[0] if args else SimpleString(b"PONG")
 
 
-def echo(here: Caller, args: Args) -> Reply:
+def echo(conn: Caller, args: Args) -> Reply:
     return args[0]
 
 
-def select(here: Caller, args: Args) -> Reply:
-    here.db = database(args[0])
+def select(conn: Caller, args: Args) -> Reply:
+    conn.db = parse_database(args[0])
     return OK
 
 
-def quit_(here: Caller, args: Args) -> Reply:
-    here.close_after_replies()
+def quit_(conn: Caller, args: Args) -> Reply:
+    conn.close_after_replies()
     return OK
 
 
-def reset(here: Caller, args: Args) -> Reply:
-    here.reset()
+def reset(conn: Caller, args: Args) -> Reply:
+    conn.reset()
     return SimpleString(b"RESET")
 
 
-async def hello(here: Caller, args: Args) -> Reply:
+async def hello(conn: Caller, args: Args) -> Reply:
     words = deque(args)
-    protocol, name, login = here.protocol, here.name, None
+    protocol, name, login = conn.protocol, conn.name, None
     if words:
-        protocol = integer(
+        protocol = parse_integer(
             words.popleft(), "ERR Protocol version is not an integer or out of range"
         )
         if protocol not in (2, 3):
@@ -83,49 +83,49 @@ async def hello(here: Caller, args: Args) -> Reply:
     while words:
         word = words.popleft()
         if word.upper() == b"SETNAME" and words:
-            name = _name(words.popleft())
+            name = _check_client_name(words.popleft())
         elif word.upper() == b"AUTH" and len(words) > 1:
             login = words.popleft(), words.popleft()
         else:
             shown = word.decode("utf-8", "replace")
             raise ErrorReply(f"ERR Syntax error in HELLO option '{shown}'")
     if login is not None:
-        await here.log_in(*login)
-    elif here.needs_auth:
+        await conn.log_in(*login)
+    elif conn.needs_auth:
         raise ErrorReply(f"{NO_AUTH[:-1]}: HELLO <proto> AUTH <user> <pass>")
-    here.protocol, here.name = protocol, name
+    conn.protocol, conn.name = protocol, name
     return {
         b"server": b"redis",
         b"version": REDIS_VERSION,
         b"proto": protocol,
-        b"id": here.id,
+        b"id": conn.id,
         b"mode": b"standalone",
         b"role": b"master",
         b"modules": [],
     }
 
 
-async def auth(here: Caller, args: Args) -> Reply:
+async def auth(conn: Caller, args: Args) -> Reply:
     if len(args) > 2:
         raise ErrorReply(SYNTAX)
-    await here.log_in(args[0] if len(args) == 2 else None, args[-1])
+    await conn.log_in(args[0] if len(args) == 2 else None, args[-1])
     return OK
 
 
-def acl(here: Caller, args: Args) -> Reply:
+def acl(conn: Caller, args: Args) -> Reply:
     if args[0].upper() != b"WHOAMI" or len(args) != 1:
         raise ErrorReply(
             "ERR ACL supports only WHOAMI; manage the cluster's users with `shardkv user`"
         )
-    return user_name(here)
+    return user_name(conn)
 
 
-def _peers(here: Caller) -> list[Peer]:
+def _visible_clients(conn: Caller) -> list[Peer]:
     """Return the connections that this one may list and kill: those of the same user."""
-    return [here] if here.user is None else [*here.user.connections]
+    return [conn] if conn.user is None else [*conn.user.connections]
 
 
-def _name(text: bytes) -> bytes:
+def _check_client_name(text: bytes) -> bytes:
     if len(text) > NAME_BYTES_MAX:
         raise ErrorReply(f"ERR Client names are limited to {NAME_BYTES_MAX} bytes.")
     if any(not 33 <= byte <= 126 for byte in text):
@@ -133,84 +133,84 @@ def _name(text: bytes) -> bytes:
     return text
 
 
-def user_name(here: Caller) -> bytes:
+def user_name(conn: Caller) -> bytes:
     """Return the connection's user name, with Redis's `default` for the anonymous user."""
-    name = ANYBODY if here.user is None else here.user.who.name
+    name = ANYBODY if conn.user is None else conn.user.identity.name
     return b"default" if name == ANYBODY else name.encode()
 
 
-def _no_such(command: str, word: bytes, served: str) -> ErrorReply:
+def _unknown_subcommand(command: str, word: bytes, served: str) -> ErrorReply:
     return ErrorReply(
         "ERR unknown subcommand or wrong number of arguments for "
         f"'{word[:128].decode('utf-8', 'replace')}'. {command} supports only {served}."
     )
 
 
-def client(here: Caller, args: Args) -> Reply:
+def client(conn: Caller, args: Args) -> Reply:
     match args[0].upper(), *args[1:]:
         case [b"ID"]:
-            return here.id
+            return conn.id
         case [b"GETNAME"]:
-            return here.name or None
+            return conn.name or None
         case [b"SETNAME", name]:
-            here.name = _name(name)
+            conn.name = _check_client_name(name)
             return OK
         case [b"SETINFO", what, text] if what.upper() in (b"LIB-NAME", b"LIB-VER"):
-            here.library[what.lower()] = _name(text)
+            conn.library[what.lower()] = _check_client_name(text)
             return OK
         case [b"INFO"]:
-            return here.client_info() + b"\n"
+            return conn.client_info() + b"\n"
         case [b"LIST", word, *numbers] if word.upper() == b"ID" and numbers:
-            wanted = {integer(number, "ERR Invalid client ID") for number in numbers}
-            return _listed([each for each in _peers(here) if each.id in wanted])
+            wanted = {parse_integer(number, "ERR Invalid client ID") for number in numbers}
+            return _client_list([each for each in _visible_clients(conn) if each.id in wanted])
         case [b"LIST", *words]:
-            return _listed(_chosen(here, words, skips_itself=False))
+            return _client_list(_filter_clients(conn, words, skips_itself=False))
         case [b"KILL", address]:
-            if not _kill(here, _chosen(here, (b"ADDR", address), skips_itself=False)):
+            if not _kill(conn, _filter_clients(conn, (b"ADDR", address), skips_itself=False)):
                 raise ErrorReply("ERR No such client")
             return OK
         case [b"KILL", *words] if words:
-            return _kill(here, _chosen(here, words, skips_itself=True))
-        case [b"UNBLOCK", *words] if words and here.user is not None:
-            return here.user.waiters.unblock(words)
-        case [b"REPLY", mode] if mode.upper() in UNANSWERED:
-            if mode.upper() != b"SKIP" or not here.replies_to_skip:
-                here.replies_to_skip = UNANSWERED[mode.upper()]
+            return _kill(conn, _filter_clients(conn, words, skips_itself=True))
+        case [b"UNBLOCK", *words] if words and conn.user is not None:
+            return conn.user.waiters.unblock(words)
+        case [b"REPLY", mode] if mode.upper() in SKIPPED_REPLIES:
+            if mode.upper() != b"SKIP" or not conn.replies_to_skip:
+                conn.replies_to_skip = SKIPPED_REPLIES[mode.upper()]
             return OK
         case [b"NO-EVICT" | b"NO-TOUCH", mode] if mode.upper() in (b"ON", b"OFF"):
             return OK
         case [b"GETREDIR"]:
             return -1
     served = "GETNAME, ID, INFO, KILL, LIST, REPLY, SETINFO, SETNAME and UNBLOCK"
-    raise _no_such("CLIENT", args[0], served)
+    raise _unknown_subcommand("CLIENT", args[0], served)
 
 
-def _listed(connections: Sequence[Peer]) -> bytes:
+def _client_list(connections: Sequence[Peer]) -> bytes:
     return b"".join([each.client_info() + b"\n" for each in connections])
 
 
-def _kill(here: Caller, connections: Sequence[Peer]) -> int:
+def _kill(conn: Caller, connections: Sequence[Peer]) -> int:
     for each in connections:
-        if each is here:  # A connection that kills itself receives the reply first.
+        if each is conn:  # A connection that kills itself receives the reply first.
             each.close_after_replies()
         else:
             each.abort()
     return len(connections)
 
 
-def _chosen(here: Caller, words: Args, *, skips_itself: bool) -> list[Peer]:
+def _filter_clients(conn: Caller, words: Args, *, skips_itself: bool) -> list[Peer]:
     """Return the connections that match all filters in `words`."""
     if len(words) % 2:
         raise ErrorReply(SYNTAX)
-    found = _peers(here)
+    found = _visible_clients(conn)
     for word, text in dict(zip(map(bytes.upper, words[::2]), words[1::2], strict=True)).items():
         if word == b"ID":
-            number = integer(text, "ERR client-id should be greater than 0")
+            number = parse_integer(text, "ERR client-id should be greater than 0")
             found = [each for each in found if each.id == number]
         elif word == b"ADDR":
             found = [each for each in found if each.address == text]
         elif word == b"USER":
-            found = found if user_name(here) == text else []  # All peers have the same user.
+            found = found if user_name(conn) == text else []  # All peers have the same user.
         elif word == b"TYPE":
             if text.lower() not in (b"normal", b"pubsub", b"master", b"replica", b"slave"):
                 raise ErrorReply(
@@ -222,11 +222,11 @@ def _chosen(here: Caller, words: Args, *, skips_itself: bool) -> list[Peer]:
             skips_itself = text.lower() == b"yes"
         else:
             raise ErrorReply(SYNTAX)
-    return [each for each in found if not (skips_itself and each is here)]
+    return [each for each in found if not (skips_itself and each is conn)]
 
 
-def info(here: Caller, args: Args) -> Reply:
-    gateway = here.gateway
+def info(conn: Caller, args: Args) -> Reply:
+    gateway = conn.gateway
     sections: dict[str, dict[str, object]] = {
         "Server": {
             "redis_version": REDIS_VERSION.decode(),
@@ -236,8 +236,8 @@ def info(here: Caller, args: Args) -> Reply:
             "process_id": gateway.pid,
             "run_id": gateway.run_id,
             "tcp_port": gateway.port,
-            "uptime_in_seconds": int(gateway.age),
-            "uptime_in_days": int(gateway.age) // 86_400,
+            "uptime_in_seconds": int(gateway.uptime),
+            "uptime_in_days": int(gateway.uptime) // 86_400,
         },
         "Clients": {
             "connected_clients": len(gateway.connections),
@@ -320,11 +320,11 @@ HINTS: Final[Mapping[bytes, bytes]] = {
 """Redis memory tuning settings. They are accepted and reported back, but have no effect."""
 
 
-def config(here: Caller, args: Args) -> Reply:
-    hints = {} if here.user is None else here.user.hints
+def config(conn: Caller, args: Args) -> Reply:
+    hints = {} if conn.user is None else conn.user.hints
     match args[0].upper(), *args[1:]:
         case [b"GET", *patterns] if 0 < len(patterns) <= len(SETTINGS) + len(HINTS):
-            matchers = [matcher(pattern.lower()) for pattern in patterns]
+            matchers = [compile_glob(pattern.lower()) for pattern in patterns]
             return {
                 key: value
                 for key, value in {**SETTINGS, **HINTS, **hints}.items()
@@ -344,36 +344,36 @@ def config(here: Caller, args: Args) -> Reply:
         # A no-op, because the counters are also metrics, which must not decrease.
         case [b"RESETSTAT"]:
             return OK
-    raise _no_such("CONFIG", args[0], "GET, SET and RESETSTAT")
+    raise _unknown_subcommand("CONFIG", args[0], "GET, SET and RESETSTAT")
 
 
-def command(here: Caller, args: Args) -> Reply:
+def command(conn: Caller, args: Args) -> Reply:
     word = args[0].upper() if args else b""
     if word == b"COUNT":
-        return len(SERVED)
+        return len(ARITIES)
     if word == b"LIST":
-        return [name.encode() for name in SERVED]
+        return [name.encode() for name in ARITIES]
     if word == b"DOCS":
         return {}
     if word == b"INFO" or not word:
-        requested = [name.decode("utf-8", "replace").lower() for name in args[1:]] or [*SERVED]
-        return [_described(name) for name in requested]
+        requested = [name.decode("utf-8", "replace").lower() for name in args[1:]] or [*ARITIES]
+        return [_command_info(name) for name in requested]
     if word == b"GETKEYS" and len(args) > 1:
-        return _keys(args[1:])
+        return _command_getkeys(args[1:])
     raise ErrorReply("ERR COMMAND supports only COUNT, DOCS, GETKEYS, INFO and LIST")
 
 
-def _described(name: str) -> Reply:
-    if name not in SERVED:
+def _command_info(name: str) -> Reply:
+    if name not in ARITIES:
         return None
     flags, first, last, step = "fast", 0, 0, 0
     if name in COMMANDS:
         _, _, flags, first, last, step, _ = COMMANDS[name]
     positions_and_details: list[Reply] = [first, last, step, [], [], [], []]
-    return [name.encode(), SERVED[name], [SimpleString(flags.encode())], *positions_and_details]
+    return [name.encode(), ARITIES[name], [SimpleString(flags.encode())], *positions_and_details]
 
 
-def _keys(words: Args) -> Reply:
+def _command_getkeys(words: Args) -> Reply:
     name = words[0].decode("utf-8", "replace").lower()
     if name not in COMMANDS:
         raise ErrorReply("ERR Invalid command specified")
@@ -383,63 +383,63 @@ def _keys(words: Args) -> Reply:
     raise ErrorReply("ERR The command has no key arguments")
 
 
-def time(here: Caller, args: Args) -> Reply:
-    seconds, micros = divmod(int(here.gateway.clock() * 1_000_000), 1_000_000)
+def time(conn: Caller, args: Args) -> Reply:
+    seconds, micros = divmod(int(conn.gateway.clock() * 1_000_000), 1_000_000)
     return [b"%d" % seconds, b"%d" % micros]
 
 
-def nothing(here: Caller, args: Args) -> Reply:
+def no_op(conn: Caller, args: Args) -> Reply:
     """Reply OK to a no-op: reads are always up to date, and writes are always on disk."""
     return OK
 
 
-def wait(here: Caller, args: Args) -> Reply:
+def wait(conn: Caller, args: Args) -> Reply:
     """Return the requested number of replicas immediately.
 
     Every acknowledged write is already on a quorum of replicas and survives failover, which is the
     guarantee that applications use `WAIT` for.
     """
-    count = integer(args[0])
-    if integer(args[1], "ERR timeout is not an integer or out of range") < 0:
+    count = parse_integer(args[0])
+    if parse_integer(args[1], "ERR timeout is not an integer or out of range") < 0:
         raise ErrorReply("ERR timeout is negative")
     return max(count, 0)
 
 
-def role(here: Caller, args: Args) -> Reply:
+def role(conn: Caller, args: Args) -> Reply:
     return [b"master", 0, []]
 
 
-def cluster(here: Caller, args: Args) -> Reply:
+def cluster(conn: Caller, args: Args) -> Reply:
     """Return the error text by which clients detect that Redis Cluster is disabled."""
     raise ErrorReply("ERR This instance has cluster support disabled")
 
 
-def slowlog(here: Caller, args: Args) -> Reply:
+def slowlog(conn: Caller, args: Args) -> Reply:
     """Report an empty slow log, for metrics exporters that query it."""
     answers: dict[bytes, Reply] = {b"GET": [], b"LEN": 0, b"RESET": OK}
     if args[0].upper() not in answers:
-        raise _no_such("SLOWLOG", args[0], "GET, LEN and RESET")
+        raise _unknown_subcommand("SLOWLOG", args[0], "GET, LEN and RESET")
     return answers[args[0].upper()]
 
 
-def bgsave(here: Caller, args: Args) -> Reply:
+def bgsave(conn: Caller, args: Args) -> Reply:
     """Report success without doing anything; see `lastsave`."""
     return SimpleString(b"Background saving started")
 
 
-def function(here: Caller, args: Args) -> Reply:
+def function(conn: Caller, args: Args) -> Reply:
     """Accept only `FUNCTION FLUSH`, which is a no-op because there are no functions."""
     if args[0].upper() != b"FLUSH":
         raise ErrorReply("ERR functions are not supported")
     return OK
 
 
-def lastsave(here: Caller, args: Args) -> Reply:
+def lastsave(conn: Caller, args: Args) -> Reply:
     """Return the current time, because every acknowledged write is already on disk."""
-    return int(here.gateway.clock())
+    return int(conn.gateway.clock())
 
 
-ABOUT: Final[Mapping[str, tuple[Callable[[Caller, Args], Reply], int]]] = {
+SERVER_COMMANDS: Final[Mapping[str, tuple[Callable[[Caller, Args], Reply], int]]] = {
     "acl": (acl, -2),
     "bgsave": (bgsave, -1),
     "client": (client, -2),
@@ -452,18 +452,18 @@ ABOUT: Final[Mapping[str, tuple[Callable[[Caller, Args], Reply], int]]] = {
     "lastsave": (lastsave, 1),
     "ping": (ping, -1),
     "quit": (quit_, -1),
-    "readonly": (nothing, 1),
-    "readwrite": (nothing, 1),
+    "readonly": (no_op, 1),
+    "readwrite": (no_op, 1),
     "reset": (reset, 1),
     "role": (role, 1),
-    "save": (nothing, 1),
+    "save": (no_op, 1),
     "select": (select, 2),
     "slowlog": (slowlog, -2),
     "time": (time, 1),
     "wait": (wait, 3),
 }
 """The server commands, each with its arity as in `table.py`."""
-LOGINS: Final[Mapping[str, tuple[Callable[[Caller, Args], Awaitable[Reply]], int]]] = {
+LOGIN_COMMANDS: Final[Mapping[str, tuple[Callable[[Caller, Args], Awaitable[Reply]], int]]] = {
     "auth": (auth, -2),
     "hello": (hello, -1),
 }
@@ -480,9 +480,11 @@ TRANSACTIONS: Final[Mapping[str, int]] = {
     "unwatch": 1,
     "watch": -2,
 }
-SERVED: Final[Mapping[str, int]] = {
+ARITIES: Final[Mapping[str, int]] = {
     **{name: each.arity for name, each in COMMANDS.items()},
-    **{name: arity for name, (_, arity) in (*WHOLE.items(), *ABOUT.items(), *LOGINS.items())},
+    **{name: arity for name, (_, arity) in KEYSPACE_COMMANDS.items()},
+    **{name: arity for name, (_, arity) in SERVER_COMMANDS.items()},
+    **{name: arity for name, (_, arity) in LOGIN_COMMANDS.items()},
     **TRANSACTIONS,
     **SUBSCRIPTIONS,
 }

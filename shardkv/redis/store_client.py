@@ -6,13 +6,13 @@ from random import Random
 from typing import Protocol
 
 from shardkv.client.clerk import for_each_key as for_each_key
-from shardkv.client.engine.arguments import octets as octets
+from shardkv.client.engine.arguments import to_bytes as to_bytes
 from shardkv.client.engine.operations import Operations
 from shardkv.client.import_export import RowToExport as RowToExport
 from shardkv.client.listing import ListPage
 from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy as RetryPolicy
-from shardkv.client.txn.optimistic import next_turn as next_turn
+from shardkv.client.txn.optimistic import wait_for_turn as wait_for_turn
 from shardkv.client.watches import Watch
 from shardkv.protocol.kv import RowWithTtl, TtlResult
 from shardkv.protocol.lists import Listed

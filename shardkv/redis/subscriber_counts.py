@@ -24,8 +24,8 @@ from shardkv.access.permissions import ALL, KeyPermissions
 from shardkv.errors import NotAllowed, ShardKVError
 from shardkv.protocol.access import Identity
 from shardkv.redis.data import pubsub_registrations as stored
-from shardkv.redis.data.matching import matcher
-from shardkv.redis.data.pubsub_messages import CHANNEL_BYTES_MAX, message_key_prefix, prefix_of
+from shardkv.redis.data.matching import compile_glob
+from shardkv.redis.data.pubsub_messages import CHANNEL_BYTES_MAX, channel_prefix, message_key_prefix
 from shardkv.redis.data.pubsub_registrations import Topic
 from shardkv.redis.data.replies import REPLY_BYTES_MAX, ErrorReply, Reply
 from shardkv.redis.keyspace_commands import literal_prefix
@@ -43,18 +43,18 @@ TIMEOUT_SECONDS: Final = 1.0
 """How long a command waits for registrations that it can do without, and the retry interval."""
 
 
-class Tally:
+class TopicCounts:
     """The number of subscribers to each topic."""
 
     def __init__(self) -> None:
         self.channels: Counter[bytes] = Counter()
         self.patterns: Counter[bytes] = Counter()
-        # There can be more patterns than `matcher` caches.
+        # There can be more patterns than `compile_glob` caches.
         self._matchers: dict[bytes, re.Pattern[bytes]] = {}
 
     def add(self, topic: Topic, count: int) -> None:
         if topic.is_pattern and topic.name not in self._matchers:
-            self._matchers[topic.name] = matcher(topic.name)
+            self._matchers[topic.name] = compile_glob(topic.name)
         counts = self.patterns if topic.is_pattern else self.channels
         counts[topic.name] += count
         if not counts[topic.name]:
@@ -66,14 +66,14 @@ class Tally:
         """Return whether a channel matches a pattern, which must have a subscriber."""
         return self._matchers[pattern].fullmatch(channel) is not None
 
-    def of(self, channel: bytes) -> int:
+    def count_receivers(self, channel: bytes) -> int:
         """Return the number of subscriptions that receive a message on this channel."""
         return self.channels[channel] + sum(
             [count for name, count in self.patterns.items() if self.matches(name, channel)]
         )
 
 
-class GatewayTally(Tally):
+class LocalCounts(TopicCounts):
     """The subscribers on this gateway, across all users."""
 
     def __init__(self, rng: Random) -> None:
@@ -97,7 +97,7 @@ class Registrar:
     One task does all writes, so those of a key never overtake each other.
     """
 
-    def __init__(self, kv: StoreClient, local: GatewayTally) -> None:
+    def __init__(self, kv: StoreClient, local: LocalCounts) -> None:
         self._kv, self._local = kv, local
         self._owner = local.new_owner()
         self._counts: Counter[bytes] = Counter()
@@ -114,7 +114,7 @@ class Registrar:
     def add(self, topic: Topic, count: int) -> None:
         """Change a topic's number of subscribers by `count`."""
         self._local.add(topic, count)
-        key = stored.registrations_of(topic) + self._owner
+        key = stored.registration_prefix(topic) + self._owner
         self._counts[key] += count
         if not self._counts[key]:
             del self._counts[key]
@@ -124,7 +124,7 @@ class Registrar:
         self._latest = self._stored
         self._wake.set()
 
-    async def settled(self) -> None:
+    async def wait_stored(self) -> None:
         """Wait until all gateways count the changes so far, or storing them has failed once."""
         if self._latest is not None:
             await self._latest.wait()
@@ -195,21 +195,21 @@ class SubscriberCounts:
         who: Returns the user's current permissions.
     """
 
-    def __init__(self, kv: StoreClient, local: GatewayTally, who: Callable[[], Identity]) -> None:
-        self._kv, self._local, self._who = kv, local, who
+    def __init__(self, kv: StoreClient, local: LocalCounts, who: Callable[[], Identity]) -> None:
+        self._kv, self._local, self._identity = kv, local, who
         self._loop = asyncio.get_running_loop()
         # Reads that may be reused, with the time until which they may, oldest first.
         self._channels: dict[bytes, tuple[float, asyncio.Task[int]]] = {}
-        self._patterns: tuple[float, asyncio.Task[Tally]] | None = None
-        self._last_patterns = Tally()
+        self._patterns: tuple[float, asyncio.Task[TopicCounts]] | None = None
+        self._last_patterns = TopicCounts()
         self._tasks: set[asyncio.Task[object]] = set()
 
-    async def receivers(self, channel: bytes) -> int:
+    async def count_receivers(self, channel: bytes) -> int:
         """Return the number of subscriptions that receive a message on this channel."""
         direct, patterns = self._read_channel(channel), self._read_patterns()
         count = direct.result() if direct.done() else await asyncio.shield(direct)
         tally = patterns.result() if patterns.done() else await asyncio.shield(patterns)
-        return self._local.of(channel) + count + tally.of(channel)
+        return self._local.count_receivers(channel) + count + tally.count_receivers(channel)
 
     async def pubsub(self, args: Sequence[bytes]) -> Reply:
         """Handle the `PUBSUB` command."""
@@ -217,7 +217,7 @@ class SubscriberCounts:
         if word == b"CHANNELS" and len(rest) < 2:
             return [*await self._active_channels(rest[0] if rest else b"*")]
         if word == b"NUMSUB":
-            counts, error = await for_each_key(self._subscribers, rest)
+            counts, error = await for_each_key(self._count_subscribers, rest)
             if error is not None:
                 raise error
             return [each for name in rest for each in (name, counts[name])]
@@ -238,11 +238,11 @@ class SubscriberCounts:
 
     @property
     def _permissions(self) -> KeyPermissions:
-        who = self._who()
-        reads = (ALL,) if who.operates else (*who.reads, *who.writes)
+        who = self._identity()
+        reads = (ALL,) if who.is_operator else (*who.reads, *who.writes)
         return KeyPermissions(who.name, reads, ())
 
-    def _readable(self, start: bytes) -> list[bytes]:
+    def _readable_prefixes(self, start: bytes) -> list[bytes]:
         """Return disjoint prefixes of the names that start with `start` and the user may read."""
         found: list[bytes] = []
         for prefix in sorted(self._permissions.reads):
@@ -253,20 +253,22 @@ class SubscriberCounts:
                 found.append(prefix)
         return found
 
-    async def _subscribers(self, channel: bytes) -> int:
-        if len(channel) > CHANNEL_BYTES_MAX or not self._permissions.may_list(prefix_of(channel)):
+    async def _count_subscribers(self, channel: bytes) -> int:
+        if len(channel) > CHANNEL_BYTES_MAX or not self._permissions.may_list(
+            channel_prefix(channel)
+        ):
             return 0
         return await asyncio.shield(self._read_channel(channel)) + self._local.channels[channel]
 
     async def _active_channels(self, pattern: bytes) -> Iterable[bytes]:
-        matches, may_list = matcher(pattern).fullmatch, self._permissions.may_list
+        matches, may_list = compile_glob(pattern).fullmatch, self._permissions.may_list
         found = {
             name: None
             for name in self._local.channels
-            if matches(name) and may_list(prefix_of(name))
+            if matches(name) and may_list(channel_prefix(name))
         }
         size = 0
-        for prefix in self._readable(literal_prefix(pattern)):
+        for prefix in self._readable_prefixes(literal_prefix(pattern)):
             with suppress(NotAllowed):
                 async for row in self._kv.list(message_key_prefix(prefix)):
                     named = stored.decode_key(row.key)
@@ -288,19 +290,19 @@ class SubscriberCounts:
         if channel not in reads:
             task = self._loop.create_task(self._list_channel(channel))
             reads[channel] = now + CHANNEL_REUSE_SECONDS, task
-            self._own(task)
+            self._track_task(task)
         return reads[channel][1]
 
-    def _read_patterns(self) -> "asyncio.Task[Tally]":
+    def _read_patterns(self) -> "asyncio.Task[TopicCounts]":
         """Return a recent enough read of the patterns on other gateways."""
         now = self._loop.time()
         if self._patterns is None or self._patterns[0] <= now:
             task = self._loop.create_task(self._refresh_patterns())
             self._patterns = now + PATTERN_REUSE_SECONDS, task
-            self._own(task)
+            self._track_task(task)
         return self._patterns[1]
 
-    def _own(self, task: "asyncio.Task[object]") -> None:
+    def _track_task(self, task: "asyncio.Task[object]") -> None:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         # The commands that waited for the read may all have been canceled.
@@ -308,10 +310,10 @@ class SubscriberCounts:
 
     async def _list_channel(self, channel: bytes) -> int:
         topic = Topic(channel, False)
-        found = await self._list(stored.registrations_of(topic), None)
+        found = await self._list(stored.registration_prefix(topic), None)
         return sum([each.subscribers for each in found if each.topic == topic])
 
-    async def _refresh_patterns(self) -> Tally:
+    async def _refresh_patterns(self) -> TopicCounts:
         """List the patterns. One unavailable group must not stop messages on the other groups."""
         try:
             self._last_patterns = await self._list_patterns(TIMEOUT_SECONDS)
@@ -322,9 +324,9 @@ class SubscriberCounts:
             self._patterns = self._loop.time() + TIMEOUT_SECONDS, task
         return self._last_patterns
 
-    async def _list_patterns(self, seconds: float | None) -> Tally:
-        tally = Tally()
-        for prefix in self._readable(b""):
+    async def _list_patterns(self, seconds: float | None) -> TopicCounts:
+        tally = TopicCounts()
+        for prefix in self._readable_prefixes(b""):
             for each in await self._list(stored.PATTERNS + prefix, seconds):
                 if each.topic.is_pattern:
                     with suppress(ErrorReply):  # No gateway registers an invalid pattern.

@@ -47,46 +47,46 @@ class ValueCache:
         self.large = LargeKeys()
         self._bytes_max = bytes_max
         self._bytes = 0
-        self._known: OrderedDict[bytes, CacheEntry] = OrderedDict()
+        self._entries: OrderedDict[bytes, CacheEntry] = OrderedDict()
 
     def resize(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         while self._bytes > bytes_max:
-            self.take(next(iter(self._known)))
+            self.pop(next(iter(self._entries)))
 
-    def look(self, name: bytes) -> CacheEntry | None:
+    def get(self, name: bytes) -> CacheEntry | None:
         """Return a key's entry, or None. The caller must not modify the value."""
-        known = self._known.get(name)
-        if known is not None:
-            self._known.move_to_end(name)
-        return known
+        entry = self._entries.get(name)
+        if entry is not None:
+            self._entries.move_to_end(name)
+        return entry
 
     def segment(self, name: bytes) -> ReadRow | None:
         """Return a cached segment. Segments are immutable, so they need no validation."""
-        known = self.look(name)
-        return None if known is None else known.row
+        entry = self.get(name)
+        return None if entry is None else entry.row
 
-    def take(self, name: bytes) -> CacheEntry | None:
+    def pop(self, name: bytes) -> CacheEntry | None:
         """Remove and return a key's entry, for a caller that may modify the value."""
-        known = self._known.pop(name, None)
-        if known is not None:
-            self._bytes -= known.size
-        return known
+        entry = self._entries.pop(name, None)
+        if entry is not None:
+            self._bytes -= entry.size
+        return entry
 
-    def keep(self, name: bytes, row: ReadRow) -> None:
+    def put(self, name: bytes, row: ReadRow) -> None:
         """Cache a row whose decoded value matches its stored bytes."""
         assert row.value is not None and row.value.data is row.data and not row.value.effects
-        self.take(name)
+        self.pop(name)
         size = _estimate_memory(row.data or b"", row.value)
-        self._known[name] = CacheEntry(row._replace(ttl_ms=None), size)
+        self._entries[name] = CacheEntry(row._replace(ttl_ms=None), size)
         self._bytes += size
         self.resize(self._bytes_max)
 
-    def keep_all(self, rows: Mapping[bytes, ReadRow]) -> None:
+    def put_all(self, rows: Mapping[bytes, ReadRow]) -> None:
         """Cache all rows that have an unmodified decoded value."""
         for name, row in rows.items():
             if row.value is not None and not row.value.effects:
-                self.keep(name, row)
+                self.put(name, row)
 
 
 def _estimate_memory(data: bytes, value: Value) -> int:

@@ -31,8 +31,8 @@ from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
 from shardkv.errors import Closed, Overloaded, ShardKVError, Unavailable
-from shardkv.redis.batching import CommandBatcher, Request, names_of
-from shardkv.redis.commands.arguments import Args, integer
+from shardkv.redis.batching import CommandBatcher, Request, store_keys_of
+from shardkv.redis.commands.arguments import Args, parse_integer
 from shardkv.redis.commands.blocking import KINDS, WouldBlock, undo_command
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply, Reply
@@ -59,19 +59,19 @@ class _Waiter:
     def __init__(self, call: Call, ticket: int) -> None:
         self.call, self.ticket = call._replace(look=BlockingAttempt.FIRST), ticket
         self.kind = KINDS[call.name]
-        self.lines: list[_WaitQueue] = []
+        self.queues: list[_WaitQueue] = []
         self.empty: Reply = None  # The reply on timeout.
         self.is_due = False  # A key has changed since the last attempt started.
-        self.is_over = False
+        self.is_stopped = False
         self.wakeup: asyncio.Future[None] | None = None  # Exists while the waiter sleeps.
 
     def wake(self) -> None:
         self.is_due = True
         self._notify()
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Stop waiting. An attempt that is in flight can still succeed."""
-        self.is_over = True
+        self.is_stopped = True
         self._notify()
 
     def _notify(self) -> None:
@@ -100,31 +100,31 @@ class Waiters:
     """The blocked clients of one user."""
 
     def __init__(self, kv: StoreClient, rounds: CommandBatcher) -> None:
-        self._kv, self._rounds = kv, rounds
+        self._kv, self._batcher = kv, rounds
         self._loop = asyncio.get_running_loop()
-        self._lines: dict[bytes, _WaitQueue] = {}
+        self._queues: dict[bytes, _WaitQueue] = {}
         self._waiting: dict[int, _Waiter] = {}  # By client ID.
         self._count = count(1)
         self._watches = 0
         self._tasks: set[asyncio.Task[Any]] = set()
-        rounds.runner.on_commit = self._changed
+        rounds.executor.on_commit = self._on_keys_changed
 
     def __len__(self) -> int:
         return len(self._waiting)
 
-    async def answer(self, client: int, call: Call) -> Reply:
+    async def run_blocking(self, client: int, call: Call) -> Reply:
         """Wait for the command's reply. Cancellation means that the client has disconnected.
 
         Raises:
             ErrorReply, ShardKVError, Disconnect: See `CommandBatcher.run`.
         """
         waiter = _Waiter(call, next(self._count))
-        serving = self._begin(self._serve(client, waiter))
+        serving = self._spawn(self._serve(client, waiter))
         try:
             return await asyncio.shield(serving)
         except asyncio.CancelledError:
-            waiter.end()
-            self._begin(self._put_back(call, serving))
+            waiter.stop()
+            self._spawn(self._undo_pop(call, serving))
             raise
 
     def unblock(self, args: Args) -> int:
@@ -132,22 +132,22 @@ class Waiters:
         how = [word.upper() for word in args[1:]]
         if how not in ([], [b"TIMEOUT"], [b"ERROR"]):
             raise ErrorReply("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
-        waiter = self._waiting.get(integer(args[0]))
+        waiter = self._waiting.get(parse_integer(args[0]))
         if waiter is None:
             return 0
         if how == [b"ERROR"]:
             waiter.empty = ErrorReply(UNBLOCKED)
-        waiter.end()
+        waiter.stop()
         return 1
 
     async def close(self) -> None:
-        for line in self._lines.values():
-            if line.lingers is not None:
-                line.lingers.cancel()
-        self._lines.clear()
+        for queue in self._queues.values():
+            if queue.lingers is not None:
+                queue.lingers.cancel()
+        self._queues.clear()
         await cancel_and_wait(*self._tasks)
 
-    def _begin(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
+    def _spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -156,28 +156,28 @@ class Waiters:
     # Serving one waiter
 
     async def _serve(self, client: int, waiter: _Waiter) -> Reply:
-        begun = self._loop.time()
+        started = self._loop.time()
         if self._yield_to_earlier_waiters(waiter):
             await asyncio.sleep(0)
         before = next(self._count)
         found = await self._attempt(waiter)
         if not isinstance(found, WouldBlock):
             return found
-        waiter.call = waiter.call._replace(args=found.again, look=BlockingAttempt.AGAIN)
+        waiter.call = waiter.call._replace(args=found.retry_args, look=BlockingAttempt.RETRY)
         waiter.empty = found.empty
-        self._enter(waiter, [store_key(key, waiter.call.db) for key in found.keys], before)
+        self._enqueue(waiter, [store_key(key, waiter.call.db) for key in found.keys], before)
         self._waiting[client] = waiter
-        timer = found.seconds and self._loop.call_at(begun + found.seconds, waiter.end)
+        timer = found.seconds and self._loop.call_at(started + found.seconds, waiter.stop)
         try:
             return await self._wait(waiter)
         finally:
             if timer:
                 timer.cancel()
             del self._waiting[client]
-            self._leave(waiter)
+            self._dequeue(waiter)
 
     async def _wait(self, waiter: _Waiter) -> Reply:
-        while not waiter.is_over:
+        while not waiter.is_stopped:
             if not waiter.is_due:
                 waiter.wakeup = self._loop.create_future()
                 await waiter.wakeup
@@ -189,7 +189,7 @@ class Waiters:
                 waiter.is_due = True
                 raise
             if not isinstance(found, WouldBlock):
-                # Makes `_leave` wake the other waiters, since the key may have more data.
+                # Makes `_dequeue` wake the other waiters, since the key may have more data.
                 waiter.is_due = True
                 if found is not None:
                     return found
@@ -200,7 +200,7 @@ class Waiters:
 
         Return None if the waiter ended before the attempt started.
         """
-        return await self._run(waiter.call, waiter.ticket, lambda: not waiter.is_over)
+        return await self._run(waiter.call, waiter.ticket, lambda: not waiter.is_stopped)
 
     async def _run(
         self, call: Call, ticket: int | None = None, is_wanted: Callable[[], bool] = lambda: True
@@ -210,7 +210,9 @@ class Waiters:
         while True:
             try:
                 answers = await deadline.run(
-                    lambda: self._rounds.join(Request([call], deadline, False, ticket, is_wanted))
+                    lambda: self._batcher.enqueue(
+                        Request([call], deadline, False, ticket, is_wanted)
+                    )
                 )
             except Contended:
                 await asyncio.sleep(POLL_SECONDS)
@@ -225,12 +227,13 @@ class Waiters:
         """
         if waiter.kind is Stream:
             return False
-        lines = [self._lines[name] for name in names_of([waiter.call]) if name in self._lines]
-        for line in lines:
-            line.wake()
-        return bool(lines)
+        names = store_keys_of([waiter.call])
+        queues = [self._queues[name] for name in names if name in self._queues]
+        for queue in queues:
+            queue.wake()
+        return bool(queues)
 
-    async def _put_back(self, call: Call, serving: "asyncio.Task[Reply]") -> None:
+    async def _undo_pop(self, call: Call, serving: "asyncio.Task[Reply]") -> None:
         """Push back an element that was popped for a client that has since disconnected."""
         try:
             if words := undo_command(call.name, call.args, await serving):
@@ -244,70 +247,70 @@ class Waiters:
 
     # Per-key wait queues
 
-    def _enter(self, waiter: _Waiter, names: Iterable[bytes], looked: int) -> None:
+    def _enqueue(self, waiter: _Waiter, names: Iterable[bytes], looked: int) -> None:
         for name in dict.fromkeys(names):
-            line = self._lines.get(name)
-            if line is None:
-                line = self._lines[name] = _WaitQueue(name)
-                line.task = self._begin(self._follow(line))
-            if line.lingers is not None:
-                line.lingers.cancel()
-                line.lingers = None
-            line.kinds.setdefault(waiter.kind, {})[waiter] = None
-            waiter.lines.append(line)
-            waiter.is_due |= line.changed > looked
+            queue = self._queues.get(name)
+            if queue is None:
+                queue = self._queues[name] = _WaitQueue(name)
+                queue.task = self._spawn(self._monitor_key(queue))
+            if queue.lingers is not None:
+                queue.lingers.cancel()
+                queue.lingers = None
+            queue.kinds.setdefault(waiter.kind, {})[waiter] = None
+            waiter.queues.append(queue)
+            waiter.is_due |= queue.changed > looked
 
-    def _leave(self, waiter: _Waiter) -> None:
-        for line in waiter.lines:
-            others = line.kinds[waiter.kind]
+    def _dequeue(self, waiter: _Waiter) -> None:
+        for queue in waiter.queues:
+            others = queue.kinds[waiter.kind]
             del others[waiter]
             if not others:
-                del line.kinds[waiter.kind]
+                del queue.kinds[waiter.kind]
             elif waiter.is_due and waiter.kind is not Stream:
-                line.wake()
+                queue.wake()
                 for other in islice((each for each in others if each.wakeup), 2):
                     # Doubles the number of attempts in each round while all of them succeed.
                     other.wake()
-            if not line.kinds and self._lines.get(line.name) is line:
-                seconds = LINGER_SECONDS if len(self._lines) < WATCHES_MAX // 2 else 0
-                line.lingers = self._loop.call_later(seconds, self._forget, line)
+            if not queue.kinds and self._queues.get(queue.name) is queue:
+                seconds = LINGER_SECONDS if len(self._queues) < WATCHES_MAX // 2 else 0
+                queue.lingers = self._loop.call_later(seconds, self._remove_queue, queue)
 
-    def _forget(self, line: _WaitQueue) -> None:
-        if self._lines.get(line.name) is line:
-            del self._lines[line.name]
-        assert line.task is not None, "a queue gets its task when it is created"
-        line.task.cancel()
+    def _remove_queue(self, queue: _WaitQueue) -> None:
+        if self._queues.get(queue.name) is queue:
+            del self._queues[queue.name]
+        assert queue.task is not None, "a queue gets its task when it is created"
+        queue.task.cancel()
 
-    def _changed(self, names: Iterable[bytes]) -> None:
+    def _on_keys_changed(self, names: Iterable[bytes]) -> None:
         """Wake the waiters of these keys, which may have data now."""
         for name in names:
-            if (line := self._lines.get(name)) is not None:
-                line.changed = next(self._count)
-                line.wake()
+            if (queue := self._queues.get(name)) is not None:
+                queue.changed = next(self._count)
+                queue.wake()
 
-    async def _follow(self, line: _WaitQueue) -> None:
+    async def _monitor_key(self, queue: _WaitQueue) -> None:
         """Watch or poll a key and wake its waiters, until its queue is removed."""
         try:
             while True:
                 if self._watches < WATCHES_MAX:
-                    await self._watch(line.name)
+                    await self._watch(queue.name)
                 await asyncio.sleep(POLL_SECONDS)
-                self._changed([line.name])
+                self._on_keys_changed([queue.name])
         except ShardKVError as error:  # The user lacks permission, or has lost it.
-            for waiters in line.kinds.values():
+            for waiters in queue.kinds.values():
                 for waiter in waiters:
                     waiter.empty = error_reply_for(error)
-                    waiter.end()
-            self._forget(line)
+                    waiter.stop()
+            self._remove_queue(queue)
 
     async def _watch(self, name: bytes) -> None:
         """Watch a key and wake its waiters. Return if a watch cannot be started right now."""
         self._watches += 1
         try:
             async with self._kv.watch(key=name) as watch:
-                self._changed([name])  # Cover any change from before the watch started.
+                self._on_keys_changed([name])  # Cover any change from before the watch started.
                 async for _ in watch:
-                    self._changed([name])
+                    self._on_keys_changed([name])
             raise Closed()
         except (Unavailable, Overloaded) as error:
             if not error.retriable:

@@ -35,21 +35,21 @@ from shardkv.util.text import quoted
 
 log = logging.getLogger("shardkv.settling")
 
-LOOK_SECONDS: Final = 0.5
-PART_SECONDS: Final = 2.0
-PIECE_SECONDS: Final = 6.0
-OUTCOME_SECONDS: Final = 5.0
-ASK_SECONDS: Final = 5.0
+SCAN_SECONDS: Final = 0.5
+PART_TIMEOUT_SECONDS: Final = 2.0
+PIECE_TIMEOUT_SECONDS: Final = 6.0
+COMMIT_RECORD_SECONDS: Final = 5.0
+REQUEST_SECONDS: Final = 5.0
 """Timeout of one request to a shard. A later scan retries it."""
-AT_ONCE: Final = 64
+CONCURRENCY_MAX: Final = 64
 """Maximum number of transactions that one leader resolves concurrently."""
-PIECES_AT_ONCE: Final = 4
+CONCURRENT_PIECES_MAX: Final = 4
 """Maximum number of pieces that it finishes concurrently. They may share one log entry."""
 
-SHOWN_MAX: Final = 3
+KEYS_SHOWN_MAX: Final = 3
 """Maximum number of locked keys listed in a warning."""
 
-_Left: TypeAlias = tuple[ShardId, TransactionId]
+_Pending: TypeAlias = tuple[ShardId, TransactionId]
 """Identifies a prepared part by its shard, or a commit record by its home shard."""
 
 
@@ -67,135 +67,143 @@ class TransactionResolver:
         self._server = server
         self._control_operations = control_operations
         self._loop = asyncio.get_running_loop()
-        self._under_way: dict[_Left, asyncio.Task[None]] = {}
-        self._finishing_pieces = asyncio.Semaphore(PIECES_AT_ONCE)
+        self._in_flight: dict[_Pending, asyncio.Task[None]] = {}
+        self._finishing_pieces = asyncio.Semaphore(CONCURRENT_PIECES_MAX)
         self._active: dict[TransactionId, bool] = {}
         """The prepared transactions, and whether each has sent a `Prepare` since the last scan."""
-        server.proposal_filter.on_prepare = self._note_prepare
-        self._begun: dict[_Left, float] = {}  # time of each item's last attempt
-        self.unresponsive: dict[_Left, str] = {}
+        server.proposal_filter.on_prepare = self._on_prepare
+        self._attempted_at: dict[_Pending, float] = {}  # time of each item's last attempt
+        self.unresponsive: dict[_Pending, str] = {}
         """The last error for each part whose home shard is unresponsive. Its keys remain locked."""
-        self.settled = 0
+        self.resolved = 0
         """The number of parts and commit records resolved here since the node started."""
         self._task = LeaderTask(
             server.rsm,
-            self._settle_old,
+            self._run,
             "the resolver of abandoned transactions failed",
-            self._leave,
+            self._on_step_down,
         )
 
-    def problems(self, *, named: bool = True) -> tuple[str, ...]:
+    def problems(self, *, list_keys: bool = True) -> tuple[str, ...]:
         """Return one warning for each shard whose keys are blocked by an unresponsive home shard.
 
         Args:
-            named: Whether to list the keys. If False, only their number is reported.
+            list_keys: Whether to list the keys. If False, only their number is reported.
         """
         homes: dict[ShardId, tuple[TransactionId, str]] = {}
-        for (shard, id_), why in self.unresponsive.items():
-            homes.setdefault(shard, (id_, why))
+        for (shard, id_), reason in self.unresponsive.items():
+            homes.setdefault(shard, (id_, reason))
         found = [
-            f"group {self._server.gid}: cannot read or write {self._locked(shard, named)} in "
-            f"shard {shard}: a transaction holds the locks, and its coordinator, shard "
-            f"{id_.home}, is not responding ({why})"
-            for shard, (id_, why) in sorted(homes.items())
+            f"group {self._server.gid}: cannot read or write "
+            f"{self._describe_locked_keys(shard, list_keys)} in shard {shard}: a transaction holds "
+            f"the locks, and its coordinator, shard {id_.home}, is not responding ({reason})"
+            for shard, (id_, reason) in sorted(homes.items())
         ]
         return tuple(found)
 
-    def _locked(self, shard: ShardId, named: bool) -> str:
+    def _describe_locked_keys(self, shard: ShardId, list_keys: bool) -> str:
         keys = sorted(self._server.machine.locked_keys(shard))
-        if not named:
+        if not list_keys:
             return f"{len(keys)} keys"
-        more = f" and {len(keys) - SHOWN_MAX} other keys" if len(keys) > SHOWN_MAX else ""
-        return (", ".join([quoted(key) for key in keys[:SHOWN_MAX]]) or "keys") + more
+        more = f" and {len(keys) - KEYS_SHOWN_MAX} other keys" if len(keys) > KEYS_SHOWN_MAX else ""
+        return (", ".join([quoted(key) for key in keys[:KEYS_SHOWN_MAX]]) or "keys") + more
 
-    def _note_prepare(self, id_: TransactionId) -> None:
+    def _on_prepare(self, id_: TransactionId) -> None:
         if id_ in self._active:
             self._active[id_] = True
 
-    def _leave(self) -> None:
+    def _on_step_down(self) -> None:
         """Cancel the resolutions in flight, which the next leader takes over."""
-        for task in self._under_way.values():
+        for task in self._in_flight.values():
             task.cancel()
         self.unresponsive.clear()
 
     async def close(self) -> None:
         """Stop the resolver. The replica may keep running."""
         await self._task.close()
-        await cancel_and_wait(*self._under_way.values())
+        await cancel_and_wait(*self._in_flight.values())
 
-    async def _settle_old(self) -> None:
+    async def _run(self) -> None:
         machine = self._server.machine
-        since: dict[_Left, float] = {}
+        since: dict[_Pending, float] = {}
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(SCAN_SECONDS)
             now = self._loop.time()
             before, since = since, {}
             active, self._active = self._active, {}
-            due: list[tuple[_Left, Callable[[], Work]]] = []
-            for shard, id_, floor in list(machine.parts()):
-                left = (shard, id_)
+            due: list[tuple[_Pending, Callable[[], Work]]] = []
+            for shard, id_, floor in list(machine.prepared_parts()):
+                item = (shard, id_)
                 self._active[id_] = False
-                since[left] = now if active.get(id_) else before.get(left, now)
-                seconds = PIECE_SECONDS if machine.is_large(shard, id_) else PART_SECONDS
-                if now - since[left] >= seconds:
-                    due.append((left, partial(self._settle, shard, id_, floor)))
-            for id_, others in list(machine.outcomes()):
-                left = (id_.home, id_)
-                since[left] = before.get(left, now)
-                if now - since[left] >= OUTCOME_SECONDS:
-                    due.append((left, partial(self._finish, id_, others)))
+                since[item] = now if active.get(id_) else before.get(item, now)
+                is_large = machine.is_large(shard, id_)
+                seconds = PIECE_TIMEOUT_SECONDS if is_large else PART_TIMEOUT_SECONDS
+                if now - since[item] >= seconds:
+                    due.append((item, partial(self._resolve_part, shard, id_, floor)))
+            for id_, participants in list(machine.commit_records()):
+                item = (id_.home, id_)
+                since[item] = before.get(item, now)
+                if now - since[item] >= COMMIT_RECORD_SECONDS:
+                    due.append((item, partial(self._finish_participants, id_, participants)))
             self.unresponsive = {
-                left: why for left, why in self.unresponsive.items() if left in since
+                item: why for item, why in self.unresponsive.items() if item in since
             }
-            self._begun = {left: begun for left, begun in self._begun.items() if left in since}
+            self._attempted_at = {
+                item: at for item, at in self._attempted_at.items() if item in since
+            }
             # Try the least recently attempted first, or an unavailable home shard could occupy
             # every slot indefinitely.
-            due.sort(key=lambda each: self._begun.get(each[0], 0.0))
-            for left, work in due:
-                self._begin(left, work)
+            due.sort(key=lambda each: self._attempted_at.get(each[0], 0.0))
+            for item, work in due:
+                self._start_resolving(item, work)
 
-    def _begin(self, left: _Left, work: Callable[[], Work]) -> None:
-        if left in self._under_way or len(self._under_way) >= AT_ONCE:
+    def _start_resolving(self, item: _Pending, work: Callable[[], Work]) -> None:
+        if item in self._in_flight or len(self._in_flight) >= CONCURRENCY_MAX:
             return
-        self._begun[left] = self._loop.time()
-        task = self._under_way[left] = start_background_task(
+        self._attempted_at[item] = self._loop.time()
+        task = self._in_flight[item] = start_background_task(
             work(), "failed to resolve an abandoned transaction, so its keys remain locked"
         )
-        task.add_done_callback(lambda _: self._under_way.pop(left, None))
+        task.add_done_callback(lambda _: self._in_flight.pop(item, None))
 
-    async def _settle(self, shard: ShardId, id_: TransactionId, floor: int) -> None:
+    async def _resolve_part(self, shard: ShardId, id_: TransactionId, floor: int) -> None:
         """Get the outcome from the home shard, and finish the local part accordingly."""
-        answer = await self._ask(Settle(*id_, floor))
+        answer = await self._send(Settle(*id_, floor))
         if isinstance(answer, ShardKVError):
             self.unresponsive[shard, id_] = str(answer)
             return
         if answer.code is Code.OK:
-            done = answer.facts == (1,)
+            committed = answer.facts == (1,)
         elif answer.code is Code.GONE:
-            done = False  # a commit record would exist as long as a part is prepared
+            committed = False  # a commit record would exist as long as a part is prepared
         else:
             log.warning("shard %d did not report the outcome of %s: %s", id_.home, id_, answer)
             return
         log.info(
-            "shard %d: resolving %s, which its client abandoned (committed: %s)", shard, id_, done
+            "shard %d: resolving %s, which its client abandoned (committed: %s)",
+            shard,
+            id_,
+            committed,
         )
         is_large = self._server.machine.is_large(shard, id_)
         async with self._finishing_pieces if is_large else nullcontext():
-            await self._ask(Finish(shard, id_, done))
-        self.settled += 1
+            await self._send(Finish(shard, id_, committed))
+        self.resolved += 1
 
-    async def _finish(self, id_: TransactionId, others: tuple[ShardId, ...]) -> None:
+    async def _finish_participants(
+        self, id_: TransactionId, participants: tuple[ShardId, ...]
+    ) -> None:
         """Commit every participant's part, and then delete the commit record."""
-        for shard in others:
-            answer = await self._ask(Finish(shard, id_, True))
+        for shard in participants:
+            answer = await self._send(Finish(shard, id_, True))
             if not isinstance(answer, Answer) or answer.code is not Code.OK:
                 return
-        await self._ask(Forget(id_.home, (id_,)))
-        self.settled += 1
+        await self._send(Forget(id_.home, (id_,)))
+        self.resolved += 1
 
-    async def _ask(self, command: Unnumbered) -> Answer | ShardKVError:
+    async def _send(self, command: Unnumbered) -> Answer | ShardKVError:
         operation = ControlPending(self._loop.create_future(), command)
-        self._control_operations().start(operation, ASK_SECONDS)
+        self._control_operations().start(operation, REQUEST_SECONDS)
         try:
             answer: Answer = await operation.future
         except ShardKVError as error:

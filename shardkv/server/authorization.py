@@ -42,7 +42,7 @@ from shardkv.access.operations import (
     replaced_record,
 )
 from shardkv.access.permissions import KeyPermissions, unrestricted_prefixes
-from shardkv.access.rules import denial_message, require_permission, to_rpc_refusal
+from shardkv.access.rules import denial_error, require_permission, to_rpc_refusal
 from shardkv.errors import NotAllowed
 from shardkv.protocol import admin
 from shardkv.protocol.change_feed import CHANGE_FEED, decode_feed_request
@@ -58,7 +58,7 @@ from shardkv.protocol.commands import (
 )
 from shardkv.protocol.export_pages import LIST_EXPORT
 from shardkv.protocol.files import is_chunk_key
-from shardkv.protocol.hinted_handoff import KEEP, KEEP_2, HintedOp, decode_question
+from shardkv.protocol.hinted_handoff import HINT, HINT_2, HintedOp, decode_hinted_request
 from shardkv.protocol.kv import (
     KV,
     LEVELS,
@@ -93,15 +93,15 @@ from shardkv.protocol.reads import Result as ReadResult
 from shardkv.protocol.usage import HOT, SCAN, HotRequest, ScanRequest
 from shardkv.server.chunk_owners import NO_FILE, ChunkOwners
 from shardkv.server.group import GroupServer, marked_shards
-from shardkv.server.invalid_operations import answer_valid_part, valid_part
+from shardkv.server.invalid_operations import serve_valid_part, valid_part
 from shardkv.server.read_service import ReadService
-from shardkv.server.service import INVALID, StoreService
+from shardkv.server.service import INVALID_ARGUMENT, StoreService
 from shardkv.server.session_owners import Session, SessionOwners
 from shardkv.types import ABSENT, Answer, Code
 
 T = TypeVar("T")
 
-FRAMES: Final = frozenset({KV, *LEVELS})
+FRAME_METHODS: Final = frozenset({KV, *LEVELS})
 """The RPC methods that carry frames of operations."""
 SESSION_LOOKUPS_MAX: Final = 256
 """Maximum number of session owner lookups per frame. Operations in other sessions are retried."""
@@ -121,28 +121,28 @@ class RestrictedCaller:
 
     Args:
         version: The client's protocol version.
-        tell: Called for each operation that is denied.
+        on_denied: Called for each operation that is denied.
     """
 
-    __slots__ = ("_tell", "_version", "reach", "reads", "writes")
+    __slots__ = ("_on_denied", "_version", "permissions", "reads", "writes")
 
     def __init__(
-        self, reach: KeyPermissions, version: int, tell: Callable[[NotAllowed], None]
+        self, permissions: KeyPermissions, version: int, on_denied: Callable[[NotAllowed], None]
     ) -> None:
-        self.reach = reach
+        self.permissions = permissions
         self.reads, self.writes = (
-            unrestricted_prefixes(reach.reads),
-            unrestricted_prefixes(reach.writes),
+            unrestricted_prefixes(permissions.reads),
+            unrestricted_prefixes(permissions.writes),
         )
-        self._version, self._tell = version, tell
+        self._version, self._on_denied = version, on_denied
 
-    def denied(self, error: NotAllowed) -> Denied:
+    def deny(self, error: NotAllowed) -> Denied:
         """Report a denied operation and return its result.
 
         Raises:
             Refused: The client's protocol version has no per-operation denial.
         """
-        self._tell(error)
+        self._on_denied(error)
         if self._version < 2:
             raise to_rpc_refusal(error, self._version) from None
         return Denied(str(error))
@@ -165,39 +165,40 @@ class AuthorizingService:
             NotAllowed: The user lacks a permission.
             Refused: The request is malformed.
         """
-        if method in FRAMES:
-            return partial(self._kv, caller, method)
+        if method in FRAME_METHODS:
+            return partial(self._handle_kv, caller, method)
         if method == READ:
-            return partial(self._read, caller)
-        _expect_question(caller.reach, method, body)
+            return partial(self._handle_read, caller)
+        _authorize_request(caller.permissions, method, body)
         return usual
 
-    async def _kv(self, caller: RestrictedCaller, method: str, body: bytes) -> bytes:
+    async def _handle_kv(self, caller: RestrictedCaller, method: str, body: bytes) -> bytes:
         try:
             frame = decode_frame(body, method)
         except BadFrame as error:
-            handler = partial(self._kv, caller, method)
-            return await answer_valid_part(method, body, str(error), handler)
-        said, open_, chunks = self._authorize(caller, frame.operations)
+            handler = partial(self._handle_kv, caller, method)
+            return await serve_valid_part(method, body, str(error), handler)
+        rejected, unchecked, chunks = self._authorize(caller, frame.operations)
         if chunks:
-            said |= await self._chunks(caller, chunks, ABSENT, FailureReason.BUSY)
-        if not said and not open_:
+            rejected |= await self._authorize_chunks(caller, chunks, ABSENT, FailureReason.BUSY)
+        if not rejected and not unchecked:
             return await self._service.kv(body, method, frame)
         operations = [*frame.operations]
-        if open_:
+        if unchecked:
             server = self._service.groups.get(frame.gid)
             if server is None:
                 return encode_reply(Reply(Status.NO_SUCH_GROUP))
-            if not server.rsm.leads:
-                number = server.machine.number
+            if not server.rsm.is_leader:
+                number = server.machine.config_number
                 return encode_reply(Reply(Status.NOT_LEADER, number, server.leader()))
-            server.look_for(frame.config_number)
-            said |= await self._look(caller, server, open_)
-            for at, command in open_.items():
+            server.refresh_config(frame.config_number)
+            rejected |= await self._check_owners(caller, server, unchecked)
+            for at, command in unchecked.items():
                 if isinstance(command, OpenSession):
-                    owned = OpenSessionFor(command.shard, caller.reach.name)
+                    owned = OpenSessionFor(command.shard, caller.permissions.name)
                     operations[at] = Proposal(encode(owned), owned)
-        return await self._others(method, frame._replace(operations=tuple(operations)), said)
+        frame = frame._replace(operations=tuple(operations))
+        return await self._run_permitted(method, frame, rejected)
 
     def _authorize(
         self, caller: RestrictedCaller, operations: Sequence[Operation]
@@ -208,11 +209,11 @@ class AuthorizingService:
             Three mappings by position in the frame: the results of denied operations, the commands
             that need further lookups, and the keys of the file chunks being read.
         """
-        said: dict[int, Result] = {}
+        rejected: dict[int, Result] = {}
         chunks: dict[int, bytes] = {}
-        open_: dict[int, ClientRequest] = {}
-        reads, writes, user = caller.reads, caller.writes, caller.reach.name
-        owner = self._owners.known.get
+        unchecked: dict[int, ClientRequest] = {}
+        reads, writes, user = caller.reads, caller.writes, caller.permissions.name
+        owner = self._owners.cache.get
         for at, operation in enumerate(operations):
             if isinstance(operation, Proposal):
                 command = operation.command
@@ -225,9 +226,9 @@ class AuthorizingService:
             elif operation.key.startswith(reads):
                 continue
             try:
-                authorize_operation(caller.reach, operation)
+                authorize_operation(caller.permissions, operation)
             except NotAllowed as error:
-                said[at] = caller.denied(error)
+                rejected[at] = caller.deny(error)
                 continue
             if not isinstance(operation, Proposal):
                 if is_chunk_key(operation.key):
@@ -235,98 +236,99 @@ class AuthorizingService:
             elif (
                 isinstance(command, OpenSession)
                 or replaced_record(command)
-                or any(owner(session) != user for session, _ in _sessions(command))
+                or any(owner(session) != user for session, _ in _sessions_used(command))
             ):
-                open_[at] = command
-        return said, open_, chunks
+                unchecked[at] = command
+        return rejected, unchecked, chunks
 
-    async def _chunks(
-        self, caller: RestrictedCaller, chunks: Mapping[int, bytes], absent: T, later: T
+    async def _authorize_chunks(
+        self, caller: RestrictedCaller, chunks: Mapping[int, bytes], absent: T, retry: T
     ) -> dict[int, T | Denied]:
         """Authorize chunk reads, and return the results of the rejected ones by position.
 
         Args:
             absent: The result for a chunk that does not exist.
-            later: The result that makes the client retry.
+            retry: The result that makes the client retry.
         """
-        said: dict[int, T | Denied] = {}
-        for at, file in zip(chunks, await self._files.of(chunks.values()), strict=True):
+        rejected: dict[int, T | Denied] = {}
+        for at, file in zip(chunks, await self._files.lookup(chunks.values()), strict=True):
             if not file:
-                said[at] = absent if file == NO_FILE else later
-            elif not caller.reach.may_read(file):
-                said[at] = caller.denied(denial_message(caller.reach.name, "read this file"))
-        return said
+                rejected[at] = absent if file == NO_FILE else retry
+            elif not caller.permissions.may_read(file):
+                rejected[at] = caller.deny(denial_error(caller.permissions.name, "read this file"))
+        return rejected
 
-    async def _look(
+    async def _check_owners(
         self, caller: RestrictedCaller, server: GroupServer, commands: Mapping[int, ClientRequest]
     ) -> dict[int, Result]:
         """Check session and file record ownership, and return the rejections by position."""
-        if server.holds:
-            await server.holds.wait([command.shard for command in commands.values()])
-        said = {at: _elsewhere(server, command.shard) for at, command in commands.items()}
-        served = {at: command for at, command in commands.items() if said[at] is None}
-        sessions = {session: None for each in served.values() for session, _ in _sessions(each)}
-        owners = {session: self._owners.known.get(session) for session in sessions}
+        if server.incoming:
+            await server.incoming.wait([command.shard for command in commands.values()])
+        rejected = {at: _check_shard_served(server, each.shard) for at, each in commands.items()}
+        served = {at: command for at, command in commands.items() if rejected[at] is None}
+        sessions = {used: None for each in served.values() for used, _ in _sessions_used(each)}
+        owners = {session: self._owners.cache.get(session) for session in sessions}
         unknown = [session for session in sessions if not owners[session]][:SESSION_LOOKUPS_MAX]
-        found = await asyncio.gather(*map(self._owners.of, unknown))
+        found = await asyncio.gather(*map(self._owners.lookup, unknown))
         owners.update(zip(unknown, found, strict=True))
         for at, command in served.items():
-            said[at] = _foreign(caller.reach.name, command, owners)
+            rejected[at] = _check_session_owner(caller.permissions.name, command, owners)
         records = {at: put for at, each in served.items() if (put := replaced_record(each))}
         if records:
             try:
                 await server.rsm.read()
             except RaftError:
-                said |= dict.fromkeys(records, FailureReason.NOT_LEADER)
+                rejected |= dict.fromkeys(records, FailureReason.NOT_LEADER)
             for at, put in records.items():
-                said[at] = said[at] or _record_refusal(caller, server, put)
-        return {at: result for at, result in said.items() if result is not None}
+                rejected[at] = rejected[at] or _check_file_record(caller, server, put)
+        return {at: result for at, result in rejected.items() if result is not None}
 
-    async def _others(self, method: str, frame: Frame, said: Mapping[int, Result]) -> bytes:
-        """Run the operations without a result in `said`, and return the whole frame's reply."""
-        if not said:
+    async def _run_permitted(
+        self, method: str, frame: Frame, rejected: Mapping[int, Result]
+    ) -> bytes:
+        """Run the operations without a result in `rejected`, and return the whole frame's reply."""
+        if not rejected:
             return await self._service.kv(b"", method, frame)
-        places = [at for at in range(len(frame.operations)) if at not in said]
-        rest = frame._replace(
-            operations=tuple([frame.operations[at] for at in places]),
-            traces=tuple([(places.index(at), span) for at, span in frame.traces if at not in said]),
-        )
+        positions = [at for at in range(len(frame.operations)) if at not in rejected]
+        operations = [frame.operations[at] for at in positions]
+        traces = [(positions.index(at), span) for at, span in frame.traces if at not in rejected]
+        rest = frame._replace(operations=tuple(operations), traces=tuple(traces))
         reply = Reply(Status.ANSWERED)
-        if places:
+        if positions:
             body = await self._service.kv(b"", method, rest)
-            reply = decode_reply(body, _marks(rest.operations))
+            reply = decode_reply(body, _epoch_count(rest.operations))
             if reply.status is not Status.ANSWERED:
                 return body
-        results = _merged(said, reply.results)
+        results = _merge_results(rejected, reply.results)
         epochs: list[int] = []
         if frame.marks:
             remaining_epochs = iter(reply.epochs)
             for at, operation in enumerate(frame.operations):
-                epochs += [
-                    0 if at in said else next(remaining_epochs) for _ in range(_marks([operation]))
-                ]
+                count = _epoch_count([operation])
+                epochs += [0 if at in rejected else next(remaining_epochs) for _ in range(count)]
         return encode_reply(reply._replace(results=results, epochs=tuple(epochs)))
 
-    async def _read(self, caller: RestrictedCaller, body: bytes) -> bytes:
+    async def _handle_read(self, caller: RestrictedCaller, body: bytes) -> bytes:
         try:
             frame = decode_read(body)
         except BadFrame as error:
-            return await answer_valid_part(READ, body, str(error), partial(self._read, caller))
-        said: dict[int, ReadResult] = {}
+            serve = partial(self._handle_read, caller)
+            return await serve_valid_part(READ, body, str(error), serve)
+        rejected: dict[int, ReadResult] = {}
         own = caller.reads
-        if others := [at for at, (key, _) in enumerate(frame.questions) if not key.startswith(own)]:
-            said |= _unreadable(caller, frame)
-            keys = {at: frame.questions[at].key for at in others if at not in said}
+        if others := [at for at, (key, _) in enumerate(frame.reads) if not key.startswith(own)]:
+            rejected |= _denied_reads(caller, frame)
+            keys = {at: frame.reads[at].key for at in others if at not in rejected}
             chunks = {at: key for at, key in keys.items() if is_chunk_key(key)}
-            said |= await self._chunks(caller, chunks, _NO_CHUNK, _UNCONFIRMED)
-        if not said:
-            return await self._reads.answer(frame)
-        rest = tuple([each for at, each in enumerate(frame.questions) if at not in said])
+            rejected |= await self._authorize_chunks(caller, chunks, _NO_CHUNK, _UNCONFIRMED)
+        if not rejected:
+            return await self._reads.read_frame(frame)
+        rest = tuple([each for at, each in enumerate(frame.reads) if at not in rejected])
         reply = ReadReply(Status.ANSWERED)
         if rest:
-            reply = decode_read_reply(await self._reads.answer(frame._replace(questions=rest)))
+            reply = decode_read_reply(await self._reads.read_frame(frame._replace(reads=rest)))
         if reply.status is Status.ANSWERED:
-            reply = reply._replace(results=_merged(said, reply.results))
+            reply = reply._replace(results=_merge_results(rejected, reply.results))
         return encode_read_reply(reply)
 
 
@@ -336,11 +338,11 @@ def filter_reply(caller: RestrictedCaller, method: str, body: bytes, answer: byt
     Raises:
         NotAllowed, Refused: No part of the response may be sent.
     """
-    if (method in FRAMES or method == READ) and (part := valid_part(method, body)):
-        return part.full_reply(filter_reply(caller, method, part.body, part.own_reply(answer)))
-    if method in FRAMES:
+    if (method in FRAME_METHODS or method == READ) and (part := valid_part(method, body)):
+        return part.full_reply(filter_reply(caller, method, part.body, part.partial_reply(answer)))
+    if method in FRAME_METHODS:
         operations = decode_frame(body, method).operations
-        reply = decode_reply(answer, _marks(operations))
+        reply = decode_reply(answer, _epoch_count(operations))
         results = [*reply.results]
         for at, operation in enumerate(operations if results else ()):
             if not isinstance(operation, Proposal) and not _may_read(caller, operation.key):
@@ -349,59 +351,62 @@ def filter_reply(caller: RestrictedCaller, method: str, body: bytes, answer: byt
         return encode_reply(reply._replace(results=tuple(results)))
     if method == READ:
         read = decode_read_reply(answer)
-        said = _unreadable(caller, decode_read(body))
-        left = [said.get(at, result) for at, result in enumerate(read.results)]
-        return encode_read_reply(read._replace(results=tuple(left)))
-    if method not in (KEEP, KEEP_2) or decode_question(body, method).act in _READS:
-        _expect_question(caller.reach, method, body)
+        rejected = _denied_reads(caller, decode_read(body))
+        filtered = [rejected.get(at, result) for at, result in enumerate(read.results)]
+        return encode_read_reply(read._replace(results=tuple(filtered)))
+    if method not in (HINT, HINT_2) or decode_hinted_request(body, method).op in _READS:
+        _authorize_request(caller.permissions, method, body)
     return answer
 
 
-def _expect_question(reach: KeyPermissions, method: str, body: bytes) -> None:
+def _authorize_request(permissions: KeyPermissions, method: str, body: bytes) -> None:
     """Raise `NotAllowed` unless the user may access the prefix or key that a request names."""
     if method in (LIST, LIST_EXPORT):
-        require_permission(reach, needs.LIST, _decoded(decode_list, body).prefix)
+        require_permission(permissions, needs.LIST, _decode_or_refuse(decode_list, body).prefix)
     elif method in (LIST_RANGE, COUNT):
-        require_permission(reach, needs.LIST, _decoded(decode_range, body).page.prefix)
+        page = _decode_or_refuse(decode_range, body).page
+        require_permission(permissions, needs.LIST, page.prefix)
     elif method == CHANGE_FEED:
-        question = _decoded(decode_feed_request, body)
-        require_permission(reach, needs.READ if question.whole else needs.LIST, question.prefix)
+        request = _decode_or_refuse(decode_feed_request, body)
+        needed = needs.READ if request.is_exact else needs.LIST
+        require_permission(permissions, needed, request.prefix)
     elif method == SCAN:
-        scan = _decoded(partial(admin.decode, ScanRequest), body)
-        require_permission(reach, needs.LIST, scan.options.prefix)
+        scan = _decode_or_refuse(partial(admin.decode, ScanRequest), body)
+        require_permission(permissions, needs.LIST, scan.options.prefix)
     elif method == HOT:
-        hot = _decoded(partial(admin.decode, HotRequest), body)
+        hot = _decode_or_refuse(partial(admin.decode, HotRequest), body)
         if hot.limit:  # Otherwise, the reply names no keys.
-            require_permission(reach, needs.LIST, hot.prefix)
+            require_permission(permissions, needs.LIST, hot.prefix)
     elif method == QUEUE:
-        require_permission(reach, needs.LIST, _decoded(decode_queue, body).prefix)
-    elif method in (KEEP, KEEP_2):
-        decoded = _decoded(partial(decode_question, method=method), body)
-        require_permission(reach, needs.READ if decoded.act in _READS else needs.KEEP, decoded.key)
+        require_permission(permissions, needs.LIST, _decode_or_refuse(decode_queue, body).prefix)
+    elif method in (HINT, HINT_2):
+        decoded = _decode_or_refuse(partial(decode_hinted_request, method=method), body)
+        needed = needs.READ if decoded.op in _READS else needs.HINTED_WRITE
+        require_permission(permissions, needed, decoded.key)
     else:  # an unknown method might access any key
-        raise denial_message(reach.name, "write every key")
+        raise denial_error(permissions.name, "write every key")
 
 
 def _may_read(caller: RestrictedCaller, key: bytes) -> bool:
     try:
-        authorize_read(caller.reach, key)
+        authorize_read(caller.permissions, key)
     except NotAllowed:
         return False
     return True
 
 
-def _unreadable(caller: RestrictedCaller, frame: ReadFrame) -> dict[int, Denied]:
-    said: dict[int, Denied] = {}
-    for at, (key, _) in enumerate(frame.questions):
+def _denied_reads(caller: RestrictedCaller, frame: ReadFrame) -> dict[int, Denied]:
+    rejected: dict[int, Denied] = {}
+    for at, (key, _) in enumerate(frame.reads):
         if not key.startswith(caller.reads):
             try:
-                authorize_read(caller.reach, key)
+                authorize_read(caller.permissions, key)
             except NotAllowed as error:
-                said[at] = caller.denied(error)
-    return said
+                rejected[at] = caller.deny(error)
+    return rejected
 
 
-def _sessions(command: ClientRequest) -> Iterator[tuple[Session, Answer]]:
+def _sessions_used(command: ClientRequest) -> Iterator[tuple[Session, Answer]]:
     """Yield each session that a command uses, with the result to return if another user owns it."""
     if isinstance(command, Forget):
         yield from [((each.home, each.session), _EXPIRED) for each in command.ids]
@@ -414,26 +419,28 @@ def _sessions(command: ClientRequest) -> Iterator[tuple[Session, Answer]]:
             yield (command.id.home, command.id.session), _GONE
 
 
-def _foreign(
+def _check_session_owner(
     user: str, command: ClientRequest, owners: Mapping[Session, str | None]
 ) -> Result | None:
     """Return a rejection unless all of the command's sessions belong to `user`, otherwise None."""
-    for session, answer in _sessions(command):
+    for session, answer in _sessions_used(command):
         if owners[session] != user:
             return FailureReason.BUSY if owners[session] is None else answer
     return None
 
 
-def _elsewhere(server: GroupServer, shard: ShardId) -> Result | None:
+def _check_shard_served(server: GroupServer, shard: ShardId) -> Result | None:
     """Return the rejection for a shard that is not served here, without an owner lookup."""
     machine = server.machine
     if shard >= machine.nshards:
         return Answer(Code.BAD_COMMAND)
-    answer = machine.refusal(shard)
-    return None if answer is None else machine.pointing(answer, shard)
+    answer = machine.check_ownership(shard)
+    return None if answer is None else machine.with_owner_hint(answer, shard)
 
 
-def _record_refusal(caller: RestrictedCaller, server: GroupServer, put: Mutation) -> Result | None:
+def _check_file_record(
+    caller: RestrictedCaller, server: GroupServer, put: Mutation
+) -> Result | None:
     """Return why a file record may not be replaced, or None if the conditional put may proceed.
 
     The caller must have passed a read barrier.
@@ -441,28 +448,29 @@ def _record_refusal(caller: RestrictedCaller, server: GroupServer, put: Mutation
     assert put.if_version, "replacing a record requires if_version"
     row = server.machine.get(server.replica.store.reader, put.shard, put.key)
     if isinstance(row, Answer):
-        return server.machine.pointing(row, put.shard)
+        return server.machine.with_owner_hint(row, put.shard)
     # Another user's record could reach the requested version before this put is applied.
     if row.version < put.if_version:
         return Answer(Code.VERSION_MISMATCH, (row.version,))
-    if not may_write_file(caller.reach, row.value or b""):
-        return caller.denied(denial_message(caller.reach.name, "write", put.key))
+    if not may_write_file(caller.permissions, row.value or b""):
+        return caller.deny(denial_error(caller.permissions.name, "write", put.key))
     return None
 
 
-def _marks(operations: Sequence[Operation]) -> int:
+def _epoch_count(operations: Sequence[Operation]) -> int:
     """Return the number of epochs in a reply to these operations, if it carries any."""
     return len(marked_shards(operations, [ShardId(0)] * len(operations)))
 
 
-def _merged(said: Mapping[int, T], others: Sequence[T]) -> tuple[T, ...]:
-    """Merge the results in `said`, at their positions, with `others`, which fill the gaps."""
+def _merge_results(rejected: Mapping[int, T], others: Sequence[T]) -> tuple[T, ...]:
+    """Merge the results in `rejected`, at their positions, with `others`, which fill the gaps."""
     rest = iter(others)
-    return tuple([said[at] if at in said else next(rest) for at in range(len(said) + len(others))])
+    count = len(rejected) + len(others)
+    return tuple([rejected[at] if at in rejected else next(rest) for at in range(count)])
 
 
-def _decoded(decode: Callable[[bytes], T], body: bytes) -> T:
+def _decode_or_refuse(decode: Callable[[bytes], T], body: bytes) -> T:
     try:
         return decode(body)
     except (BadFrame, admin.BadAdmin) as error:
-        raise Refused(INVALID, str(error)) from None
+        raise Refused(INVALID_ARGUMENT, str(error)) from None

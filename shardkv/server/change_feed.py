@@ -53,7 +53,7 @@ from shardkv.limits import KIB, MIB
 from shardkv.protocol.change_feed import (
     CHANGE_FEED,
     KEYS_MAX,
-    ROWS,
+    REPLY_ROWS_MAX,
     CaughtUp,
     ChangeFeedReply,
     ChangeFeedRequest,
@@ -68,9 +68,9 @@ from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import Listed
 from shardkv.server.group import GroupServer
-from shardkv.server.service import INVALID, StoreService
+from shardkv.server.service import INVALID_ARGUMENT, StoreService
 from shardkv.statemachine.phases import Phase
-from shardkv.statemachine.rows import COPIES, DATA, DATA_KEY_BYTES, copy_of, decode_row
+from shardkv.statemachine.rows import COPIES, DATA, DATA_KEY_BYTES, decode_row, parse_copy_key
 from shardkv.types import Answer, Version
 from shardkv.util.singleflight import SingleFlight
 
@@ -79,18 +79,18 @@ KEY_OVERHEAD_BYTES: Final = 150
 """Memory used by one tracked key, in addition to the key itself."""
 VALUES_BYTES_MAX: Final = 1 * MIB
 """Limit on the values in one response. With the keys and one maximal value, it fits in a body."""
-SHARED_BYTES_MAX: Final = 64 * KIB
+CACHED_REPLY_BYTES_MAX: Final = 64 * KIB
 """Maximum size of a response that is cached for identical requests until the next batch."""
-ANSWERS_MAX: Final = 4_096
+CACHED_REPLIES_MAX: Final = 4_096
 """Maximum number of cached responses. An idle group has no next batch to clear the cache."""
 IDLE_FEED_SECONDS: Final = 60.0
 BARRIER_SECONDS: Final = 1.5
-QUESTIONS_MAX: Final = 4_096
+PENDING_REQUESTS_MAX: Final = 4_096
 """Maximum number of pending requests per node."""
-KNOWN_BYTES_MAX: Final = 1 * KIB
+CACHED_REQUEST_BYTES_MAX: Final = 1 * KIB
 """Maximum size of a request whose decoded form is cached."""
 
-Changed = tuple[ShardId, bytes]
+ChangedKey = tuple[ShardId, bytes]
 """A changed key with its shard."""
 
 
@@ -107,9 +107,9 @@ class RecentChanges:
         self.since = since
         self._keys_max = keys_max
         self._bytes_left = bytes_max
-        self._last: OrderedDict[Changed, Index] = OrderedDict()  # oldest change first
+        self._last: OrderedDict[ChangedKey, Index] = OrderedDict()  # oldest change first
 
-    def note(self, index: Index, changed: Iterable[Changed]) -> None:
+    def record(self, index: Index, changed: Iterable[ChangedKey]) -> None:
         """Record that these keys changed at or shortly before `index`."""
         last = self._last
         for each in changed:
@@ -122,7 +122,7 @@ class RecentChanges:
             (_, key), self.since = last.popitem(last=False)
             self._bytes_left += len(key) + KEY_OVERHEAD_BYTES
 
-    def behind(self, index: Index) -> Iterator[tuple[Changed, Index]]:
+    def changes_after(self, index: Index) -> Iterator[tuple[ChangedKey, Index]]:
         """Yield the changes after `index`, newest first. They are complete if `since <= index`."""
         for each in reversed(self._last):
             at = self._last[each]
@@ -134,14 +134,14 @@ class RecentChanges:
 class _Waiter:
     """A request that is waiting for a change."""
 
-    __slots__ = ("future", "key", "shards", "whole")
+    __slots__ = ("future", "is_exact", "key", "shards")
 
     def __init__(
-        self, future: "asyncio.Future[None]", key: bytes, whole: bool, shards: Iterable[ShardId]
+        self, future: "asyncio.Future[None]", key: bytes, is_exact: bool, shards: Iterable[ShardId]
     ) -> None:
         self.future = future
         self.key = key
-        self.whole = whole
+        self.is_exact = is_exact
         self.shards = frozenset(shards)
 
     def wake(self) -> None:
@@ -157,37 +157,37 @@ class _WaiterIndex:
     """
 
     def __init__(self) -> None:
-        self._whole: dict[bytes, dict[_Waiter, None]] = {}
+        self._exact: dict[bytes, dict[_Waiter, None]] = {}
         self._prefixes: dict[int, dict[bytes, dict[_Waiter, None]]] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._whole or self._prefixes)
+        return bool(self._exact or self._prefixes)
 
     def add(self, waiter: _Waiter) -> None:
-        here = self._whole if waiter.whole else self._prefixes.setdefault(len(waiter.key), {})
-        here.setdefault(waiter.key, {})[waiter] = None
+        by_key = self._exact if waiter.is_exact else self._prefixes.setdefault(len(waiter.key), {})
+        by_key.setdefault(waiter.key, {})[waiter] = None
 
     def remove(self, waiter: _Waiter) -> None:
         length = len(waiter.key)
-        here = self._whole if waiter.whole else self._prefixes[length]
-        del here[waiter.key][waiter]
-        if not here[waiter.key]:
-            del here[waiter.key]
-        if not waiter.whole and not here:
+        by_key = self._exact if waiter.is_exact else self._prefixes[length]
+        del by_key[waiter.key][waiter]
+        if not by_key[waiter.key]:
+            del by_key[waiter.key]
+        if not waiter.is_exact and not by_key:
             del self._prefixes[length]
 
-    def wake(self, changed: Iterable[Changed]) -> None:
+    def wake(self, changed: Iterable[ChangedKey]) -> None:
         for shard, key in changed:
-            for waiter in self._whole.get(key, ()):
+            for waiter in self._exact.get(key, ()):
                 waiter.wake()
-            for length, here in self._prefixes.items():
-                for waiter in here.get(key[:length], ()):
+            for length, by_key in self._prefixes.items():
+                for waiter in by_key.get(key[:length], ()):
                     if shard in waiter.shards:
                         waiter.wake()
 
     def wake_all(self) -> None:
-        for here in (self._whole, *self._prefixes.values()):
-            for waiters in here.values():
+        for by_key in (self._exact, *self._prefixes.values()):
+            for waiters in by_key.values():
                 for waiter in waiters:
                     waiter.wake()
 
@@ -196,7 +196,7 @@ class _OwnershipStamp(NamedTuple):
     """A value that changes whenever a shard arrives or leaves."""
 
     number: int
-    moving: tuple[tuple[ShardId, Phase], ...]
+    migrating: tuple[tuple[ShardId, Phase], ...]
 
 
 class ChangeFeed:
@@ -205,12 +205,12 @@ class ChangeFeed:
     def __init__(self, server: GroupServer) -> None:
         self.server = server
         self._loop = asyncio.get_running_loop()
-        self._memory: RecentChanges | None = None
-        self._waiting = _WaiterIndex()
+        self._recent: RecentChanges | None = None
+        self._waiters = _WaiterIndex()
         self._ownership = _OwnershipStamp(0, ())
         self._requested_at = 0.0  # loop time of the last request
         self._expirations = 0  # number of calls to `expire_requests`
-        self._answers: dict[tuple[bytes, bool, tuple[WatchPosition, ...]], bytes] = {}
+        self._replies: dict[tuple[bytes, bool, tuple[WatchPosition, ...]], bytes] = {}
         """Responses computed since the last batch, shared by identical requests. An empty value
         means that there are no changes yet.
         """
@@ -219,26 +219,26 @@ class ChangeFeed:
 
     # Hooks for applying the log
 
-    def noted(self, rows: Rows, index: Index) -> None:
+    def on_applied(self, rows: Rows, index: Index) -> None:
         """Record the rows written by an applied batch that ends at `index`.
 
         The rows are stored before any waiter that this wakes can read them.
         """
-        assert self._memory is not None, "the callback is registered only while changes are tracked"
-        if not self._waiting and self._loop.time() - self._requested_at > IDLE_FEED_SECONDS:
-            self.end()
+        assert self._recent is not None, "the callback is registered only while changes are tracked"
+        if not self._waiters and self._loop.time() - self._requested_at > IDLE_FEED_SECONDS:
+            self.stop_tracking()
             return
-        self._answers.clear()
-        changed = list(self._changed(rows))
-        self._memory.note(index, changed)
-        self._waiting.wake(changed)
-        ownership = self._stand()
+        self._replies.clear()
+        changed = list(self._changed_keys(rows))
+        self._recent.record(index, changed)
+        self._waiters.wake(changed)
+        ownership = self._ownership_stamp()
         if ownership != self._ownership:
             self._ownership = ownership
             self._by_epoch.clear()
-            self._waiting.wake_all()  # some watches may need a redirect
+            self._waiters.wake_all()  # some watches may need a redirect
 
-    def _changed(self, rows: Rows) -> Iterator[Changed]:
+    def _changed_keys(self, rows: Rows) -> Iterator[ChangedKey]:
         """Yield the client keys among the written rows.
 
         Rows of an incoming shard are skipped, because its watchers list it again after the
@@ -251,7 +251,7 @@ class ChangeFeed:
             if prefix not in shards:
                 shards[prefix] = None
                 if COPIES[0] <= prefix < COPIES[1] and prefix.endswith(DATA):
-                    shard, generation = copy_of(prefix)
+                    shard, generation = parse_copy_key(prefix)
                     record = machine.record(shard)
                     if record.generation == generation and record.phase is not Phase.ARRIVING:
                         shards[prefix] = shard
@@ -259,134 +259,134 @@ class ChangeFeed:
             if found is not None and not key.startswith(HIDDEN, DATA_KEY_BYTES):
                 yield found, key[DATA_KEY_BYTES:]
 
-    def _stand(self) -> _OwnershipStamp:
+    def _ownership_stamp(self) -> _OwnershipStamp:
         machine = self.server.machine
-        if not machine.unsettled_count:
-            return _OwnershipStamp(machine.number, ())
-        moving = [(shard, record.phase) for shard, record in machine.unsettled]
-        return _OwnershipStamp(machine.number, tuple(moving))
+        if not machine.migrating_count:
+            return _OwnershipStamp(machine.config_number, ())
+        moving = [(shard, record.phase) for shard, record in machine.migrating]
+        return _OwnershipStamp(machine.config_number, tuple(moving))
 
-    def end(self) -> None:
+    def stop_tracking(self) -> None:
         """Stop tracking and wake all waiters, because leadership was lost or no watch remains."""
-        self._memory = self.server.rsm.noted = None
-        self._answers.clear()
+        self._recent = self.server.rsm.on_applied = None
+        self._replies.clear()
         self._by_epoch.clear()
-        self._waiting.wake_all()
+        self._waiters.wake_all()
 
     def expire_requests(self) -> None:
         """Complete every waiting request as if it had timed out."""
         self._expirations += 1
-        self._waiting.wake_all()
+        self._waiters.wake_all()
 
     def _check_leadership(self) -> None:
-        if self._memory is not None and not self.server.rsm.leads:
-            self.end()
+        if self._recent is not None and not self.server.rsm.is_leader:
+            self.stop_tracking()
 
     # Requests
 
-    async def answer(self, question: ChangeFeedRequest) -> bytes:
+    async def poll(self, request: ChangeFeedRequest) -> bytes:
         """Wait for changes after the request's positions, and return the encoded response."""
         server = self.server
-        server.look_for(question.config_number)
-        until, expirations = self._loop.time() + question.wait_ms / 1000, self._expirations
+        server.refresh_config(request.config_number)
+        deadline, expirations = self._loop.time() + request.wait_ms / 1000, self._expirations
         applied = server.replica.applied
-        marks = [place.mark for place in question.places if place.mark is not None]
-        if not question.wait_ms or any(mark.index > applied for mark in marks):
+        marks = [position.mark for position in request.positions if position.mark is not None]
+        if not request.wait_ms or any(mark.index > applied for mark in marks):
             try:
                 async with asyncio.timeout(BARRIER_SECONDS):
                     await server.rsm.read()
             except (RaftError, TimeoutError):
-                return self._elsewhere()
-        request_key = question.prefix, question.whole, question.places
-        while server.rsm.leads:
+                return self._not_leader_reply()
+        request_key = request.prefix, request.is_exact, request.positions
+        while server.rsm.is_leader:
             if expirations != self._expirations:
-                until = self._loop.time()
-            known = self._answers.get(request_key)
-            if known:
-                return known
-            if known is not None and self._loop.time() < until:
-                await self._wait_for_changes(question, until)
+                deadline = self._loop.time()
+            cached = self._replies.get(request_key)
+            if cached:
+                return cached
+            if cached is not None and self._loop.time() < deadline:
+                await self._wait_for_changes(request, deadline)
                 continue
-            if len(self._answers) >= ANSWERS_MAX:
-                self._answers.clear()  # waiting requests recompute their entries
-            reply = self._look(question)
-            if reply.rows or not all(isinstance(part.said, CaughtUp) for part in reply.parts):
+            if len(self._replies) >= CACHED_REPLIES_MAX:
+                self._replies.clear()  # waiting requests recompute their entries
+            reply = self._build_reply(request)
+            if reply.rows or not all(isinstance(part.result, CaughtUp) for part in reply.parts):
                 body = encode_feed_reply(reply)
-                if len(body) <= SHARED_BYTES_MAX:
-                    self._answers[request_key] = body
+                if len(body) <= CACHED_REPLY_BYTES_MAX:
+                    self._replies[request_key] = body
                 return body
-            if len(marks) < len(question.places) or self._loop.time() >= until:
+            if len(marks) < len(request.positions) or self._loop.time() >= deadline:
                 return encode_feed_reply(reply)
-            self._answers[request_key] = b""
-            await self._wait_for_changes(question, until)
-        return self._elsewhere()
+            self._replies[request_key] = b""
+            await self._wait_for_changes(request, deadline)
+        return self._not_leader_reply()
 
-    def _elsewhere(self) -> bytes:
+    def _not_leader_reply(self) -> bytes:
         """Return the response of a replica that is not the leader."""
         leader = self.server.leader()
         address = "" if leader is None else leader.address
         return encode_feed_reply(
-            ChangeFeedReply(Status.NOT_LEADER, self.server.machine.number, address)
+            ChangeFeedReply(Status.NOT_LEADER, self.server.machine.config_number, address)
         )
 
-    async def change_of(self, key: bytes, until: float) -> None:
-        """Wait until the key or its shard's owner may have changed, or until time `until`."""
-        self._remember()
-        await self._wait(_Waiter(self._loop.create_future(), key, True, ()), until)
+    async def wait_for_key(self, key: bytes, deadline: float) -> None:
+        """Wait until the key or its shard's owner may have changed, or until time `deadline`."""
+        self._ensure_tracking()
+        await self._wait(_Waiter(self._loop.create_future(), key, True, ()), deadline)
 
-    async def _wait_for_changes(self, question: ChangeFeedRequest, until: float) -> None:
-        """Wait until the request may have changes to report, or until the deadline `until`."""
-        shards = chain.from_iterable(place.shards for place in question.places)
+    async def _wait_for_changes(self, request: ChangeFeedRequest, deadline: float) -> None:
+        """Wait until the request may have changes to report, or until the deadline `deadline`."""
+        shards = chain.from_iterable(position.shards for position in request.positions)
         future = self._loop.create_future()
-        await self._wait(_Waiter(future, question.prefix, question.whole, shards), until)
+        await self._wait(_Waiter(future, request.prefix, request.is_exact, shards), deadline)
 
-    async def _wait(self, waiter: _Waiter, until: float) -> None:
-        self._waiting.add(waiter)
-        timer = self._loop.call_at(until, waiter.wake)
+    async def _wait(self, waiter: _Waiter, deadline: float) -> None:
+        self._waiters.add(waiter)
+        timer = self._loop.call_at(deadline, waiter.wake)
         try:
             await waiter.future
         finally:
             timer.cancel()
-            self._waiting.remove(waiter)
+            self._waiters.remove(waiter)
 
-    def _remember(self) -> RecentChanges:
+    def _ensure_tracking(self) -> RecentChanges:
         """Return the recent changes, and start tracking them if necessary."""
         self._requested_at = self._loop.time()
-        if self._memory is None:
-            self._memory = RecentChanges(self.server.replica.applied)
-            self._ownership = self._stand()
-            self.server.rsm.noted = self.noted
-        return self._memory
+        if self._recent is None:
+            self._recent = RecentChanges(self.server.replica.applied)
+            self._ownership = self._ownership_stamp()
+            self.server.rsm.on_applied = self.on_applied
+        return self._recent
 
-    def _look(self, question: ChangeFeedRequest) -> ChangeFeedReply:
+    def _build_reply(self, request: ChangeFeedRequest) -> ChangeFeedReply:
         """Build the response from the current state, without yielding to the event loop."""
-        machine, memory = self.server.machine, self._remember()
+        machine, recent = self.server.machine, self._ensure_tracking()
         parts: list[ShardChanges] = []
-        begins: dict[ShardId, Index] = {}
-        for shards, mark in question.places:
-            for some, epoch in self._epochs(shards):
+        starts: dict[ShardId, Index] = {}
+        for shards, mark in request.positions:
+            for subset, epoch in self._group_by_epoch(shards):
                 if isinstance(epoch, Answer):
-                    parts.append(ShardChanges(some, epoch))
-                elif mark is not None and (mark.epoch != epoch or mark.index < memory.since):
-                    parts.append(ShardChanges(some, HistoryLost()))
+                    parts.append(ShardChanges(subset, epoch))
+                elif mark is not None and (mark.epoch != epoch or mark.index < recent.since):
+                    parts.append(ShardChanges(subset, HistoryLost()))
                 else:
-                    parts.append(ShardChanges(some, CaughtUp(epoch)))
+                    parts.append(ShardChanges(subset, CaughtUp(epoch)))
                     if mark is not None:
-                        begins |= dict.fromkeys(some, Index(mark.index))
-        applied, rows = self._rows(memory, question, begins)
+                        starts |= dict.fromkeys(subset, Index(mark.index))
+        applied, rows = self._changed_rows(recent, request, starts)
         leader = self.server.leader()
         address = "" if leader is None else leader.address
-        number = machine.number
+        number = machine.config_number
         return ChangeFeedReply(Status.ANSWERED, number, address, applied, tuple(parts), rows)
 
-    def _epochs(self, shards: Shards) -> Sequence[tuple[Shards, int | Answer]]:
+    def _group_by_epoch(self, shards: Shards) -> Sequence[tuple[Shards, int | Answer]]:
         """Group shards by epoch, or by rejection if they are not served here.
 
         The result is cached until a shard arrives or leaves (`_ownership`).
         """
-        known = self._by_epoch.get(shards)
-        if known is not None:
-            return known
+        cached = self._by_epoch.get(shards)
+        if cached is not None:
+            return cached
         machine = self.server.machine
         if shards[-1] >= machine.nshards:
             raise BadFrame(
@@ -394,92 +394,95 @@ class ChangeFeed:
             )
         by_epoch: dict[int | Answer, list[ShardId]] = {}
         for shard in shards:
-            refusal = machine.refusal(shard)
-            said = machine.epoch(shard) if refusal is None else machine.pointing(refusal, shard)
-            by_epoch.setdefault(said, []).append(shard)
-        found = [(tuple(some), said) for said, some in by_epoch.items()]
+            refusal = machine.check_ownership(shard)
+            state = (
+                machine.epoch(shard) if refusal is None else machine.with_owner_hint(refusal, shard)
+            )
+            by_epoch.setdefault(state, []).append(shard)
+        found = [(tuple(subset), state) for state, subset in by_epoch.items()]
         self._by_epoch[shards] = found
         return found
 
-    def _rows(
-        self, memory: RecentChanges, question: ChangeFeedRequest, begins: dict[ShardId, Index]
+    def _changed_rows(
+        self, recent: RecentChanges, request: ChangeFeedRequest, starts: dict[ShardId, Index]
     ) -> tuple[Index, tuple[Listed, ...]]:
         """Return the last index that the response covers, and its rows, oldest change first."""
         applied = self.server.replica.applied
-        if not begins:
+        if not starts:
             return applied, ()
-        key, whole = question.prefix, question.whole
+        key, is_exact = request.prefix, request.is_exact
         found = [
             (each, at)
-            for each, at in memory.behind(min(begins.values()))
-            if (each[1] == key if whole else each[1].startswith(key))
-            and at > begins.get(each[0], at)
+            for each, at in recent.changes_after(min(starts.values()))
+            if (each[1] == key if is_exact else each[1].startswith(key))
+            and at > starts.get(each[0], at)
         ]
         found.reverse()
-        if len(found) > ROWS and found[ROWS - 1][1] < found[-1][1]:
-            applied = found[ROWS - 1][1]
+        if len(found) > REPLY_ROWS_MAX and found[REPLY_ROWS_MAX - 1][1] < found[-1][1]:
+            applied = found[REPLY_ROWS_MAX - 1][1]
             found = [(each, at) for each, at in found if at <= applied]
-        return applied, tuple(self._as_now([each for each, _ in found]))
+        return applied, tuple(self._read_current_rows([each for each, _ in found]))
 
-    def _as_now(self, keys: Sequence[Changed]) -> Iterator[Listed]:
-        reader, room = self.server.replica.store.reader, VALUES_BYTES_MAX
+    def _read_current_rows(self, keys: Sequence[ChangedKey]) -> Iterator[Listed]:
+        reader, bytes_left = self.server.replica.store.reader, VALUES_BYTES_MAX
         for shard, key in keys:
-            row_key = self.server.machine.extent(shard)[0] + DATA + key
+            row_key = self.server.machine.row_range(shard)[0] + DATA + key
             data = reader.get(row_key)
             if data is None:
                 yield Listed(key, Version(0))
                 continue
             value, version = decode_row(row_key, data)
             assert value is not None, "a stored row always has a value"
-            fits = len(value) <= room
+            fits = len(value) <= bytes_left
             # Once a value is omitted, omit all later ones too, to preserve the order.
-            room = room - len(value) if fits else -1
+            bytes_left = bytes_left - len(value) if fits else -1
             yield Listed(key, version, value if fits else None)
 
 
-_known = lru_cache(maxsize=64)(decode_feed_request)
+_decode_cached = lru_cache(maxsize=64)(decode_feed_request)
 
 
 class ChangeFeedService:
     """Routes each change feed request to the local replica of its group."""
 
     def __init__(self, transport: Transport, service: StoreService) -> None:
-        self.questions = 0
+        self.pending = 0
         """The number of pending requests."""
         self._service = service
         self._feeds: dict[GroupId, ChangeFeed] = {}
-        self._waiting: SingleFlight[bytes, bytes] = SingleFlight()
+        self._polls: SingleFlight[bytes, bytes] = SingleFlight()
         self._closed = False
         transport.serve(CHANGE_FEED, self.poll)
 
     async def poll(self, body: bytes) -> bytes:
         """Handle a watch's long poll."""
         try:
-            question = _known(body) if len(body) <= KNOWN_BYTES_MAX else decode_feed_request(body)
-            if not self.has_room:
+            is_small = len(body) <= CACHED_REQUEST_BYTES_MAX
+            request = _decode_cached(body) if is_small else decode_feed_request(body)
+            if not self.has_capacity:
                 return encode_feed_reply(ChangeFeedReply(Status.BUSY))
-            self.questions += 1
+            self.pending += 1
             try:
-                if question.wait_ms:
-                    return await self._waiting.call(body, partial(self._answer, question))
-                return await self._answer(question)
+                if request.wait_ms:
+                    return await self._polls.call(body, partial(self._poll_group, request))
+                return await self._poll_group(request)
             finally:
-                self.questions -= 1
+                self.pending -= 1
         except BadFrame as error:
-            raise Refused(INVALID, str(error)) from None
+            raise Refused(INVALID_ARGUMENT, str(error)) from None
 
-    async def _answer(self, question: ChangeFeedRequest) -> bytes:
-        feed = self.of(question.gid)
+    async def _poll_group(self, request: ChangeFeedRequest) -> bytes:
+        feed = self.feed_for(request.gid)
         if feed is None:
             return encode_feed_reply(ChangeFeedReply(Status.NO_SUCH_GROUP))
-        return await feed.answer(question)
+        return await feed.poll(request)
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the node can accept another pending request."""
-        return self.questions < QUESTIONS_MAX
+        return self.pending < PENDING_REQUESTS_MAX
 
-    def of(self, gid: GroupId) -> ChangeFeed | None:
+    def feed_for(self, gid: GroupId) -> ChangeFeed | None:
         """Return the change feed of a group, or None if this node has no replica of it."""
         server = self._service.groups.get(gid)
         if server is None or self._closed:
@@ -498,4 +501,4 @@ class ChangeFeedService:
         """Complete every waiting request, so that its client can switch to another node."""
         self._closed = True
         for feed in self._feeds.values():
-            feed.end()
+            feed.stop_tracking()

@@ -17,11 +17,11 @@ from shardkv.file_errors import FileDamaged
 from shardkv.protocol.files import decode_record, record_key_of
 from shardkv.util.singleflight import SingleFlight
 
-ASK_SECONDS: Final = 0.5
+LOOKUP_SECONDS: Final = 0.5
 """Timeout of a lookup. A frame waits for it, and the client expects a response within 1 second."""
 LOOKUPS_MAX: Final = 64
 """Maximum number of records read per frame. Reads of other files' chunks are retried."""
-KNOWN_MAX: Final = 4_096
+CACHED_MAX: Final = 4_096
 NO_FILE: Final = b""
 """Returned instead of a name if there is no record, so that no file head refers to the chunk."""
 
@@ -35,21 +35,21 @@ class ChunkOwners:
 
     def __init__(self, clerk: Callable[[], Clerk]) -> None:
         self._clerk = clerk
-        self._known: dict[bytes, bytes] = {}  # record key -> file name
-        self._asking: SingleFlight[bytes, bytes | None] = SingleFlight()
+        self._cache: dict[bytes, bytes] = {}  # record key -> file name
+        self._lookups: SingleFlight[bytes, bytes | None] = SingleFlight()
 
-    async def of(self, chunks: Iterable[bytes]) -> list[bytes | None]:
+    async def lookup(self, chunks: Iterable[bytes]) -> list[bytes | None]:
         """Return the key of each chunk's file, `NO_FILE`, or None if the lookup failed."""
         records = [record_key_of(chunk) for chunk in chunks]
-        names = {record: self._known.get(record) for record in records}
+        names = {record: self._cache.get(record) for record in records}
         unknown = [record for record in names if not names[record]][:LOOKUPS_MAX]
-        reading = [self._asking.call(record, partial(self._read, record)) for record in unknown]
+        reading = [self._lookups.call(key, partial(self._read_record, key)) for key in unknown]
         names.update(zip(unknown, await asyncio.gather(*reading), strict=True))
         return [names[record] for record in records]
 
-    async def _read(self, record: bytes) -> bytes | None:
+    async def _read_record(self, record: bytes) -> bytes | None:
         try:
-            value = (await self._clerk().row_of(record, ASK_SECONDS)).value
+            value = (await self._clerk().row_of(record, LOOKUP_SECONDS)).value
             if value is None:
                 return NO_FILE
             name = decode_record(value).key
@@ -57,7 +57,7 @@ class ChunkOwners:
             return NO_FILE
         except ShardKVError:
             return None
-        if len(self._known) >= KNOWN_MAX:
-            self._known.clear()
-        self._known[record] = name
+        if len(self._cache) >= CACHED_MAX:
+            self._cache.clear()
+        self._cache[record] = name
         return name

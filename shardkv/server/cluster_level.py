@@ -28,10 +28,10 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import ConfigChanged, ShardCtrlerError
 from shardctrler.feature_level import cluster_level, raise_level_command
 from shardctrler.types import View
-from shardkv.diagnosis.ask_nodes import ask
+from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.protocol.admin import STATUS, NodeStatus
 from shardkv.protocol.command_codec import NEWEST_FORMAT
-from shardkv.protocol.feature_levels import SPEAKS, decode_newest_format
+from shardkv.protocol.feature_levels import FORMAT_QUERY, decode_newest_format
 from shardkv.protocol.kv import BadFrame, pack
 from shardkv.server.config_feed import ConfigFeed
 from shardkv.statemachine.rows import LEVEL_MIN
@@ -39,7 +39,7 @@ from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.levels")
 
-ASK_SECONDS: Final = 0.5
+QUERY_SECONDS: Final = 0.5
 RETRY_SECONDS: Final = 1.0
 """Interval between attempts to raise a level that some node is blocking."""
 BOOTSTRAP_SECONDS: Final = 10.0
@@ -52,37 +52,38 @@ Formats = Mapping[str, int | None]
 
 
 async def handle_format_query(_: bytes) -> bytes:
-    """Handle `SPEAKS` by returning the newest format that this node reads."""
+    """Handle `FORMAT_QUERY` by returning the newest format that this node reads."""
     return pack((1, NEWEST_FORMAT))
 
 
-async def formats_of(
-    transport: Transport, nodes: Mapping[str, str], seconds: float = ASK_SECONDS
+async def query_formats(
+    transport: Transport, nodes: Mapping[str, str], seconds: float = QUERY_SECONDS
 ) -> Formats:
     """Query nodes, given by name and client address, for the newest format that they read."""
-    requests = [_format_at(transport, Address(address), seconds) for address in nodes.values()]
+    requests = [_query_format(transport, Address(address), seconds) for address in nodes.values()]
     formats = dict(zip(nodes, await asyncio.gather(*requests), strict=True))
     for address, count in Counter(nodes.values()).items():
         if count > 1:  # a node reuses a lost node's address, and responds only for itself
-            status = await ask(transport, address, STATUS, NodeStatus, seconds=seconds)
+            status = await try_call(transport, address, STATUS, NodeStatus, seconds=seconds)
             for node in nodes:
                 if nodes[node] == address and (status is None or status.node != node):
                     formats[node] = None
     return formats
 
 
-async def _format_at(transport: Transport, address: Address, seconds: float) -> int | None:
+async def _query_format(transport: Transport, address: Address, seconds: float) -> int | None:
     if not address:
         return None
     try:
-        return decode_newest_format(await transport.call(address, SPEAKS, b"", timeout=seconds))
+        reply = await transport.call(address, FORMAT_QUERY, b"", timeout=seconds)
+        return decode_newest_format(reply)
     except Refused as refusal:
         return LEVEL_MIN if refusal.code == "UNIMPLEMENTED" else None  # 0.1.0 lacks the method
     except (Unreachable, Unknown, BadFrame):
         return None
 
 
-def held_back_by(formats: Formats, level: int) -> str:
+def describe_blockers(formats: Formats, level: int) -> str:
     """Describe the nodes that block `level` and what to do about them, or return "" if none do."""
     return "; ".join(
         f"{node} is down or unreachable, so its version is unknown: start it, or run "
@@ -94,7 +95,7 @@ def held_back_by(formats: Formats, level: int) -> str:
     )
 
 
-def nodes_in(view: View) -> dict[str, str]:
+def node_addresses(view: View) -> dict[str, str]:
     """Return the client address of every node that is registered or is a member of a group."""
     directory = view.directory
     nodes = {
@@ -134,7 +135,7 @@ async def raise_cluster_level(
         recorded = cluster_level(view.directory)
         if recorded >= NEWEST_FORMAT:
             return view, {}
-        formats = await formats_of(transport, {**unregistered, **nodes_in(view)})
+        formats = await query_formats(transport, {**unregistered, **node_addresses(view)})
         common = min([found or LEVEL_MIN for found in formats.values()], default=LEVEL_MIN)
         level = min(common, NEWEST_FORMAT)
         if level <= recorded:
@@ -159,7 +160,7 @@ async def record_first_level(
         _, formats = await raise_cluster_level(client, transport, nodes)
         if None not in formats.values() or loop.time() >= deadline:
             return  # if the level is still blocked, the nodes report it and retry
-        await asyncio.sleep(ASK_SECONDS)
+        await asyncio.sleep(QUERY_SECONDS)
 
 
 class ClusterLevel:
@@ -182,8 +183,8 @@ class ClusterLevel:
         self._client = client
         self._leads = leads
         self._rng = rng
-        self._one_attempt = asyncio.Lock()
-        self._read: View | None = None  # from the last attempt; it may be ahead of the feed
+        self._attempt_lock = asyncio.Lock()
+        self._fetched_view: View | None = None  # from the last attempt; it may be ahead of the feed
         self._formats: Formats = {}
         self._logged = ""
         self._closed = False
@@ -192,7 +193,7 @@ class ClusterLevel:
     @property
     def view(self) -> View | None:
         """The view with the newest directory that this node has seen."""
-        views = [view for view in (self.feed.view, self._read) if view is not None]
+        views = [view for view in (self.feed.view, self._fetched_view) if view is not None]
         return max(views, key=lambda view: view.directory.version, default=None)
 
     @property
@@ -210,18 +211,18 @@ class ClusterLevel:
         self._closed = True
         await cancel_and_wait(self._task)
 
-    async def reach(self, level: int) -> str:
+    async def try_raise(self, level: int) -> str:
         """Try once to raise the cluster's level. Return why it is below `level`, or ""."""
         try:
-            async with self._one_attempt:
-                self._read, self._formats = await raise_cluster_level(
+            async with self._attempt_lock:
+                self._fetched_view, self._formats = await raise_cluster_level(
                     self._client, self.transport, {}, Backoff(self._rng).next
                 )
         except ShardCtrlerError as error:
             return f"the controller, which records the feature level, is unavailable: {error}"
         if self.level >= level:
             return ""
-        return held_back_by(self._formats, level) or "no node has registered yet; retry"
+        return describe_blockers(self._formats, level) or "no node has registered yet; retry"
 
     def _start_if_behind(self) -> None:
         idle = not self._closed and (self._task is None or self._task.done())
@@ -232,8 +233,8 @@ class ClusterLevel:
 
     async def _run(self) -> None:
         while self.level < NEWEST_FORMAT:
-            if self._leads() and not await self._is_still_held_back():
-                failure = await self.reach(NEWEST_FORMAT)
+            if self._leads() and not await self._is_still_blocked():
+                failure = await self.try_raise(NEWEST_FORMAT)
                 if not failure:
                     return
                 if failure != self._logged:
@@ -241,11 +242,11 @@ class ClusterLevel:
                     log.info("the cluster remains at feature level %d: %s", self.level, failure)
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def _is_still_held_back(self) -> bool:
+    async def _is_still_blocked(self) -> bool:
         """Poll only one node that blocked the level, so that a long upgrade costs few RPCs."""
         view = self.view
-        nodes = {} if view is None else nodes_in(view)
+        nodes = {} if view is None else node_addresses(view)
         for node, found in self._formats.items():
             if node in nodes and (found or LEVEL_MIN) <= self.level:
-                return (await formats_of(self.transport, {node: nodes[node]}))[node] == found
+                return (await query_formats(self.transport, {node: nodes[node]}))[node] == found
         return False

@@ -2,7 +2,7 @@
 
 The watch is a long poll that the controller completes when something changes or the poll times out.
 After a failure, the node retries with full-jitter backoff. A group that sees an unknown
-configuration number in a request calls `look`, which queries the controller immediately.
+configuration number in a request calls `refresh`, which queries the controller immediately.
 """
 
 import asyncio
@@ -31,8 +31,8 @@ The poll times out 1 second later, which bounds how long a hung leader or a lost
 change of configuration or permissions. A shorter poll would multiply the traffic of an idle
 cluster.
 """
-SILENT_SECONDS: Final = 10.0
-_AT_ONCE_SECONDS: Final = 0.1
+UNRESPONSIVE_SECONDS: Final = 10.0
+_IMMEDIATE_SECONDS: Final = 0.1
 
 
 class Controller(Protocol):
@@ -57,31 +57,31 @@ class ConfigFeed:
 
     def __init__(self, controller: Controller, rng: Random) -> None:
         self.view: View | None = None
-        self.heard_at = -inf
+        self.last_response_at = -inf
         """The loop time of the controller's last response, in seconds."""
         self._controller = controller
         self._backoff = Backoff(rng)
         self._configs: dict[ConfigNumber, ShardConfig] = {}
         self._listeners: list[Callable[[], None]] = []
-        self._following: asyncio.Task[None] | None = None
-        self._looking: asyncio.Task[None] | None = None
+        self._watch_task: asyncio.Task[None] | None = None
+        self._refresh_task: asyncio.Task[None] | None = None
 
     @property
     def number(self) -> ConfigNumber:
         """The number of the latest known configuration, or 0 before the first response."""
         return ConfigNumber(0) if self.view is None else self.view.config.number
 
-    def is_answered(self) -> bool:
-        """Return whether the controller has responded within the last `SILENT_SECONDS`."""
-        return asyncio.get_running_loop().time() - self.heard_at < SILENT_SECONDS
+    def is_controller_up(self) -> bool:
+        """Return whether the controller has responded within the last `UNRESPONSIVE_SECONDS`."""
+        return asyncio.get_running_loop().time() - self.last_response_at < UNRESPONSIVE_SECONDS
 
     def start(self) -> None:
-        self._following = start_supervised_task(
-            self._follow, "the watch for configuration changes failed"
+        self._watch_task = start_supervised_task(
+            self._watch, "the watch for configuration changes failed"
         )
 
     async def close(self) -> None:
-        await cancel_and_wait(self._following, self._looking)
+        await cancel_and_wait(self._watch_task, self._refresh_task)
 
     def listen(self, listener: Callable[[], None]) -> None:
         """Call `listener` whenever the view changes."""
@@ -91,11 +91,11 @@ class ConfigFeed:
         """Remove a listener. This is necessary because the feed outlives its listeners."""
         self._listeners.remove(listener)
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Query the controller now, because a client or peer knows a newer configuration."""
-        if self._looking is None or self._looking.done():
-            self._looking = start_background_task(
-                self._look(), "failed to fetch the latest configuration"
+        if self._refresh_task is None or self._refresh_task.done():
+            self._refresh_task = start_background_task(
+                self._fetch_latest(), "failed to fetch the latest configuration"
             )
 
     async def config(self, number: ConfigNumber) -> ShardConfig | None:
@@ -108,10 +108,10 @@ class ConfigFeed:
                 log.debug("configuration %d: %s", number, error)
                 return None
             assert known.number == number, (known.number, number)
-            self._remember(known)
+            self._cache_config(known)
         return known
 
-    def kept(self, number: ConfigNumber) -> ShardConfig | None:
+    def cached_config(self, number: ConfigNumber) -> ShardConfig | None:
         """Return a cached configuration, or None, without querying the controller."""
         return self._configs.get(number)
 
@@ -130,7 +130,7 @@ class ConfigFeed:
                 return member.address
         return ""
 
-    async def _follow(self) -> None:
+    async def _watch(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
             started = loop.time()
@@ -140,8 +140,8 @@ class ConfigFeed:
                     view = await self._controller.newest()
                 else:
                     view = await self._controller.watch(seen, seconds=WATCH_SECONDS)
-                self.heard_at = loop.time()
-                if self._adopt(view) or loop.time() - started > _AT_ONCE_SECONDS:
+                self.last_response_at = loop.time()
+                if self._update_view(view) or loop.time() - started > _IMMEDIATE_SECONDS:
                     self._backoff.reset()
                     continue
                 # An overloaded controller returns immediately, so poll with backoff.
@@ -149,13 +149,13 @@ class ConfigFeed:
                 log.debug("the controller is not responding: %s", error)
             await asyncio.sleep(self._backoff.next())
 
-    async def _look(self) -> None:
+    async def _fetch_latest(self) -> None:
         try:
-            self._adopt(await self._controller.newest())
+            self._update_view(await self._controller.newest())
         except ShardCtrlerError as error:  # the request that triggered this will be retried
             log.debug("the controller is not responding: %s", error)
 
-    def _adopt(self, view: View) -> bool:
+    def _update_view(self, view: View) -> bool:
         """Adopt `view` if it is newer than the current one, and return whether it was."""
         before = self.view
         if before is not None and (
@@ -165,12 +165,12 @@ class ConfigFeed:
         ):
             return False  # an outdated or unchanged view
         self.view = view
-        self._remember(view.config)
+        self._cache_config(view.config)
         for listener in list(self._listeners):
             listener()
         return True
 
-    def _remember(self, config: ShardConfig) -> None:
+    def _cache_config(self, config: ShardConfig) -> None:
         self._configs[config.number] = config
         while len(self._configs) > CONFIGS_MAX:
             del self._configs[next(iter(self._configs))]

@@ -3,20 +3,20 @@
 from shardkv.protocol.export_pages import encode_export_page
 from shardkv.protocol.lists import Listed, ListFrame
 from shardkv.server.group import GroupServer
-from shardkv.server.reads import answer_list
+from shardkv.server.reads import serve_list
 from shardkv.statemachine.ttl import NEVER
 
 
-async def answer_export(server: GroupServer, frame: ListFrame) -> bytes:
+async def serve_export(server: GroupServer, frame: ListFrame) -> bytes:
     """Return an encoded page. No `await` may separate reading its rows from reading their TTLs."""
-    page = await answer_list(server, frame)
+    page = await serve_list(server, frame)
     with_ttl = [at for at, row in enumerate(page.rows) if _may_have_ttl(server, row)]
     return encode_export_page(page, with_ttl)
 
 
 def _may_have_ttl(server: GroupServer, row: Listed) -> bool:
-    ttls = server.machine.lifetimes(server.routing(row.key))
+    ttls = server.machine.ttl_table(server.routing(row.key))
     if ttls is None:  # The client asks the shard's owner.
         return True
     reader = server.replica.store.reader
-    return ttls.first != NEVER and ttls.of(reader, row.key, row.version) is not None
+    return ttls.next_check != NEVER and ttls.lookup(reader, row.key, row.version) is not None

@@ -34,9 +34,9 @@ from shardkv.protocol.commands import Raise
 from shardkv.server.cluster_level import (
     RETRY_SECONDS,
     ClusterLevel,
-    formats_of,
-    held_back_by,
-    nodes_in,
+    describe_blockers,
+    node_addresses,
+    query_formats,
 )
 from shardkv.server.group_machine import GroupStateMachine
 from shardkv.statemachine.rows import LEVEL_MIN
@@ -44,9 +44,9 @@ from shardkv.statemachine.store_machine import StoreMachine
 
 log = logging.getLogger("shardkv.levels")
 
-REACH_SECONDS: Final = 0.5
+RAISE_WAIT_SECONDS: Final = 0.5
 """How long a request waits for the level. Its client expects a response within 1 second."""
-CONFIRM_SECONDS: Final = REACH_SECONDS / 2
+CONFIRM_SECONDS: Final = RAISE_WAIT_SECONDS / 2
 """How long the leader waits for members that do not block the level by being unresponsive."""
 _IN_PROGRESS: Final = "the feature level is being raised; retry"
 
@@ -61,20 +61,20 @@ class FeatureLevelUpgrader:
         self._rsm = rsm
         self._machine = machine
         self._cluster = cluster
-        self._raising: dict[tuple[int, bool], asyncio.Task[None]] = {}  # by `reach`'s arguments
+        self._attempts: dict[tuple[int, bool], asyncio.Task[None]] = {}  # by (level, is_in_use)
         self._failure = _IN_PROGRESS
         self._proposed = LEVEL_MIN  # the highest level that this replica has proposed
-        self._following: asyncio.Task[None] | None = None
+        self._follow_task: asyncio.Task[None] | None = None
         self._closed = False
         rsm.listen(self._follow_if_behind)
         cluster.feed.listen(self._follow_if_behind)
         self._follow_if_behind()
 
-    async def reach(self, level: int, *, is_known: bool = False) -> str:
-        """Return "" once the group is at `level`, or after `REACH_SECONDS` why it is not.
+    async def ensure_level(self, level: int, *, is_in_use: bool = False) -> str:
+        """Return "" once the group is at `level`, or after `RAISE_WAIT_SECONDS` why it is not.
 
         Args:
-            is_known: Whether another group is at this level, so that nodes that are down do not
+            is_in_use: Whether another group is at this level, so that nodes that are down do not
                 block it.
         """
         if self._machine.level >= level:
@@ -82,8 +82,8 @@ class FeatureLevelUpgrader:
         if self._machine.config is None:
             return "the group has no configuration yet"
         try:
-            async with asyncio.timeout(REACH_SECONDS):
-                await asyncio.shield(self._attempt(level, is_known))
+            async with asyncio.timeout(RAISE_WAIT_SECONDS):
+                await asyncio.shield(self._start_attempt(level, is_in_use))
         except TimeoutError:
             pass  # the attempt continues, and the client retries
         return "" if self._machine.level >= level else self._failure
@@ -97,11 +97,12 @@ class FeatureLevelUpgrader:
         view = self._cluster.view
         if not nodes or (self._machine.config is None and (view is None or not view.config.number)):
             return  # during a bootstrap, the level is chosen later to suit all nodes
-        known = {} if view is None else nodes_in(view)
+        known = {} if view is None else node_addresses(view)
         for node in nodes:
             if node not in known:
                 raise Refused("ABORTED", f"{node} has not registered with the controller yet")
-        formats = await formats_of(self._cluster.transport, {node: known[node] for node in nodes})
+        addresses = {node: known[node] for node in nodes}
+        formats = await query_formats(self._cluster.transport, addresses)
         needed = max(self._machine.level, self._proposed, self._cluster.level)
         for node, found in formats.items():
             if found is None and needed > LEVEL_MIN:
@@ -117,60 +118,58 @@ class FeatureLevelUpgrader:
         if not self._closed:
             self._closed = True
             self._cluster.feed.unlisten(self._follow_if_behind)
-        await cancel_and_wait(self._following, *self._raising.values())
+        await cancel_and_wait(self._follow_task, *self._attempts.values())
 
     def _is_behind(self) -> bool:
-        machine = self._machine
-        return (
-            self._rsm.leads and machine.config is not None and machine.level < self._cluster.level
-        )
+        machine, cluster = self._machine, self._cluster
+        return self._rsm.is_leader and machine.config is not None and machine.level < cluster.level
 
     def _follow_if_behind(self) -> None:
-        idle = not self._closed and (self._following is None or self._following.done())
+        idle = not self._closed and (self._follow_task is None or self._follow_task.done())
         if idle and self._is_behind():
-            self._following = start_supervised_task(
+            self._follow_task = start_supervised_task(
                 self._follow, "failed to raise the group's feature level"
             )
 
     async def _follow(self) -> None:
         while self._is_behind():
             level = self._cluster.level
-            await asyncio.shield(self._attempt(level, False))
+            await asyncio.shield(self._start_attempt(level, False))
             if self._machine.level < level:
                 await asyncio.sleep(RETRY_SECONDS)
 
-    def _attempt(self, level: int, is_known: bool) -> "asyncio.Task[None]":
+    def _start_attempt(self, level: int, is_in_use: bool) -> "asyncio.Task[None]":
         """Start an attempt to reach `level`, unless the same attempt is in progress."""
-        attempt = self._raising.get((level, is_known))
+        attempt = self._attempts.get((level, is_in_use))
         if attempt is None or attempt.done():
-            attempt = self._raising[level, is_known] = start_background_task(
-                self._try(level, is_known), f"failed to raise the group to feature level {level}"
-            )
+            message = f"failed to raise the group to feature level {level}"
+            attempt = start_background_task(self._run_attempt(level, is_in_use), message)
+            self._attempts[level, is_in_use] = attempt
         return attempt
 
-    async def _try(self, level: int, is_known: bool) -> None:
-        self._failure = await self._raise(level, is_known) or _IN_PROGRESS
+    async def _run_attempt(self, level: int, is_in_use: bool) -> None:
+        self._failure = await self._propose_level(level, is_in_use) or _IN_PROGRESS
 
     def _members(self) -> list[str]:
         return [str(member.node) for member in members(self._replica.core.membership).values()]
 
-    async def _raise(self, level: int, is_known: bool) -> str:
+    async def _propose_level(self, level: int, is_in_use: bool) -> str:
         """Propose `level` if that is safe. Return why the group did not reach it, or ""."""
         cluster = self._cluster
-        if cluster.level < level and not is_known and (failure := await cluster.reach(level)):
+        if cluster.level < level and not is_in_use and (failure := await cluster.try_raise(level)):
             return failure
         view = cluster.view
         if view is None:
             return "this node has not reached the controller yet"
-        nodes, group = nodes_in(view), self._members()
+        nodes, group = node_addresses(view), self._members()
         for node in group:
             if node not in nodes:
                 return f"{node} has not registered with the controller yet"
         if cluster.level >= level:
             nodes = {node: nodes[node] for node in group}
-        formats = await formats_of(cluster.transport, nodes, CONFIRM_SECONDS)
+        formats = await query_formats(cluster.transport, nodes, CONFIRM_SECONDS)
         answered = {node: found for node, found in formats.items() if found is not None}
-        if failure := held_back_by(answered, level):
+        if failure := describe_blockers(answered, level):
             return failure
         if any(node not in nodes for node in self._members()):
             return "the group's members are changing; retry"

@@ -30,88 +30,92 @@ class GroupStateMachine(ReplicatedStateMachine):
         batcher: Batcher | None = None,
     ) -> None:
         services = services or NodeServices()
-        give_way = services.give_way
+        yield_cpu = services.give_way
         super().__init__(
-            machine, late_seconds=LATE_SECONDS, give_way=give_way, tracer=tracer, batcher=batcher
+            machine,
+            wait_seconds_max=LATE_SECONDS,
+            yield_cpu=yield_cpu,
+            tracer=tracer,
+            batcher=batcher,
         )
         self._store = machine
         self._level = machine.level  # as last reported to listeners
         self._is_configured = False  # as last reported to listeners
-        self._meter = services.meter
+        self._meter = services.metrics
         self._listeners: list[Callable[[], None]] = []
-        self._times: list[Callable[[], None]] = []
-        self.noted: Callable[[Rows, Index], None] | None = None
+        self._clock_listeners: list[Callable[[], None]] = []
+        self.on_applied: Callable[[Rows, Index], None] | None = None
         """Called with each batch's rows and last index while watched (`change_feed.py`)."""
-        self.times_ends = False
+        self.measures_expiry = False
         """Whether to measure the time spent applying `Expire` commands."""
-        self.ending_seconds = 0.0
+        self.expiry_seconds = 0.0
         """The total measured time spent applying `Expire` commands."""
-        self.next_batch: list[asyncio.Future[None]] = []
+        self.batch_waiters: list[asyncio.Future[None]] = []
         """Futures that resolve when the next batch has been applied."""
 
     def listen(self, listener: Callable[[], None]) -> None:
         """Call `listener` after each state change that may create background work."""
         self._listeners.append(listener)
 
-    def listen_to_time(self, listener: Callable[[], None]) -> None:
+    def listen_to_clocks(self, listener: Callable[[], None]) -> None:
         """Call `listener` when the log sets a shard's clock or a shard with a clock arrives.
 
-        The affected shards are in `StoreMachine.said` and `StoreMachine.came`.
+        The affected shards are in `StoreMachine.clocks_set` and `StoreMachine.clocks_loaded`.
         """
-        self._times.append(listener)
+        self._clock_listeners.append(listener)
 
     def apply(self, entries: Sequence[Entry], rows: Rows) -> None:
-        begun = self._meter.clock()
+        started = self._meter.clock()
         super().apply(entries, rows)
-        self._meter.apply.observe(self._meter.clock() - begun)
+        self._meter.apply.observe(self._meter.clock() - started)
         is_configured = self._store.config is not None
         if self._store.level != self._level or is_configured != self._is_configured:
             self._level, self._is_configured = self._store.level, is_configured
-            self.changed()
-        if self._store.said or self._store.came:
-            self._tell_time()
-        if self.noted is not None:
-            self.noted(rows, entries[-1].index)
-        if self.next_batch:
-            self._end_batch()
+            self.notify_listeners()
+        if self._store.clocks_set or self._store.clocks_loaded:
+            self._notify_clock_listeners()
+        if self.on_applied is not None:
+            self.on_applied(rows, entries[-1].index)
+        if self.batch_waiters:
+            self._wake_batch_waiters()
 
-    def _carry_out(self, index: Index, commands: Sequence[object], rows: Rows) -> list[object]:
-        if not self.times_ends:
-            return super()._carry_out(index, commands, rows)
+    def _apply_commands(self, index: Index, commands: Sequence[object], rows: Rows) -> list[object]:
+        if not self.measures_expiry:
+            return super()._apply_commands(index, commands, rows)
         results: list[object] = []
         for command in commands:  # the entry may also contain client commands
-            begun = self._meter.clock()
-            results += super()._carry_out(index, (command,), rows)
+            started = self._meter.clock()
+            results += super()._apply_commands(index, (command,), rows)
             if isinstance(command, Expire):
-                self.ending_seconds += self._meter.clock() - begun
+                self.expiry_seconds += self._meter.clock() - started
         return results
 
-    def _end_batch(self) -> None:
-        waiting, self.next_batch = self.next_batch, []
+    def _wake_batch_waiters(self) -> None:
+        waiting, self.batch_waiters = self.batch_waiters, []
         for batch in waiting:
             if not batch.done():
                 batch.set_result(None)
 
     def reload(self, rows: Reader) -> None:
         super().reload(rows)
-        self._tell_time()
+        self._notify_clock_listeners()
 
-    def _tell_time(self) -> None:
-        for listener in self._times:
+    def _notify_clock_listeners(self) -> None:
+        for listener in self._clock_listeners:
             listener()
 
-    def turned_away(self, commands: int) -> None:
-        self._meter.reject("group_late", commands)
+    def on_load_shed(self, commands: int) -> None:
+        self._meter.count_rejected("group_late", commands)
 
-    def leadership_changed(self, leads: bool) -> None:
-        super().leadership_changed(leads)
-        self.changed()
+    def on_leadership_change(self, is_leader: bool) -> None:
+        super().on_leadership_change(is_leader)
+        self.notify_listeners()
 
-    def stopped(self) -> None:
-        super().stopped()
-        self.changed()
+    def on_stop(self) -> None:
+        super().on_stop()
+        self.notify_listeners()
 
-    def changed(self) -> None:
+    def notify_listeners(self) -> None:
         """Notify the listeners that there may be new background work."""
         for listener in self._listeners:
             listener()

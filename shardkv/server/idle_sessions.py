@@ -35,23 +35,23 @@ _AGE_ZERO: Final = 2**60
 
 A client that writes a million times per second would reach it after 36,000 years.
 """
-_NOTES: Final = _AGE_ZERO // 2
+_NOTE_SEQ_MIN: Final = _AGE_ZERO // 2
 
 
-def since(last: int) -> int | None:
+def decode_age(last: int) -> int | None:
     """Return the shard age in ms that a last sequence number encodes, or None if not a note.
 
     The age may be negative, because a shard does not age continuously.
     """
-    return None if last < _NOTES else (last - _AGE_ZERO) // SESSION_WINDOW
+    return None if last < _NOTE_SEQ_MIN else (last - _AGE_ZERO) // SESSION_WINDOW
 
 
-def digest(stand: SessionPosition) -> bytes:
+def position_digest(position: SessionPosition) -> bytes:
     """Return the digest under which a note records this session position."""
-    return _line(ShardId(0), SessionId(0), 0, 0, stand).digest
+    return _note_command(ShardId(0), SessionId(0), 0, 0, position).digest
 
 
-def lines(
+def note_commands(
     shard: ShardId, note: SessionId, age: int, idle: Sequence[SessionPosition]
 ) -> Iterator[Mutation]:
     """Yield the commands that turn a newly opened session into a note.
@@ -61,12 +61,12 @@ def lines(
     """
     assert len(idle) <= SESSION_WINDOW, idle
     first = _AGE_ZERO + age * SESSION_WINDOW
-    for at, stand in enumerate(idle):
-        yield _line(shard, note, first + at, first, stand)
+    for at, position in enumerate(idle):
+        yield _note_command(shard, note, first + at, first, position)
 
 
-def _line(
-    shard: ShardId, note: SessionId, seq: int, floor: int, stand: SessionPosition
+def _note_command(
+    shard: ShardId, note: SessionId, seq: int, floor: int, position: SessionPosition
 ) -> Mutation:
-    key = HIDDEN + b"idle/%d/%d" % stand
+    key = HIDDEN + b"idle/%d/%d" % position
     return Mutation(Op.DELETE, shard, note, seq, floor, key, if_version=Version(INTEGER_MAX))

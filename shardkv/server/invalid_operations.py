@@ -32,7 +32,7 @@ from shardkv.types import Answer, Code
 
 T = TypeVar("T")
 
-_BAD: Final = Answer(Code.BAD_COMMAND)
+_BAD_COMMAND: Final = Answer(Code.BAD_COMMAND)
 
 
 class ValidPart(NamedTuple):
@@ -51,7 +51,7 @@ class ValidPart(NamedTuple):
             read = decode_read_reply(body)
             if read.status is not Status.ANSWERED:
                 return body
-            return encode_read_reply(read._replace(results=self._filled(read.results)))
+            return encode_read_reply(read._replace(results=self._fill_invalid(read.results)))
         counts = list(zip(self.is_valid, self.epochs, strict=True))
         reply = decode_reply(body, sum([count for is_valid, count in counts if is_valid]))
         if reply.status is not Status.ANSWERED:
@@ -63,10 +63,10 @@ class ValidPart(NamedTuple):
                 for valid, count in counts
                 for _ in range(count)
             ]
-        results = self._filled(reply.results)
+        results = self._fill_invalid(reply.results)
         return encode_reply(reply._replace(results=results, epochs=tuple(epochs)))
 
-    def own_reply(self, body: bytes) -> bytes:
+    def partial_reply(self, body: bytes) -> bytes:
         """Extract the reply to this part; the inverse of `full_reply`."""
         if self.method == READ:
             read = decode_read_reply(body)
@@ -78,22 +78,22 @@ class ValidPart(NamedTuple):
         kept = tuple(compress(reply.results, self.is_valid))
         return encode_reply(reply._replace(results=kept, epochs=tuple(epochs)))
 
-    def _filled(self, results: Sequence[T]) -> tuple[T | Answer, ...]:
+    def _fill_invalid(self, results: Sequence[T]) -> tuple[T | Answer, ...]:
         rest = iter(results)
-        return tuple([next(rest) if is_valid else _BAD for is_valid in self.is_valid])
+        return tuple([next(rest) if is_valid else _BAD_COMMAND for is_valid in self.is_valid])
 
 
-async def answer_valid_part(
-    method: str, body: bytes, why: str, handler: Callable[[bytes], Awaitable[bytes]]
+async def serve_valid_part(
+    method: str, body: bytes, reason: str, handler: Callable[[bytes], Awaitable[bytes]]
 ) -> bytes:
-    """Run the valid operations of a frame that failed to decode for the reason `why`.
+    """Run the valid operations of a frame that failed to decode for the reason `reason`.
 
     Raises:
         Refused: The frame is invalid as a whole, and nothing was applied.
     """
     part = valid_part(method, body)
     if part is None:
-        raise Refused("INVALID_ARGUMENT", why)
+        raise Refused("INVALID_ARGUMENT", reason)
     return part.full_reply(await handler(part.body))
 
 
@@ -103,7 +103,7 @@ def valid_part(method: str, body: bytes) -> ValidPart | None:
         return None
     at = 4 if method == READ else 2  # The position of the operations among the fields.
     try:
-        fields = unpack(body, at + 1, most=5)
+        fields = unpack(body, at + 1, count_max=5)
     except BadFrame:
         return None
     # Traces refer to positions in the original frame, so they are dropped.
@@ -111,10 +111,10 @@ def valid_part(method: str, body: bytes) -> ValidPart | None:
     if type(rows) is not list or len(rows) > FRAME_OPERATIONS_MAX:
         return None
 
-    def frame_of(some: list[Any]) -> bytes:
-        return pack((FORMAT, *head, some, *marks))
+    def frame_of(operations: list[Any]) -> bytes:
+        return pack((FORMAT, *head, operations, *marks))
 
-    epochs = [_epochs(method, frame_of([row])) for row in rows]
+    epochs = [_epoch_count(method, frame_of([row])) for row in rows]
     valid = [row for row, count in zip(rows, epochs, strict=True) if count is not None]
     if not 0 < len(valid) < len(rows):
         return None
@@ -127,11 +127,11 @@ def valid_part(method: str, body: bytes) -> ValidPart | None:
     return ValidPart(method, frame_of(valid), is_valid, [1 if n is None else n for n in epochs])
 
 
-def _epochs(method: str, body: bytes) -> int | None:
+def _epoch_count(method: str, body: bytes) -> int | None:
     """Return the number of epochs in the reply to a frame of one operation; None if invalid."""
     try:
         if method == READ:
-            return len(decode_read(body).questions)
+            return len(decode_read(body).reads)
         return len(marked_shards(decode_frame(body, method).operations, [ShardId(0)]))
     except BadFrame:
         return None

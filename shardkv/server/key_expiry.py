@@ -61,13 +61,13 @@ from shardkv.limits import EXPIRE_KEYS_MAX, RENEW_KEYS_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import At, Command, Expire, Finish
 from shardkv.protocol.kv import Proposal, RowWithTtl, TtlResult
-from shardkv.protocol.ttl_codec import timed_shards
+from shardkv.protocol.ttl_codec import shards_needing_clock
 from shardkv.server.group_machine import GroupStateMachine
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.statemachine.ttl import NEVER, TtlEntry
 from shardkv.types import Answer, Code
 
-LOOK_SECONDS: Final = 0.25
+TICK_SECONDS: Final = 0.25
 """Interval at which the steady clock is read while any shard has a clock."""
 STEP_SECONDS_MAX: Final = 0.5
 """Maximum advance of the steady clock per reading."""
@@ -82,14 +82,14 @@ class SteadyClock:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._seen = now()
+        self._last_reading = now()
         self._measured = 0.0
 
     def read(self) -> float:
-        """Return the seconds since creation. Call it every `LOOK_SECONDS`, or it falls behind."""
+        """Return the seconds since creation. Call it every `TICK_SECONDS`, or it falls behind."""
         now = self._now()
-        self._measured += min(max(now - self._seen, 0.0), STEP_SECONDS_MAX)
-        self._seen = now
+        self._measured += min(max(now - self._last_reading, 0.0), STEP_SECONDS_MAX)
+        self._last_reading = now
         return self._measured
 
 
@@ -120,23 +120,23 @@ class ShardClocks:
         """Whether this replica is the leader and has passed its first read barrier."""
         return self._leader_anchors is not None
 
-    def said(self, times: Mapping[ShardId, int]) -> None:
+    def anchor_recorded(self, times: Mapping[ShardId, int]) -> None:
         """Anchor the clocks at the times recorded by newly applied commands."""
         steady = self._steady.read()
         for shard, time in times.items():
             self._anchors[shard] = _Anchor(time, steady)
 
-    def came(self, times: Mapping[ShardId, int]) -> None:
+    def anchor_loaded(self, times: Mapping[ShardId, int]) -> None:
         """Anchor the clocks of shards that were just installed or loaded."""
-        self.said(times)
+        self.anchor_recorded(times)
         if self._leader_anchors is not None:
             self._leader_anchors.update({shard: self._anchors[shard] for shard in times})
 
-    def lead(self) -> None:
+    def become_leader(self) -> None:
         """Allow clock readings, now that this leader has passed its first read barrier."""
         self._leader_anchors = dict(self._anchors)
 
-    def follow(self) -> None:
+    def become_follower(self) -> None:
         """Disallow clock readings, because this replica is no longer the confirmed leader."""
         self._leader_anchors = None
 
@@ -159,23 +159,23 @@ _new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
 log = logging.getLogger("shardkv.keeper")
 
 GRACE_SECONDS: Final = 5.0
-SAY_SECONDS: Final = 60.0
-BIRTH_LOOK_SECONDS: Final = 0.005
-SHARDS_AT_ONCE: Final = 8
+RECORD_TIME_SECONDS: Final = 60.0
+ELECTION_POLL_SECONDS: Final = 0.005
+ENTRY_SHARDS_MAX: Final = 8
 """Maximum shards per expiry entry. Using several keeps one backlog from delaying the others."""
 SHARD_KEYS_MIN: Final = 32
 """Minimum number of keys per shard in an expiry entry.
 
 A smaller entry covers fewer shards, because each shard costs a range scan however few keys are due.
 """
-BUSY_SECONDS: Final = 0.01
+APPLY_TARGET_SECONDS: Final = 0.01
 """Target time for applying one expiry entry, during which other writes wait.
 
 If an entry takes longer, because the machine is slow or busy, the next has half as many keys.
 """
-BUSY_SHARE: Final = 0.25
+APPLY_TARGET_SHARE: Final = 0.25
 """The target is raised to this fraction of an entry's total latency if that is higher."""
-BUSY_SECONDS_MAX: Final = 0.05
+APPLY_TARGET_SECONDS_MAX: Final = 0.05
 KEYS_MIN: Final = 64
 KEYS_MAX: Final = 2_048
 
@@ -217,40 +217,40 @@ class KeyExpirer:
         # When the grace period ends on the steady clock: for all shards, and for each new arrival.
         self._grace_until = 0.0
         self._shard_grace_until: dict[ShardId, float] = {}
-        self._said = 0.0  # when the time of all shards was last recorded
-        self._looked = now()
+        self._recorded_at = 0.0  # when the time of all shards was last recorded
+        self._ticked_at = now()
         self._timer: asyncio.TimerHandle | None = None
-        self._work: asyncio.Task[None] | None = None
-        self._beginning: asyncio.Task[None] | None = None
-        self._keys = KEYS_MIN  # number of keys for the next expiry entry
-        self.heard()
+        self._expiry_task: asyncio.Task[None] | None = None
+        self._start_task: asyncio.Task[None] | None = None
+        self._batch_keys = KEYS_MIN  # number of keys for the next expiry entry
+        self.update_anchors()
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        for task in (self._work, self._beginning):
+        for task in (self._expiry_task, self._start_task):
             if task is not None:
                 task.cancel()
 
     # Times recorded in the log
 
-    def heard(self) -> None:
+    def update_anchors(self) -> None:
         """Update the anchors after shard times were applied or loaded."""
         machine = self._machine
-        came, machine.came = machine.came, {}
-        said, machine.said = machine.said, {}
-        if came:
-            self._clocks.came(self._times(came))
+        loaded, machine.clocks_loaded = machine.clocks_loaded, {}
+        recorded, machine.clocks_set = machine.clocks_set, {}
+        if loaded:
+            self._clocks.anchor_loaded(self._stored_times(loaded))
             if self._wall is None:
                 until = self._steady.read() + GRACE_SECONDS
-                self._shard_grace_until.update(dict.fromkeys(came, until))
-        if said:
-            self._clocks.said(self._times(said))
+                self._shard_grace_until.update(dict.fromkeys(loaded, until))
+        if recorded:
+            self._clocks.anchor_recorded(self._stored_times(recorded))
         if self._clocks and self._timer is None:
-            self._looked = self._now()
-            self._timer = self._loop.call_later(LOOK_SECONDS, self._look)
+            self._ticked_at = self._now()
+            self._timer = self._loop.call_later(TICK_SECONDS, self._tick)
 
-    def _times(self, shards: Iterable[ShardId]) -> Mapping[ShardId, int]:
+    def _stored_times(self, shards: Iterable[ShardId]) -> Mapping[ShardId, int]:
         """Return the shard times stored in the rows.
 
         An embedded store adds the wall time since they were recorded, which includes any time for
@@ -258,11 +258,11 @@ class KeyExpirer:
         """
         times = {}
         for shard in shards:
-            ttls = self._machine.lifetimes(shard)
-            if ttls is not None and ttls.is_timed:
-                passed = self._wall() - ttls.wall if self._wall is not None and ttls.wall else 0
+            ttls = self._machine.ttl_table(shard)
+            if ttls is not None and ttls.has_clock:
+                elapsed = self._wall() - ttls.wall if self._wall is not None and ttls.wall else 0
                 # Subtract 1 ms, because both wall clock readings are rounded.
-                times[shard] = ttls.time + max(passed - 1, 0)
+                times[shard] = ttls.time + max(elapsed - 1, 0)
         return times
 
     # Reading the clocks as the leader
@@ -271,44 +271,44 @@ class KeyExpirer:
     def _can_advance_time(self) -> bool:
         return (
             self._clocks.can_advance_time
-            and self._rsm.leads
+            and self._rsm.is_leader
             and self._term == self._replica.core.term
         )
 
-    async def ready(self) -> None:
+    async def wait_ready(self) -> None:
         """Wait until this replica may read the shard clocks.
 
         Raises:
             RaftError: This replica is not the leader, or cannot confirm that it is.
         """
         while not self._can_advance_time:
-            if not self._rsm.leads:
+            if not self._rsm.is_leader:
                 raise NotLeader(self._replica.leader)
-            if self._beginning is None or self._beginning.done():
-                self._beginning = start_background_task(
-                    self._begin(),
+            if self._start_task is None or self._start_task.done():
+                self._start_task = start_background_task(
+                    self._start_clocks(),
                     "failed to start the shard clocks, so TTLs can neither be set nor expire",
                 )
-            await asyncio.shield(self._beginning)
+            await asyncio.shield(self._start_task)
             if not self._can_advance_time:
                 raise NotLeader(self._replica.leader)
 
-    async def _begin(self) -> None:
+    async def _start_clocks(self) -> None:
         """Enable clock readings if a read barrier completes within the current term."""
-        self._clocks.follow()
+        self._clocks.become_follower()
         term = self._replica.core.term
         try:
             await self._rsm.read()
         except RaftError as error:
             log.debug("group %d: cannot start the shard clocks yet: %s", self._machine.gid, error)
             return
-        if self._rsm.leads and self._replica.core.term == term:
+        if self._rsm.is_leader and self._replica.core.term == term:
             if self._clocks:  # otherwise there is nothing to renew
-                self._give_grace()
-            self._clocks.lead()
+                self._start_grace_period()
+            self._clocks.become_leader()
             self._term = term
 
-    def _give_grace(self) -> None:
+    def _start_grace_period(self) -> None:
         if self._wall is None:
             self._grace_until = self._steady.read() + GRACE_SECONDS
 
@@ -326,13 +326,13 @@ class KeyExpirer:
         return True
 
     def time(self, shard: ShardId) -> int:
-        """Return a shard's time. Call it only after `ready`, in the same event loop iteration."""
-        ttls = self._machine.lifetimes(shard)
+        """Return a shard's time. Call it right after `wait_ready`, with no await in between."""
+        ttls = self._machine.ttl_table(shard)
         time = self._clocks.read(shard, 0 if ttls is None else ttls.time)
         assert time is not None, "only a ready leader can read a shard clock"
         return time
 
-    def _over(self, shard: ShardId) -> int:
+    def _cutoff(self, shard: ShardId) -> int:
         """Return the latest deadline that has certainly passed, which is `time` minus 1 ms.
 
         Both the current time and the start of a TTL are rounded down, and a key must not expire
@@ -340,13 +340,14 @@ class KeyExpirer:
         """
         return max(self.time(shard) - 1, 0)
 
-    def timed(self, proposal: Proposal) -> Command:
-        """Return the command to log, wrapped in `At` if it sets a TTL. Requires `ready`."""
+    def add_timestamps(self, proposal: Proposal) -> Command:
+        """Return the command to log, wrapped in `At` if it sets a TTL. Requires `wait_ready`."""
         command = proposal.command
         if isinstance(command, Finish):
             shards = [command.shard] if self._machine.starts_ttls(command) else []
         else:
-            shards = [each for each in timed_shards(command) if each < self._machine.nshards]
+            nshards = self._machine.nshards
+            shards = [shard for shard in shards_needing_clock(command) if shard < nshards]
         if not shards:
             return command
         times = tuple([(shard, self.time(shard)) for shard in shards])
@@ -354,7 +355,7 @@ class KeyExpirer:
 
     # TTL queries
 
-    async def end_if_due(self, keys: Sequence[tuple[ShardId, bytes]]) -> None:
+    async def expire_if_due(self, keys: Sequence[tuple[ShardId, bytes]]) -> None:
         """Expire the given keys if they are due, so that a TTL query never sees an overdue key.
 
         The deletion still goes through the log, so all clients observe the same state.
@@ -365,45 +366,47 @@ class KeyExpirer:
         for shard, key in keys:
             found = self._machine.row_with_ttl(self._replica.store.reader, shard, key)
             entry = None if isinstance(found, Answer) else found[1]
-            if entry is not None and entry.due <= self._over(shard) and self._is_grace_over(shard):
+            is_due = entry is not None and entry.due <= self._cutoff(shard)
+            if is_due and self._is_grace_over(shard):
                 due.setdefault(shard, []).append(key)
         while due and self._can_advance_time:
-            await self._expire({shard: keys[:RENEW_KEYS_MAX] for shard, keys in due.items()}, 0)
+            batch = {shard: keys[:RENEW_KEYS_MAX] for shard, keys in due.items()}
+            await self._propose_expire(batch, 0)
             due = {shard: rest for shard, keys in due.items() if (rest := keys[RENEW_KEYS_MAX:])}
 
-    def left(self, shard: ShardId, key: bytes) -> TtlResult | Answer:
+    def remaining_ttl(self, shard: ShardId, key: bytes) -> TtlResult | Answer:
         """Return a key's remaining TTL from the applied state, or a rejection."""
         found = self._machine.row_with_ttl(self._replica.store.reader, shard, key)
         if isinstance(found, Answer):
             return found
         row, entry = found
-        ttls = self._machine.lifetimes(shard)
+        ttls = self._machine.ttl_table(shard)
         assert ttls is not None, "the shard is served here"
-        left_ms = None if entry is None else self._left_ms(shard, entry)
-        return TtlResult(row.version, left_ms, ttls.first != NEVER)
+        left_ms = None if entry is None else self._remaining_ms(shard, entry)
+        return TtlResult(row.version, left_ms, ttls.next_check != NEVER)
 
     def row_with_ttl(self, rows: Reader, shard: ShardId, key: bytes) -> RowWithTtl | Answer:
-        """Like `left`, but also return the key's value."""
-        ttls = self._machine.lifetimes(shard)
-        # Every TTL entry has an index row, and `first` is never later than the earliest of those.
-        if ttls is not None and ttls.first == NEVER:
+        """Like `remaining_ttl`, but also return the key's value."""
+        ttls = self._machine.ttl_table(shard)
+        # Every TTL entry has an index row, and `next_check` is never later than the earliest one.
+        if ttls is not None and ttls.next_check == NEVER:
             plain = self._machine.get(rows, shard, key)
             return plain if isinstance(plain, Answer) else _new(RowWithTtl, (*plain, None))
         found = self._machine.row_with_ttl(rows, shard, key)
         if isinstance(found, Answer):
             return found
         row, entry = found
-        left_ms = None if entry is None else self._left_ms(shard, entry)
+        left_ms = None if entry is None else self._remaining_ms(shard, entry)
         return _new(RowWithTtl, (*row, left_ms))
 
-    def _left_ms(self, shard: ShardId, entry: TtlEntry) -> int:
-        """Return the remaining TTL. It is 0 for every key that `end_if_due` would expire."""
-        ttls = self._machine.lifetimes(shard)
+    def _remaining_ms(self, shard: ShardId, entry: TtlEntry) -> int:
+        """Return the remaining TTL. It is 0 for every key that `expire_if_due` would expire."""
+        ttls = self._machine.ttl_table(shard)
         assert ttls is not None, "the shard is served here"
-        now = self._over(shard) if self._can_advance_time else ttls.time
+        now = self._cutoff(shard) if self._can_advance_time else ttls.time
         return min(max(entry.due - now, 0), entry.ttl)
 
-    def passed(self, shard: ShardId, key: bytes) -> TtlElapsed | None:
+    def elapsed_ttl(self, shard: ShardId, key: bytes) -> TtlElapsed | None:
         """Return how much of a key's TTL has elapsed, according to the applied state.
 
         The value is based on the shard's clock, so a new leader continues from it. Return None if
@@ -413,7 +416,7 @@ class KeyExpirer:
         entry = None if isinstance(found, Answer) else found[1]
         if entry is None:
             return None
-        left = self.left(shard, key)
+        left = self.remaining_ttl(shard, key)
         assert isinstance(left, TtlResult) and left.left_ms is not None, (
             "the TTL entry was just found"
         )
@@ -424,97 +427,101 @@ class KeyExpirer:
 
     # Background expiry
 
-    def _look(self) -> None:
+    def _tick(self) -> None:
         self._timer = None
-        if not self._clocks or self._rsm.stopped_because is not None:
+        if not self._clocks or self._rsm.stop_reason is not None:
             return
-        self._timer = self._loop.call_later(LOOK_SECONDS, self._look)
+        self._timer = self._loop.call_later(TICK_SECONDS, self._tick)
         steady, now = self._steady.read(), self._now()
-        if not 0 <= now - self._looked <= LOOK_SECONDS + STEP_SECONDS_MAX:
-            self._give_grace()
-        self._looked = now
-        if not self._rsm.leads:
+        if not 0 <= now - self._ticked_at <= TICK_SECONDS + STEP_SECONDS_MAX:
+            self._start_grace_period()
+        self._ticked_at = now
+        if not self._rsm.is_leader:
             return
         if not self._can_advance_time:
-            if self._beginning is None or self._beginning.done():
-                self._beginning = start_background_task(
-                    self._begin(),
+            if self._start_task is None or self._start_task.done():
+                self._start_task = start_background_task(
+                    self._start_clocks(),
                     "failed to start the shard clocks, so TTLs can neither be set nor expire",
                 )
-        elif self._work is None or self._work.done():
-            if self._due():
-                self._work = start_background_task(self._end_due(), "failed to delete expired keys")
-            elif steady - self._said >= SAY_SECONDS:
-                self._said = steady
-                self._work = start_background_task(
-                    self.say(), "failed to record the shard clocks in the log"
+        elif self._expiry_task is None or self._expiry_task.done():
+            if self._due_shards():
+                self._expiry_task = start_background_task(
+                    self._expire_due(), "failed to delete expired keys"
+                )
+            elif steady - self._recorded_at >= RECORD_TIME_SECONDS:
+                self._recorded_at = steady
+                self._expiry_task = start_background_task(
+                    self.record_time(), "failed to record the shard clocks in the log"
                 )
 
-    def _due(self) -> list[ShardId]:
+    def _due_shards(self) -> list[ShardId]:
         """Return the shards that have keys to check, most overdue first."""
         waiting = []
         for shard in self._clocks.shards:
-            ttls = self._machine.lifetimes(shard)
-            if ttls is not None and ttls.first != NEVER:
-                late = self._over(shard) - ttls.first
+            ttls = self._machine.ttl_table(shard)
+            if ttls is not None and ttls.next_check != NEVER:
+                late = self._cutoff(shard) - ttls.next_check
                 if late >= 0 and self._is_grace_over(shard):
                     waiting.append((-late, shard))
-        return [shard for _, shard in sorted(waiting)[:SHARDS_AT_ONCE]]
+        return [shard for _, shard in sorted(waiting)[:ENTRY_SHARDS_MAX]]
 
-    async def _end_due(self) -> None:
-        while self._can_advance_time and (shards := self._due()[: self._keys // SHARD_KEYS_MIN]):
-            begun, started = self._rsm.ending_seconds, self._loop.time()
-            self._rsm.times_ends = True
+    async def _expire_due(self) -> None:
+        while self._can_advance_time and (
+            shards := self._due_shards()[: self._batch_keys // SHARD_KEYS_MIN]
+        ):
+            spent_before, started = self._rsm.expiry_seconds, self._loop.time()
+            self._rsm.measures_expiry = True
             try:
-                done = await self._expire(
-                    dict.fromkeys(shards, ()), max(self._keys // len(shards), 1)
+                done = await self._propose_expire(
+                    dict.fromkeys(shards, ()), max(self._batch_keys // len(shards), 1)
                 )
             finally:
-                self._rsm.times_ends = False
+                self._rsm.measures_expiry = False
             if not done:
                 return  # retry at the next timer tick
-            took = self._rsm.ending_seconds - begun
-            share = (self._loop.time() - started) * BUSY_SHARE
-            may_take = min(max(share, BUSY_SECONDS), BUSY_SECONDS_MAX)
-            if took > may_take:
-                self._keys = max(self._keys // 2, KEYS_MIN)
-            elif took < may_take / 2:
-                self._keys = min(self._keys * 2, KEYS_MAX)
+            took = self._rsm.expiry_seconds - spent_before
+            share = (self._loop.time() - started) * APPLY_TARGET_SHARE
+            target = min(max(share, APPLY_TARGET_SECONDS), APPLY_TARGET_SECONDS_MAX)
+            if took > target:
+                self._batch_keys = max(self._batch_keys // 2, KEYS_MIN)
+            elif took < target / 2:
+                self._batch_keys = min(self._batch_keys * 2, KEYS_MAX)
             await asyncio.sleep(took)
 
-    async def say(self, only: ShardId | None = None) -> None:
+    async def record_time(self, only: ShardId | None = None) -> None:
         """Record the current time of every shard that has keys with a TTL, or only of one."""
         shards = [
             shard
             for shard in (self._clocks.shards if only is None else (only,))
-            if (ttls := self._machine.lifetimes(shard)) is not None and ttls.first != NEVER
+            if (ttls := self._machine.ttl_table(shard)) is not None and ttls.next_check != NEVER
         ]
         if shards and self._can_advance_time:
-            await self._expire(dict.fromkeys(shards, ()), 0)
+            await self._propose_expire(dict.fromkeys(shards, ()), 0)
 
-    async def end_all(self, seconds: float) -> None:
+    async def expire_all_due(self, seconds: float) -> None:
         """Expire due keys for at most `seconds`. An embedded store calls this while opening."""
-        begun = self._loop.time()
-        while not self._can_advance_time and self._loop.time() - begun < seconds:
+        started = self._loop.time()
+        while not self._can_advance_time and self._loop.time() - started < seconds:
             try:
-                await self.ready()
+                await self.wait_ready()
             except RaftError:  # the only voter is about to be elected
-                await asyncio.sleep(BIRTH_LOOK_SECONDS)
+                await asyncio.sleep(ELECTION_POLL_SECONDS)
         while (
             self._can_advance_time
-            and self._loop.time() - begun < seconds
-            and (shards := self._due())
+            and self._loop.time() - started < seconds
+            and (shards := self._due_shards())
         ):
-            most = max(EXPIRE_KEYS_MAX // len(shards), 1)
-            if not await self._expire(dict.fromkeys(shards, ()), most):
+            limit = max(EXPIRE_KEYS_MAX // len(shards), 1)
+            if not await self._propose_expire(dict.fromkeys(shards, ()), limit):
                 return
 
-    async def _expire(self, shards: Mapping[ShardId, Sequence[bytes]], most: int) -> bool:
+    async def _propose_expire(self, shards: Mapping[ShardId, Sequence[bytes]], limit: int) -> bool:
         wall = self._wall_ms()
         commands = [
-            Expire(shard, self._over(shard), wall, min(most - at, EXPIRE_KEYS_MAX), tuple(keys))
+            Expire(shard, self._cutoff(shard), wall, min(limit - at, EXPIRE_KEYS_MAX), tuple(keys))
             for shard, keys in shards.items()
-            for at in range(0, max(most, 1), EXPIRE_KEYS_MAX)
+            for at in range(0, max(limit, 1), EXPIRE_KEYS_MAX)
         ]
         outcomes = await self._rsm.submit_frame([encode(each) for each in commands], commands)
         done = True

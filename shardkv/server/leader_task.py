@@ -7,7 +7,7 @@ from raft.host.background import Work, cancel_and_wait, start_supervised_task
 from shardkv.server.group_machine import GroupStateMachine
 
 
-def _nothing() -> None:
+def _noop() -> None:
     pass
 
 
@@ -18,41 +18,41 @@ class LeaderTask:
     replicas at once, and must be safe in that case.
 
     Args:
-        begin: Creates the coroutine. It is called again for each period of leadership, so the
+        run: Creates the coroutine. It is called again for each period of leadership, so the
             coroutine's local state does not carry over.
-        without_it: The message to log if the task fails.
-        ended: Called after the task is canceled, to clear state that must not survive into the next
-            period of leadership.
+        failure_message: The message to log if the task fails.
+        on_stop: Called after the task is canceled, to clear state that must not survive into the
+            next period of leadership.
     """
 
     def __init__(
         self,
         rsm: GroupStateMachine,
-        begin: Callable[[], Work],
-        without_it: str,
-        ended: Callable[[], None] = _nothing,
+        run: Callable[[], Work],
+        failure_message: str,
+        on_stop: Callable[[], None] = _noop,
     ) -> None:
         self._rsm = rsm
-        self._begin = begin
-        self._without_it = without_it
-        self._ended = ended
+        self._run = run
+        self._failure_message = failure_message
+        self._on_stop = on_stop
         self._task: asyncio.Task[None] | None = None
         self._closed = False
-        rsm.listen(self._look)
-        self._look()
+        rsm.listen(self._start_or_stop)
+        self._start_or_stop()
 
-    def _look(self) -> None:
-        leads = self._rsm.leads and not self._closed
+    def _start_or_stop(self) -> None:
+        leads = self._rsm.is_leader and not self._closed
         if leads and self._task is None:
-            self._task = start_supervised_task(self._begin, self._without_it)
+            self._task = start_supervised_task(self._run, self._failure_message)
         elif not leads and self._task is not None:
             self._task.cancel()
             self._task = None
-            self._ended()
+            self._on_stop()
 
     async def close(self) -> None:
         """Stop the task permanently, even if the replica becomes the leader again."""
         self._closed = True
         task = self._task
-        self._look()
+        self._start_or_stop()
         await cancel_and_wait(task)

@@ -34,15 +34,15 @@ from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.locks import (
     QUEUE,
     LockInfo,
-    QueueQuestion,
+    QueueRequest,
     QueueStatus,
     decode_queue,
     encode_queue_status,
-    lock_of,
+    lock_name,
 )
 from shardkv.server.change_feed import ChangeFeed, ChangeFeedService
 from shardkv.server.group import GroupServer
-from shardkv.server.service import INVALID
+from shardkv.server.service import INVALID_ARGUMENT
 from shardkv.statemachine.rows import DATA, DATA_KEY_BYTES, row_version
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer, Row
@@ -70,74 +70,77 @@ class QueueService:
     async def queue(self, body: bytes) -> bytes:
         """Handle a request for a key's position in a lock queue."""
         try:
-            question = decode_queue(body)
+            request = decode_queue(body)
         except BadFrame as error:
-            raise Refused(INVALID, str(error)) from None
-        change_feed = self._change_feed.of(question.gid)
+            raise Refused(INVALID_ARGUMENT, str(error)) from None
+        change_feed = self._change_feed.feed_for(request.gid)
         if change_feed is None:
             return encode_queue_status(Status.NO_SUCH_GROUP)
-        if not self._change_feed.has_room:
+        if not self._change_feed.has_capacity:
             return encode_queue_status(Status.BUSY)
-        self._change_feed.questions += 1
+        self._change_feed.pending += 1
         try:
-            queue_status = await self._queue_status(change_feed, question)
+            queue_status = await self._queue_status(change_feed, request)
         finally:
-            self._change_feed.questions -= 1
+            self._change_feed.pending -= 1
         return encode_queue_status(Status.ANSWERED, queue_status)
 
-    async def _queue_status(self, change_feed: ChangeFeed, question: QueueQuestion) -> QueueStatus:
+    async def _queue_status(self, change_feed: ChangeFeed, request: QueueRequest) -> QueueStatus:
         """Return the key's status as soon as it is first in the queue or the request times out."""
         server = change_feed.server
-        server.look_for(question.config_number)
-        shard = server.routing(question.key)
+        server.refresh_config(request.config_number)
+        shard = server.routing(request.key)
         now = self._loop.time()
-        appears, until = now + APPEAR_SECONDS, now + question.wait_ms / 1000
-        while server.rsm.leads:
-            found = _before(server, shard, question)
-            if found is QueueStatus.ABSENT and self._loop.time() < appears:
-                await self._next_batch(server, appears)
+        appear_by, until = now + APPEAR_SECONDS, now + request.wait_ms / 1000
+        while server.rsm.is_leader:
+            found = _find_predecessor(server, shard, request)
+            if found is QueueStatus.ABSENT and self._loop.time() < appear_by:
+                await self._wait_for_batch(server, appear_by)
             elif isinstance(found, bytes) and self._loop.time() < until:
-                await change_feed.change_of(found, until)
+                await change_feed.wait_for_key(found, until)
             else:
                 return found if isinstance(found, QueueStatus) else QueueStatus.BEHIND
         return QueueStatus.UNKNOWN
 
-    async def _next_batch(self, server: GroupServer, until: float) -> None:
+    async def _wait_for_batch(self, server: GroupServer, until: float) -> None:
         """Wait until the next batch is applied, or until the deadline `until`."""
         batch = self._loop.create_future()
-        server.rsm.next_batch.append(batch)
+        server.rsm.batch_waiters.append(batch)
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until):
                 await batch
 
 
-def _before(server: GroupServer, shard: ShardId, question: QueueQuestion) -> QueueStatus | bytes:
+def _find_predecessor(
+    server: GroupServer, shard: ShardId, request: QueueRequest
+) -> QueueStatus | bytes:
     """Return the row key of the key's predecessor, or the key's status if it has none.
 
     The caller must act on the result within the same event loop iteration.
     """
     machine = server.machine
-    (span,) = machine.spans([shard], [None], question.prefix)
+    (span,) = machine.spans([shard], [None], request.prefix)
     if isinstance(span, Answer) or machine.first_locked([shard], [span]) is not None:
         return QueueStatus.UNKNOWN
     reader = server.replica.store.reader
-    row_key = machine.extent(shard)[0] + DATA + question.key
+    row_key = machine.row_range(shard)[0] + DATA + request.key
     row = reader.get(row_key)
     if row is None:
         return QueueStatus.ABSENT  # avoids scanning the queue and its tombstones
     (queue,) = heads(reader, [span], KEYS_MAX, BYTES_MAX, DATA_KEY_BYTES)
-    if not queue.ended:
+    if not queue.is_complete:
         return QueueStatus.UNKNOWN
-    mine = row_version(row_key, row)
+    own_version = row_version(row_key, row)
     versions = [(row_version(key, each), key) for key, each in queue.rows]
-    return max([each for each in versions if each[0] < mine], default=(0, QueueStatus.FIRST))[1]
+    earlier = [each for each in versions if each[0] < own_version]
+    return max(earlier, default=(0, QueueStatus.FIRST))[1]
 
 
 def locks_held(machine: StoreMachine, rows: Reader) -> Iterator[LockInfo]:
     """Yield the locks whose claims are in the shards served here."""
     for number in range(machine.nshards):
         shard = ShardId(number)
-        ttls = machine.lifetimes(shard)
+        ttls = machine.ttl_table(shard)
         if ttls is None or not ttls.claims:
             continue
         queues: dict[bytes, list[Row]] = {}
@@ -146,7 +149,7 @@ def locks_held(machine: StoreMachine, rows: Reader) -> Iterator[LockInfo]:
             if isinstance(found, Answer):
                 continue
             row, entry = found
-            name = lock_of(key)
+            name = lock_name(key)
             if entry is None or name is None:
                 ttls.claims.pop(key, None)  # released, or no longer a claim
             else:

@@ -40,7 +40,7 @@ def never() -> bool:
     return False
 
 
-def loop_meter() -> RequestMetrics:
+def loop_metrics() -> RequestMetrics:
     """Return metrics that use the event loop's clock, the only one that a simulated node has."""
     return RequestMetrics(asyncio.get_running_loop().time)
 
@@ -49,7 +49,7 @@ def loop_meter() -> RequestMetrics:
 class NodeServices:
     """The dependencies that a node gives its groups. The defaults trace and reject nothing."""
 
-    meter: RequestMetrics = field(default_factory=loop_meter)
+    metrics: RequestMetrics = field(default_factory=loop_metrics)
     has_disk_space: Callable[[], bool] = always
     """Returns whether the node has enough free disk space for client writes."""
     is_saturated: Callable[[], bool] = never

@@ -18,9 +18,9 @@ from shardkv.server.reads import (
     SCAN_BYTES_MAX,
     Merge,
     SmallestKeys,
-    confirm_list,
     read_page,
     served_spans,
+    wait_until_listable,
 )
 from shardkv.statemachine.rows import DATA_KEY_BYTES, decode_row, row_version
 from shardkv.statemachine.rows import ROW_OVERHEAD_BYTES as VERSION_BYTES
@@ -34,9 +34,9 @@ SEEK_ROWS: Final = 8
 """The cost of a seek in rows. A common prefix is skipped by a seek after this many of its keys."""
 
 
-async def answer_range(server: GroupServer, frame: RangeFrame) -> ListReply:
+async def serve_range(server: GroupServer, frame: RangeFrame) -> ListReply:
     """Return the requested page of entries from this replica."""
-    if (rejection := await confirm_list(server, frame.page)) is not None:
+    if (rejection := await wait_until_listable(server, frame.page)) is not None:
         return rejection
     bounds = frame.bounds
 
@@ -48,54 +48,54 @@ async def answer_range(server: GroupServer, frame: RangeFrame) -> ListReply:
     return read_page(server, frame.page, _spans(server, frame), merge, reverse=bounds.reverse)
 
 
-async def answer_count(server: GroupServer, frame: RangeFrame) -> CountReply:
+async def serve_count(server: GroupServer, frame: RangeFrame) -> CountReply:
     """Count keys in the requested shards until the budget of one request is used."""
     if frame.bounds.reverse or frame.bounds.delimiter:
         raise BadFrame("a count cannot be reversed or have a delimiter")
-    if (rejection := await confirm_list(server, frame.page)) is not None:
+    if (rejection := await wait_until_listable(server, frame.page)) is not None:
         return CountReply(rejection)
     machine, reader = server.machine, server.replica.store.reader
-    parts, spans, places = served_spans(server, frame.page, _spans(server, frame))
-    count, room = 0, SCAN_BYTES_MAX
+    parts, spans, positions = served_spans(server, frame.page, _spans(server, frame))
+    count, bytes_left = 0, SCAN_BYTES_MAX
     cursor: tuple[Listed, ...] = ()
-    for place, (lo, hi) in zip(places, spans, strict=True):
-        shard = frame.page.starts[place].shard
+    for position, (lo, hi) in zip(positions, spans, strict=True):
+        shard = frame.page.cursors[position].shard
         # A transaction may be about to create or delete a locked key, so the count stops before it.
         locked = machine.first_locked([shard], [(lo, hi)])
         if locked is not None:
             hi = lo[:DATA_KEY_BYTES] + locked[0]
-        (head,) = heads(reader, [(lo, hi)], COUNT_KEYS_MAX - count, room, DATA_KEY_BYTES)
+        (head,) = heads(reader, [(lo, hi)], COUNT_KEYS_MAX - count, bytes_left, DATA_KEY_BYTES)
         if locked is not None and not head.rows:
-            parts[place] = LOCKED
+            parts[position] = LOCKED
             continue
-        count, room = count + len(head.rows), room - head.size
-        more = locked is not None or not head.ended
-        parts[place] = ShardPage(machine.epoch(shard), more)
+        count, bytes_left = count + len(head.rows), bytes_left - head.size
+        more = locked is not None or not head.is_complete
+        parts[position] = ShardPage(machine.epoch(shard), more)
         if more:
             key, row = head.rows[-1]
             cursor = (Listed(key, Version(row_version(key, row))),)
-        if more or count >= COUNT_KEYS_MAX or room <= 0:
+        if more or count >= COUNT_KEYS_MAX or bytes_left <= 0:
             break
     applied = server.replica.applied
     return CountReply(
-        ListReply(Status.ANSWERED, machine.number, applied, tuple(parts), cursor), count
+        ListReply(Status.ANSWERED, machine.config_number, applied, tuple(parts), cursor), count
     )
 
 
 def _spans(server: GroupServer, frame: RangeFrame) -> list[Range | Answer]:
     """Return each shard's row range beyond its cursor, or the shard's rejection."""
-    starts = frame.page.starts
+    starts = frame.page.cursors
     shards = [start.shard for start in starts]
     whole = server.machine.spans(shards, [None] * len(shards), frame.page.prefix)
     cursors = dict.fromkeys([start.after for start in starts])  # usually one for all shards
-    left = {after: frame.bounds.beyond(after) for after in cursors}
+    left = {after: frame.bounds.after_cursor(after) for after in cursors}
     return [
-        span if isinstance(span, Answer) else _narrowed(span, left[start.after], DATA_KEY_BYTES)
+        span if isinstance(span, Answer) else _narrow_span(span, left[start.after], DATA_KEY_BYTES)
         for start, span in zip(starts, whole, strict=True)
     ]
 
 
-def _narrowed(span: Range, bounds: Bounds, skip: int) -> Range:
+def _narrow_span(span: Range, bounds: Bounds, skip: int) -> Range:
     """Return the part of a span within `bounds`. Permissions rely on it never growing."""
     lo, hi = span
     shard = lo[:skip]
@@ -122,55 +122,55 @@ class EntryMerge:
         self._bytes_left = SCAN_BYTES_MAX
         self._rows_left = SCAN_ROWS_MAX + len(spans)
         self._entries: list[Iterator[tuple[bytes, bytes | None]]] = []
-        self._ended: set[int] = set()
+        self._exhausted: set[int] = set()
         self._heads: list[tuple[bytes, int, bytes | None]] = []  # each span's next entry and row
         for at, span in enumerate(spans):
             if self._bytes_left <= 0:
                 break
-            self._entries.append(self._read(span))
-            if (head := self._next(at)) is not None:
+            self._entries.append(self._read_entries(span))
+            if (head := self._next_entry(at)) is not None:
                 self._heads.append(head)
         heapify(self._heads)
 
-    def more(self, at: int) -> bool | None:
+    def has_more(self, at: int) -> bool | None:
         """Return whether a span may have more entries, or None if it was not read at all."""
-        return at not in self._ended if at < len(self._entries) else None
+        return at not in self._exhausted if at < len(self._entries) else None
 
-    def take(self, rows_max: int, bytes_max: int, values: bool) -> tuple[Listed, ...]:
+    def take_page(self, rows_max: int, bytes_max: int, values: bool) -> tuple[Listed, ...]:
         """Return the first entries that fit, and at least one if any exists. Call only once."""
-        taken: list[Listed] = []
+        page: list[Listed] = []
         while self._heads:
             name, at, row = self._heads[0]
-            if not taken or name != taken[-1].key:  # several shards may have a common prefix
+            if not page or name != page[-1].key:  # several shards may have a common prefix
                 size = len(row) - VERSION_BYTES if values and row is not None else 0
                 bytes_max -= len(name) + ROW_OVERHEAD_BYTES + size
-                if taken and bytes_max < 0:
+                if page and bytes_max < 0:
                     break
                 key = bytes(name)
                 value, version = (None, Version(0)) if row is None else decode_row(key, row)
-                taken.append(Listed(key, version, value if values else None))
-            if len(taken) == rows_max or self._bytes_left <= 0 or self._rows_left <= 0:
+                page.append(Listed(key, version, value if values else None))
+            if len(page) == rows_max or self._bytes_left <= 0 or self._rows_left <= 0:
                 break
-            if (head := self._next(at)) is None:
+            if (head := self._next_entry(at)) is None:
                 heappop(self._heads)
             else:
                 heapreplace(self._heads, head)
         # The generators refer to this object, so without this only the garbage collector would
         # release their database iterators.
         self._entries = [iter(())] * len(self._entries)
-        return tuple(taken)
+        return tuple(page)
 
-    def _next(self, at: int) -> tuple[bytes, int, bytes | None] | None:
+    def _next_entry(self, at: int) -> tuple[bytes, int, bytes | None] | None:
         for name, row in self._entries[at]:
             return Descending(name) if self._bounds.reverse else name, at, row
-        self._ended.add(at)
+        self._exhausted.add(at)
         return None
 
-    def _read(self, span: Range) -> Iterator[tuple[bytes, bytes | None]]:
+    def _read_entries(self, span: Range) -> Iterator[tuple[bytes, bytes | None]]:
         """Yield the entries of one span: a key and its row, or a common prefix and None."""
         bounds, skip = self._bounds, self._skip
         while span[0] < span[1]:
-            current, passed = None, 0
+            current, skipped = None, 0
             for row_key, row in self._reader.range(*span, reverse=bounds.reverse):
                 self._rows_left -= 1
                 self._bytes_left -= len(row)
@@ -178,13 +178,13 @@ class EntryMerge:
                 if common is None:
                     yield row_key[skip:], row
                 elif common != current:
-                    current, passed = common, 0
+                    current, skipped = common, 0
                     yield common, None
                 else:
-                    passed += 1
-                    if passed >= SEEK_ROWS or self._bytes_left <= 0:
+                    skipped += 1
+                    if skipped >= SEEK_ROWS or self._bytes_left <= 0:
                         break
             else:
                 return
             self._rows_left -= SEEK_ROWS
-            span = _narrowed(span, bounds.beyond(current), skip)
+            span = _narrow_span(span, bounds.after_cursor(current), skip)

@@ -11,13 +11,20 @@ from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import LIST, ListFrame, ListReply, decode_list, encode_list_reply
 from shardkv.protocol.ranges import COUNT, LIST_RANGE, CountReply, decode_range, encode_count_reply
 from shardkv.protocol.reads import READ, ReadFrame, ReadReply, decode_read, encode_read_reply
-from shardkv.protocol.views import PAGE, VIEW, Page, decode_page_request, encode_last, encode_page
-from shardkv.server.export_pages import answer_export
+from shardkv.protocol.views import (
+    PAGE,
+    VIEW,
+    Page,
+    decode_page_request,
+    encode_page,
+    encode_view_reply,
+)
+from shardkv.server.export_pages import serve_export
 from shardkv.server.group import GroupServer
-from shardkv.server.invalid_operations import answer_valid_part
-from shardkv.server.ranges import answer_count, answer_range
-from shardkv.server.reads import ReplicaReads, answer_list
-from shardkv.server.service import INVALID, StoreService
+from shardkv.server.invalid_operations import serve_valid_part
+from shardkv.server.ranges import serve_count, serve_range
+from shardkv.server.reads import ReplicaReads, serve_list
+from shardkv.server.service import INVALID_ARGUMENT, StoreService
 
 T = TypeVar("T")
 
@@ -53,14 +60,14 @@ class ReadService:
 
     async def view(self, _: bytes) -> bytes:
         """Return the latest local configuration as a routing hint, unconfirmed by a quorum."""
-        return encode_last(self._view())
+        return encode_view_reply(self._view())
 
     async def page(self, body: bytes) -> bytes:
         """Return a configuration from the local history, unconfirmed by a quorum."""
         try:
             number = decode_page_request(body)
         except BadFrame as error:
-            raise Refused(INVALID, str(error)) from None
+            raise Refused(INVALID_ARGUMENT, str(error)) from None
         return encode_page(self._page(number))
 
     async def read(self, body: bytes) -> bytes:
@@ -70,56 +77,56 @@ class ReadService:
         except BadFrame as error:
             invalid = str(error)
         else:
-            return await self.answer(frame)
-        return await answer_valid_part(READ, body, invalid, self.read)
+            return await self.read_frame(frame)
+        return await serve_valid_part(READ, body, invalid, self.read)
 
-    async def answer(self, frame: ReadFrame) -> bytes:
+    async def read_frame(self, frame: ReadFrame) -> bytes:
         """Like `read`, but for a decoded frame."""
         server = self._service.groups.get(frame.gid)
         if server is None:
             return encode_read_reply(ReadReply(Status.NO_SUCH_GROUP))
 
         async def answer() -> bytes:
-            reply = await ReplicaReads(server).answer(frame)
+            reply = await ReplicaReads(server).serve(frame)
             sampler = self._service.sampler
-            sampler.skip -= len(frame.questions)
+            sampler.skip -= len(frame.reads)
             if sampler.skip < 0:
-                sampler.sample(frame.questions, reply.results, server.routing)
+                sampler.sample(frame.reads, reply.results, server.routing)
             return encode_read_reply(reply)
 
-        return await self._counted(len(frame.questions), answer, _BUSY)
+        return await self._run_admitted(len(frame.reads), answer, _BUSY)
 
     async def list_(self, body: bytes) -> bytes:
         """Serve a request for a page of keys."""
-        frame = _decoded(decode_list, body)
+        frame = _decode_or_refuse(decode_list, body)
 
         async def answer(server: GroupServer) -> bytes:
-            return encode_list_reply(await answer_list(server, frame))
+            return encode_list_reply(await serve_list(server, frame))
 
         return await self._scan(frame, answer, encode_list_reply)
 
     async def list_range(self, body: bytes) -> bytes:
         """Serve a request for a page of a range."""
-        frame = _decoded(decode_range, body)
+        frame = _decode_or_refuse(decode_range, body)
 
         async def answer(server: GroupServer) -> bytes:
-            return encode_list_reply(await answer_range(server, frame))
+            return encode_list_reply(await serve_range(server, frame))
 
         return await self._scan(frame.page, answer, encode_list_reply)
 
     async def list_export(self, body: bytes) -> bytes:
         """Serve a request for a page of keys that also lists those with a TTL."""
-        frame = _decoded(decode_list, body)
+        frame = _decode_or_refuse(decode_list, body)
         return await self._scan(
-            frame, lambda server: answer_export(server, frame), encode_export_page
+            frame, lambda server: serve_export(server, frame), encode_export_page
         )
 
     async def count(self, body: bytes) -> bytes:
         """Serve one step of a count."""
-        frame = _decoded(decode_range, body)
+        frame = _decode_or_refuse(decode_range, body)
 
         async def answer(server: GroupServer) -> bytes:
-            return encode_count_reply(await answer_count(server, frame))
+            return encode_count_reply(await serve_count(server, frame))
 
         return await self._scan(
             frame.page, answer, lambda page: encode_count_reply(CountReply(page))
@@ -136,31 +143,31 @@ class ReadService:
         if server is None:
             return reject(ListReply(Status.NO_SUCH_GROUP))
         try:
-            return await self._counted(
-                len(frame.starts), lambda: answer(server), reject(ListReply(Status.BUSY))
+            return await self._run_admitted(
+                len(frame.cursors), lambda: answer(server), reject(ListReply(Status.BUSY))
             )
         except BadFrame as error:
-            raise Refused(INVALID, str(error)) from None
+            raise Refused(INVALID_ARGUMENT, str(error)) from None
 
-    async def _counted(
+    async def _run_admitted(
         self, operations: int, answer: Callable[[], Awaitable[bytes]], busy: bytes
     ) -> bytes:
         service = self._service
-        if not service.has_room(operations):
-            service.meter.reject("node_full", operations)
+        if not service.has_capacity(operations):
+            service.metrics.count_rejected("node_full", operations)
             return busy
         service.operations += operations
-        begun = service.meter.clock()
+        started = service.metrics.clock()
         try:
             reply = await answer()
-            service.meter.answered(operations, 0, begun)
+            service.metrics.record_frame(operations, 0, started)
             return reply
         finally:
             service.operations -= operations
 
 
-def _decoded(decode: Callable[[bytes], T], body: bytes) -> T:
+def _decode_or_refuse(decode: Callable[[bytes], T], body: bytes) -> T:
     try:
         return decode(body)
     except BadFrame as error:
-        raise Refused(INVALID, str(error)) from None
+        raise Refused(INVALID_ARGUMENT, str(error)) from None

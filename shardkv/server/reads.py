@@ -15,7 +15,7 @@ These conditions and the shard's phase (`StoreMachine.get`) are checked in the e
 that reads the row. A shard that has migrated away in the meantime is therefore rejected, whatever
 the replica waited for (S1).
 
-`answer_list` builds a page of keys from the shards that the replica has. Pages are defined in
+`serve_list` builds a page of keys from the shards that the replica has. Pages are defined in
 `shardkv/protocol/lists.py`.
 """
 
@@ -25,7 +25,7 @@ from heapq import heapify, heappop, heapreplace
 from math import ceil, isfinite
 from typing import Final, Protocol
 
-from raft.disk.range_heads import Head, Range, heads
+from raft.disk.range_heads import Range, RangeHead, heads
 from raft.errors import RaftError
 from raft.ports import Reader
 from shardctrler.types import ShardId
@@ -51,7 +51,7 @@ from shardkv.statemachine.rows import DATA_KEY_BYTES, decode_row
 from shardkv.statemachine.rows import ROW_OVERHEAD_BYTES as VERSION_BYTES
 from shardkv.types import LOCKED, Answer
 
-WAIT_SECONDS: Final = 1.5
+BARRIER_SECONDS: Final = 1.5
 """How long a replica waits for a barrier. The clerk tries another replica soon afterward."""
 
 
@@ -70,7 +70,7 @@ class ReplicaReads:
         age = self._server.replica.age
         return min(ceil(age * 1000), UNKNOWN_AGE_MS) if isfinite(age) else UNKNOWN_AGE_MS
 
-    async def confirm(
+    async def wait_until_readable(
         self, stale: bool, age_ms_max: int, marks: Sequence[tuple[ShardId, Mark]]
     ) -> Refusal | None:
         """Wait until this replica may serve a read and return None, or return a rejection.
@@ -78,21 +78,21 @@ class ReplicaReads:
         A result of None is valid only until the caller's next `await`.
         """
         rsm = self._server.rsm
-        if rsm.stopped_because is not None:
+        if rsm.stop_reason is not None:
             return Refusal(ReadFailureReason.UNCONFIRMED)
         if stale and self.age_ms <= age_ms_max and self._covers_all(marks):
             return None
         try:
-            async with asyncio.timeout(WAIT_SECONDS):
+            async with asyncio.timeout(BARRIER_SECONDS):
                 await rsm.read()
         except (RaftError, TimeoutError):  # no leader confirmed a read index
-            return self._unconfirmed(stale, age_ms_max)
+            return self._check_without_barrier(stale, age_ms_max)
         # A read whose causal token is still not covered is rejected individually later.
         return None
 
-    def _unconfirmed(self, stale: bool, age_ms_max: int) -> Refusal | None:
+    def _check_without_barrier(self, stale: bool, age_ms_max: int) -> Refusal | None:
         # A stopped replica may have applied only part of an entry.
-        if self._server.rsm.stopped_because is not None:
+        if self._server.rsm.stop_reason is not None:
             return Refusal(ReadFailureReason.UNCONFIRMED)
         if not stale:
             return Refusal(ReadFailureReason.UNCONFIRMED, self.age_ms)
@@ -106,39 +106,39 @@ class ReplicaReads:
     def _covers_all(self, marks: Sequence[tuple[ShardId, Mark]]) -> bool:
         return all(self.covers(shard, mark) for shard, mark in marks)
 
-    async def answer(self, frame: ReadFrame) -> ReadReply:
+    async def serve(self, frame: ReadFrame) -> ReadReply:
         """Serve a frame of reads."""
         server = self._server
-        server.look_for(frame.config_number)
+        server.refresh_config(frame.config_number)
         routing = server.routing
-        shards = [routing(question.key) for question in frame.questions]
-        if server.holds:
-            await server.holds.wait(shards)
+        shards = [routing(read.key) for read in frame.reads]
+        if server.incoming:
+            await server.incoming.wait(shards)
         marks = [
-            (shard, question.mark)
-            for shard, question in zip(shards, frame.questions, strict=True)
-            if question.mark.epoch
+            (shard, read.mark)
+            for shard, read in zip(shards, frame.reads, strict=True)
+            if read.mark.epoch
         ]
-        refusal = await self.confirm(frame.stale, frame.age_ms_max, marks)
+        refusal = await self.wait_until_readable(frame.stale, frame.age_ms_max, marks)
         machine, applied = server.machine, server.replica.applied
         if refusal is not None:
             results: list[Result] = [refusal] * len(shards)
-            return ReadReply(Status.ANSWERED, machine.number, applied, tuple(results))
+            return ReadReply(Status.ANSWERED, machine.config_number, applied, tuple(results))
         results = []
-        rows, room = server.replica.store.reader, REPLY_BYTES_MAX
-        for shard, (key, mark) in zip(shards, frame.questions, strict=True):
-            if room <= 0:
+        rows, bytes_left = server.replica.store.reader, REPLY_BYTES_MAX
+        for shard, (key, mark) in zip(shards, frame.reads, strict=True):
+            if bytes_left <= 0:
                 results.append(Refusal(ReadFailureReason.REPLY_FULL))
                 continue
             found = machine.get(rows, shard, key)
             if isinstance(found, Answer):
-                results.append(machine.pointing(found, shard))
+                results.append(machine.with_owner_hint(found, shard))
             elif mark.epoch and not self.covers(shard, mark):
                 results.append(Refusal(ReadFailureReason.BEHIND, self.age_ms))
             else:
-                room -= 0 if found.value is None else len(found.value)
+                bytes_left -= 0 if found.value is None else len(found.value)
                 results.append(ServedRow(found, machine.epoch(shard)))
-        return ReadReply(Status.ANSWERED, machine.number, applied, tuple(results))
+        return ReadReply(Status.ANSWERED, machine.config_number, applied, tuple(results))
 
 
 SCAN_BYTES_MAX: Final = 4 * MIB
@@ -154,38 +154,38 @@ _REPLY_FULL: Final = Refusal(ReadFailureReason.REPLY_FULL)
 class Merge(Protocol):
     """Merges the spans of several shards into one page. See `SmallestKeys`."""
 
-    def more(self, at: int) -> bool | None: ...
+    def has_more(self, at: int) -> bool | None: ...
 
-    def take(self, rows_max: int, bytes_max: int, values: bool) -> tuple[Listed, ...]: ...
+    def take_page(self, rows_max: int, bytes_max: int, values: bool) -> tuple[Listed, ...]: ...
 
 
-async def answer_list(server: GroupServer, frame: ListFrame) -> ListReply:
+async def serve_list(server: GroupServer, frame: ListFrame) -> ListReply:
     """Return the requested page of keys from this replica."""
-    if (rejection := await confirm_list(server, frame)) is not None:
+    if (rejection := await wait_until_listable(server, frame)) is not None:
         return rejection
-    shards = [start.shard for start in frame.starts]
-    found = server.machine.spans(shards, [start.after for start in frame.starts], frame.prefix)
+    shards = [start.shard for start in frame.cursors]
+    found = server.machine.spans(shards, [start.after for start in frame.cursors], frame.prefix)
     return read_page(server, frame, found, SmallestKeys)
 
 
-async def confirm_list(server: GroupServer, frame: ListFrame) -> ListReply | None:
+async def wait_until_listable(server: GroupServer, frame: ListFrame) -> ListReply | None:
     """Wait until this replica may read the shards and return None, or return a rejection.
 
     A result of None is valid only until the caller's next `await`.
     """
-    server.look_for(frame.config_number)
+    server.refresh_config(frame.config_number)
     machine = server.machine
-    known = [start for start in frame.starts if start.shard < machine.nshards]
-    if len(known) < len(frame.starts):
+    starts = [start for start in frame.cursors if start.shard < machine.nshards]
+    if len(starts) < len(frame.cursors):
         raise BadFrame(f"shard out of range: this cluster has shards 0 to {machine.nshards - 1}")
-    if server.holds:
-        await server.holds.wait([start.shard for start in known])
-    marks = [(start.shard, start.mark) for start in known if start.mark.epoch]
-    refusal = await ReplicaReads(server).confirm(frame.stale, frame.age_ms_max, marks)
+    if server.incoming:
+        await server.incoming.wait([start.shard for start in starts])
+    marks = [(start.shard, start.mark) for start in starts if start.mark.epoch]
+    refusal = await ReplicaReads(server).wait_until_readable(frame.stale, frame.age_ms_max, marks)
     if refusal is None:
         return None
     applied = server.replica.applied
-    return ListReply(Status.ANSWERED, machine.number, applied, (refusal,) * len(known))
+    return ListReply(Status.ANSWERED, machine.config_number, applied, (refusal,) * len(starts))
 
 
 def served_spans(
@@ -200,19 +200,19 @@ def served_spans(
     machine, reads = server.machine, ReplicaReads(server)
     parts: list[ShardPage | Answer | Refusal] = []
     spans: list[Range] = []
-    places: list[int] = []
-    for (shard, _, mark), span in zip(frame.starts, found, strict=True):
+    positions: list[int] = []
+    for (shard, _, mark), span in zip(frame.cursors, found, strict=True):
         part: ShardPage | Answer | Refusal = _REPLY_FULL
         # Check ownership first, because a shard that is not served covers no token either.
         if isinstance(span, Answer):
-            part = machine.pointing(span, shard)
+            part = machine.with_owner_hint(span, shard)
         elif mark.epoch and not reads.covers(shard, mark):
             part = Refusal(ReadFailureReason.BEHIND, reads.age_ms)
         else:
-            places.append(len(parts))
+            positions.append(len(parts))
             spans.append(span)
         parts.append(part)
-    return parts, spans, places
+    return parts, spans, positions
 
 
 def read_page(
@@ -225,31 +225,33 @@ def read_page(
 ) -> ListReply:
     """Return a page of the spans in `found`, without yielding to the event loop."""
     machine = server.machine
-    shards = [start.shard for start in frame.starts]
-    parts, spans, places = served_spans(server, frame, found)
+    shards = [start.shard for start in frame.cursors]
+    parts, spans, positions = served_spans(server, frame, found)
     rows_max, bytes_max = min(frame.rows_max, PAGE_ROWS_MAX), min(frame.bytes_max, PAGE_BYTES_MAX)
     reader = server.replica.store.reader
     while True:
         # The value of a write-locked key is undecided, so the page ends before that key.
-        locked = machine.first_locked([shards[place] for place in places], spans, reverse=reverse)
+        locked = machine.first_locked([shards[at] for at in positions], spans, reverse=reverse)
         end = None if locked is None else locked[0]
-        least = merge(reader, _until(spans, end, reverse), rows_max, DATA_KEY_BYTES)
-        rows = least.take(rows_max, bytes_max, frame.values)
+        merger = merge(reader, _truncate_spans(spans, end, reverse), rows_max, DATA_KEY_BYTES)
+        rows = merger.take_page(rows_max, bytes_max, frame.values)
         if rows or locked is None:
             break
-        parts[places[locked[1]]] = LOCKED  # no key precedes it, so continue without its shard
-        del places[locked[1]], spans[locked[1]]
+        parts[positions[locked[1]]] = LOCKED  # no key precedes it, so continue without its shard
+        del positions[locked[1]], spans[locked[1]]
     pages_by_state: dict[tuple[int, bool], ShardPage] = {}
-    for at, place in enumerate(places):
-        if (more := least.more(at)) is not None:
-            page_state = machine.epoch(shards[place]), more or end is not None
+    for at, position in enumerate(positions):
+        if (more := merger.has_more(at)) is not None:
+            page_state = machine.epoch(shards[position]), more or end is not None
             if page_state not in pages_by_state:
                 pages_by_state[page_state] = ShardPage(*page_state)
-            parts[place] = pages_by_state[page_state]
-    return ListReply(Status.ANSWERED, machine.number, server.replica.applied, tuple(parts), rows)
+            parts[position] = pages_by_state[page_state]
+    return ListReply(
+        Status.ANSWERED, machine.config_number, server.replica.applied, tuple(parts), rows
+    )
 
 
-def _until(spans: Sequence[Range], end: bytes | None, reverse: bool) -> Sequence[Range]:
+def _truncate_spans(spans: Sequence[Range], end: bytes | None, reverse: bool) -> Sequence[Range]:
     """Truncate the spans so that they exclude `end` and the keys that are listed after it."""
     if end is None:
         return spans
@@ -274,41 +276,42 @@ class SmallestKeys:
         self._reader = reader
         self._spans = spans
         self._skip = skip
-        self._scan = SCAN_BYTES_MAX  # remaining scan budget in bytes
-        self._share = _SPARE_ROWS - (-rows_max // max(len(spans), 1))
+        self._bytes_left = SCAN_BYTES_MAX  # remaining scan budget in bytes
+        self._rows_per_span = _SPARE_ROWS - (-rows_max // max(len(spans), 1))
         self._rows: list[list[tuple[bytes, bytes]]] = []  # per span: buffered rows, smallest last
-        self._ended: list[bool] = []  # per span: whether it was read to its end
+        self._exhausted: list[bool] = []  # per span: whether it was read to its end
         self._heads: list[tuple[bytes, int]] = []
-        for at, (rows, ended, _) in enumerate(self._read(spans)):
+        for at, (rows, exhausted, _) in enumerate(self._read(spans)):
             if rows:
                 self._heads.append((rows[0][0], at))
                 rows.reverse()
             self._rows.append(rows)
-            self._ended.append(ended)
+            self._exhausted.append(exhausted)
         heapify(self._heads)
 
-    def more(self, at: int) -> bool | None:
+    def has_more(self, at: int) -> bool | None:
         """Return whether a span may have more rows, or None if it was not read at all."""
         if at >= len(self._rows):
             return None
-        return bool(self._rows[at]) or not self._ended[at]
+        return bool(self._rows[at]) or not self._exhausted[at]
 
-    def take(self, rows_max: int, bytes_max: int, values: bool) -> tuple[Listed, ...]:
+    def take_page(self, rows_max: int, bytes_max: int, values: bool) -> tuple[Listed, ...]:
         """Return the smallest rows that fit, and at least one if any exists. Call only once."""
-        taken: list[Listed] = []
-        room, heads_, all_rows = bytes_max, self._heads, self._rows
-        while heads_ and len(taken) < rows_max:
+        page: list[Listed] = []
+        bytes_left, heads_, all_rows = bytes_max, self._heads, self._rows
+        while heads_ and len(page) < rows_max:
             key, at = heads_[0]
             rows = all_rows[at]
             raw = rows[-1][1]
-            room -= len(key) + ROW_OVERHEAD_BYTES + (len(raw) - VERSION_BYTES if values else 0)
-            if taken and room < 0:
+            value_bytes = len(raw) - VERSION_BYTES if values else 0
+            bytes_left -= len(key) + ROW_OVERHEAD_BYTES + value_bytes
+            if page and bytes_left < 0:
                 break
             value, version = decode_row(key, raw)
-            taken.append(Listed(key, version, value if values else None))
+            page.append(Listed(key, version, value if values else None))
             rows.pop()
-            if not rows and not self._ended[at]:
-                if not self._read_on(at, key):
+            if not rows and not self._exhausted[at]:
+                if not self._read_more(at, key):
                     heappop(heads_)
                     break  # the span's unread next row may be the smallest
                 rows = all_rows[at]
@@ -316,18 +319,18 @@ class SmallestKeys:
                 heapreplace(heads_, (rows[-1][0], at))
             else:
                 heappop(heads_)
-        return tuple(taken)
+        return tuple(page)
 
-    def _read_on(self, at: int, after: bytes) -> bool:
+    def _read_more(self, at: int, after: bytes) -> bool:
         """Read more rows of a span. Return False if the scan budget is exhausted."""
         lo, hi = self._spans[at]
         found = self._read([(lo[: self._skip] + after + b"\0", hi)])
-        for rows, ended, _ in found:
+        for rows, exhausted, _ in found:
             rows.reverse()
-            self._rows[at], self._ended[at] = rows, ended
+            self._rows[at], self._exhausted[at] = rows, exhausted
         return bool(found)
 
-    def _read(self, ranges: Sequence[Range]) -> list[Head]:
-        found = heads(self._reader, ranges, self._share, self._scan, self._skip)
-        self._scan -= sum([head.size for head in found])
+    def _read(self, ranges: Sequence[Range]) -> list[RangeHead]:
+        found = heads(self._reader, ranges, self._rows_per_span, self._bytes_left, self._skip)
+        self._bytes_left -= sum([head.size for head in found])
         return found

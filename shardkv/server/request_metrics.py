@@ -28,21 +28,21 @@ class RequestMetrics:
         self.operations = [0, 0]  # reads, writes
         self.rejected: dict[str, int] = {}
 
-    def answered(self, reads: int, writes: int, begun: float) -> None:
-        """Record a completed frame that arrived at clock time `begun`."""
-        seconds = self.clock() - begun
+    def record_frame(self, reads: int, writes: int, started: float) -> None:
+        """Record a completed frame that arrived at clock time `started`."""
+        seconds = self.clock() - started
         self.operations[0] += reads
         self.operations[1] += writes
         (self.writes if writes else self.reads).observe(seconds, reads + writes)
 
-    def reject(self, why: str, operations: int = 1) -> None:
+    def count_rejected(self, reason: str, operations: int = 1) -> None:
         """Count operations that were rejected without being run."""
-        self.rejected[why] = self.rejected.get(why, 0) + operations
+        self.rejected[reason] = self.rejected.get(reason, 0) + operations
 
 
 def node_load(
     boot: int,
-    meter: RequestMetrics | None,
+    metrics: RequestMetrics | None,
     waiting: int,
     http: tuple[int, int],
     syncs: Histogram | None = None,
@@ -54,19 +54,19 @@ def node_load(
         syncs: The fsync latency of the log database, or None if it is not open.
     """
     synced = () if syncs is None else tuple(syncs.buckets)
-    if meter is None:
+    if metrics is None:
         return NodeLoad(boot, 0, 0, 0, (), (), waiting, http[0], http[1], sync_buckets=synced)
     return NodeLoad(
         boot,
-        meter.operations[0],
-        meter.operations[1],
-        sum(meter.rejected.values()),
-        tuple(meter.reads.buckets),
-        tuple(meter.writes.buckets),
+        metrics.operations[0],
+        metrics.operations[1],
+        sum(metrics.rejected.values()),
+        tuple(metrics.reads.buckets),
+        tuple(metrics.writes.buckets),
         waiting,
         http[0],
         http[1],
-        meter.reads.total_us,
-        meter.writes.total_us,
+        metrics.reads.total_us,
+        metrics.writes.total_us,
         synced,
     )

@@ -23,7 +23,7 @@ from shardkv.limits import (
 )
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
-    PASS_MS_MAX,
+    PASS_TIME_MS_MAX,
     Command,
     ExpireSessions,
     OpenSession,
@@ -33,23 +33,23 @@ from shardkv.server import idle_sessions as idle_notes
 from shardkv.server.group import GroupServer
 from shardkv.server.idle_sessions import SessionPosition
 from shardkv.server.leader_task import LeaderTask
-from shardkv.statemachine.idempotency import PASS_SECONDS, IdempotencyStats
+from shardkv.statemachine.idempotency import PASS_TIME_SECONDS, IdempotencyStats
 from shardkv.types import Answer, Code, SessionId
 
 log = logging.getLogger("shardkv.sessions")
 
 SURVEY_SECONDS: Final = 60.0
 """Interval between a leader's scans for idle sessions."""
-SURVEY_SESSIONS_MAX: Final = 256
+SCAN_SESSIONS_MAX: Final = 256
 """Sessions scanned per event loop iteration, which takes 1 to 2 ms."""
-NOTES_AT_ONCE: Final = 64
+NOTES_PER_SCAN_MAX: Final = 64
 """Maximum number of notes written at a time. Each covers up to 64 sessions in two log entries."""
 SESSION_IDLE_SECONDS: Final = 1800.0
 """Idle time after which a session expires. A write still pending in it has an unknown outcome."""
 SESSION_IDLE_SECONDS_WHEN_FULL: Final = 120.0
 """The idle timeout in a shard whose session table is more than three quarters full."""
 
-_Seen: TypeAlias = dict[tuple[ShardId, int], tuple[int, float]]
+_IdleSince: TypeAlias = dict[tuple[ShardId, int], tuple[int, float]]
 """Each session's last sequence number, and the loop time since which it has been unchanged."""
 
 
@@ -59,28 +59,28 @@ class SessionExpiry:
     def __init__(self, server: GroupServer) -> None:
         self._server = server
         self._leader_state: LeaderExpiryState | None = None
-        self._task = LeaderTask(server.rsm, self._forget_old, "failed to expire idle sessions")
+        self._task = LeaderTask(server.rsm, self._run, "failed to expire idle sessions")
 
     async def close(self) -> None:
         """Stop the expiry task. The replica may keep running."""
         await self._task.close()
 
-    async def _forget_old(self) -> None:
+    async def _run(self) -> None:
         state = self._leader_state = LeaderExpiryState(self._server)
         while True:
-            await state.look()
+            await state.scan()
             await asyncio.sleep(SURVEY_SECONDS)
 
     # For embedded stores, whose process may run for only a second
 
-    async def forget_all(self) -> None:
+    async def expire_all(self) -> None:
         """Expire all sessions, whose clients all exited before the store was opened."""
-        await LeaderExpiryState(self._server).forget_all()
+        await LeaderExpiryState(self._server).expire_all()
 
-    async def say(self) -> None:
+    async def record_ages(self) -> None:
         """Record the age of the shards before the store is closed."""
         if self._leader_state is not None:
-            await self._leader_state.say()
+            await self._leader_state.record_ages()
 
 
 class LeaderExpiryState:
@@ -89,59 +89,59 @@ class LeaderExpiryState:
     def __init__(self, server: GroupServer) -> None:
         self._server = server
         self._loop = asyncio.get_running_loop()
-        self._looks = 0
-        self._seen: _Seen = {}
-        self._seen_at = 0.0  # start time of the last scan
-        self._noted_at: dict[ShardId, float] = {}
+        self._scans = 0
+        self._idle_since: _IdleSince = {}
+        self._scanned_at = 0.0  # start time of the last scan
+        self._age_recorded_at: dict[ShardId, float] = {}
         """The loop time up to which each shard's age is recorded, if it has records or notes."""
         self._notes: dict[tuple[ShardId, int], frozenset[SessionPosition]] = {}
         """For each note, the session positions that were still current at the last scan."""
 
-    async def look(self) -> None:
+    async def scan(self) -> None:
         """Expire idle sessions, and advance shard ages so that idempotency records expire."""
-        before, self._seen, self._seen_at = self._seen, {}, self._loop.time()
+        before, self._idle_since, self._scanned_at = self._idle_since, {}, self._loop.time()
         commands: list[Command] = []
         for number in range(self._server.machine.nshards):
             shard = ShardId(number)
-            commands += self._look_at(shard, await self._sessions_of(shard), before)
+            commands += self._scan_shard(shard, await self._sessions_of(shard), before)
             await asyncio.sleep(0)
         await self._propose(commands)
-        if self._looks and not self._looks & (self._looks - 1) and self._server.has_disk_space():
+        if self._scans and not self._scans & (self._scans - 1) and self._server.has_disk_space():
             await self._write_notes()
-        self._looks += 1
+        self._scans += 1
 
-    def _look_at(
-        self, shard: ShardId, used: Sequence[SessionPosition], before: _Seen
+    def _scan_shard(
+        self, shard: ShardId, used: Sequence[SessionPosition], before: _IdleSince
     ) -> list[Command]:
         """Return the expiry commands that are due for one shard."""
         machine, rows = self._server.machine, self._server.replica.store.reader
-        stats, now = machine.names(rows, shard), self._loop.time()
+        stats, now = machine.idempotency_stats(rows, shard), self._loop.time()
         if stats is None:  # another group serves it
-            self._noted_at.pop(shard, None)
+            self._age_recorded_at.pop(shard, None)
             return []
-        notes = {session: last for session, last in used if idle_notes.since(last) is not None}
-        clients = [stand for stand in used if stand[0] not in notes]
+        notes = {session: last for session, last in used if idle_notes.decode_age(last) is not None}
+        clients = [position for position in used if position[0] not in notes]
         for note, last in notes.items():
             if (shard, note) not in self._notes:
                 self._read_note(shard, note, last, stats, clients, before)
-        idle = idle_sessions(shard, clients, now, before, self._seen)
+        idle = idle_sessions(shard, clients, now, before, self._idle_since)
         active = frozenset(clients).difference(idle)
         for note, last in notes.items():
             self._notes[shard, note] &= active
             if not self._notes[shard, note]:
                 del self._notes[shard, note]
                 idle.append((SessionId(note), last))
-        commands = _expire(shard, idle)
-        if not stats.names and not notes:  # nothing in this shard depends on its age
-            self._noted_at.pop(shard, None)
+        commands = _expire_commands(shard, idle)
+        if not stats.records and not notes:  # nothing in this shard depends on its age
+            self._age_recorded_at.pop(shard, None)
             return commands
-        passed = now - self._noted_at.setdefault(shard, now)
-        if passed >= PASS_SECONDS or (
-            stats.names and machine.has_old_names(rows, shard, stats.age)
+        elapsed = now - self._age_recorded_at.setdefault(shard, now)
+        if elapsed >= PASS_TIME_SECONDS or (
+            stats.records and machine.has_expired_records(rows, shard, stats.age)
         ):
             # Count each interval at most once, even if the proposal is lost.
-            self._noted_at[shard] = now
-            commands.append(PassTime(shard, _passed_ms(passed)))
+            self._age_recorded_at[shard] = now
+            commands.append(PassTime(shard, _elapsed_ms(elapsed)))
         return commands
 
     def _read_note(
@@ -151,70 +151,73 @@ class LeaderExpiryState:
         last: int,
         stats: IdempotencyStats,
         clients: Sequence[SessionPosition],
-        before: _Seen,
+        before: _IdleSince,
     ) -> None:
         """Merge the idle times from an earlier leader's note into `before`."""
-        said = self._server.machine.digests(self._server.replica.store.reader, shard, note)
-        stands = frozenset([stand for stand in clients if idle_notes.digest(stand) in said])
-        age = idle_notes.since(last)
+        reader = self._server.replica.store.reader
+        digests = self._server.machine.session_digests(reader, shard, note)
+        positions = frozenset(
+            [one for one in clients if idle_notes.position_digest(one) in digests]
+        )
+        age = idle_notes.decode_age(last)
         assert age is not None, "the session is an idle note"
         since = self._loop.time() - max(stats.age - age, 0) / 1000
-        for session, at in stands:
+        for session, at in positions:
             known = before.get((shard, session))
             if known is None or known[0] != at or known[1] > since:
                 before[shard, session] = (at, since)
-        self._notes[shard, note] = stands
+        self._notes[shard, note] = positions
 
-    async def forget_all(self) -> None:
+    async def expire_all(self) -> None:
         """Expire all sessions."""
         commands: list[Command] = []
         for number in range(self._server.machine.nshards):
             shard = ShardId(number)
             known = [(SessionId(session), last) for session, last in await self._sessions_of(shard)]
-            commands += _expire(shard, known)
+            commands += _expire_commands(shard, known)
         await self._propose(commands)
 
-    async def say(self) -> None:
+    async def record_ages(self) -> None:
         """Record the age of each shard that has idempotency records."""
         rows, now, commands = self._server.replica.store.reader, self._loop.time(), []
         for number in range(self._server.machine.nshards):
             shard = ShardId(number)
-            stats = self._server.machine.names(rows, shard)
-            if stats is not None and stats.names:
-                begun = self._noted_at.get(shard, self._seen_at)
-                commands.append(PassTime(shard, _passed_ms(now - begun)))
-                self._noted_at[shard] = now
+            stats = self._server.machine.idempotency_stats(rows, shard)
+            if stats is not None and stats.records:
+                started = self._age_recorded_at.get(shard, self._scanned_at)
+                commands.append(PassTime(shard, _elapsed_ms(now - started)))
+                self._age_recorded_at[shard] = now
         await self._propose(commands)
 
     async def _write_notes(self) -> None:
         """Write notes for the sessions idle since the previous scan that have no note yet.
 
-        At most `NOTES_AT_ONCE` notes are written, starting with the sessions that have been idle
-        longest.
+        At most `NOTES_PER_SCAN_MAX` notes are written, starting with the sessions that have been
+        idle longest.
         """
         idle: dict[ShardId, list[tuple[float, SessionPosition]]] = {}
-        forgotten = self._seen_at - SESSION_IDLE_SECONDS
-        noted = {(shard, stand) for (shard, _), said in self._notes.items() for stand in said}
-        for (shard, session), (last, since) in self._seen.items():
-            if forgotten < since < self._seen_at and (shard, (session, last)) not in noted:
+        cutoff = self._scanned_at - SESSION_IDLE_SECONDS
+        noted = {(shard, one) for (shard, _), covered in self._notes.items() for one in covered}
+        for (shard, session), (last, since) in self._idle_since.items():
+            if cutoff < since < self._scanned_at and (shard, (session, last)) not in noted:
                 idle.setdefault(shard, []).append((since, (session, last)))
         parts = [
-            (shard, sorted(some)[at : at + SESSION_WINDOW])
-            for shard, some in idle.items()
-            for at in range(0, len(some), SESSION_WINDOW)
+            (shard, sorted(sessions)[at : at + SESSION_WINDOW])
+            for shard, sessions in idle.items()
+            for at in range(0, len(sessions), SESSION_WINDOW)
         ]
         parts.sort(key=lambda part: part[1][-1][0])
-        for shard, some in parts[:NOTES_AT_ONCE]:
+        for shard, sessions in parts[:NOTES_PER_SCAN_MAX]:
             (opened,) = await self._propose([OpenSession(shard)])
-            stats = self._server.machine.names(self._server.replica.store.reader, shard)
+            stats = self._server.machine.idempotency_stats(self._server.replica.store.reader, shard)
             if opened is None or stats is None:
                 continue
-            note, stands = SessionId(opened.facts[0]), [stand for _, stand in some]
-            noted_at = self._noted_at.setdefault(shard, self._loop.time())
+            note, positions = SessionId(opened.facts[0]), [position for _, position in sessions]
+            recorded_at = self._age_recorded_at.setdefault(shard, self._loop.time())
             # All of these sessions have been idle since this age.
-            age = stats.age + int((some[-1][0] - noted_at) * 1000)
-            self._notes[shard, note] = frozenset(stands)
-            await self._propose(list(idle_notes.lines(shard, note, age, stands)))
+            age = stats.age + int((sessions[-1][0] - recorded_at) * 1000)
+            self._notes[shard, note] = frozenset(positions)
+            await self._propose(list(idle_notes.note_commands(shard, note, age, positions)))
 
     async def _propose(self, commands: Sequence[Command]) -> Sequence[Answer | None]:
         """Propose commands, and return the result of each that succeeded, or None in its place."""
@@ -234,31 +237,31 @@ class LeaderExpiryState:
         while True:
             rows = self._server.replica.store.reader
             after = used[-1][0] if used else 0
-            found = self._server.machine.survey(rows, shard, after, len(used))
-            page = list(islice(found, SURVEY_SESSIONS_MAX))
+            found = self._server.machine.scan_sessions(rows, shard, after, len(used))
+            page = list(islice(found, SCAN_SESSIONS_MAX))
             used += page
-            if len(page) < SURVEY_SESSIONS_MAX:
+            if len(page) < SCAN_SESSIONS_MAX:
                 return used
             await asyncio.sleep(0)
 
 
-def _expire(shard: ShardId, idle: Sequence[tuple[SessionId, int]]) -> list[Command]:
+def _expire_commands(shard: ShardId, idle: Sequence[tuple[SessionId, int]]) -> list[Command]:
     return [
         ExpireSessions(shard, tuple(idle[at : at + EXPIRE_SESSIONS_MAX]))
         for at in range(0, len(idle), EXPIRE_SESSIONS_MAX)
     ]
 
 
-def _passed_ms(seconds: float) -> int:
-    return min(int(seconds * 1000), PASS_MS_MAX)
+def _elapsed_ms(seconds: float) -> int:
+    return min(int(seconds * 1000), PASS_TIME_MS_MAX)
 
 
 def idle_sessions(
     shard: ShardId,
     used: list[SessionPosition],
     now: float,
-    before: _Seen,
-    seen: _Seen,
+    before: _IdleSince,
+    seen: _IdleSince,
 ) -> list[tuple[SessionId, int]]:
     """Return the sessions that reached the idle timeout, and record all positions in `seen`."""
     full = len(used) > SESSIONS_MAX * 3 // 4

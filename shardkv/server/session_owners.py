@@ -32,13 +32,13 @@ from shardkv.client.engine.cluster_view import members_of
 from shardkv.protocol.kv import FORMAT, BadFrame, pack
 from shardkv.protocol.session_owners import OWNER, decode_owner_reply, decode_owner_request
 from shardkv.server.group import GroupServer
-from shardkv.server.service import INVALID
+from shardkv.server.service import INVALID_ARGUMENT
 from shardkv.types import SessionId
 from shardkv.util.singleflight import SingleFlight
 
-ASK_SECONDS: Final = 0.5
+LOOKUP_SECONDS: Final = 0.5
 """Timeout of a lookup. A frame waits for it, and the client expects a response within 1 second."""
-KNOWN_MAX: Final = 65_536
+CACHED_MAX: Final = 65_536
 
 Session: TypeAlias = tuple[ShardId, SessionId]
 
@@ -57,46 +57,46 @@ class SessionOwners:
         groups: Mapping[GroupId, GroupServer],
         view: Callable[[], View | None],
     ) -> None:
-        self.known: dict[Session, str] = {}
+        self.cache: dict[Session, str] = {}
         """The cache of known owners."""
         self._transport, self._groups, self._view = transport, groups, view
-        self._asking: SingleFlight[Session, str | None] = SingleFlight()
-        transport.serve(OWNER, self._tell)
+        self._lookups: SingleFlight[Session, str | None] = SingleFlight()
+        transport.serve(OWNER, self._handle_query)
 
-    async def of(self, session: Session) -> str | None:
+    async def lookup(self, session: Session) -> str | None:
         """Return a session's owner, "" if it has none or does not exist, or None on failure."""
-        owner = self.known.get(session) or await self._asking.call(
+        owner = self.cache.get(session) or await self._lookups.call(
             session, partial(self._find, session)
         )
         if owner:
-            if len(self.known) >= KNOWN_MAX:
-                self.known.clear()
-            self.known[session] = owner
+            if len(self.cache) >= CACHED_MAX:
+                self.cache.clear()
+            self.cache[session] = owner
         return owner
 
     async def _find(self, session: Session) -> str | None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(ASK_SECONDS):
-                owner = await self._here(session)
-                return await self._elsewhere(session) if owner is None else owner
+            async with asyncio.timeout(LOOKUP_SECONDS):
+                owner = await self._find_locally(session)
+                return await self._find_remotely(session) if owner is None else owner
         return None
 
-    async def _here(self, session: Session) -> str | None:
+    async def _find_locally(self, session: Session) -> str | None:
         """Look up the owner in the local replicas."""
         for server in [*self._groups.values()]:
-            owner = _owner(server, session)
+            owner = _read_owner(server, session)
             if owner == "":  # this replica may not have applied the opening entry yet
                 try:
-                    async with asyncio.timeout(ASK_SECONDS / 2):
+                    async with asyncio.timeout(LOOKUP_SECONDS / 2):
                         await server.rsm.read()
                 except (RaftError, TimeoutError):
                     continue
-                owner = _owner(server, session)
+                owner = _read_owner(server, session)
             if owner is not None:
                 return owner
         return None
 
-    async def _elsewhere(self, session: Session) -> str | None:
+    async def _find_remotely(self, session: Session) -> str | None:
         """Query the shard's current and previous groups, and return the first definite result."""
         view, (shard, _) = self._view(), session
         if view is None:
@@ -105,36 +105,37 @@ class SessionOwners:
             return ""
         gids = view.config.shards[shard], view.config.previous[shard]
         members = {to: None for gid in gids if gid != NO_GROUP for to in members_of(view, gid)}
-        said: asyncio.Queue[str | None] = asyncio.Queue()
-        requests = [asyncio.create_task(self._ask(to, session, said)) for to in members]
+        replies: asyncio.Queue[str | None] = asyncio.Queue()
+        requests = [asyncio.create_task(self._query_member(to, session, replies)) for to in members]
         try:
             for _ in requests:
-                if (owner := await said.get()) is not None:
+                if (owner := await replies.get()) is not None:
                     return owner
             return None
         finally:
             await cancel_and_wait(*requests)
 
-    async def _ask(self, to: Address, session: Session, said: "asyncio.Queue[str | None]") -> None:
+    async def _query_member(
+        self, to: Address, session: Session, replies: "asyncio.Queue[str | None]"
+    ) -> None:
         try:
             body = pack((FORMAT, *session))
-            owner = decode_owner_reply(
-                await self._transport.call(to, OWNER, body, timeout=ASK_SECONDS)
-            )
+            reply = await self._transport.call(to, OWNER, body, timeout=LOOKUP_SECONDS)
+            owner = decode_owner_reply(reply)
         except (RpcError, BadFrame):
             owner = None
-        said.put_nowait(owner)
+        replies.put_nowait(owner)
 
-    async def _tell(self, body: bytes) -> bytes:
+    async def _handle_query(self, body: bytes) -> bytes:
         try:
             shard, session = decode_owner_request(body)
         except BadFrame as error:
-            raise Refused(INVALID, str(error)) from None
-        return pack((FORMAT, await self._here((shard, session))))
+            raise Refused(INVALID_ARGUMENT, str(error)) from None
+        return pack((FORMAT, await self._find_locally((shard, session))))
 
 
-def _owner(server: GroupServer, session: Session) -> str | None:
+def _read_owner(server: GroupServer, session: Session) -> str | None:
     """Return the owner from a replica's applied state, or None if it does not serve the shard."""
-    if server.rsm.stopped_because is not None or session[0] >= server.machine.nshards:
+    if server.rsm.stop_reason is not None or session[0] >= server.machine.nshards:
         return None
-    return server.machine.owner(server.replica.store.reader, *session)
+    return server.machine.session_owner(server.replica.store.reader, *session)

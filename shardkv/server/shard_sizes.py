@@ -44,7 +44,7 @@ class ShardSizes:
 
     def latest(self) -> dict[ShardId, ShardSize]:
         """Return the measured shards that are still led here, and start a pass if one is due."""
-        led = self._led()
+        led = self._led_shards()
         self._sizes = {shard: size for shard, size in self._sizes.items() if shard in led}
         is_idle = self._task is None or self._task.done()
         is_due = asyncio.get_running_loop().time() >= self._due
@@ -61,11 +61,11 @@ class ShardSizes:
         self._closed = True
         await cancel_and_wait(self._task)
 
-    def _led(self) -> dict[ShardId, GroupServer]:
+    def _led_shards(self) -> dict[ShardId, GroupServer]:
         return {
             shard: server
             for server in self._service.groups.values()
-            if server.rsm.leads
+            if server.rsm.is_leader
             for shard in map(ShardId, range(server.machine.nshards))
             if server.machine.serves(shard)
         }
@@ -79,12 +79,12 @@ class ShardSizes:
 
     async def _measure(self, server: GroupServer, shard: ShardId) -> ShardSize | None:
         """Scan one shard, or return None if the shard or the leadership leaves meanwhile."""
-        clock = self._service.meter.clock
+        clock = self._service.metrics.clock
         total, after = ShardSize(), b""
-        while server.rsm.leads and self._service.groups.get(server.gid) is server:
-            begun = clock()
+        while server.rsm.is_leader and self._service.groups.get(server.gid) is server:
+            started = clock()
             reply = scan_step(server, _EVERYTHING, [(shard, after)])
-            await asyncio.sleep((clock() - begun) * (1 / TIME_SHARE - 1))
+            await asyncio.sleep((clock() - started) * (1 / TIME_SHARE - 1))
             step = reply.shards[0]
             if step.refusal:
                 break

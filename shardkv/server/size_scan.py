@@ -36,11 +36,11 @@ def scan_step(
     """Scan the shards in order, each after its cursor, until the step's budget is spent."""
     shards = [ShardId(shard) for shard, _ in cursors]
     spans = server.machine.spans(shards, [after or None for _, after in cursors], options.prefix)
-    step = _Step(options)
+    step = _ScanStep(options)
     results: list[ShardStep] = []
     for shard, span in zip(shards, spans, strict=True):
         if isinstance(span, Answer):
-            refusal = server.machine.pointing(span, shard)
+            refusal = server.machine.with_owner_hint(span, shard)
             results.append(ShardStep(refusal=(refusal.code, *refusal.facts)))
             continue
         results.append(step.read(_visible_rows(server.replica.store.reader, *span)))
@@ -53,7 +53,7 @@ def scan_step(
     )
 
 
-class _Step:
+class _ScanStep:
     """The totals and the remaining budget of one step."""
 
     def __init__(self, options: ScanOptions) -> None:
@@ -72,7 +72,7 @@ class _Step:
                 stored, chunked = _file_sizes(row[ROW_OVERHEAD_BYTES:])
             size = len(key) + stored + chunked
             keys, total, file_total = keys + 1, total + size - chunked, file_total + chunked
-            totals = self.prefixes.setdefault(group_of(key, self._options), [0, 0])
+            totals = self.prefixes.setdefault(grouping_prefix(key, self._options), [0, 0])
             totals[0] += 1
             totals[1] += size
             self.sizes.append((-size, key))
@@ -87,7 +87,7 @@ class _Step:
         return ShardStep(keys, total, file_total)
 
 
-def group_of(key: bytes, options: ScanOptions) -> bytes:
+def grouping_prefix(key: bytes, options: ScanOptions) -> bytes:
     """Return a key up to the last of its first `depth` delimiters after the scan's prefix."""
     prefix, delimiter, depth, _ = options
     rest = key[len(prefix) :].split(delimiter, depth)[-1]

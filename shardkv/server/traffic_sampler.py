@@ -74,7 +74,7 @@ class TrafficSampler:
         self._clock = clock
         self._rng = Random(0)
         self._interval = 1
-        self._origin = self._window_began = clock()  # A sample at the origin has weight 1.
+        self._origin = self._window_start = clock()  # A sample at the origin has weight 1.
         self._window_samples = 0
 
     def sample(
@@ -82,11 +82,11 @@ class TrafficSampler:
     ) -> None:
         """Record the samples that fall into a frame, which has no results if it was rejected."""
         now = self._clock()
-        growth = self._growth(now)
+        weight = self._weight_at(now)
         while self.skip < 0:
             at = len(operations) + self.skip
             if results and _was_served(results[at]):
-                self._record(operations[at], routing, growth)
+                self._record(operations[at], routing, weight)
             self._adjust_interval(now)
             self.skip += 1
             if self._interval > 1:
@@ -94,7 +94,7 @@ class TrafficSampler:
 
     def shard_rates(self, traffic: Traffic) -> dict[int, float]:
         """Return the operations per second of each active shard."""
-        unit = self._growth(self._clock()) * DECAY_SECONDS
+        unit = self._weight_at(self._clock()) * DECAY_SECONDS
         return {
             shard: rate
             for shard, weight in traffic.shards.items()
@@ -105,14 +105,14 @@ class TrafficSampler:
         self, traffic: Traffic, limit: int, prefix: bytes = b""
     ) -> list[tuple[bytes, float]]:
         """Return the busiest keys with a prefix, and their operations per second."""
-        unit = self._growth(self._clock()) * DECAY_SECONDS
+        unit = self._weight_at(self._clock()) * DECAY_SECONDS
         return [
             (key, rate)
             for key, entry in traffic.keys.heaviest(limit, prefix, SAMPLES_MIN)
             if (rate := entry.weight / unit) >= RATE_MIN
         ]
 
-    def _record(self, operation: Operation | KeyRead, routing: Routing, growth: float) -> None:
+    def _record(self, operation: Operation | KeyRead, routing: Routing, weight: float) -> None:
         count = self._interval
         if isinstance(operation, Proposal):
             keys = _written_keys(operation)
@@ -125,19 +125,19 @@ class TrafficSampler:
             traffic, key = self.reads, operation.key
         shard = routing(key)
         traffic.totals[shard] = traffic.totals.get(shard, 0) + count
-        traffic.shards[shard] = traffic.shards.get(shard, 0.0) + count * growth
+        traffic.shards[shard] = traffic.shards.get(shard, 0.0) + count * weight
         if not key.startswith(HIDDEN):
-            traffic.keys.add(key, count * growth)
+            traffic.keys.add(key, count * weight)
 
     def _adjust_interval(self, now: float) -> None:
         self._window_samples += 1
-        seconds = now - self._window_began
+        seconds = now - self._window_start
         if self._window_samples >= _WINDOW_SAMPLES or seconds >= _WINDOW_SECONDS:
             rate = self._window_samples * self._interval / max(seconds, 1e-6)
             self._interval = min(INTERVAL_MAX, 1 + ceil((rate - QUIET_RATE) / SAMPLES_PER_SECOND))
-            self._window_began, self._window_samples = now, 0
+            self._window_start, self._window_samples = now, 0
 
-    def _growth(self, now: float) -> float:
+    def _weight_at(self, now: float) -> float:
         """Return the weight of an operation at this time, rescaling before it can overflow."""
         if now - self._origin > _RESCALE_SECONDS:
             factor = exp((self._origin - now) / DECAY_SECONDS)

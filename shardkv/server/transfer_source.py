@@ -33,7 +33,7 @@ from shardkv.limits import (
     WRITE_OVERHEAD_BYTES,
 )
 from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import Freeze, counter_at
+from shardkv.protocol.commands import Freeze, cursor_counter
 from shardkv.protocol.migration import PullReply, PullRequest
 from shardkv.server.config_feed import ConfigFeed
 from shardkv.statemachine.phases import Phase
@@ -55,23 +55,23 @@ class TransferProgress:
     the backlog. That counter is reset at each halving because some rounds of a large transfer are
     slow on any disk.
 
-    `level` counts the throttling steps. Each further step halves the permitted write rate.
+    `throttle_level` counts the throttling steps. Each further step halves the permitted write rate.
     """
 
     def __init__(self) -> None:
-        self.level = 0
+        self.throttle_level = 0
         self._last: tuple[int, int] | None = None
         self._stalled_rounds = 0  # consecutive rounds without progress
         self._stalled_rounds_total = 0  # rounds without progress since the backlog last halved
-        self._least = 0  # the backlog when it last halved
+        self._backlog_at_halving = 0  # the backlog when it last halved
         self._paid_until = 0.0  # loop time in seconds
 
-    def round(self, counter: int, total: int) -> None:
+    def record_round(self, counter: int, total: int) -> None:
         """Record a round in which the destination requests change row `counter` out of `total`."""
         last, self._last = self._last, (counter, total)
         left = total - counter
-        if last is None or 2 * left <= self._least:
-            self._least, self._stalled_rounds_total = left, 0
+        if last is None or 2 * left <= self._backlog_at_halving:
+            self._backlog_at_halving, self._stalled_rounds_total = left, 0
         if last is None or 2 * (total - last[1]) <= counter - last[0] > 0:
             self._stalled_rounds = 0
             return
@@ -79,16 +79,16 @@ class TransferProgress:
         self._stalled_rounds_total += 1
         if self._stalled_rounds >= ROUNDS_UNTIL_SLOWER:
             self._stalled_rounds = 0
-            self.level += 1
+            self.throttle_level += 1
 
     @property
     def has_failed(self) -> bool:
         """Whether throttling has failed, so that the shard must be frozen with its backlog."""
         return self._stalled_rounds_total >= STALLED_ROUNDS_MAX
 
-    def pay(self, size: int, restarts: int, now: float) -> float:
+    def charge(self, size: int, restarts: int, now: float) -> float:
         """Charge `size` bytes to the rate limit, and return the delay, at most `HOLD_SECONDS`."""
-        level = self.level + restarts
+        level = self.throttle_level + restarts
         if not level:
             return 0.0
         rate = SLOWED_BYTES_PER_SECOND / 2 ** (level - 1)
@@ -101,8 +101,8 @@ class TransferSource:
 
     Args:
         feed: Provides new configurations and the addresses of the group's members.
-        due: Called when the leader has work to do, because a shard was frozen or has too many
-            change rows.
+        wake_driver: Called when the leader has work to do, because a shard was frozen or has too
+            many change rows.
     """
 
     def __init__(
@@ -111,18 +111,18 @@ class TransferSource:
         rsm: ReplicatedStateMachine,
         machine: StoreMachine,
         feed: ConfigFeed,
-        due: Callable[[], None],
+        wake_driver: Callable[[], None],
         record_time: Callable[[ShardId], Awaitable[None]],
     ) -> None:
-        self.slowed = 0
+        self.throttled = 0
         """The number of client frames delayed because a transfer was not catching up."""
         self._replica = replica
         self.rsm = rsm
         self.machine = machine
         self._feed = feed
-        self._due = due
+        self._wake_driver = wake_driver
         self._record_time = record_time
-        self._paces: dict[tuple[ShardId, CopyId], TransferProgress] = {}
+        self._progress: dict[tuple[ShardId, CopyId], TransferProgress] = {}
         self._loop = asyncio.get_running_loop()
 
     async def pull(self, request: PullRequest) -> PullReply:
@@ -130,64 +130,66 @@ class TransferSource:
         machine = self.machine
         if request.shard >= machine.nshards:
             return PullReply(code=Code.BAD_COMMAND)
-        if request.number > machine.number:
-            self._feed.look()  # this group must apply that configuration first
-        if request.freeze and self.rsm.leads:
-            await self._freeze(request)
-        if self.rsm.stopped_because is not None:
+        if request.number > machine.config_number:
+            self._feed.refresh()  # this group must apply that configuration first
+        if request.freeze and self.rsm.is_leader:
+            await self._maybe_freeze(request)
+        if self.rsm.stop_reason is not None:
             # The replica may have stopped in the middle of the entry that froze the shard. The
             # shard would then appear frozen although some of its rows were never stored.
             return PullReply(code=Code.BAD_COMMAND)
         rows = self._replica.store.reader
         pulled = machine.pull(rows, request)
-        if machine.changes(request.shard) > CHANGE_ROWS_MAX:
-            self._due()
+        if machine.change_count(request.shard) > CHANGE_ROWS_MAX:
+            self._wake_driver()
         member = self._replica.leader
         leader = "" if member is None else self._feed.address(machine.gid, member.node)
         if isinstance(pulled, Answer):
             return PullReply(code=pulled.code, leader=leader)
         chunk, end, left = pulled
-        size = rows.size(*machine.extent(request.shard)) if isinstance(rows, SizeEstimator) else 0
+        size = 0
+        if isinstance(rows, SizeEstimator):
+            size = rows.size(*machine.row_range(request.shard))
         return PullReply(chunk, end=end, changes_left=left, shard_bytes=size, leader=leader)
 
-    async def _freeze(self, request: PullRequest) -> None:
+    async def _maybe_freeze(self, request: PullRequest) -> None:
         """Freeze the shard if the backlog is small or throttling has failed."""
         machine, shard, copy_id = self.machine, request.shard, request.copy_id
         record = machine.record(shard)
-        counter = counter_at(request.cursor)
+        counter = cursor_counter(request.cursor)
         wanted = (Phase.MOVING, request.number, copy_id)
         if counter is None or (record.phase, record.number, record.copy_id) != wanted:
             return
-        pace = self._pace(shard, copy_id)
-        pace.round(counter, machine.changes(shard))
+        progress = self._progress_of(shard, copy_id)
+        progress.record_round(counter, machine.change_count(shard))
         # Once writers are throttled, accept any backlog that fits in one chunk. The freeze still
         # takes one RPC and one commit, and waiting longer would only slow the writers.
-        enough = CHUNK_BYTES_MAX if pace.level else FREEZE_BYTES
+        backlog_max = CHUNK_BYTES_MAX if progress.throttle_level else FREEZE_BYTES
         # Measuring the backlog reads it. The response reads it again, because it may change.
-        bounded = request._replace(bytes_max=enough)
+        bounded = request._replace(bytes_max=backlog_max)
         left = machine.changes_left(self._replica.store.reader, bounded)
-        if isinstance(left, Answer) or (left and not pace.has_failed):
+        if isinstance(left, Answer) or (left and not progress.has_failed):
             return
         try:
             await self._record_time(shard)  # The destination continues from the recorded time.
             await self.rsm.submit(encode(Freeze(shard, request.number, copy_id)))
         except RaftError as error:  # the destination retries with the current leader
             log.debug("group %d: failed to freeze shard %d: %s", machine.gid, shard, error)
-        self._due()
+        self._wake_driver()
 
-    def _pace(self, shard: ShardId, copy_id: CopyId) -> TransferProgress:
-        pace = self._paces.get((shard, copy_id))
-        if pace is None:
-            for other in [key for key in self._paces if key[0] == shard]:
-                del self._paces[other]
-            pace = self._paces[shard, copy_id] = TransferProgress()
-        return pace
+    def _progress_of(self, shard: ShardId, copy_id: CopyId) -> TransferProgress:
+        progress = self._progress.get((shard, copy_id))
+        if progress is None:
+            for other in [key for key in self._progress if key[0] == shard]:
+                del self._progress[other]
+            progress = self._progress[shard, copy_id] = TransferProgress()
+        return progress
 
-    async def slow_down(self, writes: Iterable[tuple[ShardId, int]]) -> None:
+    async def throttle(self, writes: Iterable[tuple[ShardId, int]]) -> None:
         """Delay writes to shards whose transfers are not catching up; see `delay`."""
         delay = self.delay(writes)
         if delay:
-            self.slowed += 1
+            self.throttled += 1
             await asyncio.sleep(delay)
 
     def delay(self, writes: Iterable[tuple[ShardId, int]]) -> float:
@@ -200,7 +202,7 @@ class TransferSource:
         for shard, size in writes:
             record = self.machine.record(shard)
             if record.phase is Phase.MOVING:
-                pace = self._pace(shard, record.copy_id)
+                progress = self._progress_of(shard, record.copy_id)
                 cost = size + WRITE_OVERHEAD_BYTES
-                longest = max(longest, pace.pay(cost, record.restarts, now))
+                longest = max(longest, progress.charge(cost, record.restarts, now))
         return longest

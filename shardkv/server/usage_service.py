@@ -23,7 +23,7 @@ from shardkv.protocol.usage import (
     check_selection,
 )
 from shardkv.server.reads import ReplicaReads
-from shardkv.server.service import INVALID, StoreService
+from shardkv.server.service import INVALID_ARGUMENT, StoreService
 from shardkv.server.shard_sizes import ShardSizes
 from shardkv.server.size_scan import scan_step
 from shardkv.server.traffic_sampler import Traffic
@@ -43,23 +43,24 @@ class UsageService:
         try:
             check_options(request.options)
         except InvalidArgument as error:
-            raise Refused(INVALID, str(error)) from None
+            raise Refused(INVALID_ARGUMENT, str(error)) from None
         if not 1 <= len(request.cursors) <= STEP_SHARDS_MAX:
-            raise Refused(INVALID, f"a scan step must name 1 to {STEP_SHARDS_MAX} shards")
+            raise Refused(INVALID_ARGUMENT, f"a scan step must name 1 to {STEP_SHARDS_MAX} shards")
         service = self._service
         server = service.groups.get(GroupId(request.gid))
         if server is None:
             return ScanReply()
-        nshards = server.machine.nshards
-        if any(shard >= nshards for shard, _ in request.cursors):
-            raise Refused(INVALID, f"shard out of range: the shards are 0 to {nshards - 1}")
-        server.look_for(request.config_number)
-        if await ReplicaReads(server).confirm(stale=False, age_ms_max=0, marks=()) is not None:
+        last = server.machine.nshards - 1
+        if any(shard > last for shard, _ in request.cursors):
+            raise Refused(INVALID_ARGUMENT, f"shard out of range: the shards are 0 to {last}")
+        server.refresh_config(request.config_number)
+        reads = ReplicaReads(server)
+        if await reads.wait_until_readable(stale=False, age_ms_max=0, marks=()) is not None:
             return ScanReply()
-        begun = service.meter.clock()
+        started = service.metrics.clock()
         reply = scan_step(server, request.options, request.cursors)
         # Scans share the budget of shard transfers, which protects the node's clients.
-        await asyncio.sleep(service.pace.pay(service.meter.clock() - begun))
+        await asyncio.sleep(service.throttle.charge_read(service.metrics.clock() - started))
         return reply
 
     async def hot(self, request: HotRequest) -> HotReply:
@@ -67,7 +68,7 @@ class UsageService:
         try:
             check_selection(*request)
         except InvalidArgument as error:
-            raise Refused(INVALID, str(error)) from None
+            raise Refused(INVALID_ARGUMENT, str(error)) from None
         sampler = self._service.sampler
 
         def keys(traffic: Traffic) -> tuple[tuple[bytes, int], ...]:

@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 from shardkv.settings.table import TABLE, NodeConfig
 from shardkv.settings.values import EVERY_KEY
 
-CARRIED: Final = (
+SAVED_KEYS: Final = (
     "keep_writes",
     "rights_age_max_seconds",
     "http_actions",
@@ -28,14 +28,14 @@ CARRIED: Final = (
     "free_percent_min",
 )
 
-Carried: TypeAlias = Mapping[str, tuple[str, ...]]
+BackupSettings: TypeAlias = Mapping[str, tuple[str, ...]]
 """Settings that differ from their defaults, as text. Only a list has more than one item."""
 
 
-def settings_for_backup(config: NodeConfig) -> Carried:
+def settings_for_backup(config: NodeConfig) -> BackupSettings:
     """Return the settings of one node that a backup records."""
     found = {}
-    for key in CARRIED:
+    for key in SAVED_KEYS:
         value = getattr(config, key)
         if value == TABLE[key].default:
             continue
@@ -46,7 +46,7 @@ def settings_for_backup(config: NodeConfig) -> Carried:
     return found
 
 
-def merged(nodes: Sequence[Carried]) -> Carried:
+def merge_settings(nodes: Sequence[BackupSettings]) -> BackupSettings:
     """Combine the settings of several nodes, which may differ.
 
     The result has the hinted prefixes of all nodes and the strictest limit on stale permissions.
@@ -63,7 +63,7 @@ def merged(nodes: Sequence[Carried]) -> Carried:
     return found
 
 
-def checked(settings: Carried) -> dict[str, str | tuple[str, ...]]:
+def validate_settings(settings: BackupSettings) -> dict[str, str | tuple[str, ...]]:
     """Return the settings that this version carries over, in the form that `sources.render` takes.
 
     Raises:
@@ -72,9 +72,9 @@ def checked(settings: Carried) -> dict[str, str | tuple[str, ...]]:
     """
     texts: dict[str, str | tuple[str, ...]] = {}
     values = {}
-    for key in (key for key in CARRIED if key in settings):
+    for key in (key for key in SAVED_KEYS if key in settings):
         items = settings[key]
-        is_list = TABLE[key].kind.many or len(items) != 1
+        is_list = TABLE[key].kind.is_list or len(items) != 1
         texts[key] = items if is_list else items[0]
         try:
             values[key] = TABLE[key].read(list(items) if is_list else items[0])

@@ -44,7 +44,7 @@ def path_of(text: str, label: str) -> Path:
         raise ConfigError(f"{label}: the path {error}") from None
 
 
-def name_of(file: Path) -> str:
+def display_name(file: Path) -> str:
     """Return a secret file's name for a message, unless the name may be the secret itself.
 
     A password looks like any other relative path. So the name of a missing file is shown only if it
@@ -56,13 +56,13 @@ def name_of(file: Path) -> str:
     if pem.is_text(name) or pem.has_token(name):
         return HIDDEN_NAME
     directory = file.parent
-    is_implied = directory in (Path(), Path(file.anchor)) or _is_current(directory)
+    is_implied = directory in (Path(), Path(file.anchor)) or _is_cwd(directory)
     if file.suffix in _SUFFIXES or (not is_implied and os.path.isdir(directory)):  # noqa: PTH112
         return one_line(name, PATH_CHARACTERS_MAX)
     return HIDDEN_NAME
 
 
-def _is_current(directory: Path) -> bool:
+def _is_cwd(directory: Path) -> bool:
     try:
         return directory.samefile(".")
     except (OSError, ValueError):
@@ -86,14 +86,14 @@ def read_bytes(file: Path, label: str, *, is_public: bool = False) -> bytes:
         why = f"cannot be read: {getattr(error, 'strerror', None) or 'the path is not valid'}"
         if isinstance(error, PermissionError):
             why += f"; make it readable by the current user (UID {os.geteuid()})"
-        elif not is_public and name_of(file) == HIDDEN_NAME:
+        elif not is_public and display_name(file) == HIDDEN_NAME:
             why += "; specify the path of a file that contains the secret"
     else:
         if len(data) <= FILE_BYTES_MAX:
             return data
         del data
         why = f"longer than {FILE_BYTES_MAX} bytes"
-    name = one_line(os.fspath(file), PATH_CHARACTERS_MAX) if is_public else name_of(file)
+    name = one_line(os.fspath(file), PATH_CHARACTERS_MAX) if is_public else display_name(file)
     # Raised outside the handler because the OSError contains the name.
     raise ConfigError(f"{label}: {name}: {why}")
 
@@ -113,7 +113,7 @@ def read_line(file: Path, label: str) -> str:
             return lines[0]
         why = f"has {len(lines)} lines; it must contain only the secret" if lines else "is empty"
         del lines
-    raise ConfigError(f"{label}: {name_of(file)}: {why}")
+    raise ConfigError(f"{label}: {display_name(file)}: {why}")
 
 
 def read_stream(stream: BinaryIO, locale_encoding: str) -> StdinSecret | None:
@@ -154,7 +154,7 @@ def _lines(text: str) -> list[str]:
     return [line for line in _LINE_END.split(text) if line.strip()]
 
 
-def invisible_part(password: str) -> str:
+def describe_invisible(password: str) -> str:
     """Describe any invisible character or surrounding space in a new password, or return ""."""
     for character in password:
         if character != " " and unicodedata.category(character) in ("Cc", "Cf", "Zs", "Zl", "Zp"):

@@ -15,9 +15,9 @@ from shardkv.settings.sources import Settings, variable
 from shardkv.settings.table import ConfigError
 from shardkv.util.output_files import is_stream
 
-OWN: Final = ("client", "peer", "http", "seeds", "shards")
+PER_NODE_KEYS: Final = ("client", "peer", "http", "seeds", "shards")
 """Per-node settings, in addition to the name."""
-OF_ONE: Final = ("client", "peer", "http", "seeds")
+UNIQUE_KEYS: Final = ("client", "peer", "http", "seeds")
 """Per-node settings that several nodes on one machine cannot share."""
 IN_ENVIRONMENT: Final = ("tls_cert", "tls_key", "tls_ca")
 """Settings that `up` itself also needs, and reads from the environment."""
@@ -42,7 +42,7 @@ def own_settings(own: Path, shared: Path, environment: Mapping[str, str]) -> dic
     if not _exists(own):
         return {}
     mine, theirs = sources.read_file(own), sources.read_file(shared)
-    keys = ["node", *(key for key in OWN if key not in theirs)]
+    keys = ["node", *(key for key in PER_NODE_KEYS if key not in theirs)]
     return {
         key: mine[key].joined for key in keys if key in mine and variable(key) not in environment
     }
@@ -51,11 +51,11 @@ def own_settings(own: Path, shared: Path, environment: Mapping[str, str]) -> dic
 def addresses(shared: Path, environment: Mapping[str, str]) -> dict[str, str]:
     """Return the addresses in `shared` that the environment does not set. Raises ConfigError."""
     given = sources.read_file(shared)
-    keys = [key for key in OF_ONE if key in given and variable(key) not in environment]
+    keys = [key for key in UNIQUE_KEYS if key in given and variable(key) not in environment]
     return {key: given[key].joined for key in keys}
 
 
-def check_for_all(
+def check_shareable(
     shared: Path | None,
     environment: Mapping[str, str] | None = None,
     flags: Mapping[str, str] | None = None,
@@ -79,7 +79,8 @@ def check_for_all(
     in_file = sources.collect(file=shared)
     in_environment = sources.collect(environment=environment)
     # The example file names a node, and clients read SHARDKV_SEEDS, so those two are allowed.
-    for given, keys in ((in_file, OF_ONE), (in_environment, ("node", "client", "peer", "http"))):
+    unique_variables = ("node", "client", "peer", "http")
+    for given, keys in ((in_file, UNIQUE_KEYS), (in_environment, unique_variables)):
         for key in keys:
             if key in given:
                 raise ConfigError(
@@ -97,7 +98,7 @@ def check_for_all(
     )
     # These two are stored in each node.yaml, which the nodes' other sources would override.
     for key, given in (("shards", in_file), ("keep_writes", in_file | in_environment)):
-        if key in given and not sources.gives(given[key], key, settings.config):
+        if key in given and not sources.matches_config(given[key], key, settings.config):
             raise ConfigError(
                 f"{given[key].where} conflicts with the value in the {settings.origins[key]}; "
                 "remove one of them"
@@ -105,7 +106,7 @@ def check_for_all(
     return None if settings.origins["shards"] == "default" else settings.config.shards
 
 
-def check_replaced(own: Path, shared: Path, settings: Settings) -> Settings:
+def with_override_warnings(own: Path, shared: Path, settings: Settings) -> Settings:
     """Return the settings with a warning for each value in `own` that `shared` has displaced.
 
     Raises:
@@ -113,9 +114,9 @@ def check_replaced(own: Path, shared: Path, settings: Settings) -> Settings:
     """
     warnings = []
     for key, given in (sources.read_file(own) if _exists(own) else {}).items():
-        if key in OWN or settings.origins[key] != "default":
+        if key in PER_NODE_KEYS or settings.origins[key] != "default":
             continue
-        if sources.gives(given, key, settings.config):
+        if sources.matches_config(given, key, settings.config):
             continue
         problem = f"{given.where} has no effect, because {shared} is read instead of that file"
         if key in ACCESS_CONTROLS:

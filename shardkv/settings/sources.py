@@ -33,7 +33,7 @@ SETTINGS_FILE: Final = "node.yaml"
 """Name of the configuration file in a node's data directory."""
 
 SETTINGS_RULE: Final = "must be a mapping, with lines such as `node: n1`"
-_OF_A_SERVICE: Final = re.compile(r"_SERVICE_|_PORT(_[0-9]+_|$)", re.ASCII)
+_KUBERNETES_VARIABLE: Final = re.compile(r"_SERVICE_|_PORT(_[0-9]+_|$)", re.ASCII)
 """Matches the variables that Kubernetes sets for each Service."""
 
 
@@ -77,13 +77,13 @@ def load(
         ConfigError: The first invalid setting, with its location and the rule that it violates.
     """
     given = dict(fallback or {}) | collect(flags=flags, environment=environment, file=file)
-    values = {key: _read(TABLE[key], one) for key, one in given.items()}
+    values = {key: _parse_value(TABLE[key], one) for key, one in given.items()}
     missing = [key for key, row in TABLE.items() if row.required and key not in values]
     if missing:
         place = f"{file}" if file is not None else "the settings"
         raise ConfigError(f"{place}: missing required key {', '.join(missing)}")
     config = NodeConfig(**values)
-    warnings = [*config.check(), *_mistyped(environment or {})]
+    warnings = [*config.check(), *_typo_warnings(environment or {})]
     origins = {key: given[key].origin if key in given else "default" for key in TABLE}
     return Settings(config, origins, tuple(warnings))
 
@@ -133,20 +133,20 @@ def _by_key(named: Mapping[str, RawValue]) -> dict[str, RawValue]:
     return given
 
 
-def gives(given: RawValue, key: str, config: NodeConfig) -> bool:
+def matches_config(given: RawValue, key: str, config: NodeConfig) -> bool:
     """Return whether `given` is the value that a setting has in `config`. Raises ConfigError."""
-    return _is_same(TABLE[key], _read(TABLE[key], given), getattr(config, key))
+    return _is_same(TABLE[key], _parse_value(TABLE[key], given), getattr(config, key))
 
 
 def _same_value(key: Key, first: RawValue, second: RawValue) -> bool:
-    return _is_same(key, _read(key, first), _read(key, second))
+    return _is_same(key, _parse_value(key, first), _parse_value(key, second))
 
 
 def _is_same(key: Key, one: Any, other: Any) -> bool:
-    return set(one) == set(other) if key.kind.many else bool(one == other)
+    return set(one) == set(other) if key.kind.is_list else bool(one == other)
 
 
-def _mistyped(environment: Mapping[str, str]) -> list[str]:
+def _typo_warnings(environment: Mapping[str, str]) -> list[str]:
     """Return warnings for environment variables that look like misspelled settings.
 
     Other `SHARDKV_` variables may be legitimate: Kubernetes sets some for each Service, and
@@ -155,14 +155,14 @@ def _mistyped(environment: Mapping[str, str]) -> list[str]:
     known = {variable(name) for name in KEY_BY_NAME}
     found = []
     for name in sorted(environment):
-        if name.startswith(PREFIX) and name not in known and not _OF_A_SERVICE.search(name):
+        if name.startswith(PREFIX) and name not in known and not _KUBERNETES_VARIABLE.search(name):
             near = difflib.get_close_matches(name, known, n=1, cutoff=0.93)
             if near:
                 found.append(f"{name} is not a setting and is ignored; did you mean {near[0]}?")
     return found
 
 
-def _read(key: Key, given: RawValue) -> Any:
+def _parse_value(key: Key, given: RawValue) -> Any:
     try:
         return key.read(given.text)
     except ValueError as error:
@@ -218,12 +218,12 @@ def example() -> str:
         if row.required:
             lines.append(f"{name}: n1")
         else:
-            lines.append(f"#{name}: {_yaml(row.default)}")
+            lines.append(f"#{name}: {_to_yaml(row.default)}")
         lines.append("")
     return "\n".join(lines)
 
 
-def _yaml(value: object) -> str:
+def _to_yaml(value: object) -> str:
     if value is None:
         return OFF
     if isinstance(value, bool):
@@ -239,7 +239,7 @@ def render(values: Mapping[str, object], heading: str) -> str:
     """Return the text of a configuration file with `values`, which `load` can read back."""
     unknown = [key for key in values if key not in TABLE]
     assert not unknown, unknown
-    return "\n".join([f"# {heading}", *(f"{k}: {_yaml(v)}" for k, v in values.items()), ""])
+    return "\n".join([f"# {heading}", *(f"{k}: {_to_yaml(v)}" for k, v in values.items()), ""])
 
 
 if __name__ == "__main__":

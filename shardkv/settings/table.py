@@ -20,15 +20,15 @@ from shardkv.settings.values import (
     ADDRESS,
     ADDRESS_OR_OFF,
     ADDRESSES,
+    BOOLEAN,
     HOST_OR_OFF,
+    INTEGER,
     LOCATION_OR_OFF,
     NAME,
     OFF,
     PATH_OR_OFF,
     PREFIXES,
-    TRUTH,
     URL_OR_OFF,
-    WHOLE,
     WORD,
     ValueType,
     boolean,
@@ -38,10 +38,10 @@ from shardkv.settings.values import (
     path_or_off,
 )
 from shardkv.settings.values import ConfigError as ConfigError
-from shardkv.util.pem import HIDDEN, Pem, is_text, source_of
+from shardkv.util.pem import REDACTED, Pem, is_text, parse_source
 from shardkv.util.text import quoted
 
-PROTECT: Final = (
+AUTH_HINT: Final = (
     "has full access until you enable authentication: `shardkv user add ops --operate "
     "--password`, `shardkv user add NAME --write PREFIX --token FILE` for each program, "
     "`shardkv access on`"
@@ -52,7 +52,7 @@ NO_COMPRESSION: Final = "none"
 
 def pem_or_off(text: str) -> Path | Pem | None:
     """Parse like `path_or_off`, but also accept PEM text, which is never displayed."""
-    return source_of(text, path_or_off)
+    return parse_source(text, path_or_off)
 
 
 PEM_OR_OFF: Final = ValueType("path, PEM text or off", pem_or_off)
@@ -74,7 +74,7 @@ class Key(NamedTuple):
 
     def read(self, text: str | list[str]) -> Any:
         """Parse a value, or raise `ValueError` with the rule that it violates."""
-        if self.kind.many:
+        if self.kind.is_list:
             items = text if isinstance(text, list) else text.split(",") if text else []
             values = tuple(self.kind.read(item) for item in items)
             if len(dict.fromkeys(values)) != len(values):
@@ -137,13 +137,13 @@ class NodeConfig:
             default=OFF)
     )  # fmt: skip
     direct_connections: bool = _key(
-        Key(TRUTH, "allow peers and clients to use direct connections on ephemeral ports. These "
+        Key(BOOLEAN, "allow peers and clients to use direct connections on ephemeral ports. These "
         "are much faster than gRPC, which remains the fallback if such a port is "
         "unreachable",
             default=True)
     )  # fmt: skip
     http_get_writes: bool = _key(
-        Key(TRUTH, "allow any client to write with GET /set, not only curl, wget and HTTPie on "
+        Key(BOOLEAN, "allow any client to write with GET /set, not only curl, wget and HTTPie on "
         "the node's own machine. Any program that follows links can then trigger writes",
             default=False)
     )  # fmt: skip
@@ -156,7 +156,7 @@ class NodeConfig:
         Key(ADDRESSES, "client addresses of the nodes used to discover the cluster", default=())
     )
     insecure_listen: bool = _key(
-        Key(TRUTH, "allow listening on non-loopback addresses without TLS. Anyone who can reach "
+        Key(BOOLEAN, "allow listening on non-loopback addresses without TLS. Anyone who can reach "
         "them can then take control of the store", default=False)
     )  # fmt: skip
     # Paths are immutable, which the linter does not know.
@@ -178,11 +178,11 @@ class NodeConfig:
         )
     )
     tls_client_auth: bool = _key(
-        Key(TRUTH, "with TLS, require gRPC and HTTP clients to present a certificate signed by "
+        Key(BOOLEAN, "with TLS, require gRPC and HTTP clients to present a certificate signed by "
         "tls_ca, except for /livez and /readyz. Peers must always present one", default=True)
     )  # fmt: skip
     rights_age_max_seconds: int = _key(
-        Key(WHOLE, "if the cluster has users, how long this node may be cut off from the "
+        Key(INTEGER, "if the cluster has users, how long this node may be cut off from the "
         "controller, and so miss revoked permissions, before it rejects all callers "
         "except nodes. Must be at least 5, or 0 for no limit",
         default=0, low=0, high=31_536_000, unit="s")
@@ -198,29 +198,29 @@ class NodeConfig:
         "effect after bootstrap")
     )  # fmt: skip
     shards: int = _key(
-        Key(WHOLE, "number of shards, fixed when the cluster is created. Each node stores it and "
+        Key(INTEGER, "number of shards, fixed when the cluster is created. Each node stores it and "
         "rejects a different value, so it can be omitted afterward",
             default=SHARDS_DEFAULT, low=1, high=SHARDS_MAX)
     )  # fmt: skip
     heartbeat_ms: int = _key(
-        Key(WHOLE, "interval between Raft leader heartbeats", default=100, low=10,
+        Key(INTEGER, "interval between Raft leader heartbeats", default=100, low=10,
             high=60_000, unit="ms")
     )  # fmt: skip
     election_min_ms: int = _key(
-        Key(WHOLE, "minimum Raft election timeout. Must be at least 3 x heartbeat_ms; 5 x is "
+        Key(INTEGER, "minimum Raft election timeout. Must be at least 3 x heartbeat_ms; 5 x is "
         "recommended", default=500, low=30, high=600_000, unit="ms")
     )  # fmt: skip
     election_max_ms: int = _key(
-        Key(WHOLE, "maximum Raft election timeout. Must be greater than election_min_ms, so that "
+        Key(INTEGER, "maximum Raft election timeout. Must be greater than election_min_ms, so that "
         "split votes are rare", default=1000, low=31, high=1_200_000, unit="ms")
     )  # fmt: skip
     raft_log_bytes_max: int = _key(
-        Key(WHOLE, "size at which a group's Raft log is compacted up to its snapshot. The "
+        Key(INTEGER, "size at which a group's Raft log is compacted up to its snapshot. The "
         "threshold is 8 times higher if the entries are 128 KiB or larger",
             default=32 * 1024 * 1024, low=64 * 1024, high=2**40, unit="bytes")
     )  # fmt: skip
     raft_log_keep_entries: int = _key(
-        Key(WHOLE, "number of log entries to retain after compaction, so that a slow follower "
+        Key(INTEGER, "number of log entries to retain after compaction, so that a slow follower "
         "does not need a snapshot. Limited to what fits in half of raft_log_bytes_max",
             default=2_000, low=0, high=10_000_000)
     )  # fmt: skip
@@ -231,31 +231,31 @@ class NodeConfig:
         "Until then, they are lost if that disk fails", default=())
     )  # fmt: skip
     heal: bool = _key(
-        Key(TRUTH, "enable self-healing: re-create the replicas of dead nodes on other nodes, "
+        Key(BOOLEAN, "enable self-healing: re-create the replicas of dead nodes on other nodes, "
         "rebalance replicas and shards (see `shardkv ctl growth`), and move leaders to the "
         "best-suited nodes", default=True)
     )  # fmt: skip
     heal_grace_seconds: int = _key(
-        Key(WHOLE, "how long a node must be unresponsive before its replicas are re-created on "
+        Key(INTEGER, "how long a node must be unresponsive before its replicas are re-created on "
         "other nodes",
             default=600, low=1, high=31_536_000, unit="s")
     )  # fmt: skip
     heal_suspect_seconds: int = _key(
-        Key(WHOLE, "how long a node must be unresponsive before it is marked suspect and "
+        Key(INTEGER, "how long a node must be unresponsive before it is marked suspect and "
         "receives no new leaders or replicas. The controller leader's value applies, so "
         "use the same value on all nodes", default=3, low=1, high=86_400, unit="s")
     )  # fmt: skip
     heal_dead_seconds: int = _key(
-        Key(WHOLE, "how long a node must be unresponsive before it is marked dead; capped at "
+        Key(INTEGER, "how long a node must be unresponsive before it is marked dead; capped at "
         "heal_grace_seconds", default=30, low=1, high=31_536_000, unit="s")
     )  # fmt: skip
     free_percent_min: int = _key(
-        Key(WHOLE, "minimum free disk space. Below it, a node rejects client writes other than "
+        Key(INTEGER, "minimum free disk space. Below it, a node rejects client writes other than "
         "deletes and transfers its leaderships away; 0 disables the check",
         default=5, low=0, high=50, unit="%")
     )  # fmt: skip
     ballast_bytes: int = _key(
-        Key(WHOLE, "size of a ballast file that is released so that the node can start on a full "
+        Key(INTEGER, "size of a ballast file that is released so that the node can start on a full "
         "disk. Capped at 5% of the disk; 0 disables it",
         default=72 * 1024 * 1024, low=0, high=2**40,
             unit="bytes")
@@ -266,7 +266,7 @@ class NodeConfig:
         default=NO_COMPRESSION, choices=(NO_COMPRESSION, "snappy"))
     )  # fmt: skip
     bloom_filter_bits: int = _key(
-        Key(WHOLE, "bits per key in LevelDB's Bloom filters, which avoid table reads for missing "
+        Key(INTEGER, "bits per key in LevelDB's Bloom filters, which avoid table reads for missing "
         "keys. 10 bits filter out 99% of such lookups and halve their time; 0 disables "
         "the filters",
             default=0, low=0, high=64, unit="bits")
@@ -277,7 +277,7 @@ class NodeConfig:
         "opentelemetry-sdk and opentelemetry-exporter-otlp-proto-http", default=OFF)
     )  # fmt: skip
     trace_per_million: int = _key(
-        Key(WHOLE, "trace sampling rate, per million HTTP requests that carry no trace context",
+        Key(INTEGER, "trace sampling rate, per million HTTP requests that carry no trace context",
         default=1_000, low=0, high=1_000_000)
     )  # fmt: skip
     log_level: str = _key(
@@ -292,11 +292,11 @@ class NodeConfig:
         Key(WORD, "format of log lines", default="text", choices=("text", "json"))
     )
     log_bytes_max: int = _key(
-        Key(WHOLE, "size at which the log file is rotated to node.log.1",
+        Key(INTEGER, "size at which the log file is rotated to node.log.1",
             default=16 * 1024 * 1024, low=64 * 1024, high=2**40, unit="bytes")
     )  # fmt: skip
     log_files: int = _key(
-        Key(WHOLE, "number of rotated log files to keep", default=3, low=1, high=100)
+        Key(INTEGER, "number of rotated log files to keep", default=3, low=1, high=100)
     )
 
     def check(self) -> list[str]:
@@ -328,7 +328,7 @@ class NodeConfig:
                 f"{PERMISSIONS_AGE_SECONDS_MIN}: a healthy node is in contact with the controller "
                 "only every 2 s"
             )
-        own = [self.bound(one) for one in (self.client, self.peer, self.http)]
+        own = [self.bind_address(one) for one in (self.client, self.peer, self.http)]
         if len(dict.fromkeys(own)) < len(own):
             raise ConfigError("client, peer and http must be three different addresses")
         warnings = []
@@ -339,17 +339,17 @@ class NodeConfig:
                 "insecure_listen is set and TLS is disabled: all traffic, including tokens, "
                 "is sent in cleartext"
             )
-            warnings.append(f"insecure_listen is set: anyone who can reach the ports {PROTECT}")
-        elif self.open_to and not self.tls:
-            key, value = self.open_to
+            warnings.append(f"insecure_listen is set: anyone who can reach the ports {AUTH_HINT}")
+        elif self.exposing_setting and not self.tls:
+            key, value = self.exposing_setting
             raise ConfigError(
                 f"{key} {quoted(value)} is reachable from other machines: refusing to listen "
                 "on a public address without TLS. Set tls_cert, tls_key and tls_ca, use a "
                 "loopback address, or set insecure_listen: true"
             )
-        if self.tls and self.open_to and not self.tls_client_auth:
+        if self.tls and self.exposing_setting and not self.tls_client_auth:
             warnings.append(
-                f"tls_client_auth is off: anyone who can reach the client or HTTP port {PROTECT}"
+                f"tls_client_auth is off: anyone who can reach the client or HTTP port {AUTH_HINT}"
             )
         warnings += [
             f"hinted_handoff_prefixes (keep_writes) takes key prefixes, so {quoted(prefix)} "
@@ -381,7 +381,7 @@ class NodeConfig:
         return not lacking
 
     @property
-    def open_to(self) -> tuple[str, str] | None:
+    def exposing_setting(self) -> tuple[str, str] | None:
         """The key and value of a setting that exposes this node to other machines, or None."""
         if self.listen_host != OFF:
             return None if is_loopback(self.listen_host) else ("listen_host", self.listen_host)
@@ -390,7 +390,7 @@ class NodeConfig:
                 return key, value
         return None
 
-    def bound(self, address: str) -> str:
+    def bind_address(self, address: str) -> str:
         """Return the address to bind to for one of this node's advertised addresses."""
         if self.listen_host == OFF or address == OFF:
             return address
@@ -420,4 +420,4 @@ KEY_BY_NAME: Final[Mapping[str, str]] = {name: key for key in TABLE for name in 
 
 def quote_value(text: str) -> str:
     """Quote a setting's value for a message, or redact it if it might be a private key."""
-    return HIDDEN if is_text(text) else quoted(text)
+    return REDACTED if is_text(text) else quoted(text)

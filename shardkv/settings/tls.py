@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from labrpc.grpc.tls import Material, Tls
+from labrpc.grpc.tls import Tls, TlsMaterial
 from shardkv.settings import tls_contexts, tls_reading
 from shardkv.settings.sources import variable
 from shardkv.settings.table import ConfigError, pem_or_off, quote_value
@@ -24,8 +24,8 @@ from shardkv.util.text import shown
 
 log = logging.getLogger("shardkv.tls")
 
-LOOK_SECONDS: Final = 1.0
-AGAIN_SECONDS: Final = 60.0
+RELOAD_CHECK_SECONDS: Final = 1.0
+REVALIDATE_SECONDS: Final = 60.0
 """Interval for rechecking rejected certificates.
 
 A new certificate can become valid, or the current one can expire, without any file changing.
@@ -48,7 +48,7 @@ class TlsFiles(NamedTuple):
         )
         return f"TlsFiles({', '.join(fields)})"
 
-    def read(self) -> Material:
+    def read(self) -> TlsMaterial:
         """Read and validate the certificates and the key.
 
         Raises:
@@ -78,10 +78,10 @@ class TlsFiles(NamedTuple):
         Raises:
             ConfigError: See `read`.
         """
-        watched = CertificateReloader(self._wherever(), clock)
-        return Tls(watched.current, context=watched.context, flaw=watched.flaw)
+        reloader = CertificateReloader(self._with_absolute_paths(), clock)
+        return Tls(reloader.current, context=reloader.context, certificate_problem=reloader.flaw)
 
-    def _wherever(self) -> "TlsFiles":
+    def _with_absolute_paths(self) -> "TlsFiles":
         """Make the paths absolute, because the process may change directory before a reload."""
         ca, certificate, key = (None if one is None else _absolute(one) for one in self)
         assert ca is not None
@@ -93,7 +93,7 @@ class TlsFiles(NamedTuple):
         Raises:
             ConfigError: See `read`.
         """
-        return tls_contexts.flaw(self.read())
+        return tls_contexts.verification_problem(self.read())
 
     def not_after(self) -> float:
         """Return the expiry of the certificate or its CA as a Unix time, possibly in the past.
@@ -120,10 +120,10 @@ def of_environment(environment: Mapping[str, str]) -> TlsFiles | None:
         ConfigError: A certificate was given without a CA, or a path is invalid.
     """
     given = {key: environment.get(variable(key)) for key in ("tls_ca", "tls_cert", "tls_key")}
-    return of_texts(given, variable)
+    return from_texts(given, variable)
 
 
-def of_texts(given: Mapping[str, str | None], named: Callable[[str], str]) -> TlsFiles | None:
+def from_texts(given: Mapping[str, str | None], named: Callable[[str], str]) -> TlsFiles | None:
     """Return a client's TLS files, or None if it does not use TLS.
 
     Args:
@@ -157,7 +157,7 @@ def check_names(files: TlsFiles | None, addresses: Iterable[str]) -> None:
     """
     if files is None or files.certificate is None:
         return
-    named = tls_contexts.names(files.read())
+    named = tls_contexts.certificate_names(files.read())
     hosts = dict.fromkeys(host_of(address) for address in addresses)
     lacking = [host for host in hosts if not any(tls_contexts.covers(name, host) for name in named)]
     if lacking:
@@ -183,25 +183,25 @@ class CertificateReloader:
 
     def __init__(self, files: TlsFiles, clock: Callable[[], float]) -> None:
         self._files, self._clock = files, clock
-        self._stamp = _stamp(files)
+        self._fingerprint = _file_fingerprint(files)
         self._material = files.read()
-        self._looked_at = self._validated_at = clock()
-        self.not_used = ""
+        self._checked_at = self._validated_at = clock()
+        self.rejection_reason = ""
         """The reason that the current files are not in use, or "" if they are."""
 
-    def current(self) -> Material:
+    def current(self) -> TlsMaterial:
         """Return the active material, which is the same object until a reload.
 
         This is also called from gRPC's threads.
         """
         now = self._clock()
-        if now - self._looked_at >= LOOK_SECONDS:
-            self._looked_at = now
-            stamp = _stamp(self._files)
-            again = self.not_used and now - self._validated_at >= AGAIN_SECONDS
-            if stamp != self._stamp or again:
-                self._stamp, self._validated_at = stamp, now
-                self._renew()
+        if now - self._checked_at >= RELOAD_CHECK_SECONDS:
+            self._checked_at = now
+            stamp = _file_fingerprint(self._files)
+            again = self.rejection_reason and now - self._validated_at >= REVALIDATE_SECONDS
+            if stamp != self._fingerprint or again:
+                self._fingerprint, self._validated_at = stamp, now
+                self._reload()
         return self._material
 
     def context(self) -> ssl.SSLContext:
@@ -214,27 +214,27 @@ class CertificateReloader:
 
     def flaw(self) -> str:
         """Return why peers would reject the active certificate, or ""."""
-        return tls_contexts.flaw(self.current())
+        return tls_contexts.verification_problem(self.current())
 
-    def _renew(self) -> None:
+    def _reload(self) -> None:
         try:
-            found, reason = self._better(self._files.read())
+            found, reason = self._choose_material(self._files.read())
         except ConfigError as error:
             found, reason = self._material, str(error)
-        if reason and reason != self.not_used:
+        if reason and reason != self.rejection_reason:
             log.error("the new certificates were not loaded: %s", reason)
-        self.not_used = reason
+        self.rejection_reason = reason
         if found != self._material:
             self._material = found
             log.info("reloaded certificates", extra={"ca": tls_reading.place(self._files.ca)})
 
-    def _better(self, found: Material) -> tuple[Material, str]:
+    def _choose_material(self, found: TlsMaterial) -> tuple[TlsMaterial, str]:
         """Return the material to use, and the reason if part of `found` was rejected."""
         before = found._replace(certificate=self._material.certificate, key=self._material.key)
         if found == before or not before.certificate or not found.certificate:
             return found, ""
-        flaw = tls_contexts.flaw(found)
-        if not flaw or tls_contexts.flaw(before):
+        flaw = tls_contexts.verification_problem(found)
+        if not flaw or tls_contexts.verification_problem(before):
             return found, ""
         place = tls_reading.place(self._files.certificate or "")
         return before, (
@@ -242,7 +242,7 @@ class CertificateReloader:
         )
 
 
-def _stamp(files: TlsFiles) -> tuple[tuple[int, int, int, int] | None, ...]:
+def _file_fingerprint(files: TlsFiles) -> tuple[tuple[int, int, int, int] | None, ...]:
     """Return a fingerprint that changes with a file's contents, permissions or symlink target."""
     found: list[tuple[int, int, int, int] | None] = []
     for source in files:

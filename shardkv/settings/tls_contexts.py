@@ -12,7 +12,7 @@ from math import inf
 from typing import Any, Final
 
 from labrpc.grpc.diagnosis import certificate_problem
-from labrpc.grpc.tls import Material
+from labrpc.grpc.tls import TlsMaterial
 from shardkv.util.portable import private_file
 
 X509_V_FLAG_NO_CHECK_TIME: Final = 0x200000
@@ -20,7 +20,7 @@ X509_V_FLAG_NO_CHECK_TIME: Final = 0x200000
 HANDSHAKE_TURNS: Final = 3
 
 
-def client_context(material: Material) -> ssl.SSLContext:
+def client_context(material: TlsMaterial) -> ssl.SSLContext:
     """Return a client context that verifies the server and presents any local certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(cadata=material.ca.decode())
@@ -30,7 +30,7 @@ def client_context(material: Material) -> ssl.SSLContext:
     return context
 
 
-def server_context(material: Material, *, ask: bool) -> ssl.SSLContext:
+def server_context(material: TlsMaterial, *, ask: bool) -> ssl.SSLContext:
     """Return a server context.
 
     With `ask`, it requests a client certificate but also accepts connections without one. The
@@ -49,13 +49,13 @@ def server_context(material: Material, *, ask: bool) -> ssl.SSLContext:
     return context
 
 
-def load_own_certificate(context: ssl.SSLContext, material: Material) -> None:
+def load_own_certificate(context: ssl.SSLContext, material: TlsMaterial) -> None:
     """Load the local certificate and key into a context. Raises SSLError if they do not match."""
     with private_file(material.certificate + material.key) as name:  # `ssl` only takes a path
         context.load_cert_chain(name, password="")
 
 
-def flaw(material: Material) -> str:
+def verification_problem(material: TlsMaterial) -> str:
     """Return why peers that trust the same CA would reject the local certificate, or "".
 
     The check is an in-memory TLS handshake with the process itself.
@@ -65,7 +65,7 @@ def flaw(material: Material) -> str:
     verifier = client_context(material)
     verifier.check_hostname = False
     try:
-        _shown_to(verifier, material)
+        _verify_in_memory(verifier, material)
     except ssl.SSLCertVerificationError as error:
         return f"the local certificate {certificate_problem(error)}"
     except ssl.SSLError as error:
@@ -73,7 +73,7 @@ def flaw(material: Material) -> str:
     return ""
 
 
-def not_after(material: Material) -> float:
+def not_after(material: TlsMaterial) -> float:
     """Return the Unix time at which the certificate or its issuing CA expires.
 
     The time may be in the past. Other CAs in the CA file are ignored, since they may be obsolete.
@@ -81,29 +81,29 @@ def not_after(material: Material) -> float:
     verifier = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     verifier.load_verify_locations(cadata=material.ca.decode())
     authorities = verifier.get_ca_certs()
-    own = _own(material)
+    own = _parse_own_certificate(material)
     if not own:
-        return min(map(_end, authorities), default=inf)
+        return min(map(_expiry_of, authorities), default=inf)
     between = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     between.load_verify_locations(cadata=material.certificate.decode())
-    ends, issuer = [_end(own)], own["issuer"]
+    ends, issuer = [_expiry_of(own)], own["issuer"]
     seen: list[Any] = []
     while issuer not in seen:
         seen.append(issuer)
         signed = [one for one in authorities if one["subject"] == issuer]
         if signed:  # A renewed CA may appear next to its older certificate.
-            return min(*ends, max(map(_end, signed)))
+            return min(*ends, max(map(_expiry_of, signed)))
         for one in between.get_ca_certs():
             if one["subject"] == issuer:
-                ends.append(_end(one))
+                ends.append(_expiry_of(one))
                 issuer = one["issuer"]
                 break
     return min(ends)
 
 
-def names(material: Material) -> list[str]:
+def certificate_names(material: TlsMaterial) -> list[str]:
     """Return the DNS names and IP addresses in the local certificate."""
-    found = (_own(material) or {}).get("subjectAltName", ())
+    found = (_parse_own_certificate(material) or {}).get("subjectAltName", ())
     return [str(name) for kind, name in found if kind in ("DNS", "IP Address")]
 
 
@@ -119,11 +119,11 @@ def covers(name: str, host: str) -> bool:
     return bool(first and dot) and rest == name[2:]
 
 
-def _end(certificate: dict[str, Any]) -> float:
+def _expiry_of(certificate: dict[str, Any]) -> float:
     return float(ssl.cert_time_to_seconds(str(certificate["notAfter"])))
 
 
-def _own(material: Material) -> dict[str, Any] | None:
+def _parse_own_certificate(material: TlsMaterial) -> dict[str, Any] | None:
     """Return the parsed local certificate, regardless of its issuer and validity period."""
     if not material.certificate:
         return None
@@ -131,12 +131,12 @@ def _own(material: Material) -> dict[str, Any] | None:
     verifier.check_hostname = False
     verifier.load_verify_locations(cadata=material.certificate.decode())
     verifier.verify_flags |= X509_V_FLAG_NO_CHECK_TIME | ssl.VERIFY_X509_PARTIAL_CHAIN
-    with suppress(ssl.SSLError):  # `flaw` reports the cause.
-        return _shown_to(verifier, material)
+    with suppress(ssl.SSLError):  # `verification_problem` reports the cause.
+        return _verify_in_memory(verifier, material)
     return None
 
 
-def _shown_to(verifier: ssl.SSLContext, material: Material) -> dict[str, Any] | None:
+def _verify_in_memory(verifier: ssl.SSLContext, material: TlsMaterial) -> dict[str, Any] | None:
     """Return the local certificate as verified by `verifier`, or raise `SSLError`."""
     shows = server_context(material, ask=False)
     to_verifier, to_presenter = ssl.MemoryBIO(), ssl.MemoryBIO()

@@ -11,7 +11,7 @@ from pathlib import Path
 from stat import S_IMODE, S_IRWXO
 from typing import Final
 
-from labrpc.grpc.tls import Material
+from labrpc.grpc.tls import TlsMaterial
 from shardkv.settings import secret_files
 from shardkv.settings.table import ConfigError
 from shardkv.settings.tls_contexts import load_own_certificate
@@ -20,7 +20,7 @@ from shardkv.util.pem import Source
 from shardkv.util.text import one_line
 
 PATH_CHARACTERS_MAX: Final = 4096
-OTHERS: Final = S_IRWXO
+FORBIDDEN_KEY_MODE: Final = S_IRWXO
 """Permission bits that a key file must not have.
 
 Group access is allowed, because that is how containers usually receive keys.
@@ -30,7 +30,7 @@ KEYS: Final = ("PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY")
 PKCS12: Final = b"\x02\x01\x03"  # the version field, which follows the length
 
 
-def read(ca: Source, certificate: Source | None, key: Source | None) -> Material:
+def read(ca: Source, certificate: Source | None, key: Source | None) -> TlsMaterial:
     """Read the certificates and key, and check that they can be used together.
 
     Raises:
@@ -39,19 +39,19 @@ def read(ca: Source, certificate: Source | None, key: Source | None) -> Material
     if (certificate is None) != (key is None):
         there, lacks = ("certificate", "key") if key is None else ("key", "certificate")
         raise ConfigError(f"TLS: a {there} was given without its {lacks}; specify both or neither")
-    trusted = _certificates("tls_ca", ca)
+    trusted = _read_certificates("tls_ca", ca)
     _check_ca(ca, trusted)
     if certificate is None or key is None:
-        return Material(_joined(trusted))
-    shown, secret = _read("tls_cert", certificate), _read("tls_key", key)
-    if _holds_key(shown) and not _holds_certificate(shown) and _holds_certificate(secret):
+        return TlsMaterial(_join_pem(trusted))
+    shown, secret = _read_source("tls_cert", certificate), _read_source("tls_key", key)
+    if _has_key(shown) and not _has_certificate(shown) and _has_certificate(secret):
         raise ConfigError(
             f"tls_cert and tls_key are swapped: {place(certificate)} contains the key and "
             f"{place(key)} contains the certificate"
         )
     _check_mode(key)
-    chain = _certificates("tls_cert", certificate, shown)
-    material = Material(_joined(trusted), _joined(chain), _key(key, secret))
+    chain = _read_certificates("tls_cert", certificate, shown)
+    material = TlsMaterial(_join_pem(trusted), _join_pem(chain), _extract_key(key, secret))
     _check_pair(material, chain, certificate, key)
     return material
 
@@ -59,7 +59,7 @@ def read(ca: Source, certificate: Source | None, key: Source | None) -> Material
 def place(source: Source) -> str:
     """Return a source's name for messages. PEM text is redacted."""
     if pem.text_of(source) is not None:
-        return pem.HIDDEN
+        return pem.REDACTED
     return one_line(os.fsdecode(_path(source)), PATH_CHARACTERS_MAX)
 
 
@@ -68,7 +68,7 @@ def _path(source: Source) -> str | PathLike[str]:
     return source
 
 
-def _read(setting: str, source: Source) -> bytes:
+def _read_source(setting: str, source: Source) -> bytes:
     """Return the raw contents of a source."""
     text = pem.text_of(source)
     if text is not None:
@@ -76,44 +76,46 @@ def _read(setting: str, source: Source) -> bytes:
     return secret_files.read_bytes(Path(_path(source)), setting, is_public=setting != "tls_key")
 
 
-def _found(data: bytes) -> list[tuple[str, str]]:
+def _pem_blocks(data: bytes) -> list[tuple[str, str]]:
     return pem.blocks(text_files.decode_leniently(data))
 
 
-def _holds_certificate(data: bytes) -> bool:
-    return any(label in CERTIFICATES for label, _ in _found(data))
+def _has_certificate(data: bytes) -> bool:
+    return any(label in CERTIFICATES for label, _ in _pem_blocks(data))
 
 
-def _holds_key(data: bytes) -> bool:
-    return any(label.endswith(pem.KEY) for label, _ in _found(data))
+def _has_key(data: bytes) -> bool:
+    return any(label.endswith(pem.KEY) for label, _ in _pem_blocks(data))
 
 
-def _certificates(setting: str, source: Source, data: bytes | None = None) -> list[str]:
+def _read_certificates(setting: str, source: Source, data: bytes | None = None) -> list[str]:
     """Return the certificates in a source, ignoring other contents. There must be at least one."""
-    data = _read(setting, source) if data is None else data
-    found = [block for label, block in _found(data) if label in CERTIFICATES]
+    data = _read_source(setting, source) if data is None else data
+    found = [block for label, block in _pem_blocks(data) if label in CERTIFICATES]
     if not found:
-        raise _refusal(setting, source, data, "certificate", "openssl x509")
+        raise _wrong_content_error(setting, source, data, "certificate", "openssl x509")
     return found
 
 
-def _key(source: Source, data: bytes) -> bytes:
-    found = _found(data)
+def _extract_key(source: Source, data: bytes) -> bytes:
+    found = _pem_blocks(data)
     for label, block in found:
         if label in KEYS:
             return block.encode()
     if any(label == pem.ENCRYPTED for label, _ in found):
         raise ConfigError(
             f"tls_key: {place(source)}: passphrase-protected keys are not supported; decrypt "
-            f"it with `openssl pkey -in {_file(source)} -out plain.key`"
+            f"it with `openssl pkey -in {_file_name(source)} -out plain.key`"
         )
-    raise _refusal("tls_key", source, data, "key", "openssl pkey")
+    raise _wrong_content_error("tls_key", source, data, "key", "openssl pkey")
 
 
-def _refusal(setting: str, source: Source, data: bytes, wanted: str, tool: str) -> ConfigError:
+def _wrong_content_error(
+    setting: str, source: Source, data: bytes, wanted: str, tool: str
+) -> ConfigError:
     """Return an error that describes what a source contains instead of `wanted`."""
-    held = [label.lower() for label, _ in _found(data)]
-    file = _file(source)
+    held = [label.lower() for label, _ in _pem_blocks(data)]
+    file = _file_name(source)
     if held:
         reason = f"contains no {wanted}; found: {', '.join(dict.fromkeys(held))}"
         if "certificate request" in held:
@@ -133,11 +135,11 @@ def _refusal(setting: str, source: Source, data: bytes, wanted: str, tool: str) 
     return ConfigError(f"{setting}: {place(source)}: {reason}")
 
 
-def _file(source: Source) -> str:
+def _file_name(source: Source) -> str:
     return "FILE" if pem.text_of(source) is not None else place(source)
 
 
-def _joined(certificates: list[str]) -> bytes:
+def _join_pem(certificates: list[str]) -> bytes:
     return "".join(certificates).encode()
 
 
@@ -151,15 +153,15 @@ def _check_ca(source: Source, certificates: list[str]) -> None:
             raise ConfigError(f"tls_ca: {place(source)}: {which}{reason}") from error
 
 
-def _check_pair(material: Material, chain: list[str], certificate: Source, key: Source) -> None:
-    error = _fault(material)
+def _check_pair(material: TlsMaterial, chain: list[str], certificate: Source, key: Source) -> None:
+    error = _load_error(material)
     if error is None:
         return
     if error.reason != "KEY_VALUES_MISMATCH":
         both = f"{place(certificate)} and {place(key)}"
         raise ConfigError(f"tls_cert and tls_key: {both}: cannot be used: {error.reason or error}")
     for at, own in enumerate(chain[1:], 2):
-        if _fault(material._replace(certificate=own.encode())) is None:
+        if _load_error(material._replace(certificate=own.encode())) is None:
             raise ConfigError(
                 f"tls_cert: {place(certificate)}: the certificate that matches the key is at "
                 f"position {at}, but must come first, before any intermediates"
@@ -167,7 +169,7 @@ def _check_pair(material: Material, chain: list[str], certificate: Source, key: 
     raise ConfigError(f"tls_key: {place(key)}: does not match the certificate {place(certificate)}")
 
 
-def _fault(material: Material) -> ssl.SSLError | None:
+def _load_error(material: TlsMaterial) -> ssl.SSLError | None:
     try:
         load_own_certificate(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), material)
     except ssl.SSLError as error:
@@ -179,7 +181,7 @@ def _check_mode(key: Source) -> None:
     if pem.text_of(key) is not None:
         return
     mode = S_IMODE(Path(_path(key)).stat().st_mode)
-    if mode & OTHERS:
+    if mode & FORBIDDEN_KEY_MODE:
         raise ConfigError(
             f"tls_key: {place(key)}: has mode {mode:04o}, which gives other users access; run "
             f"`chmod 600 {place(key)}`"

@@ -40,10 +40,10 @@ class ValueType(NamedTuple):
 
     name: str
     read: Callable[[str], Any]  # raises ValueError with the violated rule
-    many: bool = False  # a YAML list or comma-separated text
+    is_list: bool = False  # a YAML list or comma-separated text
 
 
-def whole_number(text: str) -> int:
+def parse_integer(text: str) -> int:
     """Parse a decimal integer. The only sign allowed is a minus."""
     if not _WHOLE.fullmatch(text):
         raise ValueError("must be a decimal integer, such as 5")
@@ -94,7 +94,7 @@ def address(text: str) -> str:
             f"{form}; the host must be a valid name of at most {HOST_CHARACTERS_MAX} characters"
         )
     try:
-        number = whole_number(port)
+        number = parse_integer(port)
     except ValueError:
         number = 0
     if not 1 <= number <= 65535:
@@ -204,18 +204,17 @@ def _word(text: str) -> str:
     return text
 
 
-WHOLE: Final = ValueType("integer", whole_number)
+INTEGER: Final = ValueType("integer", parse_integer)
 NAME: Final = ValueType("name", name)
 LOCATION_OR_OFF: Final = ValueType("location or off", location_or_off)
 ADDRESS: Final = ValueType("address", address)
 ADDRESS_OR_OFF: Final = ValueType("address or off", address_or_off)
-ADDRESSES: Final = ValueType("addresses", address, many=True)
-PREFIXES: Final = ValueType("prefixes", key_prefix, many=True)
+ADDRESSES: Final = ValueType("addresses", address, is_list=True)
+PREFIXES: Final = ValueType("prefixes", key_prefix, is_list=True)
 URL_OR_OFF: Final = ValueType("URL or off", url_or_off)
 HOST_OR_OFF: Final = ValueType("host or off", host_or_off)
-PATH: Final = ValueType("path", path)
 PATH_OR_OFF: Final = ValueType("path or off", path_or_off)
-TRUTH: Final = ValueType("true or false", parse_boolean)
+BOOLEAN: Final = ValueType("true or false", parse_boolean)
 WORD: Final = ValueType("word", _word)
 
 

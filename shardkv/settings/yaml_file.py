@@ -23,7 +23,7 @@ from shardkv.util.text import quoted, shown
 T = TypeVar("T")
 
 FILE_BYTES_MAX: Final = 1024 * 1024
-_ACCIDENTS: Final = (
+_COMMON_MISTAKES: Final = (
     (re.compile(r"\s*```"), "is a Markdown code fence: delete it"),
     (re.compile(r" *\t\s*[^\s#]"), "is indented with a tab: use spaces"),
     (re.compile(r"[^#'\"]*\xa0"), "contains a no-break space (U+00A0): replace it with a space"),
@@ -50,7 +50,7 @@ class YamlValue:
         line = f" line {self.line}" if self.line else ""
         return f"{self.file}{line}: {'.'.join(map(shown, self.keys))}".rstrip()
 
-    def wrong(self, rule: str) -> ConfigError:
+    def error(self, rule: str) -> ConfigError:
         """Return the error for a value that violates a rule, such as `must be a list`."""
         is_template = isinstance(self.node, MappingNode) and self.node.flow_style
         return ConfigError(f"{self.where} {rule}{_TEMPLATE if is_template else ''}")
@@ -58,22 +58,22 @@ class YamlValue:
     def text(self, rule: str = "must be a plain value") -> str:
         """Return the text of a scalar. Raises ConfigError."""
         if not isinstance(self.node, ScalarNode):
-            raise self.wrong(rule)
+            raise self.error(rule)
         return str(self.node.value)
 
     def read(self, parse: Callable[[str], T]) -> T:
         """Parse a scalar, converting a `ValueError` from `parse` to `ConfigError`."""
-        return self._parsed(self.text(), parse)
+        return self._parse(self.text(), parse)
 
     def read_key(self, parse: Callable[[str], T]) -> T:
         """Parse the value's key, like `read`."""
-        return self._parsed(self.keys[-1], parse)
+        return self._parse(self.keys[-1], parse)
 
-    def _parsed(self, text: str, parse: Callable[[str], T]) -> T:
+    def _parse(self, text: str, parse: Callable[[str], T]) -> T:
         try:
             return parse(text)
         except ValueError as error:
-            raise self.wrong(f"{quoted(text)} {error}") from error
+            raise self.error(f"{quoted(text)} {error}") from error
 
     @property
     def is_list(self) -> bool:
@@ -88,7 +88,7 @@ class YamlValue:
     def items(self) -> "list[YamlValue]":
         """Return the items of a list. Raises ConfigError."""
         if not isinstance(self.node, SequenceNode):
-            raise self.wrong("must be a list")
+            raise self.error("must be a list")
         return [
             YamlValue(self.file, node, node.start_mark.line + 1, self.keys)
             for node in self.node.value
@@ -103,7 +103,7 @@ class YamlValue:
         if self.node is None or (isinstance(self.node, ScalarNode) and not self.node.value):
             return {}
         if not isinstance(self.node, MappingNode):
-            raise self.wrong(rule)
+            raise self.error(rule)
         found: dict[str, YamlValue] = {}
         for key, node in self.node.value:
             line = key.start_mark.line + 1
@@ -121,11 +121,11 @@ class YamlValue:
         """Return a required field of a mapping. Raises ConfigError."""
         found = self.fields().get(key)
         if found is None:
-            raise self.wrong(f"is missing the key {key}")
+            raise self.error(f"is missing the key {key}")
         return found
 
 
-_piped: Final[dict[Path, bytes]] = {}
+_pipe_cache: Final[dict[Path, bytes]] = {}
 """Cached contents of pipes, which can be read only once although settings are loaded repeatedly."""
 
 
@@ -138,17 +138,17 @@ def read(file: Path) -> YamlValue:
     try:
         if file_checks.is_dir(file):
             raise ConfigError(f"{file}: is a directory, not a configuration file")
-        data = _piped.get(file)
+        data = _pipe_cache.get(file)
         if data is None:
             with file.open("rb") as stream:
                 data = stream.read(FILE_BYTES_MAX + 1)
                 if not stream.seekable():
-                    _piped[file] = data
+                    _pipe_cache[file] = data
     except OSError as error:
         raise ConfigError(f"{file}: cannot be read: {error.strerror}") from error
     if len(data) > FILE_BYTES_MAX:
         raise ConfigError(f"{file}: longer than {FILE_BYTES_MAX} bytes")
-    text = _decoded(file, data)
+    text = _decode(file, data)
     try:
         return YamlValue(file, YAML(typ="safe", pure=True).compose(text))
     except RecursionError:
@@ -172,13 +172,13 @@ def read(file: Path) -> YamlValue:
 def _likely_cause(text: str) -> str:
     """Return a hint for a syntax error that pasting or an editor caused, or "" if none applies."""
     for number, line in enumerate(text.splitlines(), 1):
-        for pattern, cause in _ACCIDENTS:
+        for pattern, cause in _COMMON_MISTAKES:
             if pattern.match(line):
                 return f"; line {number} {cause}"
     return ""
 
 
-def _decoded(file: Path, data: bytes) -> str:
+def _decode(file: Path, data: bytes) -> str:
     try:
         return text_files.decode(data)
     except text_files.BadEncoding as error:

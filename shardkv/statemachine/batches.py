@@ -60,7 +60,7 @@ _CACHED_RECORD_BYTES_MAX: Final = 512
 """A session is evicted from the cache when it records a result larger than this many bytes."""
 
 
-class BatchAnswers:
+class BatchResults:
     """The versions returned by the batches applied to one shard copy.
 
     All state is in the rows passed to each call. The in-memory cache relies on the same conditions
@@ -75,13 +75,13 @@ class BatchAnswers:
 
     def __init__(self, prefix: bytes) -> None:
         self._prefix = prefix
-        self._cached: dict[int, _Session] = {}  # by session ID, oldest entry first
+        self._cached: dict[int, _SessionResults] = {}  # by session ID, oldest entry first
 
-    def reload(self) -> None:
+    def clear_cache(self) -> None:
         """Drop the cache, because the underlying rows may have been replaced."""
         self._cached.clear()
 
-    def remember(
+    def record(
         self, rows: Rows, session: int, seq: int, floor: int, versions: tuple[int, ...]
     ) -> None:
         """Record the versions returned by batch `seq` of a session.
@@ -90,24 +90,24 @@ class BatchAnswers:
             floor: Records below this sequence number may be discarded. It must not exceed the
                 session's own floor.
         """
-        known = self._cached.get(session) or self._load(rows, session)
-        known.raise_floor(floor)
-        record = _record(len(versions)).pack(seq, len(versions), *versions)
-        known.records[seq] = record
-        rows.put_late(known.key, _Row((*known.records.values(),)))
+        cached = self._cached.get(session) or self._load(rows, session)
+        cached.raise_floor(floor)
+        record = _record_struct(len(versions)).pack(seq, len(versions), *versions)
+        cached.records[seq] = record
+        rows.put_lazy(cached.key, _ResultsRow((*cached.records.values(),)))
         if len(record) > _CACHED_RECORD_BYTES_MAX:
             del self._cached[session]
 
-    def recall(self, rows: Reader, session: int, seq: int) -> tuple[int, ...]:
+    def lookup(self, rows: Reader, session: int, seq: int) -> tuple[int, ...]:
         """Return the versions recorded for batch `seq`, which the session must list as applied."""
-        record = _records(self._key(session), rows).get(seq)
+        record = _read_records(self._key(session), rows).get(seq)
         assert record is not None, (
             f"session {session} applied batch {seq}, but its recorded versions are missing"
         )
         count = (len(record) - _HEAD_BYTES) // _VERSION_BYTES
-        return _record(count).unpack(record)[2:]
+        return _record_struct(count).unpack(record)[2:]
 
-    def forget(self, rows: Rows, session: int) -> None:
+    def drop_session(self, rows: Rows, session: int) -> None:
         """Delete the batch results of an expired session."""
         self._cached.pop(session, None)
         key = self._key(session)
@@ -117,15 +117,15 @@ class BatchAnswers:
     def _key(self, session: int) -> bytes:
         return self._prefix + _KIND + _SESSION.pack(session)
 
-    def _load(self, rows: Reader, session: int) -> "_Session":
+    def _load(self, rows: Reader, session: int) -> "_SessionResults":
         key = self._key(session)
         if len(self._cached) >= _CACHED_MAX:
             del self._cached[next(iter(self._cached))]
-        known = self._cached[session] = _Session(key, _records(key, rows))
-        return known
+        cached = self._cached[session] = _SessionResults(key, _read_records(key, rows))
+        return cached
 
 
-class _Session:
+class _SessionResults:
     """A decoded results row: each batch's record by sequence number, in apply order."""
 
     __slots__ = ("floor", "key", "records")
@@ -147,8 +147,8 @@ class _Session:
         self.floor = floor
 
 
-class _Row:
-    """The content of a results row after one batch; implements `raft.ports.LateRow`."""
+class _ResultsRow:
+    """The content of a results row after one batch; implements `raft.ports.LazyRow`."""
 
     __slots__ = ("_records",)
 
@@ -160,12 +160,12 @@ class _Row:
 
 
 @cache
-def _record(versions: int) -> Struct:
+def _record_struct(versions: int) -> Struct:
     """Return the layout of a record that holds the given number of versions."""
     return Struct(f">QH{versions}Q")
 
 
-def _records(key: bytes, rows: Reader) -> dict[int, bytes]:
+def _read_records(key: bytes, rows: Reader) -> dict[int, bytes]:
     """Read a results row and return each batch's record by sequence number, in apply order."""
     row = rows.get(key)
     if row is None:

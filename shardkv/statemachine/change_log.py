@@ -1,6 +1,6 @@
 """Change tracking for a shard that accepts writes while it is being transferred.
 
-While a shard is `MOVING`, the state machine makes every put and delete through `ChangeLog.noting`,
+While a shard is `MOVING`, the state machine makes every put and delete through `ChangeLog.track`,
 which appends a *change row* that names the modified row. This covers all rows of the shard: client
 data, sessions, the session counter and the highest versions. The change row is written in the same
 disk batch as the change, so a replica that has one also has the other.
@@ -18,7 +18,7 @@ be sent again. Replicas therefore need not agree on that index.
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from raft.ports import LateRow, LateWrite, Reader, Rows
+from raft.ports import LazyRow, LazyWrite, Reader, Rows
 from raft.types import Index
 from shardkv.statemachine.rows import change_counter, change_key, end_of_copy
 
@@ -33,41 +33,50 @@ class ChangeLog:
 
     Args:
         prefix: The key prefix of the change rows.
-        skip: The length of the shard copy's row prefix. A change row stores the modified row's key
-            without that prefix.
+        row_prefix_len: The length of the shard copy's row prefix. A change row stores the modified
+            row's key without that prefix.
         count: The number of existing change rows, which is also the counter of the next one.
     """
 
-    __slots__ = ("_index", "_latest", "_noted", "_skip", "_taken", "bytes_max", "count", "prefix")
+    __slots__ = (
+        "_changed_in_entry",
+        "_index",
+        "_latest",
+        "_latest_bytes",
+        "_row_prefix_len",
+        "bytes_max",
+        "count",
+        "prefix",
+    )
 
-    def __init__(self, prefix: bytes, skip: int, count: int = 0) -> None:
+    def __init__(self, prefix: bytes, row_prefix_len: int, count: int = 0) -> None:
         self.prefix = prefix
         self.count = count
-        self._skip = skip
+        self._row_prefix_len = row_prefix_len
         self._index = Index(0)
-        self._noted: dict[bytes, None] = {}  # rows modified by the entry at `_index`
+        self._changed_in_entry: dict[bytes, None] = {}  # rows modified by the entry at `_index`
         self._latest: dict[bytes, int] = {}  # row -> its latest change row; may be incomplete
-        self._taken = 0  # bytes used by `_latest`
+        self._latest_bytes = 0  # bytes used by `_latest`
         self.bytes_max = LATEST_BYTES_MAX
 
-    def noting(self, rows: Rows, index: Index) -> "ChangeTrackingRows":
+    def track(self, rows: Rows, index: Index) -> "ChangeTrackingRows":
         """Wrap `rows` so that each change made by the entry at `index` gets a change row."""
         if index != self._index:
             self._index = index
-            self._noted.clear()
+            self._changed_in_entry.clear()
         return ChangeTrackingRows(rows, self)
 
-    def note(self, key: bytes, rows: Rows) -> None:
+    def record_change(self, key: bytes, rows: Rows) -> None:
         """Record a put or delete of the row at `key`."""
-        if key not in self._noted:
-            self._noted[key] = None
-            row = key[self._skip :]
+        if key not in self._changed_in_entry:
+            self._changed_in_entry[key] = None
+            row = key[self._row_prefix_len :]
             rows.put(change_key(self.prefix, self.count), row)
             if row not in self._latest:
-                self._taken += len(row) + LATEST_OVERHEAD_BYTES
-                if self._taken > self.bytes_max:
+                self._latest_bytes += len(row) + LATEST_OVERHEAD_BYTES
+                if self._latest_bytes > self.bytes_max:
                     self._latest.clear()
-                    self._taken = 0
+                    self._latest_bytes = 0
             self._latest[row] = self.count
             self.count += 1
 
@@ -95,17 +104,17 @@ class ChangeTrackingRows:
 
     def put(self, key: bytes, value: bytes) -> None:
         self._rows.put(key, value)
-        self._log.note(key, self._rows)
+        self._log.record_change(key, self._rows)
 
-    def put_late(self, key: bytes, row: LateRow) -> None:
-        self._rows.put_late(key, row)
-        self._log.note(key, self._rows)
+    def put_lazy(self, key: bytes, row: LazyRow) -> None:
+        self._rows.put_lazy(key, row)
+        self._log.record_change(key, self._rows)
 
     def delete(self, key: bytes) -> None:
         self._rows.delete(key)
-        self._log.note(key, self._rows)
+        self._log.record_change(key, self._rows)
 
-    def writes(self) -> Sequence[LateWrite]:
+    def writes(self) -> Sequence[LazyWrite]:
         return self._rows.writes()
 
 

@@ -25,13 +25,13 @@ from typing import NamedTuple
 from raft.ports import Reader
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.limits import CHUNK_CHANGES_MAX, CHUNK_ROW_OVERHEAD_BYTES
-from shardkv.protocol.commands import COPY_END, ROWS_DONE, Chunk, changes_cursor, counter_at
+from shardkv.protocol.commands import COPY_END, ROWS_DONE, Chunk, changes_cursor, cursor_counter
 from shardkv.statemachine.change_log import ChangeLog
 from shardkv.statemachine.rows import change_counter, change_key
 from shardkv.types import CopyId
 
 
-class Pulled(NamedTuple):
+class PullResult(NamedTuple):
     """The result of a pull, and how much of the transfer remains."""
 
     chunk: Chunk | None  # for the destination's log; None if nothing follows the cursor yet
@@ -39,7 +39,7 @@ class Pulled(NamedTuple):
     changes_left: int  # change rows that follow the chunk
 
 
-class Source(NamedTuple):
+class OutgoingShard(NamedTuple):
     """This replica's view of an outgoing shard."""
 
     shard: ShardId
@@ -51,31 +51,31 @@ class Source(NamedTuple):
     level: int  # feature level that the destination needs for these rows
 
 
-def pull(rows: Reader, source: Source, cursor: bytes, bytes_max: int) -> Pulled:
+def pull(rows: Reader, source: OutgoingShard, cursor: bytes, bytes_max: int) -> PullResult:
     """Return about `bytes_max` bytes from `cursor` on, and at least one row if any remains."""
-    counter = counter_at(cursor)
+    counter = cursor_counter(cursor)
     total = source.changes.count
     end = total if source.frozen else None
     if counter is not None and counter >= total:
-        return Pulled(None, end, 0)
+        return PullResult(None, end, 0)
     if counter is None:
-        found, next_cursor = _rows(rows, source.prefix, cursor, bytes_max)
+        found, next_cursor = _scan_rows(rows, source.prefix, cursor, bytes_max)
         left = total
     else:
-        changed, reached = _changed_rows(rows, source, counter, bytes_max)
-        found, next_cursor = tuple(sorted(changed.items())), changes_cursor(reached)
-        left = total - reached
+        changed, next_counter = _read_changed_rows(rows, source, counter, bytes_max)
+        found, next_cursor = tuple(sorted(changed.items())), changes_cursor(next_counter)
+        left = total - next_counter
     copy = source.shard, source.number, source.copy_id
     chunk = Chunk(*copy, cursor, next_cursor, found, source.level)
-    return Pulled(chunk, end, left)
+    return PullResult(chunk, end, left)
 
 
-def changes_left(rows: Reader, source: Source, counter: int, bytes_max: int) -> int:
+def changes_left(rows: Reader, source: OutgoingShard, counter: int, bytes_max: int) -> int:
     """Return the number of change rows that would remain after the chunk starting at `counter`."""
-    return source.changes.count - _changed_rows(rows, source, counter, bytes_max)[1]
+    return source.changes.count - _read_changed_rows(rows, source, counter, bytes_max)[1]
 
 
-def _rows(
+def _scan_rows(
     rows: Reader, prefix: bytes, cursor: bytes, bytes_left: int
 ) -> tuple[tuple[tuple[bytes, bytes | None], ...], bytes]:
     found: list[tuple[bytes, bytes | None]] = []
@@ -88,8 +88,8 @@ def _rows(
     return tuple(found), ROWS_DONE
 
 
-def _changed_rows(
-    rows: Reader, source: Source, counter: int, bytes_left: int
+def _read_changed_rows(
+    rows: Reader, source: OutgoingShard, counter: int, bytes_left: int
 ) -> tuple[dict[bytes, bytes | None], int]:
     """Read the rows changed from `counter` on, skipping duplicate and superseded changes.
 
@@ -98,7 +98,7 @@ def _changed_rows(
     """
     prefix, skip = source.changes.prefix, len(source.changes.prefix)
     found: dict[bytes, bytes | None] = {}
-    reached = counter
+    next_counter = counter
     end = change_key(prefix, source.changes.count)
     for at, (change, key) in enumerate(rows.range(change_key(prefix, counter), end), counter):
         assert change_counter(change) == at, (change[skip:], at)
@@ -110,5 +110,5 @@ def _changed_rows(
             if bytes_left < 0 and found:
                 break
             found[key] = row
-        reached = at + 1
-    return found, reached
+        next_counter = at + 1
+    return found, next_counter

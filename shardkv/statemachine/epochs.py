@@ -15,13 +15,13 @@ from raft.types import Index
 from shardctrler.types import ConfigNumber
 from shardkv.types import CopyId
 
-SPAN: Final = 2**40
+CONFIG_SPAN: Final = 2**40
 """The size of each configuration's span.
 
 It exceeds any log index and any number that a shard issues, even with `SESSIONS_SKIPPED` added.
 About 8 million configurations fit below 2^63.
 """
-EPOCH: Final = SPAN // 2
+EPOCH_SIZE: Final = CONFIG_SPAN // 2
 """The number of versions in an epoch.
 
 This is more than one shard ever issues: at 20,000 puts per second, an epoch lasts for most of a
@@ -32,19 +32,19 @@ cluster may have kept running and been recovered under a configuration with the 
 
 def epoch_start(config: ConfigNumber) -> int:
     """Return the start of a configuration's span, which is above every number issued before it."""
-    return config * SPAN
+    return config * CONFIG_SPAN
 
 
-def config_of(version: int) -> ConfigNumber:
+def config_of_version(version: int) -> ConfigNumber:
     """Return the configuration whose span contains `version`, or 0 if there is none."""
-    return ConfigNumber(version // SPAN)
+    return ConfigNumber(version // CONFIG_SPAN)
 
 
-def renewed_copy(config: ConfigNumber, index: Index) -> CopyId:
+def renewed_copy_id(config: ConfigNumber, index: Index) -> CopyId:
     """Return the copy ID of a transfer that the entry at `index` restarts after a recovery."""
     return CopyId(epoch_start(config) + index)
 
 
 def is_renewed(copy_id: CopyId) -> bool:
-    """Return whether a copy ID was issued by `renewed_copy`. All others are log indexes."""
-    return copy_id >= SPAN
+    """Return whether a copy ID was issued by `renewed_copy_id`. All others are log indexes."""
+    return copy_id >= CONFIG_SPAN

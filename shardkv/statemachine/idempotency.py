@@ -34,33 +34,33 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from raft.ports import Reader, Rows
-from shardkv.protocol.commands import PASS_MS_MAX, TOKEN_BYTES, IdempotencyKey
+from shardkv.protocol.commands import PASS_TIME_MS_MAX, TOKEN_BYTES, IdempotencyKey
 
-PASS_SECONDS: Final = 50.0
+PASS_TIME_SECONDS: Final = 50.0
 """The leader proposes `PassTime` once this many seconds have accumulated, about once a minute.
 
 Time that has accumulated since the last proposal is lost when the leader changes.
 """
-KEEP_MS: Final = 24 * 3600 * 1000 + PASS_MS_MAX
+RETENTION_MS: Final = 24 * 3600 * 1000 + PASS_TIME_MS_MAX
 """Retention: 24 hours plus one `PassTime`, since a record may be written just before one."""
-NAMES_MAX: Final = 100_000
+IDEMPOTENCY_KEYS_MAX: Final = 100_000
 """Maximum number of idempotency keys per shard, about 12 MB if each is for a single write.
 
 With 64 shards, this sustains 74 requests with an idempotency key per second.
 """
 
-NAMES: Final = b"k"
+STATS_KEY: Final = b"k"
 """The key, below a shard's prefix, of the row that holds the shard's age and record count."""
-_TOKENS: Final = b"i"
-_AGES: Final = b"j"
+_RECORD_PREFIX: Final = b"i"
+_AGE_INDEX_PREFIX: Final = b"j"
 _FORMAT: Final = 1
 _FORMAT_BYTE: Final = bytes([_FORMAT])
 _HEAD: Final = Struct(">BQ8s")
-_WHEN: Final = Struct(">Q")
+_CREATED: Final = Struct(">Q")
 _STATS: Final = Struct(">BQQ")
-_FORGOTTEN_BY_A_NAME: Final = 2
+_EXPIRED_PER_INSERT: Final = 2
 """Expired records deleted per new record. More than one, so that cleanup outpaces insertion."""
-FORGOTTEN_BY_TIME: Final = 1024
+EXPIRED_PER_PASS_TIME: Final = 1024
 """Expired records deleted per `PassTime`. The leader proposes another while more remain."""
 
 
@@ -91,24 +91,24 @@ class IdempotencyTable:
 
     Args:
         prefix: The row prefix of the shard copy.
-        names_max: The number of records at which the shard rejects new keys.
-        forgotten: The expiry cursor, which the caller keeps for the lifetime of the shard copy.
+        records_max: The number of records at which the shard rejects new keys.
+        cursor: The expiry cursor, which the caller keeps for the lifetime of the shard copy.
     """
 
     def __init__(
         self,
         rows: Rows,
         prefix: bytes,
-        names_max: int = NAMES_MAX,
-        forgotten: ExpiryCursor | None = None,
+        records_max: int = IDEMPOTENCY_KEYS_MAX,
+        cursor: ExpiryCursor | None = None,
     ) -> None:
         self._rows = rows
         self._prefix = prefix
-        self._forgotten = ExpiryCursor() if forgotten is None else forgotten
+        self._cursor = ExpiryCursor() if cursor is None else cursor
         self._age, self._count = idempotency_stats(rows, prefix)
-        self._names_max = names_max
+        self._records_max = records_max
 
-    def recall(self, once: IdempotencyKey, digest: bytes) -> bytes | ReusedKey | None:
+    def lookup(self, once: IdempotencyKey, digest: bytes) -> bytes | ReusedKey | None:
         """Look up the result recorded under an idempotency key.
 
         Args:
@@ -118,99 +118,99 @@ class IdempotencyTable:
             The encoded result, `ReusedKey` if it belongs to a different request, or None if the key
             is unknown or has expired.
         """
-        row = self._rows.get(self._prefix + _TOKENS + once.token)
+        row = self._rows.get(self._prefix + _RECORD_PREFIX + once.token)
         if row is None:
             return None
-        when, known, answer = _decoded(row)
-        if when + KEEP_MS <= self._age:
+        created, stored_digest, answer = _decode_record(row)
+        if created + RETENTION_MS <= self._age:
             return None
-        return answer if known == digest else ReusedKey()
+        return answer if stored_digest == digest else ReusedKey()
 
-    def make_room(self) -> bool:
+    def ensure_capacity(self) -> bool:
         """Delete a few expired records, and return whether another record fits."""
-        self._forget(_FORGOTTEN_BY_A_NAME)
-        self._save()
-        return self._count < self._names_max
+        self._delete_expired(_EXPIRED_PER_INSERT)
+        self._save_stats()
+        return self._count < self._records_max
 
-    def remember(self, once: IdempotencyKey, digest: bytes, answer: bytes) -> None:
+    def record(self, once: IdempotencyKey, digest: bytes, answer: bytes) -> None:
         """Record the result of the request with this idempotency key."""
-        key = self._prefix + _TOKENS + once.token
+        key = self._prefix + _RECORD_PREFIX + once.token
         before = self._rows.get(key)
         if before is not None:  # expired, but not deleted yet
-            self._rows.delete(self._age_key(_decoded(before)[0], once.token))
+            self._rows.delete(self._age_key(_decode_record(before)[0], once.token))
             self._count -= 1
         self._rows.put(key, _HEAD.pack(_FORMAT, self._age, digest) + answer)
         self._rows.put(self._age_key(self._age, once.token), _FORMAT_BYTE)
         self._count += 1
-        self._save()
+        self._save_stats()
 
-    def pass_time(self, ms: int) -> None:
+    def advance_age(self, ms: int) -> None:
         """Advance the shard's age by `ms`, and delete some of the records that have expired."""
         self._age += ms
-        self._forget(FORGOTTEN_BY_TIME)
-        self._save()
+        self._delete_expired(EXPIRED_PER_PASS_TIME)
+        self._save_stats()
 
-    def _forget(self, most: int) -> None:
-        forgotten = self._forgotten
-        old = list(
-            islice(expired_idempotency_keys(self._rows, self._prefix, self._age, forgotten), most)
+    def _delete_expired(self, limit: int) -> None:
+        cursor = self._cursor
+        expired = list(
+            islice(expired_idempotency_keys(self._rows, self._prefix, self._age, cursor), limit)
         )
-        if len(old) == most:
-            forgotten.up_to = old[-1] + b"\0"
-        elif self._age >= KEEP_MS:
-            forgotten.up_to = _old_end(self._prefix, self._age)
-        for key in old:
+        if len(expired) == limit:
+            cursor.up_to = expired[-1] + b"\0"
+        elif self._age >= RETENTION_MS:
+            cursor.up_to = _expired_end(self._prefix, self._age)
+        for key in expired:
             self._rows.delete(key)
-            self._rows.delete(self._prefix + _TOKENS + key[-TOKEN_BYTES:])
-        self._count -= len(old)
+            self._rows.delete(self._prefix + _RECORD_PREFIX + key[-TOKEN_BYTES:])
+        self._count -= len(expired)
 
-    def _save(self) -> None:
-        self._rows.put(self._prefix + NAMES, _STATS.pack(_FORMAT, self._age, self._count))
+    def _save_stats(self) -> None:
+        self._rows.put(self._prefix + STATS_KEY, _STATS.pack(_FORMAT, self._age, self._count))
 
-    def _age_key(self, when: int, token: bytes) -> bytes:
-        return self._prefix + _AGES + _WHEN.pack(when) + token
+    def _age_key(self, created: int, token: bytes) -> bytes:
+        return self._prefix + _AGE_INDEX_PREFIX + _CREATED.pack(created) + token
 
 
 class IdempotencyStats(NamedTuple):
     """A shard's age in milliseconds and its number of idempotency records."""
 
     age: int
-    names: int
+    records: int
 
 
 def idempotency_stats(rows: Reader, prefix: bytes) -> IdempotencyStats:
     """Read the age and record count of the shard copy with this prefix."""
-    row = rows.get(prefix + NAMES)
+    row = rows.get(prefix + STATS_KEY)
     if row is None:
         return IdempotencyStats(0, 0)
     if len(row) != _STATS.size or row[0] != _FORMAT:
         raise OnceRowDamaged(
             f"damaged idempotency row: {len(row)} bytes, starting with {row[:16].hex()}"
         )
-    _, age, names = _STATS.unpack(row)
-    return IdempotencyStats(age, names)
+    _, age, records = _STATS.unpack(row)
+    return IdempotencyStats(age, records)
 
 
 def expired_idempotency_keys(
-    rows: Reader, prefix: bytes, age: int, forgotten: ExpiryCursor
+    rows: Reader, prefix: bytes, age: int, cursor: ExpiryCursor
 ) -> Iterator[bytes]:
     """Yield the age index keys of the records that have expired at this shard age, oldest first."""
-    if age >= KEEP_MS:
-        lo, hi = max(prefix + _AGES, forgotten.up_to), _old_end(prefix, age)
+    if age >= RETENTION_MS:
+        lo, hi = max(prefix + _AGE_INDEX_PREFIX, cursor.up_to), _expired_end(prefix, age)
         if lo < hi:
             for key, _ in rows.range(lo, hi):
                 yield key
 
 
-def _old_end(prefix: bytes, age: int) -> bytes:
+def _expired_end(prefix: bytes, age: int) -> bytes:
     """Return the exclusive upper bound of the index keys that have expired at this shard age."""
-    return prefix + _AGES + _WHEN.pack(age - KEEP_MS + 1)
+    return prefix + _AGE_INDEX_PREFIX + _CREATED.pack(age - RETENTION_MS + 1)
 
 
-def _decoded(row: bytes) -> tuple[int, bytes, bytes]:
+def _decode_record(row: bytes) -> tuple[int, bytes, bytes]:
     if len(row) < _HEAD.size or row[0] != _FORMAT:
         raise OnceRowDamaged(
             f"damaged idempotency row: {len(row)} bytes, starting with {row[:16].hex()}"
         )
-    _, when, digest = _HEAD.unpack_from(row)
-    return when, digest, row[_HEAD.size :]
+    _, created, digest = _HEAD.unpack_from(row)
+    return created, digest, row[_HEAD.size :]

@@ -51,44 +51,44 @@ class KeyHistory:
         prefix: The row prefix of the shard copy.
     """
 
-    __slots__ = ("_prefix", "_since", "_tracked")
+    __slots__ = ("_horizons", "_prefix", "_tracked")
 
     def __init__(self, prefix: bytes) -> None:
         self._prefix = prefix
-        self._since: dict[bytes, int] = {}  # for each prefix, the horizon when tracking began
+        self._horizons: dict[bytes, int] = {}  # for each prefix, the horizon when tracking began
         self._tracked: tuple[bytes, ...] = ()
 
     def load(self, rows: Reader) -> None:
         """Read the tracked prefixes when the group begins to serve the shard."""
         key = self._prefix + b"g"
         row = rows.get(key) or bytes([_FORMAT])
-        self._since, at = {}, 1
+        self._horizons, at = {}, 1
         while at + _PREFIX.size <= len(row):
             since, length = _PREFIX.unpack_from(row, at)
             at += _PREFIX.size + length
-            self._since[row[at - length : at]] = since
+            self._horizons[row[at - length : at]] = since
         if row[0] != _FORMAT or at != len(row):
             raise RowDamaged(key, row)
-        self._tracked = tuple(self._since)
+        self._tracked = tuple(self._horizons)
 
     @property
     def tracks_any(self) -> bool:
         return bool(self._tracked)
 
-    def tracks(self, key: bytes) -> bool:
+    def is_tracked(self, key: bytes) -> bool:
         return key.startswith(self._tracked)
 
     def track(self, rows: Rows, prefixes: Sequence[bytes], horizon: int) -> None:
         """Track these prefixes too. `horizon` is the shard's highest deleted version."""
         for prefix in prefixes:
-            self._since.setdefault(prefix, horizon)
-        self._tracked = tuple(self._since)
-        fields = [_PREFIX.pack(since, len(each)) + each for each, since in self._since.items()]
+            self._horizons.setdefault(prefix, horizon)
+        self._tracked = tuple(self._horizons)
+        fields = [_PREFIX.pack(since, len(each)) + each for each, since in self._horizons.items()]
         rows.put(self._prefix + b"g", bytes([_FORMAT]) + b"".join(fields))
 
-    def sign(self, rows: Rows, key: bytes, version: int, stamp: Stamp) -> None:
+    def record_writer(self, rows: Rows, key: bytes, version: int, stamp: Stamp) -> None:
         """Record the writer of this version, if the key is tracked and the writer is known."""
-        if stamp.writer and self.tracks(key):
+        if stamp.writer and self.is_tracked(key):
             row = _WRITER.pack(_FORMAT, version, stamp.writer, stamp.counter)
             rows.put(self._prefix + b"w" + key, row)
 
@@ -97,12 +97,12 @@ class KeyHistory:
         writer_key = self._prefix + b"w" + key
         if rows.get(writer_key) is not None:
             rows.delete(writer_key)
-        bucket_key, name = self._locate(key)
+        bucket_key, key_hash = self._locate(key)
         evicted, tombstones = _read_bucket(rows, bucket_key)
-        tombstones.pop(name, None)
+        tombstones.pop(key_hash, None)
         if len(tombstones) == BUCKET_TOMBSTONES:
             evicted = max(evicted, tombstones.pop(next(iter(tombstones)))[0])
-        tombstones[name] = (version, stamp)
+        tombstones[key_hash] = (version, stamp)
         packed = [
             _TOMBSTONE.pack(each, at, by.writer, by.counter)
             for each, (at, by) in tombstones.items()
@@ -111,12 +111,12 @@ class KeyHistory:
 
     def last_delete(self, rows: Reader, key: bytes) -> int:
         """Return an upper bound on the version of a tracked key's last delete."""
-        bucket_key, name = self._locate(key)
+        bucket_key, key_hash = self._locate(key)
         evicted, tombstones = _read_bucket(rows, bucket_key)
-        if name in tombstones:
-            return tombstones[name][0]
-        began = min([since for prefix, since in self._since.items() if key.startswith(prefix)])
-        return max(evicted, began)
+        if key_hash in tombstones:
+            return tombstones[key_hash][0]
+        horizons = [since for prefix, since in self._horizons.items() if key.startswith(prefix)]
+        return max(evicted, min(horizons))
 
     def last_writer(self, rows: Reader, key: bytes, version: int) -> tuple[Stamp, bool]:
         """Return the key's last known stamp, and whether that write produced its current state.
@@ -124,17 +124,17 @@ class KeyHistory:
         Args:
             version: The key's current version, or 0 if it is absent.
         """
-        if not self.tracks(key):
+        if not self.is_tracked(key):
             return NO_STAMP, False
         writer_key = self._prefix + b"w" + key
         row = rows.get(writer_key)
         if row is not None:
             if len(row) != _WRITER.size or row[0] != _FORMAT:
                 raise RowDamaged(writer_key, row)
-            _, signed, writer, counter = _WRITER.unpack(row)
-            return Stamp(writer, counter), signed == version
-        bucket_key, name = self._locate(key)
-        tombstone = _read_bucket(rows, bucket_key)[1].get(name)
+            _, put_version, writer, counter = _WRITER.unpack(row)
+            return Stamp(writer, counter), put_version == version
+        bucket_key, key_hash = self._locate(key)
+        tombstone = _read_bucket(rows, bucket_key)[1].get(key_hash)
         return (NO_STAMP, False) if tombstone is None else (tombstone[1], version == 0)
 
     def _locate(self, key: bytes) -> tuple[bytes, bytes]:
@@ -153,6 +153,6 @@ def _read_bucket(rows: Reader, key: bytes) -> tuple[int, dict[bytes, tuple[int, 
         raise RowDamaged(key, row)
     evicted: int = _BUCKET.unpack_from(row)[1]
     return evicted, {
-        name: (version, Stamp(writer, counter))
-        for name, version, writer, counter in _TOMBSTONE.iter_unpack(row[_BUCKET.size :])
+        key_hash: (version, Stamp(writer, counter))
+        for key_hash, version, writer, counter in _TOMBSTONE.iter_unpack(row[_BUCKET.size :])
     }

@@ -27,8 +27,8 @@ moves shard s from group A to group B.
    S4), and serves s from this entry on. A stopped serving s in step 3, so at most one group serves
    s at any instant (S1).
 5. *Drop.* A deletes its frozen copy only after a later owner has confirmed, from applied state,
-   that it took over s under configuration n or later (`is_in`; S8). `Drop` carries n. If A owns s
-   again by then, its record has a higher configuration number and the drop has no effect.
+   that it took over s under configuration n or later (`has_taken_over`; S8). `Drop` carries n. If A
+   owns s again by then, its record has a higher configuration number and the drop has no effect.
 
 A shard without an owner stays frozen in its last group (PARKED). When it is assigned to another
 group, it becomes LEAVING directly, with end position 0. A freeze-first migration, as driven by the
@@ -68,12 +68,12 @@ from shardkv.protocol.commands import (
     Raise,
     Renew,
     Restart,
-    counter_at,
+    cursor_counter,
 )
 from shardkv.protocol.migration import PullRequest
 from shardkv.statemachine import chunks, epochs, transitions
 from shardkv.statemachine.change_log import LATEST_BYTES_MAX
-from shardkv.statemachine.phases import SETTLED, Phase
+from shardkv.statemachine.phases import SETTLED_PHASES, Phase
 from shardkv.statemachine.rows import (
     ABSENT_RECORD,
     CONFIG_KEY,
@@ -81,18 +81,18 @@ from shardkv.statemachine.rows import (
     RECORDS,
     SESSIONS,
     ShardRecord,
-    copy_of,
+    copy_prefix,
     decode_config_row,
+    decode_level,
     decode_record,
     encode_config_row,
     encode_record,
     end_of_copy,
-    level_in,
-    prefix_of,
+    parse_copy_key,
     record_key,
     record_shard,
 )
-from shardkv.statemachine.shard import HeldShard, find_dead, prefixes
+from shardkv.statemachine.shard import HeldShard, find_garbage, live_prefixes
 from shardkv.types import DONE, NO_COPY, Answer, Code
 
 _BAD_COMMAND: Final = Answer(Code.BAD_COMMAND)
@@ -131,10 +131,10 @@ class OwnedShards:
 
     @property
     def uuid(self) -> GroupUuid | None:
-        """The group's UUID, or None if `be` was not called."""
+        """The group's UUID, or None if `set_uuid` was not called."""
         return self._uuid
 
-    def be(self, uuid: GroupUuid) -> None:
+    def set_uuid(self, uuid: GroupUuid) -> None:
         """Set the group's UUID. Clients are admitted only while the configuration names it.
 
         A group that was recovered under a new UUID (`shardctrler.commands.Recover`) may have lost
@@ -146,32 +146,32 @@ class OwnedShards:
         client command enters the log before admission resumes. If no UUID is set, any UUID matches.
         """
         self._uuid = uuid
-        self._note_name()
+        self._update_is_named()
 
     def _clear(self) -> None:
         self.config: ShardConfig | None = None
         self.level = LEVEL_MIN
         """The feature level: the newest command format accepted. It never decreases."""
         self.is_named = True  # whether the configuration names this group's UUID
-        self._shards = [self._shard(ShardId(s), ABSENT_RECORD) for s in range(self.nshards)]
-        self._unsettled: dict[ShardId, None] = {}
+        self._shards = [self._new_shard(ShardId(s), ABSENT_RECORD) for s in range(self.nshards)]
+        self._migrating: dict[ShardId, None] = {}
         # Maps each garbage prefix to the first key that may still exist under it. Scanning from the
         # start of the prefix each time would step over the tombstones of all rows deleted so far.
-        self._dead: dict[bytes, bytes] = {}
+        self._garbage_cursors: dict[bytes, bytes] = {}
         self._index = Index(0)  # index of the entry being applied
-        # `said` collects the shards whose clock was set by a command, and `came` the shards that
-        # started being served with a clock. `shardkv/server/key_expiry.py` drains both.
-        self.said: dict[ShardId, None] = {}
-        self.came: dict[ShardId, None] = {}
+        # `clocks_set` collects the shards whose clock was set by a command, and `clocks_loaded` the
+        # shards that started being served with a clock. `shardkv/server/key_expiry.py` drains both.
+        self.clocks_set: dict[ShardId, None] = {}
+        self.clocks_loaded: dict[ShardId, None] = {}
 
     # Queries
 
     @property
-    def number(self) -> ConfigNumber:
+    def config_number(self) -> ConfigNumber:
         """The number of the current configuration, or 0 before the first."""
         return ConfigNumber(0) if self.config is None else self.config.number
 
-    def _note_name(self) -> None:
+    def _update_is_named(self) -> None:
         """Recompute `is_named` from the configuration.
 
         A configuration still names a departed group while shards have to migrate out of it. If it
@@ -188,54 +188,54 @@ class OwnedShards:
             )
         for held in self._shards:
             held.is_named = self.is_named
-            held.note()
+            held.update_fast_paths()
 
     @property
-    def facts(self) -> OwnershipStatus:
+    def status(self) -> OwnershipStatus:
         """A snapshot of the cached ownership state, built in O(nshards) time."""
         return OwnershipStatus(self.gid, self.config, tuple(shard.record for shard in self._shards))
 
     @property
-    def unsettled(self) -> tuple[tuple[ShardId, ShardRecord], ...]:
+    def migrating(self) -> tuple[tuple[ShardId, ShardRecord], ...]:
         """The incoming and outgoing shards, ordered by shard ID."""
-        return tuple((shard, self._shards[shard].record) for shard in sorted(self._unsettled))
+        return tuple((shard, self._shards[shard].record) for shard in sorted(self._migrating))
 
     @property
-    def unsettled_count(self) -> int:
-        return len(self._unsettled)
+    def migrating_count(self) -> int:
+        return len(self._migrating)
 
     def serves(self, shard: ShardId) -> bool:
         """Return whether this group serves client requests for the shard."""
-        return self._answers_about(self._shards[shard])
+        return self._is_served(self._shards[shard])
 
-    def lets_in(self, shard: ShardId) -> bool:
+    def can_fast_admit(self, shard: ShardId) -> bool:
         """Return whether a write to the shard can be admitted without further checks."""
         held = self._shards[shard]
-        return held.plain and held.is_named
+        return held.can_fast_write and held.is_named
 
-    def refusal(self, shard: ShardId) -> Answer | None:
+    def check_ownership(self, shard: ShardId) -> Answer | None:
         """Return the rejection for a shard that this group does not serve, or None if it does."""
         held = self._shards[shard]
-        return None if held.serves and self.is_named else self._elsewhere(held)
+        return None if held.serves and self.is_named else self._not_served(held)
 
-    def pointing(self, answer: Answer, shard: ShardId) -> Answer:
+    def with_owner_hint(self, answer: Answer, shard: ShardId) -> Answer:
         """Add the shard's last known owner to a `WRONG_GROUP` result as a redirect hint.
 
         If that configuration is outdated, the hinted group either still has the shard or redirects
         the client to the next owner.
         """
         if answer.code is Code.WRONG_GROUP and self.config is not None:
-            return Answer(Code.WRONG_GROUP, (self.number, self.config.holder(shard)))
+            return Answer(Code.WRONG_GROUP, (self.config_number, self.config.holder(shard)))
         return answer
 
-    def _answers_about(self, held: HeldShard) -> bool:
-        """Return whether the shard is served here. See `be` for the `is_named` condition."""
+    def _is_served(self, held: HeldShard) -> bool:
+        """Return whether the shard is served here. See `set_uuid` for the `is_named` condition."""
         return held.serves and self.is_named
 
-    def _elsewhere(self, held: HeldShard) -> Answer:
+    def _not_served(self, held: HeldShard) -> Answer:
         if held.record.phase is Phase.ARRIVING:
-            return Answer(Code.NOT_READY, (self.number, held.record.peer))
-        return Answer(Code.WRONG_GROUP, (self.number,))
+            return Answer(Code.NOT_READY, (self.config_number, held.record.peer))
+        return Answer(Code.WRONG_GROUP, (self.config_number,))
 
     def record(self, shard: ShardId) -> ShardRecord:
         return self._shards[shard].record
@@ -246,16 +246,16 @@ class OwnedShards:
         See `shardkv/protocol/causal_tokens.py`.
         """
         held = self._shards[shard]
-        return max(2 * held.record.taken + 1, 2 * held.epoch_number)
+        return max(2 * held.record.taken_in + 1, 2 * held.epoch_number)
 
-    def is_in(self, shard: ShardId, number: ConfigNumber) -> bool:
+    def has_taken_over(self, shard: ShardId, number: ConfigNumber) -> bool:
         """Return whether this group took over `shard` under configuration `number` or a later one.
 
         True means that the frozen copy that a previous owner keeps for `number` is no longer needed
         (S8). The result stays true after the shard has moved on. Call this only on applied state,
         which is known to be committed.
         """
-        return 0 <= shard < self.nshards and self._shards[shard].record.taken >= number > 0
+        return 0 <= shard < self.nshards and self._shards[shard].record.taken_in >= number > 0
 
     # Configurations
 
@@ -268,19 +268,21 @@ class OwnedShards:
             raise StopReplica(
                 f"cannot decode the configuration in entry {index}: {error}"
             ) from error
-        if not self._counts_as(config, index):
+        if not self._has_same_shard_count(config, index):
             return _BAD_COMMAND
-        if config.number <= self.number:  # S7: a duplicate succeeds, an older one is a no-op
-            return DONE if config.number == self.number else Answer(Code.OLD, (self.number,))
-        if config.number != self.number + 1:
-            return Answer(Code.NOT_NEXT, (self.number,))
-        if self._unsettled:
-            return Answer(Code.UNSETTLED, (self.number,))
+        if config.number == self.config_number:  # S7: a duplicate succeeds, an older one is a no-op
+            return DONE
+        if config.number < self.config_number:
+            return Answer(Code.OLD, (self.config_number,))
+        if config.number != self.config_number + 1:
+            return Answer(Code.NOT_NEXT, (self.config_number,))
+        if self._migrating:
+            return Answer(Code.UNSETTLED, (self.config_number,))
 
-        if not self._fits(config):
+        if not self._matches_history(config):
             return _BAD_COMMAND
-        if self._is_renamed_by(config):
-            self._skip_what_is_lost(config.number, rows)
+        if self._changes_uuid(config):
+            self._skip_all_lost_ids(config.number, rows)
         for shard, owner in enumerate(config.shards):
             held, previous = self._shards[shard], config.previous[shard]
             record = held.record
@@ -288,19 +290,19 @@ class OwnedShards:
                 continue  # a later configuration already set it (`transitions.abandon`)
             after = transitions.assign(record, self.gid, owner, previous, config.number, index)
             if after is not record:
-                held = self._become(held, after, rows)
+                held = self._set_record(held, after, rows)
                 if previous == NO_GROUP and shard in config.lost:
-                    self._begin_after(held, config.number, rows)
+                    self._init_lost_shard(held, config.number, rows)
         self.config = config
-        self._note_name()
-        self._share_memory()
+        self._update_is_named()
+        self._split_change_budget()
         for held in self._shards:
-            if held.come_to(config.number) and held.lifetimes.is_timed:
-                self.came[held.id] = None  # the shard was waiting for this configuration
+            if held.update_serving(config.number) and held.ttls.has_clock:
+                self.clocks_loaded[held.id] = None  # the shard was waiting for this configuration
         rows.put(CONFIG_KEY, encode_config_row(command.config, self.level))
         return DONE
 
-    def _raise(self, command: Raise, rows: Rows) -> Answer:
+    def _raise_level(self, command: Raise, rows: Rows) -> Answer:
         """Raise the feature level, so that the group accepts a newer command format.
 
         The leader proposes this once every node has reported support for the format. The level is
@@ -313,7 +315,7 @@ class OwnedShards:
             rows.put(CONFIG_KEY, encode_config_row(decode_config_row(row), self.level))
         return DONE
 
-    def _counts_as(self, config: ShardConfig, index: Index) -> bool:
+    def _has_same_shard_count(self, config: ShardConfig, index: Index) -> bool:
         """Return whether a configuration has the same number of shards as this group.
 
         False must be a rejection on which all replicas agree. They do agree once an earlier
@@ -334,7 +336,7 @@ class OwnedShards:
             )
         return False
 
-    def _share_memory(self) -> None:
+    def _split_change_budget(self) -> None:
         """Divide the change index's memory budget among the outgoing shards.
 
         If the group is leaving the cluster, all of its shards are outgoing at once.
@@ -351,49 +353,49 @@ class OwnedShards:
             raise StopReplica(
                 f"cannot decode the configuration in entry {index}: {error}"
             ) from error
-        if not self._counts_as(config, index):
+        if not self._has_same_shard_count(config, index):
             return _BAD_COMMAND
-        if config.number <= self.number:
+        if config.number <= self.config_number:
             return DONE
-        for shard, record in self.unsettled:
-            arrives = record.phase is Phase.ARRIVING
-            if record.peer not in config.abandoned or arrives != command.arriving:
+        for shard, record in self.migrating:
+            is_incoming = record.phase is Phase.ARRIVING
+            if record.peer not in config.abandoned or is_incoming != command.arriving:
                 continue
             previous, lost = config.previous[shard], shard in config.lost
             after = transitions.abandon(record, self.gid, previous, lost, config.number, index)
-            held = self._become(self._shards[shard], after, rows)
-            if arrives:
-                self._begin_after(held, config.number, rows)
+            held = self._set_record(self._shards[shard], after, rows)
+            if is_incoming:
+                self._init_lost_shard(held, config.number, rows)
             elif after.phase is Phase.PARKED:  # it was frozen, so the lost group may have served it
-                self._go_beyond(held, config.number, rows)
-        self._note_name()
+                self._skip_lost_ids(held, config.number, rows)
+        self._update_is_named()
         return DONE
 
-    def _is_renamed_by(self, config: ShardConfig) -> bool:
+    def _changes_uuid(self, config: ShardConfig) -> bool:
         """Return whether `config` changes this group's UUID."""
         before = None if self.config is None else self.config.groups.get(self.gid)
         after = config.groups.get(self.gid)
         return before is not None and after is not None and before.uuid != after.uuid
 
-    def _skip_what_is_lost(self, number: ConfigNumber, rows: Rows) -> None:
+    def _skip_all_lost_ids(self, number: ConfigNumber, rows: Rows) -> None:
         """Skip the session IDs and versions that the entries lost in a recovery may have issued.
 
         No shard is migrating at this point, so the writes need no change rows.
         """
         for held in self._shards:
             if held.record.phase is not Phase.ABSENT:
-                self._go_beyond(held, number, rows)
+                self._skip_lost_ids(held, number, rows)
 
-    def _go_beyond(self, held: HeldShard, number: ConfigNumber, rows: Rows) -> None:
+    def _skip_lost_ids(self, held: HeldShard, number: ConfigNumber, rows: Rows) -> None:
         """Advance a shard past every session ID and version that lost entries may have issued.
 
         `number` is the configuration that records the loss.
         """
         held.sessions.skip(rows, SESSIONS_SKIPPED)
         held.begin_epoch(epochs.epoch_start(number), rows)
-        self._mirror(held, rows)
+        self._refresh_shard(held, rows)
 
-    def _begin_after(self, held: HeldShard, number: ConfigNumber, rows: Rows) -> None:
+    def _init_lost_shard(self, held: HeldShard, number: ConfigNumber, rows: Rows) -> None:
         """Initialize an empty replacement for a shard whose data was lost.
 
         Session IDs and versions start above any that the shard can have issued, so one that a
@@ -401,12 +403,12 @@ class OwnedShards:
         before the group reaches configuration `number`, which is safe because the shard admits no
         clients until then.
         """
-        beyond = epochs.epoch_start(number)
-        held.sessions.skip(rows, beyond)
-        held.begin_epoch(beyond, rows)
-        self._mirror(held, rows)
+        first_id = epochs.epoch_start(number)
+        held.sessions.skip(rows, first_id)
+        held.begin_epoch(first_id, rows)
+        self._refresh_shard(held, rows)
 
-    def _fits(self, config: ShardConfig) -> bool:
+    def _matches_history(self, config: ShardConfig) -> bool:
         """Return whether `config.previous` names this group for exactly its own shards (S2).
 
         The controller guarantees this. Applying a configuration from a different history could
@@ -421,13 +423,13 @@ class OwnedShards:
 
     # Migration steps
 
-    def pull(self, rows: Reader, request: PullRequest) -> chunks.Pulled | Answer:
-        """Return the next chunk of an outgoing shard, or a rejection from `_leaving`.
+    def pull(self, rows: Reader, request: PullRequest) -> chunks.PullResult | Answer:
+        """Return the next chunk of an outgoing shard, or a rejection from `_outgoing_shard`.
 
         Any replica may respond from its applied state, regardless of what its own group is waiting
         for (L12).
         """
-        source = self._leaving(request)
+        source = self._outgoing_shard(request)
         if isinstance(source, Answer):
             return source
         # A request for an older transfer starts the current one from the beginning.
@@ -436,13 +438,13 @@ class OwnedShards:
 
     def changes_left(self, rows: Reader, request: PullRequest) -> int | Answer:
         """Return how many change rows would remain after `pull` with a change row cursor."""
-        source, counter = self._leaving(request), counter_at(request.cursor)
+        source, counter = self._outgoing_shard(request), cursor_counter(request.cursor)
         if isinstance(source, Answer):
             return source
         assert counter is not None and request.copy_id == source.copy_id, request
         return chunks.changes_left(rows, source, counter, request.bytes_max)
 
-    def _leaving(self, request: PullRequest) -> chunks.Source | Answer:
+    def _outgoing_shard(self, request: PullRequest) -> chunks.OutgoingShard | Answer:
         """Return the requested shard if it is outgoing under the request's configuration.
 
         A shard that is only PARKED is not transferred. This replica may be lagging, and its group
@@ -474,21 +476,21 @@ class OwnedShards:
         frozen = record.phase is Phase.LEAVING
         # Feature level 2 adds no rows that a group at level 1 cannot read.
         level = self.level if self.level > 2 else LEVEL_MIN
-        return chunks.Source(
+        return chunks.OutgoingShard(
             shard, number, record.copy_id, held.prefix, held.changes, frozen, level
         )
 
-    def extent(self, shard: ShardId) -> tuple[bytes, bytes]:
+    def row_range(self, shard: ShardId) -> tuple[bytes, bytes]:
         """Return the key range `[lo, hi)` of the shard's rows in this group."""
         prefix = self._shards[shard].prefix
         return prefix, end_of_copy(prefix)
 
-    def changes(self, shard: ShardId) -> int:
+    def change_count(self, shard: ShardId) -> int:
         """Return the number of change rows of an outgoing shard, or 0 for any other shard."""
         changes = self._shards[shard].changes
         return 0 if changes is None else changes.count
 
-    def _chunk(self, held: HeldShard, command: Chunk, rows: Rows) -> Answer:
+    def _stage_chunk(self, held: HeldShard, command: Chunk, rows: Rows) -> Answer:
         """Stage a chunk if it is the next one of the current transfer (S3).
 
         The group must be at the feature level that the chunk's rows require, because it would
@@ -501,7 +503,7 @@ class OwnedShards:
         )
         if isinstance(after, Answer):
             return after
-        held = self._become(held, after, rows)
+        held = self._set_record(held, after, rows)
         for key, row in command.rows:
             if row is None:
                 rows.delete(held.prefix + key)
@@ -511,15 +513,15 @@ class OwnedShards:
 
     def _install(self, held: HeldShard, command: Install, rows: Rows) -> Answer:
         after = transitions.fence(held.record, command) or transitions.install(held.record, command)
-        return self._step(held, after, rows)
+        return self._apply_transition(held, after, rows)
 
     def _freeze(self, held: HeldShard, command: Freeze, rows: Rows) -> Answer:
         after = transitions.fence(held.record, command) or transitions.freeze(held.record, command)
-        return self._step(held, after, rows)
+        return self._apply_transition(held, after, rows)
 
     def _restart(self, held: HeldShard, command: Restart, rows: Rows) -> Answer:
         after = transitions.fence(held.record, command)
-        return self._step(
+        return self._apply_transition(
             held, after or transitions.restart(held.record, command, self._index), rows
         )
 
@@ -536,24 +538,24 @@ class OwnedShards:
         )
         if isinstance(after, Answer):
             return after
-        held = self._become(held, after, rows)
+        held = self._set_record(held, after, rows)
         if command.arriving:
-            self._begin_after(held, command.named, rows)
+            self._init_lost_shard(held, command.recovered_in, rows)
         else:
-            self._go_beyond(held, command.named, rows)
+            self._skip_lost_ids(held, command.recovered_in, rows)
         return DONE
 
     def _drop(self, held: HeldShard, command: Drop, rows: Rows) -> Answer:
         after = transitions.fence(held.record, command) or transitions.drop(held.record, command)
-        return self._step(held, after, rows)
+        return self._apply_transition(held, after, rows)
 
-    def _step(self, held: HeldShard, after: transitions.Outcome, rows: Rows) -> Answer:
+    def _apply_transition(self, held: HeldShard, after: transitions.Outcome, rows: Rows) -> Answer:
         if isinstance(after, Answer):
             return after
-        self._become(held, after, rows)
+        self._set_record(held, after, rows)
         return DONE
 
-    def _become(self, held: HeldShard, after: ShardRecord, rows: Rows) -> HeldShard:
+    def _set_record(self, held: HeldShard, after: ShardRecord, rows: Rows) -> HeldShard:
         """Replace a shard's record on disk and in memory, and mark unreferenced rows as garbage.
 
         This is the only place where a record changes.
@@ -562,21 +564,21 @@ class OwnedShards:
             The shard, which is a new object if its generation changed.
         """
         before = held.record
-        assert after.number >= before.number and after.taken >= before.taken, (before, after)
+        assert after.number >= before.number and after.taken_in >= before.taken_in, (before, after)
         rows.put(record_key(held.id), encode_record(after))
-        for prefix in prefixes(held.id, before):
-            if prefix not in prefixes(held.id, after):
-                self._dead[prefix] = prefix
+        for prefix in live_prefixes(held.id, before):
+            if prefix not in live_prefixes(held.id, after):
+                self._garbage_cursors[prefix] = prefix
         if after.generation != before.generation:
-            self._shards[held.id] = held = self._shard(held.id, after)
+            self._shards[held.id] = held = self._new_shard(held.id, after)
         else:
             held.record = after
-        begins = after.copy_id != before.copy_id
-        if begins:
-            held.begin_copy()
-        self._mirror(held, rows)
-        if begins:  # a new change log starts with the whole memory budget
-            self._share_memory()
+        is_new_transfer = after.copy_id != before.copy_id
+        if is_new_transfer:
+            held.start_change_log()
+        self._refresh_shard(held, rows)
+        if is_new_transfer:  # a new change log starts with the whole memory budget
+            self._split_change_budget()
         return held
 
     # In-memory caches
@@ -592,7 +594,7 @@ class OwnedShards:
         data = rows.get(CONFIG_KEY)
         if data is not None:
             self.config = decode_config(decode_config_row(data))
-            self.level = level_in(data)
+            self.level = decode_level(data)
             if len(self.config.shards) != self.nshards:
                 raise StopReplica(
                     f"the replica's data has {len(self.config.shards)} shards, but this node "
@@ -601,27 +603,28 @@ class OwnedShards:
         for key, data in rows.range(*RECORDS):
             shard = record_shard(key)
             assert shard < self.nshards, (shard, self.nshards)
-            held = self._shard(shard, decode_record(key, data))
+            held = self._new_shard(shard, decode_record(key, data))
             self._shards[shard] = held
-            self._mirror(held, rows)
-            held.check(rows)
-        self._note_name()
-        self._share_memory()
-        alive = [prefix for held in self._shards for prefix in prefixes(held.id, held.record)]
-        self._dead = {prefix: prefix for prefix in find_dead(rows, dict.fromkeys(alive))}
+            self._refresh_shard(held, rows)
+            held.check_versions_row(rows)
+        self._update_is_named()
+        self._split_change_budget()
+        alive = [prefix for held in self._shards for prefix in live_prefixes(held.id, held.record)]
+        garbage = find_garbage(rows, dict.fromkeys(alive))
+        self._garbage_cursors = {prefix: prefix for prefix in garbage}
 
-    def _mirror(self, held: HeldShard, rows: Reader) -> None:
+    def _refresh_shard(self, held: HeldShard, rows: Reader) -> None:
         """Update and check the state derived from a shard's record, also after a reload."""
-        if held.refresh(rows, self.number) and held.lifetimes.is_timed:
-            self.came[held.id] = None
-        if held.record.phase in SETTLED:
-            self._unsettled.pop(held.id, None)
+        if held.refresh(rows, self.config_number) and held.ttls.has_clock:
+            self.clocks_loaded[held.id] = None
+        if held.record.phase in SETTLED_PHASES:
+            self._migrating.pop(held.id, None)
         else:
-            self._unsettled[held.id] = None
+            self._migrating[held.id] = None
 
-    def _shard(self, shard: ShardId, record: ShardRecord) -> HeldShard:
+    def _new_shard(self, shard: ShardId, record: ShardRecord) -> HeldShard:
         sessions = SessionTable(
-            prefix_of(shard, record.generation) + SESSIONS,
+            copy_prefix(shard, record.generation) + SESSIONS,
             window=self._window,
             sessions_max=self._sessions_max,
         )
@@ -631,7 +634,7 @@ class OwnedShards:
 
     # Garbage collection
 
-    def garbage(self, rows: Reader, rows_max: int) -> list[Write]:
+    def find_garbage(self, rows: Reader, rows_max: int) -> list[Write]:
         """Return deletes for up to `rows_max` rows or 4 MiB of garbage, or [] if none remains.
 
         Each replica collects garbage independently of the log. This is safe because no command
@@ -640,15 +643,15 @@ class OwnedShards:
         """
         deletes: list[Write] = []
         size = 0
-        while self._dead and len(deletes) < rows_max and size < GARBAGE_BYTES_MAX:
-            prefix = next(iter(self._dead))
-            held = self._shards[copy_of(prefix)[0]]
-            assert prefix not in prefixes(held.id, held.record), held.record
-            for key, value in rows.range(self._dead[prefix], end_of_copy(prefix)):
+        while self._garbage_cursors and len(deletes) < rows_max and size < GARBAGE_BYTES_MAX:
+            prefix = next(iter(self._garbage_cursors))
+            held = self._shards[parse_copy_key(prefix)[0]]
+            assert prefix not in live_prefixes(held.id, held.record), held.record
+            for key, value in rows.range(self._garbage_cursors[prefix], end_of_copy(prefix)):
                 if len(deletes) == rows_max or size >= GARBAGE_BYTES_MAX:
-                    self._dead[prefix] = key
+                    self._garbage_cursors[prefix] = key
                     return deletes
                 deletes.append((key, None))
                 size += len(value)  # LevelDB reads and checksums the value
-            del self._dead[prefix]
+            del self._garbage_cursors[prefix]
         return deletes

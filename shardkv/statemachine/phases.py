@@ -53,7 +53,7 @@ class Event(Enum):
     LOST = "lost"  # the destination is lost, and the history has already moved the shard on from it
 
 
-NEXT: Final[Mapping[tuple[Phase, Event], Phase]] = MappingProxyType(
+TRANSITIONS: Final[Mapping[tuple[Phase, Event], Phase]] = MappingProxyType(
     {  # any pair that is not listed is illegal
         (Phase.ABSENT, Event.CREATED): Phase.SERVING,
         (Phase.ABSENT, Event.ASSIGNED): Phase.ARRIVING,
@@ -74,10 +74,10 @@ NEXT: Final[Mapping[tuple[Phase, Event], Phase]] = MappingProxyType(
     }
 )
 
-SERVES: Final = (Phase.SERVING, Phase.MOVING)
+SERVING_PHASES: Final = (Phase.SERVING, Phase.MOVING)
 """The only phases in which a group serves clients (S1)."""
 
-SETTLED: Final = (Phase.ABSENT, Phase.SERVING, Phase.PARKED)
+SETTLED_PHASES: Final = (Phase.ABSENT, Phase.SERVING, Phase.PARKED)
 """A group applies the next configuration only when all its shards are in these phases (S5)."""
 
 
@@ -89,9 +89,9 @@ class IllegalTransition(AssertionError):
         self.phase, self.event = phase, event
 
 
-def advance(phase: Phase, event: Event) -> Phase:
+def next_phase(phase: Phase, event: Event) -> Phase:
     """Return the phase after `event`. Raise `IllegalTransition` if the table has no such entry."""
-    after = NEXT.get((phase, event))
+    after = TRANSITIONS.get((phase, event))
     if after is None:
         raise IllegalTransition(phase, event)
     return after
@@ -102,6 +102,6 @@ def diagram() -> str:
     lines = ["stateDiagram-v2", f"    [*] --> {Phase.ABSENT.name}"]
     lines += [
         f"    {before.name} --> {after.name}: {event.value}"
-        for (before, event), after in NEXT.items()
+        for (before, event), after in TRANSITIONS.items()
     ]
     return "\n".join(lines) + "\n"

@@ -33,7 +33,7 @@ BYTES_PER_KEY: Final = 4 * KIB
 """A step ends once it has read this many bytes for each key that it may examine."""
 _CLAIM: Final = re.compile(rb"[^{]*\{[^}]+\}.*/lock/[0-9a-f]{32}", re.DOTALL)
 """The key of a lock's holder or waiter (`shardkv/client/recipes/lock_queue.py`)."""
-_OPENING: Final = ord("{")
+_OPEN_BRACE: Final = ord("{")
 _AFTER_HIDDEN: Final = after_prefix(HIDDEN)
 
 
@@ -44,9 +44,9 @@ def delete_step(held: HeldShard, command: DeleteRange, rows: Rows) -> StepResult
     hi = held.prefix + after_prefix(DATA + command.prefix)
     if command.end is not None:
         hi = min(hi, base + command.end)
-    unfinished = held.unfinished
-    written = [key for key in unfinished.written if lo <= base + key < hi and not _is_kept(key)]
-    resume = min(written) if written else None
+    txns = held.txns
+    locked = [key for key in txns.write_locks if lo <= base + key < hi and not _is_protected(key)]
+    resume = min(locked) if locked else None
     if resume is not None:
         hi = base + resume
 
@@ -54,14 +54,14 @@ def delete_step(held: HeldShard, command: DeleteRange, rows: Rows) -> StepResult
     examined = highest = 0
     bytes_left = command.keys_max * BYTES_PER_KEY
     is_blocked = resume is not None
-    has_locks = bool(unfinished.parts)
+    has_locks = bool(txns.parts)
     for row_key, row in _visible_rows(rows, base, lo, hi):
         key = row_key[DATA_KEY_BYTES:]
         if examined == command.keys_max or bytes_left <= 0:
             resume = key
             break
-        if not (_OPENING in key and _is_kept(key)):
-            if has_locks and unfinished.locks(key):
+        if not (_OPEN_BRACE in key and _is_protected(key)):
+            if has_locks and txns.is_locked(key):
                 resume, is_blocked = key, True
                 break
             to_delete.append(key)
@@ -73,16 +73,16 @@ def delete_step(held: HeldShard, command: DeleteRange, rows: Rows) -> StepResult
     if is_blocked and not examined:
         return None
 
-    held.delete(highest, rows)
+    held.record_deleted_version(highest, rows)
     is_tracking = held.history.tracks_any
     for key in to_delete:
         rows.delete(base + key)
         if is_tracking:
-            held.record_delete(key, rows)
+            held.add_tombstone(key, rows)
     return StepResult(len(to_delete), resume)
 
 
-def _is_kept(key: bytes) -> bool:
+def _is_protected(key: bytes) -> bool:
     return key.startswith(HIDDEN) or _CLAIM.fullmatch(key) is not None
 
 

@@ -106,7 +106,7 @@ class ShardRecord(NamedTuple):
 
     phase: Phase = Phase.ABSENT
     number: ConfigNumber = ConfigNumber(0)
-    taken: ConfigNumber = ConfigNumber(0)
+    taken_in: ConfigNumber = ConfigNumber(0)
     """The highest configuration under which this group took over the shard.
 
     It never decreases, so the group can confirm a takeover to the source even after the shard has
@@ -163,9 +163,9 @@ def encode_record(record: ShardRecord) -> bytes:
 
 def decode_record(key: bytes, row: bytes) -> ShardRecord:
     """Decode a shard record. Raise `RowDamaged` if it is malformed."""
-    fields = _fields(key, row, len(ShardRecord._fields))
-    phase, number, taken, generation, peer, copy_id, cursor, restarts = fields
-    numbers = (phase, number, taken, generation, peer, copy_id, restarts)
+    fields = _unpack_fields(key, row, len(ShardRecord._fields))
+    phase, number, taken_in, generation, peer, copy_id, cursor, restarts = fields
+    numbers = (phase, number, taken_in, generation, peer, copy_id, restarts)
     if (
         any(type(n) is not int or n < 0 for n in numbers)
         or phase not in Phase._value2member_map_
@@ -175,7 +175,7 @@ def decode_record(key: bytes, row: bytes) -> ShardRecord:
     return ShardRecord(Phase(phase), *fields[1:])
 
 
-def prefix_of(shard: ShardId, generation: Generation) -> bytes:
+def copy_prefix(shard: ShardId, generation: Generation) -> bytes:
     """Return the key prefix of all rows of a shard copy."""
     return _PREFIX.pack(b"s", shard, generation)
 
@@ -198,7 +198,7 @@ def change_counter(key: bytes) -> int:
     return counter
 
 
-def copy_of(key: bytes) -> tuple[ShardId, Generation]:
+def parse_copy_key(key: bytes) -> tuple[ShardId, Generation]:
     """Return the shard and the generation (`COPIES`) or copy ID (`CHANGES`) of a key."""
     if len(key) < _PREFIX.size:
         raise RowDamaged(key, b"")
@@ -213,8 +213,8 @@ def end_of_copy(prefix: bytes) -> bytes:
 
 def after_prefix(prefix: bytes) -> bytes:
     """Return the smallest key above all keys with `prefix`, which must not be all 0xff."""
-    kept = prefix.rstrip(b"\xff")
-    return kept[:-1] + bytes([kept[-1] + 1])
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1])
 
 
 def encode_row(version: int, value: bytes) -> bytes:
@@ -236,16 +236,16 @@ def row_version(key: bytes, row: bytes) -> int:
     return version
 
 
-def encode_versions(highest: int, highest_deleted: int, epoch_begins: int) -> bytes:
-    return _VERSIONS.pack(_FORMAT, highest, highest_deleted, epoch_begins)
+def encode_versions(highest: int, highest_deleted: int, epoch_start: int) -> bytes:
+    return _VERSIONS.pack(_FORMAT, highest, highest_deleted, epoch_start)
 
 
 def decode_versions(key: bytes, row: bytes) -> tuple[int, int, int]:
     """Return the arguments of `encode_versions`. Raise `RowDamaged` if the row is malformed."""
     if len(row) != _VERSIONS.size or row[0] != _FORMAT:
         raise RowDamaged(key, row)
-    _, highest, highest_deleted, epoch_begins = _VERSIONS.unpack(row)
-    return highest, highest_deleted, epoch_begins
+    _, highest, highest_deleted, epoch_start = _VERSIONS.unpack(row)
+    return highest, highest_deleted, epoch_start
 
 
 def encode_config_row(config: bytes, level: int = LEVEL_MIN) -> bytes:
@@ -260,18 +260,18 @@ def encode_config_row(config: bytes, level: int = LEVEL_MIN) -> bytes:
 
 def decode_config_row(row: bytes) -> bytes:
     """Return the encoded configuration in a row. Raise `RowDamaged` if its level is invalid."""
-    level_in(row)
+    decode_level(row)
     return row[1:]
 
 
-def level_in(row: bytes) -> int:
+def decode_level(row: bytes) -> int:
     """Return the feature level in the configuration row. Raise `RowDamaged` if it is invalid."""
     if not row or not LEVEL_MIN <= row[0] <= NEWEST_FORMAT:
         raise RowDamaged(CONFIG_KEY, row)
     return row[0]
 
 
-def _fields(key: bytes, row: bytes, count: int) -> list[Any]:
+def _unpack_fields(key: bytes, row: bytes, count: int) -> list[Any]:
     try:
         fields = msgpack.unpackb(row)
     except (ValueError, msgpack.UnpackException) as error:

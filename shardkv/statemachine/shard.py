@@ -35,12 +35,12 @@ from raft.host.sessions import SessionTable
 from raft.ports import Reader, Rows
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.protocol.commands import NO_STAMP, Stamp
-from shardkv.statemachine.batches import BatchAnswers
+from shardkv.statemachine.batches import BatchResults
 from shardkv.statemachine.change_log import ChangeLog, count_changes
-from shardkv.statemachine.epochs import config_of
+from shardkv.statemachine.epochs import config_of_version
 from shardkv.statemachine.idempotency import ExpiryCursor
 from shardkv.statemachine.key_history import KeyHistory
-from shardkv.statemachine.phases import SERVES, Phase
+from shardkv.statemachine.phases import SERVING_PHASES, Phase
 from shardkv.statemachine.rows import (
     CHANGES,
     COPIES,
@@ -50,17 +50,17 @@ from shardkv.statemachine.rows import (
     ShardRecord,
     after_prefix,
     changes_prefix,
-    copy_of,
+    copy_prefix,
     decode_versions,
     encode_versions,
     end_of_copy,
-    prefix_of,
+    parse_copy_key,
 )
 from shardkv.statemachine.ttl import TtlTable
 from shardkv.statemachine.two_phase_commit import TransactionTable
 from shardkv.types import NO_GENERATION, CopyId, Generation
 
-GIVEN_OUT: Final = (Phase.MOVING, Phase.LEAVING)
+OUTGOING_PHASES: Final = (Phase.MOVING, Phase.LEAVING)
 """The phases of an outgoing shard, in which it has change rows."""
 
 
@@ -69,54 +69,54 @@ class HeldShard:
 
     __slots__ = (
         "batches",
+        "can_fast_read",
+        "can_fast_write",
         "changes",
         "data_prefix",
-        "epoch_begins",
         "epoch_number",
-        "forgotten",
+        "epoch_start",
+        "expiry_cursor",
         "highest",
         "highest_deleted",
         "history",
         "id",
         "is_named",
-        "lifetimes",
-        "opens",
-        "plain",
         "prefix",
         "record",
         "serves",
         "sessions",
-        "unfinished",
+        "ttls",
+        "txns",
         "versions_key",
     )
 
     def __init__(self, shard: ShardId, record: ShardRecord, sessions: SessionTable) -> None:
         self.id = shard
         self.record = record
-        self.prefix = prefix_of(shard, record.generation)
+        self.prefix = copy_prefix(shard, record.generation)
         self.data_prefix = self.prefix + DATA
         self.versions_key = self.prefix + VERSIONS
         # The highest version issued and the highest version of a deleted key. They match their row
         # in a serving phase, and are 0 otherwise.
         self.highest = 0
         self.highest_deleted = 0
-        self.epoch_begins = 0  # all new versions are above this
+        self.epoch_start = 0  # all new versions are above this
         self.epoch_number = ConfigNumber(0)  # the configuration that started the epoch
         self.serves = False  # whether the shard is served to clients
-        self.is_named = True  # whether the configuration names the group (`OwnedShards.be`)
+        self.is_named = True  # whether the configuration names the group (`OwnedShards.set_uuid`)
         # Fast-path flags, each of which combines several conditions. If a flag is false, the caller
         # checks the conditions individually.
-        self.plain = False  # for writes: served, not being transferred, and no key is locked
-        self.opens = False  # for reads: served, the group is named, and no key is write-locked
+        self.can_fast_write = False  # served, not being transferred, and no key is locked
+        self.can_fast_read = False  # served, the group is named, and no key is write-locked
         self.changes: ChangeLog | None = None  # set while the shard is outgoing
         self.sessions = sessions
-        self.batches = BatchAnswers(self.prefix)
-        self.forgotten = ExpiryCursor()  # for idempotency records
-        self.lifetimes = TtlTable(self.prefix, self.data_prefix)
+        self.batches = BatchResults(self.prefix)
+        self.expiry_cursor = ExpiryCursor()  # for idempotency records
+        self.ttls = TtlTable(self.prefix, self.data_prefix)
         self.history = KeyHistory(self.prefix)  # for hinted writes
-        self.unfinished = TransactionTable(self.prefix)  # for two-phase commit
+        self.txns = TransactionTable(self.prefix)  # for two-phase commit
 
-    def begin_copy(self) -> None:
+    def start_change_log(self) -> None:
         """Start an empty change log for the record's new copy ID.
 
         A new copy ID has no change rows yet. Searching for them would step over the leftovers of
@@ -134,74 +134,74 @@ class HeldShard:
         row = rows.get(self.versions_key)
         return (0, 0, 0) if row is None else decode_versions(self.versions_key, row)
 
-    def check(self, rows: Reader) -> None:
+    def check_versions_row(self, rows: Reader) -> None:
         """Check for a lost row of the highest versions, which would restart versions at 1.
 
         Raises:
             RowDamaged: The shard has keys but no such row.
         """
-        if self.record.phase in SERVES and not self.highest:
+        if self.record.phase in SERVING_PHASES and not self.highest:
             keys = rows.range(self.data_prefix, after_prefix(self.data_prefix))
             if next(iter(keys), None) is not None:
                 raise RowDamaged(self.versions_key, b"")
 
-    def begin_epoch(self, begins: int, rows: Rows) -> None:
-        """Make all future versions exceed `begins`.
+    def begin_epoch(self, start: int, rows: Rows) -> None:
+        """Make all future versions exceed `start`.
 
         This only writes the row, so the caller must call `refresh` afterward.
         """
         highest, highest_deleted, before = self._stored_versions(rows)
-        begins = max(begins, before)
-        figures = max(begins, highest), max(begins, highest_deleted), begins
-        rows.put(self.versions_key, encode_versions(*figures))
+        start = max(start, before)
+        versions = max(start, highest), max(start, highest_deleted), start
+        rows.put(self.versions_key, encode_versions(*versions))
 
-    def give(self, version: int, rows: Rows) -> None:
+    def record_version(self, version: int, rows: Rows) -> None:
         """Record that `version` was issued to a key."""
         if version > self.highest:
             self.highest = version
             self.store_versions(rows)
 
-    def delete(self, version: int, rows: Rows) -> None:
+    def record_deleted_version(self, version: int, rows: Rows) -> None:
         """Record that a key with `version` was deleted."""
         if version > self.highest_deleted:
             self.highest_deleted = version
             self.store_versions(rows)
 
-    def record_delete(self, key: bytes, rows: Rows, stamp: Stamp = NO_STAMP) -> None:
+    def add_tombstone(self, key: bytes, rows: Rows, stamp: Stamp = NO_STAMP) -> None:
         """Leave a tombstone if the key is tracked, even if the key was already absent.
 
         The delete takes a new version, so it is above the horizon of every earlier hinted write.
         """
-        if self.history.tracks(key):
+        if self.history.is_tracked(key):
             self.highest = self.highest_deleted = self.highest + 1
             self.store_versions(rows)
             self.history.record_delete(rows, key, self.highest, stamp)
 
     def last_delete(self, rows: Reader, key: bytes) -> int:
         """Return an upper bound on the version of an absent key's last delete."""
-        if self.history.tracks(key):
+        if self.history.is_tracked(key):
             return self.history.last_delete(rows, key)
         return self.highest_deleted
 
     def store_versions(self, rows: Rows) -> None:
-        row = encode_versions(self.highest, self.highest_deleted, self.epoch_begins)
+        row = encode_versions(self.highest, self.highest_deleted, self.epoch_start)
         rows.put(self.versions_key, row)
 
-    def come_to(self, number: ConfigNumber) -> bool:
+    def update_serving(self, number: ConfigNumber) -> bool:
         """Update `serves` now that the group has reached configuration `number`.
 
         Returns:
             Whether the shard has just started being served.
         """
         before = self.serves
-        self.serves = self.record.phase in SERVES and number >= self.epoch_number
-        self.note()
+        self.serves = self.record.phase in SERVING_PHASES and number >= self.epoch_number
+        self.update_fast_paths()
         return self.serves and not before
 
-    def note(self) -> None:
+    def update_fast_paths(self) -> None:
         """Recompute the fast-path flags."""
-        self.plain = self.serves and self.changes is None and not self.unfinished.parts
-        self.opens = self.serves and self.is_named and not self.unfinished.written
+        self.can_fast_write = self.serves and self.changes is None and not self.txns.parts
+        self.can_fast_read = self.serves and self.is_named and not self.txns.write_locks
 
     def refresh(self, rows: Reader, number: ConfigNumber) -> bool:
         """Rebuild all derived state from the rows, for a group at configuration `number`.
@@ -210,47 +210,47 @@ class HeldShard:
             Whether the shard has just started being served, because it arrived or was loaded.
         """
         record = self.record
-        self.sessions.forget()
-        self.batches.reload()
-        assert record.taken <= record.number, record
+        self.sessions.clear_cache()
+        self.batches.clear_cache()
+        assert record.taken_in <= record.number, record
         assert (record.generation == NO_GENERATION) == (record.phase is Phase.ABSENT), record
-        stored, serves = self._stored_versions(rows), record.phase in SERVES
-        self.highest, self.highest_deleted, self.epoch_begins = stored if serves else (0, 0, 0)
-        self.epoch_number = config_of(stored[2])  # responses for a frozen shard report it too
-        came = self.come_to(number)
-        if serves and not self.lifetimes.are_loaded:
-            self.lifetimes.load(rows)
-            self.unfinished.load(rows)
+        stored, serves = self._stored_versions(rows), record.phase in SERVING_PHASES
+        self.highest, self.highest_deleted, self.epoch_start = stored if serves else (0, 0, 0)
+        self.epoch_number = config_of_version(stored[2])  # also reported for a frozen shard
+        started_serving = self.update_serving(number)
+        if serves and not self.ttls.is_loaded:
+            self.ttls.load(rows)
+            self.txns.load(rows)
             self.history.load(rows)
         elif not serves:
-            self.lifetimes.are_loaded = False
-        if record.phase not in GIVEN_OUT:
+            self.ttls.is_loaded = False
+        if record.phase not in OUTGOING_PHASES:
             self.changes = None
         else:
             prefix = changes_prefix(self.id, record.copy_id)
             if self.changes is None or self.changes.prefix != prefix:
                 count = count_changes(rows, prefix)
                 self.changes = ChangeLog(prefix, len(self.prefix), count)
-        self.note()
-        return came
+        self.update_fast_paths()
+        return started_serving
 
 
-def prefixes(shard: ShardId, record: ShardRecord) -> tuple[bytes, ...]:
+def live_prefixes(shard: ShardId, record: ShardRecord) -> tuple[bytes, ...]:
     """Return the prefixes of all rows that a record references. Any other rows are garbage."""
-    rows = () if record.generation == NO_GENERATION else (prefix_of(shard, record.generation),)
-    changes = (changes_prefix(shard, record.copy_id),) if record.phase in GIVEN_OUT else ()
+    rows = () if record.generation == NO_GENERATION else (copy_prefix(shard, record.generation),)
+    changes = (changes_prefix(shard, record.copy_id),) if record.phase in OUTGOING_PHASES else ()
     return rows + changes
 
 
-def find_dead(rows: Reader, alive: Collection[bytes]) -> Iterator[bytes]:
+def find_garbage(rows: Reader, alive: Collection[bytes]) -> Iterator[bytes]:
     """Yield the prefixes that have rows but are not in `alive`, using one seek per prefix."""
     for cursor, end in (CHANGES, COPIES):
         while (found := next(iter(rows.range(cursor, end)), None)) is not None:
-            shard, number = copy_of(found[0])
+            shard, number = parse_copy_key(found[0])
             if found[0] < CHANGES[1]:
                 prefix = changes_prefix(shard, CopyId(number))
             else:
-                prefix = prefix_of(shard, Generation(number))
+                prefix = copy_prefix(shard, Generation(number))
             if prefix not in alive:
                 yield prefix
             cursor = end_of_copy(prefix)

@@ -34,7 +34,7 @@ from shardkv.limits import INTEGER_MAX, SESSION_WINDOW, SESSIONS_MAX, VALUE_BYTE
 from shardkv.protocol import hinted_codec, range_delete_codec, two_phase_codec
 from shardkv.protocol.command_codec import decode, decode_answer
 from shardkv.protocol.commands import (
-    KEEP_MS,
+    KEEP_TTL_MS,
     NO_STAMP,
     Abandoned,
     Addition,
@@ -77,7 +77,7 @@ from shardkv.protocol.transaction_codec import LARGE_FORMAT, commit_format
 from shardkv.protocol.ttl_codec import FORMAT, oldest_format
 from shardkv.statemachine import transactions
 from shardkv.statemachine.idempotency import (
-    NAMES_MAX,
+    IDEMPOTENCY_KEYS_MAX,
     IdempotencyStats,
     IdempotencyTable,
     expired_idempotency_keys,
@@ -97,13 +97,13 @@ from shardkv.statemachine.rows import (
     row_version,
 )
 from shardkv.statemachine.shard import HeldShard
-from shardkv.statemachine.transactions import number_in
+from shardkv.statemachine.transactions import parse_integer
 from shardkv.statemachine.ttl import TtlEntry, TtlTable
-from shardkv.statemachine.two_phase_commit import KEEPS, PreparedPart, PreparedWrite
+from shardkv.statemachine.two_phase_commit import KEEP_TTL, PreparedPart, PreparedWrite
 from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, Row, SessionId, Version
 
 _BAD_COMMAND: Final = Answer(Code.BAD_COMMAND)
-_TAKEN: Final = Answer(Code.TAKEN)
+_LOCK_CONFLICT: Final = Answer(Code.TAKEN)
 _new: Final = tuple.__new__  # half the cost of a NamedTuple's constructor
 # Every write needs these, and looking up an enum member takes 60 ns.
 _OK: Final = Code.OK
@@ -118,11 +118,11 @@ LAZY_DIGEST_BYTES_MAX: Final = 512
 A session identifies a larger command by its digest from the start, which bounds the session's
 memory.
 """
-_Several: TypeAlias = Batch | DeleteRange | Commit | Prepare | RenewTtls
+_MultiResultCommand: TypeAlias = Batch | DeleteRange | Commit | Prepare | RenewTtls
 FILES_LEVEL: Final = 3
 """From this feature level on, every replica rejects an append to the head of a file."""
 _Puts: TypeAlias = tuple[BatchWrite, ...]
-LATE_BIRTH_LEVEL: Final = 4
+TTL_AT_FINISH_LEVEL: Final = 4
 """From this feature level on, the TTL of a prepared write starts at `Finish` instead of `Prepare`.
 
 The level selects the behavior because all replicas of a group must agree.
@@ -136,13 +136,13 @@ class StoreMachine(OwnedShards):
     """The state machine of one group: its shards, and the client reads and writes on them.
 
     Args:
-        names_max: The maximum number of idempotency keys per shard. See `OwnedShards` for the other
-            arguments.
+        idempotency_keys_max: The maximum number of idempotency keys per shard. See `OwnedShards`
+            for the other arguments.
     """
 
     _decode = staticmethod(decode)
     """A hook for the simulator, which decodes each command once for all replicas in its process."""
-    parts_made = 0
+    parts_prepared = 0
     """The number of transaction parts prepared here since the process started.
 
     While this counter and the leader are unchanged, no cross-group transaction has started in this
@@ -156,10 +156,10 @@ class StoreMachine(OwnedShards):
         *,
         window: int = SESSION_WINDOW,
         sessions_max: int = SESSIONS_MAX,
-        names_max: int = NAMES_MAX,
+        idempotency_keys_max: int = IDEMPOTENCY_KEYS_MAX,
     ) -> None:
         super().__init__(gid, nshards, window=window, sessions_max=sessions_max)
-        self._names_max = names_max
+        self._idempotency_keys_max = idempotency_keys_max
 
     # Reads. The caller must ensure that the applied state is recent enough.
 
@@ -170,10 +170,10 @@ class StoreMachine(OwnedShards):
         freeze and runs after it must not see state that the new owner may have overwritten (S1).
         """
         held = self._shards[shard]
-        if not held.opens:
-            if not self._answers_about(held):
-                return self._elsewhere(held)
-            if key in held.unfinished.written:
+        if not held.can_fast_read:
+            if not self._is_served(held):
+                return self._not_served(held)
+            if key in held.txns.write_locks:
                 return LOCKED
         row_key = held.data_prefix + key
         row = rows.get(row_key)
@@ -182,29 +182,31 @@ class StoreMachine(OwnedShards):
     def applied_row(self, rows: Reader, shard: ShardId, key: bytes) -> Row | None:
         """Like `get`, but ignore locks. Return None if the shard is not served here."""
         held = self._shards[shard]
-        if not self._answers_about(held):
+        if not self._is_served(held):
             return None
         row_key = held.data_prefix + key
         row = rows.get(row_key)
         return ABSENT if row is None else decode_row(row_key, row)
 
-    def writer(self, rows: Reader, shard: ShardId, key: bytes, version: int) -> Stamp:
+    def last_writer(self, rows: Reader, shard: ShardId, key: bytes, version: int) -> Stamp:
         """Return the stamp of the write that left the key at its current version, if it had one."""
         stamp, is_current = self._shards[shard].history.last_writer(rows, key, version)
         return stamp if is_current else NO_STAMP
 
-    def absence(self, rows: Reader, shard: ShardId, key: bytes) -> tuple[int, int]:
+    def delete_history(self, rows: Reader, shard: ShardId, key: bytes) -> tuple[int, int]:
         """Return the shard's horizon and the version of an absent key's last delete."""
         held = self._shards[shard]
         last_delete = held.last_delete(rows, key)
         # A prepared put already has its version, and the shard's horizon may have passed it since.
-        is_locked = key in held.unfinished.written
+        is_locked = key in held.txns.write_locks
         return last_delete if is_locked else held.highest_deleted, last_delete
 
-    def untracked(self, prefixes: Sequence[bytes]) -> Iterator[tuple[ShardId, list[bytes]]]:
+    def untracked_prefixes(
+        self, prefixes: Sequence[bytes]
+    ) -> Iterator[tuple[ShardId, list[bytes]]]:
         """Yield each served shard that does not track all of `prefixes`, with the missing ones."""
         for held in self._shards:
-            missing = [prefix for prefix in prefixes if not held.history.tracks(prefix)]
+            missing = [prefix for prefix in prefixes if not held.history.is_tracked(prefix)]
             if missing and held.serves:
                 yield held.id, missing
 
@@ -224,14 +226,14 @@ class StoreMachine(OwnedShards):
             if after != last:  # rare: a listing usually resumes after the same key in all shards
                 last, begin = after, prefix if after is None else max(prefix, after + b"\0")
             held = self._shards[shard]
-            if not self._answers_about(held):
-                found.append(self._elsewhere(held))
+            if not self._is_served(held):
+                found.append(self._not_served(held))
                 continue
             lo, hi = held.data_prefix + begin, held.prefix + end
             found.append((lo, hi if lo < hi else lo))
         return found
 
-    def survey(
+    def scan_sessions(
         self, rows: Reader, shard: ShardId, after: int = 0, seen: int = 0
     ) -> Iterator[tuple[int, int]]:
         """Yield each session with an ID above `after`, along with its highest sequence number.
@@ -241,37 +243,36 @@ class StoreMachine(OwnedShards):
         is not served here.
         """
         held = self._shards[shard]
-        if self._answers_about(held):
-            yield from held.sessions.survey(rows, after, seen)
+        if self._is_served(held):
+            yield from held.sessions.scan_activity(rows, after, seen)
 
-    def digests(self, rows: Reader, shard: ShardId, session: int) -> tuple[bytes, ...]:
+    def session_digests(self, rows: Reader, shard: ShardId, session: int) -> tuple[bytes, ...]:
         """Return the digests of the commands whose results a session still holds."""
         return self._shards[shard].sessions.digests(rows, session)
 
-    def owner(self, rows: Reader, shard: ShardId, session: int) -> str | None:
+    def session_owner(self, rows: Reader, shard: ShardId, session: int) -> str | None:
         """Return the restricted user who opened a session.
 
         The result is "" if the session has no owner or does not exist, and None if the shard is not
         served here.
         """
         held = self._shards[shard]
-        if not self._answers_about(held):
+        if not self._is_served(held):
             return None
         key = owner_key(held.prefix, session)
         row = rows.get(key)
         return "" if row is None else decode_owner(key, row)
 
-    def names(self, rows: Reader, shard: ShardId) -> IdempotencyStats | None:
+    def idempotency_stats(self, rows: Reader, shard: ShardId) -> IdempotencyStats | None:
         """Return a shard's age and idempotency record count, or None if it is not served here."""
         held = self._shards[shard]
-        return idempotency_stats(rows, held.prefix) if self._answers_about(held) else None
+        return idempotency_stats(rows, held.prefix) if self._is_served(held) else None
 
-    def has_old_names(self, rows: Reader, shard: ShardId, age: int) -> bool:
+    def has_expired_records(self, rows: Reader, shard: ShardId, age: int) -> bool:
         """Return whether a served shard has idempotency records that have expired at `age`."""
         held = self._shards[shard]
-        return (
-            next(expired_idempotency_keys(rows, held.prefix, age, held.forgotten), None) is not None
-        )
+        expired = expired_idempotency_keys(rows, held.prefix, age, held.expiry_cursor)
+        return next(expired, None) is not None
 
     # Applying commands
 
@@ -283,7 +284,7 @@ class StoreMachine(OwnedShards):
 
         Raises:
             StopReplica: The command or configuration has a newer format or kind, or the result
-                would depend on this node's own settings (`_counts_as`).
+                would depend on this node's own settings (`_has_same_shard_count`).
             RowDamaged, SessionRowDamaged, IllegalTransition: An invariant is violated, and the
                 replica must stop.
         """
@@ -303,9 +304,9 @@ class StoreMachine(OwnedShards):
         if isinstance(decoded, Abandoned):
             return self._abandon(index, decoded, rows)
         if isinstance(decoded, Raise):
-            return self._raise(decoded, rows)
+            return self._raise_level(decoded, rows)
         if isinstance(decoded, At):
-            result = self._hear(decoded, rows)
+            result = self._apply_times(decoded, rows)
             if isinstance(result, Answer):
                 return result
             decoded = result
@@ -314,7 +315,7 @@ class StoreMachine(OwnedShards):
         held = self._shards[decoded.shard]
         match decoded:
             case Batch():
-                return self._mutate_all(held, decoded, rows)
+                return self._apply_batch(held, decoded, rows)
             case DeleteRange():
                 return self._delete_range(held, decoded, rows)
             case HintedWrite():
@@ -344,7 +345,7 @@ class StoreMachine(OwnedShards):
             case PassTime():
                 return self._pass_time(held, decoded, rows)
             case Chunk():
-                return self._chunk(held, decoded, rows)
+                return self._stage_chunk(held, decoded, rows)
             case Install():
                 return self._install(held, decoded, rows)
             case Freeze():
@@ -368,40 +369,41 @@ class StoreMachine(OwnedShards):
             return _BAD_COMMAND
         held = self._shards[command.shard]
         locked = False
-        if not held.plain:
+        if not held.can_fast_write:
             if not held.serves:
-                return self._elsewhere(held)
+                return self._not_served(held)
             if held.changes is not None:
-                rows = held.changes.noting(rows, self._index)
-            locked = held.unfinished.locks(command.key)
+                rows = held.changes.track(rows, self._index)
+            locked = held.txns.is_locked(command.key)
         op, _, session, seq, floor, key, value, if_version, once = command
-        known_by = command if len(key) + len(value) <= LAZY_DIGEST_BYTES_MAX else command.digest
-        outcome = held.sessions.check(rows, session, seq, floor, known_by)
+        identity = command if len(key) + len(value) <= LAZY_DIGEST_BYTES_MAX else command.digest
+        outcome = held.sessions.check(rows, session, seq, floor, identity)
         if outcome is _FRESH:
             if locked:
                 return LOCKED  # not recorded, so a retry is evaluated again
             answer = (
                 self._write(held, op, key, value, if_version, rows)
                 if once is None
-                else self._write_once(held, command, once, rows)
+                else self._write_idempotent(held, command, once, rows)
             )
             if answer.code is _NAMES_FULL:
                 return answer  # not recorded either
-            if op is _DELETE and once is None and answer.code is _OK and held.history.tracks(key):
+            is_plain_delete = op is _DELETE and once is None
+            if is_plain_delete and answer.code is _OK and held.history.is_tracked(key):
                 answer = Answer(_OK, (0, held.highest_deleted))  # the base of a later hinted write
-            held.sessions.record(rows, session, seq, floor, known_by, answer)
+            held.sessions.record(rows, session, seq, floor, identity, answer)
             return answer
         if type(outcome) is Recorded:
             held.sessions.acknowledge(rows, session, floor)
-            return decode_answer(outcome.answer)
+            return decode_answer(outcome.result)
         assert isinstance(outcome, Verdict)
-        return self._verdict(outcome)
+        return self._session_rejection(outcome)
 
-    def _write_once(
+    def _write_idempotent(
         self, held: HeldShard, command: Mutation, once: IdempotencyKey, rows: Rows
     ) -> Answer:
         op, key, value, if_version = command.op, command.key, command.value, command.if_version
-        return self._once(
+        return self._run_idempotent(
             held,
             once,
             command.digest,
@@ -414,22 +416,22 @@ class StoreMachine(OwnedShards):
         if self.level < hinted_codec.FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not held.serves:
-            return self._elsewhere(held)
-        rows = self._noting(held, rows)
+            return self._not_served(held)
+        rows = self._track_changes(held, rows)
         session, seq, floor, digest = command.session, command.seq, command.floor, command.digest
         outcome = held.sessions.check(rows, session, seq, floor, digest)
         if isinstance(outcome, Recorded):
             held.sessions.acknowledge(rows, session, floor)
-            return decode_answer(outcome.answer)
+            return decode_answer(outcome.result)
         if outcome is not Verdict.FRESH:
-            return self._verdict(outcome)
-        if held.unfinished.locks(command.key):
+            return self._session_rejection(outcome)
+        if held.txns.is_locked(command.key):
             return LOCKED
-        answer = self._supersede(held, command, rows)
+        answer = self._write_if_unchanged(held, command, rows)
         held.sessions.record(rows, session, seq, floor, digest, answer)
         return answer
 
-    def _supersede(self, held: HeldShard, command: HintedWrite, rows: Rows) -> Answer:
+    def _write_if_unchanged(self, held: HeldShard, command: HintedWrite, rows: Rows) -> Answer:
         """Write the key if the rule in `shardkv/hinted_handoff/writes.py` allows it."""
         key, base, stamp = command.key, command.base, command.stamp
         row_key = held.data_prefix + key
@@ -446,66 +448,66 @@ class StoreMachine(OwnedShards):
             return Answer(Code.VERSION_MISMATCH, _base_of(held, version))
         answer = self._write(held, command.op, key, command.value or b"", None, rows, stamp)
         if command.value is not None:
-            held.history.sign(rows, key, answer.facts[0], stamp)
+            held.history.record_writer(rows, key, answer.facts[0], stamp)
         return Answer(_OK, _base_of(held, answer.facts[0]))
 
     def _track_keys(self, held: HeldShard, command: TrackKeys, rows: Rows) -> Answer:
         if self.level < hinted_codec.FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not held.serves:
-            return self._elsewhere(held)
-        held.history.track(self._noting(held, rows), command.prefixes, held.highest_deleted)
+            return self._not_served(held)
+        held.history.track(self._track_changes(held, rows), command.prefixes, held.highest_deleted)
         return DONE
 
-    def _mutate_all(self, held: HeldShard, batch: Batch, rows: Rows) -> Answer:
+    def _apply_batch(self, held: HeldShard, batch: Batch, rows: Rows) -> Answer:
         """Apply a batch atomically and at most once, like `_mutate`. See `batches.py`."""
         if not held.serves:
-            return self._elsewhere(held)
-        rows = self._noting(held, rows)
+            return self._not_served(held)
+        rows = self._track_changes(held, rows)
         _, session, seq, floor, _, once = batch
         digest = batch.digest
         outcome = held.sessions.check(rows, session, seq, floor, digest)
         if outcome is Verdict.FRESH:
-            if held.unfinished.excludes((), batch.writes):
+            if held.txns.has_conflict((), batch.writes):
                 return LOCKED
             answer = (
                 self._write_all(held, batch.writes, rows)
                 if once is None
-                else self._once(
+                else self._run_idempotent(
                     held, once, digest, rows, lambda: self._write_all(held, batch.writes, rows)
                 )
             )
             if answer.code is Code.NAMES_FULL:
                 return answer
-            self._record_many(held, batch, digest, answer, rows)
+            self._record_result(held, batch, digest, answer, rows)
             return answer
         if isinstance(outcome, Verdict):
-            return self._verdict(outcome)
-        return self._repeated(held, batch, outcome, rows)
+            return self._session_rejection(outcome)
+        return self._replay_result(held, batch, outcome, rows)
 
     def _delete_range(self, held: HeldShard, command: DeleteRange, rows: Rows) -> Answer:
         """Apply one step of a range delete at most once, like a batch. See `range_delete.py`."""
         if self.level < range_delete_codec.FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not held.serves:
-            return self._elsewhere(held)
-        rows, digest = self._noting(held, rows), command.digest
+            return self._not_served(held)
+        rows, digest = self._track_changes(held, rows), command.digest
         outcome = held.sessions.check(rows, command.session, command.seq, command.floor, digest)
         if isinstance(outcome, Recorded):
-            return self._repeated(held, command, outcome, rows)
+            return self._replay_result(held, command, outcome, rows)
         if outcome is not Verdict.FRESH:
-            return self._verdict(outcome)
+            return self._session_rejection(outcome)
         result = delete_step(held, command, rows)
         if result is None:
             return LOCKED  # not recorded, so a retry is evaluated again
         answer = Answer(_OK, range_delete_codec.encode_step(result))
-        self._record_many(held, command, digest, answer, rows)
+        self._record_result(held, command, digest, answer, rows)
         return answer
 
     def _open_session(self, held: HeldShard, rows: Rows) -> Answer:
         if not held.serves:
-            return self._elsewhere(held)
-        session = held.sessions.open(self._noting(held, rows))
+            return self._not_served(held)
+        session = held.sessions.open(self._track_changes(held, rows))
         if session is None:
             return Answer(Code.SESSIONS_FULL, (self._sessions_max,))
         return Answer(Code.OK, (session,))
@@ -515,18 +517,18 @@ class StoreMachine(OwnedShards):
         answer = self._open_session(held, rows)
         if answer.code is _OK:
             key = owner_key(held.prefix, answer.facts[0])
-            self._noting(held, rows).put(key, encode_owner(command.user))
+            self._track_changes(held, rows).put(key, encode_owner(command.user))
         return answer
 
     def _expire_sessions(self, held: HeldShard, command: ExpireSessions, rows: Rows) -> Answer:
         """Delete idle sessions, unless the shard is frozen and must not change (S4)."""
         if not held.serves:
-            return self._elsewhere(held)
-        rows = self._noting(held, rows)
+            return self._not_served(held)
+        rows = self._track_changes(held, rows)
         dropped = 0
         for session, idle_since in command.idle:
             if held.sessions.drop(rows, session, idle_since=idle_since):
-                held.batches.forget(rows, session)
+                held.batches.drop_session(rows, session)
                 if rows.get(owner := owner_key(held.prefix, session)) is not None:
                     rows.delete(owner)
                 dropped += 1
@@ -535,9 +537,9 @@ class StoreMachine(OwnedShards):
     def _pass_time(self, held: HeldShard, command: PassTime, rows: Rows) -> Answer:
         """Advance the shard's age, unless the shard is frozen (S4)."""
         if not held.serves:
-            return self._elsewhere(held)
-        noting = self._noting(held, rows)
-        IdempotencyTable(noting, held.prefix, forgotten=held.forgotten).pass_time(command.ms)
+            return self._not_served(held)
+        tracked = self._track_changes(held, rows)
+        IdempotencyTable(tracked, held.prefix, cursor=held.expiry_cursor).advance_age(command.ms)
         return DONE
 
     # Executing writes and recording their results
@@ -547,16 +549,16 @@ class StoreMachine(OwnedShards):
 
         A rejection has no side effects and includes the position of the failed write.
         """
-        unseen = Overlay(rows)
+        overlay = Overlay(rows)
         highest, highest_deleted = held.highest, held.highest_deleted
         versions: list[int] = []
         for at, write in enumerate(writes):
-            code, facts = self._write(held, *write[:4], unseen)
+            code, facts = self._write(held, *write[:4], overlay)
             if code is not _OK:
                 held.highest, held.highest_deleted = highest, highest_deleted
                 return Answer(code, (*facts, at))
             versions += facts
-        apply_buffered_writes(unseen, rows)
+        apply_buffered_writes(overlay, rows)
         return Answer(Code.OK, tuple(versions))
 
     def _write(
@@ -573,10 +575,10 @@ class StoreMachine(OwnedShards):
 
         A version that a client has read is never reused for another value; see `shard.py`.
         """
-        name, key = key, held.data_prefix + key
+        user_key, key = key, held.data_prefix + key
         if op is _PUT and if_version is None:  # a blind write, which needs no lookup
             version = held.highest + 1
-            held.give(version, rows)
+            held.record_version(version, rows)
             rows.put(key, encode_row(version, value))
             return _new(Answer, (_OK, (version,)))
         row = rows.get(key)
@@ -585,9 +587,9 @@ class StoreMachine(OwnedShards):
             return Answer(Code.VERSION_MISMATCH, (version,))
         if op is _DELETE:
             if row is not None:
-                held.delete(version, rows)
+                held.record_deleted_version(version, rows)
                 rows.delete(key)
-            held.record_delete(name, rows, stamp)
+            held.add_tombstone(user_key, rows, stamp)
             return Answer(_OK, (0,))
         if op is _APPEND and row is not None:
             if row.startswith(HEAD, ROW_OVERHEAD_BYTES) and self.level >= FILES_LEVEL:
@@ -597,22 +599,22 @@ class StoreMachine(OwnedShards):
                 return Answer(Code.VALUE_TOO_LONG, (length,))
             value = row[ROW_OVERHEAD_BYTES:] + value
         version = version or held.highest_deleted
-        if version < held.epoch_begins:
-            version = held.epoch_begins
+        if version < held.epoch_start:
+            version = held.epoch_start
         version += 1
-        held.give(version, rows)
+        held.record_version(version, rows)
         rows.put(key, encode_row(version, value))
         return _new(Answer, (_OK, (version,)))
 
     def _put_all(self, held: HeldShard, writes: Sequence[BatchWrite], rows: Rows) -> list[int]:
         """Execute unconditional puts in order, as `_write` would, and return their versions."""
-        given = held.highest
+        version = held.highest
         versions: list[int] = []
         for _, key, value, _, _ in writes:
-            given += 1
-            versions.append(given)
-            rows.put(held.data_prefix + key, encode_row(given, value))
-        held.give(given, rows)
+            version += 1
+            versions.append(version)
+            rows.put(held.data_prefix + key, encode_row(version, value))
+        held.record_version(version, rows)
         return versions
 
     def _add(self, held: HeldShard, addition: Addition, rows: Rows) -> Answer:
@@ -627,68 +629,73 @@ class StoreMachine(OwnedShards):
         value, version = ABSENT if data is None else decode_row(row_key, data)
         if if_version is not None and if_version != version:
             return Answer(Code.VERSION_MISMATCH, (version,))
-        found = number_in(value)
+        found = parse_integer(value)
         if found is None or abs(found + number) > INTEGER_MAX:
             return Answer(Code.NOT_A_NUMBER)
         total = found + number
-        code, given = self._write(held, _PUT, key, b"%d" % total, version, rows)
-        return Answer(code, (*given, abs(total), int(total < 0)))
+        code, versions = self._write(held, _PUT, key, b"%d" % total, version, rows)
+        return Answer(code, (*versions, abs(total), int(total < 0)))
 
-    def _once(
+    def _run_idempotent(
         self,
         held: HeldShard,
         once: IdempotencyKey,
         digest: bytes,
         rows: Rows,
-        do: Callable[[], Answer],
+        execute: Callable[[], Answer],
     ) -> Answer:
-        """Call `do` unless the idempotency key already has a result (`idempotency.py`).
+        """Call `execute` unless the idempotency key already has a result (`idempotency.py`).
 
         Args:
             digest: The digest that identifies the request.
         """
-        names = IdempotencyTable(rows, held.prefix, self._names_max, held.forgotten)
-        known = names.recall(once, digest)
-        if type(known) is bytes:
-            return decode_answer(known)
-        if known is not None:
+        table = IdempotencyTable(rows, held.prefix, self._idempotency_keys_max, held.expiry_cursor)
+        recorded = table.lookup(once, digest)
+        if type(recorded) is bytes:
+            return decode_answer(recorded)
+        if recorded is not None:
             return Answer(Code.NAME_REUSED)
-        if not names.make_room():
-            return Answer(Code.NAMES_FULL, (self._names_max,))
-        answer = do()
-        names.remember(once, digest, answer.encode())
+        if not table.ensure_capacity():
+            return Answer(Code.NAMES_FULL, (self._idempotency_keys_max,))
+        answer = execute()
+        table.record(once, digest, answer.encode())
         return answer
 
-    def _record_many(
-        self, held: HeldShard, command: _Several, known_by: KnownBy, answer: Answer, rows: Rows
+    def _record_result(
+        self,
+        held: HeldShard,
+        command: _MultiResultCommand,
+        identity: KnownBy,
+        answer: Answer,
+        rows: Rows,
     ) -> None:
         """Record a result that may have more facts than fit into the session's row.
 
         Args:
-            known_by: The command's digest, or an object that computes it on demand.
+            identity: The command's digest, or an object that computes it on demand.
         """
         session, seq, floor = command.session, command.seq, command.floor
         if answer.code is Code.OK:
-            held.batches.remember(rows, session, seq, floor, answer.facts)
+            held.batches.record(rows, session, seq, floor, answer.facts)
             answer = DONE
-        held.sessions.record(rows, session, seq, floor, known_by, answer)
+        held.sessions.record(rows, session, seq, floor, identity, answer)
 
-    def _repeated(
-        self, held: HeldShard, command: _Several, outcome: Recorded, rows: Rows
+    def _replay_result(
+        self, held: HeldShard, command: _MultiResultCommand, outcome: Recorded, rows: Rows
     ) -> Answer:
         """Return the result that the command had when it was first applied."""
         held.sessions.acknowledge(rows, command.session, command.floor)
-        answer = decode_answer(outcome.answer)
+        answer = decode_answer(outcome.result)
         if answer.code is Code.OK:
-            facts = held.batches.recall(rows, command.session, command.seq)
+            facts = held.batches.lookup(rows, command.session, command.seq)
             answer = Answer(Code.OK, facts)
         return answer
 
-    def _noting(self, held: HeldShard, rows: Rows) -> Rows:
+    def _track_changes(self, held: HeldShard, rows: Rows) -> Rows:
         """Return `rows`, with change tracking if the shard is being transferred (safeguard H01)."""
-        return rows if held.changes is None else held.changes.noting(rows, self._index)
+        return rows if held.changes is None else held.changes.track(rows, self._index)
 
-    def _verdict(self, verdict: Verdict) -> Answer:
+    def _session_rejection(self, verdict: Verdict) -> Answer:
         match verdict:
             case Verdict.STALE:
                 return Answer(Code.SEQUENCE_STALE)
@@ -703,50 +710,51 @@ class StoreMachine(OwnedShards):
 
     # Unfinished transactions, for the leader
 
-    def parts(self) -> Iterator[tuple[ShardId, TransactionId, int]]:
+    def prepared_parts(self) -> Iterator[tuple[ShardId, TransactionId, int]]:
         """Yield the unfinished prepared parts in the served shards.
 
         Each item is the shard, the transaction ID, and the floor of the client's session in the
         home shard.
         """
         for held in self._shards:
-            if held.unfinished.parts and held.serves:
-                for id_, home_floor in held.unfinished.parts.items():
+            if held.txns.parts and held.serves:
+                for id_, home_floor in held.txns.parts.items():
                     yield held.id, id_, home_floor
 
-    def outcomes(self) -> Iterator[tuple[TransactionId, tuple[ShardId, ...]]]:
+    def commit_records(self) -> Iterator[tuple[TransactionId, tuple[ShardId, ...]]]:
         """Yield the served shards' commit records, each with its participant shards."""
         for held in self._shards:
-            if held.unfinished.outcomes and held.serves:
-                yield from held.unfinished.outcomes.items()
+            if held.txns.commit_records and held.serves:
+                yield from held.txns.commit_records.items()
 
     def is_large(self, shard: ShardId, id_: TransactionId) -> bool:
         """Return whether the shard holds pieces of this transaction."""
-        return id_ in self._shards[shard].unfinished.pieces
+        return id_ in self._shards[shard].txns.pieces
 
     def locked_keys(self, shard: ShardId) -> tuple[bytes, ...]:
         """Return the shard's write-locked keys, for diagnostics."""
-        return tuple(self._shards[shard].unfinished.written)
+        return tuple(self._shards[shard].txns.write_locks)
 
     def starts_ttls(self, command: Finish) -> bool:
         """Return whether a `Finish` must carry the time, because its prepared part sets a TTL."""
-        if self.level < LATE_BIRTH_LEVEL or not command.done or command.shard >= self.nshards:
+        shard = command.shard
+        if self.level < TTL_AT_FINISH_LEVEL or not command.committed or shard >= self.nshards:
             return False
-        return command.id in self._shards[command.shard].unfinished.ending
+        return command.id in self._shards[shard].txns.with_ttl
 
     # Admission checks
 
-    def is_free(self, command: Mutation | Batch | Commit) -> bool:
+    def passes_lock_check(self, command: Mutation | Batch | Commit) -> bool:
         """Return whether a command may be proposed as far as locks are concerned.
 
         That is the case if it conflicts with no lock, or if its client holds locks itself, in which
         case the rejection must go through the log.
         """
         if isinstance(command, Mutation):
-            return not self._shards[command.shard].unfinished.locks(command.key)
+            return not self._shards[command.shard].txns.is_locked(command.key)
         if isinstance(command, Batch):
-            return not self._shards[command.shard].unfinished.excludes((), command.writes)
-        return bool(command.others) or not self._excludes(command.parts)
+            return not self._shards[command.shard].txns.has_conflict((), command.writes)
+        return bool(command.participants) or not self._has_lock_conflict(command.parts)
 
     def is_fresh(self, rows: Reader, command: Mutation | Batch | Commit) -> bool:
         """Return whether a command is new. A retry must get its result through the log."""
@@ -755,10 +763,10 @@ class StoreMachine(OwnedShards):
         verdict = sessions.check(rows, command.session, command.seq, command.floor, digest)
         return verdict is Verdict.FRESH
 
-    def _excludes(self, parts: Sequence[Part]) -> bool:
+    def _has_lock_conflict(self, parts: Sequence[Part]) -> bool:
         for shard, checks, writes in parts:
-            unfinished = self._shards[shard].unfinished
-            if unfinished.parts and unfinished.excludes(checks, writes):
+            txns = self._shards[shard].txns
+            if txns.parts and txns.has_conflict(checks, writes):
                 return True
         return False
 
@@ -774,9 +782,9 @@ class StoreMachine(OwnedShards):
         found = []
         for at, shard in enumerate(shards):
             held = self._shards[shard]
-            if held.unfinished.written:
+            if held.txns.write_locks:
                 lo, hi = spans[at]
-                keys = [key for key in held.unfinished.written if lo <= held.data_prefix + key < hi]
+                keys = [key for key in held.txns.write_locks if lo <= held.data_prefix + key < hi]
                 found += [(key, at) for key in keys]
         return max(found, default=None) if reverse else min(found, default=None)
 
@@ -789,52 +797,54 @@ class StoreMachine(OwnedShards):
         if not command.parts and self.level < LARGE_FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not home.serves:
-            return self._elsewhere(home)
-        noting = self._noting(home, rows)
-        known_by, others = command.id, command.others
-        if others and others[-1] >= self.nshards:
+            return self._not_served(home)
+        tracked = self._track_changes(home, rows)
+        identity, participants = command.id, command.participants
+        if participants and participants[-1] >= self.nshards:
             return Answer(Code.BAD_COMMAND)  # it could never be finished or forgotten
-        outcome = home.sessions.check(noting, command.session, command.seq, command.floor, known_by)
+        outcome = home.sessions.check(
+            tracked, command.session, command.seq, command.floor, identity
+        )
         if isinstance(outcome, Recorded):
-            return self._repeated(home, command, outcome, noting)
+            return self._replay_result(home, command, outcome, tracked)
         if outcome is not Verdict.FRESH:
-            return self._verdict(outcome)
-        if others and self._may_be_forgotten(home, command.session, noting):
+            return self._session_rejection(outcome)
+        if participants and self._predates_recovery(home, command.session, tracked):
             return Answer(Code.SESSION_EXPIRED)
         for part in command.parts:
             if part.shard >= self.nshards or not self._shards[part.shard].serves:
                 return Answer(Code.ELSEWHERE, (part.shard,))
-        if self._excludes(command.parts):
-            if not others:
+        if self._has_lock_conflict(command.parts):
+            if not participants:
                 return LOCKED
-            answer = _TAKEN
-        elif others and not home.unfinished.may_decide:
-            answer = _TAKEN
+            answer = _LOCK_CONFLICT
+        elif participants and not home.txns.can_record_commit:
+            answer = _LOCK_CONFLICT
         elif command.once is None:
             answer = self._transact(command.parts, rows)
         else:
-            answer = self._transact_once(home, command, rows)
+            answer = self._transact_idempotent(home, command, rows)
             if answer.code is Code.NAMES_FULL:
                 return answer
-        if others and answer.code is _OK:
-            home.unfinished.decide(noting, known_by, others)
-        self._record_many(home, command, known_by, answer, noting)
+        if participants and answer.code is _OK:
+            home.txns.record_commit(tracked, identity, participants)
+        self._record_result(home, command, identity, answer, tracked)
         return answer
 
-    def _may_be_forgotten(self, held: HeldShard, session: SessionId, rows: Rows) -> bool:
+    def _predates_recovery(self, held: HeldShard, session: SessionId, rows: Rows) -> bool:
         """Return whether a recovery may have lost results recorded for this session.
 
         See property 6 in `two_phase_commit.py`.
         """
         return held.sessions.opened_since(rows, session) >= SESSIONS_SKIPPED
 
-    def _transact_once(self, home: HeldShard, command: Commit, rows: Rows) -> Answer:
+    def _transact_idempotent(self, home: HeldShard, command: Commit, rows: Rows) -> Answer:
         assert command.once is not None and len(command.parts) == 1, "guaranteed by the codec"
-        return self._once(
+        return self._run_idempotent(
             home,
             command.once,
-            command.content,
-            self._noting(home, rows),
+            command.content_digest,
+            self._track_changes(home, rows),
             lambda: self._transact(command.parts, rows),
         )
 
@@ -855,26 +865,26 @@ class StoreMachine(OwnedShards):
             return Answer(_OK, tuple(versions))
         shards = [self._shards[part.shard] for part in parts]
         highest = [(held.highest, held.highest_deleted) for held in shards]
-        unseen = [Overlay(rows) for _ in parts]
+        overlays = [Overlay(rows) for _ in parts]
         facts: list[int] = []
         at = 0
-        for held, part, tried in zip(shards, parts, unseen, strict=True):
+        for held, part, overlay in zip(shards, parts, overlays, strict=True):
             for write in part.writes:
-                keeps = write.ttl_ms == KEEP_MS
-                before = held.lifetimes.version(tried, write.key) if keeps else 0
-                code, new = self._try(held, write, tried)
+                keeps_ttl = write.ttl_ms == KEEP_TTL_MS
+                before = held.ttls.key_version(overlay, write.key) if keeps_ttl else 0
+                code, new = self._try_write(held, write, overlay)
                 if code is not _OK:
-                    for changed, (given, deleted) in zip(shards, highest, strict=True):
-                        changed.highest, changed.highest_deleted = given, deleted
+                    for changed, (issued, deleted) in zip(shards, highest, strict=True):
+                        changed.highest, changed.highest_deleted = issued, deleted
                     return Answer(code, (*new, at))
-                if keeps:
-                    held.lifetimes.keep(tried, write.key, before, new[0])
+                if keeps_ttl:
+                    held.ttls.keep_ttl(overlay, write.key, before, new[0])
                 elif write.ttl_ms is not None:
-                    held.lifetimes.begin(tried, write.key, new[0], write.ttl_ms)
+                    held.ttls.set_ttl(overlay, write.key, new[0], write.ttl_ms)
                 facts += new
                 at += 1
-        for held, tried in zip(shards, unseen, strict=True):
-            apply_buffered_writes(tried, self._noting(held, rows))
+        for held, overlay in zip(shards, overlays, strict=True):
+            apply_buffered_writes(overlay, self._track_changes(held, rows))
         return Answer(Code.OK, tuple(facts))
 
     def _are_plain_puts(self, parts: tuple[Part, ...]) -> bool:
@@ -888,10 +898,10 @@ class StoreMachine(OwnedShards):
                 return False
         return True
 
-    def _try(self, held: HeldShard, write: BatchWrite | Addition, tried: Rows) -> Answer:
+    def _try_write(self, held: HeldShard, write: BatchWrite | Addition, overlay: Rows) -> Answer:
         if isinstance(write, Addition):
-            return self._add(held, write, tried)
-        return self._write(held, *write[:4], tried)
+            return self._add(held, write, overlay)
+        return self._write(held, *write[:4], overlay)
 
     def _settle(self, home: HeldShard, command: Settle, rows: Rows) -> Answer:
         """Return a transaction's outcome, and abort the transaction if it is still undecided.
@@ -903,30 +913,30 @@ class StoreMachine(OwnedShards):
         if self.level < two_phase_codec.FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not home.serves:
-            return self._elsewhere(home)
-        if command.id in home.unfinished.outcomes:
+            return self._not_served(home)
+        if command.id in home.txns.commit_records:
             return Answer(_OK, (1,))
-        rows = self._noting(home, rows)
+        rows = self._track_changes(home, rows)
         _, session, seq, floor = command
-        known_by = command.id
-        outcome = home.sessions.check(rows, session, seq, floor, known_by)
+        identity = command.id
+        outcome = home.sessions.check(rows, session, seq, floor, identity)
         if isinstance(outcome, Recorded):
-            return Answer(_OK, (int(decode_answer(outcome.answer).code is _OK),))
-        if outcome is Verdict.OVER_WINDOW:
-            return self._verdict(outcome)  # unreachable for a prepared part; see `_prepare`
-        if outcome is not Verdict.FRESH or self._may_be_forgotten(home, session, rows):
+            return Answer(_OK, (int(decode_answer(outcome.result).code is _OK),))
+        if outcome is Verdict.OVER_WINDOW:  # unreachable for a prepared part; see `_prepare`
+            return self._session_rejection(outcome)
+        if outcome is not Verdict.FRESH or self._predates_recovery(home, session, rows):
             return Answer(Code.GONE)
-        home.sessions.record(rows, session, seq, floor, known_by, Answer(Code.SETTLED))
+        home.sessions.record(rows, session, seq, floor, identity, Answer(Code.SETTLED))
         return Answer(_OK, (0,))
 
     def _forget(self, home: HeldShard, command: Forget, rows: Rows) -> Answer:
         if self.level < two_phase_codec.FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not home.serves:
-            return self._elsewhere(home)
-        rows = self._noting(home, rows)
+            return self._not_served(home)
+        rows = self._track_changes(home, rows)
         for id_ in command.ids:
-            home.unfinished.forget(rows, id_)
+            home.txns.forget_commit(rows, id_)
         return DONE
 
     # Two-phase commit: the participants
@@ -939,52 +949,53 @@ class StoreMachine(OwnedShards):
         if id_.home >= self.nshards or id_.seq >= command.home_floor + self._window:
             return Answer(Code.BAD_COMMAND)  # the home shard could never resolve it
         if not held.serves:
-            return self._elsewhere(held)
-        rows = self._noting(held, rows)
-        known_by = PreparedId(command.id)
-        outcome = held.sessions.check(rows, command.session, command.seq, command.floor, known_by)
+            return self._not_served(held)
+        rows = self._track_changes(held, rows)
+        identity = PreparedId(command.id)
+        outcome = held.sessions.check(rows, command.session, command.seq, command.floor, identity)
         if isinstance(outcome, Recorded):
-            return self._repeated(held, command, outcome, rows)
+            return self._replay_result(held, command, outcome, rows)
         if outcome is not Verdict.FRESH:
-            return self._verdict(outcome)
-        if self._may_be_forgotten(held, command.session, rows):
+            return self._session_rejection(outcome)
+        if self._predates_recovery(held, command.session, rows):
             return Answer(Code.SESSION_EXPIRED)
-        answer = self._keep(held, command, rows)
-        self._record_many(held, command, known_by, answer, rows)
+        answer = self._prepare_part(held, command, rows)
+        self._record_result(held, command, identity, answer, rows)
         return answer
 
-    def _keep(self, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
+    def _prepare_part(self, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
         """Validate and store a prepared part. The result's facts are as for a `Commit`."""
-        unfinished, id_, writes = held.unfinished, command.id, command.writes
+        txns, id_, writes = held.txns, command.id, command.writes
         is_piece = command.is_piece
-        if not unfinished.admits(id_, is_piece) or unfinished.excludes(command.checks, writes):
-            return _TAKEN
+        if not txns.can_add_part(id_, is_piece) or txns.has_conflict(command.checks, writes):
+            return _LOCK_CONFLICT
         failed_check = transactions.first_failed_check(rows, held.data_prefix, command.checks)
         if failed_check is not None:
             return Answer(Code.CHECK_FAILED, failed_check)
         highest = held.highest, held.highest_deleted
         facts: list[int] = []
-        kept: list[PreparedWrite] = []
+        prepared: list[PreparedWrite] = []
         if _are_puts(writes):  # these cannot fail, so no trial run is needed
             for put in cast(_Puts, writes):
                 held.highest += 1
                 facts.append(held.highest)
-                kept.append(PreparedWrite(_PUT, put.key, put.value, held.highest))
+                prepared.append(PreparedWrite(_PUT, put.key, put.value, held.highest))
         else:
-            tried = Overlay(rows)
+            overlay = Overlay(rows)
             for at, write in enumerate(writes):
-                code, new = self._try(held, write, tried)
+                code, new = self._try_write(held, write, overlay)
                 if code is not _OK:
                     held.highest, held.highest_deleted = highest
                     return Answer(code, (*new, at))
                 facts += new
-                kept.append(_kept(write, new, held.lifetimes.time))
+                prepared.append(_to_prepared_write(write, new, held.ttls.time))
         if highest != (held.highest, held.highest_deleted):
             held.store_versions(rows)
         checked = tuple(sorted({check.key for check in command.checks})) if command.checks else ()
-        unfinished.keep(rows, PreparedPart(id_, command.home_floor, checked, tuple(kept), is_piece))
-        held.note()
-        self.parts_made += 1
+        part = PreparedPart(id_, command.home_floor, checked, tuple(prepared), is_piece)
+        txns.add_part(rows, part)
+        held.update_fast_paths()
+        self.parts_prepared += 1
         return Answer(Code.OK, tuple(facts))
 
     def _finish(self, held: HeldShard, command: Finish, rows: Rows) -> Answer:
@@ -992,42 +1003,42 @@ class StoreMachine(OwnedShards):
         if self.level < two_phase_codec.FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not held.serves:
-            return self._elsewhere(held)
-        rows = self._noting(held, rows)
-        part = held.unfinished.take(rows, command.id)
+            return self._not_served(held)
+        rows = self._track_changes(held, rows)
+        part = held.txns.pop_part(rows, command.id)
         if part is not None:
-            held.note()
-            late = self.level >= LATE_BIRTH_LEVEL
-            for write in part.writes if command.done else ():
-                _do(held, write, rows, late=late)
-            if part.is_piece and command.id in held.unfinished.parts:
+            held.update_fast_paths()
+            ttl_starts_now = self.level >= TTL_AT_FINISH_LEVEL
+            for write in part.writes if command.committed else ():
+                _apply_prepared_write(held, write, rows, ttl_starts_now=ttl_starts_now)
+            if part.is_piece and command.id in held.txns.parts:
                 return LOCKED  # the sender repeats the command for the next piece
         return DONE
 
     # Key expiry
 
-    def lifetimes(self, shard: ShardId) -> TtlTable | None:
+    def ttl_table(self, shard: ShardId) -> TtlTable | None:
         """Return the shard's TTL table, or None if the shard is not served here."""
         held = self._shards[shard]
-        return held.lifetimes if held.serves else None
+        return held.ttls if held.serves else None
 
     def row_with_ttl(
         self, rows: Reader, shard: ShardId, key: bytes
     ) -> tuple[Row, TtlEntry | None] | Answer:
         """Like `get`, but return the row together with its TTL entry, if it has one."""
         held = self._shards[shard]
-        if not self._answers_about(held):
-            return self._elsewhere(held)
-        if key in held.unfinished.written:
+        if not self._is_served(held):
+            return self._not_served(held)
+        if key in held.txns.write_locks:
             return LOCKED
         row_key = held.data_prefix + key
         data = rows.get(row_key)
         if data is None:
             return ABSENT, None
         row = decode_row(row_key, data)
-        return row, held.lifetimes.of(rows, key, row.version)
+        return row, held.ttls.lookup(rows, key, row.version)
 
-    def _hear(self, at: At, rows: Rows) -> TimedCommand | Answer:
+    def _apply_times(self, at: At, rows: Rows) -> TimedCommand | Answer:
         """Set the shard clocks to the times that the leader put into an `At` command.
 
         Returns:
@@ -1040,42 +1051,42 @@ class StoreMachine(OwnedShards):
         except InvalidArgument:
             return Answer(Code.BAD_COMMAND)
         if isinstance(command, Finish):
-            oldest = LATE_BIRTH_LEVEL
+            level_needed = TTL_AT_FINISH_LEVEL
         elif isinstance(command, Commit | Prepare | RenewTtls):
-            oldest = oldest_format(command)
+            level_needed = oldest_format(command)
         else:
             return Answer(Code.BAD_COMMAND)
-        if self.level < oldest:
+        if self.level < level_needed:
             return Answer(Code.TOO_EARLY, (self.level,))
         for shard, time in at.times:
             if shard < self.nshards and self._shards[shard].serves:
-                self._say(self._shards[shard], time, at.wall, rows)
+                self._advance_clock(self._shards[shard], time, at.wall, rows)
         return command
 
-    def _say(self, held: HeldShard, time: int, wall: int, rows: Rows) -> Rows:
+    def _advance_clock(self, held: HeldShard, time: int, wall: int, rows: Rows) -> Rows:
         """Advance the shard's clock, and return the view of `rows` to use for further changes."""
-        noting = self._noting(held, rows)
-        held.lifetimes.say(noting, time, wall)
-        self.said[held.id] = None
-        return noting
+        tracked = self._track_changes(held, rows)
+        held.ttls.advance_clock(tracked, time, wall)
+        self.clocks_set[held.id] = None
+        return tracked
 
     def _expire(self, held: HeldShard, command: Expire, rows: Rows) -> Answer:
         """Delete expired keys. The result's only fact is the number of keys deleted."""
         if self.level < FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not held.serves:
-            return self._elsewhere(held)
-        noting = self._say(held, command.time, command.wall, rows)
+            return self._not_served(held)
+        tracked = self._advance_clock(held, command.time, command.wall, rows)
 
         def delete(key: bytes, version: int) -> None:
-            held.delete(version, noting)
-            noting.delete(held.data_prefix + key)
-            held.record_delete(key, noting)
+            held.record_deleted_version(version, tracked)
+            tracked.delete(held.data_prefix + key)
+            held.add_tombstone(key, tracked)
 
-        ended = held.lifetimes.expire(
-            noting, command.most, command.keys, held.unfinished.locks, delete
+        expired = held.ttls.expire(
+            tracked, command.limit, command.keys, held.txns.is_locked, delete
         )
-        return Answer(Code.OK, (ended,))
+        return Answer(Code.OK, (expired,))
 
     def _renew_ttls(self, held: HeldShard, command: RenewTtls, rows: Rows) -> Answer:
         """Renew or change TTLs.
@@ -1085,40 +1096,40 @@ class StoreMachine(OwnedShards):
         if self.level < FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not held.serves:
-            return self._elsewhere(held)
-        noting, ttls = self._noting(held, rows), held.lifetimes
+            return self._not_served(held)
+        tracked, ttls = self._track_changes(held, rows), held.ttls
         if not command.ttls:
-            renewed = [ttls.renew(noting, key, version) for key, version in command.keys]
-            if self._are_to_come(held, command, rows):
+            renewed = [ttls.renew(tracked, key, version) for key, version in command.keys]
+            if self._has_pending_write(held, command, rows):
                 return LOCKED  # the other keys were renewed anyway
             return Answer(Code.OK, tuple([at for at, done in enumerate(renewed) if not done]))
         digest = command.digest
-        outcome = held.sessions.check(noting, command.session, command.seq, command.floor, digest)
+        outcome = held.sessions.check(tracked, command.session, command.seq, command.floor, digest)
         if isinstance(outcome, Recorded):
-            return self._repeated(held, command, outcome, noting)
+            return self._replay_result(held, command, outcome, tracked)
         if outcome is not Verdict.FRESH:
-            return self._verdict(outcome)
-        if self._are_to_come(held, command, rows):
+            return self._session_rejection(outcome)
+        if self._has_pending_write(held, command, rows):
             return LOCKED
-        gone = []
+        missing = []
         for at, ((key, version), ttl) in enumerate(zip(command.keys, command.ttls, strict=True)):
             if ttl is None:
-                done = ttls.renew(noting, key, version)
+                done = ttls.renew(tracked, key, version)
             else:
-                done = ttls.give(noting, key, version, ttl)
+                done = ttls.change_ttl(tracked, key, version, ttl)
             if not done:
-                gone.append(at)
-        answer = Answer(Code.OK, tuple(gone))
-        self._record_many(held, command, digest, answer, noting)
+                missing.append(at)
+        answer = Answer(Code.OK, tuple(missing))
+        self._record_result(held, command, digest, answer, tracked)
         return answer
 
-    def _are_to_come(self, held: HeldShard, command: RenewTtls, rows: Reader) -> bool:
+    def _has_pending_write(self, held: HeldShard, command: RenewTtls, rows: Reader) -> bool:
         """Return whether a prepared write may be about to give a key the requested version.
 
         That is so if the key is write-locked and is absent or has a different version. The client
         may already have been told that the transaction committed, and with which version.
         """
-        written = held.unfinished.written
+        written = held.txns.write_locks
         for key, version in command.keys if written else ():
             if key in written:
                 row_key = held.data_prefix + key
@@ -1133,9 +1144,9 @@ def _base_of(held: HeldShard, version: int) -> tuple[int, int]:
     return version, 0 if version else held.highest_deleted
 
 
-def apply_buffered_writes(unseen: Overlay, rows: Rows) -> None:
+def apply_buffered_writes(overlay: Overlay, rows: Rows) -> None:
     """Apply an overlay's writes to `rows`."""
-    for key, row in unseen.writes():
+    for key, row in overlay.writes():
         if row is None:
             rows.delete(key)
         else:
@@ -1152,9 +1163,11 @@ def _are_puts(writes: Sequence[BatchWrite | Addition]) -> bool:
     return True
 
 
-def _kept(write: BatchWrite | Addition, facts: Sequence[int], now: int) -> PreparedWrite:
+def _to_prepared_write(
+    write: BatchWrite | Addition, facts: Sequence[int], now: int
+) -> PreparedWrite:
     """Convert a write that passed its trial run to a `PreparedWrite`. `now` is the shard's time."""
-    ttl = KEEPS if write.ttl_ms == KEEP_MS else write.ttl_ms or 0
+    ttl = KEEP_TTL if write.ttl_ms == KEEP_TTL_MS else write.ttl_ms or 0
     due = now + ttl if ttl > 0 else 0
     if isinstance(write, Addition):
         total = -facts[1] if facts[2] else facts[1]
@@ -1162,26 +1175,28 @@ def _kept(write: BatchWrite | Addition, facts: Sequence[int], now: int) -> Prepa
     return PreparedWrite(write.op, write.key, write.value, facts[0], ttl, due)
 
 
-def _do(held: HeldShard, write: PreparedWrite, rows: Rows, *, late: bool) -> None:
+def _apply_prepared_write(
+    held: HeldShard, write: PreparedWrite, rows: Rows, *, ttl_starts_now: bool
+) -> None:
     """Apply a prepared write. The lock guarantees that the key is unchanged since the trial run.
 
     Args:
-        late: Whether the TTL starts now instead of at `Prepare`.
+        ttl_starts_now: Whether the TTL starts now instead of at `Prepare`.
     """
     key = held.data_prefix + write.key
     row = None if write.op is Op.PUT else rows.get(key)
     if write.op is Op.DELETE:
         if row is not None:
             rows.delete(key)
-        held.record_delete(write.key, rows)
+        held.add_tombstone(write.key, rows)
         return
-    ttls = held.lifetimes
-    known = ttls.version(rows, write.key) if write.ttl == KEEPS else 0
+    ttls = held.ttls
+    old_version = ttls.key_version(rows, write.key) if write.ttl == KEEP_TTL else 0
     before = b"" if row is None else row[ROW_OVERHEAD_BYTES:]
     rows.put(key, encode_row(write.version, before + write.value))
-    if write.ttl == KEEPS:
-        ttls.keep(rows, write.key, known, write.version)
+    if write.ttl == KEEP_TTL:
+        ttls.keep_ttl(rows, write.key, old_version, write.version)
     elif write.ttl:
         # Even if the `Finish` carried no time, the deadline is at least the one set at `Prepare`.
-        due = max(write.due, ttls.time + write.ttl) if late else write.due
-        ttls.begin(rows, write.key, write.version, write.ttl, due)
+        due = max(write.due, ttls.time + write.ttl) if ttl_starts_now else write.due
+        ttls.set_ttl(rows, write.key, write.version, write.ttl, due)

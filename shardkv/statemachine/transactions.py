@@ -41,7 +41,7 @@ _VERSION: Final = CheckKind.VERSION  # looking up an enum member takes 60 ns
 _NUMBER: Final = pattern(rb"-?[0-9]{1,19}")
 
 
-def number_in(value: bytes | None) -> int | None:
+def parse_integer(value: bytes | None) -> int | None:
     """Parse a value as a decimal integer with an optional minus sign.
 
     Return 0 for an absent value, and None if the value is not such an integer or exceeds 63 bits.
@@ -71,7 +71,7 @@ def first_failed_check(
             case CheckKind.VALUE:
                 is_true = value == operand
             case CheckKind.AT_LEAST:
-                number = number_in(value)
+                number = parse_integer(value)
                 assert isinstance(operand, int), "guaranteed by the codec"
                 is_true = number is not None and number >= operand
         if not is_true:

@@ -21,8 +21,8 @@ from shardkv.protocol.commands import (
     ShardStep,
     changes_cursor,
 )
-from shardkv.statemachine.epochs import is_renewed, renewed_copy
-from shardkv.statemachine.phases import Event, Phase, advance
+from shardkv.statemachine.epochs import is_renewed, renewed_copy_id
+from shardkv.statemachine.phases import Event, Phase, next_phase
 from shardkv.statemachine.rows import ShardRecord
 from shardkv.types import DONE, NO_COPY, Answer, Code, CopyId, Generation
 
@@ -53,9 +53,9 @@ def assign(
             return record
         created = previous == NO_GROUP
         return ShardRecord(
-            advance(record.phase, Event.CREATED if created else Event.ASSIGNED),
+            next_phase(record.phase, Event.CREATED if created else Event.ASSIGNED),
             number=number,
-            taken=number if created else record.taken,
+            taken_in=number if created else record.taken_in,
             generation=Generation(index),
             peer=previous,
         )
@@ -63,14 +63,14 @@ def assign(
         if record.phase is Phase.SERVING:
             return record
         # No other group has owned the shard since it was parked here, so these rows are current.
-        phase = advance(record.phase, Event.RETURNED)
-        return record._replace(phase=phase, number=number, taken=number)
+        phase = next_phase(record.phase, Event.RETURNED)
+        return record._replace(phase=phase, number=number, taken_in=number)
     if owner == NO_GROUP:
         if record.phase is Phase.PARKED:
             return record
-        phase = advance(record.phase, Event.UNASSIGNED)
+        phase = next_phase(record.phase, Event.UNASSIGNED)
         return record._replace(phase=phase, number=number)
-    phase = advance(record.phase, Event.REASSIGNED)
+    phase = next_phase(record.phase, Event.REASSIGNED)
     return record._replace(phase=phase, number=number, peer=owner, copy_id=CopyId(index))
 
 
@@ -89,7 +89,7 @@ def stage(record: ShardRecord, chunk: Chunk, index: Index) -> Outcome:
     so it contains no rows of the previous one. Two transfers must not start in the same log entry,
     because they would share a generation.
     """
-    if _took_over(record):
+    if _is_installed(record):
         return DONE  # a duplicate that arrived after the install
     if record.phase is not Phase.ARRIVING:
         return OUT_OF_STEP
@@ -111,16 +111,16 @@ def install(record: ShardRecord, step: Install) -> Outcome:
 
     The staged generation becomes the live one in O(1) time.
     """
-    if _took_over(record):
+    if _is_installed(record):
         return DONE
     if record.phase is not Phase.ARRIVING:
         return OUT_OF_STEP
     if record.copy_id != step.copy_id or record.cursor != changes_cursor(step.end):
         return OUT_OF_STEP
     return ShardRecord(
-        advance(record.phase, Event.INSTALLED),
+        next_phase(record.phase, Event.INSTALLED),
         number=record.number,
-        taken=record.number,
+        taken_in=record.number,
         generation=record.generation,
     )
 
@@ -133,7 +133,7 @@ def freeze(record: ShardRecord, step: Freeze) -> Outcome:
         return DONE
     if record.phase is not Phase.MOVING:
         return OUT_OF_STEP
-    return record._replace(phase=advance(record.phase, Event.FROZEN))
+    return record._replace(phase=next_phase(record.phase, Event.FROZEN))
 
 
 def restart(record: ShardRecord, step: Restart, index: Index) -> Outcome:
@@ -147,7 +147,7 @@ def restart(record: ShardRecord, step: Restart, index: Index) -> Outcome:
     if int(record.copy_id) == index:
         return OUT_OF_STEP
     return record._replace(
-        phase=advance(record.phase, Event.RESTARTED),
+        phase=next_phase(record.phase, Event.RESTARTED),
         copy_id=CopyId(index),
         restarts=min(record.restarts + 1, RESTARTS_MAX),
     )
@@ -156,7 +156,7 @@ def restart(record: ShardRecord, step: Restart, index: Index) -> Outcome:
 def renew(record: ShardRecord, step: Renew, index: Index) -> Outcome:
     """Return a migrating shard's record after a recovery that may have lost migration steps.
 
-    The group admits no clients until it reaches configuration `step.named`
+    The group admits no clients until it reaches configuration `step.recovered_in`
     (`OwnedShards.is_named`).
 
     - *The shard is outgoing.* The destination may have staged rows that this group has lost, and
@@ -175,9 +175,9 @@ def renew(record: ShardRecord, step: Renew, index: Index) -> Outcome:
         if record.phase is not Phase.ARRIVING:
             return OUT_OF_STEP
         return ShardRecord(
-            advance(record.phase, Event.ABANDONED),
+            next_phase(record.phase, Event.ABANDONED),
             number=record.number,
-            taken=record.number,
+            taken_in=record.number,
             generation=Generation(index),
         )
     if record.phase not in (Phase.MOVING, Phase.LEAVING):
@@ -186,8 +186,8 @@ def renew(record: ShardRecord, step: Renew, index: Index) -> Outcome:
         return DONE
     event = Event.FROZEN if record.phase is Phase.MOVING else Event.RENEWED
     return record._replace(
-        phase=advance(record.phase, event),
-        copy_id=renewed_copy(step.named, index),
+        phase=next_phase(record.phase, event),
+        copy_id=renewed_copy_id(step.recovered_in, index),
         restarts=0,
     )
 
@@ -202,7 +202,7 @@ def drop(record: ShardRecord, step: Drop) -> Outcome:
     if record.phase is not Phase.LEAVING:
         return OUT_OF_STEP
     return ShardRecord(
-        advance(record.phase, Event.CONFIRMED), number=record.number, taken=record.taken
+        next_phase(record.phase, Event.CONFIRMED), number=record.number, taken_in=record.taken_in
     )
 
 
@@ -235,18 +235,19 @@ def abandon(
     """
     if record.phase is Phase.ARRIVING:
         return ShardRecord(
-            advance(record.phase, Event.ABANDONED),
+            next_phase(record.phase, Event.ABANDONED),
             number=record.number,
-            taken=record.number,
+            taken_in=record.number,
             generation=Generation(index),
         )
     if previous == gid and not lost:
-        phase = advance(record.phase, Event.ABANDONED)
+        phase = next_phase(record.phase, Event.ABANDONED)
         return record._replace(
             phase=phase, number=number, peer=NO_GROUP, copy_id=NO_COPY, restarts=0
         )
-    return ShardRecord(advance(record.phase, Event.LOST), number=record.number, taken=record.taken)
+    phase = next_phase(record.phase, Event.LOST)
+    return ShardRecord(phase, number=record.number, taken_in=record.taken_in)
 
 
-def _took_over(record: ShardRecord) -> bool:
-    return record.phase is Phase.SERVING and record.taken == record.number
+def _is_installed(record: ShardRecord) -> bool:
+    return record.phase is Phase.SERVING and record.taken_in == record.number

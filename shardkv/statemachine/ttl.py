@@ -9,8 +9,8 @@ key below the copy's prefix      value
 `e`                              format, u64 last recorded shard time in ms, u64 wall clock at that
                                  moment in ms (embedded stores only; otherwise 0)
 `l` key                          the key's *TTL entry*: format, u64 version, u64 ttl, u64 due, u64
-                                 filed; times are in ms of the shard's clock
-`x` u64 filed, key               the *expiry index*: format; check this key at time `filed`
+                                 check_at; times are in ms of the shard's clock
+`x` u64 check_at, key            the *expiry index*: format; check this key at time `check_at`
 ===============================  ===================================================================
 
 Plain writes and deletes never touch these rows, so TTLs add nothing to their cost. This is safe
@@ -24,14 +24,14 @@ Every key with a TTL eventually expires, and none expires early:
 2. *No key expires early.* `Expire` reads both the TTL entry and the data row. It deletes the key
    only if the entry names the row's version and is due according to the time recorded in the log.
    `server/key_expiry.py` explains why that time never runs ahead.
-3. *No key is missed.* Every TTL entry has exactly one index row, at time `filed <= due`. A renewal
-   or a longer TTL leaves the index row in place, and the `Expire` that reaches it moves it to the
-   new deadline. A shorter TTL moves it earlier immediately. Renewing a key every few seconds
+3. *No key is missed.* Every TTL entry has exactly one index row, at time `check_at <= due`. A
+   renewal or a longer TTL leaves the index row in place, and the `Expire` that reaches it moves it
+   to the new deadline. A shorter TTL moves it earlier immediately. Renewing a key every few seconds
    therefore costs one small row write each time.
 
-`_front` and `first` only avoid stepping over the tombstones of deleted index rows, which takes 50
-ms per 200,000 rows. Both are lower bounds: a rejected transaction may leave them too low, but never
-too high.
+`_index_lo` and `next_check` only avoid stepping over the tombstones of deleted index rows, which
+takes 50 ms per 200,000 rows. Both are lower bounds: a rejected transaction may leave them too low,
+but never too high.
 """
 
 from collections import OrderedDict
@@ -45,15 +45,15 @@ from shardkv.limits import GARBAGE_BYTES_MAX, INTEGER_MAX
 from shardkv.protocol.locks import CLAIM
 from shardkv.statemachine.rows import RowDamaged, after_prefix, row_version
 
-CLOCK: Final = b"e"
+CLOCK_KEY: Final = b"e"
 _TTL_PREFIX: Final = b"l"
-_PLACES: Final = b"x"
+_INDEX_PREFIX: Final = b"x"
 _FORMAT: Final = 1
 _FORMAT_BYTE: Final = bytes([_FORMAT])
 _CLOCK_ROW: Final = Struct(">BQQ")
 _TTL_ROW: Final = Struct(">BQQQQ")
-_FILED: Final = Struct(">Q")
-LOCKED_MS: Final = 1000
+_INDEX_TIME: Final = Struct(">Q")
+LOCKED_RETRY_MS: Final = 1000
 """Delay before a key that is due but locked by a transaction is checked again."""
 NEVER: Final = INTEGER_MAX
 CLAIMS_MAX: Final = 4096
@@ -65,7 +65,7 @@ class TtlEntry(NamedTuple):
     version: int
     ttl: int
     due: int
-    filed: int
+    check_at: int
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
@@ -78,33 +78,33 @@ class TtlTable:
     """
 
     __slots__ = (
-        "_data",
-        "_end",
-        "_front",
+        "_data_prefix",
+        "_index_hi",
+        "_index_lo",
         "_prefix",
         "_ttl_prefix",
-        "are_loaded",
         "claims",
-        "first",
-        "is_timed",
+        "has_clock",
+        "is_loaded",
+        "next_check",
         "time",
         "wall",
     )
 
     def __init__(self, prefix: bytes, data_prefix: bytes) -> None:
         self._prefix = prefix
-        self._data = data_prefix
+        self._data_prefix = data_prefix
         self._ttl_prefix = prefix + _TTL_PREFIX
-        self._front = prefix + _PLACES
-        self._end = after_prefix(self._front)
-        self.are_loaded = False
+        self._index_lo = prefix + _INDEX_PREFIX
+        self._index_hi = after_prefix(self._index_lo)
+        self.is_loaded = False
         """Whether the cached fields match the rows. True while the shard is served."""
-        self.is_timed = False
+        self.has_clock = False
         """Whether the log has ever recorded this shard's time. Until then, no key has a TTL."""
         self.time = 0
         """The shard's time as last recorded in the log, in milliseconds."""
         self.wall = 0
-        self.first = NEVER
+        self.next_check = NEVER
         """A lower bound on the time at which the next key must be checked."""
         self.claims: OrderedDict[bytes, None] = OrderedDict()
         """Lock claims that were recently written or renewed, most recent last.
@@ -115,52 +115,54 @@ class TtlTable:
 
     def load(self, rows: Reader) -> None:
         """Load the cached fields from the rows when the group starts serving the shard."""
-        self.are_loaded = True
-        row = rows.get(self._prefix + CLOCK)
-        self.is_timed = row is not None
+        self.is_loaded = True
+        row = rows.get(self._prefix + CLOCK_KEY)
+        self.has_clock = row is not None
         self.time = self.wall = 0
-        self.first, self._front = NEVER, self._prefix + _PLACES
+        self.next_check, self._index_lo = NEVER, self._prefix + _INDEX_PREFIX
         self.claims.clear()
         if row is None:
             return
         if len(row) != _CLOCK_ROW.size or row[0] != _FORMAT:
-            raise RowDamaged(self._prefix + CLOCK, row)
+            raise RowDamaged(self._prefix + CLOCK_KEY, row)
         _, self.time, self.wall = _CLOCK_ROW.unpack(row)
-        self._find_first(rows)
+        self._find_next_check(rows)
 
-    def say(self, rows: Rows, time: int, wall: int = 0) -> None:
+    def advance_clock(self, rows: Rows, time: int, wall: int = 0) -> None:
         """Advance the shard's clock to the leader's proposed time. It never goes back."""
-        if time > self.time or not self.is_timed:
-            self.is_timed, self.time, self.wall = True, max(time, self.time), wall
-            rows.put(self._prefix + CLOCK, _CLOCK_ROW.pack(_FORMAT, self.time, wall))
+        if time > self.time or not self.has_clock:
+            self.has_clock, self.time, self.wall = True, max(time, self.time), wall
+            rows.put(self._prefix + CLOCK_KEY, _CLOCK_ROW.pack(_FORMAT, self.time, wall))
 
     # Operations on one key
 
-    def begin(self, rows: Rows, key: bytes, version: int, ttl: int, due: int | None = None) -> None:
+    def set_ttl(
+        self, rows: Rows, key: bytes, version: int, ttl: int, due: int | None = None
+    ) -> None:
         """Set a TTL of `ttl` ms on a key that was just written at `version`.
 
         Args:
             due: The deadline, if the TTL started before the write. Defaults to `ttl` ms from now.
         """
         due = self.time + ttl if due is None else due
-        known = self._entry(rows, key)
-        if known is not None and known.filed <= due:
-            filed = known.filed
+        old = self._read_entry(rows, key)
+        if old is not None and old.check_at <= due:
+            check_at = old.check_at
         else:
-            if known is not None:
-                rows.delete(self._place(known.filed, key))
-            filed = due
-            self._file(rows, filed, key)
-        self._put(rows, key, TtlEntry(version, ttl, due, filed))
+            if old is not None:
+                rows.delete(self._index_key(old.check_at, key))
+            check_at = due
+            self._add_to_index(rows, check_at, key)
+        self._write_entry(rows, key, TtlEntry(version, ttl, due, check_at))
 
-    def keep(self, rows: Rows, key: bytes, before: int, version: int) -> None:
+    def keep_ttl(self, rows: Rows, key: bytes, before: int, version: int) -> None:
         """Carry a key's deadline over from version `before` to the newly written `version`.
 
         The key gets no TTL if it had none or was absent.
         """
-        entry = self._entry(rows, key)
+        entry = self._read_entry(rows, key)
         if entry is not None and entry.version == before:
-            self._put(rows, key, entry._replace(version=version))
+            self._write_entry(rows, key, entry._replace(version=version))
 
     def renew(self, rows: Rows, key: bytes, version: int) -> bool:
         """Restart a key's TTL from now, without changing its version.
@@ -173,14 +175,14 @@ class TtlTable:
             False if the key is absent or was overwritten.
         """
         if not version:
-            return self.give(rows, key, 0, None)
-        entry = self._entry(rows, key)
-        if entry is None or entry.version != version or self.version(rows, key) != version:
+            return self.change_ttl(rows, key, 0, None)
+        entry = self._read_entry(rows, key)
+        if entry is None or entry.version != version or self.key_version(rows, key) != version:
             return False
-        self._put(rows, key, entry._replace(due=self.time + entry.ttl))
+        self._write_entry(rows, key, entry._replace(due=self.time + entry.ttl))
         return True
 
-    def give(self, rows: Rows, key: bytes, version: int, ttl: int | None) -> bool:
+    def change_ttl(self, rows: Rows, key: bytes, version: int, ttl: int | None) -> bool:
         """Change a key's TTL without changing its version.
 
         If the TTL entry names `version`, the data row is not read, because it may be large. Should
@@ -195,25 +197,25 @@ class TtlTable:
         Returns:
             False if the key is absent or was overwritten.
         """
-        entry = self._entry(rows, key)
+        entry = self._read_entry(rows, key)
         if entry is None or entry.version != version:
-            found = self.version(rows, key)
+            found = self.key_version(rows, key)
             if not found or version not in (0, found):
                 return False
             version = found
         if ttl is None:
             if entry is not None and entry.version == version:
-                self._put(rows, key, entry._replace(due=self.time + entry.ttl))
+                self._write_entry(rows, key, entry._replace(due=self.time + entry.ttl))
         elif ttl:
-            self.begin(rows, key, version, ttl)
+            self.set_ttl(rows, key, version, ttl)
         elif entry is not None:
-            rows.delete(self._place(entry.filed, key))
+            rows.delete(self._index_key(entry.check_at, key))
             rows.delete(self._ttl_prefix + key)
         return True
 
-    def of(self, rows: Reader, key: bytes, version: int) -> TtlEntry | None:
+    def lookup(self, rows: Reader, key: bytes, version: int) -> TtlEntry | None:
         """Return the TTL entry for this version of a key, or None if it has no TTL."""
-        entry = self._entry(rows, key)
+        entry = self._read_entry(rows, key)
         return None if entry is None or entry.version != version else entry
 
     # Expiry
@@ -221,50 +223,50 @@ class TtlTable:
     def expire(
         self,
         rows: Rows,
-        most: int,
-        named: Sequence[bytes],
+        limit: int,
+        keys: Sequence[bytes],
         is_locked: Callable[[bytes], bool],
         delete: Callable[[bytes, int], None],
     ) -> int:
         """Delete keys that are due at the last recorded time, and return how many were deleted.
 
         Args:
-            most: The maximum number of index rows to process, earliest first. The limit on bytes
+            limit: The maximum number of index rows to process, earliest first. The limit on bytes
                 read may stop the scan sooner.
-            named: Keys to check first, regardless of their position in the index.
+            keys: Keys to check first, regardless of their position in the index.
             is_locked: Returns whether a transaction has locked a key, which postpones its expiry.
             delete: Deletes the data row of a key with the given version.
         """
-        ended = 0
-        for key in named:
-            entry = self._entry(rows, key)
+        expired = 0
+        for key in keys:
+            entry = self._read_entry(rows, key)
             if entry is not None and entry.due <= self.time:
-                ended += self._look(rows, key, entry, is_locked, delete)[0]
-        if self.first > self.time or not most:
-            return ended
+                expired += self._expire_key(rows, key, entry, is_locked, delete)[0]
+        if self.next_check > self.time or not limit:
+            return expired
         due: list[tuple[int, bytes]] = []
-        self.first, begin = NEVER, self._front
-        self._front = self._end
-        for place, _ in rows.range(begin, self._end):
-            filed, key = self._parse(place)
-            if filed > self.time or len(due) == most:
-                self.first, self._front = filed, place
+        self.next_check, begin = NEVER, self._index_lo
+        self._index_lo = self._index_hi
+        for index_key, _ in rows.range(begin, self._index_hi):
+            check_at, key = self._parse_index_key(index_key)
+            if check_at > self.time or len(due) == limit:
+                self.next_check, self._index_lo = check_at, index_key
                 break
-            due.append((filed, key))
+            due.append((check_at, key))
         size = 0
-        for filed, key in due:
+        for check_at, key in due:
             if size >= GARBAGE_BYTES_MAX:
-                self.first, self._front = filed, self._place(filed, key)
+                self.next_check, self._index_lo = check_at, self._index_key(check_at, key)
                 break
-            entry = self._entry(rows, key)
-            if entry is None or entry.filed != filed:  # invariant K3 excludes this; it is harmless
-                rows.delete(self._place(filed, key))
+            entry = self._read_entry(rows, key)
+            if entry is None or entry.check_at != check_at:  # harmless; invariant K3 excludes it
+                rows.delete(self._index_key(check_at, key))
                 continue
-            gone, read = self._look(rows, key, entry, is_locked, delete)
-            ended, size = ended + gone, size + read
-        return ended
+            deleted, read = self._expire_key(rows, key, entry, is_locked, delete)
+            expired, size = expired + deleted, size + read
+        return expired
 
-    def _look(
+    def _expire_key(
         self,
         rows: Rows,
         key: bytes,
@@ -273,49 +275,50 @@ class TtlTable:
         delete: Callable[[bytes, int], None],
     ) -> tuple[bool, int]:
         """Expire or reschedule one key. Return whether it was deleted, and the bytes read."""
-        row = rows.get(self._data + key)
-        ended, again = False, 0
-        if row is not None and row_version(self._data + key, row) == entry.version:
+        row = rows.get(self._data_prefix + key)
+        expired, recheck_at = False, 0
+        if row is not None and row_version(self._data_prefix + key, row) == entry.version:
             if entry.due > self.time:
-                again = entry.due
+                recheck_at = entry.due
             elif is_locked(key):
-                again = self.time + LOCKED_MS
+                recheck_at = self.time + LOCKED_RETRY_MS
             else:
                 delete(key, entry.version)
-                ended = True
-        rows.delete(self._place(entry.filed, key))
-        if again:
-            self._file(rows, again, key)
-            self._put(rows, key, entry._replace(filed=again))
+                expired = True
+        rows.delete(self._index_key(entry.check_at, key))
+        if recheck_at:
+            self._add_to_index(rows, recheck_at, key)
+            self._write_entry(rows, key, entry._replace(check_at=recheck_at))
         else:
             rows.delete(self._ttl_prefix + key)
             self.claims.pop(key, None)  # saves a lookup when the locks are listed
-        return ended, 0 if row is None else len(row)
+        return expired, 0 if row is None else len(row)
 
     # Row access
 
-    def _find_first(self, rows: Reader) -> None:
-        place = next(iter(rows.range(self._front, self._end)), None)
-        if place is None:
-            self.first, self._front = NEVER, self._end
+    def _find_next_check(self, rows: Reader) -> None:
+        index_key = next(iter(rows.range(self._index_lo, self._index_hi)), None)
+        if index_key is None:
+            self.next_check, self._index_lo = NEVER, self._index_hi
         else:
-            self.first, self._front = self._parse(place[0])[0], place[0]
+            self.next_check, self._index_lo = self._parse_index_key(index_key[0])[0], index_key[0]
 
-    def _file(self, rows: Rows, filed: int, key: bytes) -> None:
-        place = self._place(filed, key)
-        rows.put(place, _FORMAT_BYTE)
-        self.first, self._front = min(self.first, filed), min(self._front, place)
+    def _add_to_index(self, rows: Rows, check_at: int, key: bytes) -> None:
+        index_key = self._index_key(check_at, key)
+        rows.put(index_key, _FORMAT_BYTE)
+        self.next_check = min(self.next_check, check_at)
+        self._index_lo = min(self._index_lo, index_key)
 
-    def _place(self, filed: int, key: bytes) -> bytes:
-        return self._prefix + _PLACES + _FILED.pack(filed) + key
+    def _index_key(self, check_at: int, key: bytes) -> bytes:
+        return self._prefix + _INDEX_PREFIX + _INDEX_TIME.pack(check_at) + key
 
-    def _parse(self, place: bytes) -> tuple[int, bytes]:
-        at = len(self._prefix) + len(_PLACES)
-        if len(place) <= at + _FILED.size:
-            raise RowDamaged(place, b"")
-        return _FILED.unpack_from(place, at)[0], place[at + _FILED.size :]
+    def _parse_index_key(self, index_key: bytes) -> tuple[int, bytes]:
+        at = len(self._prefix) + len(_INDEX_PREFIX)
+        if len(index_key) <= at + _INDEX_TIME.size:
+            raise RowDamaged(index_key, b"")
+        return _INDEX_TIME.unpack_from(index_key, at)[0], index_key[at + _INDEX_TIME.size :]
 
-    def _put(self, rows: Rows, key: bytes, entry: TtlEntry) -> None:
+    def _write_entry(self, rows: Rows, key: bytes, entry: TtlEntry) -> None:
         if CLAIM in key:
             self.claims[key] = None
             self.claims.move_to_end(key)
@@ -323,7 +326,7 @@ class TtlTable:
                 self.claims.popitem(last=False)
         rows.put(self._ttl_prefix + key, _TTL_ROW.pack(_FORMAT, *entry))
 
-    def _entry(self, rows: Reader, key: bytes) -> TtlEntry | None:
+    def _read_entry(self, rows: Reader, key: bytes) -> TtlEntry | None:
         row = rows.get(self._ttl_prefix + key)
         if row is None:
             return None
@@ -331,7 +334,7 @@ class TtlTable:
             raise RowDamaged(self._ttl_prefix + key, row)
         return TtlEntry(*_TTL_ROW.unpack(row)[1:])
 
-    def version(self, rows: Reader, key: bytes) -> int:
+    def key_version(self, rows: Reader, key: bytes) -> int:
         """Return the key's current version, or 0 if it is absent."""
-        row = rows.get(self._data + key)
-        return 0 if row is None else row_version(self._data + key, row)
+        row = rows.get(self._data_prefix + key)
+        return 0 if row is None else row_version(self._data_prefix + key, row)

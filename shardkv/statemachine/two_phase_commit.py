@@ -82,7 +82,7 @@ from shardkv.protocol.commands import Addition, BatchWrite, Check, Op, Transacti
 from shardkv.statemachine.rows import RowDamaged
 from shardkv.types import SessionId
 
-_OUTCOMES: Final = b"o"
+_COMMIT_RECORDS: Final = b"o"
 _PARTS: Final = b"p"
 _END: Final = b"q"
 _SLOT: Final = Struct(">H")
@@ -95,7 +95,7 @@ CACHED_KEYS_MAX: Final = 32
 _pack: Final[Callable[[Any], bytes]] = msgpack.Packer().pack
 
 
-KEEPS: Final = -1
+KEEP_TTL: Final = -1
 """The `ttl` of a write that keeps the key's existing deadline. Requires feature level 4."""
 
 
@@ -107,7 +107,7 @@ class PreparedWrite(NamedTuple):
     value: bytes
     version: int
     ttl: int = 0
-    """The TTL in milliseconds, 0 for no TTL, or `KEEPS` to keep the existing deadline."""
+    """The TTL in milliseconds, 0 for no TTL, or `KEEP_TTL` to keep the existing deadline."""
     due: int = 0
     """The earliest deadline on the shard's clock: the time of the `Prepare` plus the TTL."""
 
@@ -115,7 +115,7 @@ class PreparedWrite(NamedTuple):
 class PreparedPart(NamedTuple):
     """A participant's prepared share of a transaction.
 
-    It is also a `raft.ports.LateRow`, because a part is usually finished before its row has to be
+    It is also a `raft.ports.LazyRow`, because a part is usually finished before its row has to be
     written to the database.
     """
 
@@ -136,16 +136,16 @@ class TransactionTable:
     """
 
     __slots__ = (
-        "_checked",
-        "_kept",
-        "_outcome_slots",
+        "_cached_parts",
+        "_commit_slots",
         "_part_slots",
         "_prefix",
-        "ending",
-        "outcomes",
+        "_read_locks",
+        "commit_records",
         "parts",
         "pieces",
-        "written",
+        "with_ttl",
+        "write_locks",
     )
 
     def __init__(self, prefix: bytes) -> None:
@@ -157,16 +157,16 @@ class TransactionTable:
         """The prepared transactions, each with the floor of its session in the home shard."""
         self.pieces: dict[TransactionId, list[tuple[bytes, int]]] = {}
         """The prepared large transactions, with the smallest key and the slot of each piece."""
-        self.ending: set[TransactionId] = set()
+        self.with_ttl: set[TransactionId] = set()
         """The prepared transactions that set a TTL on some key."""
-        self._kept: dict[TransactionId, PreparedPart] = {}  # cache of the small parts
-        self.outcomes: dict[TransactionId, tuple[ShardId, ...]] = {}
+        self._cached_parts: dict[TransactionId, PreparedPart] = {}  # cache of the small parts
+        self.commit_records: dict[TransactionId, tuple[ShardId, ...]] = {}
         """The commit records, each with its participant shards."""
-        self.written: dict[bytes, None] = {}
+        self.write_locks: dict[bytes, None] = {}
         """The write-locked keys."""
-        self._checked: dict[bytes, int] = {}  # read-locked keys -> number of parts holding the lock
-        self._part_slots = _Slots()
-        self._outcome_slots = _Slots()
+        self._read_locks: dict[bytes, int] = {}  # key -> number of parts that read-lock it
+        self._part_slots = _SlotAllocator()
+        self._commit_slots = _SlotAllocator()
 
     def load(self, rows: Reader) -> None:
         """Rebuild the table from the rows when the group starts serving the shard.
@@ -175,33 +175,35 @@ class TransactionTable:
             RowDamaged: A row is malformed.
         """
         self._clear()
-        for key, row in rows.range(self._prefix + _OUTCOMES, self._prefix + _END):
+        for key, row in rows.range(self._prefix + _COMMIT_RECORDS, self._prefix + _END):
             kind = key[len(self._prefix) : len(self._prefix) + 1]
             slot = _SLOT.unpack(key[len(self._prefix) + 1 :])[0]
             if kind == _PARTS:
                 part = decode_part(key, row)
                 if part.is_piece:
-                    self._part_slots.taken.add(slot)
+                    self._part_slots.used.add(slot)
                     self._add_piece(part, slot)
                 else:
-                    self._part_slots.put(part.id, slot)
+                    self._part_slots.assign(part.id, slot)
                 self._lock(part)
             else:
-                id_, others = decode_outcome(key, row)
-                self._outcome_slots.put(id_, slot)
-                self.outcomes[id_] = others
+                id_, participants = decode_commit_record(key, row)
+                self._commit_slots.assign(id_, slot)
+                self.commit_records[id_] = participants
 
     # Locks
 
-    def locks(self, key: bytes) -> bool:
+    def is_locked(self, key: bytes) -> bool:
         """Return whether the key is locked, so that a write to it must wait."""
-        return key in self.written or key in self._checked
+        return key in self.write_locks or key in self._read_locks
 
-    def excludes(self, checks: Iterable[Check], writes: Iterable[BatchWrite | Addition]) -> bool:
+    def has_conflict(
+        self, checks: Iterable[Check], writes: Iterable[BatchWrite | Addition]
+    ) -> bool:
         """Return whether a transaction's checks or writes conflict with the locks held here."""
         if not self.parts:
             return False
-        written, checked = self.written, self._checked
+        written, checked = self.write_locks, self._read_locks
         return bool(
             [check for check in checks if check.key in written]
             or [write for write in writes if write.key in written or write.key in checked]
@@ -210,31 +212,31 @@ class TransactionTable:
     def _lock(self, part: PreparedPart) -> None:
         self.parts[part.id] = part.home_floor
         for write in part.writes:
-            self.written[write.key] = None
+            self.write_locks[write.key] = None
             if write.ttl > 0:
-                self.ending.add(part.id)
+                self.with_ttl.add(part.id)
         for key in part.checked:
-            self._checked[key] = self._checked.get(key, 0) + 1
+            self._read_locks[key] = self._read_locks.get(key, 0) + 1
 
     # Prepared parts
 
-    def admits(self, id_: TransactionId, is_piece: bool) -> bool:
+    def can_add_part(self, id_: TransactionId, is_piece: bool) -> bool:
         """Return whether the shard can hold another part. Only pieces may share an ID."""
         if id_ in self.parts and not (is_piece and id_ in self.pieces):
             return False
-        return len(self._part_slots.taken) < PARTS_MAX
+        return len(self._part_slots.used) < PARTS_MAX
 
-    def keep(self, rows: Rows, part: PreparedPart) -> None:
+    def add_part(self, rows: Rows, part: PreparedPart) -> None:
         """Store a part and lock its keys. The caller must have checked for lock conflicts."""
         if part.is_piece:
-            slot = self._part_slots.take_any()
+            slot = self._part_slots.allocate_any()
             self._add_piece(part, slot)
         else:
-            slot = self._part_slots.take(part.id)
+            slot = self._part_slots.allocate(part.id)
         key = self._prefix + _PARTS + _SLOT.pack(slot)
         if not part.is_piece and _is_small(part):
-            self._kept[part.id] = part
-            rows.put_late(key, part)
+            self._cached_parts[part.id] = part
+            rows.put_lazy(key, part)
         else:
             rows.put(key, encode_part(part))
         self._lock(part)
@@ -243,78 +245,81 @@ class TransactionTable:
         smallest = min([*piece.checked, *[write.key for write in piece.writes]])
         insort(self.pieces.setdefault(piece.id, []), (smallest, slot))
 
-    def take(self, rows: Rows, id_: TransactionId) -> PreparedPart | None:
+    def pop_part(self, rows: Rows, id_: TransactionId) -> PreparedPart | None:
         """Remove a transaction's part or next piece, unlock its keys, and return it or None."""
         if id_ not in self.parts:
             return None
         pieces = self.pieces.get(id_) if self.pieces else None
         slot = self._part_slots.release(pieces.pop(0)[1]) if pieces else self._part_slots.free(id_)
         key = self._prefix + _PARTS + _SLOT.pack(slot)
-        part = self._kept.pop(id_, None) or decode_part(key, rows.get(key) or b"")
+        part = self._cached_parts.pop(id_, None) or decode_part(key, rows.get(key) or b"")
         rows.delete(key)
         if not pieces:
             del self.parts[id_]
-            self.ending.discard(id_)
+            self.with_ttl.discard(id_)
             if pieces is not None:
                 del self.pieces[id_]
         for write in part.writes:
-            self.written.pop(write.key, None)
+            self.write_locks.pop(write.key, None)
         for checked in part.checked:
-            self._checked[checked] -= 1
-            if not self._checked[checked]:
-                del self._checked[checked]
+            self._read_locks[checked] -= 1
+            if not self._read_locks[checked]:
+                del self._read_locks[checked]
         return part
 
     # Commit records
 
     @property
-    def may_decide(self) -> bool:
+    def can_record_commit(self) -> bool:
         """Whether the shard can store another commit record."""
-        return len(self.outcomes) < OUTCOMES_MAX
+        return len(self.commit_records) < OUTCOMES_MAX
 
-    def decide(self, rows: Rows, id_: TransactionId, others: tuple[ShardId, ...]) -> None:
-        """Store the commit record of a transaction with prepared parts in the shards `others`."""
-        slot = self._outcome_slots.take(id_)
-        rows.put(self._prefix + _OUTCOMES + _SLOT.pack(slot), encode_outcome(id_, others))
-        self.outcomes[id_] = others
+    def record_commit(
+        self, rows: Rows, id_: TransactionId, participants: tuple[ShardId, ...]
+    ) -> None:
+        """Store the commit record of a transaction that is prepared in `participants`."""
+        slot = self._commit_slots.allocate(id_)
+        key = self._prefix + _COMMIT_RECORDS + _SLOT.pack(slot)
+        rows.put(key, encode_commit_record(id_, participants))
+        self.commit_records[id_] = participants
 
-    def forget(self, rows: Rows, id_: TransactionId) -> None:
+    def forget_commit(self, rows: Rows, id_: TransactionId) -> None:
         """Delete a commit record, if it exists, after every participant has finished."""
-        if self.outcomes.pop(id_, None) is not None:
-            rows.delete(self._prefix + _OUTCOMES + _SLOT.pack(self._outcome_slots.free(id_)))
+        if self.commit_records.pop(id_, None) is not None:
+            rows.delete(self._prefix + _COMMIT_RECORDS + _SLOT.pack(self._commit_slots.free(id_)))
 
 
-class _Slots:
+class _SlotAllocator:
     """Assigns each transaction the lowest free slot, identically on every replica."""
 
-    __slots__ = ("_low", "_of", "taken")
+    __slots__ = ("_by_txn", "_lowest_free", "used")
 
     def __init__(self) -> None:
-        self._of: dict[TransactionId, int] = {}
-        self.taken: set[int] = set()
-        self._low = 0  # no slot below it is free
+        self._by_txn: dict[TransactionId, int] = {}
+        self.used: set[int] = set()
+        self._lowest_free = 0  # no slot below it is free
 
-    def put(self, id_: TransactionId, slot: int) -> None:
-        self._of[id_] = slot
-        self.taken.add(slot)
+    def assign(self, id_: TransactionId, slot: int) -> None:
+        self._by_txn[id_] = slot
+        self.used.add(slot)
 
-    def take(self, id_: TransactionId) -> int:
-        slot = self._of[id_] = self.take_any()
+    def allocate(self, id_: TransactionId) -> int:
+        slot = self._by_txn[id_] = self.allocate_any()
         return slot
 
-    def take_any(self) -> int:
+    def allocate_any(self) -> int:
         """Take a slot that the caller keeps track of and passes to `release`."""
-        while self._low in self.taken:
-            self._low += 1
-        self.taken.add(self._low)
-        return self._low
+        while self._lowest_free in self.used:
+            self._lowest_free += 1
+        self.used.add(self._lowest_free)
+        return self._lowest_free
 
     def free(self, id_: TransactionId) -> int:
-        return self.release(self._of.pop(id_))
+        return self.release(self._by_txn.pop(id_))
 
     def release(self, slot: int) -> int:
-        self.taken.remove(slot)
-        self._low = min(self._low, slot)
+        self.used.remove(slot)
+        self._lowest_free = min(self._lowest_free, slot)
         return slot
 
 
@@ -335,26 +340,27 @@ def encode_part(part: PreparedPart) -> bytes:
 
 
 def decode_part(key: bytes, row: bytes) -> PreparedPart:
-    version, id_, home_floor, checked, writes = _fields(key, row, 4, _PIECE_FORMAT)
-    kept = [PreparedWrite(Op(fields[0]), *fields[1:]) for fields in writes]
-    return PreparedPart(_id(id_), home_floor, tuple(checked), tuple(kept), version != _FORMAT)
+    version, id_, home_floor, checked, writes = _unpack_fields(key, row, 4, _PIECE_FORMAT)
+    prepared = [PreparedWrite(Op(fields[0]), *fields[1:]) for fields in writes]
+    is_piece = version != _FORMAT
+    return PreparedPart(_decode_id(id_), home_floor, tuple(checked), tuple(prepared), is_piece)
 
 
-def encode_outcome(id_: TransactionId, others: tuple[ShardId, ...]) -> bytes:
-    return _pack((_FORMAT, id_, others))
+def encode_commit_record(id_: TransactionId, participants: tuple[ShardId, ...]) -> bytes:
+    return _pack((_FORMAT, id_, participants))
 
 
-def decode_outcome(key: bytes, row: bytes) -> tuple[TransactionId, tuple[ShardId, ...]]:
-    _, id_, others = _fields(key, row, 2, _FORMAT)
-    return _id(id_), tuple(others)
+def decode_commit_record(key: bytes, row: bytes) -> tuple[TransactionId, tuple[ShardId, ...]]:
+    _, id_, participants = _unpack_fields(key, row, 2, _FORMAT)
+    return _decode_id(id_), tuple(participants)
 
 
-def _id(fields: list[Any]) -> TransactionId:
+def _decode_id(fields: list[Any]) -> TransactionId:
     home, session, seq = fields
     return TransactionId(ShardId(home), SessionId(session), seq)
 
 
-def _fields(key: bytes, row: bytes, count: int, newest: int) -> list[Any]:
+def _unpack_fields(key: bytes, row: bytes, count: int, newest: int) -> list[Any]:
     """Return the format number and the `count` fields after it, without validating their contents.
 
     Raises:

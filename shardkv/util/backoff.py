@@ -11,8 +11,8 @@ from typing import Final
 
 from shardkv.limits import COPY_BYTES_PER_SECOND
 
-FIRST_SECONDS: Final = 0.02
-MOST_SECONDS: Final = 0.25
+BACKOFF_SECONDS_MIN: Final = 0.02
+BACKOFF_SECONDS_MAX: Final = 0.25
 """The maximum backoff.
 
 A group elects a leader within about 1 second. A much longer backoff would extend every outage,
@@ -33,7 +33,8 @@ class Backoff:
 
     def next(self) -> float:
         """Return the next delay in seconds."""
-        bound = min(MOST_SECONDS, FIRST_SECONDS * 2 ** min(self._failures, _DOUBLINGS_MAX))
+        doublings = min(self._failures, _DOUBLINGS_MAX)
+        bound = min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_MIN * 2**doublings)
         self._failures += 1
         return self._rng.uniform(0, bound)
 
@@ -43,18 +44,18 @@ class RateLimit:
 
     def __init__(self, bytes_per_second: float = COPY_BYTES_PER_SECOND) -> None:
         self._rate = bytes_per_second
-        self.taken = 0  # total bytes charged
+        self.charged_bytes = 0  # total bytes charged
         self._free_at = 0.0  # the loop time at which the bytes charged so far are paid off
 
     def charge(self, size: int) -> float:
         """Charge `size` received bytes, and return how many seconds the caller must wait."""
-        self.taken += size
+        self.charged_bytes += size
         now = asyncio.get_running_loop().time()
         wait = self._free_at - now
         self._free_at = max(self._free_at, now) + size / self._rate
         return max(wait, 0.0)
 
-    async def take(self, size: int) -> None:
+    async def acquire(self, size: int) -> None:
         """Charge `size` received bytes, and wait as long as the rate limit requires."""
         if wait := self.charge(size):
             await asyncio.sleep(wait)
@@ -62,12 +63,12 @@ class RateLimit:
 
 BUSY_OPERATIONS: Final = 20.0
 """The rate of client operations per second at which transfers are fully throttled."""
-LOOK_SECONDS: Final = 0.25
+SAMPLE_SECONDS: Final = 0.25
 """The minimum interval over which client operations are counted."""
-CALM_SECONDS: Final = 0.02
+FAST_COMMIT_SECONDS: Final = 0.02
 """The time from proposal to commit of a chunk on lightly loaded nodes."""
-REST_SECONDS_MAX: Final = 0.5
-GIVEN_SHARE: Final = 0.2
+PAUSE_SECONDS_MAX: Final = 0.5
+OUTGOING_SHARE: Final = 0.2
 """The share of a busy node's time that it may spend reading chunks for outgoing transfers."""
 IDLE_BATCH_CHUNKS: Final = 4
 """Number of chunks that an idle node proposes together, to share a log entry and its fsyncs."""
@@ -86,20 +87,22 @@ class TransferThrottle(RateLimit):
     neither needs to know the other's load.
 
     Args:
-        answered: Returns the number of client operations that the node has served since it started.
-        followed: Returns a number that changes whenever the node applies an entry as a follower.
-            Such entries reveal clients of other nodes that depend on this node's log.
+        served_operations: Returns the number of client operations served since the node started.
+        follower_progress: Returns a number that changes whenever the node applies an entry as a
+            follower. Such entries reveal clients of other nodes that depend on this node's log.
     """
 
-    def __init__(self, answered: Callable[[], int], followed: Callable[[], int] = int) -> None:
+    def __init__(
+        self, served_operations: Callable[[], int], follower_progress: Callable[[], int] = int
+    ) -> None:
         super().__init__()
-        self._answered = answered
-        self._followed = followed
-        self._followed_then = 0
+        self._served_operations = served_operations
+        self._follower_progress = follower_progress
+        self._last_progress = 0
         self._is_following = False
         self._commits_quickly = False
-        self._looked_at = float("-inf")
-        self._then = 0  # the operation count at the last sample
+        self._sampled_at = float("-inf")
+        self._last_operations = 0  # the operation count at the last sample
         self._busy = 0.0
         self._read_until = 0.0  # the loop time at which the reads so far are paid off
 
@@ -121,36 +124,37 @@ class TransferThrottle(RateLimit):
         is_idle = not (self._busy or self._is_following)
         return IDLE_BATCH_CHUNKS if is_idle and self._commits_quickly else 1
 
-    def committed(self, chunks: int, seconds: float) -> None:
+    def record_commit(self, chunks: int, seconds: float) -> None:
         """Record that a batch of `chunks` chunks took `seconds` from proposal to commit."""
         self._commits_quickly = seconds <= chunks * SLOW_CHUNK_SECONDS
 
     def _sample(self) -> None:
         now = asyncio.get_running_loop().time()
-        seconds = now - self._looked_at
-        if seconds >= LOOK_SECONDS:
-            answered = self._answered()
+        seconds = now - self._sampled_at
+        if seconds >= SAMPLE_SECONDS:
+            operations = self._served_operations()
             # Cap the interval at 1 s, so that a long gap between samples does not dilute the load.
-            self._busy = min(1.0, (answered - self._then) / min(seconds, 1.0) / BUSY_OPERATIONS)
-            self._looked_at, self._then = now, answered
-            followed = self._followed()
-            self._is_following, self._followed_then = followed != self._followed_then, followed
+            rate = (operations - self._last_operations) / min(seconds, 1.0)
+            self._busy = min(1.0, rate / BUSY_OPERATIONS)
+            self._sampled_at, self._last_operations = now, operations
+            progress = self._follower_progress()
+            self._is_following, self._last_progress = progress != self._last_progress, progress
 
-    def rest(self, took: float) -> float:
+    def pause_after_commit(self, took: float) -> float:
         """Return how long a transfer pauses after a chunk of rows took `took` seconds to commit.
 
         Under client load, the pause is about the commit time if the disks are fast, and a growing
         multiple of it if they are slow.
         """
-        return self.busy * min(took * (1 + took / CALM_SECONDS), REST_SECONDS_MAX)
+        return self.busy * min(took * (1 + took / FAST_COMMIT_SECONDS), PAUSE_SECONDS_MAX)
 
-    def pay(self, spent: float) -> float:
+    def charge_read(self, spent: float) -> float:
         """Return how long to delay a pull response after reading its chunk blocked the node.
 
         `spent` is the duration of the read in seconds.
         """
         now = asyncio.get_running_loop().time()
-        until = max(self._read_until, now) + self.busy * spent / GIVEN_SHARE
+        until = max(self._read_until, now) + self.busy * spent / OUTGOING_SHARE
         # Cap the debt, so that it does not carry over into periods without client load.
-        self._read_until = min(until, now + REST_SECONDS_MAX)
+        self._read_until = min(until, now + PAUSE_SECONDS_MAX)
         return self._read_until - now

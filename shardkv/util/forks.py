@@ -3,7 +3,7 @@
 import os
 from typing import Final
 
-STAYS: Final = (
+FORKED_MESSAGE: Final = (
     "a store can be used only by the process that opened it; open a separate one in each process"
 )
 
@@ -18,9 +18,9 @@ def count() -> int:
     return _forks
 
 
-def _note() -> None:
+def _on_fork() -> None:
     global _forks
     _forks += 1
 
 
-os.register_at_fork(after_in_child=_note)
+os.register_at_fork(after_in_child=_on_fork)

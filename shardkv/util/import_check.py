@@ -28,8 +28,8 @@ def check_packages_not_shadowed(packages: tuple[str, ...] = PACKAGES) -> None:
             continue
         if spec is None or not (here / name).is_dir():
             continue
-        places = [Path(place).resolve() for place in spec.submodule_search_locations or ()]
-        if here / name not in places:
+        paths = [Path(place).resolve() for place in spec.submodule_search_locations or ()]
+        if here / name not in paths:
             raise ImportError(
                 f"{spec.origin} shadows the package {name!r}, which shardkv needs; rename it, "
                 "or start the program from another directory",
@@ -46,10 +46,10 @@ class MissingServerFinder:
 
     def find_spec(self, name: str, path: object, target: object = None) -> None:
         if path is not None and name.partition(".")[0] in {"shardkv", *PACKAGES}:
-            _refuse(name)
+            _raise_missing_server(name)
 
 
-def _refuse(name: str) -> NoReturn:
+def _raise_missing_server(name: str) -> NoReturn:
     raise ModuleNotFoundError(
         f"{name!r} is not part of the installed distribution `shardkv-client`; to run a store, "
         "install `shardkv` from the same URL, without `#subdirectory=client`",

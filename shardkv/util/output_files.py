@@ -33,9 +33,9 @@ STANDARD_OUTPUT: Final = "-"
 PARTIAL: Final = ".partial-"
 """The name prefix of a temporary file that is still being written."""
 LINKS_MAX: Final = 40
-LOOK_SECONDS: Final = 0.1
+POLL_SECONDS: Final = 0.1
 """How often a writer that is waiting for a reader checks whether it was discarded."""
-GATHERED_BYTES: Final = 64 * KIB
+BUFFER_BYTES: Final = 64 * KIB
 _OPEN_FILES: Final = re.compile(r"/proc/([0-9]+)(/task/[0-9]+)?/fd|/dev/fd")
 """The directories that list a process's open descriptors. Their links are not real paths.
 
@@ -78,42 +78,42 @@ class Output(ABC):
             self.discard()
 
 
-def writing(path: str | os.PathLike[str]) -> Output:
+def open_output(path: str | os.PathLike[str]) -> Output:
     """Open a path for writing.
 
     Raises:
         OSError: The path cannot be written, for example because it is a directory or belongs to
             another user.
     """
-    if (number := open_file(path)) is not None:
+    if (number := descriptor_of(path)) is not None:
         return _Stream(os.dup(number))
-    place = _followed(Path(path))
-    if _is_plain(place):
-        return _Replacement(place)
-    return _Stream(place)
+    target = _resolve_links(Path(path))
+    if _is_replaceable(target):
+        return _Replacement(target)
+    return _Stream(target)
 
 
-def open_file(path: str | os.PathLike[str]) -> int | None:
+def descriptor_of(path: str | os.PathLike[str]) -> int | None:
     """Return the descriptor that a path refers to, such as 1 for `-` and `/dev/stdout`, or None."""
     if path == STANDARD_OUTPUT:
         return 1
-    place = _followed(Path(path))
-    found = _OPEN_FILES.fullmatch(str(place.parent))
+    target = _resolve_links(Path(path))
+    found = _OPEN_FILES.fullmatch(str(target.parent))
     ours = found is not None and (found[1] is None or int(found[1]) == os.getpid())
-    return int(place.name) if ours and place.name.isdigit() else None
+    return int(target.name) if ours and target.name.isdigit() else None
 
 
 def is_stream(path: str | os.PathLike[str]) -> bool:
     """Return whether a path is `-`, an open descriptor, a pipe or a device."""
-    place = Path(path)
-    if path != STANDARD_OUTPUT and file_checks.is_dir(place):
+    target = Path(path)
+    if path != STANDARD_OUTPUT and file_checks.is_dir(target):
         return False
-    return open_file(path) is not None or (
-        file_checks.exists(place) and not file_checks.is_file(place)
+    return descriptor_of(path) is not None or (
+        file_checks.exists(target) and not file_checks.is_file(target)
     )
 
 
-def _followed(path: Path) -> Path:
+def _resolve_links(path: Path) -> Path:
     """Resolve symbolic links, stopping at a link to a process's open descriptor."""
     for _ in range(LINKS_MAX):
         path = path.parent.resolve() / path.name
@@ -123,87 +123,87 @@ def _followed(path: Path) -> Path:
     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
 
 
-def _is_plain(place: Path) -> bool:
+def _is_replaceable(target: Path) -> bool:
     """Return whether a path is a regular file that can be replaced, or does not exist yet."""
-    if _OPEN_FILES.fullmatch(str(place.parent)):
+    if _OPEN_FILES.fullmatch(str(target.parent)):
         return False  # the process that has it open would not see a replacement
-    return file_checks.is_file(place) or not file_checks.exists(place)
+    return file_checks.is_file(target) or not file_checks.exists(target)
 
 
 class _Stream(Output):
     """Output to a special file or an open descriptor, which is written in place."""
 
-    def __init__(self, place: Path | int) -> None:
-        self._place = place
+    def __init__(self, target: Path | int) -> None:
+        self._target = target
         self._handle = -1
         self._piece_bytes = 0
-        self._gathered = bytearray()
+        self._buffer = bytearray()
         self._lock = threading.Lock()  # held while the descriptor is being used or closed
-        self._given_up = False
-        if isinstance(place, Path) and file_checks.is_dir(place):
-            raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(place))
+        self._discarded = False
+        if isinstance(target, Path) and file_checks.is_dir(target):
+            raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(target))
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        self._gathered += data
-        if len(self._gathered) >= GATHERED_BYTES:
-            self._hand_on()
+        self._buffer += data
+        if len(self._buffer) >= BUFFER_BYTES:
+            self._flush()
 
     def finish(self) -> None:
-        self._hand_on()  # even with no data, because a reader is waiting for EOF
+        self._flush()  # even with no data, because a reader is waiting for EOF
 
-    def _hand_on(self) -> None:
-        gathered, self._gathered = self._gathered, bytearray()
-        handle = self._begin()
-        rest = memoryview(gathered)
+    def _flush(self) -> None:
+        buffer, self._buffer = self._buffer, bytearray()
+        handle = self._ensure_open()
+        rest = memoryview(buffer)
         while rest:
-            if not portable.wait_writable(handle, LOOK_SECONDS):
-                self._expect_wanted()
+            if not portable.wait_writable(handle, POLL_SECONDS):
+                self._raise_if_discarded()
                 continue
             with self._lock:
-                self._expect_wanted()
+                self._raise_if_discarded()
                 with suppress(BlockingIOError):
                     rest = rest[os.write(self._handle, rest[: self._piece_bytes]) :]
 
     def discard(self) -> None:
-        self._given_up = True
+        self._discarded = True
         with self._lock:
             if self._handle >= 0:
                 os.close(self._handle)
                 self._handle = -1
 
-    def _begin(self) -> int:
+    def _ensure_open(self) -> int:
         """Open the destination on first use, and return its descriptor."""
         if self._piece_bytes:
-            self._expect_wanted()
+            self._raise_if_discarded()
             return self._handle
-        handle = self._place if isinstance(self._place, int) else self._opened(self._place)
+        handle = self._target if isinstance(self._target, int) else self._open_target(self._target)
         with self._lock:
             self._handle = handle
         plain = stat.S_ISREG(os.fstat(handle).st_mode)
         # A writable pipe has space for PIPE_BUF bytes. A larger write could block.
-        self._piece_bytes = GATHERED_BYTES if plain else select.PIPE_BUF
+        self._piece_bytes = BUFFER_BYTES if plain else select.PIPE_BUF
         return handle
 
-    def _opened(self, place: Path) -> int:
-        kind = place.stat().st_mode
+    def _open_target(self, target: Path) -> int:
+        kind = target.stat().st_mode
         if stat.S_ISSOCK(kind):
             with socket.socket(socket.AF_UNIX) as connected:
-                connected.connect(str(place))
+                connected.connect(str(target))
                 return connected.detach()
         flags = os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
         if stat.S_ISREG(kind):  # another process has it open and keeps writing to it
             flags |= os.O_APPEND
         while True:
             try:
-                return os.open(place, flags)
+                return os.open(target, flags)
             except OSError as error:
                 if error.errno != errno.ENXIO or not stat.S_ISFIFO(kind):
                     raise
-            self._expect_wanted()  # the pipe has no reader yet
-            time.sleep(LOOK_SECONDS)
+            self._raise_if_discarded()  # the pipe has no reader yet
+            time.sleep(POLL_SECONDS)
 
-    def _expect_wanted(self) -> None:
-        if self._given_up:
+    def _raise_if_discarded(self) -> None:
+        if self._discarded:
             raise BrokenPipeError(errno.EPIPE, "the output was discarded")
 
 
@@ -215,33 +215,33 @@ class _Replacement(Output):
     enough space has been allocated.
     """
 
-    def __init__(self, place: Path) -> None:
-        self._place = place
+    def __init__(self, target: Path) -> None:
+        self._target = target
         self._old: os.stat_result | None = None
         with suppress(FileNotFoundError):
-            self._old = place.stat()
-            if not os.access(place, os.W_OK):  # even if the directory would allow a rename
-                raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(place))
-        self._aside: Path | None = place.with_name(PARTIAL + secrets.token_hex(6))
+            self._old = target.stat()
+            if not os.access(target, os.W_OK):  # even if the directory would allow a rename
+                raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(target))
+        self._temp_path: Path | None = target.with_name(PARTIAL + secrets.token_hex(6))
         try:
-            self._file: IO[bytes] = self._aside.open("x+b")
+            self._file: IO[bytes] = self._temp_path.open("x+b")
         except OSError as error:
             if self._old is None:
-                error.filename = str(place)  # The user has never seen the temporary name.
+                error.filename = str(target)  # The user has never seen the temporary name.
                 raise
-            self._aside = None
+            self._temp_path = None
             self._file = tempfile.TemporaryFile()  # noqa: SIM115  (`discard` closes it)
-        self._renames = self._old is None or self._copy_metadata(self._old)
+        self._can_rename = self._old is None or self._copy_metadata(self._old)
 
     def _copy_metadata(self, old: os.stat_result) -> bool:
         """Copy the old file's metadata to the new one, and return whether it can replace it."""
-        if self._aside is None:
+        if self._temp_path is None:
             return False
         try:
             if (old.st_uid, old.st_gid) != (os.geteuid(), os.getegid()):
-                os.chown(self._aside, old.st_uid, old.st_gid)
-            shutil.copystat(self._place, self._aside)
-            os.utime(self._aside)
+                os.chown(self._temp_path, old.st_uid, old.st_gid)
+            shutil.copystat(self._target, self._temp_path)
+            os.utime(self._temp_path)
         except OSError:
             return False
         return old.st_nlink == 1
@@ -253,21 +253,21 @@ class _Replacement(Output):
         self._file.flush()
         if self._old is not None:  # otherwise a power failure could lose both the old and new data
             os.fsync(self._file.fileno())
-        if self._aside is not None and self._renames:
+        if self._temp_path is not None and self._can_rename:
             try:
-                self._aside.replace(self._place)
+                self._temp_path.replace(self._target)
             except OSError:
                 if self._old is None:
                     raise
             else:
-                self._aside = None
+                self._temp_path = None
                 return
-        self._write_over()
+        self._overwrite_in_place()
 
-    def _write_over(self) -> None:
+    def _overwrite_in_place(self) -> None:
         size = self._file.seek(0, os.SEEK_END)
         self._file.seek(0)
-        with self._place.open("r+b") as out:
+        with self._target.open("r+b") as out:
             before = os.fstat(out.fileno()).st_size
             if size > before:
                 try:
@@ -281,5 +281,5 @@ class _Replacement(Output):
     def discard(self) -> None:
         with suppress(OSError):  # the disk is full, which was already reported
             self._file.close()
-        if self._aside is not None:
-            self._aside.unlink(missing_ok=True)  # an abandoned thread may have renamed it
+        if self._temp_path is not None:
+            self._temp_path.unlink(missing_ok=True)  # an abandoned thread may have renamed it

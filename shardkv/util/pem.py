@@ -17,14 +17,14 @@ from typing import Final, TypeAlias
 
 from shardkv.util import text_files
 
-HIDDEN: Final = "(redacted)"
+REDACTED: Final = "(redacted)"
 CERTIFICATE: Final = "CERTIFICATE"
 KEY: Final = "PRIVATE KEY"
 ENCRYPTED: Final = "ENCRYPTED PRIVATE KEY"
 LINE_CHARACTERS: Final = 64
 
 _BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
-_TO_HIDE: Final = re.compile(
+_SECRET_TEXT: Final = re.compile(
     r"(?:-----BEGIN|[A-Z0-9 ]*PRIVATE KEY-----)(?:.*-----END[A-Z0-9 ]*(?:-----)?|[^'\"().]*)",
     re.DOTALL,
 )
@@ -41,7 +41,7 @@ class Pem:
     text: str
 
     def __repr__(self) -> str:
-        return HIDDEN
+        return REDACTED
 
 
 Source: TypeAlias = str | bytes | PathLike[str] | Pem
@@ -64,7 +64,7 @@ def text_of(source: Source) -> str | None:
     return None
 
 
-def source_of(text: str, path_of: Callable[[str], Path | None]) -> Path | Pem | None:
+def parse_source(text: str, path_of: Callable[[str], Path | None]) -> Path | Pem | None:
     """Parse a setting as a path, using `path_of`, or as PEM text. Raise `ValueError` if invalid."""
     if not is_text(text):
         return path_of(text)
@@ -88,7 +88,7 @@ def redact_secrets(message: str) -> str:
     message = redact_tokens(message)
     if "-----" not in message:
         return message
-    return _TO_HIDE.sub(HIDDEN, message)
+    return _SECRET_TEXT.sub(REDACTED, message)
 
 
 def blocks(text: str) -> list[tuple[str, str]]:

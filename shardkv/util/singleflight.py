@@ -16,7 +16,7 @@ class SingleFlight(Generic[K, V]):
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._others: dict[K, list[asyncio.Future[tuple[V] | None]]] = {}
+        self._waiters: dict[K, list[asyncio.Future[tuple[V] | None]]] = {}
         """The additional callers that are waiting for each in-flight call."""
 
     async def call(self, key: K, make: Callable[[], Awaitable[V]]) -> V:
@@ -25,13 +25,13 @@ class SingleFlight(Generic[K, V]):
         Exceptions are shared like results. The first caller runs `make` in its own task. If that
         task is canceled, the next waiting caller takes over.
         """
-        while (others := self._others.get(key)) is not None:
-            answered: asyncio.Future[tuple[V] | None] = self._loop.create_future()
-            others.append(answered)
-            answer = await answered
+        while (waiters := self._waiters.get(key)) is not None:
+            future: asyncio.Future[tuple[V] | None] = self._loop.create_future()
+            waiters.append(future)
+            answer = await future
             if answer is not None:
                 return answer[0]
-        others = self._others[key] = []
+        waiters = self._waiters[key] = []
         outcome: tuple[V] | Exception | None = None
         try:
             outcome = (await make(),)
@@ -39,12 +39,12 @@ class SingleFlight(Generic[K, V]):
             outcome = error
             raise
         finally:
-            del self._others[key]
-            for other in others:
-                if other.done():
+            del self._waiters[key]
+            for waiter in waiters:
+                if waiter.done():
                     continue  # that caller was canceled
                 if isinstance(outcome, Exception):
-                    other.set_exception(outcome)
+                    waiter.set_exception(outcome)
                 else:
-                    other.set_result(outcome)
+                    waiter.set_result(outcome)
         return outcome[0]

@@ -29,7 +29,7 @@ def shown(value: str | bytes, characters_max: int = SHOWN_CHARACTERS_MAX) -> str
         head = value[: 4 * (characters_max + 1)]
     text = head.decode("utf-8", "surrogateescape") if isinstance(head, bytes) else head
     cut = len(text) > characters_max or len(head) < len(value)
-    return "".join(_character(c) for c in text[:characters_max]) + ("..." if cut else "")
+    return "".join(_escape_if_needed(c) for c in text[:characters_max]) + ("..." if cut else "")
 
 
 def one_line(text: str, characters_max: int) -> str:
@@ -39,7 +39,7 @@ def one_line(text: str, characters_max: int) -> str:
     """
     text = redact_secrets(text)
     cut = "..." if len(text) > characters_max else ""
-    return "".join(c if c == "\\" else _character(c) for c in text[:characters_max]) + cut
+    return "".join(c if c == "\\" else _escape_if_needed(c) for c in text[:characters_max]) + cut
 
 
 def quoted(value: str | bytes) -> str:
@@ -47,7 +47,7 @@ def quoted(value: str | bytes) -> str:
     return f"'{shown(value)}'"
 
 
-def named(names: Sequence[str], one: str, many: str) -> str:
+def with_verb(names: Sequence[str], one: str, many: str) -> str:
     """Join names and add the singular or plural verb: `n1 is down`, `n1, n2 are down`."""
     return f"{', '.join(names)} {one if len(names) == 1 else many}"
 
@@ -99,13 +99,13 @@ def escaped(character: str) -> str:
     return f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}"
 
 
-def _character(character: str) -> str:
+def _escape_if_needed(character: str) -> str:
     if character.isprintable() and character != "\\":
         return character
     return escaped(character)
 
 
-def name_of(gid: int) -> str:
+def group_name(gid: int) -> str:
     """Return the display name of a group."""
     # Wire format: `shardkv explain` selects the lines of a health report that start with this name.
     return "the controller's group" if gid == CONTROLLER else f"group {gid}"

@@ -18,22 +18,22 @@ from typing import Final, NamedTuple, TypeVar
 
 from labrpc.errors import Refused, RpcError
 from labrpc.transport import Transport
-from shardkv.diagnosis.ask_nodes import answer_of
+from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.protocol.admin import BadAdmin, ReplicaStatus
 from shardkv.protocol.verify import (
-    ASK,
     BEGIN,
     CONDEMN,
     DONE,
     MARK,
+    PROGRESS,
     WAITING,
-    Ask,
     Begin,
     Begun,
     Condemn,
     Condemned,
     Mark,
     Marked,
+    ProgressQuery,
     VerifyProgress,
 )
 
@@ -43,15 +43,15 @@ WAIT_SECONDS: Final = 10.0
 
 After that, the replica is lagging or the marker was lost in a leader change.
 """
-SILENT_MAX: Final = 4
+TIMEOUTS_MAX: Final = 4
 """The number of consecutive timeouts after which a node is skipped."""
 POLL_SECONDS: Final = 0.02
 POLL_SECONDS_MAX: Final = 0.5
 RATE_BYTES: Final = 64 * 1024 * 1024
 """The bytes per second that each replica reads in an operator-initiated comparison."""
-OLDER: Final = "the node's version does not support verification"
+UNSUPPORTED: Final = "the node's version does not support verification"
 
-Answer = TypeVar("Answer", bound=tuple[object, ...])
+ReplyT = TypeVar("ReplyT", bound=tuple[object, ...])
 
 
 class Group(NamedTuple):
@@ -64,7 +64,7 @@ class Group(NamedTuple):
     learners: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, leader: str, status: ReplicaStatus) -> "Group":
+    def from_status(cls, leader: str, status: ReplicaStatus) -> "Group":
         """Create a `Group` from the leader's status."""
         voters = (*status.voters, *status.outgoing)
         return cls(
@@ -86,9 +86,9 @@ class DivergentReplica(NamedTuple):
 class Verdict(NamedTuple):
     """The result of comparing the digests."""
 
-    odd: tuple[DivergentReplica, ...]
+    divergent: tuple[DivergentReplica, ...]
     undecided: tuple[int, ...]  # shards that differ without a majority of voters agreeing
-    right: Mapping[int, bytes]  # the majority's digest of each shard in which a replica differs
+    majority_digests: Mapping[int, bytes]  # for each shard in which a replica differs
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,48 +97,49 @@ class Comparison:
 
     group: Group
     index: int = 0  # the log index of the compared states; 0 if nothing was compared
-    held: Mapping[str, Mapping[int, bytes]] = field(default_factory=dict)  # node -> shard -> digest
+    # node -> shard -> digest
+    digests: Mapping[str, Mapping[int, bytes]] = field(default_factory=dict)
     skipped: Mapping[str, str] = field(default_factory=dict)  # node -> why it was not compared
     tickets: Mapping[str, int] = field(default_factory=dict)
     failure: str = ""  # why nothing was compared; "" if the comparison ran
 
     @property
     def verdict(self) -> Verdict:
-        return compare_digests(self.group.voters, self.held)
+        return compare_digests(self.group.voters, self.digests)
 
     @property
     def shards(self) -> int:
         """The number of shards compared."""
-        return len({shard for digests in self.held.values() for shard in digests})
+        return len({shard for digests in self.digests.values() for shard in digests})
 
 
-def compare_digests(voters: Collection[str], held: Mapping[str, Mapping[int, bytes]]) -> Verdict:
+def compare_digests(voters: Collection[str], by_node: Mapping[str, Mapping[int, bytes]]) -> Verdict:
     """Determine which replicas differ from the majority.
 
     Args:
         voters: All of the group's voting nodes, including those that did not respond.
-        held: For each responding node, the digest of each shard that it has.
+        by_node: For each responding node, the digest of each shard that it has.
     """
     differs: dict[str, list[int]] = {}
     undecided: list[int] = []
-    right: dict[int, bytes] = {}
-    for shard in sorted({shard for digests in held.values() for shard in digests}):
+    majority: dict[int, bytes] = {}
+    for shard in sorted({shard for digests in by_node.values() for shard in digests}):
         by_digest: dict[bytes, list[str]] = {}
-        for node, digests in held.items():
+        for node, digests in by_node.items():
             by_digest.setdefault(digests.get(shard, b""), []).append(node)
         if len(by_digest) == 1:
             continue
         for digest, holders in by_digest.items():
             if 2 * sum(node in voters for node in holders) > len(voters):
-                right[shard] = digest
-                for node in held:
+                majority[shard] = digest
+                for node in by_node:
                     if node not in holders:
                         differs.setdefault(node, []).append(shard)
                 break
         else:
             undecided.append(shard)
-    odd = tuple(DivergentReplica(node, tuple(shards)) for node, shards in differs.items())
-    return Verdict(odd, tuple(undecided), right)
+    divergent = tuple(DivergentReplica(node, tuple(shards)) for node, shards in differs.items())
+    return Verdict(divergent, tuple(undecided), majority)
 
 
 class _RetryComparison(Exception):
@@ -149,12 +150,12 @@ class Verifier:
     """A client that compares the replicas of groups.
 
     Args:
-        places: The client address of each node, by name.
+        addresses: The client address of each node, by name.
     """
 
-    def __init__(self, transport: Transport, places: Mapping[str, str]) -> None:
+    def __init__(self, transport: Transport, addresses: Mapping[str, str]) -> None:
         self._transport = transport
-        self._places = places
+        self._addresses = addresses
 
     async def compare(
         self,
@@ -180,38 +181,38 @@ class Verifier:
             return Comparison(group=group, skipped=skipped, failure=f"leader {group.leader}: {why}")
         try:
             mark = Mark(group.gid, group.uuid)
-            marked = await self._ask(group.leader, MARK, mark, Marked)
-            held = await self._digests(group, tickets, skipped, marked, deadline)
+            marked = await self._call(group.leader, MARK, mark, Marked)
+            by_node = await self._collect_digests(group, tickets, skipped, marked, deadline)
         except (RpcError, BadAdmin, _RetryComparison) as error:
             return Comparison(group=group, skipped=skipped, failure=str(error))
         return Comparison(
-            group=group, index=marked.index, held=held, skipped=skipped, tickets=tickets
+            group=group, index=marked.index, digests=by_node, skipped=skipped, tickets=tickets
         )
 
-    async def condemn(self, found: Comparison, odd: DivergentReplica) -> None:
+    async def condemn(self, found: Comparison, divergent: DivergentReplica) -> None:
         """Tell a divergent replica to stop and delete itself, so that self-healing replaces it.
 
         Raises:
             RpcError: The node did not respond or could not confirm that its replica differs.
         """
-        shard, right = odd.shards[0], found.verdict.right
+        shard, majority = divergent.shards[0], found.verdict.majority_digests
         others = tuple(
-            node for node, held in found.held.items() if held.get(shard, b"") == right[shard]
+            node for node, own in found.digests.items() if own.get(shard, b"") == majority[shard]
         )
-        places = tuple(self._places.get(node, "") for node in others)
-        question = Condemn(found.tickets[odd.node], shard, right[shard], others, places)
-        await self._ask(odd.node, CONDEMN, question, Condemned)
+        addresses = tuple(self._addresses.get(node, "") for node in others)
+        request = Condemn(found.tickets[divergent.node], shard, majority[shard], others, addresses)
+        await self._call(divergent.node, CONDEMN, request, Condemned)
 
     async def _begin(self, node: str, begin: Begin) -> int | str:
         """Start a comparison on a node and return its ticket, or the reason for the failure."""
         try:
-            return (await self._ask(node, BEGIN, begin, Begun)).ticket
+            return (await self._call(node, BEGIN, begin, Begun)).ticket
         except Refused as error:
-            return OLDER if error.code == "UNIMPLEMENTED" else error.message
+            return UNSUPPORTED if error.code == "UNIMPLEMENTED" else error.message
         except (RpcError, BadAdmin):
             return "the node is not responding"
 
-    async def _digests(
+    async def _collect_digests(
         self,
         group: Group,
         tickets: Mapping[str, int],
@@ -226,30 +227,30 @@ class Verifier:
                 marker first.
         """
         loop = asyncio.get_running_loop()
-        late, pause = loop.time() + WAIT_SECONDS, POLL_SECONDS
-        held: dict[str, dict[int, bytes]] = {}
-        left, silent = dict(tickets), dict.fromkeys(tickets, 0)
+        marker_deadline, pause = loop.time() + WAIT_SECONDS, POLL_SECONDS
+        by_node: dict[str, dict[int, bytes]] = {}
+        left, timeouts = dict(tickets), dict.fromkeys(tickets, 0)
         while left:
             answers = await asyncio.gather(
                 *(self._query_progress(node, at) for node, at in left.items())
             )
             now = loop.time()
             for node, reply in zip(list(left), answers, strict=True):
-                silent[node] = silent[node] + 1 if reply is None else 0
+                timeouts[node] = timeouts[node] + 1 if reply is None else 0
                 if reply is None:
-                    if silent[node] < SILENT_MAX:
+                    if timeouts[node] < TIMEOUTS_MAX:
                         continue  # A single reply may have been lost.
                     skipped[node] = "the node stopped responding"
                 elif isinstance(reply, str):
                     skipped[node] = reply
                 elif reply.state == WAITING:
-                    if now < late:
+                    if now < marker_deadline:
                         continue
                     skipped[node] = "the replica is lagging"
                 elif (reply.index, reply.term) != (marked.index, marked.term):
                     raise _RetryComparison("another comparison interfered; try again")
                 elif reply.state == DONE:
-                    held[node] = {one.shard: one.digest for one in reply.digests}
+                    by_node[node] = {one.shard: one.digest for one in reply.digests}
                 elif now < deadline:
                     continue
                 else:
@@ -260,21 +261,23 @@ class Verifier:
             if left:
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, POLL_SECONDS_MAX)
-        return {node: held[node] for node in tickets if node in held}
+        return {node: by_node[node] for node in tickets if node in by_node}
 
     async def _query_progress(self, node: str, ticket: int) -> VerifyProgress | str | None:
         """Return a replica's progress, the reason it rejected the query, or None on no response."""
         try:
-            return await self._ask(node, ASK, Ask(ticket), VerifyProgress)
+            return await self._call(node, PROGRESS, ProgressQuery(ticket), VerifyProgress)
         except Refused as error:
             return error.message
         except (RpcError, BadAdmin):
             return None
 
-    async def _ask(
-        self, node: str, method: str, question: tuple[object, ...], answer: type[Answer]
-    ) -> Answer:
-        to = self._places.get(node, "")
+    async def _call(
+        self, node: str, method: str, request: tuple[object, ...], reply_type: type[ReplyT]
+    ) -> ReplyT:
+        to = self._addresses.get(node, "")
         if not to:
             raise Refused("NOT_FOUND", f"the address of {node} is unknown")
-        return await answer_of(self._transport, to, method, answer, question, seconds=CALL_SECONDS)
+        return await call_node(
+            self._transport, to, method, reply_type, request, seconds=CALL_SECONDS
+        )

@@ -28,7 +28,7 @@ from shardkv.statemachine.rows import (
     end_of_copy,
     record_shard,
 )
-from shardkv.statemachine.shard import prefixes
+from shardkv.statemachine.shard import live_prefixes
 
 DIGEST_BYTES: Final = 16
 SLICE_ROWS: Final = 256
@@ -60,7 +60,7 @@ def digests(
         wanted: The shards to hash, or all that have a record if empty.
     """
     count = size = 0
-    for shard, part in _parts(rows, gid):
+    for shard, part in _rows_by_shard(rows, gid):
         if wanted and shard not in wanted:
             continue
         hash_ = blake2b(digest_size=DIGEST_BYTES)
@@ -75,7 +75,7 @@ def digests(
     yield size
 
 
-def _parts(rows: Reader, gid: GroupId) -> Iterator[tuple[int, Iterator[Row]]]:
+def _rows_by_shard(rows: Reader, gid: GroupId) -> Iterator[tuple[int, Iterator[Row]]]:
     """Yield each shard with an iterator over its rows."""
     if gid == CONTROLLER:
         yield 0, rows.range(b"", _LAST_KEY)
@@ -84,8 +84,8 @@ def _parts(rows: Reader, gid: GroupId) -> Iterator[tuple[int, Iterator[Row]]]:
     for key, row in rows.range(*RECORDS):
         shard = record_shard(key)
         try:
-            kept = prefixes(shard, decode_record(key, row))
+            live = live_prefixes(shard, decode_record(key, row))
         except RowDamaged:
-            kept = ()  # The damaged record alone makes the digest differ.
-        copies = [rows.range(prefix, end_of_copy(prefix)) for prefix in kept]
+            live = ()  # The damaged record alone makes the digest differ.
+        copies = [rows.range(prefix, end_of_copy(prefix)) for prefix in live]
         yield int(shard), chain([(CONFIG_KEY, config), (key, row)], *copies)

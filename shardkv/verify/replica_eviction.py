@@ -30,31 +30,31 @@ COMMIT_SECONDS: Final = 1.0
 
 
 async def can_still_commit(
-    transport: Transport, places: Mapping[str, str], gid: int, uuid: bytes
+    transport: Transport, addresses: Mapping[str, str], gid: int, uuid: bytes
 ) -> bool:
     """Return whether the other voters of a group commit a newly appended entry.
 
     Args:
-        places: The client address of each other voter, by node name.
+        addresses: The client address of each other voter, by node name.
     """
-    others = Operator(transport, places)
-    leads = await _leader(others, gid, uuid)
-    if leads is None:
+    others = Operator(transport, addresses)
+    leader = await _find_leader(others, gid, uuid)
+    if leader is None:
         return False
     try:
         body = await transport.call(
-            Address(places[leads[0]]), MARK, admin.encode(Mark(gid, uuid)), timeout=CALL_SECONDS
+            Address(addresses[leader[0]]), MARK, admin.encode(Mark(gid, uuid)), timeout=CALL_SECONDS
         )
         mark = admin.decode_reply(Marked, body)
     except (RpcError, BadAdmin) as error:
-        log.debug("group %d: %s did not append the marker entry: %s", gid, leads[0], error)
+        log.debug("group %d: %s did not append the marker entry: %s", gid, leader[0], error)
         return False
     await asyncio.sleep(COMMIT_SECONDS)
-    now = await _leader(others, gid, uuid)
+    now = await _find_leader(others, gid, uuid)
     # Within one term, an index identifies a unique entry.
     return now is not None and now[1].term == mark.term and now[1].commit >= mark.index
 
 
-async def _leader(others: Operator, gid: int, uuid: bytes) -> tuple[str, ReplicaStatus] | None:
+async def _find_leader(others: Operator, gid: int, uuid: bytes) -> tuple[str, ReplicaStatus] | None:
     found = leader_of(gid, await others.observe())
     return found if found is not None and found[1].uuid == uuid else None

@@ -44,11 +44,11 @@ ROUND_SECONDS: Final = 24 * 3600.0
 """The approximate time in which every shard of a group is compared once."""
 PAUSE_SECONDS_MIN: Final = 1.0
 RATE_BYTES: Final = 4 * 1024 * 1024
-AGAIN_SECONDS: Final = 120.0
+RECHECK_SECONDS: Final = 120.0
 """The interval at which a divergent shard is compared again until it matches."""
 COMPARE_SECONDS: Final = 3600.0
 """The timeout for reading one shard, after which it is skipped for this round."""
-ALL: Final = -1
+WHOLE_GROUP: Final = -1
 """A placeholder shard number for a group that is compared as a whole."""
 
 
@@ -56,7 +56,7 @@ class Scrubber:
     """The scrubber for the groups that this node leads, which runs from `start` until `close`.
 
     Args:
-        places: Returns the currently known client address of each node.
+        addresses: Returns the currently known client address of each node.
         shards: Returns a group's local shards, including incoming and outgoing ones.
         heal: Whether a divergent replica is replaced or only reported.
     """
@@ -67,7 +67,7 @@ class Scrubber:
         transport: Transport,
         rng: Random,
         *,
-        places: Callable[[], Mapping[str, str]],
+        addresses: Callable[[], Mapping[str, str]],
         shards: Callable[[GroupId], Sequence[int]],
         heal: bool,
         round_seconds: float = ROUND_SECONDS,
@@ -75,14 +75,14 @@ class Scrubber:
         self._host = host
         self._transport = transport
         self._rng = rng
-        self._places = places
+        self._addresses = addresses
         self._shards = shards
         self._heal = heal
         self._round_seconds = round_seconds
         self._due: dict[GroupId, float] = {}  # when each group's next comparison is due
         self._last: dict[GroupId, int] = {}  # the shard that was compared last
         self._differences: dict[tuple[GroupId, int], str] = {}
-        self._look_again_at = 0.0
+        self._recheck_at = 0.0
         self.compared = 0
         """The number of shards compared since startup."""
         self.found = 0
@@ -108,56 +108,57 @@ class Scrubber:
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            led = {gid: one for gid, one in self._host.replicas.items() if one.leads}
+            led = {gid: one for gid, one in self._host.replicas.items() if one.is_leader}
             for gid in [gid for gid in self._due if gid not in led]:
                 del self._due[gid]
             for gid, _ in [one for one in self._differences if one[0] not in led]:
-                self._forget(gid)  # The new leader will detect the difference again.
+                self._clear_differences(gid)  # The new leader will detect the difference again.
             for gid, replica in led.items():
-                pause = max(PAUSE_SECONDS_MIN, self._round_seconds / max(1, len(self._parts(gid))))
+                steps = max(1, len(self._shards_to_compare(gid)))
+                pause = max(PAUSE_SECONDS_MIN, self._round_seconds / steps)
                 if gid not in self._due:
                     self._due[gid] = loop.time() + pause * self._rng.random()
                 if loop.time() >= self._due[gid]:
-                    shards = self._next(gid)
-                    self._last[gid] = shards[0] if shards else ALL
-                    await self._inspect(gid, replica, shards)
+                    shards = self._next_shard(gid)
+                    self._last[gid] = shards[0] if shards else WHOLE_GROUP
+                    await self._scrub(gid, replica, shards)
                     self._due[gid] = loop.time() + pause
-            if self._differences and loop.time() >= self._look_again_at:
-                await self._look_again(led)
-                self._look_again_at = loop.time() + AGAIN_SECONDS
+            if self._differences and loop.time() >= self._recheck_at:
+                await self._recheck(led)
+                self._recheck_at = loop.time() + RECHECK_SECONDS
             next_due = min(self._due.values(), default=loop.time() + self._round_seconds)
             await asyncio.sleep(min(max(next_due - loop.time(), PAUSE_SECONDS_MIN), 60.0))
 
-    async def _look_again(self, led: Mapping[GroupId, Replica]) -> None:
+    async def _recheck(self, led: Mapping[GroupId, Replica]) -> None:
         """Recheck the known differences, so that repairs are noticed before the next round."""
         for gid, shard in list(self._differences):
-            if shard != ALL and shard not in self._parts(gid):
+            if shard != WHOLE_GROUP and shard not in self._shards_to_compare(gid):
                 self._differences.pop((gid, shard), None)  # The shard has moved to another group.
             else:
-                await self._inspect(gid, led[gid], () if shard == ALL else (shard,))
+                await self._scrub(gid, led[gid], () if shard == WHOLE_GROUP else (shard,))
 
-    def _forget(self, gid: GroupId) -> None:
+    def _clear_differences(self, gid: GroupId) -> None:
         for key in [key for key in self._differences if key[0] == gid]:
             del self._differences[key]
 
-    def _parts(self, gid: GroupId) -> Sequence[int]:
+    def _shards_to_compare(self, gid: GroupId) -> Sequence[int]:
         """Return the shards to compare in turn, or none to compare the whole group at once.
 
         A leader without shards compares everything, because it may itself be the divergent replica.
         """
         return () if gid == CONTROLLER else self._shards(gid)
 
-    def _next(self, gid: GroupId) -> tuple[int, ...]:
+    def _next_shard(self, gid: GroupId) -> tuple[int, ...]:
         """Return the shard after the last one compared. A new leader starts at a random shard."""
-        parts = self._parts(gid)
+        parts = self._shards_to_compare(gid)
         if not parts:
             return ()
         last = self._last.get(gid, self._rng.choice(parts))
         return (next((part for part in parts if part > last), parts[0]),)
 
-    async def _inspect(self, gid: GroupId, replica: Replica, shards: tuple[int, ...]) -> None:
+    async def _scrub(self, gid: GroupId, replica: Replica, shards: tuple[int, ...]) -> None:
         """Compare one shard of a group, or the whole group if `shards` is empty."""
-        shard = shards[0] if shards else ALL
+        shard = shards[0] if shards else WHOLE_GROUP
         membership = replica.core.membership
         if membership.outgoing or membership.learners:
             return  # Skip the group while its membership is changing.
@@ -167,42 +168,44 @@ class Scrubber:
             return
         self.compared += 1
         verdict = found.verdict
-        if not verdict.odd and not verdict.undecided:
+        if not verdict.divergent and not verdict.undecided:
             if not found.skipped:
                 self._differences.pop((gid, shard), None)
             return
         again = await self._compare(gid, replica, shards)
-        before = {one.node for one in verdict.odd}
-        odd = [one for one in again.verdict.odd if one.node in before]
-        if again.failure or not (odd or again.verdict.undecided):
+        before = {one.node for one in verdict.divergent}
+        divergent = [one for one in again.verdict.divergent if one.node in before]
+        if again.failure or not (divergent or again.verdict.undecided):
             return
-        self._tell(gid, shard, again, odd)
-        if len(odd) == 1 and not again.skipped and self._heal:
-            await self._condemn(again, odd[0])
+        self._report_difference(gid, shard, again, divergent)
+        if len(divergent) == 1 and not again.skipped and self._heal:
+            await self._condemn(again, divergent[0])
 
-    def _tell(
-        self, gid: GroupId, shard: int, found: Comparison, odd: Sequence[DivergentReplica]
+    def _report_difference(
+        self, gid: GroupId, shard: int, found: Comparison, divergent: Sequence[DivergentReplica]
     ) -> None:
-        what = title(gid) if shard == ALL else f"{title(gid)}, shard {shard}"
-        if odd:
-            names = ", ".join(one.node for one in odd)
+        what = title(gid) if shard == WHOLE_GROUP else f"{title(gid)}, shard {shard}"
+        if divergent:
+            names = ", ".join(one.node for one in divergent)
             text = f"{what}: the replica on {names} differs from the others"
         else:
             text = (
-                f"{what}: the replicas on {', '.join(found.held)} differ, and no majority "
+                f"{what}: the replicas on {', '.join(found.digests)} differ, and no majority "
                 "shows which is correct"
             )
         if (gid, shard) not in self._differences:
-            self.found += max(1, len(odd))
-            self._look_again_at = asyncio.get_running_loop().time() + AGAIN_SECONDS
+            self.found += max(1, len(divergent))
+            self._recheck_at = asyncio.get_running_loop().time() + RECHECK_SECONDS
             log.error("%s, at entry %d", text, found.index)
         self._differences[gid, shard] = f"{text} (run `shardkv ctl verify {gid}` for next steps)"
 
-    async def _condemn(self, found: Comparison, odd: DivergentReplica) -> None:
+    async def _condemn(self, found: Comparison, divergent: DivergentReplica) -> None:
         try:
-            await self._verifier().condemn(found, odd)
+            await self._verifier().condemn(found, divergent)
         except (RpcError, BadAdmin) as error:  # The next comparison will find it again.
-            log.warning("failed to notify %s that its replica has diverged: %s", odd.node, error)
+            log.warning(
+                "failed to notify %s that its replica has diverged: %s", divergent.node, error
+            )
 
     async def _compare(self, gid: GroupId, replica: Replica, shards: tuple[int, ...]) -> Comparison:
         voters = tuple(str(member.node) for member in replica.core.membership.voters)
@@ -215,4 +218,4 @@ class Scrubber:
         )
 
     def _verifier(self) -> Verifier:
-        return Verifier(self._transport, self._places())
+        return Verifier(self._transport, self._addresses())

@@ -16,7 +16,7 @@ compares only equal indexes and otherwise retries (`comparison.py`).
 
 Pinning a snapshot copies nothing, but the database must retain old rows until it has been read.
 Reading proceeds in slices of about 1 ms, with pauses that enforce the requested rate, and keeps one
-row in memory. A node holds at most `READINGS_MAX` snapshots, each only while the caller keeps
+row in memory. A node holds at most `JOBS_MAX` snapshots, each only while the caller keeps
 polling its progress.
 """
 
@@ -38,20 +38,20 @@ from raft.ports import Capture
 from raft.types import GroupId
 from shardkv.protocol.admin import rpc_handler
 from shardkv.protocol.verify import (
-    ASK,
     BEGIN,
     CONDEMN,
     DONE,
     MARK,
+    PROGRESS,
     READING,
     WAITING,
-    Ask,
     Begin,
     Begun,
     Condemn,
     Condemned,
     Mark,
     Marked,
+    ProgressQuery,
     ShardDigest,
     VerifyProgress,
 )
@@ -60,7 +60,7 @@ from shardkv.verify.replica_eviction import can_still_commit
 
 log = logging.getLogger("shardkv.verify_service")
 
-READINGS_MAX: Final = 16
+JOBS_MAX: Final = 16
 """The maximum number of comparisons on a node, whether waiting, reading or finished."""
 IDLE_SECONDS: Final = 30.0
 """How long a comparison is kept without being polled."""
@@ -71,26 +71,26 @@ DROP_SECONDS: Final = 10.0
 
 If the others cannot commit without it (`replica_eviction.py`), the check repeats at this interval.
 """
-DIFFERS: Final = "its state differs from that of the other replicas"
+DIVERGED_REASON: Final = "its state differs from that of the other replicas"
 """The prefix of the stop reason of a divergent replica."""
 
 
 class _DigestJob:
     """One comparison on one replica: waiting for the marker, reading, or finished."""
 
-    def __init__(self, replica: Replica, question: Begin) -> None:
+    def __init__(self, replica: Replica, request: Begin) -> None:
         self.replica = replica
-        self.wanted = frozenset(question.shards)
-        self.rate = max(1, question.bytes_per_second)
+        self.wanted = frozenset(request.shards)
+        self.rate = max(1, request.bytes_per_second)
         self.state = WAITING
         self.capture: Capture | None = None
         self.index = self.term = self.bytes_read = 0
         self.digests: dict[int, bytes] = {}
         self.task: asyncio.Task[None] | None = None
         self.timer: asyncio.TimerHandle | None = None
-        self.end_waiting = replica.capture_after(NO_COMMANDS, self._captured)
+        self.cancel_capture = replica.capture_after(NO_COMMANDS, self._on_captured)
 
-    def _captured(self, capture: Capture) -> None:
+    def _on_captured(self, capture: Capture) -> None:
         self.capture, self.state = capture, READING
         self.index, self.term = capture.meta.last
         self.task = start_background_task(self._read(capture), "a replica's state was not hashed")
@@ -106,17 +106,17 @@ class _DigestJob:
                     await asyncio.sleep(max(found / self.rate, SLICE_PAUSE_SECONDS))
             self.state = DONE
         finally:
-            self.let_go()
+            self.release_snapshot()
 
-    def let_go(self) -> None:
+    def release_snapshot(self) -> None:
         """Release the database snapshot."""
         if self.capture is not None:
             self.capture.close()
             self.capture = None
 
-    def end(self) -> None:
+    def cancel(self) -> None:
         """Cancel the job."""
-        self.end_waiting()
+        self.cancel_capture()
         if self.timer is not None:
             self.timer.cancel()
         if self.task is not None:
@@ -137,7 +137,7 @@ class VerifyService:
         self._host = host
         self._retire = retire
         self._rng = rng
-        self._readings: dict[int, _DigestJob] = {}
+        self._jobs: dict[int, _DigestJob] = {}
         self._dropping: dict[GroupId, asyncio.Task[None]] = {}
         self._transport: Transport | None = None
 
@@ -146,34 +146,34 @@ class VerifyService:
         self._transport = transport
         transport.serve(BEGIN, rpc_handler(Begin, self.begin))
         transport.serve(MARK, rpc_handler(Mark, self.mark))
-        transport.serve(ASK, rpc_handler(Ask, self.ask))
+        transport.serve(PROGRESS, rpc_handler(ProgressQuery, self.progress))
         transport.serve(CONDEMN, rpc_handler(Condemn, self.condemn))
 
     async def close(self) -> None:
         """Cancel all jobs and release their snapshots."""
-        tasks = [reading.task for reading in self._readings.values() if reading.task is not None]
-        for ticket in list(self._readings):
-            self._let_go(ticket)
+        tasks = [job.task for job in self._jobs.values() if job.task is not None]
+        for ticket in list(self._jobs):
+            self._remove_job(ticket)
         for dropping in self._dropping.values():
             dropping.cancel()
         await asyncio.gather(*tasks, *self._dropping.values(), return_exceptions=True)
 
-    async def begin(self, question: Begin) -> Begun:
+    async def begin(self, request: Begin) -> Begun:
         """Start a job that waits for the group's next marker."""
-        replica = self._replica(question.gid, question.uuid)
-        if len(self._readings) >= READINGS_MAX:
+        replica = self._replica(request.gid, request.uuid)
+        if len(self._jobs) >= JOBS_MAX:
             raise Refused(
                 "RESOURCE_EXHAUSTED",
-                f"this node has reached its limit of {READINGS_MAX} concurrent comparisons",
+                f"this node has reached its limit of {JOBS_MAX} concurrent comparisons",
             )
         ticket = self._rng.getrandbits(62)
-        self._readings[ticket] = _DigestJob(replica, question)
-        self._remember(ticket)
+        self._jobs[ticket] = _DigestJob(replica, request)
+        self._reset_idle_timer(ticket)
         return Begun(ticket, replica.id)
 
-    async def mark(self, question: Mark) -> Marked:
+    async def mark(self, request: Mark) -> Marked:
         """Append a marker to the log of a group that this node leads."""
-        replica = self._replica(question.gid, question.uuid)
+        replica = self._replica(request.gid, request.uuid)
         try:
             placed = replica.propose(NO_COMMANDS)
         except Overloaded as error:
@@ -182,64 +182,65 @@ class VerifyService:
             raise Refused("ABORTED", "this node is not the group's leader; retry")
         return Marked(placed.index, placed.term)
 
-    async def ask(self, question: Ask) -> VerifyProgress:
+    async def progress(self, request: ProgressQuery) -> VerifyProgress:
         """Return the progress of a comparison."""
-        reading = self._reading(question.ticket)
-        if reading.replica.stopped_because is not None and reading.state == WAITING:
+        job = self._get_job(request.ticket)
+        if job.replica.stop_reason is not None and job.state == WAITING:
             raise Refused(
-                "FAILED_PRECONDITION", f"the replica has stopped: {reading.replica.stopped_because}"
+                "FAILED_PRECONDITION", f"the replica has stopped: {job.replica.stop_reason}"
             )
-        self._remember(question.ticket)
-        done = reading.state == DONE
+        self._reset_idle_timer(request.ticket)
+        done = job.state == DONE
         return VerifyProgress(
-            reading.state,
-            reading.index,
-            reading.term,
-            reading.bytes_read,
-            tuple(ShardDigest(*one) for one in sorted(reading.digests.items())) if done else (),
+            job.state,
+            job.index,
+            job.term,
+            job.bytes_read,
+            tuple(ShardDigest(*one) for one in sorted(job.digests.items())) if done else (),
         )
 
-    async def condemn(self, question: Condemn) -> Condemned:
+    async def condemn(self, request: Condemn) -> Condemned:
         """Stop a divergent replica, so that it cannot lead, serve reads or send snapshots.
 
         The node trusts the caller that the other replicas agree, but checks against its own digest
         that this replica differs. A request meant for another replica or an earlier state therefore
         has no effect.
         """
-        reading = self._reading(question.ticket)
-        if reading.state != DONE or reading.digests.get(question.shard, b"") == question.digest:
+        job = self._get_job(request.ticket)
+        if job.state != DONE or job.digests.get(request.shard, b"") == request.digest:
             raise Refused(
                 "FAILED_PRECONDITION", "this replica is not known to differ from the others"
             )
-        replica = reading.replica
+        replica = job.replica
         gid = replica.gid
-        what = "the whole state" if gid == 0 else f"shard {question.shard}"
-        reason = f"{DIFFERS}: {', '.join(question.others)} agree on {what} at entry {reading.index}"
-        if replica.stopped_because is None:
+        what = "the whole state" if gid == 0 else f"shard {request.shard}"
+        others = ", ".join(request.others)
+        reason = f"{DIVERGED_REASON}: {others} agree on {what} at entry {job.index}"
+        if replica.stop_reason is None:
             log.error("group %d: stopping replica %d: %s", gid, replica.id, reason)
             replica.stop(reason)
         if gid not in self._dropping:
-            places = dict(zip(question.others, question.places, strict=False))
+            addresses = dict(zip(request.others, request.places, strict=False))
             work = start_background_task(
-                self._drop(replica, places), "a diverged replica was not deleted"
+                self._drop(replica, addresses), "a diverged replica was not deleted"
             )
             self._dropping[gid] = work
             work.add_done_callback(lambda _: self._dropping.pop(gid, None))
         return Condemned()
 
-    async def _drop(self, replica: Replica, places: Mapping[str, str]) -> None:
+    async def _drop(self, replica: Replica, addresses: Mapping[str, str]) -> None:
         """Delete the data of a permanently stopped replica once the group can commit without it.
 
         The group treats it as a voter that lost its disk, and self-healing replaces it.
 
         Args:
-            places: The client address of each other member, by node name.
+            addresses: The client address of each other member, by node name.
         """
         assert self._transport is not None, "serve() must be called first"
         gid, uuid = replica.gid, replica.record.uuid
         while self._host.replicas.get(gid) is replica:
             await asyncio.sleep(DROP_SECONDS)
-            if not await can_still_commit(self._transport, places, gid, uuid):
+            if not await can_still_commit(self._transport, addresses, gid, uuid):
                 log.info(
                     "group %d: keeping the data of replica %d until the other voters can "
                     "commit without it",
@@ -257,29 +258,29 @@ class VerifyService:
         replica = self._host.replicas.get(GroupId(gid))
         if replica is None or replica.record.uuid != uuid:
             raise Refused("NOT_FOUND", f"this node has no replica of group {gid} with that UUID")
-        _check_runs(replica)
+        _check_running(replica)
         return replica
 
-    def _reading(self, ticket: int) -> _DigestJob:
-        reading = self._readings.get(ticket)
-        if reading is None:
+    def _get_job(self, ticket: int) -> _DigestJob:
+        job = self._jobs.get(ticket)
+        if job is None:
             raise Refused("NOT_FOUND", "unknown comparison: it expired, or the node restarted")
-        return reading
+        return job
 
-    def _remember(self, ticket: int) -> None:
+    def _reset_idle_timer(self, ticket: int) -> None:
         """Reset the job's idle timer to `IDLE_SECONDS`."""
-        reading = self._readings[ticket]
-        if reading.timer is not None:
-            reading.timer.cancel()
+        job = self._jobs[ticket]
+        if job.timer is not None:
+            job.timer.cancel()
         loop = asyncio.get_running_loop()
-        reading.timer = loop.call_later(IDLE_SECONDS, self._let_go, ticket)
+        job.timer = loop.call_later(IDLE_SECONDS, self._remove_job, ticket)
 
-    def _let_go(self, ticket: int) -> None:
-        reading = self._readings.pop(ticket, None)
-        if reading is not None:
-            reading.end()
+    def _remove_job(self, ticket: int) -> None:
+        job = self._jobs.pop(ticket, None)
+        if job is not None:
+            job.cancel()
 
 
-def _check_runs(replica: Replica) -> None:
-    if replica.stopped_because is not None:
-        raise Refused("FAILED_PRECONDITION", f"the replica has stopped: {replica.stopped_because}")
+def _check_running(replica: Replica) -> None:
+    if replica.stop_reason is not None:
+        raise Refused("FAILED_PRECONDITION", f"the replica has stopped: {replica.stop_reason}")

@@ -3,7 +3,7 @@
 import asyncio
 from typing import Final
 
-from simulator.faults.arena import FaultContext, Strike
+from simulator.faults.arena import FaultContext, Injector
 
 NODES_MAX: Final = 3
 
@@ -11,10 +11,10 @@ NODES_MAX: Final = 3
 class AddressFaults:
     """The address reuse fault."""
 
-    def __init__(self, arena: FaultContext) -> None:
-        self._arena, self._rng, self._network = arena, arena.rng, arena.cluster.network
+    def __init__(self, ctx: FaultContext) -> None:
+        self._ctx, self._rng, self._network = ctx, ctx.rng, ctx.cluster.network
 
-    def strikes(self) -> dict[str, Strike]:
+    def injectors(self) -> dict[str, Injector]:
         """Return the fault injectors by fault type."""
         return {"address-reuse": self._reuse}
 
@@ -23,19 +23,19 @@ class AddressFaults:
         self._network.stale_names.clear()
 
     async def _reuse(self) -> None:
-        arena, stale = self._arena, self._network.stale_names
-        nodes = arena.nodes()
+        ctx, stale = self._ctx, self._network.stale_names
+        nodes = ctx.nodes()
         if len(nodes) < 2:
             return
         moved = self._rng.sample(nodes, self._rng.randint(2, min(NODES_MAX, len(nodes))))
         hang_ups = self._network.counts.wrong_peers
         for node, successor in zip(moved, [*moved[1:], moved[0]], strict=True):
-            arena.end(node, type(node).kill)
+            ctx.stop_node(node, type(node).kill)
             stale[node.address] = successor.address
-        await arena.up(moved)
-        await asyncio.sleep(arena.lasts())
+        await ctx.start_nodes(moved)
+        await asyncio.sleep(ctx.pick_duration())
         for node in moved:  # caches expire one by one
             stale.pop(node.address, None)
             await asyncio.sleep(self._rng.uniform(0.0, 0.3))
         if self._network.counts.wrong_peers > hang_ups:
-            arena.probe("wrong peer at a reused address")
+            ctx.probe("wrong peer at a reused address")

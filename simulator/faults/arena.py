@@ -8,7 +8,7 @@ from typing import Any
 from shardctrler.types import CONTROLLER
 from simulator.cluster import SimCluster, SimNode
 
-Strike = Callable[[], Coroutine[Any, Any, None]]
+Injector = Callable[[], Coroutine[Any, Any, None]]
 """A fault injector, which injects a fault, waits, and reverts it.
 
 If it is canceled, `heal` reverts the fault instead.
@@ -45,7 +45,7 @@ class FaultContext:
         """Return the nodes that are not permanently out of service."""
         return [node for node in self.cluster.nodes.values() if not node.condemned]
 
-    def victim(self) -> SimNode:
+    def pick_victim(self) -> SimNode:
         """Pick a node, favoring leaders because most faults matter most there."""
         rng, cluster = self.rng, self.cluster
         if rng.random() < 0.5:
@@ -54,11 +54,11 @@ class FaultContext:
                 return leader
         return rng.choice(self.nodes())
 
-    def some(self) -> list[SimNode]:
+    def pick_victims(self) -> list[SimNode]:
         """Pick one or two nodes."""
-        chosen = [self.victim()]
+        chosen = [self.pick_victim()]
         if self.rng.random() < 0.3:
-            chosen.append(self.victim())
+            chosen.append(self.pick_victim())
         return list(dict.fromkeys(chosen))
 
     def controllers(self) -> list[SimNode]:
@@ -69,28 +69,28 @@ class FaultContext:
             if node.host is not None and CONTROLLER in node.host.replicas
         ]
 
-    def leads_somewhere(self, node: SimNode) -> bool:
-        return node.host is not None and any(r.leads for r in node.host.replicas.values())
+    def leads_any_group(self, node: SimNode) -> bool:
+        return node.host is not None and any(r.is_leader for r in node.host.replicas.values())
 
     # Durations, crashes and restarts
 
-    def lasts(self) -> float:
+    def pick_duration(self) -> float:
         return self.rng.uniform(0.1, 2.5)
 
-    def end(self, node: SimNode, how: Callable[[SimNode], None] = SimNode.crash) -> None:
+    def stop_node(self, node: SimNode, how: Callable[[SimNode], None] = SimNode.crash) -> None:
         self.crashes += node.alive
-        if node.alive and self.cluster.oracle.leaving():
+        if node.alive and self.cluster.oracle.count_unserved():
             self.probe("freeze crossed by restart")
         how(node)
 
-    async def down(self, nodes: list[SimNode], how: Callable[[SimNode], None]) -> None:
+    async def stop_and_restart(self, nodes: list[SimNode], how: Callable[[SimNode], None]) -> None:
         """Stop nodes and restart them after a random delay."""
         for node in nodes:
-            self.end(node, how)
-        await asyncio.sleep(self.lasts())
-        await self.up(nodes)
+            self.stop_node(node, how)
+        await asyncio.sleep(self.pick_duration())
+        await self.start_nodes(nodes)
 
-    async def up(self, nodes: list[SimNode]) -> None:
+    async def start_nodes(self, nodes: list[SimNode]) -> None:
         for node in nodes:
             if not node.alive and not node.condemned:
                 await node.start()
@@ -105,4 +105,4 @@ class FaultContext:
 
     def crash_soon(self, node: SimNode, seconds: float = 0.0) -> None:
         """Schedule a power failure, so that it does not happen in the middle of a callback."""
-        asyncio.get_running_loop().call_later(seconds, self.end, node)
+        asyncio.get_running_loop().call_later(seconds, self.stop_node, node)

@@ -9,9 +9,9 @@ from raft.types import GroupId, ReplicaId
 from simulator.cluster import SimNode
 from simulator.faults.arena import FaultContext
 
-PATIENCE_E: Final = 3
+WAIT_E: Final = 3
 """How long a sequence waits for the event that it triggered, in multiples of E."""
-ASKED_SECONDS: Final = 0.0004
+VOTE_SENT_SECONDS: Final = 0.0004
 """A delay after which vote requests have been sent, but no reply can have arrived yet."""
 
 
@@ -28,16 +28,16 @@ class LeadershipTransfer(NamedTuple):
 class Elections:
     """Triggers and waits for elections in one cluster."""
 
-    def __init__(self, arena: FaultContext) -> None:
-        self._arena, self._cluster = arena, arena.cluster
+    def __init__(self, ctx: FaultContext) -> None:
+        self._ctx, self._cluster = ctx, ctx.cluster
 
-    def hand_over(self) -> LeadershipTransfer | None:
+    def start_transfer(self) -> LeadershipTransfer | None:
         """Start a leadership transfer in a random group that has at least three voters.
 
         Return None if the group has no leader or too few voters, or if the leader rejects the
         transfer.
         """
-        rng = self._arena.rng
+        rng = self._ctx.rng
         gid = rng.choice(list(self._cluster.placement))
         leader = self._cluster.leader(gid)
         if leader is None or leader.host is None:
@@ -49,34 +49,34 @@ class Elections:
         nodes = [self._cluster.nodes[voter.node] for voter in voters]
         to = rng.choice(nodes)
         try:
-            told = self._transfers(leader, gid, to)
+            accepted = self._request_transfer(leader, gid, to)
         except TransferRefused:
             return None
         others = [node for node in nodes if node is not to]
-        return LeadershipTransfer(gid, leader, to, others) if told else None
+        return LeadershipTransfer(gid, leader, to, others) if accepted else None
 
-    async def campaigns(
-        self, node: SimNode, gid: GroupId, at_once: Callable[[], None] | None = None
+    async def wait_for_campaign(
+        self, node: SimNode, gid: GroupId, before_send: Callable[[], None] | None = None
     ) -> bool:
         """Wait up to a few E for a node to request votes, and return whether it did.
 
         Args:
-            at_once: Called before any of the vote requests is sent.
+            before_send: Called before any of the vote requests is sent.
         """
-        asked = asyncio.Event()
+        requested = asyncio.Event()
         probes = self._cluster.watchers[gid].probes
 
         def campaigns(source: ReplicaId) -> None:
             replica = node.host.replicas.get(gid) if node.host is not None else None
-            if replica is not None and replica.id == source and not asked.is_set():
-                asked.set()
-                if at_once is not None:
-                    at_once()
+            if replica is not None and replica.id == source and not requested.is_set():
+                requested.set()
+                if before_send is not None:
+                    before_send()
 
         probes.on_campaign = campaigns
         try:
-            async with asyncio.timeout(PATIENCE_E * self._arena.election_seconds):
-                await asked.wait()
+            async with asyncio.timeout(WAIT_E * self._ctx.election_seconds):
+                await requested.wait()
         except TimeoutError:
             return False
         finally:
@@ -84,23 +84,23 @@ class Elections:
                 probes.on_campaign = None
         return True
 
-    async def hand_over_to(self, to: SimNode, leader: SimNode, gid: GroupId) -> bool:
+    async def transfer_to(self, to: SimNode, leader: SimNode, gid: GroupId) -> bool:
         """Transfer leadership once no other transfer is pending, and wait for `to` to campaign.
 
         Return False if that does not happen within a few E.
         """
         loop = asyncio.get_running_loop()
-        until = loop.time() + PATIENCE_E * self._arena.election_seconds
+        until = loop.time() + WAIT_E * self._ctx.election_seconds
         while loop.time() < until:
             try:
-                if self._transfers(leader, gid, to):
-                    return await self.campaigns(to, gid)
+                if self._request_transfer(leader, gid, to):
+                    return await self.wait_for_campaign(to, gid)
                 return False
             except TransferRefused:
-                await asyncio.sleep(self._arena.election_seconds / 20)
+                await asyncio.sleep(self._ctx.election_seconds / 20)
         return False
 
-    def _transfers(self, leader: SimNode, gid: GroupId, to: SimNode) -> bool:
+    def _request_transfer(self, leader: SimNode, gid: GroupId, to: SimNode) -> bool:
         """Request a leadership transfer, and return whether the leader accepted it.
 
         Raises:
@@ -112,18 +112,18 @@ class Elections:
         ids = [voter.id for voter in replica.core.membership.voters if voter.node == to.name]
         try:
             for voter in ids:
-                leader.context.run(replica.transfer, voter)
+                leader.context.run(replica.transfer_leadership, voter)
         except NotLeader:
             return False
         return bool(ids)
 
-    async def steps_down(self, node: SimNode, gid: GroupId) -> bool:
+    async def wait_for_step_down(self, node: SimNode, gid: GroupId) -> bool:
         """Wait up to a few E for a node to step down, and return whether it did."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + PATIENCE_E * self._arena.election_seconds
+        until = loop.time() + WAIT_E * self._ctx.election_seconds
         while loop.time() < until:
             replica = node.host.replicas.get(gid) if node.host is not None else None
-            if replica is None or not replica.leads:
+            if replica is None or not replica.is_leader:
                 return replica is not None
-            await asyncio.sleep(self._arena.election_seconds / 20)
+            await asyncio.sleep(self._ctx.election_seconds / 20)
         return False

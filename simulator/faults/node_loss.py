@@ -9,35 +9,35 @@ import asyncio
 from typing import Final
 
 from simulator.cluster import SimNode
-from simulator.faults.arena import FaultContext, Strike
+from simulator.faults.arena import FaultContext, Injector
 from simulator.faults.survey import DamageTracker
 from simulator.healing import GRACE_SECONDS
 
-TWO: Final = 0.3
+DOUBLE_LOSS_RATE: Final = 0.3
 """The probability of losing two nodes at once, if the groups can tolerate it."""
 
 
 class NodeLossFaults:
     """The permanent node loss fault."""
 
-    def __init__(self, arena: FaultContext) -> None:
-        self._arena, self._rng, self._cluster = arena, arena.rng, arena.cluster
-        self._atlas = DamageTracker(arena.cluster)
+    def __init__(self, ctx: FaultContext) -> None:
+        self._ctx, self._rng, self._cluster = ctx, ctx.rng, ctx.cluster
+        self._tracker = DamageTracker(ctx.cluster)
 
-    def strikes(self) -> dict[str, Strike]:
+    def injectors(self) -> dict[str, Injector]:
         """Return the fault injectors by fault type."""
-        return {"death": self._death}
+        return {"death": self._lose_nodes}
 
     def heal(self) -> None:
         """Do nothing. The nemesis restarts returning nodes like any others."""
 
-    async def _death(self) -> None:
-        victims = [self._arena.victim()]
-        if self._rng.random() < TWO:
-            victims.append(self._arena.victim())
-        dead = [victim for victim in dict.fromkeys(victims) if self._kill(victim)]
+    async def _lose_nodes(self) -> None:
+        victims = [self._ctx.pick_victim()]
+        if self._rng.random() < DOUBLE_LOSS_RATE:
+            victims.append(self._ctx.pick_victim())
+        dead = [victim for victim in dict.fromkeys(victims) if self._try_destroy(victim)]
         if len(dead) > 1:
-            self._arena.probe("two nodes died with their disks")
+            self._ctx.probe("two nodes died with their disks")
         if not dead:
             return
         match self._rng.choice(("soon", "late", "late", "never", "never")):
@@ -49,19 +49,19 @@ class NodeLossFaults:
                 for victim in dead:
                     victim.condemned = self._can_spare(victim)
                 await asyncio.sleep(2.0 * GRACE_SECONDS)
-        await self._arena.up(dead)
+        await self._ctx.start_nodes(dead)
         if any(node.alive for node in dead):
-            self._arena.probe("stranger came under a dead node's name")
+            self._ctx.probe("stranger came under a dead node's name")
 
-    def _kill(self, victim: SimNode) -> bool:
+    def _try_destroy(self, victim: SimNode) -> bool:
         """Destroy a node if its groups can tolerate the loss, and return whether they can."""
-        if victim.condemned or not self._atlas.may_lose(victim) or self._learns(victim):
+        if victim.condemned or not self._tracker.can_lose(victim) or self._has_learner(victim):
             return False
-        self._arena.end(victim)
+        self._ctx.stop_node(victim)
         victim.lose_disk()
-        self._arena.probe("node died with its disk")
-        if self._cluster.oracle.leaving():
-            self._arena.probe("node died with its disk while a shard moved")
+        self._ctx.probe("node died with its disk")
+        if self._cluster.oracle.count_unserved():
+            self._ctx.probe("node died with its disk while a shard moved")
         return True
 
     def _can_spare(self, victim: SimNode) -> bool:
@@ -71,8 +71,8 @@ class NodeLossFaults:
             len(names) + len(cluster.learners.get(gid, ()))
             for gid, names in cluster.placement.items()
         )
-        return len([node for node in self._arena.nodes() if node is not victim]) >= most
+        return len([node for node in self._ctx.nodes() if node is not victim]) >= most
 
-    def _learns(self, victim: SimNode) -> bool:
+    def _has_learner(self, victim: SimNode) -> bool:
         """Return whether the node has a permanent learner, which self-healing does not replace."""
         return any(victim.name in names for names in self._cluster.learners.values())

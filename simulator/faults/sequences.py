@@ -10,10 +10,10 @@ from labrpc.transport import Address
 from raft.host.snapshot_stream import SnapshotChunk
 from raft.types import GroupId
 from simulator.cluster import SimNode
-from simulator.faults.arena import FaultContext, Strike
-from simulator.faults.elections import ASKED_SECONDS, Elections
+from simulator.faults.arena import FaultContext, Injector
+from simulator.faults.elections import VOTE_SENT_SECONDS, Elections
 
-LONELY_TERMS: Final = 4
+ISOLATED_TERMS: Final = 4
 KEPT_FRAMES_MAX: Final = 2_000
 REPLAYED_FRAMES: Final = 20
 STAGED_SECONDS: Final = 3.0
@@ -23,63 +23,63 @@ STAGED_SECONDS: Final = 3.0
 class FaultSequences:
     """The scripted fault sequences of one run."""
 
-    def __init__(self, arena: FaultContext) -> None:
-        self._arena, self._rng = arena, arena.rng
-        self._cluster, self._network = arena.cluster, arena.cluster.network
-        self._elections = Elections(arena)
-        self._was_lonely = False
+    def __init__(self, ctx: FaultContext) -> None:
+        self._ctx, self._rng = ctx, ctx.rng
+        self._cluster, self._network = ctx.cluster, ctx.cluster.network
+        self._elections = Elections(ctx)
+        self._did_isolate = False
 
-    def strikes(self) -> dict[str, Strike]:
+    def injectors(self) -> dict[str, Injector]:
         """Return the fault injectors by fault type."""
         return {
-            "lonely": self._lonely,
+            "lonely": self._elect_and_isolate,
             "transfer-cut": self._transfer_cut,
             "second-candidate": self._second_candidate,
             "newer-snapshot": self._newer_snapshot,
         }
 
-    def openings(self) -> dict[str, Strike]:
+    def opening_injectors(self) -> dict[str, Injector]:
         """Return the fault injectors that a run may start with, by fault type."""
-        every = self.strikes()
+        every = self.injectors()
         return {kind: every[kind] for kind in ("second-candidate", "newer-snapshot")}
 
     def heal(self) -> None:
         """Do nothing. Links are restored and nodes restarted as after any other fault."""
 
     def _addresses(self) -> list[Address]:
-        return [node.address for node in self._arena.nodes()]
+        return [node.address for node in self._ctx.nodes()]
 
     # Elections
 
-    async def _lonely(self) -> None:
+    async def _elect_and_isolate(self) -> None:
         """Elect one node repeatedly, and isolate it each time before it replicates an entry.
 
         Its log ends up with uncommitted entries from several terms.
         """
-        if self._was_lonely:
+        if self._did_isolate:
             return
-        self._was_lonely = True
+        self._did_isolate = True
         gid = self._rng.choice(self._cluster.gids)
         leader = self._cluster.leader(gid)
         if leader is None:
             return
-        rest = [node for node in self._arena.nodes() if node is not leader]
+        rest = [node for node in self._ctx.nodes() if node is not leader]
         others = [node.address for node in rest]
         for address in [leader.address, *others]:  # isolate every possible candidate
             self._network.isolate(address, [leader.address, *others])
-        for _ in range(LONELY_TERMS):
-            if not await self._elections.steps_down(leader, gid):
+        for _ in range(ISOLATED_TERMS):
+            if not await self._elections.wait_for_step_down(leader, gid):
                 break
             self._reconnect(leader, rest)
-            if await self._elections.campaigns(leader, gid):
-                await asyncio.sleep(ASKED_SECONDS)
+            if await self._elections.wait_for_campaign(leader, gid):
+                await asyncio.sleep(VOTE_SENT_SECONDS)
                 for address in others:  # they get the vote request, but not the first entry
                     self._network.cut(leader.address, address)
-                await asyncio.sleep(self._arena.election_seconds / 20)  # let it win
+                await asyncio.sleep(self._ctx.election_seconds / 20)  # let it win
         self._network.heal()
         self._network.isolate(leader.address, others)
-        await asyncio.sleep(2 * self._arena.election_seconds)
-        await self._arena.flush(rest)  # the entries it lacks may now exist only in a snapshot
+        await asyncio.sleep(2 * self._ctx.election_seconds)
+        await self._ctx.flush(rest)  # the entries it lacks may now exist only in a snapshot
         self._network.heal()
 
     def _reconnect(self, node: SimNode, others: list[SimNode]) -> None:
@@ -92,13 +92,13 @@ class FaultSequences:
 
         The old leader is deposed, and a node other than the target must take over.
         """
-        handing = self._elections.hand_over()
-        if handing is None:
+        transfer = self._elections.start_transfer()
+        if transfer is None:
             return
-        if await self._elections.campaigns(handing.to, handing.gid):
-            await asyncio.sleep(ASKED_SECONDS)  # the requests arrive, but the replies are lost
-            self._network.isolate(handing.to.address, self._addresses())
-            await asyncio.sleep(2 * self._arena.election_seconds)
+        if await self._elections.wait_for_campaign(transfer.to, transfer.gid):
+            await asyncio.sleep(VOTE_SENT_SECONDS)  # the requests arrive, but the replies are lost
+            self._network.isolate(transfer.to.address, self._addresses())
+            await asyncio.sleep(2 * self._ctx.election_seconds)
             self._network.heal()
 
     async def _second_candidate(self) -> None:
@@ -112,27 +112,27 @@ class FaultSequences:
         3. The old leader crashes and restarts. The first candidate's request is then delivered to
            it.
         """
-        handing = self._elections.hand_over()
-        if handing is None:
+        transfer = self._elections.start_transfer()
+        if transfer is None:
             return
-        gid, leader, first, others = handing
+        gid, leader, first, others = transfer
         network = self._network
-        network.keep_frames(KEPT_FRAMES_MAX)
+        network.record_frames(KEPT_FRAMES_MAX)
 
-        def unheard() -> None:
+        def cut_outgoing() -> None:
             for address in self._addresses():
                 network.cut(first.address, address)
 
-        if await self._elections.campaigns(first, gid, unheard):
-            await asyncio.sleep(ASKED_SECONDS)
+        if await self._elections.wait_for_campaign(first, gid, cut_outgoing):
+            await asyncio.sleep(VOTE_SENT_SECONDS)
             assert network.archive is not None
-            asked = [frame for to, frame in network.archive if to == leader.address]
+            requests = [frame for to, frame in network.archive if to == leader.address]
             second = self._rng.choice(others)
-            if await self._elections.hand_over_to(second, leader, gid):
-                await asyncio.sleep(self._arena.election_seconds / 20)  # let it vote
-                self._arena.end(leader)
-                await self._arena.up([leader])
-                for frame in asked[-REPLAYED_FRAMES:]:
+            if await self._elections.transfer_to(second, leader, gid):
+                await asyncio.sleep(self._ctx.election_seconds / 20)  # let it vote
+                self._ctx.stop_node(leader)
+                await self._ctx.start_nodes([leader])
+                for frame in requests[-REPLAYED_FRAMES:]:
                     network.replay(leader.address, frame)
         network.heal()
 
@@ -143,7 +143,7 @@ class FaultSequences:
 
         The partial snapshot is useless, and the follower is sent a newer one after it restarts.
         """
-        gid = self._written()
+        gid = self._busiest_group()
         leader = self._cluster.leader(gid)
         if leader is None or leader.host is None:
             return
@@ -154,20 +154,20 @@ class FaultSequences:
         victim = self._rng.choice(nodes)
         self._network.isolate(victim.address, self._addresses())
         await asyncio.sleep(self._rng.uniform(1.0, 2.5))  # it misses the writes in this period
-        await self._arena.flush([node for node in self._arena.nodes() if node is not victim])
+        await self._ctx.flush([node for node in self._ctx.nodes() if node is not victim])
         self._network.heal()
-        if await self._is_sent_a_snapshot(victim, gid):
-            self._arena.end(victim)
+        if await self._wait_for_snapshot(victim, gid):
+            self._ctx.stop_node(victim)
             await asyncio.sleep(self._rng.uniform(0.0, 0.2))
-            await self._arena.up([victim])
+            await self._ctx.start_nodes([victim])
 
-    def _written(self) -> GroupId:
+    def _busiest_group(self) -> GroupId:
         """Return the group with the highest last log index."""
-        leading = [replica for _, replica in self._cluster.replicas() if replica.leads]
+        leading = [replica for _, replica in self._cluster.replicas() if replica.is_leader]
         logs = [(replica.core.log.last.index, replica.gid) for replica in leading]
         return max(logs)[1] if logs else self._cluster.gids[0]
 
-    async def _is_sent_a_snapshot(self, node: SimNode, gid: GroupId) -> bool:
+    async def _wait_for_snapshot(self, node: SimNode, gid: GroupId) -> bool:
         """Wait briefly for a chunk in the middle of a snapshot, and return whether one was sent.
 
         The first chunk is not enough, because a restarted follower would simply accept it again.

@@ -16,7 +16,7 @@ class DamageTracker:
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
 
-    def may_lose(self, victim: SimNode) -> bool:
+    def can_lose(self, victim: SimNode) -> bool:
         """Return whether every group can tolerate the loss of this node's data."""
         lost = {node.name for node in self._cluster.nodes.values() if node.condemned}
         lost.add(victim.name)

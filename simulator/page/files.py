@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from shardkv.util.output_files import writing
-from simulator.page.page import page
+from shardkv.util.output_files import open_output
+from simulator.page.page import render_page
 from simulator.page.record import Finding, Recorder
 
 FOLDER: Final = "labs-pages"
@@ -23,10 +23,10 @@ def write(
     path: Path | str, recorder: Recorder, about: Mapping[str, str], findings: Sequence[Finding]
 ) -> str:
     """Write a run's page and return its path, or an error message if it cannot be written."""
-    drawn = page(recorder.document(about, findings))
+    drawn = render_page(recorder.document(about, findings))
     try:
         Path(path).parent.mkdir(parents=True, exist_ok=True)
-        with writing(path) as out:
+        with open_output(path) as out:
             out.write(drawn.encode())
     except OSError as error:
         return f"could not be written: {error}"

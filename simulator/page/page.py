@@ -34,7 +34,7 @@ _PAGE: Final = """\
 """
 
 
-def page(document: Mapping[str, Any]) -> str:
+def render_page(document: Mapping[str, Any]) -> str:
     """Return the HTML page for a record.
 
     Args:
@@ -44,12 +44,12 @@ def page(document: Mapping[str, Any]) -> str:
     return _PAGE.format(
         policy=_POLICY,
         title=escape(document["about"]["title"]),
-        style=_built("picture.css"),
-        script=_built("picture.js").replace("</script", "<\\/script"),
+        style=_read_asset("picture.css"),
+        script=_read_asset("picture.js").replace("</script", "<\\/script"),
         record=record.replace("<", "\\u003c"),  # otherwise a command could close the script element
     )
 
 
 @cache
-def _built(name: str) -> str:
+def _read_asset(name: str) -> str:
     return files("simulator.page").joinpath("static", name).read_text(encoding="utf-8")

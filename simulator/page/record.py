@@ -27,7 +27,7 @@ NOTES_MAX: Final = 2_000
 OPERATIONS_MAX: Final = 1_500
 TEXT_MAX: Final = 24
 ANSWERED_MIN: Final = 8
-LACKS_MIN: Final = 20
+LAG_MIN: Final = 20
 TICKS: Final = 10_000
 """Ticks per second. A document stores times as integer multiples of 0.1 ms."""
 
@@ -43,11 +43,11 @@ class Role(IntEnum):
     LEADER = 2
 
 
-class Up(IntEnum):
+class ProcessState(IntEnum):
     """The state of a server's process."""
 
     DOWN = 0
-    RUNS = 1
+    RUNNING = 1
     PAUSED = 2
 
 
@@ -59,10 +59,10 @@ class Kind(IntEnum):
     SNAPSHOT = 2
 
 
-class End(IntEnum):
+class MessageResult(IntEnum):
     """The outcome of a message, as seen by its sender."""
 
-    SILENCE = 0
+    NO_REPLY = 0
     ANSWERED = 1
     GRANTED = 2
     REFUSED = 3
@@ -74,7 +74,7 @@ class Blame(IntEnum):
     NONE = 0
     CONTRADICTS = 1
     """The operation is one of those that conflict."""
-    WITHOUT_PLACE = 2
+    UNPLACEABLE = 2
     """The operation cannot be placed in any order of the others."""
 
 
@@ -95,7 +95,7 @@ class Message:
     term: int
     began: float
     ended: float | None = None
-    end: End = End.SILENCE
+    end: MessageResult = MessageResult.NO_REPLY
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,14 +131,14 @@ class _Log:
     slots: list[Slot] = field(default_factory=list)
 
 
-class Behind(NamedTuple):
-    """A follower that is not catching up, as returned by `Group.behind`."""
+class LaggingFollower(NamedTuple):
+    """A follower that is not catching up, as returned by `Group.find_lagging`."""
 
     server: str
     leader: str
     answered: int
     """The number of the leader's messages in its current term that the follower replied to."""
-    lacks: int
+    lag: int
 
 
 class Group:
@@ -148,13 +148,13 @@ class Group:
         self.name = name
         self.leaders: dict[int, str] = {}
         """The first leader of each term."""
-        self.rivals: list[tuple[float, int, str, str]] = []
+        self.double_leaders: list[tuple[float, int, str, str]] = []
         """(time, term, first leader, second leader) for each term that had two leaders."""
         self._recorder = recorder
         self._roles: list[tuple[float, int, Role, int]] = []
         self._role: dict[int, tuple[Role, int]] = {}
         self._logs: dict[int, _Log] = {}
-        self._begun: dict[int, _Log] = {}  # each log before the oldest retained change
+        self._initial_logs: dict[int, _Log] = {}  # each log before the oldest retained change
         self._changes: deque[tuple[float, int, int, int, list[Slot]]] = deque()
         self._applied: dict[int, int] = {}
         self._applied_before: dict[int, int] = {}
@@ -162,12 +162,12 @@ class Group:
         self._votes: deque[Message] = deque(maxlen=MESSAGES_MAX)
         self._messages: deque[Message] = deque(maxlen=MESSAGES_MAX)
 
-    def role(self, at: float, server: str, role: Role, term: int) -> None:
+    def record_role(self, at: float, server: str, role: Role, term: int) -> None:
         who = self._recorder.number(server)
-        if self._role.get(who) == (role, term) or self._recorder.over:
+        if self._role.get(who) == (role, term) or self._recorder.finished:
             return
         self._role[who] = (role, term)
-        change = (self._recorder.since(at), who, role, term)
+        change = (self._recorder.elapsed(at), who, role, term)
         if self._roles and self._roles[-1][:2] == change[:2]:
             self._roles[-1] = change  # a state that lasted no time cannot be displayed
         else:
@@ -175,45 +175,49 @@ class Group:
         if role is Role.LEADER:
             first = self.leaders.setdefault(term, server)
             if first != server:
-                self.rivals.append((self._recorder.since(at), term, first, server))
+                self.double_leaders.append((self._recorder.elapsed(at), term, first, server))
 
     def role_of(self, server: str) -> tuple[Role, int]:
         """Return the last reported role and term of a server."""
         return self._role.get(self._recorder.number(server), (Role.FOLLOWER, 0))
 
-    def log(self, at: float, server: str, base: int, first: int, slots: Sequence[Slot]) -> None:
+    def record_log(
+        self, at: float, server: str, base: int, first: int, slots: Sequence[Slot]
+    ) -> None:
         """Record that a server's log now ends with `slots`, starting at index `first`.
 
         Args:
             base: The last index that is covered only by a snapshot.
             first: At least `base + 1`. Earlier entries are unchanged.
         """
-        if self._recorder.over:
+        if self._recorder.finished:
             return
         who = self._recorder.number(server)
-        _change(self._logs.setdefault(who, _Log()), base, first, slots)
-        self._changes.append((self._recorder.since(at), who, base, first, list(slots)))
+        _apply_change(self._logs.setdefault(who, _Log()), base, first, slots)
+        self._changes.append((self._recorder.elapsed(at), who, base, first, list(slots)))
         if len(self._changes) > CHANGES_MAX:
             _, old, old_base, old_first, old_slots = self._changes.popleft()
-            _change(self._begun.setdefault(old, _Log()), old_base, old_first, old_slots)
+            _apply_change(
+                self._initial_logs.setdefault(old, _Log()), old_base, old_first, old_slots
+            )
 
-    def held(self, server: str) -> tuple[int, Sequence[Slot]]:
+    def log_of(self, server: str) -> tuple[int, Sequence[Slot]]:
         """Return the base of a server's log and the entries after it, as last reported."""
         log = self._logs.setdefault(self._recorder.number(server), _Log())
         return log.base, log.slots
 
-    def applied(self, at: float, server: str, index: int) -> None:
+    def record_applied(self, at: float, server: str, index: int) -> None:
         """Record a server's applied index, which is 0 after a restart."""
         who = self._recorder.number(server)
-        if self._applied.get(who, 0) == index or self._recorder.over:
+        if self._applied.get(who, 0) == index or self._recorder.finished:
             return
         self._applied[who] = index
-        self._applies.append((self._recorder.since(at), who, index))
+        self._applies.append((self._recorder.elapsed(at), who, index))
         if len(self._applies) > CHANGES_MAX:
             _, old, before = self._applies.popleft()
             self._applied_before[old] = before
 
-    def campaigns(self, since: float) -> dict[int, set[int]]:
+    def candidates_since(self, since: float) -> dict[int, set[int]]:
         """Return, by term, the servers that have requested votes since the given time."""
         found: dict[int, set[int]] = {}
         for vote in self._votes:
@@ -221,7 +225,7 @@ class Group:
                 found.setdefault(vote.term, set()).add(vote.source)
         return found
 
-    def behind(self) -> "Behind | None":
+    def find_lagging(self) -> "LaggingFollower | None":
         """Return a running follower that replies to the leader but still lacks much of its log."""
         leading = [(term, who) for who, (role, term) in self._role.items() if role is Role.LEADER]
         if not leading:
@@ -235,17 +239,17 @@ class Group:
                 for one in self._messages
             )
             # compare from the later of the two bases
-            same = sum(map(eq, _after(held, log.base), log.slots))
-            lacks = held.base + len(held.slots) - log.base - same
-            if who != leader and self._recorder.runs(who) and answered >= ANSWERED_MIN:
-                found.append((lacks, answered, who))
-        lacks, answered, who = max(found, default=(0, 0, 0))
+            same = sum(map(eq, _slots_after(held, log.base), log.slots))
+            lag = held.base + len(held.slots) - log.base - same
+            if who != leader and self._recorder.is_running(who) and answered >= ANSWERED_MIN:
+                found.append((lag, answered, who))
+        lag, answered, who = max(found, default=(0, 0, 0))
         name = self._recorder.name
-        return Behind(name(who), name(leader), answered, lacks) if lacks >= LACKS_MIN else None
+        return LaggingFollower(name(who), name(leader), answered, lag) if lag >= LAG_MIN else None
 
-    def sent(self, at: float, kind: Kind, source: str, target: str, term: int) -> Message:
+    def record_message(self, at: float, kind: Kind, source: str, target: str, term: int) -> Message:
         """Record a sent message. The caller sets `ended` and `end` on the result later."""
-        number, since = self._recorder.number, self._recorder.since
+        number, since = self._recorder.number, self._recorder.elapsed
         message = Message(kind, number(source), number(target), term, since(at))
         (self._votes if kind is Kind.VOTE else self._messages).append(message)
         return message
@@ -253,25 +257,25 @@ class Group:
     def document(self) -> dict[str, Any]:
         texts = self._recorder.text
         begun = [
-            [0, who, log.base, log.base + 1, _flat(log.slots, texts)]
-            for who, log in self._begun.items()
+            [0, who, log.base, log.base + 1, _flatten(log.slots, texts)]
+            for who, log in self._initial_logs.items()
         ]
         messages = sorted([*self._votes, *self._messages], key=lambda message: message.began)
         return {
             "name": self.name,
-            "roles": [[_tick(at), who, int(role), term] for at, who, role, term in self._roles],
+            "roles": [[_to_ticks(at), who, int(role), term] for at, who, role, term in self._roles],
             "logs": begun
             + [
-                [_tick(at), who, base, first, _flat(slots, texts)]
+                [_to_ticks(at), who, base, first, _flatten(slots, texts)]
                 for at, who, base, first, slots in self._changes
             ],
-            "logsFrom": _tick(self._changes[0][0]) if self._begun else 0,
+            "logsFrom": _to_ticks(self._changes[0][0]) if self._initial_logs else 0,
             "applied": [[0, who, index] for who, index in self._applied_before.items()]
-            + [[_tick(at), who, index] for at, who, index in self._applies],
+            + [[_to_ticks(at), who, index] for at, who, index in self._applies],
             "messages": [
                 [
-                    _tick(one.began),
-                    -1 if one.ended is None else _tick(one.ended),
+                    _to_ticks(one.began),
+                    -1 if one.ended is None else _to_ticks(one.ended),
                     int(one.kind), one.source, one.target, one.term, int(one.end),
                 ]
                 for one in messages
@@ -296,12 +300,12 @@ class Recorder:
         """The duration of the run."""
         self.operations: Callable[[], Sequence[Span]] = list
         """Called at the end to get the client operations in order of invocation."""
-        self.over = False
+        self.finished = False
         """Whether the run is being torn down, in which case further events are ignored."""
         self._origin = at
         self._numbers: dict[str, int] = {}
-        self._ups: list[tuple[float, int, Up]] = []
-        self._up: dict[int, Up] = {}
+        self._ups: list[tuple[float, int, ProcessState]] = []
+        self._up: dict[int, ProcessState] = {}
         self._cut: set[tuple[int, int]] = set()
         self._cuts: list[tuple[float, set[tuple[int, int]]]] = []
         self._notes: deque[tuple[float, str]] = deque(maxlen=NOTES_MAX)
@@ -313,7 +317,7 @@ class Recorder:
             found = self.groups[name] = Group(self, name)
         return found
 
-    def since(self, at: float) -> float:
+    def elapsed(self, at: float) -> float:
         """Convert a clock time to seconds since the start of the run."""
         return at - self._origin
 
@@ -323,35 +327,35 @@ class Recorder:
     def name(self, number: int) -> str:
         return list(self._numbers)[number]
 
-    def runs(self, number: int) -> bool:
-        return self._up.get(number) == Up.RUNS
+    def is_running(self, number: int) -> bool:
+        return self._up.get(number) == ProcessState.RUNNING
 
     def text(self, text: str) -> int:
         """Intern a string and return its index, since most strings occur many times."""
         return self._texts.setdefault(text, len(self._texts))
 
-    def up(self, at: float, server: str, up: Up) -> None:
+    def record_process(self, at: float, server: str, up: ProcessState) -> None:
         """Record that a process started, stopped or paused."""
         who = self.number(server)
-        if self._up.get(who, Up.DOWN) != up and not self.over:
+        if self._up.get(who, ProcessState.DOWN) != up and not self.finished:
             self._up[who] = up
-            self._ups.append((self.since(at), who, up))
+            self._ups.append((self.elapsed(at), who, up))
 
-    def link(self, at: float, source: str, target: str, open_: bool) -> None:
+    def record_link(self, at: float, source: str, target: str, open_: bool) -> None:
         """Record that a link was opened or cut. Changes at the same instant are merged."""
         pair = (self.number(source), self.number(target))
-        if pair[0] == pair[1] or (pair not in self._cut) == open_ or self.over:
+        if pair[0] == pair[1] or (pair not in self._cut) == open_ or self.finished:
             return
         (self._cut.discard if open_ else self._cut.add)(pair)
-        at = self.since(at)
+        at = self.elapsed(at)
         if self._cuts and self._cuts[-1][0] == at:
             self._cuts[-1] = (at, set(self._cut))
         else:
             self._cuts.append((at, set(self._cut)))
 
-    def note(self, at: float, text: str) -> None:
+    def record_event(self, at: float, text: str) -> None:
         """Record an external event, such as an injected fault."""
-        self._notes.append((self.since(at), text))
+        self._notes.append((self.elapsed(at), text))
 
     def document(self, about: Mapping[str, str], findings: Iterable[Finding]) -> dict[str, Any]:
         """Return the record as plain values for `page.py`. See web/src/picture/record.ts.
@@ -361,7 +365,7 @@ class Recorder:
             findings: The failures, most important first.
         """
         all_spans = self.operations()
-        spans = _of_interest(all_spans)
+        spans = _select_spans(all_spans)
         groups = [group.document() for group in self.groups.values()]
         return {
             "version": 1,
@@ -370,7 +374,7 @@ class Recorder:
             "findings": [
                 {
                     "text": one.text,
-                    "at": None if one.at is None else _tick(one.at),
+                    "at": None if one.at is None else _to_ticks(one.at),
                     "hint": one.hint,
                     "source": one.source,
                     "group": one.group,
@@ -378,14 +382,14 @@ class Recorder:
                 for one in findings
             ],
             "servers": list(self._numbers),
-            "ups": [[_tick(at), who, int(up)] for at, who, up in self._ups],
+            "ups": [[_to_ticks(at), who, int(up)] for at, who, up in self._ups],
             "cuts": _changed_cuts(self._cuts),
-            "notes": [[_tick(at), text] for at, text in self._notes],
+            "notes": [[_to_ticks(at), text] for at, text in self._notes],
             "groups": groups,
             "spans": [
                 [
-                    one.client, one.text, _tick(self.since(one.began)),
-                    -1 if one.ended is None else _tick(self.since(one.ended)), int(one.blame),
+                    one.client, one.text, _to_ticks(self.elapsed(one.began)),
+                    -1 if one.ended is None else _to_ticks(self.elapsed(one.ended)), int(one.blame),
                 ]
                 for one in spans
             ],
@@ -405,13 +409,13 @@ def recording() -> Iterator[Recorder]:
         RECORDER.reset(token)
 
 
-def short(command: object) -> str:
+def abbreviate(command: object) -> str:
     """Abbreviate a command to fit the box of a log entry."""
     text = command if isinstance(command, str) else repr(command)
     return text if len(text) <= TEXT_MAX else f"{text[: TEXT_MAX - 1]}…"
 
 
-def _change(log: _Log, base: int, first: int, slots: Sequence[Slot]) -> None:
+def _apply_change(log: _Log, base: int, first: int, slots: Sequence[Slot]) -> None:
     if base != log.base:
         del log.slots[: max(base - log.base, 0)]
         if base < log.base:
@@ -421,12 +425,12 @@ def _change(log: _Log, base: int, first: int, slots: Sequence[Slot]) -> None:
     log.slots.extend(slots)
 
 
-def _after(log: _Log, base: int) -> Sequence[Slot]:
+def _slots_after(log: _Log, base: int) -> Sequence[Slot]:
     """Return the entries after index `base`."""
     return log.slots[max(base - log.base, 0) :]
 
 
-def _flat(slots: Iterable[Slot], text: Any) -> list[int]:
+def _flatten(slots: Iterable[Slot], text: Any) -> list[int]:
     return [number for slot in slots for number in (slot.term, text(slot.text))]
 
 
@@ -437,11 +441,11 @@ def _changed_cuts(cuts: Iterable[tuple[float, set[tuple[int, int]]]]) -> list[An
     for at, cut in cuts:
         if sorted(cut) != before:
             before = sorted(cut)
-            kept.append([_tick(at), [number for pair in before for number in pair]])
+            kept.append([_to_ticks(at), [number for pair in before for number in pair]])
     return kept
 
 
-def _of_interest(spans: Sequence[Span]) -> Sequence[Span]:
+def _select_spans(spans: Sequence[Span]) -> Sequence[Span]:
     """Return at most `OPERATIONS_MAX` operations, ending with the violation if there is one."""
     if len(spans) <= OPERATIONS_MAX:
         return spans
@@ -451,5 +455,5 @@ def _of_interest(spans: Sequence[Span]) -> Sequence[Span]:
     return before[-OPERATIONS_MAX:]
 
 
-def _tick(at: float) -> int:
+def _to_ticks(at: float) -> int:
     return round(at * TICKS)

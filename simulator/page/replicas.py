@@ -16,7 +16,17 @@ from raft.core.state import State
 from raft.host.snapshot_stream import ChunkReply, SnapshotChunk
 from raft.types import Entry, EntryId, EntryKind, Index, ReplicaId
 from raft.types import Role as CoreRole
-from simulator.page.record import End, Group, Kind, Message, Recorder, Role, Slot, Up, short
+from simulator.page.record import (
+    Group,
+    Kind,
+    Message,
+    MessageResult,
+    ProcessState,
+    Recorder,
+    Role,
+    Slot,
+    abbreviate,
+)
 
 ROLES: Final = {CoreRole.LEADER: Role.LEADER, CoreRole.CANDIDATE: Role.CANDIDATE}
 _LAB_SERVER: Final = re.compile(r"s(\d+)")
@@ -35,29 +45,29 @@ class ReplicaRecorder:
         self._recorder, self._group = recorder, recorder.group(group)
         # log start and last entry, as last recorded
         self._lasts: dict[str, tuple[EntryId, EntryId]] = {}
-        self._asked: dict[tuple[str, str], Message] = {}
+        self._pending: dict[tuple[str, str], Message] = {}
 
-    def started(self, at: float, node: str, state: State) -> None:
-        self._recorder.up(at, server_name(node), Up.RUNS)
+    def on_started(self, at: float, node: str, state: State) -> None:
+        self._recorder.record_process(at, server_name(node), ProcessState.RUNNING)
         self._lasts.pop(node, None)
-        self._group.applied(at, server_name(node), 0)
-        self.turned(at, node, state)
+        self._group.record_applied(at, server_name(node), 0)
+        self.on_iteration(at, node, state)
 
-    def stopped(self, at: float, node: str) -> None:
-        self._recorder.up(at, server_name(node), Up.DOWN)
+    def on_stopped(self, at: float, node: str) -> None:
+        self._recorder.record_process(at, server_name(node), ProcessState.DOWN)
 
-    def turned(self, at: float, node: str, state: State) -> None:
+    def on_iteration(self, at: float, node: str, state: State) -> None:
         """Record any change to the replica's role, log or applied index."""
         name, group = server_name(node), self._group
-        group.role(at, name, ROLES.get(state.role, Role.FOLLOWER), state.term)
+        group.record_role(at, name, ROLES.get(state.role, Role.FOLLOWER), state.term)
         log = state.log
         ends = (log.start.last, log.last)
         if self._lasts.get(node) != ends:
             self._lasts[node] = ends
-            _tell_log(group, at, name, log)
-        group.applied(at, name, state.applied)
+            _record_log(group, at, name, log)
+        group.record_applied(at, name, state.applied)
 
-    def said(
+    def on_send(
         self,
         at: float,
         node: str,
@@ -70,31 +80,41 @@ class ReplicaRecorder:
         source, target = server_name(node), server_name(nodes[message.target])
         match message:
             case RequestVote(pre=False):
-                self._ask(at, Kind.VOTE, source, target, message.term)
+                self._record_request(at, Kind.VOTE, source, target, message.term)
             case VoteReply(pre=False):
-                self._answer(at, target, source, End.GRANTED if message.granted else End.REFUSED)
+                self._record_reply(
+                    at,
+                    target,
+                    source,
+                    MessageResult.GRANTED if message.granted else MessageResult.REFUSED,
+                )
             case AppendEntries() if message.entries:
-                self._ask(at, Kind.APPEND, source, target, message.term)
+                self._record_request(at, Kind.APPEND, source, target, message.term)
             case AppendReply():
-                self._answer(at, target, source, End.REFUSED if message.rejected else End.ANSWERED)
+                self._record_reply(
+                    at,
+                    target,
+                    source,
+                    MessageResult.REFUSED if message.rejected else MessageResult.ANSWERED,
+                )
             case SnapshotChunk(number=0):
-                self._ask(at, Kind.SNAPSHOT, source, target, message.term)
+                self._record_request(at, Kind.SNAPSHOT, source, target, message.term)
             case ChunkReply():
-                self._answer(at, target, source, End.ANSWERED)
+                self._record_reply(at, target, source, MessageResult.ANSWERED)
 
-    def _ask(self, at: float, kind: Kind, source: str, target: str, term: int) -> None:
-        self._asked[source, target] = self._group.sent(at, kind, source, target, term)
+    def _record_request(self, at: float, kind: Kind, source: str, target: str, term: int) -> None:
+        self._pending[source, target] = self._group.record_message(at, kind, source, target, term)
 
-    def _answer(self, at: float, source: str, target: str, end: End) -> None:
-        asked = self._asked.pop((source, target), None)
-        if asked is not None:
-            asked.ended, asked.end = at, end
+    def _record_reply(self, at: float, source: str, target: str, end: MessageResult) -> None:
+        request = self._pending.pop((source, target), None)
+        if request is not None:
+            request.ended, request.end = at, end
 
 
-def _tell_log(group: Group, at: float, name: str, log: Log) -> None:
+def _record_log(group: Group, at: float, name: str, log: Log) -> None:
     """Record the changed suffix of a log. By R3, entries before a matching one are equal."""
     base, last = log.start.last.index, log.last.index
-    known_base, known = group.held(name)
+    known_base, known = group.log_of(name)
     same = min(last, known_base + len(known))
     while same > max(base, known_base) and known[same - known_base - 1].term != log.term(
         Index(same)
@@ -104,11 +124,11 @@ def _tell_log(group: Group, at: float, name: str, log: Log) -> None:
     slots = [Slot(log.term(Index(index)), "") for index in range(first, last + 1)]
     # Use only cached entries, because an extra disk read would change the run.
     for entry in log._cache[max(first - log._cache_first, 0) :]:
-        slots[entry.index - first] = Slot(entry.term, _text(entry))
-    group.log(at, name, base, first, slots)
+        slots[entry.index - first] = Slot(entry.term, _entry_label(entry))
+    group.record_log(at, name, base, first, slots)
 
 
-def _text(entry: Entry) -> str:
+def _entry_label(entry: Entry) -> str:
     """Return the label of an entry. Only the Raft lab's commands can be decoded."""
     if entry.kind is not EntryKind.COMMAND:
         return "·"
@@ -116,4 +136,4 @@ def _text(entry: Entry) -> str:
         command = msgpack.unpackb(entry.data)
     except (ValueError, msgpack.UnpackException):
         return ""
-    return short(command) if isinstance(command, (int, str)) else ""
+    return abbreviate(command) if isinstance(command, (int, str)) else ""

@@ -33,7 +33,7 @@ def result(ours: list[dict[str, Any]], etcd: list[dict[str, Any]]) -> dict[str, 
     return {"about": about, "etcd": "3.5", "etcd_client": "aetcd 1.0", "rows": rows}
 
 
-def test_the_published_page_is_what_the_files_say() -> None:
+def test_published_page_matches_the_result_files() -> None:
     expected = report.page(report.published())
 
     assert report.PAGE.read_text() == expected, "run `python -m bench.report`"
@@ -183,7 +183,7 @@ def test_a_result_is_written_to_any_path(tmp_path: Path, given: str) -> None:
     assert json.loads(out.read_text())["rows"] == [0.3333]
 
 
-def test_cpu_time_of_a_stretch_is_told_between_samples() -> None:
+def test_cpu_time_is_interpolated_between_samples() -> None:
     watch = CpuWatch(dict)
     watch._samples = {"n1": [(10.0, 1.0), (11.0, 2.0), (12.0, 2.0)]}
 
@@ -191,6 +191,6 @@ def test_cpu_time_of_a_stretch_is_told_between_samples() -> None:
     assert watch.between(0.0, 99.0) == {"n1": 1.0}
 
 
-def test_quantiles_are_of_what_happened() -> None:
+def test_quantiles_are_observed_values() -> None:
     assert [quantile([3.0, 1.0, 2.0], share) for share in (0.0, 0.5, 0.99)] == [1.0, 2.0, 3.0]
     assert quantile([], 0.5) == 0.0

@@ -18,7 +18,7 @@ from raft.disk.leveldb import LevelDB
 from raft.disk.memory import MemoryDisk, MemorySlot
 from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
-from raft.ports import Disk, Slot, TakesLateRows
+from raft.ports import Disk, Slot, SupportsLazyRows
 
 
 class Bench(Protocol):
@@ -120,7 +120,7 @@ def keys(rows: Iterator[tuple[bytes, bytes]]) -> list[bytes]:
     return [key for key, _ in rows]
 
 
-def test_what_is_written_is_read_back_at_once(bench: Bench) -> None:
+def test_write_is_readable_immediately(bench: Bench) -> None:
     async def main() -> None:
         disk = bench.open()
 
@@ -147,10 +147,10 @@ class Late:
         return self._value
 
 
-def test_a_late_row_is_read_as_bytes_wherever_it_stands(bench: Bench) -> None:
+def test_lazily_encoded_row_reads_as_bytes_on_every_path(bench: Bench) -> None:
     async def main() -> None:
         disk = bench.open()
-        assert isinstance(disk, TakesLateRows)
+        assert isinstance(disk, SupportsLazyRows)
         rows: list[tuple[bytes, Any]] = [(b"a", Late(b"1")), (b"b", b"2"), (b"c", Late(b"3"))]
         made = [(b"a", b"1"), (b"b", b"2"), (b"c", b"3")]
 
@@ -237,7 +237,7 @@ def test_a_range_does_not_see_what_is_written_while_it_is_read(bench: Bench) -> 
     bench.run(main())
 
 
-def test_a_snapshot_stands_still(bench: Bench) -> None:
+def test_snapshot_does_not_see_later_writes(bench: Bench) -> None:
     async def main() -> None:
         disk = bench.open()
         disk.write([(b"a", b"1"), (b"b", b"1")])
@@ -286,7 +286,7 @@ def test_syncs_resolve_in_call_order_and_are_visible_then(bench: Bench) -> None:
     bench.run(main())
 
 
-def test_a_waiter_that_gives_up_does_not_undo_its_sync(bench: Bench) -> None:
+def test_cancelled_sync_is_still_written(bench: Bench) -> None:
     async def main() -> None:
         disk = bench.open()
 
@@ -310,7 +310,7 @@ def test_an_empty_sync_resolves(bench: Bench) -> None:
     bench.run(main())
 
 
-def test_what_was_synced_or_flushed_is_there_when_opened_again(bench: Bench) -> None:
+def test_synced_and_flushed_rows_survive_a_reopen(bench: Bench) -> None:
     async def main() -> None:
         disk = bench.open()
         disk.write([(b"flushed", b"1"), (b"gone", b"1")])
@@ -326,7 +326,7 @@ def test_what_was_synced_or_flushed_is_there_when_opened_again(bench: Bench) -> 
     bench.run(main())
 
 
-def test_closing_waits_for_the_syncs_under_way(bench: Bench) -> None:
+def test_close_waits_for_pending_syncs(bench: Bench) -> None:
     async def main() -> None:
         disk = bench.open()
         disk.sync([(b"a", b"1")])

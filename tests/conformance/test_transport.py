@@ -119,7 +119,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 @pytest.mark.slow
-def test_a_call_brings_the_answer(play: Play) -> None:
+def test_call_returns_the_response(play: Play) -> None:
     async def scenario(bench: Bench) -> None:
         there, _ = await bench.start(echoes)
         _, me = await bench.start()
@@ -143,7 +143,7 @@ def test_many_calls_at_once_each_get_their_own_answer(play: Play) -> None:
     play(scenario)
 
 
-def test_a_slow_call_holds_up_no_other(play: Play) -> None:
+def test_slow_call_does_not_block_others(play: Play) -> None:
     async def scenario(bench: Bench) -> None:
         gate = asyncio.Event()
 
@@ -175,7 +175,7 @@ def test_a_process_can_call_itself(play: Play) -> None:
     play(scenario)
 
 
-def test_nobody_there_is_unreachable(play: Play) -> None:
+def test_address_without_a_server_is_unreachable(play: Play) -> None:
     async def scenario(bench: Bench) -> None:
         _, me = await bench.start()
 
@@ -184,7 +184,7 @@ def test_nobody_there_is_unreachable(play: Play) -> None:
     play(scenario)
 
 
-def test_no_time_left_is_unreachable(play: Play) -> None:
+def test_zero_timeout_is_unreachable(play: Play) -> None:
     async def scenario(bench: Bench) -> None:
         there, _ = await bench.start(echoes)
         _, me = await bench.start()
@@ -220,7 +220,7 @@ def test_a_refusal_keeps_its_code_and_text(play: Play) -> None:
     play(scenario)
 
 
-def test_a_handlers_own_fault_is_told_without_its_text(
+def test_handler_exception_is_internal_and_its_text_is_only_logged(
     play: Play, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def fails(_: bytes) -> bytes:
@@ -241,7 +241,7 @@ def test_a_handlers_own_fault_is_told_without_its_text(
     assert "a secret" in caplog.text
 
 
-def test_no_answer_in_time_is_unknown_and_the_work_goes_on(play: Play) -> None:
+def test_timeout_is_unknown_and_the_handler_keeps_running(play: Play) -> None:
     async def scenario(bench: Bench) -> None:
         gate, ended = asyncio.Event(), asyncio.Event()
 
@@ -283,7 +283,7 @@ def test_the_server_going_away_makes_a_running_call_unknown(play: Play) -> None:
     play(scenario)
 
 
-def test_closing_lets_what_runs_be_answered(play: Play) -> None:
+def test_close_lets_in_flight_calls_finish(play: Play) -> None:
     async def scenario(bench: Bench) -> None:
         begun = asyncio.Event()
 
@@ -305,7 +305,7 @@ def test_closing_lets_what_runs_be_answered(play: Play) -> None:
     play(scenario)
 
 
-def test_closing_ones_own_end_ends_its_calls(play: Play) -> None:
+def test_closing_the_caller_ends_its_calls(play: Play) -> None:
     async def scenario(bench: Bench) -> None:
         begun, gate = asyncio.Event(), asyncio.Event()
 
@@ -328,7 +328,7 @@ def test_closing_ones_own_end_ends_its_calls(play: Play) -> None:
     play(scenario)
 
 
-def test_a_body_may_be_of_the_largest_size_and_no_byte_more(play: Play) -> None:
+def test_body_size_limit_is_exact(play: Play) -> None:
     async def scenario(bench: Bench) -> None:
         there, _ = await bench.start(echoes)
         _, me = await bench.start()
@@ -387,7 +387,7 @@ def test_both_kinds_of_channel_reach_the_same_listener(play: Play) -> None:
     play(scenario)
 
 
-def test_a_frame_too_large_or_too_many_is_dropped_and_room_comes_back(play: Play) -> None:
+def test_oversized_or_excess_frames_are_dropped_and_the_queue_recovers(play: Play) -> None:
     async def scenario(bench: Bench) -> None:
         got: list[int] = []
         there, _ = await bench.start(
@@ -415,7 +415,7 @@ def test_a_frame_too_large_or_too_many_is_dropped_and_room_comes_back(play: Play
     play(scenario)
 
 
-def test_with_room_to_spare_drained_returns_at_once(play: Play) -> None:
+def test_drained_returns_immediately_on_an_empty_queue(play: Play) -> None:
     async def scenario(bench: Bench) -> None:
         there, _ = await bench.start()
         _, me = await bench.start()
@@ -425,7 +425,7 @@ def test_with_room_to_spare_drained_returns_at_once(play: Play) -> None:
     play(scenario)
 
 
-def test_frames_to_nobody_are_lost_and_not_an_error(play: Play) -> None:
+def test_frames_to_an_unreachable_peer_are_dropped_without_error(play: Play) -> None:
     async def scenario(bench: Bench) -> None:
         _, me = await bench.start()
         channel = me.channel(bench.nowhere())
@@ -453,7 +453,7 @@ def test_after_closing_every_frame_is_dropped(play: Play) -> None:
     play(scenario)
 
 
-def test_a_peer_that_has_ended_is_reported_to_those_with_a_channel_to_it(play: Play) -> None:
+def test_closed_peer_is_reported_once_to_its_senders(play: Play) -> None:
     async def scenario(bench: Bench) -> None:
         got: list[bytes] = []
         down: list[Address] = []

@@ -50,7 +50,7 @@ def test_every_setting_that_is_named_exists(path: Path) -> None:
     assert set(NAME.findall(path.read_text())) - {"SHARDKV_"} <= KNOWN
 
 
-def test_the_names_that_are_no_settings_are_the_programs() -> None:
+def test_non_setting_variables_appear_in_auto_help() -> None:
     told = CliRunner().invoke(auto, ["--help"]).output
 
     for name in OF_THE_PROGRAM - {"SHARDKV_ENDPOINTS"}:
@@ -77,7 +77,7 @@ def test_the_image_has_the_compiled_build_and_no_compiler() -> None:
 
 
 @pytest.mark.parametrize("nodes", [3, 6])
-def test_a_compose_file_starts_a_cluster_that_can_be_founded(nodes: int) -> None:
+def test_compose_file_describes_a_cluster_that_can_bootstrap(nodes: int) -> None:
     file = yaml(DEPLOY / "compose" / f"compose.{nodes}.yaml")
     services, (network,) = file["services"], file["networks"]["shardkv"]["ipam"]["config"]
 
@@ -114,7 +114,7 @@ def test_each_container_of_a_protected_cluster_gets_both_secrets(nodes: int) -> 
         assert set(added["secrets"]) == set(more["secrets"])
 
 
-def test_the_gateways_have_flags_that_exist_and_are_for_their_own_machine() -> None:
+def test_gateway_recipes_use_valid_flags_and_listen_only_locally() -> None:
     service = yaml(DEPLOY / "compose" / "redis.yaml")["services"]["redis"]
     pod = yaml(DEPLOY / "kubernetes" / "redis-sidecar.yaml")["spec"]["template"]["spec"]
     unit = (DEPLOY / "systemd" / "shardkv-redis.service").read_text()
@@ -159,7 +159,7 @@ def test_the_service_keeps_a_browser_at_one_pod_for_as_long_as_a_login_lasts() -
     assert service["sessionAffinityConfig"]["clientIP"]["timeoutSeconds"] >= LOGIN_SECONDS
 
 
-def test_what_is_written_into_the_file_beside_compose_yaml_takes_effect(tmp_path: Path) -> None:
+def test_config_yaml_beside_the_compose_file_takes_effect(tmp_path: Path) -> None:
     edited = tmp_path / "config.yaml"
     edited.write_text((ROOT / "config.yaml").read_text() + "heal_grace_seconds: 77\n")
     service = yaml(DEPLOY / "compose" / "compose.3.yaml")["services"]["kv-0"]
@@ -212,7 +212,7 @@ def environment_of(container: dict[str, Any], pod: str) -> dict[str, str]:
     return found
 
 
-def test_the_example_of_the_settings_has_every_key_with_its_default(tmp_path: Path) -> None:
+def test_example_config_lists_every_setting_with_its_default(tmp_path: Path) -> None:
     text = (ROOT / "config.example.yaml").read_text()
     assert text == sources.example()
 

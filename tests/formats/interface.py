@@ -22,7 +22,7 @@ import click
 import shardkv
 from labs.__main__ import parser
 from shardkv.cli.main import shardkv as program
-from shardkv.http.openapi import document_of
+from shardkv.http.openapi import build_document
 from shardkv.http.routes import ROUTES
 from shardkv.public_api import MEMBERS, exports
 from tests.formats.python_api import is_ours, members
@@ -171,7 +171,7 @@ def labs() -> Iterator[str]:
 
 def routes() -> Iterator[str]:
     """The front door, by its own document."""
-    made = document_of(ROUTES)
+    made = build_document(ROUTES)
     for path, methods in made["paths"].items():
         for method in METHODS:
             if method in methods:

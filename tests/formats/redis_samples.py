@@ -41,9 +41,9 @@ def samples():
     found = {}
     for kind, effects in HEADS.items():
         value = kind()
-        value.segment(HOME, b"q")
+        value.move_to_segments(HOME, b"q")
         for effect in effects:
-            value.do(*effect)
+            value.apply(*effect)
         found[f"head of a large Redis {kind.kind.decode()}"] = (
             encode_head(value),
             lambda raw: _content(decode_value(raw)),

@@ -116,7 +116,7 @@ KEPT_WRITES = {
     "a put": KeyHints(head=Hint(b"tea", BASE, STAMP), since_ms=1_800_000_000_000),
     "a delete that was sent, and a put behind it": KeyHints(
         head=Hint(None, BASE, is_plain=True),
-        number=DedupId(SessionId(3), 5),
+        dedup_id=DedupId(SessionId(3), 5),
         later=Hint(b"milk", store.Base(Version(0), 9), STAMP),
     ),
     "a sibling": KeyHints(head=Hint(b"tea", BASE), sibling=bytes(range(8))),
@@ -130,19 +130,19 @@ NO_LONGER_WRITTEN: dict[str, tuple[Callable[[bytes], Any], Any]] = {
         [(1, (3, 5, 0)), (0, (0, 4, 2)), (2, (0, 2, 6)), (None, [b"z"])],
     ),
     "disk: kept write, a put": (
-        hinted_rows.decoded,
+        hinted_rows.decode_hints,
         KeyHints(head=Hint(b"tea", BASE, is_plain=True), since_ms=1_800_000_000_000),
     ),
     "disk: kept write, a delete that was sent, and a put behind it": (
-        hinted_rows.decoded,
+        hinted_rows.decode_hints,
         KeyHints(
             head=Hint(None, BASE, is_plain=True),
-            number=DedupId(SessionId(3), 5),
+            dedup_id=DedupId(SessionId(3), 5),
             later=Hint(b"milk", BASE, is_plain=True),
         ),
     ),
     "disk: kept write, a copy": (
-        hinted_rows.decoded,
+        hinted_rows.decode_hints,
         KeyHints(head=Hint(b"tea", store.NO_BASE), sibling=bytes(range(8))),
     ),
 }
@@ -167,8 +167,8 @@ LARGE: tuple[store.Command, ...] = (
     ),
     store.Commit(ShardId(3), SessionId(8), 5, 4, (), (ShardId(1), ShardId(3))),
 )  # fmt: skip
-TO_KEEP = hinted_handoff.Question(hinted_handoff.HintedOp.PUT, b"cart/7", b"tea", 6000)
-TOLD = hinted_handoff.HintedReply(hinted_handoff.HintedStatus.KEPT, node="n1")
+TO_KEEP = hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PUT, b"cart/7", b"tea", 6000)
+TOLD = hinted_handoff.HintedReply(hinted_handoff.HintedStatus.HINTED, node="n1")
 BALANCE = admin.BalanceReport(1, 1, (admin.Peak("load", "n2", 1520),), ("shards are migrating",))
 SIZES = usage.SizesReply((usage.ShardBytes(3, 70_000, 2**33),))
 ABOUT = hinted_handoff.HintQueueStatus("n1", ("cart/",), keys=3, size=640, age_ms=12_000, damaged=1)
@@ -207,8 +207,8 @@ MESSAGES: tuple[AnyMessage | SnapshotChunk | ChunkReply, ...] = (
     AppendEntries(R1, R2, Term(5), LAST, (ENTRY,), Index(9)),
     AppendReply(R1, R2, Term(5), match=Index(10)),
     AppendReply(R1, R2, Term(5), rejected=Index(9), hint=LAST),
-    Heartbeat(R1, R2, Term(5), Index(9), 17, asks=True),
-    HeartbeatReply(R1, R2, Term(5), 17, Index(9), was_requested=True),
+    Heartbeat(R1, R2, Term(5), Index(9), 17, urgent=True),
+    HeartbeatReply(R1, R2, Term(5), 17, Index(9), urgent=True),
     InstallSnapshot(R1, R2, Term(5), META),
     TimeoutNow(R1, R2, Term(5)),
     ReadRequest(R1, R2, Term(5), b"context"),
@@ -216,7 +216,7 @@ MESSAGES: tuple[AnyMessage | SnapshotChunk | ChunkReply, ...] = (
     ReadReply(R1, R2, Term(5), b"context", Index(9)),
     SnapshotChunk(R1, R2, Term(5), 77, 3, META, b"rows", True),
     ChunkReply(R1, R2, 77, 4),
-    HeartbeatReply(R1, R2, Term(5), 17, Index(9), question=b"question"),
+    HeartbeatReply(R1, R2, Term(5), 17, Index(9), read_context=b"question"),
 )
 OVER_GROUPS = get_args(store.Transaction)
 TRANSACTION = store.TransactionId(ShardId(3), SessionId(8), 5)
@@ -231,7 +231,9 @@ PART = two_phase_commit.PreparedPart(
 )
 KEEPING = PART._replace(
     writes=(
-        two_phase_commit.PreparedWrite(store.Op.PUT, b"key", b"value", 7, two_phase_commit.KEEPS),
+        two_phase_commit.PreparedWrite(
+            store.Op.PUT, b"key", b"value", 7, two_phase_commit.KEEP_TTL
+        ),
     )
 )
 STORE: tuple[store.Command, ...] = (
@@ -324,7 +326,7 @@ FINE: tuple[store.Command, ...] = (
                 ShardId(3),
                 (),
                 (
-                    store.Addition(b"n", 1, None, store.KEEP_MS),
+                    store.Addition(b"n", 1, None, store.KEEP_TTL_MS),
                     store.BatchWrite(store.Op.PUT, b"key", b"value", None, 1),
                 ),
             ),
@@ -338,7 +340,7 @@ FINE: tuple[store.Command, ...] = (
         TRANSACTION,
         4,
         (),
-        (store.BatchWrite(store.Op.APPEND, b"key", b"value", None, store.KEEP_MS),),
+        (store.BatchWrite(store.Op.APPEND, b"key", b"value", None, store.KEEP_TTL_MS),),
     ),
     store.RenewTtls(ShardId(3), ((b"key", Version(4)),), (999,), SessionId(7), 2, 1),
     store.Chunk(ShardId(3), ConfigNumber(3), CopyId(12), b"a", b"q", ((b"p", b"part"),), 4),
@@ -478,7 +480,7 @@ def _key_history() -> bytes:
     """Return all rows of a small history, packed as a map."""
     history, written = KeyHistory(b"s"), MemoryRows()
     history.track(written, [b"cart/"], 3)
-    history.sign(written, b"cart/7", 7, STAMP)
+    history.record_writer(written, b"cart/7", 7, STAMP)
     history.record_delete(written, b"cart/8", 9, STAMP)
     return msgpack.packb(dict(written.range(b"", b"t")))
 
@@ -489,7 +491,7 @@ def _read_key_history(raw: bytes) -> tuple[Any, ...]:
         stored.put(key, row)
     history.load(stored)
     return (
-        *map(history.tracks, (b"cart/7", b"stock/7")),
+        *map(history.is_tracked, (b"cart/7", b"stock/7")),
         *(history.last_delete(stored, key) for key in (b"cart/9", b"cart/8")),
         history.last_writer(stored, b"cart/7", 7),
         history.last_writer(stored, b"cart/8", 0),
@@ -500,8 +502,8 @@ def _on_disk() -> dict[str, Sample]:
     state = HardState(Term(5), R1)
     record = records.ReplicaRecord(G1, UUID, R1, 99)
     identity = records.NodeIdentity(CLUSTER, NodeId("n1"))
-    link = records.link(CHAIN, ENTRY)
-    start, tail = records.Start(META, CHAIN), records.Tail(LAST, CHAIN)
+    link = records.extend_chain(CHAIN, ENTRY)
+    start, tail = records.LogStart(META, CHAIN), records.LogTail(LAST, CHAIN)
     key = records.group_key(records.REPLICA, G1)
     vow = promise.ReplicaPromise(G1, R1, state)
     whole = promise.Promise(8, identity, 42, (vow,))
@@ -515,10 +517,12 @@ def _on_disk() -> dict[str, Sample]:
             records.encode_identity(identity), records.decode_identity, identity
         ),
         "disk: identity, and a sign for older programs": (
-            records.encode_identity(identity, records.SIGN), records.decode_identity, identity
+            records.encode_identity(identity, records.MARKER_BASE),
+            records.decode_identity, identity
         ),
         "disk: identity, and a sign where large values have files": (
-            records.encode_identity(identity, records.SIGN_LARGE), records.decode_identity, identity
+            records.encode_identity(identity, records.MARKER_LARGE),
+            records.decode_identity, identity
         ),
         "disk: reference to the file of a large value": (
             reference.encode(), large_values.decode_reference, reference
@@ -571,13 +575,14 @@ def _on_disk() -> dict[str, Sample]:
             lambda raw: two_phase_commit.decode_part(b"", raw), KEEPING
         ),
         "disk: outcome of a transaction": (
-            two_phase_commit.encode_outcome(TRANSACTION, (ShardId(1), ShardId(4))),
-            lambda raw: two_phase_commit.decode_outcome(b"", raw),
+            two_phase_commit.encode_commit_record(TRANSACTION, (ShardId(1), ShardId(4))),
+            lambda raw: two_phase_commit.decode_commit_record(b"", raw),
             (TRANSACTION, (ShardId(1), ShardId(4))),
         ),
         "disk: configuration of a group at level 2": (
             rows.encode_config_row(b"configuration", 2),
-            lambda raw: (rows.decode_config_row(raw), rows.level_in(raw)), (b"configuration", 2),
+            lambda raw: (rows.decode_config_row(raw), rows.decode_level(raw)), (b"configuration",
+            2),
         ),
         "disk: configuration": (
             codec.encode_config(CONFIG), codec.decode_config, CONFIG
@@ -597,17 +602,19 @@ def _on_disk() -> dict[str, Sample]:
         },
         **redis_samples.samples(),
         "name of a piece of a long list": (
-            redis_segments.segment_key(redis_segments.homes_of(b"q") + b"00000000000000ff", 7),
+            redis_segments.segment_key(redis_segments.homes_prefix(b"q") + b"00000000000000ff", 7),
             redis_segments.parse_segment_key,
             (b"{q}/list/00000000000000ff", 7),
         ),
         "key of a published message": (
-            published.prefix_of(b"news") + published.MessageIdGenerator(Random(1)).next(1.5),
+            published.channel_prefix(b"news") + published.MessageIdGenerator(Random(1)).next(1.5),
             published.channel_of, b"news",
         ),
-        "value of a published message": (published.stored(b"hi"), published.text_of, b"hi"),
+        "value of a published message": (published.encode_message(b"hi"),
+            published.decode_message, b"hi"),
         **{
-            f"disk: hinted write, {what}": (hinted_rows.encoded(held), hinted_rows.decoded, held)
+            f"disk: hinted write, {what}": (hinted_rows.encode_hints(held),
+                hinted_rows.decode_hints, held)
             for what, held in KEPT_WRITES.items()
         },
         "disk: key of a copy": (
@@ -616,31 +623,32 @@ def _on_disk() -> dict[str, Sample]:
         "disk: key of a copy of a key with a tag": (
             sibling_key(b"{7}cart", bytes(range(8))), hinted_handoff.original_of, b"{7}cart"
         ),
-        "wire: keep": (hinted_handoff.encode_question(TO_KEEP), hinted_handoff.decode_question,
+        "wire: keep": (hinted_handoff.encode_hinted_request(TO_KEEP),
+            hinted_handoff.decode_hinted_request,
             TO_KEEP),
         "disk: key of a sibling that stands for a delete": (
             sibling_key(b"cart/7", hinted_handoff.sibling_id(bytes(range(8)), is_deletion=True)),
             lambda raw: hinted_handoff.is_deletion(raw, b""), True,
         ),
         "wire: keep.2": (
-            hinted_handoff.encode_question(TO_KEEP._replace(own=BASE, stamp=STAMP),
-                hinted_handoff.KEEP_2),
-            lambda raw: hinted_handoff.decode_question(raw, hinted_handoff.KEEP_2),
-            TO_KEEP._replace(own=BASE, stamp=STAMP),
+            hinted_handoff.encode_hinted_request(TO_KEEP._replace(own_base=BASE, stamp=STAMP),
+                hinted_handoff.HINT_2),
+            lambda raw: hinted_handoff.decode_hinted_request(raw, hinted_handoff.HINT_2),
+            TO_KEEP._replace(own_base=BASE, stamp=STAMP),
         ),
         "wire: answer to keep.2": (
             hinted_handoff.encode_hinted_reply(TOLD._replace(base=BASE, changed_at=7),
-                hinted_handoff.KEEP_2),
-            lambda raw: hinted_handoff.decode_hinted_reply(raw, hinted_handoff.KEEP_2),
+                hinted_handoff.HINT_2),
+            lambda raw: hinted_handoff.decode_hinted_reply(raw, hinted_handoff.HINT_2),
             TOLD._replace(base=BASE, changed_at=7),
         ),
         "disk: tracked prefixes, a last writer and a tombstone": (
             _key_history(), _read_key_history, (True, False, 3, 9, (STAMP, True), (STAMP, True))
         ),
         "disk: identity, and the flag of level 5": (
-            records.encode_identity(identity, records.SIGN | records.FLAG_LEVEL_5),
-            lambda raw: (records.decode_identity(raw), records.sign_of(raw)),
-            (identity, records.SIGN),
+            records.encode_identity(identity, records.MARKER_BASE | records.FLAG_LEVEL_5),
+            lambda raw: (records.decode_identity(raw), records.marker_of(raw)),
+            (identity, records.MARKER_BASE),
         ),
         "wire: answer to keep": (hinted_handoff.encode_hinted_reply(TOLD),
             hinted_handoff.decode_hinted_reply,

@@ -17,7 +17,7 @@ from shardkv.backup.restore import RestoreOptions, restore_to
 from shardkv.backup.rows import BackupDamaged
 from shardkv.process.restored import inherited_settings
 from shardkv.settings import sources
-from shardkv.settings.backup_settings import Carried, merged, settings_for_backup
+from shardkv.settings.backup_settings import BackupSettings, merge_settings, settings_for_backup
 from shardkv.settings.table import ConfigError, NodeConfig
 from tests.support.versions import extract
 
@@ -36,7 +36,7 @@ def golden(release: str, directory: Path) -> Path:
     return directory / "backup"
 
 
-def with_settings(settings: Carried, directory: Path) -> Path:
+def with_settings(settings: BackupSettings, directory: Path) -> Path:
     backup = golden("0.4.0", directory)
     changed = replace(read_manifest(backup), settings=settings)
     (backup / manifest.NAME).write_bytes(manifest.encode(changed))
@@ -49,7 +49,7 @@ def settings_of(node: Path) -> NodeConfig:
 
 @pytest.mark.parametrize(("release", "settings"), [("0.3.0", {}), ("0.4.0", SETTINGS)])
 def test_a_backup_restores_with_its_names_replication_factor_and_settings(
-    release: str, settings: Carried, tmp_path: Path
+    release: str, settings: BackupSettings, tmp_path: Path
 ) -> None:
     backup, new, said = golden(release, tmp_path), tmp_path / "new", []
 
@@ -139,19 +139,19 @@ def test_a_setting_that_this_version_does_not_restore_is_reported(tmp_path: Path
 
 
 @pytest.mark.parametrize("settings", [{"heal": ("maybe",)}, {"heartbeat_ms": ("9000",)}])
-def test_invalid_settings_are_refused(settings: Carried, tmp_path: Path) -> None:
+def test_invalid_settings_are_refused(settings: BackupSettings, tmp_path: Path) -> None:
     with pytest.raises(BackupDamaged, match=next(iter(settings))):
         restore_to(with_settings(settings, tmp_path), tmp_path / "new", RestoreOptions(), print)
 
 
-def test_differing_nodes_yield_all_prefixes_the_strictest_age_and_the_common_rest() -> None:
-    nodes: list[Carried] = [
+def test_merged_settings_keep_all_prefixes_strictest_age_and_common_values() -> None:
+    nodes: list[BackupSettings] = [
         {"keep_writes": ("b/",), "heal": ("false",), "rights_age_max_seconds": ("100",)},
         {"keep_writes": ("a/",), "heartbeat_ms": ("50",), "rights_age_max_seconds": ("20",)},
         {"heartbeat_ms": ("50",)},
     ]
 
-    assert merged(nodes) == {
+    assert merge_settings(nodes) == {
         "keep_writes": ("a/", "b/"),
         "rights_age_max_seconds": ("20",),
         "heartbeat_ms": ("50",),

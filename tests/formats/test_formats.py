@@ -41,7 +41,7 @@ KEPT = {
 
 
 @pytest.mark.parametrize("name", list(SAMPLES))
-def test_what_is_written_now_is_what_was_written_then(name: str) -> None:
+def test_encoding_matches_the_golden_samples(name: str) -> None:
     raw, _, _ = SAMPLES[name]
 
     assert name in KEPT, "a new kind: python -m tests.formats.make"
@@ -49,7 +49,7 @@ def test_what_is_written_now_is_what_was_written_then(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", list(KEPT))
-def test_what_was_written_then_is_read(name: str) -> None:
+def test_golden_samples_decode(name: str) -> None:
     read, value = NO_LONGER_WRITTEN.get(name) or SAMPLES[name][1:]
 
     assert read(KEPT[name]) == value
@@ -68,7 +68,7 @@ def test_what_was_written_then_is_read(name: str) -> None:
     ],
     ids=["the store's commands", "the controller's", "its changes", "messages of Raft"],
 )
-def test_every_kind_that_a_log_holds_or_a_peer_sends_is_kept(
+def test_every_command_and_message_type_has_a_golden_sample(
     union: Any, sampled: list[type]
 ) -> None:
     assert set(get_args(union)) - set(sampled) == set()
@@ -76,7 +76,7 @@ def test_every_kind_that_a_log_holds_or_a_peer_sends_is_kept(
 
 @pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("archive", sorted(HERE.glob("store-*.tar.gz")), ids=lambda path: path.name)
-def test_a_directory_of_then_is_opened_and_goes_on(archive: Path, tmp_path: Path) -> None:
+def test_golden_data_directory_opens_and_accepts_writes(archive: Path, tmp_path: Path) -> None:
     """Half of it lies in tables behind a log that was cut, half in the log. Versions go on."""
     listed = json.loads(archive.with_name(archive.name.replace(".tar.gz", ".json")).read_text())
     with tarfile.open(archive) as tar:

@@ -39,11 +39,11 @@ def test_a_parameter_may_become_optional_but_not_required() -> None:
 
 
 @pytest.mark.parametrize("kept", KEPT, ids=lambda path: path.stem)
-def test_what_programs_rely_on_is_still_there(kept: Path, today: set[str]) -> None:
+def test_recorded_public_interface_is_still_provided(kept: Path, today: set[str]) -> None:
     missing = [fact for fact in kept.read_text().splitlines() if not holds(fact, today)]
 
     assert not missing, "\n".join(missing)
 
 
-def test_there_is_a_list_to_compare_with() -> None:
+def test_recorded_interface_files_exist() -> None:
     assert KEPT

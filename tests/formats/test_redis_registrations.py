@@ -14,7 +14,7 @@ def test_registrations_match_the_golden_samples() -> None:
         topic = stored.Topic(name, sample["is_pattern"])
 
         assert stored.decode(key, value) == (topic, owner, sample["subscribers"])
-        assert stored.registrations_of(topic) + owner == key
+        assert stored.registration_prefix(topic) + owner == key
         assert stored.encode_count(sample["subscribers"]) == value
         # Version 0.3.0 hides this key range, and delivers only values that start with 01.
         assert key.startswith(b"\0\xffpub{") and not value.startswith(b"\x01")

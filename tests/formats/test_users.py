@@ -26,11 +26,11 @@ from shardkv.protocol.access import Identity
 HERE = Path(__file__).parent
 TOKEN = StoredSecret(SecretKind.TOKEN, bytes(range(32)))
 PASSWORD = StoredSecret(SecretKind.PASSWORD, bytes(range(32, 64)))
-OPS = User("ops", operates=True, certificates=("ops.example",), secrets=(PASSWORD,))
+OPS = User("ops", is_operator=True, certificates=("ops.example",), secrets=(PASSWORD,))
 WEB = User("web", reads=(b"shared/",), writes=(b"web/",), secrets=(TOKEN,))
 FIRST = UserTable(bytes(range(16)), (User(ANYBODY), OPS, WEB))
 EXPIRING = WEB._replace(secrets=(TOKEN._replace(expires=1_800_000_000),))
-SECOND = FIRST.with_user(EXPIRING._replace(backs_up=True))
+SECOND = FIRST.with_user(EXPIRING._replace(can_back_up=True))
 
 
 @pytest.mark.parametrize(("number", "table"), [(1, FIRST), (2, SECOND)])
@@ -41,7 +41,7 @@ def test_a_table_is_read_and_written_unchanged(number: int, table: UserTable) ->
     assert encode_table(table) == golden
 
 
-@pytest.mark.parametrize("user", [EXPIRING, WEB._replace(backs_up=True)])
+@pytest.mark.parametrize("user", [EXPIRING, WEB._replace(can_back_up=True)])
 def test_each_new_field_needs_format_2(user: User) -> None:
     number, *rest = msgpack.unpackb(encode_table(FIRST.with_user(user)))
 

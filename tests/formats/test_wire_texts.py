@@ -68,7 +68,7 @@ def test_an_expired_token_is_recognized_by_its_text() -> None:
 
 
 def test_a_node_sends_the_authentication_texts() -> None:
-    assert str(rules.denial_message(ANYBODY, "write", b"key")) == NOT_LOGGED_IN
+    assert str(rules.denial_error(ANYBODY, "write", b"key")) == NOT_LOGGED_IN
     assert rules.to_rpc_refusal(errors.WrongLogin(), 2).message == WRONG_LOGIN
 
 
@@ -111,7 +111,7 @@ def test_a_handshake_error_marks_a_missing_cluster_id() -> None:
 
 def test_reaching_the_wrong_node_does_not_look_like_reaching_the_wrong_cluster() -> None:
     book = AddressBook()
-    book.learn(1, {"host:1": ["n1"]})
+    book.update(1, {"host:1": ["n1"]})
     reason = book.mismatch("host:1", Peer("n2", "host:2"))
 
     assert reason and "mismatch" not in reason
@@ -122,7 +122,9 @@ def test_reaching_the_wrong_node_does_not_look_like_reaching_the_wrong_cluster()
 
 def growing(*nodes: NodeView, new: float = 0.0, close: float = 0.0) -> ClusterView:
     growth = GrowthView(3, 1, 64, frozenset({1}), frozenset({1}))
-    return replace(cluster(*nodes, group(1)), growth=growth, new_seconds=new, close_seconds=close)
+    return replace(
+        cluster(*nodes, group(1)), growth=growth, stable_seconds=new, colocated_seconds=close
+    )
 
 
 def in_zones(*zones: str) -> list[NodeView]:
@@ -130,7 +132,7 @@ def in_zones(*zones: str) -> list[NodeView]:
 
 
 def report(view: ClusterView) -> HealthReport:
-    return HealthReport(1, 1, 0, 0, (), "", plan(view, HealPolicy()).why, ())
+    return HealthReport(1, 1, 0, 0, (), "", plan(view, HealPolicy()).reasons, ())
 
 
 MEMBERS = [node(f"n{at}", 0.0, (1, at)) for at in (1, 2, 3)]
@@ -153,7 +155,7 @@ def test_the_marker_of_a_planned_step(view: ClusterView) -> None:
     found = report(view)
     marked = tuple(line for line in found.why if " s it will " in line)
 
-    assert marked and found.coming == marked
+    assert marked and found.planned_steps == marked
 
 
 def test_the_marker_of_a_group_at_risk() -> None:
@@ -245,7 +247,7 @@ def test_the_redis_code_of_a_store_error(error: errors.ShardKVError, code: str) 
 
 
 def test_the_redis_code_while_the_cluster_is_unreachable() -> None:
-    assert str(redis_errors.loading(errors.Unavailable("why"))).startswith("LOADING ")
+    assert str(redis_errors.loading_reply(errors.Unavailable("why"))).startswith("LOADING ")
 
 
 def test_the_redis_error_for_an_unknown_script() -> None:

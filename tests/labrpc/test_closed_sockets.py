@@ -29,9 +29,9 @@ def test_a_direct_connection_survives_the_loss_of_its_socket(transport: Closed) 
         opened: list[DirectConnection] = []
         connection = DirectConnection(opened.append)
         connection.connection_made(transport)
-        connection._look_after()
+        connection._check_peer_alive()
 
         assert opened == [connection]
-        assert connection._look is None, "there is nothing left to watch"
+        assert connection._check_timer is None, "there is nothing left to watch"
 
     asyncio.run(scenario())

@@ -10,7 +10,7 @@ import pytest
 from labrpc.errors import Refused, Unknown
 from labrpc.grpc import servicers
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.authorization import Caller, Connected, PeerInfo
+from labrpc.grpc.authorization import CallPolicy, ConnectedPeers, PeerInfo
 from labrpc.grpc.handshake import Identity
 from labrpc.grpc.tls import Tls
 from labrpc.grpc.transport import GrpcTransport
@@ -24,47 +24,49 @@ pytestmark = pytest.mark.retryable
 class Reader:
     """May not write, and sees no answer that was asked for when it might do more."""
 
-    def handler(self, method: str, body: bytes, usual: CallHandler) -> CallHandler:
+    def authorize_call(self, method: str, body: bytes, default: CallHandler) -> CallHandler:
         if method == "write":
             raise Refused("PERMISSION_DENIED", "readers only read")
-        return usual
+        return default
 
-    def still(self, method: str, body: bytes, answer: bytes) -> bytes:
+    def reauthorize_response(self, method: str, body: bytes, response: bytes) -> bytes:
         if method == "write":
-            return answer
+            return response
         return b"no more of " + body
 
 
 class Judge:
     """Knows what some credentials are good for; None: everything."""
 
-    def __init__(self, **rights: Caller | None) -> None:
+    def __init__(self, **rights: CallPolicy | None) -> None:
         self.rights = rights
         self.met: list[PeerInfo] = []
         self._listeners: dict[Callable[[], None], None] = {}
 
-    async def meet(self, partner: PeerInfo) -> None:
+    async def authenticate(self, partner: PeerInfo) -> None:
         await asyncio.sleep(0)
         self.met.append(partner)
 
-    def caller(self, partner: PeerInfo) -> Caller | None:
+    def policy_for(self, partner: PeerInfo) -> CallPolicy | None:
         name = partner.credential.decode()
         if name not in self.rights:
             raise Refused("UNAUTHENTICATED", "nobody knows you")
         return self.rights[name]
 
-    def own(self, partner: PeerInfo, connected: Connected) -> Mapping[str, CallHandler]:
+    def peer_handlers(
+        self, partner: PeerInfo, connected: ConnectedPeers
+    ) -> Mapping[str, CallHandler]:
         async def who(_: bytes) -> bytes:
             assert partner in [each for each, _ in connected]
             return partner.credential
 
         return {"who": who}
 
-    def listen(self, changed: Callable[[], None]) -> Callable[[], None]:
+    def subscribe(self, changed: Callable[[], None]) -> Callable[[], None]:
         self._listeners[changed] = None
         return lambda: self._listeners.pop(changed)
 
-    def change(self, **rights: Caller | None) -> None:
+    def change(self, **rights: CallPolicy | None) -> None:
         self.rights = rights
         for changed in [*self._listeners]:
             changed()
@@ -104,7 +106,9 @@ async def judged(
 
 
 @pytest.mark.slow
-def test_each_call_is_judged_by_who_has_connected(secured: tuple[Tls | None, Tls | None]) -> None:
+def test_each_call_is_authorized_by_the_callers_identity(
+    secured: tuple[Tls | None, Tls | None],
+) -> None:
     async def scenario() -> None:
         judge = Judge(ops=None, web=Reader())
         async with judged(judge, secured, "ops", "web", "thief") as (port, ops, web, thief):
@@ -126,7 +130,7 @@ def test_each_call_is_judged_by_who_has_connected(secured: tuple[Tls | None, Tls
 
 
 @pytest.mark.slow
-def test_rights_change_under_calls_that_wait(secured: tuple[Tls | None, Tls | None]) -> None:
+def test_permission_changes_apply_to_waiting_calls(secured: tuple[Tls | None, Tls | None]) -> None:
     async def scenario() -> None:
         waiting: list[bytes] = []
         goes_on = asyncio.Event()
@@ -160,7 +164,7 @@ def test_rights_change_under_calls_that_wait(secured: tuple[Tls | None, Tls | No
     run(scenario())
 
 
-def test_frames_of_somebody_who_is_known_no_more_are_heard_no_more() -> None:
+def test_frames_from_a_removed_user_are_dropped() -> None:
     async def scenario() -> None:
         heard: list[bytes] = []
         judge = Judge(n2=None)
@@ -182,7 +186,7 @@ def test_frames_of_somebody_who_is_known_no_more_are_heard_no_more() -> None:
     run(scenario())
 
 
-def test_only_who_dials_shows_a_credential(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_dialing_side_sends_a_credential(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever is dialled may have taken a node's place, to be shown what opens the others."""
     said: list[wire.Hello] = []
     mismatch = Identity.mismatch
@@ -201,7 +205,7 @@ def test_only_who_dials_shows_a_credential(monkeypatch: pytest.MonkeyPatch) -> N
     assert [(hello.sender, hello.credential) for hello in said] == [("clerk", b"ops"), ("n1", b"")]
 
 
-def test_what_must_not_be_shown_there_is_not_sent() -> None:
+def test_credential_callback_can_refuse_to_dial_an_address() -> None:
     async def scenario() -> None:
         def never(to: str) -> bytes:
             raise Refused("UNAUTHENTICATED", f"not to {to}")

@@ -82,7 +82,7 @@ def test_a_slow_call_delays_no_other(go: Run) -> None:
 
 
 @pytest.mark.slow
-def test_a_call_that_failed_keeps_nothing_for_the_collector(go: Run) -> None:
+def test_failed_call_releases_its_body_without_gc(go: Run) -> None:
     """Bodies have megabytes, and a node's collector runs seldom."""
 
     async def scenario() -> None:
@@ -102,7 +102,7 @@ def test_a_call_that_failed_keeps_nothing_for_the_collector(go: Run) -> None:
 
 
 @pytest.mark.slow
-def test_who_is_not_there_is_told_in_the_systems_words(go: Run) -> None:
+def test_unreachable_error_has_the_os_reason(go: Run) -> None:
     address = closed_port()
 
     async def scenario() -> None:
@@ -156,7 +156,7 @@ async def _awaits_what_is_cancelled(body: bytes) -> bytes:
 @pytest.mark.parametrize(
     "handler", [_raises, _answers_text, _answers_too_much, _awaits_what_is_cancelled]
 )
-def test_a_fault_of_a_handler_is_logged_there_and_told_by_number(
+def test_handler_exception_is_logged_and_returned_as_an_error_id(
     handler: Callable[[bytes], Coroutine[Any, Any, bytes]], caplog: pytest.LogCaptureFixture
 ) -> None:
     """A caller learns a number that the server's log has; never the exception's text."""
@@ -216,7 +216,7 @@ def test_a_closed_port_is_unreachable_at_once(go: Run) -> None:
     go(scenario())
 
 
-def test_no_time_left_is_unreachable() -> None:
+def test_zero_timeout_is_unreachable() -> None:
     async def scenario() -> None:
         async with server(echo=echo) as peer, client() as me:
             assert await outcome(me.call(peer.address, "echo", b"", timeout=0)) is Unreachable
@@ -297,7 +297,7 @@ def test_a_connection_lost_after_sending_is_unknown_at_once(go: Run) -> None:
     go(scenario())
 
 
-def test_behind_a_full_window_nothing_was_sent() -> None:
+def test_calls_queued_behind_a_full_window_are_unreachable() -> None:
     """The peer takes in nothing more: what still waits here is unreachable, the rest unknown."""
 
     async def scenario() -> None:
@@ -343,7 +343,7 @@ def test_a_peer_that_comes_back_is_reached_within_two_seconds(go: Run) -> None:
 
 
 @pytest.mark.slow
-def test_a_caller_that_gives_up_does_not_stop_the_work(go: Run) -> None:
+def test_cancelling_a_call_does_not_cancel_its_handler(go: Run) -> None:
     async def scenario() -> None:
         gate = Gate()
         async with server(slow=gate) as peer, client() as me:
@@ -363,7 +363,7 @@ def test_a_caller_that_gives_up_does_not_stop_the_work(go: Run) -> None:
 
 
 @pytest.mark.slow
-def test_giving_up_a_thousand_times_leaves_nothing_behind() -> None:
+def test_cancelled_calls_leak_nothing() -> None:
     async def scenario() -> None:
         begun = ended = 0
 
@@ -389,7 +389,7 @@ def test_giving_up_a_thousand_times_leaves_nothing_behind() -> None:
     run(scenario())
 
 
-def test_closing_lets_what_runs_be_answered_and_takes_on_nothing(go: Run) -> None:
+def test_close_finishes_running_calls_and_rejects_new_ones(go: Run) -> None:
     async def scenario() -> None:
         gate = Gate()
         async with server(slow=gate, close_grace_seconds=SOON) as peer, client() as me:
@@ -426,7 +426,7 @@ def test_closing_waits_no_longer_than_its_grace(go: Run) -> None:
     go(scenario())
 
 
-def test_closing_ones_own_end_ends_its_calls() -> None:
+def test_closing_the_client_fails_its_calls() -> None:
     async def scenario() -> None:
         gate = Gate()
         async with server(slow=gate) as peer, client() as me:

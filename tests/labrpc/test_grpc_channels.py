@@ -67,7 +67,7 @@ def test_the_same_arguments_give_the_same_channel() -> None:
     run(scenario())
 
 
-def test_a_peer_that_takes_nothing_in_costs_frames_and_never_time(go: Run) -> None:
+def test_stalled_peer_drops_frames_without_blocking_the_sender(go: Run) -> None:
     """A stopped process: the queue fills up to its bound, then frames are dropped."""
 
     async def scenario() -> None:
@@ -104,7 +104,7 @@ def test_a_peer_that_takes_nothing_in_costs_frames_and_never_time(go: Run) -> No
     go(scenario())
 
 
-def test_a_lost_connection_is_dialled_again_and_what_waited_is_gone(go: Run) -> None:
+def test_lost_connection_is_redialed_and_its_queue_dropped(go: Run) -> None:
     async def scenario() -> None:
         got: list[bytes] = []
         async with server() as peer, Wire(peer.address) as wire, client() as me:
@@ -129,7 +129,7 @@ def test_a_lost_connection_is_dialled_again_and_what_waited_is_gone(go: Run) -> 
 
 
 @pytest.mark.slow
-def test_a_peer_that_comes_back_hears_frames_within_two_seconds(go: Run) -> None:
+def test_restarted_peer_receives_frames_within_two_seconds(go: Run) -> None:
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
         got: list[bytes] = []
@@ -154,7 +154,7 @@ def test_a_peer_that_comes_back_hears_frames_within_two_seconds(go: Run) -> None
     go(scenario())
 
 
-def test_nobody_there_costs_what_was_queued_within_a_second() -> None:
+def test_frames_queued_for_a_closed_port_are_dropped() -> None:
     async def scenario() -> None:
         async with client() as me:
             channel = me.channel(closed_port())
@@ -171,7 +171,7 @@ def test_nobody_there_costs_what_was_queued_within_a_second() -> None:
     run(scenario())
 
 
-def test_a_waiter_for_room_is_told_when_the_connection_is_lost() -> None:
+def test_drain_waiter_wakes_when_the_connection_is_lost() -> None:
     async def scenario() -> None:
         async with (
             server() as peer,
@@ -199,7 +199,7 @@ def test_a_waiter_for_room_is_told_when_the_connection_is_lost() -> None:
     run(scenario())
 
 
-def test_a_frame_may_have_four_mebibytes_and_no_byte_more() -> None:
+def test_frame_size_is_limited_to_4_mib() -> None:
     async def scenario() -> None:
         got: list[bytes] = []
         async with server() as peer, client() as me:
@@ -238,7 +238,7 @@ def test_bulk_frames_have_a_connection_of_their_own(go: Run) -> None:
     go(scenario())
 
 
-def test_a_frame_that_its_handler_cannot_take_costs_only_itself(
+def test_handler_exception_drops_only_that_frame(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     got: list[bytes] = []
@@ -262,7 +262,7 @@ def test_a_frame_that_its_handler_cannot_take_costs_only_itself(
     assert "failed to handle a frame of 3 bytes" in caplog.text
 
 
-def test_another_cluster_hears_nothing(caplog: pytest.LogCaptureFixture) -> None:
+def test_frames_from_another_cluster_are_dropped(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         got: list[bytes] = []
         async with server() as peer, client(cluster=b"\xff" * 16) as stranger:
@@ -279,7 +279,7 @@ def test_another_cluster_hears_nothing(caplog: pytest.LogCaptureFixture) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("here", "there"), [(b"", CLUSTER), (CLUSTER, b"")])
-def test_who_has_not_heard_of_the_cluster_yet_gives_no_warning(
+def test_peer_without_a_cluster_id_yet_logs_no_warning(
     caplog: pytest.LogCaptureFixture, here: bytes, there: bytes
 ) -> None:
     """So it is at each founding: the first node has made the cluster, and the others are asked."""
@@ -294,7 +294,7 @@ def test_who_has_not_heard_of_the_cluster_yet_gives_no_warning(
     assert [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING] == []
 
 
-def test_a_stranger_that_dials_again_and_again_is_told_of_once(
+def test_repeated_cluster_id_mismatch_is_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def scenario() -> None:
@@ -339,7 +339,7 @@ def test_after_closing_every_frame_is_dropped() -> None:
     run(scenario())
 
 
-def test_a_mistake_at_this_end_costs_a_dial_and_not_the_peer(
+def test_channel_reconnects_after_an_unexpected_local_error(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Nobody awaits what holds a channel: if it ended, the peer would hear nothing ever again."""
@@ -367,9 +367,11 @@ def test_a_mistake_at_this_end_costs_a_dial_and_not_the_peer(
     assert "failed unexpectedly; reconnecting" in caplog.text
 
 
-def test_who_only_asks_lets_go_of_who_is_away_too(go: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_drops_unused_connections_to_dead_peers(
+    go: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A client that lives long would dial each node that ever was, once a second."""
-    monkeypatch.setattr(diagnosis, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(diagnosis, "CHECK_SECONDS", 0.01)
     monkeypatch.setattr(transport, "UNUSED_SECONDS", 0.1)
 
     async def scenario() -> None:
@@ -383,11 +385,9 @@ def test_who_only_asks_lets_go_of_who_is_away_too(go: Run, monkeypatch: pytest.M
 
 
 @pytest.mark.slow
-def test_who_is_away_and_not_spoken_to_is_dialled_no_more(
-    go: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unused_dead_peer_is_no_longer_dialed(go: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes leave for good; who was dialled once must not be dialled for ever."""
-    monkeypatch.setattr(diagnosis, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(diagnosis, "CHECK_SECONDS", 0.01)
     monkeypatch.setattr(transport, "UNUSED_SECONDS", 0.1)
 
     async def scenario() -> None:

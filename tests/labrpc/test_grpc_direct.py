@@ -130,7 +130,7 @@ def test_messages_of_all_sizes_arrive_whole_and_in_order(go: Run) -> None:
     go(scenario())
 
 
-def test_who_is_not_read_is_not_listened_to_without_end(go: Run) -> None:
+def test_unread_messages_apply_backpressure(go: Run) -> None:
     """As a stream of gRPC has its window: what waits in memory has a bound."""
 
     async def scenario() -> None:
@@ -164,7 +164,7 @@ def test_who_is_not_read_is_not_listened_to_without_end(go: Run) -> None:
 
 
 @pytest.mark.slow
-def test_empty_messages_that_nobody_takes_have_a_bound(go: Run) -> None:
+def test_unread_empty_messages_are_bounded(go: Run) -> None:
     async def scenario() -> None:
         async with pair() as (here, there):
             heads = bytes(4 * direct.UNREAD_BYTES_MAX)  # and nothing behind them
@@ -176,13 +176,13 @@ def test_empty_messages_that_nobody_takes_have_a_bound(go: Run) -> None:
     go(scenario())
 
 
-def test_who_reads_nothing_is_soon_sent_nothing(go: Run) -> None:
+def test_write_buffer_is_bounded_when_the_peer_does_not_read(go: Run) -> None:
     """What its kernel does not take waits in this process's memory."""
 
     async def scenario() -> None:
         async with pair() as (here, _):
             async with asyncio.timeout(SOON):
-                while here.has_room:
+                while here.is_writable:
                     here.send(bytes(64 * 1024))
                     await asyncio.sleep(0)
 
@@ -195,7 +195,7 @@ def test_who_reads_nothing_is_soon_sent_nothing(go: Run) -> None:
 @pytest.mark.parametrize(
     "said", [b"", b"\0" * KEY_BYTES, b"\xff" * 4096, b"GET / HTTP/1.1\r\n\r\n"]
 )
-def test_a_stranger_is_dropped(said: bytes) -> None:
+def test_connection_without_a_valid_key_is_dropped(said: bytes) -> None:
     async def scenario() -> None:
         port = DirectPort(None)
         await port.open(HOST)
@@ -208,14 +208,14 @@ def test_a_stranger_is_dropped(said: bytes) -> None:
         writer.close()
         with pytest.raises(NoDirectWay, match="did not accept the key"):
             await connect(HOST, port.number, bytes(KEY_BYTES), None, PATIENCE)
-        assert not offer.taken.done()
+        assert not offer.accepted.done()
         offer.close()
         await port.close()
 
     run(scenario())
 
 
-def test_of_a_stranger_no_more_is_kept_than_a_key_is_long(go: Run) -> None:
+def test_oversized_key_message_is_dropped_before_buffering(go: Run) -> None:
     """A thousand of them could else have 4 GiB waited for."""
 
     async def scenario() -> None:
@@ -233,7 +233,7 @@ def test_of_a_stranger_no_more_is_kept_than_a_key_is_long(go: Run) -> None:
     go(scenario())
 
 
-def test_a_port_that_closes_hangs_up_on_who_has_shown_no_key(go: Run) -> None:
+def test_closing_the_port_drops_unauthenticated_connections(go: Run) -> None:
     async def scenario() -> None:
         port = DirectPort(None)
         await port.open(HOST)
@@ -250,7 +250,7 @@ def test_a_port_that_closes_hangs_up_on_who_has_shown_no_key(go: Run) -> None:
     go(scenario())
 
 
-def test_who_says_nothing_is_hung_up_on(go: Run) -> None:
+def test_connect_to_a_silent_listener_times_out_and_closes(go: Run) -> None:
     """Something else listens there, or a partner that stands still."""
 
     async def scenario() -> None:
@@ -275,7 +275,7 @@ def test_who_says_nothing_is_hung_up_on(go: Run) -> None:
     go(scenario())
 
 
-def test_a_key_is_good_once() -> None:
+def test_connection_key_is_single_use() -> None:
     async def scenario() -> None:
         port = DirectPort(None)
         await port.open(HOST)
@@ -292,7 +292,7 @@ def test_a_key_is_good_once() -> None:
     run(scenario())
 
 
-def test_a_message_beyond_the_bound_costs_the_connection() -> None:
+def test_oversized_message_closes_the_connection() -> None:
     async def scenario() -> None:
         async with pair() as (here, there):
             here._connection.write((MESSAGE_BYTES_MAX + 1).to_bytes(4, "big"))
@@ -302,7 +302,7 @@ def test_a_message_beyond_the_bound_costs_the_connection() -> None:
     run(scenario())
 
 
-def test_where_nobody_can_connect_all_goes_by_grpc(
+def test_blocked_direct_port_falls_back_to_grpc(
     go: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A firewall between the two. The calls that wait are sent, and once."""
@@ -338,7 +338,7 @@ def test_where_nobody_can_connect_all_goes_by_grpc(
     assert "falling back to gRPC: Connection refused" in caplog.text
 
 
-def test_a_direct_way_that_was_missed_once_is_tried_again(
+def test_failed_direct_connection_is_retried_later(
     go: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One lost packet is enough to miss it, and a stream lives for weeks."""
@@ -352,8 +352,8 @@ def test_a_direct_way_that_was_missed_once_is_tried_again(
         return await connect(*args)
 
     monkeypatch.setattr(dialer, "connect", lossy)
-    monkeypatch.setattr(dialer, "BY_GRPC_SECONDS", 0.2)
-    monkeypatch.setattr(diagnosis, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(dialer, "FALLBACK_SECONDS", 0.2)
+    monkeypatch.setattr(diagnosis, "CHECK_SECONDS", 0.05)
 
     async def scenario() -> None:
         got: list[bytes] = []
@@ -367,7 +367,7 @@ def test_a_direct_way_that_was_missed_once_is_tried_again(
             def is_direct() -> bool:
                 ends = me._calls[peer.address], me._channels[peer.address, False]
                 me.channel(peer.address).send(b"frame")
-                return all(end._stream is not None and end._stream.has_room for end in ends)
+                return all(end._stream is not None and end._stream.is_writable for end in ends)
 
             async with asyncio.timeout(SOON):
                 while not is_direct():
@@ -377,7 +377,7 @@ def test_a_direct_way_that_was_missed_once_is_tried_again(
     go(scenario())
 
 
-def test_a_partner_that_ends_while_it_is_dialled_is_connected_to_directly_once_it_is_back(
+def test_peer_restart_during_dial_does_not_disable_direct_mode(
     go: Run, monkeypatch: pytest.MonkeyPatch, taken: list[int]
 ) -> None:
     """That its port was closed by then says nothing of the way there."""
@@ -405,9 +405,7 @@ def test_a_partner_that_ends_while_it_is_dialled_is_connected_to_directly_once_i
     go(scenario())
 
 
-def test_direct_connections_have_a_bound_and_past_it_all_goes_by_grpc(
-    go: Run, taken: list[int]
-) -> None:
+def test_connections_over_the_direct_limit_fall_back_to_grpc(go: Run, taken: list[int]) -> None:
     """A gRPC connection has many streams, and each could cost the node a socket."""
 
     async def scenario() -> None:
@@ -424,13 +422,13 @@ def test_direct_connections_have_a_bound_and_past_it_all_goes_by_grpc(
             for _ in range(2):
                 async with client() as me:
                     assert await me.call(peer.address, "echo", b"abc", timeout=5) == b"abc"
-                await until(lambda: peer.server._wire.direct.has_room)
+                await until(lambda: peer.server._wire.direct.has_capacity)
             assert len(taken) == 3
 
     go(scenario())
 
 
-def test_a_partner_that_says_no_hello_is_not_waited_for_for_ever(
+def test_handshake_times_out_without_a_hello(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its machine may have given the connection up while the network was down."""
@@ -447,17 +445,17 @@ def test_a_partner_that_says_no_hello_is_not_waited_for_for_ever(
     run(scenario())
 
 
-def test_a_busy_partner_is_waited_for(
+def test_slow_peer_still_gets_a_direct_connection(
     go: Run, monkeypatch: pytest.MonkeyPatch, taken: list[int]
 ) -> None:
     """A node that has just started, say. By gRPC it would be spoken to for as long as it runs."""
-    greet = DirectPort._greet
+    greet = DirectPort._authenticate
 
     async def late(self: DirectPort, connection: DirectConnection) -> None:
         await asyncio.sleep(1.5 * dialer.CONNECT_SECONDS)
         await greet(self, connection)
 
-    monkeypatch.setattr(DirectPort, "_greet", late)
+    monkeypatch.setattr(DirectPort, "_authenticate", late)
 
     async def scenario() -> None:
         async with server(echo=echo) as peer, client() as me:
@@ -478,7 +476,7 @@ def speaks_ipv6() -> bool:
 @pytest.mark.slow
 @pytest.mark.skipif(not speaks_ipv6(), reason="this machine has no IPv6")
 @pytest.mark.parametrize("everywhere", ["0.0.0.0:0", "[::]:0"])
-def test_a_port_that_is_open_everywhere_is_connected_to_by_ipv4_and_ipv6(
+def test_wildcard_bind_accepts_ipv4_and_ipv6(
     go: Run, taken: list[int], everywhere: Address
 ) -> None:
     async def scenario() -> None:
@@ -496,7 +494,7 @@ def test_a_port_that_is_open_everywhere_is_connected_to_by_ipv4_and_ipv6(
     assert len(taken) == 2
 
 
-def test_who_came_through_a_proxy_is_offered_none(taken: list[int]) -> None:
+def test_proxied_client_gets_no_direct_connection(taken: list[int]) -> None:
     """It would go past the proxy, which somebody put there."""
 
     async def scenario() -> None:
@@ -507,7 +505,7 @@ def test_who_came_through_a_proxy_is_offered_none(taken: list[int]) -> None:
     assert taken == []
 
 
-def test_an_end_that_wants_none_and_a_unix_socket_have_none(
+def test_no_direct_connection_if_disabled_or_on_a_unix_socket(
     taken: list[int], tmp_path: Any
 ) -> None:
     async def scenario() -> None:
@@ -586,7 +584,7 @@ def test_a_call_to_a_broken_connection_was_not_sent(go: Run, made: list[DirectCo
     go(scenario())
 
 
-def test_a_broken_connection_ends_its_stream_and_the_next_call_dials_anew(
+def test_broken_connection_ends_its_stream_and_next_call_redials(
     go: Run, made: list[DirectConnection]
 ) -> None:
     async def scenario() -> None:
@@ -609,7 +607,7 @@ def test_a_broken_connection_ends_its_stream_and_the_next_call_dials_anew(
     go(scenario())
 
 
-def test_a_partner_that_ends_answers_first(go: Run) -> None:
+def test_closing_peer_delivers_pending_responses(go: Run) -> None:
     """gRPC's stream says that it is over while the last answers are on their way beside it."""
 
     async def scenario() -> None:
@@ -633,7 +631,7 @@ def test_a_partner_that_ends_answers_first(go: Run) -> None:
     go(scenario())
 
 
-def test_a_port_that_cannot_be_had_is_said_and_costs_nothing_else(
+def test_failure_to_open_the_direct_port_is_logged_and_harmless(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, taken: list[int]
 ) -> None:
     async def full(self: DirectPort, host: str) -> None:
@@ -650,7 +648,7 @@ def test_a_port_that_cannot_be_had_is_said_and_costs_nothing_else(
     assert "cannot open a port for direct connections: no port is free" in caplog.text
 
 
-def test_a_dead_machine_is_noticed_by_the_kernel_as_soon_as_by_grpc() -> None:
+def test_direct_connections_enable_tcp_keepalive() -> None:
     async def scenario() -> None:
         async with pair() as (here, there):
             for connection in (here, there):

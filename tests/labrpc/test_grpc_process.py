@@ -79,7 +79,7 @@ async def fails_with(me: GrpcTransport, to: Address, timeout: float) -> type[Rpc
     return None
 
 
-def test_a_stopped_process_makes_calls_unknown_and_costs_frames_until_it_goes_on() -> None:
+def test_sigstop_times_out_calls_and_drops_frames_until_sigcont() -> None:
     async def scenario() -> None:
         bound = 1024 * 1024
         async with Peer(closed_port()) as peer, client(channel_queued_bytes_max=bound) as me:

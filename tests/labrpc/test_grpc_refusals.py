@@ -13,7 +13,7 @@ from labrpc.grpc import dialer, handshake, options
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.client import EXCHANGE
 from labrpc.grpc.transport import GrpcTransport
-from labrpc.limits import BODY_BYTES_MAX, CLIENT, PACK_ITEMS_MAX, PortLimits
+from labrpc.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, CLIENT, PortLimits
 from labrpc.transport import Address
 from tests.support.wire import (
     CLUSTER,
@@ -40,7 +40,7 @@ pytestmark = pytest.mark.retryable
         (PortLimits(node_operations_max=2), "2 in-flight operations per node"),
     ],
 )
-def test_what_is_too_much_is_refused_with_a_hint(limits: PortLimits, bound: str) -> None:
+def test_calls_over_the_limit_are_rejected_with_a_hint(limits: PortLimits, bound: str) -> None:
     async def scenario() -> None:
         gate = Gate()
         async with server(slow=gate, limits=limits) as peer, client() as me:
@@ -67,7 +67,7 @@ def test_what_is_too_much_is_refused_with_a_hint(limits: PortLimits, bound: str)
     run(scenario())
 
 
-def test_a_large_body_alone_is_never_too_much() -> None:
+def test_single_large_call_is_admitted_despite_the_byte_limit() -> None:
     async def scenario() -> None:
         limits = PortLimits(connection_bytes_max=1)
         async with server(echo=echo, limits=limits) as peer, client() as me:
@@ -76,7 +76,7 @@ def test_a_large_body_alone_is_never_too_much() -> None:
     run(scenario())
 
 
-def test_one_connection_more_than_the_bound_is_not_served() -> None:
+def test_connection_over_the_limit_is_not_served() -> None:
     async def scenario() -> None:
         limits = PortLimits(connections_max=1, reserved_connections=0)
         async with server(echo=echo, limits=limits) as peer, client() as me, client() as other:
@@ -105,7 +105,7 @@ def test_another_cluster_is_refused_with_both_ids() -> None:
     run(scenario())
 
 
-def test_another_version_is_refused_by_the_server_with_both(
+def test_server_rejects_an_incompatible_version_and_names_both(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario() -> None:
@@ -136,7 +136,7 @@ def test_another_version_is_refused_by_the_server_with_both(
         pytest.param(0, 0, "speaks version 0, ", id="one before ours"),
     ],
 )
-def test_partners_need_one_version_that_both_speak(oldest: int, newest: int, said: str) -> None:
+def test_handshake_requires_a_common_protocol_version(oldest: int, newest: int, said: str) -> None:
     hello = wire.Hello(cluster=CLUSTER, version=newest, oldest=oldest, sender="other")
     reason = handshake.Identity(CLUSTER, "me").mismatch(hello)
     if said:
@@ -145,7 +145,9 @@ def test_partners_need_one_version_that_both_speak(oldest: int, newest: int, sai
         assert reason is None
 
 
-def test_a_newer_one_that_forgot_nothing_lets_us_in(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newer_peer_accepts_us_while_it_supports_our_version(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     ours = handshake.Identity(CLUSTER, "old").hello()
     monkeypatch.setattr(handshake, "PROTOCOL_VERSION", 3)
     newer = handshake.Identity(CLUSTER, "new")
@@ -156,7 +158,7 @@ def test_a_newer_one_that_forgot_nothing_lets_us_in(monkeypatch: pytest.MonkeyPa
     )
 
 
-def test_a_stranger_with_a_long_name_is_refused_all_the_same() -> None:
+def test_rejection_of_a_huge_hello_has_a_short_message() -> None:
     """The text is a header of gRPC's, and those have a bound of their own."""
 
     async def scenario() -> None:
@@ -173,7 +175,7 @@ def test_a_stranger_with_a_long_name_is_refused_all_the_same() -> None:
     run(scenario())
 
 
-def test_another_version_is_refused_by_the_client_with_both() -> None:
+def test_client_rejects_an_incompatible_version_and_names_both() -> None:
     """A server of another version may not check; we do, before anything is sent."""
 
     async def lax(_: object, context: grpc.aio.ServicerContext[bytes, bytes]) -> None:
@@ -192,11 +194,11 @@ def test_another_version_is_refused_by_the_client_with_both() -> None:
     run(scenario())
 
 
-def test_one_client_too_many_is_told_so_and_nodes_still_get_in(
+def test_client_limit_reserves_connections_for_nodes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Web workers are soon a thousand. Then nodes and operators read `Socket closed`, too."""
-    monkeypatch.setattr(dialer, "CROWDED_SECONDS", 0.05)
+    monkeypatch.setattr(dialer, "OVERLOAD_BACKOFF_SECONDS", 0.05)
 
     async def scenario() -> None:
         limits = PortLimits(connections_max=2, reserved_connections=2)
@@ -222,12 +224,12 @@ def test_one_client_too_many_is_told_so_and_nodes_still_get_in(
 
 
 @pytest.mark.parametrize(("port", "lent"), [(7400, False), (32767, False), (40_000, True)])
-def test_a_port_that_the_system_lends_out_is_told_apart(port: int, lent: bool) -> None:
+def test_address_in_use_error_flags_ephemeral_ports(port: int, lent: bool) -> None:
     """Nobody listened there, and the message said to stop whoever did."""
     assert ("outgoing connection" in str(AddressInUse(f"127.0.0.1:{port}"))) is lent
 
 
-def test_grpc_knows_all_settings_that_it_is_given() -> None:
+def test_all_channel_options_exist_in_grpc() -> None:
     """It says nothing about one whose name is wrong."""
     library = Path(cygrpc.__file__).read_bytes()
     given = {name for name, _ in (*options.CLIENT, *options.server(PortLimits()))}
@@ -235,7 +237,7 @@ def test_grpc_knows_all_settings_that_it_is_given() -> None:
     assert sorted(name for name in given if name.encode() not in library) == []
 
 
-def test_a_port_in_use_is_told_by_type() -> None:
+def test_port_in_use_raises_address_in_use() -> None:
     async def scenario() -> None:
         async with server(echo=echo) as peer:
             second = GrpcTransport(CLUSTER, "second", address=peer.address)
@@ -252,7 +254,7 @@ def test_a_port_in_use_is_told_by_type() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("address", ["", "7000", "host", "127.0.0.1:65536", "a:b", "192.0.2.1:0"])
-def test_an_address_that_cannot_be_is_told(address: str) -> None:
+def test_invalid_address_raises_cannot_listen(address: str) -> None:
     async def scenario() -> None:
         transport = GrpcTransport(CLUSTER, "me", address=Address(address))
         with pytest.raises(CannotListen):
@@ -273,7 +275,7 @@ def test_an_address_that_cannot_be_is_told(address: str) -> None:
     ],
     ids=["zeros", "TLS", "HTTP/1.1", "Redis"],
 )
-def test_garbage_is_hung_up_on_and_hurts_nobody(garbage: bytes) -> None:
+def test_garbage_closes_only_that_connection(garbage: bytes) -> None:
     async def scenario() -> None:
         async with server(echo=echo) as peer, client() as me:
             host, _, port = peer.address.rpartition(":")
@@ -309,8 +311,8 @@ HELLO = wire.Requests(hello=wire.Hello(cluster=CLUSTER, version=1)).SerializeToS
         ),
     ],
 )
-def test_who_breaks_the_protocol_loses_the_stream(messages: list[bytes], text: str) -> None:
-    assert PACK_ITEMS_MAX == 1024
+def test_protocol_violation_ends_the_stream(messages: list[bytes], text: str) -> None:
+    assert BATCH_ITEMS_MAX == 1024
 
     async def scenario() -> None:
         async with server(echo=echo) as peer, grpc.aio.insecure_channel(peer.address) as channel:
@@ -332,7 +334,7 @@ def test_who_breaks_the_protocol_loses_the_stream(messages: list[bytes], text: s
     [b"\xff\xff\xff", wire.Answers(answers=[wire.Answer(id=99)] * 2).SerializeToString()],
     ids=["a broken message ends the connection", "an answer to nobody is dropped"],
 )
-def test_a_peer_that_answers_nonsense_makes_no_call_succeed(answers: bytes) -> None:
+def test_malformed_response_gives_an_unknown_outcome(answers: bytes) -> None:
     async def mad(_: object, context: grpc.aio.ServicerContext[bytes, bytes]) -> None:
         await context.read()
         hello = handshake.Identity(CLUSTER, "mad").hello()
@@ -348,7 +350,7 @@ def test_a_peer_that_answers_nonsense_makes_no_call_succeed(answers: bytes) -> N
     run(scenario())
 
 
-def test_a_body_may_have_four_mebibytes_and_no_byte_more() -> None:
+def test_body_size_is_limited_to_4_mib() -> None:
     async def scenario() -> None:
         async with server(echo=echo) as peer, client() as me:
             largest = bytes(BODY_BYTES_MAX)

@@ -15,9 +15,9 @@ from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc import kv as typed
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.in_flight import PortInFlight
-from labrpc.grpc.kv import ANSWER_SECONDS, KV_SERVICE, KvHandler, kv_service
+from labrpc.grpc.kv import DEADLINE_MARGIN_SECONDS, KV_SERVICE, KvHandler, kv_service
 from labrpc.grpc.transport import GrpcTransport
-from labrpc.limits import STREAMS_A_CONNECTION_MAX, UNARY_SECONDS_MAX, PortLimits
+from labrpc.limits import STREAMS_PER_CONNECTION_MAX, UNARY_SECONDS_MAX, PortLimits
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, run, server, until
 
 pytestmark = pytest.mark.retryable
@@ -59,8 +59,8 @@ class Shelf(KvHandler):
         self.rows[request.key] = request.value, version + 1
         return kv.PutReply(version=version + 1)
 
-    async def admitted(self, method: str, asking: typed.CallerInfo) -> "Shelf":
-        self.asked = (method, asking.authorization, asking.address)
+    async def authorize(self, method: str, caller: typed.CallerInfo) -> "Shelf":
+        self.asked = (method, caller.authorization, caller.address)
         return self
 
     async def append(self, request: kv.AppendRequest, timeout: float) -> kv.AppendReply:
@@ -137,7 +137,7 @@ async def store(limits: PortLimits | None = None) -> AsyncIterator[tuple[Shelf, 
 @pytest.mark.parametrize("way", ["PutFile", "GetFile"])
 def test_a_stream_without_progress_ends(way: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever sends nothing, or takes nothing, has a place that others wait for."""
-    monkeypatch.setattr(typed, "STREAM_PAUSE_SECONDS", 0.2)
+    monkeypatch.setattr(typed, "STREAM_IDLE_SECONDS", 0.2)
     monkeypatch.setattr(typed, "STREAM_RATE_MIN", 1 << 30)
     ended: list[str] = []
 
@@ -234,7 +234,9 @@ def test_the_clients_deadline_reaches_the_handler() -> None:
             await ask(kv.GetRequest(key=b"k"), kv.GetReply, timeout=3600)
 
             assert 5 < shelf.timeouts[0] <= 7.0  # gRPC rounds
-            most = UNARY_SECONDS_MAX - ANSWER_SECONDS  # there is time left to say what happened
+            most = (
+                UNARY_SECONDS_MAX - DEADLINE_MARGIN_SECONDS
+            )  # there is time left to say what happened
             assert shelf.timeouts[1:] == [most, most]
 
     run(scenario())
@@ -270,7 +272,7 @@ def test_a_call_whose_deadline_has_passed_is_not_begun() -> None:
     run(scenario())
 
 
-def test_a_write_whose_client_goes_away_is_carried_out() -> None:
+def test_write_completes_after_its_client_cancels() -> None:
     async def scenario() -> None:
         async with store() as (shelf, ask):
             shelf.hold.clear()
@@ -313,9 +315,9 @@ def test_more_calls_than_a_connection_has_streams_wait_their_turn() -> None:
                 for _ in range(10):
                     await ask(kv.GetRequest(key=b"k"), kv.GetReply, timeout=30.0)
 
-            await asyncio.gather(*[client() for _ in range(3 * STREAMS_A_CONNECTION_MAX)])
+            await asyncio.gather(*[client() for _ in range(3 * STREAMS_PER_CONNECTION_MAX)])
 
-            assert shelf.ended == 30 * STREAMS_A_CONNECTION_MAX
+            assert shelf.ended == 30 * STREAMS_PER_CONNECTION_MAX
 
     run(scenario())
 
@@ -342,7 +344,7 @@ async def health(channel: grpc.aio.Channel, service: str = "") -> str:
     return {1: "SERVING", 2: "NOT_SERVING"}[reply.status]
 
 
-def test_health_says_what_it_is_told() -> None:
+def test_health_service_reflects_set_serving() -> None:
     async def scenario() -> None:
         async with server() as peer, grpc.aio.insecure_channel(peer.address) as channel:
             assert await health(channel) == "SERVING"

@@ -15,10 +15,10 @@ import uvloop
 
 from labrpc.errors import Refused, RpcError, Unreachable
 from labrpc.grpc import diagnosis, dialer, tls_port
-from labrpc.grpc.diagnosis import SPEAKS_PLAIN, SPEAKS_TLS, diagnose
+from labrpc.grpc.diagnosis import PEER_USES_PLAINTEXT, PEER_USES_TLS, diagnose
 from labrpc.grpc.direct import DirectConnection, DirectPort, NoDirectWay, connect
-from labrpc.grpc.discovery import cluster_at
-from labrpc.grpc.tls import NOT_YET, Tls
+from labrpc.grpc.discovery import fetch_cluster_info
+from labrpc.grpc.tls import MEMBERS_UNKNOWN, Tls
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from shardkv.settings.table import ConfigError
@@ -104,7 +104,7 @@ def test_a_direct_connection_speaks_tls_and_checks_the_port(
 
 
 @pytest.mark.slow
-def test_who_connects_directly_and_begins_no_handshake_is_dropped(
+def test_direct_connection_without_a_tls_handshake_is_dropped(
     pki: Pki, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tls_port, "HANDSHAKE_SECONDS", 0.1)
@@ -123,7 +123,7 @@ def test_who_connects_directly_and_begins_no_handshake_is_dropped(
     run(scenario())
 
 
-def test_while_certificates_are_exchanged_a_stream_that_is_dialled_goes_by_grpc(
+def test_half_rotated_certificate_falls_back_to_grpc(
     pki: Pki, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The new certificate is there and its key is not: what gRPC has read before is still good."""
@@ -141,7 +141,7 @@ def test_while_certificates_are_exchanged_a_stream_that_is_dialled_goes_by_grpc(
     assert "falling back to gRPC: TLS: is not the key of tls.crt" in caplog.text
 
 
-def test_calls_and_frames_cross_a_connection_that_both_sides_trust(pki: Pki) -> None:
+def test_calls_and_frames_work_over_mutual_tls(pki: Pki) -> None:
     async def scenario() -> None:
         frames: list[bytes] = []
         async with port(tls(pki.node)) as peer, dialling(tls(pki.client)) as me:
@@ -156,7 +156,7 @@ def test_calls_and_frames_cross_a_connection_that_both_sides_trust(pki: Pki) -> 
     run(scenario())
 
 
-def test_a_port_that_asks_for_no_certificate_takes_who_knows_its_ca(pki: Pki) -> None:
+def test_port_without_client_auth_accepts_a_ca_only_client(pki: Pki) -> None:
     async def scenario() -> None:
         async with port(tls(pki.node, ask=False)) as peer, dialling(tls(pki.ca_only)) as me:
             assert await me.call(peer.address, "echo", b"one", timeout=SOON) == b"one"
@@ -168,8 +168,8 @@ def test_a_port_that_asks_for_no_certificate_takes_who_knows_its_ca(pki: Pki) ->
 @pytest.mark.parametrize(
     ("listening", "dialled", "reason"),
     [
-        pytest.param("node", None, SPEAKS_TLS, id="in the clear to a port that speaks TLS"),
-        pytest.param(None, "client", SPEAKS_PLAIN, id="TLS to a port that does not"),
+        pytest.param("node", None, PEER_USES_TLS, id="in the clear to a port that speaks TLS"),
+        pytest.param(None, "client", PEER_USES_PLAINTEXT, id="TLS to a port that does not"),
         pytest.param("node", "ca_only", "requires a client certificate", id="no certificate"),
         pytest.param("node", "stranger", "local certificate was not signed", id="of another CA"),
         pytest.param("node", "expired", "local certificate has expired", id="one that has expired"),
@@ -187,7 +187,7 @@ def test_a_port_that_asks_for_no_certificate_takes_who_knows_its_ca(pki: Pki) ->
         ),
     ],
 )
-def test_who_does_not_belong_is_refused_and_told_why(
+def test_tls_mismatch_is_rejected_with_a_reason(
     pki: Pki, listening: str | None, dialled: str | None, reason: str
 ) -> None:
     def of(name: str | None) -> Tls | None:
@@ -200,14 +200,14 @@ def test_who_does_not_belong_is_refused_and_told_why(
 
             assert reason in await diagnose(peer.address, of(dialled))
             with pytest.raises(Refused, match="UNAUTHENTICATED") as caught:
-                await cluster_at(peer.address, timeout=SOON, tls=of(dialled))
+                await fetch_cluster_info(peer.address, timeout=SOON, tls=of(dialled))
             assert reason in caught.value.message
             assert peer.server.operations == 0
 
     run(scenario())
 
 
-def test_a_healthy_partner_has_nothing_to_diagnose(pki: Pki) -> None:
+def test_healthy_peer_has_no_diagnosis(pki: Pki) -> None:
     async def scenario() -> None:
         async with port(tls(pki.node)) as peer, port(None) as plain:
             assert await diagnose(peer.address, tls(pki.client)) == ""
@@ -217,11 +217,11 @@ def test_a_healthy_partner_has_nothing_to_diagnose(pki: Pki) -> None:
     run(scenario())
 
 
-def test_a_channel_that_is_kept_out_says_why_in_the_log(
+def test_rejected_channel_logs_the_reason_once(
     pki: Pki, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """gRPC itself would wait for the connection without a word."""
-    monkeypatch.setattr(diagnosis, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(diagnosis, "CHECK_SECONDS", 0.01)
     caplog.set_level(logging.WARNING)
 
     async def scenario() -> None:
@@ -239,9 +239,7 @@ def test_a_channel_that_is_kept_out_says_why_in_the_log(
     run(scenario())
 
 
-def test_who_may_speak_is_judged_by_the_names_of_the_certificate(
-    pki: Pki, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_sender_name_must_match_its_certificate(pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
     def admits(sender: str, names: object) -> str | None:
         assert isinstance(names, list)
         return None if sender in names else f"{sender!r} is not in {', '.join(names)}"
@@ -266,14 +264,16 @@ def test_who_may_speak_is_judged_by_the_names_of_the_certificate(
     assert any("is not in someone" in message for message in caplog.messages)
 
 
-def test_who_is_asked_to_come_again_is_let_in_then_and_no_log_warns_of_it(
+def test_not_yet_admitted_peer_retries_without_a_warning(
     pki: Pki, caplog: pytest.LogCaptureFixture
 ) -> None:
     known: list[str] = []
 
     async def scenario() -> None:
         frames: list[bytes] = []
-        guarded = tls(pki.node, admits=lambda sender, _: None if sender in known else NOT_YET)
+        guarded = tls(
+            pki.node, admits=lambda sender, _: None if sender in known else MEMBERS_UNKNOWN
+        )
         async with port(guarded) as peer, dialling(tls(pki.client), "n2") as me:
             peer.listen(frames.append)
             with pytest.raises(Unreachable, match="has just started"):
@@ -290,7 +290,7 @@ def test_who_is_asked_to_come_again_is_let_in_then_and_no_log_warns_of_it(
     assert "refused" not in caplog.text
 
 
-def test_frames_come_with_the_name_under_which_their_sender_was_let_in(pki: Pki) -> None:
+def test_frames_carry_the_authenticated_sender_name(pki: Pki) -> None:
     async def scenario() -> None:
         heard: list[tuple[bytes, str]] = []
         async with port(tls(pki.node)) as peer, dialling(tls(pki.client), "n2") as me:
@@ -303,11 +303,11 @@ def test_frames_come_with_the_name_under_which_their_sender_was_let_in(pki: Pki)
     run(scenario())
 
 
-def test_a_node_says_why_it_calls_another_in_vain(
+def test_node_logs_a_certificate_host_mismatch(
     pki: Pki, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Whoever waits for the answer tries the next node, and says nothing."""
-    monkeypatch.setattr(diagnosis, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(diagnosis, "CHECK_SECONDS", 0.05)
 
     async def scenario() -> None:
         async with port(tls(pki.elsewhere)) as peer, port(tls(pki.node)) as me:
@@ -322,12 +322,12 @@ def test_a_node_says_why_it_calls_another_in_vain(
 
 
 @pytest.mark.slow
-def test_certificates_that_are_exchanged_are_used_without_a_restart(
+def test_rotated_certificates_are_used_without_a_restart(
     pki: Pki, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both sides begin with certificates of an old CA; then those of a new one, and its CA beside
     the old one, are put into the same files. What stands is not cut."""
-    monkeypatch.setattr("shardkv.settings.tls.LOOK_SECONDS", 0.0)
+    monkeypatch.setattr("shardkv.settings.tls.RELOAD_CHECK_SECONDS", 0.0)
     old = Authority(tmp_path / "old", "old")
     new = Authority(tmp_path / "new", "new")
     served, shown = (
@@ -356,11 +356,11 @@ def test_certificates_that_are_exchanged_are_used_without_a_restart(
 
 
 @pytest.mark.slow
-def test_who_waits_with_a_certificate_that_is_refused_gets_in_with_a_new_one(
+def test_rejected_peer_connects_after_certificate_rotation(
     pki: Pki, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("shardkv.settings.tls.LOOK_SECONDS", 0.0)
-    monkeypatch.setattr(diagnosis, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr("shardkv.settings.tls.RELOAD_CHECK_SECONDS", 0.0)
+    monkeypatch.setattr(diagnosis, "CHECK_SECONDS", 0.01)
     shown = put(pki.expired, tmp_path / "in-use")
 
     async def scenario() -> None:
@@ -382,13 +382,13 @@ def test_who_waits_with_a_certificate_that_is_refused_gets_in_with_a_new_one(
     run(scenario())
 
 
-def test_certificates_that_were_half_exchanged_keep_nobody_out_for_ever(
+def test_channel_recovers_from_a_half_rotated_certificate(
     pki: Pki, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Whoever puts a new certificate in place before its key leaves two that do not belong together
     for a while: who waits for a connection then is told so, and is looked after nevertheless."""
-    monkeypatch.setattr("shardkv.settings.tls.LOOK_SECONDS", 0.0)
-    monkeypatch.setattr(diagnosis, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr("shardkv.settings.tls.RELOAD_CHECK_SECONDS", 0.0)
+    monkeypatch.setattr(diagnosis, "CHECK_SECONDS", 0.01)
     caplog.set_level(logging.WARNING)
     shown = put(pki.expired, tmp_path / "in-use")
 

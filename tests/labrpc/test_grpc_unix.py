@@ -46,7 +46,7 @@ def test_a_call_on_a_socket_in_the_working_directory(
     assert not (tmp_path / "s").exists(), "who has closed leaves no socket behind"
 
 
-def test_a_socket_is_not_taken_from_who_listens_there(tmp_path: Path) -> None:
+def test_socket_with_a_live_listener_is_not_replaced(tmp_path: Path) -> None:
     """gRPC alone would take it without a word."""
     address = Address(f"unix:{tmp_path}/s")
 
@@ -78,7 +78,7 @@ def test_a_killed_process_s_socket_is_replaced(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["", "x" * 108, "no/such/directory/s"])
-def test_a_path_that_cannot_be_is_told(path: str) -> None:
+def test_invalid_socket_path_raises_cannot_listen(path: str) -> None:
     async def scenario() -> None:
         transport = listener(Address(f"unix:{path}"))
         with pytest.raises(CannotListen):

@@ -15,7 +15,7 @@ import pytest
 
 from labrpc.errors import Refused, Unreachable
 from labrpc.grpc import http2, huffman, resolver, tls
-from labrpc.grpc.discovery import cluster_at
+from labrpc.grpc.discovery import fetch_cluster_info
 from labrpc.grpc.status import StatusCode
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import BODY_BYTES_MAX, PortLimits
@@ -33,7 +33,7 @@ def _without_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_large_messages_wait_for_room_and_come_whole() -> None:
+def test_messages_larger_than_the_flow_control_window_arrive_intact() -> None:
     """Each message is larger than the flow control window and than an HTTP/2 frame."""
     # Unread responses count against the server's limit too, so it must fit all eight messages.
     limits = PortLimits(connection_bytes_max=9 * BODY_BYTES_MAX)
@@ -49,7 +49,7 @@ def test_large_messages_wait_for_room_and_come_whole() -> None:
     run(scenario())
 
 
-def test_it_speaks_tls(tmp_path: Path) -> None:
+def test_http2_client_supports_tls(tmp_path: Path) -> None:
     files = Authority(tmp_path).sign("n1", ("n1", "IP:127.0.0.1"))
 
     async def scenario() -> None:
@@ -59,29 +59,29 @@ def test_it_speaks_tls(tmp_path: Path) -> None:
         async with client(tls=files.dialling(), direct=False) as me:
             assert await me.call(port.address, "echo", b"hello", timeout=SOON) == b"hello"
         with pytest.raises(Refused, match="the peer uses TLS but this process does not"):
-            await cluster_at(port.address, timeout=SOON)
+            await fetch_cluster_info(port.address, timeout=SOON)
         await port.close()
 
     run(scenario())
 
 
-def test_who_gives_up_before_there_is_a_connection_begins_no_stream() -> None:
+def test_call_cancelled_before_connecting_opens_no_stream() -> None:
     """Nobody would ever end it."""
 
     async def scenario() -> None:
         async with server(echo=echo) as peer, http2.Channel(peer.address, None) as channel:
             call = channel.stream_stream("/labrpc.v1.Calls/Exchange")()
             call.cancel()
-            await asyncio.gather(*channel._beginning)
+            await asyncio.gather(*channel._starting)
             assert channel._http is not None and not channel._http._calls
             assert await call.code() is StatusCode.CANCELLED
 
     run(scenario())
 
 
-def test_who_falls_silent_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keepalive_drops_a_silent_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http2, "KEEPALIVE_SECONDS", 0.1)
-    monkeypatch.setattr(http2, "KEEPALIVE_ANSWER_SECONDS", 0.3)
+    monkeypatch.setattr(http2, "KEEPALIVE_TIMEOUT_SECONDS", 0.3)
 
     async def scenario() -> None:
         async with (
@@ -93,7 +93,7 @@ def test_who_falls_silent_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
             await asyncio.sleep(0.6)  # it has asked, and been answered
             assert wire.connections == 1
             wire.stall()
-            await until(lambda: not me._calls[wire.address].held)
+            await until(lambda: not me._calls[wire.address].is_active)
             wire.flow()
             assert await me.call(wire.address, "echo", b"2", timeout=SOON) == b"2"
 
@@ -109,7 +109,7 @@ def test_who_falls_silent_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
         pytest.param(b"\0\0\0\4\0\0\0\0\0\0\0\1\0\x08\0\0\0\1\1", id="padding that is not there"),
     ],
 )
-def test_who_does_not_keep_to_the_protocol_is_left(said: bytes) -> None:
+def test_protocol_violation_by_the_server_fails_the_call(said: bytes) -> None:
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
         writer.write(said)
@@ -120,24 +120,29 @@ def test_who_does_not_keep_to_the_protocol_is_left(said: bytes) -> None:
         async with await asyncio.start_server(greet, "127.0.0.1", 0) as listening:
             address = Address(f"127.0.0.1:{listening.sockets[0].getsockname()[1]}")
             with pytest.raises((Refused, Unreachable)):
-                await cluster_at(address, timeout=SOON)
+                await fetch_cluster_info(address, timeout=SOON)
 
     run(scenario())
 
 
-def test_headers_are_read_as_rfc_7541_has_them() -> None:
+def test_headers_are_decoded_per_rfc_7541() -> None:
     """Appendix C.6.1 without Huffman's code, and a length of several bytes."""
     long = "x" * 1500
-    block = b"\x3f\xe1\x1f\x88" + b"\0" + http2._text("grpc-message") + http2._text(long)
+    block = (
+        b"\x3f\xe1\x1f\x88"
+        + b"\0"
+        + http2._encode_literal("grpc-message")
+        + http2._encode_literal(long)
+    )
 
-    assert http2._headers(block) == {":status": "200", "grpc-message": long}
+    assert http2._decode_headers(block) == {":status": "200", "grpc-message": long}
 
 
 def test_huffman_coded_headers_are_decoded() -> None:
     """The strings are from RFC 7541, appendices C.4.3 and C.6.1."""
     block = bytes.fromhex("48826402" + "408825a849e95ba97d7f8925a849e95bb8e8b4bf")
 
-    assert http2._headers(block) == {":status": "302", "custom-key": "custom-value"}
+    assert http2._decode_headers(block) == {":status": "302", "custom-key": "custom-value"}
 
 
 @pytest.mark.parametrize("coded", ["00", "1fff", "ffffffff"], ids=["zeros", "too long", "EOS"])
@@ -203,7 +208,7 @@ def test_a_host_whose_addresses_all_refuse_is_reported_briefly(
         address = Address(f"node.test:{closed.getsockname()[1]}")
 
         with pytest.raises(Unreachable, match=r"cannot be reached: Connection refused$"):
-            run_steadily(cluster_at(address, timeout=SOON))
+            run_steadily(fetch_cluster_info(address, timeout=SOON))
 
 
 def test_a_hanging_name_lookup_does_not_delay_the_end_of_the_loop(

@@ -6,14 +6,14 @@ import pytest
 
 from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.direct import Take
-from labrpc.grpc.in_flight import UNREAD_ANSWERS, ConnectionInFlight, PortInFlight
-from labrpc.grpc.server_stream import _ANSWERS_QUEUED_MAX, ServerStream
-from labrpc.limits import ANSWER_SECONDS_MAX, PACK_ITEMS_MAX, PortLimits
+from labrpc.grpc.direct import MessageCallback
+from labrpc.grpc.in_flight import UNREAD_RESPONSE_FACTOR, ConnectionInFlight, PortInFlight
+from labrpc.grpc.server_stream import _RESPONSES_QUEUED_MAX, ServerStream
+from labrpc.limits import BATCH_ITEMS_MAX, RESPONSE_READ_SECONDS_MAX, PortLimits
 from labrpc.sim import loop as virtual
 
 
-def test_what_is_over_takes_no_room_any_more() -> None:
+def test_finished_calls_release_their_capacity() -> None:
     work = PortInFlight(PortLimits(connection_bytes_max=100, connection_operations_max=2))
     share = ConnectionInFlight()
 
@@ -30,19 +30,19 @@ def test_what_is_over_takes_no_room_any_more() -> None:
     assert (work.operations, share.operations, share.bytes, work.refused) == (0, 0, 0, 20)
 
 
-def test_who_does_not_read_its_answers_is_not_read_any_more() -> None:
+def test_server_stops_reading_when_responses_are_not_read() -> None:
     """Also where each of them is a refusal, which takes no operation's place."""
 
     class Deaf:
         asked = 0
-        has_room = False
+        is_writable = False
 
-        async def each(self, take: Take) -> None:
+        async def for_each(self, callback: MessageCallback) -> None:
             while self.asked < 99:
                 await asyncio.sleep(0)
                 self.asked += 1
-                requests = [wire.Request(id=n, method="none") for n in range(PACK_ITEMS_MAX)]
-                slow = take(wire.Requests(requests=requests).SerializeToString())
+                requests = [wire.Request(id=n, method="none") for n in range(BATCH_ITEMS_MAX)]
+                slow = callback(wire.Requests(requests=requests).SerializeToString())
                 if slow is not None:
                     await slow
 
@@ -61,18 +61,18 @@ def test_who_does_not_read_its_answers_is_not_read_any_more() -> None:
         await asyncio.gather(reading, return_exceptions=True)
         return deaf.asked
 
-    assert asyncio.run(main()) <= _ANSWERS_QUEUED_MAX // PACK_ITEMS_MAX + 2
+    assert asyncio.run(main()) <= _RESPONSES_QUEUED_MAX // BATCH_ITEMS_MAX + 2
 
 
-def test_answers_that_nobody_reads_take_no_more_than_their_bound() -> None:
+def test_unread_responses_are_bounded() -> None:
     """A request of a few bytes may ask for megabytes, and all are admitted before any is there."""
 
     class Deaf:
-        has_room = False
+        is_writable = False
 
-        async def each(self, take: Take) -> None:
+        async def for_each(self, callback: MessageCallback) -> None:
             requests = [wire.Request(id=n, method="read", deadline_ms=9_000) for n in range(100)]
-            take(wire.Requests(requests=requests).SerializeToString())
+            callback(wire.Requests(requests=requests).SerializeToString())
             await asyncio.Event().wait()
 
         def send(self, message: bytes, head: bytes = b"") -> None: ...
@@ -89,18 +89,18 @@ def test_answers_that_nobody_reads_take_no_more_than_their_bound() -> None:
         reading = asyncio.ensure_future(exchange.read())
         for _ in range(10):
             await asyncio.sleep(0)
-        held = exchange._share.bytes
+        held = exchange._usage.bytes
         reading.cancel()
         await asyncio.gather(reading, return_exceptions=True)
-        assert (exchange._share.bytes, work.operations) == (0, 0)
+        assert (exchange._usage.bytes, work.operations) == (0, 0)
         return held, work.refused
 
     held, refused = asyncio.run(main())
-    assert held <= UNREAD_ANSWERS * 5_000
+    assert held <= UNREAD_RESPONSE_FACTOR * 5_000
     assert refused == 80
 
 
-def test_all_connections_together_take_no_more_than_the_nodes_bound() -> None:
+def test_node_byte_limit_applies_across_connections() -> None:
     """One connection's bound is no bound on a crowd of them."""
     work = PortInFlight(PortLimits(node_bytes_max=100))
     shares = [ConnectionInFlight() for _ in range(3)]
@@ -112,9 +112,9 @@ def test_all_connections_together_take_no_more_than_the_nodes_bound() -> None:
     work.admit(shares[1], 1)
     work.admit(shares[2], 1)
     with pytest.raises(Refused, match="100 in-flight bytes per node") as refused:
-        work.keep(shares[2], 60)
+        work.reserve_response(shares[2], 60)
     assert refused.value.code == "INTERNAL", "it was carried out"
-    work.keep(shares[1], 30)
+    work.reserve_response(shares[1], 30)
     for share, size in zip(shares, (60, 31, 1), strict=True):
         work.release(share, size)
 
@@ -122,15 +122,15 @@ def test_all_connections_together_take_no_more_than_the_nodes_bound() -> None:
     work.admit(shares[0], 101)  # alone it is never too much
 
 
-def test_who_takes_none_of_its_answers_is_sent_away() -> None:
+def test_client_that_reads_no_responses_is_disconnected() -> None:
     """Or what they hold would be held for ever, and nobody else would get any room."""
 
     class Deaf:
-        has_room = False
+        is_writable = False
 
-        async def each(self, take: Take) -> None:
+        async def for_each(self, callback: MessageCallback) -> None:
             requests = [wire.Request(id=n, method="read", deadline_ms=9_000) for n in range(10)]
-            take(wire.Requests(requests=requests).SerializeToString())
+            callback(wire.Requests(requests=requests).SerializeToString())
             await asyncio.Event().wait()
 
         def send(self, message: bytes, head: bytes = b"") -> None: ...
@@ -144,9 +144,9 @@ def test_who_takes_none_of_its_answers_is_sent_away() -> None:
     async def main() -> float:
         work = PortInFlight(PortLimits())
         reading = asyncio.ensure_future(ServerStream(Deaf(), {"read": read}, work, {}).read())
-        await asyncio.wait([reading], timeout=10 * ANSWER_SECONDS_MAX)
+        await asyncio.wait([reading], timeout=10 * RESPONSE_READ_SECONDS_MAX)
         assert reading.cancelled()
         assert (work.operations, work.bytes) == (0, 0)
         return asyncio.get_running_loop().time()
 
-    assert virtual.run(main()) == pytest.approx(ANSWER_SECONDS_MAX)
+    assert virtual.run(main()) == pytest.approx(RESPONSE_READ_SECONDS_MAX)

@@ -12,7 +12,7 @@ from labrpc.transport import Address
 HERE = Address("here")
 
 
-def test_a_handler_runs_on_when_its_caller_gives_up() -> None:
+def test_handler_continues_after_its_caller_times_out_or_cancels() -> None:
     """What it has proposed runs its course, as on a network."""
 
     async def main() -> list[str]:

@@ -34,7 +34,9 @@ COMPUTES_SECONDS = 4.5
         pytest.param(0, 3.5, False, id="just sent, after a pause"),
     ],
 )
-def test_only_a_machine_that_says_nothing_is_gone(asked: int, silent: float, gone: bool) -> None:
+def test_peer_is_dead_only_if_it_acknowledges_nothing(
+    asked: int, silent: float, gone: bool
+) -> None:
     assert UnackedData(asked, silent).is_peer_dead is gone
 
 
@@ -47,7 +49,7 @@ def ends() -> Iterator[tuple[socket.socket, socket.socket]]:
         yield here, there
 
 
-def test_what_is_under_way_is_read_from_the_kernel(
+def test_unacked_data_is_read_from_the_kernel(
     ends: tuple[socket.socket, socket.socket],
 ) -> None:
     here, there = ends
@@ -67,7 +69,7 @@ def test_what_is_under_way_is_read_from_the_kernel(
 
 
 @pytest.mark.slow
-def test_a_client_that_computes_for_long_gets_all_its_answers() -> None:
+def test_client_with_a_blocked_loop_still_gets_all_responses() -> None:
     """Its loop read nothing for 4.5 s. The node took it for gone, and 13 of 14 calls, each of which
     was done, ended as unknown."""
     asked = threading.Event()
@@ -140,7 +142,7 @@ asyncio.run(main())
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="needs root, and ip")
 @pytest.mark.parametrize("does", ["sends", "is idle"])
-def test_a_machine_that_is_gone_is_found_within_about_three_seconds(does: str) -> None:
+def test_dead_machine_is_detected_within_about_three_seconds(does: str) -> None:
     done = subprocess.run(
         ["unshare", "--net", sys.executable, "-c", GONE, does],
         capture_output=True, text=True, timeout=60, check=False, cwd=Path(__file__).parents[2],

@@ -289,7 +289,9 @@ def durations(network: LabNetwork, end: LabEnd, count: int) -> Coroutine[Any, An
     ("long_delays", "longest"),
     [pytest.param(False, 0.1, id="a tenth of a second"), pytest.param(True, 7.0, id="seven")],
 )
-def test_who_cannot_be_reached_costs_time(long_delays: bool, longest: float) -> None:
+def test_call_to_an_unreachable_server_fails_after_a_random_delay(
+    long_delays: bool, longest: float
+) -> None:
     async def scenario(network: LabNetwork) -> None:
         network.long_delays = long_delays
         network.add_server("s", JunkServer().server())
@@ -321,7 +323,7 @@ def test_long_reordering_delays_two_answers_in_three() -> None:
     play(scenario)
 
 
-def test_a_late_answer_arrives_though_its_server_is_gone() -> None:
+def test_delayed_reply_arrives_after_its_server_is_deleted() -> None:
     """No third look: this is what makes long reordering bring answers out of another age."""
 
     async def scenario(network: LabNetwork) -> None:
@@ -342,9 +344,7 @@ def test_a_late_answer_arrives_though_its_server_is_gone() -> None:
 
 @pytest.mark.parametrize("reordering", [False, True])
 @pytest.mark.parametrize("how", ["server", "end"])
-def test_a_server_that_goes_before_it_answers_has_answered_nothing(
-    reordering: bool, how: str
-) -> None:
+def test_call_fails_if_the_server_is_deleted_before_replying(reordering: bool, how: str) -> None:
     """Also where its answer would have been a late one."""
 
     async def scenario(network: LabNetwork) -> None:
@@ -366,7 +366,7 @@ def test_a_server_that_goes_before_it_answers_has_answered_nothing(
     play(scenario)
 
 
-def test_a_waiting_call_notices_its_server_s_end_at_its_next_look() -> None:
+def test_waiting_call_notices_server_deletion_at_the_next_poll() -> None:
     """Every 100 ms from the moment in which the handler began."""
 
     async def scenario(network: LabNetwork) -> None:
@@ -383,7 +383,7 @@ def test_a_waiting_call_notices_its_server_s_end_at_its_next_look() -> None:
     play(scenario)
 
 
-def test_a_handler_that_was_cancelled_has_answered_nothing() -> None:
+def test_call_fails_if_its_handler_is_cancelled() -> None:
     async def scenario(network: LabNetwork) -> None:
         handling: list[asyncio.Task[Any]] = []
 
@@ -404,7 +404,7 @@ def test_a_handler_that_was_cancelled_has_answered_nothing() -> None:
     play(scenario)
 
 
-def test_an_answer_on_its_way_is_lost_with_its_server() -> None:
+def test_in_flight_reply_is_lost_with_its_server() -> None:
     async def scenario(network: LabNetwork) -> None:
         loop = asyncio.get_running_loop()
 
@@ -418,7 +418,7 @@ def test_an_answer_on_its_way_is_lost_with_its_server() -> None:
     play(scenario)
 
 
-def test_flags_are_looked_at_when_the_call_begins() -> None:
+def test_reliability_is_sampled_when_the_call_starts() -> None:
     async def scenario(network: LabNetwork) -> None:
         network.reliable = False
         network.add_server("s", JunkServer().server())
@@ -445,7 +445,7 @@ def test_after_cleanup_every_call_fails_at_once() -> None:
     play(scenario)
 
 
-def test_what_is_fatal_in_the_labs_raises() -> None:
+def test_fatal_errors_of_the_go_labs_raise_exceptions() -> None:
     async def scenario(network: LabNetwork) -> None:
         network.add_server("s", JunkServer().server())
         end = end_to(network, "s")
@@ -462,7 +462,7 @@ def test_what_is_fatal_in_the_labs_raises() -> None:
 
 
 @pytest.mark.parametrize("waits", [False, True])
-def test_an_answer_that_is_not_bytes_is_named(waits: bool) -> None:
+def test_non_bytes_reply_error_names_the_handler(waits: bool) -> None:
     async def later(body: bytes) -> Any:
         return None
 
@@ -475,7 +475,7 @@ def test_an_answer_that_is_not_bytes_is_named(waits: bool) -> None:
         play(scenario)
 
 
-def test_a_deleted_end_is_as_a_disabled_one() -> None:
+def test_deleted_end_behaves_like_a_disabled_one() -> None:
     async def scenario(network: LabNetwork) -> None:
         network.add_server("s", JunkServer().server())
         end = end_to(network, "s")

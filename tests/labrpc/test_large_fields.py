@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.channel import packed
+from labrpc.grpc.channel import encode_frames
 from labrpc.grpc.direct import LARGE_BYTES, PIECES_MAX, DirectConnection
 from labrpc.grpc.large_fields import (
     ANSWER_BODY,
@@ -53,12 +53,12 @@ def test_the_only_frame_of_a_message_is_found(size: int) -> None:
 def test_frames_are_packed_as_protobuf_packs_them() -> None:
     large, small = bytes(LARGE_BYTES), b"small"
     for frames in ([small], [large], [large, small], [large, large]):
-        end, head = packed(frames)
+        end, head = encode_frames(frames)
         assert list(wire.Frames.FromString(head + end).frames) == frames
 
 
 @pytest.mark.parametrize("step", [1, 3, 4, 5, 1_000, 70_000])
-def test_a_message_is_whole_however_it_comes_in_pieces(step: int) -> None:
+def test_messages_are_reassembled_from_any_fragmentation(step: int) -> None:
     messages = [b"", b"a", b"", bytes(range(256)) * 30, b"bc" * 2, b"d" * (2 * PIECES_MAX + 9), b""]
     stream = b"".join(len(message).to_bytes(4, "big") + message for message in messages)
 

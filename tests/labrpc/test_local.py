@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from labrpc.errors import Refused, RpcError
-from labrpc.grpc.local import LocalFirst
+from labrpc.grpc.local import LocalFirstTransport
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
 from labrpc.transport import Address
@@ -50,7 +50,7 @@ def test_local_and_remote_calls_have_the_same_outcomes(is_local: bool) -> None:
         port.serve("m", handler)
         address = await port.start()
         remote = GrpcTransport(CLUSTER, "n1")
-        caller = LocalFirst(remote, port.server, ["m"] if is_local else [])
+        caller = LocalFirstTransport(remote, port.server, ["m"] if is_local else [])
         if is_local:
             await remote.close()  # Any call through it would fail.
 
@@ -66,7 +66,7 @@ def test_local_and_remote_calls_have_the_same_outcomes(is_local: bool) -> None:
             assert port.server.operations == 0
             crowd = await asyncio.gather(call(b"hang", 0.3), call(b"echo"))
             assert crowd == ["Unknown", "RESOURCE_EXHAUSTED"]
-            port.server.work.close()
+            port.server.in_flight.close()
             assert await call(b"echo") == "Unreachable"
         finally:
             await caller.close()
@@ -80,7 +80,7 @@ def test_cancelling_the_caller_cancels_a_local_call() -> None:
         port = GrpcTransport(CLUSTER, "n1", address=Address("127.0.0.1:0"), close_grace_seconds=0)
         port.serve("m", handler)
         address = await port.start()
-        caller = LocalFirst(port, port.server, ["m"])
+        caller = LocalFirstTransport(port, port.server, ["m"])
         try:
             call = asyncio.create_task(caller.call(address, "m", b"hang", timeout=30))
             await asyncio.sleep(0)

@@ -140,7 +140,7 @@ def test_a_call_is_not_sent_to_the_wrong_node(
 ) -> None:
     async def scenario() -> None:
         async with nodes("n1", "n2", "me", secured=secured) as (n1, n2, me):
-            me.transport.book.learn(1, {NAME: ["n1"]})
+            me.transport.book.update(1, {NAME: ["n1"]})
             record.node = n2 if wrong == "n2" else me
             for _ in range(20):
                 with pytest.raises(Unreachable, match=f"of node n1, but node '{wrong}' answered"):
@@ -200,7 +200,7 @@ def test_a_call_gets_past_a_node_of_another_cluster_with_the_same_name(
 
 def test_a_refusal_by_an_unidentified_process_leads_to_a_new_lookup(record: Record) -> None:
     class Refusing:
-        async def meet(self, _: object) -> None:
+        async def authenticate(self, _: object) -> None:
             raise Refused("PERMISSION_DENIED", "unknown node")
 
     async def scenario() -> None:
@@ -225,7 +225,7 @@ def test_open_connections_are_checked_when_the_book_learns_the_address(record: R
             await until(lambda: channel.send(b"early") and n2.frames)
 
             record.node = n1
-            me.transport.book.learn(1, {NAME: ["n1"]})
+            me.transport.book.update(1, {NAME: ["n1"]})
 
             await until_answered_by("n1", me.transport)
             await until(lambda: channel.send(b"late") and n1.frames)
@@ -238,7 +238,7 @@ def test_a_name_that_cannot_be_verified_is_resolved_again(
     record: Record, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise, stale seeds could hide the controller's leader, which has the list of nodes."""
-    monkeypatch.setattr(diagnosis, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(diagnosis, "CHECK_SECONDS", 0.05)
 
     async def scenario() -> None:
         async with nodes("n1", "n2", "me") as (n1, n2, me):
@@ -257,7 +257,7 @@ def test_a_node_that_does_not_verify_its_peers_is_made_to_connect_again(starting
 
     async def scenario() -> None:
         n2 = GrpcTransport(CLUSTER, "n2", address=LOOPBACK, close_idle=True)
-        n2.book.learn(1, {} if starting else {NAME: ["n1"]})
+        n2.book.update(1, {} if starting else {NAME: ["n1"]})
         hello = FEED.wrap(Identity(CLUSTER, "old").hello(NAME))
         try:
             async with tls.dial(await n2.start(), None, options.CLIENT) as connection:
@@ -265,7 +265,7 @@ def test_a_node_that_does_not_verify_its_peers_is_made_to_connect_again(starting
                 await stream.write(hello)
                 if starting:
                     await stream.read()
-                    n2.book.learn(2, {NAME: ["n1"]})
+                    n2.book.update(2, {NAME: ["n1"]})
                 assert await stream.code() is grpc.StatusCode.FAILED_PRECONDITION
                 assert "of node n1, but node 'n2' answered" in await stream.details()
                 await until(lambda: connection.get_state() is grpc.ChannelConnectivity.IDLE)
@@ -280,7 +280,7 @@ def test_a_node_that_took_over_an_address_is_accepted(direct: bool) -> None:
     async def scenario() -> None:
         async with nodes("n4") as (n4,):
             me = GrpcTransport(CLUSTER, "me", direct=direct)
-            me.book.learn(1, {n4.transport.address: ["n1"]})
+            me.book.update(1, {n4.transport.address: ["n1"]})
             try:
                 assert await answerer(me, n4.transport.address) == "n4"
             finally:
@@ -306,7 +306,7 @@ def test_the_book_tells_the_wrong_node_from_a_new_owner(
     address: str, peer: Peer, is_wrong: bool
 ) -> None:
     book = AddressBook()
-    book.learn(2, {"a:1": ["n1"], "10.0.0.1:1": ["n1"]})
-    book.learn(1, {"a:1": ["n2"]})  # an older list that arrives late
+    book.update(2, {"a:1": ["n1"], "10.0.0.1:1": ["n1"]})
+    book.update(1, {"a:1": ["n2"]})  # an older list that arrives late
 
     assert bool(book.mismatch(address, peer)) is is_wrong

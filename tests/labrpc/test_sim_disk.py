@@ -37,7 +37,7 @@ def test_a_crash_keeps_what_was_synced() -> None:
     assert every_end(scenario) == [{A: b"1"}]
 
 
-def test_a_crash_keeps_a_prefix_of_the_calls_under_way() -> None:
+def test_crash_keeps_a_prefix_of_in_flight_syncs() -> None:
     async def scenario(drive: SimDrive) -> dict[bytes, bytes]:
         disk = drive.disk("log")
         disk.sync([(A, b"1"), (B, b"1")])  # one call is never torn
@@ -52,7 +52,7 @@ def test_a_crash_keeps_a_prefix_of_the_calls_under_way() -> None:
 
 
 @pytest.mark.parametrize("end", ["flush", "crash"])
-def test_a_late_row_that_changes_after_it_was_handed_over_is_found(end: str) -> None:
+def test_mutating_a_lazily_encoded_row_after_write_is_detected(end: str) -> None:
     """LevelDB would hold what became of it: there late rows are made when they are handed on."""
 
     class Late:
@@ -79,7 +79,7 @@ def test_a_late_row_that_changes_after_it_was_handed_over_is_found(end: str) -> 
         run(scenario(SimDrive(Random(1))))
 
 
-def test_a_sync_not_yet_handed_over_is_lost() -> None:
+def test_sync_not_yet_submitted_is_lost_in_a_crash() -> None:
     async def scenario(drive: SimDrive) -> dict[bytes, bytes]:
         drive.disk("log").sync([(A, b"1")])
         drive.crash()
@@ -88,7 +88,7 @@ def test_a_sync_not_yet_handed_over_is_lost() -> None:
     assert every_end(scenario) == [{}]
 
 
-def test_no_sync_saves_an_unsynced_write() -> None:
+def test_sync_does_not_persist_earlier_unsynced_writes() -> None:
     """LevelDB syncs only its newest log file: a synced put kept the applied index and lost the
     rows written before it, with paranoid checks on."""
 
@@ -139,7 +139,7 @@ def test_unflushed_rows_do_not_outlive_their_process() -> None:
     assert every_end(scenario) == [{}]
 
 
-def test_a_process_that_ends_leaves_what_it_handed_over() -> None:
+def test_submitted_writes_survive_process_exit() -> None:
     async def scenario(drive: SimDrive) -> tuple[dict[bytes, bytes], bytes]:
         drive.disk("log").sync([(A, b"1")])
         drive.slot("promise").write(b"new")
@@ -150,7 +150,7 @@ def test_a_process_that_ends_leaves_what_it_handed_over() -> None:
     assert every_end(scenario) == [({A: b"1"}, b"new")]
 
 
-def test_a_slot_under_way_is_old_new_or_torn() -> None:
+def test_in_flight_slot_write_is_old_new_or_torn() -> None:
     async def scenario(drive: SimDrive) -> bytes:
         slot = drive.slot("promise")
         await slot.write(b"oooo")
@@ -162,7 +162,7 @@ def test_a_slot_under_way_is_old_new_or_torn() -> None:
     assert sorted(every_end(scenario)) == [b"nnnn", b"nnno", b"nnoo", b"nooo", b"oooo"]
 
 
-def test_the_dead_reach_the_drive_no_more() -> None:
+def test_handles_from_before_a_crash_cannot_write() -> None:
     async def scenario(drive: SimDrive) -> tuple[dict[bytes, bytes], bytes, bool]:
         disk, slot = drive.disk("log"), drive.slot("promise")
         drive.crash()
@@ -193,7 +193,7 @@ def test_a_full_disk_fails_the_first_write_that_does_not_fit(room: int) -> None:
     async def main() -> None:
         drive = SimDrive(Random(1))
         disk = drive.disk("data")
-        drive.room = room
+        drive.free_bytes = room
         if room:
             disk.write([(A, b"")])
         with pytest.raises(DiskFailed, match="no space left"):
@@ -215,7 +215,7 @@ def test_a_failed_sync_that_nobody_handles_fails_the_run() -> None:
         run(main())
 
 
-def test_a_flipped_bit_is_seen_by_the_living_and_after_a_crash() -> None:
+def test_flipped_bit_is_visible_before_and_after_a_crash() -> None:
     async def scenario(drive: SimDrive) -> tuple[int, bool]:
         disk = drive.disk("log")
         await disk.sync([(A, b"\x00\x00")])
@@ -228,7 +228,7 @@ def test_a_flipped_bit_is_seen_by_the_living_and_after_a_crash() -> None:
     assert every_end(scenario) == [(1, True)]
 
 
-def test_an_old_image_comes_back_whole() -> None:
+def test_restoring_an_image_restores_disks_and_slots() -> None:
     async def scenario(drive: SimDrive) -> tuple[bytes | None, bytes]:
         disk, slot = drive.disk("log"), drive.slot("promise")
         await disk.sync([(A, b"1")])
@@ -243,7 +243,7 @@ def test_an_old_image_comes_back_whole() -> None:
     assert every_end(scenario) == [(b"1", b"1")]
 
 
-def test_the_watchers_shadow_is_the_durable_image() -> None:
+def test_watched_batches_add_up_to_the_durable_state() -> None:
     """What they are told adds up to what a new process finds, whatever the crash left."""
 
     async def scenario(drive: SimDrive) -> bool:
@@ -270,7 +270,7 @@ def test_the_watchers_shadow_is_the_durable_image() -> None:
     assert every_end(scenario) == [True]
 
 
-def test_a_slow_disk_takes_its_time() -> None:
+def test_sync_takes_the_configured_time() -> None:
     async def main(drive: SimDrive) -> float:
         drive.sync_seconds = 2.0
         await drive.disk("log").sync([(A, b"1")])
@@ -280,7 +280,7 @@ def test_a_slow_disk_takes_its_time() -> None:
     assert run(work) == 2.0
 
 
-def test_rows_are_weighed_without_reading_them() -> None:
+def test_weigh_does_not_trigger_read_faults() -> None:
     """Whoever watches a disk must not be the reader at whose read the node ends."""
 
     async def main() -> None:
@@ -289,20 +289,20 @@ def test_rows_are_weighed_without_reading_them() -> None:
         disk.write([(A, b"1"), (B, b"22"), (b"bb", b"333")])
         drive.fail_next_read()
 
-        assert disk.weigh(1) == {A: [1, 1 + 1], B: [2, 1 + 2 + 2 + 3]}
+        assert disk.usage_by_prefix(1) == {A: [1, 1 + 1], B: [2, 1 + 2 + 2 + 3]}
         with pytest.raises(DiskFailed):
             disk.get(A)
 
     run(main())
 
 
-def test_what_was_weighed_once_follows_each_write() -> None:
+def test_cached_sizes_track_every_write() -> None:
     """As a count of all rows would say, whatever is put, replaced, deleted and put again."""
 
     async def main() -> None:
         rng, drive = Random(4711), SimDrive(Random(1))
         disk = drive.disk("data")
-        disk.weigh(2)
+        disk.usage_by_prefix(2)
         for turn in range(300):
             keys = [
                 bytes(rng.choices(b"ab", k=rng.randint(1, 4))) for _ in range(rng.randint(1, 4))
@@ -321,6 +321,6 @@ def test_what_was_weighed_once_follows_each_write() -> None:
             for key, row in disk.rows():
                 held = counted.setdefault(key[:2], [0, 0])
                 held[0], held[1] = held[0] + 1, held[1] + len(key) + len(row)
-            assert disk.weigh(2) == counted
+            assert disk.usage_by_prefix(2) == counted
 
     run(main())

@@ -29,7 +29,7 @@ def test_an_hour_of_sleep_passes_at_once() -> None:
     assert run(main()) == 3600.0
 
 
-def test_timers_ring_in_order_of_their_time() -> None:
+def test_timers_fire_in_deadline_order() -> None:
     rang: list[str] = []
 
     async def ring(name: str, delay: float) -> None:
@@ -44,7 +44,7 @@ def test_timers_ring_in_order_of_their_time() -> None:
     assert rang == ["a", "b", "c"]
 
 
-def test_timers_of_one_moment_ring_in_the_order_they_were_set() -> None:
+def test_timers_with_equal_deadlines_fire_in_fifo_order() -> None:
     async def main() -> list[int]:
         rang: list[int] = []
         for number in range(100):
@@ -55,7 +55,7 @@ def test_timers_of_one_moment_ring_in_the_order_they_were_set() -> None:
     assert run(main()) == list(range(100))
 
 
-def test_timers_that_are_set_by_their_delay_ring_in_that_order_too() -> None:
+def test_timers_with_equal_delays_fire_in_fifo_order() -> None:
     async def main() -> list[int]:
         rang: list[int] = []
         for number in range(100):
@@ -66,7 +66,7 @@ def test_timers_that_are_set_by_their_delay_ring_in_that_order_too() -> None:
     assert run(main()) == list(range(100))
 
 
-def test_cancelled_timers_are_let_go_and_the_others_keep_their_order() -> None:
+def test_cancelled_timers_are_purged_without_reordering_others() -> None:
     async def main() -> list[float]:
         loop, rng = asyncio.get_running_loop(), Random(1)
         assert isinstance(loop, VirtualLoop)
@@ -88,7 +88,7 @@ def test_cancelled_timers_are_let_go_and_the_others_keep_their_order() -> None:
     assert rang == sorted(rang)
 
 
-def test_the_clock_stands_exactly_at_the_timer_that_rings() -> None:
+def test_clock_equals_the_deadline_when_a_timer_fires() -> None:
     """Adding the difference instead could round to just before it, and turn once more."""
 
     async def main() -> list[float]:
@@ -112,7 +112,7 @@ def test_a_timeout_ends_a_wait_in_virtual_time() -> None:
     assert run(main()) == 5.0
 
 
-def test_a_deadlock_names_who_waits_and_where() -> None:
+def test_deadlock_error_lists_waiting_tasks_and_locations() -> None:
     async def waits_for_ever() -> None:
         await asyncio.Event().wait()
 
@@ -127,7 +127,7 @@ def test_a_deadlock_names_who_waits_and_where() -> None:
     assert caught.value.__notes__ == ["seed: 4711"]
 
 
-def test_a_spin_without_time_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_busy_loop_raises_stalled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("labrpc.sim.loop.TURNS_WITHOUT_TIME_MAX", 1000)
 
     async def main() -> None:
@@ -148,7 +148,7 @@ def test_a_failed_callback_fails_the_run() -> None:
 
 
 @pytest.mark.parametrize("read", [json.loads, msgpack.unpackb], ids=["Python", "Cython"])
-def test_a_failure_is_told_first_and_where_it_came_from_outside_of_libraries(
+def test_failure_message_starts_with_the_error_and_user_frame(
     read: Callable[[bytes], object],
 ) -> None:
     async def main() -> None:
@@ -161,7 +161,7 @@ def test_a_failure_is_told_first_and_where_it_came_from_outside_of_libraries(
         run(main())
 
 
-def test_a_task_that_fails_unseen_fails_the_run() -> None:
+def test_unretrieved_task_exception_fails_the_run() -> None:
     async def fails() -> None:
         raise ValueError("nobody looks")
 
@@ -174,7 +174,7 @@ def test_a_task_that_fails_unseen_fails_the_run() -> None:
         run(main())
 
 
-def test_what_main_leaves_behind_is_cancelled_in_order_of_birth() -> None:
+def test_leftover_tasks_are_cancelled_in_creation_order() -> None:
     ended: list[int] = []
 
     async def child(number: int) -> None:
@@ -208,7 +208,7 @@ def test_a_child_that_fails_while_cancelled_fails_the_run() -> None:
         run(main())
 
 
-def test_mains_own_exception_comes_out_as_it_is() -> None:
+def test_exception_from_main_propagates_unchanged() -> None:
     async def main() -> None:
         raise KeyError("mine")
 
@@ -235,16 +235,16 @@ def test_tasks_are_numbered_by_their_loop() -> None:
     assert [run(main()), run(main())] == ["1", "1"]
 
 
-def test_a_loop_can_be_used_by_hand() -> None:
+def test_loop_can_be_driven_without_run() -> None:
     loop = VirtualLoop()
     try:
-        assert loop.complete(asyncio.sleep(2.0, "done")) == "done"
+        assert loop.run_main(asyncio.sleep(2.0, "done")) == "done"
         assert loop.time() == 2.0
     finally:
         loop.close()
 
 
-def test_a_paused_process_stands_still_and_takes_up_all_that_came() -> None:
+def test_paused_process_runs_deferred_callbacks_on_resume() -> None:
     async def main() -> list[tuple[str, float]]:
         loop = asyncio.get_running_loop()
         assert isinstance(loop, VirtualLoop)
@@ -266,7 +266,7 @@ def test_a_paused_process_stands_still_and_takes_up_all_that_came() -> None:
     ]  # fmt: skip
 
 
-def test_what_came_to_a_paused_process_comes_in_its_order() -> None:
+def test_deferred_callbacks_keep_their_order_after_a_pause() -> None:
     async def main() -> list[int]:
         loop = asyncio.get_running_loop()
         assert isinstance(loop, VirtualLoop)
@@ -281,7 +281,7 @@ def test_what_came_to_a_paused_process_comes_in_its_order() -> None:
     assert run(main()) == list(range(10))
 
 
-def test_a_fast_clock_shows_more_and_rings_sooner_for_its_own_process_alone() -> None:
+def test_clock_skew_affects_only_its_own_process() -> None:
     async def main() -> tuple[list[float], float, float]:
         loop = asyncio.get_running_loop()
         assert isinstance(loop, VirtualLoop)

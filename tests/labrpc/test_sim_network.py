@@ -142,14 +142,14 @@ def frames_through(faults: Faults, count: int = 1000) -> list[int]:
     return run(main())
 
 
-def test_loss_thins_the_frames_and_keeps_their_order() -> None:
+def test_loss_drops_frames_without_reordering() -> None:
     arrived = frames_through(HEALTHY.with_(loss=0.2))
 
     assert 700 < len(arrived) < 900
     assert arrived == sorted(set(arrived))
 
 
-def test_duplication_brings_some_twice() -> None:
+def test_duplication_delivers_some_frames_twice() -> None:
     arrived = frames_through(HEALTHY.with_(duplication=0.1))
 
     assert set(arrived) == set(range(1000))
@@ -163,13 +163,13 @@ def test_reordering_lets_later_frames_overtake() -> None:
     assert sorted(arrived) == list(range(1000))
 
 
-def test_long_delays_hold_up_what_comes_behind() -> None:
+def test_long_delays_preserve_frame_order() -> None:
     arrived = frames_through(HEALTHY.with_(long_delay=0.05))
 
     assert arrived == list(range(1000))
 
 
-def test_a_slow_link_takes_its_time() -> None:
+def test_bandwidth_limit_delays_delivery() -> None:
     async def main() -> float:
         network = SimNetwork(Chance(1), HEALTHY.with_(bytes_per_second=1000))
         a, _, got = pair(network)
@@ -181,7 +181,7 @@ def test_a_slow_link_takes_its_time() -> None:
     assert 5.0 < run(main()) < 5.1
 
 
-def test_faults_of_one_link_outlast_a_change_of_all_until_healed() -> None:
+def test_per_link_faults_override_global_faults_until_healed() -> None:
     async def main() -> None:
         network = SimNetwork(Chance(1))
         a, b, got = pair(network)
@@ -229,7 +229,7 @@ def test_a_crash_breaks_calls_and_cancels_handlers() -> None:
     run(main())
 
 
-def test_a_crash_loses_what_was_on_its_way_to_the_crashed_and_nothing_else() -> None:
+def test_crash_drops_only_frames_in_flight_to_the_crashed_node() -> None:
     async def main() -> None:
         network = SimNetwork(Chance(1))
         a, b, got = pair(network)
@@ -269,7 +269,7 @@ def test_a_channel_dials_again_after_a_pause() -> None:
     assert run(main()) == [b"3"]
 
 
-def test_counters_tell_what_was_carried() -> None:
+def test_counters_track_calls_frames_and_bytes() -> None:
     async def main() -> None:
         network = SimNetwork(Chance(1))
         a, _, _ = pair(network)
@@ -308,7 +308,7 @@ def trace(
     return run(main())
 
 
-def test_a_link_draws_from_a_stream_of_its_own() -> None:
+def test_each_link_has_its_own_rng_stream() -> None:
     """What another link carries moves nothing here."""
 
     def chatter(network: SimNetwork) -> None:
@@ -320,7 +320,7 @@ def test_a_link_draws_from_a_stream_of_its_own() -> None:
     assert trace(1) != trace(2)
 
 
-def test_a_cut_moves_no_later_draw() -> None:
+def test_cutting_a_link_does_not_shift_later_random_draws() -> None:
     """Or a run without it would be another run altogether."""
 
     async def main(*, cut: bool) -> list[tuple[float, bytes]]:
@@ -341,7 +341,7 @@ def test_a_cut_moves_no_later_draw() -> None:
     assert run(main(cut=True)) == run(main(cut=False))
 
 
-def test_a_frame_larger_than_the_queue_goes_where_nothing_is_before_it() -> None:
+def test_oversized_frame_is_accepted_by_an_empty_queue() -> None:
     async def main() -> None:
         faults = HEALTHY.with_(queue_bytes_max=1000, bytes_per_second=10_000)
         a, _, got = pair(SimNetwork(Chance(1), faults))
@@ -376,7 +376,7 @@ def test_corruption_changes_bytes_of_frames_and_of_nothing_else() -> None:
     assert 2 < max(changed) <= GARBAGE_BYTES_MAX, "a few bytes of garbage"
 
 
-def test_what_a_broken_connection_had_queued_never_leaves() -> None:
+def test_disconnect_discards_queued_frames() -> None:
     async def main() -> tuple[list[bytes], int]:
         network = SimNetwork(Chance(1), HEALTHY.with_(bytes_per_second=1000))
         a, _, got = pair(network)
@@ -384,7 +384,7 @@ def test_what_a_broken_connection_had_queued_never_leaves() -> None:
         for n in range(3):
             assert channel.send(bytes([n]) * 400)
         await asyncio.sleep(0.5)  # the first one is on its way, the others wait for the wire
-        channel.disconnected()
+        channel.on_disconnected()
         assert channel.send(b"later")
         await asyncio.sleep(3.0)
         return got, channel.queued_bytes

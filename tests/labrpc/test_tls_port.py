@@ -46,7 +46,7 @@ async def says(number: int, context: ssl.SSLContext, what: bytes) -> bytes:
     return heard
 
 
-def test_silent_strangers_are_bounded_and_keep_nobody_out(
+def test_idle_handshakes_are_bounded_and_do_not_block_clients(
     runner: asyncio.Runner, tmp_path: Path
 ) -> None:
     """They were seen only once their handshake was over: each of hundreds cost a socket."""
@@ -82,7 +82,7 @@ async def _end(reader: asyncio.StreamReader) -> bytes:
         return b""
 
 
-def test_a_stranger_that_is_too_slow_is_hung_up_on(
+def test_slow_handshake_is_disconnected(
     runner: asyncio.Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tls_port, "HANDSHAKE_SECONDS", 0.1)
@@ -105,7 +105,7 @@ def test_a_stranger_that_is_too_slow_is_hung_up_on(
 
 
 @pytest.mark.release
-def test_a_crowd_is_greeted_one_by_one(
+def test_one_handshake_starts_per_loop_iteration(
     runner: asyncio.Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All at once they held the loop up for longer than an election takes."""

@@ -12,7 +12,7 @@ ROOT = Path(__file__).resolve().parents[2]
 RAFT = "tests/labs/raft/test_3b_log.py::"
 
 
-def test_the_official_suites_are_all_there() -> None:
+def test_catalog_lists_all_official_tests() -> None:
     """As the course has them: 108 rows of 2024, 114 of 2025, 173 names in all."""
     by_edition = {
         edition: sum(official.edition in ("both", edition) for official in OFFICIAL)
@@ -60,14 +60,16 @@ def test_a_test_is_recognised(nodeid: str, edition: str | None, official: tuple[
         ("tests/labs/kvraft/x.py::test_basic_4a", "2025"),
     ],
 )
-def test_what_is_no_official_test_is_left_out(nodeid: str, edition: str | None) -> None:
+def test_unofficial_test_is_not_recognised(nodeid: str, edition: str | None) -> None:
     assert catalog.recognise(nodeid, edition) is None
 
 
 @pytest.mark.parametrize("what", ["3B", "3b", "3", "raft", "RAFT", "all"])
 @pytest.mark.parametrize("name", [None, "rpc_bytes", "RPCBytes", "test_rpc_bytes_3b"])
 @pytest.mark.parametrize("edition", [None, "2024"])
-def test_a_test_goes_by_many_names(what: str, name: str | None, edition: str | None) -> None:
+def test_catalog_entry_matches_each_of_its_selectors(
+    what: str, name: str | None, edition: str | None
+) -> None:
     test = catalog.recognise(f"{RAFT}test_rpc_bytes_3b[2024]", "2024")
 
     assert test is not None
@@ -79,14 +81,14 @@ def test_a_test_goes_by_many_names(what: str, name: str | None, edition: str | N
     ("what", "name", "edition"),
     [("3A", None, None), ("kvraft", None, None), ("3B", "count", None), ("3B", None, "2025")],
 )
-def test_another_is_not_meant(what: str, name: str | None, edition: str | None) -> None:
+def test_other_selectors_do_not_match(what: str, name: str | None, edition: str | None) -> None:
     test = catalog.recognise(f"{RAFT}test_rpc_bytes_3b[2024]", "2024")
 
     assert test is not None
     assert not catalog.matches(test, what, name, edition)
 
 
-def test_only_what_can_be_meant_is_read() -> None:
+def test_selector_maps_to_only_the_relevant_directories() -> None:
     assert catalog.places_of("3C") == ["tests/labs/raft"]
     assert catalog.places_of("mr") == catalog.places_of("1") == ["tests/labs/mapreduce"]
     assert catalog.places_of("5A") == [
@@ -137,7 +139,7 @@ def test_every_official_test_has_a_counterpart_here() -> None:
     assert found == set(OFFICIAL)
 
 
-def test_what_is_beyond_the_course_is_meant_by_its_name_alone() -> None:
+def test_extra_scenarios_are_selected_only_by_name() -> None:
     test = catalog.recognise("tests/labs/raft_plus/test_extra_scenarios.py::test_late_votes", None)
 
     assert test is not None and test.part == "raft+"
@@ -148,7 +150,7 @@ def test_what_is_beyond_the_course_is_meant_by_its_name_alone() -> None:
     assert "tests/labs/raft_plus" not in catalog.places_of("all")
 
 
-def test_each_test_beyond_the_course_is_there() -> None:
+def test_every_extra_scenario_is_in_the_catalog() -> None:
     file = f"{BEYOND[0].where}/test_extra_scenarios.py"
     names = re.findall(r"(?m)^def (test_\w+)", (ROOT / file).read_text())
     found = [catalog.recognise(f"{file}::{name}", None) for name in names]

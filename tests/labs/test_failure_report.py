@@ -17,7 +17,7 @@ from simulator.page.record import Kind, Recorder, Role
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_the_moment_and_the_finding_come_first_then_a_hint() -> None:
+def test_report_shows_time_and_failure_before_the_hint() -> None:
     recorder = Recorder()
     recorder.seconds = 3.6081
     error = LabFailure("index 2 is 'x' at server 2 and 'y' at server 0")
@@ -28,11 +28,11 @@ def test_the_moment_and_the_finding_come_first_then_a_hint() -> None:
     assert hint.startswith("hint: ") and "figure 8" in hint
 
 
-def test_what_it_began_with_is_told_too() -> None:
+def test_report_includes_the_earlier_root_cause() -> None:
     recorder = Recorder()
     group = recorder.group("g")
-    group.role(1.25, "server 2", Role.LEADER, 3)
-    group.role(2.5, "server 0", Role.LEADER, 3)
+    group.record_role(1.25, "server 2", Role.LEADER, 3)
+    group.record_role(2.5, "server 0", Role.LEADER, 3)
     recorder.seconds = 4.0
 
     lines = failure_report.lines(
@@ -52,14 +52,14 @@ def test_what_it_began_with_is_told_too() -> None:
         ("short", "short" * 100),
     ],
 )
-def test_values_that_differ_late_are_shown_where_they_do(one: object, other: object) -> None:
+def test_long_values_are_shown_where_they_differ(one: object, other: object) -> None:
     left, right = format_difference(one, other)
 
     assert left != right
     assert max(len(left), len(right)) < 80
 
 
-def test_a_mistake_of_the_class_is_named_by_its_line() -> None:
+def test_exception_in_student_code_is_reported_with_its_line() -> None:
     async def main() -> None:
         async def handler() -> None:
             raise KeyError("votes")
@@ -78,7 +78,7 @@ def test_a_mistake_of_the_class_is_named_by_its_line() -> None:
     assert "handler()" in told
 
 
-def test_a_storm_of_messages_ends_the_run_at_once_and_says_whose_it_is() -> None:
+def test_message_storm_aborts_the_run_and_names_its_source() -> None:
     """A refused call that is repeated at once, by two tasks each time: they double every
     millisecond, and the clock hardly moves."""
     made: list[LabNetwork] = []
@@ -179,13 +179,13 @@ def test_every_check_of_the_raft_labs_tester_has_a_hint() -> None:
         ),
     ],
 )
-def test_a_habit_that_virtual_time_does_not_bear_is_named(source: str, told: str) -> None:
+def test_lint_reports_calls_incompatible_with_virtual_time(source: str, told: str) -> None:
     (habit,) = lint_source(source)
 
     assert habit.told("x.py").startswith(told)
 
 
-def test_what_the_interface_asks_for_is_no_habit() -> None:
+def test_lint_accepts_the_injected_clock_and_rng() -> None:
     """Nor is a name that only looks like one."""
     source = "import random\nr = random.Random(1)\nr.random()\nself.rng.uniform(1, 2)\nloop.time()"
     assert lint_source(source) == []
@@ -201,13 +201,13 @@ def test_what_the_interface_asks_for_is_no_habit() -> None:
         ({4: "a", 5: "b", 6: "a"}, "servers requested votes in each of the last 3 terms"),
     ],
 )
-def test_why_nobody_leads_is_told_from_what_was_asked(asking: dict[int, str], told: str) -> None:
+def test_no_leader_hint_is_derived_from_vote_requests(asking: dict[int, str], told: str) -> None:
     recorder = Recorder()
     group = recorder.group("g")
-    group.sent(0.5, Kind.VOTE, "a", "c", 1)  # long ago
+    group.record_message(0.5, Kind.VOTE, "a", "c", 1)  # long ago
     for term, servers in asking.items():
         for server in servers:
-            group.sent(6.0 + term / 10, Kind.VOTE, server, "c", term)
+            group.record_message(6.0 + term / 10, Kind.VOTE, server, "c", term)
     recorder.seconds = 7.0
 
     (found,) = failure_report.findings_of(LabFailure("expected one leader, got none"), recorder)
@@ -215,7 +215,7 @@ def test_why_nobody_leads_is_told_from_what_was_asked(asking: dict[int, str], to
     assert found.hint.startswith(told)
 
 
-def test_an_exception_that_nobody_saw_is_the_likely_reason() -> None:
+def test_unhandled_exception_is_reported_as_the_likely_cause() -> None:
     error = LabFailure("expected one leader, got none")
     error.add_note("seed: 1")
     error.add_note("besides: KeyError('x') in my_raft.py, line 3: a task failed, and nobody asked")

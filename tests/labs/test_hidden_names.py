@@ -21,7 +21,7 @@ def python(*words: str, at: Path) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("name", ["raft", "labrpc", "shardctrler"])
-def test_who_hides_a_package_is_told_which_file_it_is(name: str, tmp_path: Path) -> None:
+def test_shadowed_package_error_names_the_shadowing_file(name: str, tmp_path: Path) -> None:
     hiding = tmp_path / f"{name}.py"
     hiding.write_text("raise SystemExit('somebody ran it')\n")
 
@@ -35,7 +35,7 @@ def test_who_hides_a_package_is_told_which_file_it_is(name: str, tmp_path: Path)
 
 
 @pytest.mark.release
-def test_the_labs_run_a_raft_that_lies_in_raft_py(tmp_path: Path) -> None:
+def test_labs_can_run_an_implementation_named_raft_py(tmp_path: Path) -> None:
     """From its own directory, also if another file there imports it."""
     shutil.copy(RAFT, tmp_path / "raft.py")
     (tmp_path / "mine.py").write_text("from raft import CompactRaft\nMine = CompactRaft\n")

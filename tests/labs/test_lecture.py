@@ -30,7 +30,7 @@ def played(command: Command, folder: Path) -> "subprocess.CompletedProcess[str]"
 
 @pytest.mark.release
 @pytest.mark.parametrize("command", COMMANDS, ids=[one.line[10:40] for one in COMMANDS])
-def test_a_step_of_the_lecture(command: Command, tmp_path: Path) -> None:
+def test_lecture_command_prints_what_the_page_shows(command: Command, tmp_path: Path) -> None:
     shutil.copytree(ROOT / "docs/examples", tmp_path / "docs/examples")
 
     run = played(command, tmp_path)
@@ -41,7 +41,7 @@ def test_a_step_of_the_lecture(command: Command, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_skeleton_runs_and_lacks_a_leader(tmp_path: Path) -> None:
+def test_skeleton_runs_and_fails_only_for_lack_of_a_leader(tmp_path: Path) -> None:
     """It is a beginning: nothing fails in it but what the first part is about."""
     run = played(
         Command(

@@ -86,12 +86,12 @@ def test_an_illegal_register_is_caught(lines: list[str]) -> None:
         check_register(history(*lines))
 
 
-def test_a_read_before_its_write_is_told_without_a_search() -> None:
+def test_read_before_its_write_is_detected_without_a_search() -> None:
     with pytest.raises(NotLinearizable, match="read a value before it was written"):
         check_register(history("0 get a 0-1", "0 put a 2-3"))
 
 
-def test_a_write_of_what_was_there_at_the_start_may_be_an_unknown_one() -> None:
+def test_unknown_write_may_rewrite_the_initial_value() -> None:
     """The value was read before that write was even asked for."""
     check_register(
         history("0 get a 0-1", "0 put b 2-3", "1 put a 4-?", "0 get b 5-6", "0 get a 7-8"),
@@ -99,7 +99,7 @@ def test_a_write_of_what_was_there_at_the_start_may_be_an_unknown_one() -> None:
     )
 
 
-def test_giving_up_is_not_passing() -> None:
+def test_exhausted_search_raises_undecided() -> None:
     operations = history(
         *[f"{n} put {n} 0-100" for n in range(12)], "12 get 3 101-102", "12 get 4 103-104"
     )
@@ -108,7 +108,7 @@ def test_giving_up_is_not_passing() -> None:
         check_register(operations, steps_max=1000)
 
 
-def test_two_unknown_deletes_of_one_moment_may_both_take_effect() -> None:
+def test_two_concurrent_unknown_deletes_may_both_take_effect() -> None:
     check_register(
         history(
             "0 put a 0-1",
@@ -177,7 +177,7 @@ def test_a_legal_list_passes(final: str) -> None:
     check_list(history(*GOOD), final.encode(), b",")
 
 
-def test_what_begins_in_the_moment_in_which_another_ends_is_beside_it() -> None:
+def test_operations_that_touch_at_one_instant_are_concurrent() -> None:
     check_list(history("0 append a, 0-5", "1 append b, 5-6"), b"b,a,", b",")
 
 
@@ -229,7 +229,7 @@ def test_an_illegal_list_is_caught(lines: list[str], final: str, says: str) -> N
         check_list(history(*lines), final.encode(), b",")
 
 
-def test_a_read_that_is_wrong_alone_is_shown_with_what_was_there() -> None:
+def test_single_bad_read_is_reported_with_the_prior_state() -> None:
     told = r"get b'k' absent .*\n  state before these operations: b'a'"
 
     with pytest.raises(NotLinearizable, match=told):

@@ -58,7 +58,7 @@ def test_the_smallest_window_is_shown() -> None:
     assert "get" in story[2] and "b'old 49'" in story[2]
 
 
-def test_what_was_overwritten_is_told_by_the_write_that_ended_first() -> None:
+def test_stale_read_report_names_the_earliest_overwrite() -> None:
     """Without a search: of the writes that began after the one that was read, any will do."""
     with pytest.raises(NotLinearizable, match="had been overwritten") as violation:
         check_register([put(b"a", 0, 1), put(b"slow", 2, 10), put(b"quick", 3, 4), get(b"a", 5, 6)])
@@ -97,7 +97,7 @@ class Counter:
 
 
 @pytest.mark.parametrize("first", ["set", "add"])
-def test_a_window_may_end_alike_by_different_writes(first: str) -> None:
+def test_search_keeps_equal_states_reached_by_different_writes(first: str) -> None:
     """Of two that nobody knows of either may have made the 1; only if the other is left is there a
     2 later."""
     unknown = {"set": Step("set", 1, 1, inf), "add": Step("add", 0, 1, inf)}
@@ -154,7 +154,7 @@ def test_the_search_agrees_with_trying_every_order() -> None:
 
 
 @pytest.mark.slow
-def test_blind_writes_are_judged_as_any_others() -> None:
+def test_blind_write_pruning_does_not_change_the_verdict() -> None:
     """What a register's search leaves out makes no difference to what it finds."""
     rng = Random(4712)
 
@@ -292,7 +292,7 @@ GET, PUT, APPEND = OpKind.GET, OpKind.PUT, OpKind.APPEND
         ),
     ],
 )
-def test_strings(legal: bool, calls: list[Call]) -> None:
+def test_string_model_histories_get_the_expected_verdict(legal: bool, calls: list[Call]) -> None:
     judge_as(Edition.E2024, legal, calls)
 
 
@@ -365,7 +365,7 @@ def test_strings(legal: bool, calls: list[Call]) -> None:
         ),
     ],
 )
-def test_versioned(legal: bool, calls: list[Call]) -> None:
+def test_versioned_model_histories_get_the_expected_verdict(legal: bool, calls: list[Call]) -> None:
     judge_as(Edition.E2025, legal, calls)
 
 
@@ -377,7 +377,7 @@ def judge_as(edition: Edition, legal: bool, calls: list[Call]) -> None:
             check_history(calls, edition)
 
 
-def test_many_appends_side_by_side_are_decided() -> None:
+def test_many_concurrent_appends_are_decided() -> None:
     """Fifty appends and one read of them all: orders that lead elsewhere are not walked."""
     calls = [
         asked(APPEND, f"<{client}.{number}>", at=(number * 20 + client, number * 20 + client + 18))

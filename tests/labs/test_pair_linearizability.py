@@ -44,7 +44,7 @@ class Story:
         check_pair(L, R, self.history.operations)
 
 
-def test_both_halves_come_and_go_together() -> None:
+def test_atomic_batch_history_is_accepted() -> None:
     story = Story()
     story.get(L, 0, 1, None)
     story.batch(2, 3, b"1")
@@ -59,7 +59,7 @@ def test_both_halves_come_and_go_together() -> None:
     story.judge()
 
 
-def test_half_a_batch_is_seen_although_each_key_is_right() -> None:
+def test_torn_batch_is_caught_although_each_key_is_linearizable() -> None:
     """New on the left, and then old on the right, while the batch is on its way."""
     story = Story()
     story.batch(0, 1, b"1")
@@ -68,12 +68,12 @@ def test_half_a_batch_is_seen_although_each_key_is_right() -> None:
     story.get(R, 5, 6, b"1")
 
     for key in (L, R):
-        check_register(story.history.of(key))
+        check_register(story.history.for_key(key))
     with pytest.raises(NotLinearizable, match="get half 1"):
         story.judge()
 
 
-def test_what_a_batch_wrote_first_and_then_overwrote_is_never_seen() -> None:
+def test_read_of_an_intermediate_batch_value_is_caught() -> None:
     story = Story()
     story.batch(0, 9, b"1", first=b"1?")
     story.get(R, 3, 4, b"1?")
@@ -83,7 +83,7 @@ def test_what_a_batch_wrote_first_and_then_overwrote_is_never_seen() -> None:
 
 
 @pytest.mark.parametrize("halves", [(b"2", b"2"), (b"1", b"1")])
-def test_a_batch_of_unknown_outcome_is_done_whole_or_not(halves: tuple[bytes, bytes]) -> None:
+def test_batch_with_unknown_outcome_must_be_all_or_nothing(halves: tuple[bytes, bytes]) -> None:
     story = Story()
     story.batch(0, 1, b"1")
     story.batch(2, inf, b"2", happened=None)
@@ -99,7 +99,7 @@ def test_a_batch_of_unknown_outcome_is_done_whole_or_not(halves: tuple[bytes, by
             story.judge()
 
 
-def test_what_was_told_not_to_be_done_is_left_out() -> None:
+def test_failed_batch_must_not_be_visible() -> None:
     story = Story()
     story.batch(0, 1, b"1")
     story.batch(2, 3, b"2", happened=False)
@@ -111,7 +111,7 @@ def test_what_was_told_not_to_be_done_is_left_out() -> None:
         story.judge()
 
 
-def test_a_half_that_is_written_alone_is_a_mistake_of_the_workload() -> None:
+def test_write_outside_a_batch_is_a_workload_error() -> None:
     lonely = Operation(0, Kind.PUT, L, b"1", 0.0, 1.0, happened=True)
 
     with pytest.raises(AssertionError, match="written outside a batch"):
@@ -119,7 +119,7 @@ def test_a_half_that_is_written_alone_is_a_mistake_of_the_workload() -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_random_histories_of_one_pair_are_judged_as_they_were_made(seed: int) -> None:
+def test_random_histories_pass_and_a_forged_read_is_caught(seed: int) -> None:
     """Each operation takes effect at an instant drawn within it; then one read is made a lie."""
     rng = Random(f"pairs {seed}")
     instants = sorted(rng.uniform(0, 30) for _ in range(40))

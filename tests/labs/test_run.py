@@ -54,7 +54,7 @@ def verdicts(out: str) -> dict[str, list[str]]:
 
 
 @pytest.mark.slow
-def test_a_run_prints_a_line_a_test() -> None:
+def test_run_prints_one_line_per_test() -> None:
     """Seconds simulated and real, peers, RPCs, bytes, agreements. `raft/test_replay.py`: the same
     from the same seed."""
     run = labs("run", "3B", "basic", "--edition", "2024")
@@ -72,7 +72,7 @@ def test_a_run_prints_a_line_a_test() -> None:
 
 
 @pytest.mark.release
-def test_repetitions_draw_from_other_seeds_in_several_processes() -> None:
+def test_repeat_uses_different_seeds_across_processes() -> None:
     run = labs("run", "3A", "initial", "--repeat", "3", "--seed", "7", "--jobs", "2")
 
     assert run.returncode == 0, run.stderr
@@ -82,7 +82,7 @@ def test_repetitions_draw_from_other_seeds_in_several_processes() -> None:
 
 
 @pytest.mark.release
-def test_a_right_implementation_of_somebody_else_passes() -> None:
+def test_correct_third_party_raft_passes() -> None:
     run = labs("run", "raft", "--impl", RIGHT, "--edition", "2025")
 
     assert run.returncode == 0, run.stdout
@@ -90,7 +90,7 @@ def test_a_right_implementation_of_somebody_else_passes() -> None:
 
 
 @pytest.mark.slow
-def test_a_wrong_one_fails_and_its_failure_is_replayed() -> None:
+def test_incorrect_raft_fails_and_the_failure_replays() -> None:
     run = labs("run", "3B", "failure", "--impl", WRONG, "--edition", "2024", "--seed", "5")
 
     assert run.returncode == 1, run.stdout
@@ -202,7 +202,7 @@ def test_servers_that_never_await_are_all_stopped(clock: list[str], tmp_path: Pa
     ("named", "parts"),
     [("onepartition", ["2024 4A", "2025 4B"]), ("snapshotrpc", ["2024 4B", "2025 4C"])],
 )
-def test_a_right_server_of_somebody_else_passes_both_editions(named: str, parts: list[str]) -> None:
+def test_correct_third_party_kv_server_passes_both_editions(named: str, parts: list[str]) -> None:
     """Of the 45 tests those that end soon; `labs run kvraft --impl` runs them all, in minutes."""
     run = labs("run", "kvraft", named, "--impl", RIGHT_KV)
 
@@ -237,7 +237,7 @@ class Forgotten(CompactKv):
 
 
 @pytest.mark.release
-def test_a_server_that_never_answers_is_told_by_the_calls_that_wait(tmp_path: Path) -> None:
+def test_hung_server_is_reported_with_its_pending_calls(tmp_path: Path) -> None:
     for name in ("compact_raft.py", "compact_kv.py"):
         shutil.copy(ROOT / "docs/examples" / name, tmp_path)
     (tmp_path / "forgotten.py").write_text(FORGOTTEN)
@@ -261,7 +261,7 @@ def test_list_has_one_line_for_a_test_that_runs_with_many_arguments() -> None:
 
 
 @pytest.mark.release
-def test_list_names_the_tests_and_a_wrong_call_is_told() -> None:
+def test_list_prints_tests_and_an_unknown_test_exits_2() -> None:
     listed = labs("list", "3A", "--edition", "2025")
     assert listed.returncode == 0, listed.stderr
     assert [line.split()[4] for line in listed.stdout.splitlines()] == [
@@ -359,7 +359,7 @@ class Versioned(Server):
         ),
     ],
 )
-def test_what_cannot_be_tested_is_told_in_one_line(
+def test_unusable_implementation_gets_a_one_line_error(
     part: str,
     edition: str | None,
     named: str,
@@ -380,7 +380,7 @@ def test_what_cannot_be_tested_is_told_in_one_line(
     assert told in err
 
 
-def test_a_server_of_one_edition_runs_as_that_one() -> None:
+def test_implementation_determines_the_applicable_lab_and_edition() -> None:
     assert impl.applicable_tests(RIGHT_KV, "kvraft", None) == (impl.KVRAFT, None)
     assert impl.applicable_tests(RIGHT_KV, "kvraft", "2024") == (impl.KVRAFT, "2024")
     assert impl.applicable_tests(RIGHT_KV, "4A", None) == (impl.KVRAFT, "2024")
@@ -398,7 +398,7 @@ def test_a_test_also_runs_on_the_real_clock() -> None:
     assert real_seconds >= run_seconds > 0.1
 
 
-def test_on_the_real_clock_a_failure_that_nobody_saw_fails_the_run() -> None:
+def test_unhandled_exception_fails_a_real_time_run() -> None:
     async def main() -> None:
         asyncio.get_running_loop().call_soon(lambda: int("no number"))
         await asyncio.sleep(60)
@@ -444,7 +444,7 @@ def test_an_installed_package_says_that_the_tests_are_in_the_sources(tmp_path: P
 
 
 @pytest.mark.release
-def test_a_list_that_nobody_reads() -> None:
+def test_list_exits_141_silently_on_a_closed_pipe() -> None:
     """`labs list | head -1` was a traceback."""
     line = '"$0" -m labs list 3A | true; exit ${PIPESTATUS[0]}'
     ended = subprocess.run(

@@ -102,7 +102,7 @@ def test_shutdown_server() -> None:
     run_lab(main(), seed=seed, test=f"{__file__}::test_shutdown_server")
 
 
-def test_a_partition_cuts_both_ways_and_mends_within() -> None:
+def test_partition_is_symmetric_and_connect_all_heals_it() -> None:
     seed = seed_of("test_partition", EDITION)
 
     async def main() -> None:

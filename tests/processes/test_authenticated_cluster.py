@@ -23,7 +23,7 @@ import pytest
 from labrpc.grpc import kv_pb2 as kv
 from shardkv import aio
 from shardkv.access.tokens import Credential, derive_credential
-from shardkv.client.credentials import read_file
+from shardkv.client.credentials import read_token_file
 from shardkv.client.discovery import find_cluster
 from shardkv.errors import NotAllowed
 from tests.processes.test_traces import PARENT, collector
@@ -83,7 +83,7 @@ def spellings(secret: bytes) -> Iterator[bytes]:
             yield encoded(bytes(shift) + secret)[4:-4]
 
 
-def test_no_secret_is_found_wherever_it_was_shown(tmp_path: Path) -> None:
+def test_secrets_never_leak_into_output_files_or_traces(tmp_path: Path) -> None:
     with collector() as (address, spans):
         settings = password_file(tmp_path) | ADMIN | {"SHARDKV_LOG_LEVEL": "debug"}
         with running(tmp_path, settings=settings | {"SHARDKV_TRACE_ENDPOINT": address}) as cluster:
@@ -93,7 +93,7 @@ def test_no_secret_is_found_wherever_it_was_shown(tmp_path: Path) -> None:
 def hunt(cluster: Cluster, spans: list[bytes]) -> None:
     here, backup = cluster.endpoints[0], cluster.directory / "backup"
     file = add_user(cluster, "web", "--write", "a", "--write", "job", **ADMIN)
-    web, wrong = read_file(file), Credential("web", b"a wrong token of the user web..."[:32])
+    web, wrong = read_token_file(file), Credential("web", b"a wrong token of the user web..."[:32])
     mistyped, misplaced = "not the password of admin", "typed-where-the-name-belongs"
     places: dict[str, bytes] = {}
 
@@ -214,7 +214,7 @@ def autos(directory: Path) -> Iterator[Any]:
             process.wait()
 
 
-def test_a_cluster_is_born_protected_and_grows_by_nodes_that_have_its_secret(
+def test_cluster_bootstraps_with_auth_and_admits_nodes_with_its_secret(
     tmp_path: Path,
 ) -> None:
     (secret := tmp_path / "secret").write_text("s" * 32)
@@ -244,7 +244,7 @@ def test_a_cluster_is_born_protected_and_grows_by_nodes_that_have_its_secret(
         assert "admin_password_file is ignored" not in (tmp_path / "kv-0.log").read_text()
 
 
-def test_users_outlive_a_restore_and_a_lost_majority(tmp_path: Path) -> None:
+def test_users_survive_a_restore_and_quorum_loss_recovery(tmp_path: Path) -> None:
     with running(tmp_path / "old") as cluster:
         protect(cluster)
         web = add_user(cluster, "web", "--write-all")
@@ -254,7 +254,7 @@ def test_users_outlive_a_restore_and_a_lost_majority(tmp_path: Path) -> None:
         as_ops(cluster, "ctl", "verify")
         here, n1 = cluster.endpoints[0], cluster.nodes["n1"].data
         assert cluster.token is not None
-        ops = bearer(read_file(cluster.token))
+        ops = bearer(read_token_file(cluster.token))
 
         for name in ("n2", "n3"):
             cluster.kill(name)

@@ -23,7 +23,7 @@ from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import TOKEN_BYTES, IdempotencyKey, Mutation, Op, OpenSession
 from shardkv.protocol.kv import KV, Status, decode_reply, encode_frame
 from shardkv.routing import SlotRouting
-from shardkv.statemachine.epochs import EPOCH
+from shardkv.statemachine.epochs import EPOCH_SIZE
 from shardkv.types import Answer, Code, SessionId
 from tests.support.load import Load
 from tests.support.processes import (
@@ -145,7 +145,7 @@ def test_a_cluster_is_backed_up_under_load_and_restored(cluster: Cluster, tmp_pa
             for key, value in KEYS.items():
                 assert kv.get(key) == value
             key, value = next(iter(KEYS.items()))
-            assert kv.put(key, value, if_version=1) > EPOCH, "2 may have been given meanwhile"
+            assert kv.put(key, value, if_version=1) > EPOCH_SIZE, "2 may have been given meanwhile"
             kv.put("after", "the restore")
         run(grown(new))
         assert not (new.data / "growing").exists()
@@ -227,7 +227,7 @@ def test_an_old_clients_retry_is_not_applied_twice(cluster: Cluster, tmp_path: P
 @pytest.mark.release
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("led", [0, 1], ids=["of the controller", "of a group"])
-def test_a_node_that_is_killed_during_a_backup(tmp_path: Path, led: int) -> None:
+def test_node_kill_during_a_backup_never_yields_a_partial_backup(tmp_path: Path, led: int) -> None:
     """Another replica is read, or it fails for certain; never half of it."""
     with running(tmp_path / "c", groups=2, shards=SHARDS) as cluster:
         run(fill(cluster))
@@ -250,7 +250,7 @@ def test_a_node_that_is_killed_during_a_backup(tmp_path: Path, led: int) -> None
         assert run_program("backup", "verify", str(tmp_path / "b")).status == 0
 
 
-def test_a_backup_that_is_cut_off_leaves_nothing_to_mistake(
+def test_killed_backup_leaves_a_partial_directory_that_the_next_removes(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     """kill -9 of the backup itself: what lies there says by its name and by lacking a manifest that
@@ -280,7 +280,7 @@ def test_a_backup_that_is_cut_off_leaves_nothing_to_mistake(
 # Bad inputs
 
 
-def test_where_no_backup_can_be(cluster: Cluster, tmp_path: Path) -> None:
+def test_invalid_backup_destination_is_rejected(cluster: Cluster, tmp_path: Path) -> None:
     """Refused at once, and nothing is left."""
     (tmp_path / "file").write_text("mine")
     (tmp_path / "full").mkdir()
@@ -310,7 +310,7 @@ def test_where_no_backup_can_be(cluster: Cluster, tmp_path: Path) -> None:
     assert [path for path in sorted(tmp_path.rglob("*")) if path.name != "LOCK"] == before
 
 
-def test_a_full_disk_leaves_no_half_file(cluster: Cluster, tmp_path: Path) -> None:
+def test_full_disk_leaves_no_partial_backup(cluster: Cluster, tmp_path: Path) -> None:
     """A limit on the size of files stands for the disk: a write fails half-way."""
     done = subprocess.run(
         ["bash", "-c", 'ulimit -f 4; trap "" XFSZ; exec "$@"', "-", *PROGRAM, "backup",
@@ -326,9 +326,7 @@ def test_a_full_disk_leaves_no_half_file(cluster: Cluster, tmp_path: Path) -> No
 
 
 @pytest.mark.release
-def test_a_restore_that_fills_the_disk_takes_back_what_it_wrote(
-    backup: Path, tmp_path: Path
-) -> None:
+def test_restore_that_fills_the_disk_cleans_up(backup: Path, tmp_path: Path) -> None:
     """It is no node that fails there, which would have to end at once and keep its files."""
     done = subprocess.run(
         ["bash", "-c", 'ulimit -f 500; trap "" XFSZ; exec "$@"', "-", *PROGRAM, "restore",
@@ -437,7 +435,9 @@ def test_a_damaged_backup_is_refused_before_anything_is_written(
     assert not (tmp_path / "new.partial").exists()
 
 
-def test_where_no_restore_can_go(cluster: Cluster, backup: Path, tmp_path: Path) -> None:
+def test_invalid_restore_destination_is_rejected(
+    cluster: Cluster, backup: Path, tmp_path: Path
+) -> None:
     """Data that is there is never touched."""
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "mine").touch()
@@ -457,7 +457,7 @@ def test_where_no_restore_can_go(cluster: Cluster, backup: Path, tmp_path: Path)
 
 
 @pytest.mark.release
-def test_an_old_node_does_not_come_into_the_new_cluster(
+def test_node_of_another_cluster_cannot_join_a_restored_one(
     cluster: Cluster, backup: Path, tmp_path: Path
 ) -> None:
     """A directory of the old cluster put into the new one's place is found by
@@ -472,7 +472,7 @@ def test_an_old_node_does_not_come_into_the_new_cluster(
     refused(done, 4, "belongs to node n2 of cluster", "nothing was changed")
 
 
-def test_what_help_says(cluster: Cluster) -> None:
+def test_backup_and_restore_help_have_examples(cluster: Cluster) -> None:
     for words in (("backup", "--help"), ("restore", "--help")):
         done = cluster.cli(*words)
         assert done.status == 0

@@ -236,7 +236,7 @@ def test_limits_hold_on_the_client_and_again_on_the_server(cluster: Cluster) -> 
     run(scenario())
 
 
-def test_a_batch_is_bounded_and_of_one_shard_on_both_sides(cluster: Cluster) -> None:
+def test_batch_limits_are_enforced_on_client_and_server(cluster: Cluster) -> None:
     """0, 1, 128 and 129 operations; 1 MiB of keys and values; keys of two groups, with a name;
     one key twice, which is defined: in order."""
     tagged = [b"{batch}%d" % number for number in range(129)]
@@ -319,7 +319,7 @@ async def refuse_everywhere(
         assert isinstance(good, Row) and bad == Answer(Code.BAD_COMMAND)
 
 
-def test_frames_have_limits_of_their_own(cluster: Cluster) -> None:
+def test_oversized_and_malformed_frames_are_rejected(cluster: Cluster) -> None:
     async def scenario() -> None:
         async with by_hand(cluster) as hand:
             key = b"framed"
@@ -353,7 +353,7 @@ ODD_KEYS = [
 ]  # fmt: skip
 
 
-def test_odd_keys_are_bytes_and_nothing_else(cluster: Cluster) -> None:
+def test_unusual_keys_are_treated_as_opaque_bytes(cluster: Cluster) -> None:
     async def scenario() -> None:
         async with aio.connect(cluster.endpoints) as clerk:
             for number, key in enumerate(ODD_KEYS):
@@ -401,7 +401,7 @@ def test_an_append_past_the_limit_is_refused_when_it_is_applied(cluster: Cluster
     run(scenario())
 
 
-def test_conditional_puts_at_the_edges(cluster: Cluster) -> None:
+def test_conditional_put_edge_cases(cluster: Cluster) -> None:
     async def scenario() -> None:
         async with aio.connect(cluster.endpoints) as clerk:
             key = "guarded"
@@ -423,7 +423,7 @@ def test_conditional_puts_at_the_edges(cluster: Cluster) -> None:
     run(scenario())
 
 
-def test_a_session_answers_each_number_once(cluster: Cluster) -> None:
+def test_session_applies_each_sequence_number_once(cluster: Cluster) -> None:
     async def scenario() -> None:
         async with by_hand(cluster) as hand:
             key = b"once"
@@ -453,7 +453,7 @@ def test_a_session_answers_each_number_once(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("seconds", [0, -1, -math.inf, math.nan])
-def test_no_time_is_a_definite_answer(cluster: Cluster, seconds: float) -> None:
+def test_zero_or_invalid_timeout_fails_without_effect(cluster: Cluster, seconds: float) -> None:
     async def scenario() -> None:
         async with aio.connect(cluster.endpoints) as clerk:
             await clerk.put("in no time", "before")
@@ -471,7 +471,7 @@ def test_no_time_is_a_definite_answer(cluster: Cluster, seconds: float) -> None:
     run(scenario())
 
 
-def test_hardly_any_time_is_an_answer_or_a_timeout_at_once(cluster: Cluster) -> None:
+def test_tiny_timeout_succeeds_or_times_out_promptly(cluster: Cluster) -> None:
     """Deadlines are kept to a tick, so an answer may come in time."""
 
     async def scenario() -> None:
@@ -496,7 +496,7 @@ def test_hardly_any_time_is_an_answer_or_a_timeout_at_once(cluster: Cluster) -> 
     run(scenario())
 
 
-def test_the_wrong_replica_points_to_the_right_one_and_serves_nothing(cluster: Cluster) -> None:
+def test_wrong_replica_redirects_and_serves_nothing(cluster: Cluster) -> None:
     async def scenario() -> None:
         async with aio.connect(cluster.endpoints) as clerk, by_hand(cluster) as hand:
             key = b"somewhere"
@@ -529,7 +529,7 @@ def test_the_wrong_replica_points_to_the_right_one_and_serves_nothing(cluster: C
 
 
 @pytest.mark.release
-def test_a_client_of_another_cluster_is_turned_away(cluster: Cluster, tmp_path: Path) -> None:
+def test_client_of_another_cluster_is_rejected(cluster: Cluster, tmp_path: Path) -> None:
     async def scenario() -> None:
         stranger = GrpcTransport(bytes(range(16)), "stranger")
         async with nothing_happens(cluster):
@@ -562,7 +562,7 @@ def test_a_client_of_another_cluster_is_turned_away(cluster: Cluster, tmp_path: 
 # A: the command line, where it takes a cluster to tell
 
 
-def test_dead_endpoints_are_skipped_and_twice_the_same_is_once(cluster: Cluster) -> None:
+def test_dead_and_duplicate_endpoints_are_tolerated(cluster: Cluster) -> None:
     assert cluster.cli("put", "skip", "1", "--endpoints", cluster.endpoints[0]).status == 0
     dead = f"127.0.0.1:{free_base_port(1)}"
     for endpoints in (
@@ -603,7 +603,7 @@ ADMINISTRATION: list[tuple[list[str], int, str]] = [
 ]
 
 
-def test_impossible_administration_changes_nothing(cluster: Cluster) -> None:
+def test_invalid_admin_commands_change_nothing(cluster: Cluster) -> None:
     async def scenario() -> None:
         async with nothing_happens(cluster, logged=True):
             for words, status, complaint in ADMINISTRATION:
@@ -615,7 +615,7 @@ def test_impossible_administration_changes_nothing(cluster: Cluster) -> None:
     run(scenario())
 
 
-def test_a_change_that_was_decided_and_cut_off_is_run_again(cluster: Cluster) -> None:
+def test_rerunning_a_committed_admin_change_is_a_no_op(cluster: Cluster) -> None:
     """Each command may be cut off anywhere, and finished by running it again."""
     number = cluster.cli("ctl", "query", "--json").out.split(b",")[0].split()[-1]
 
@@ -627,7 +627,7 @@ def test_a_change_that_was_decided_and_cut_off_is_run_again(cluster: Cluster) ->
     assert (tried.status, tried.out) == (0, b"config %s: no changes needed\n" % number), tried
 
 
-def test_members_that_cannot_go_stay(cluster: Cluster) -> None:
+def test_invalid_member_removal_is_rejected(cluster: Cluster) -> None:
     async def scenario() -> None:
         transport = GrpcTransport(cluster.cluster, "admin")
         try:
@@ -658,7 +658,7 @@ def test_members_that_cannot_go_stay(cluster: Cluster) -> None:
     run(scenario())
 
 
-def test_two_operators_at_once_are_put_in_order(cluster: Cluster) -> None:
+def test_concurrent_admin_changes_are_serialized(cluster: Cluster) -> None:
     """Each change makes one configuration; none is lost and none is made twice."""
 
     async def scenario() -> None:
@@ -691,7 +691,7 @@ def test_two_operators_at_once_are_put_in_order(cluster: Cluster) -> None:
 
 
 @pytest.mark.release
-def test_a_group_on_a_node_that_is_down_is_finished_by_asking_again(cluster: Cluster) -> None:
+def test_join_with_a_node_down_completes_when_retried(cluster: Cluster) -> None:
     cluster.kill("n3")
     before = cluster.cli("ctl", "query")
     words = ["ctl", "join", "3=n1,n2,n3"]

@@ -12,14 +12,14 @@ from random import Random
 import pytest
 
 from shardkv import aio
-from simulator.transfers import Transfers
+from simulator.transfers import BankWorkload
 from tests.processes.test_moves_under_fire import SHARDS, Operator
 from tests.support.processes import Cluster, run, running
 
 CLIENTS = 6
 
 
-async def some(clients: Transfers, transactions: int, seconds: float = 30.0) -> None:
+async def some(clients: BankWorkload, transactions: int, seconds: float = 30.0) -> None:
     """Until so many more have ended: the cluster serves."""
     goal = len(clients.steps) + transactions
     async with asyncio.timeout(seconds):
@@ -35,8 +35,8 @@ def test_transfers_keep_their_sum_while_leaders_die_and_shards_move(tmp_path: Pa
                 await stack.enter_async_context(aio.connect(cluster.endpoints))
                 for _ in range(CLIENTS)
             ]
-            clients = Transfers(clerks, Random(1), pause_max=0.05)
-            await clients.open()
+            clients = BankWorkload(clerks, Random(1), pause_max=0.05)
+            await clients.open_accounts()
             operator = Operator(cluster, eyes)
             transferring = asyncio.ensure_future(clients.run())
 
@@ -54,7 +54,7 @@ def test_transfers_keep_their_sum_while_leaders_die_and_shards_move(tmp_path: Pa
             await some(clients, 60)
             clients.stop()
             await transferring
-            await clients.judge(clerks[0], timeout=20.0)
+            await clients.check(clerks[0], timeout=20.0)
             assert clients.refused.get("NotOneShard", 0) == 0
 
     with running(tmp_path, groups=2, shards=SHARDS) as cluster:

@@ -9,7 +9,7 @@ from tests.support.processes import run_program, running
 
 
 @pytest.mark.release
-def test_a_load_is_put_on_a_cluster_by_one_process_and_shared_by_two(tmp_path: Path) -> None:
+def test_bench_reports_its_load_with_one_and_two_processes(tmp_path: Path) -> None:
     with running(tmp_path, groups=1) as cluster:
         for processes in ("1", "2"):
             ended = run_program(

@@ -12,7 +12,7 @@ import pytest
 import shardkv
 from labrpc.grpc.transport import GrpcTransport
 from shardkv.admin.operator import Operator
-from shardkv.client.credentials import read_file
+from shardkv.client.credentials import read_token_file
 from shardkv.settings.tls import TlsFiles
 from tests.support import certs, proxied_cluster
 from tests.support.auth_setup import add_user, as_ops, protect
@@ -91,7 +91,7 @@ def play(directory: Path, faults: Sequence[str], *, protected: bool) -> None:
         env = certs.variables(tls)
 
     async def scenario(cluster: Cluster, token: Path | None) -> None:
-        shown = read_file(cluster.token).shown if cluster.token else b""
+        shown = read_token_file(cluster.token).wire_form if cluster.token else b""
         transport = GrpcTransport(
             cluster.cluster, "test", tls=tls and certs.tls(tls), credential=lambda _: shown
         )

@@ -126,7 +126,7 @@ class Programs:
 
 
 @pytest.mark.real
-def test_programs_that_die_or_sleep_in_the_midst_leave_nothing_half_done(tmp_path: Path) -> None:
+def test_killed_or_paused_clients_leave_no_partial_updates(tmp_path: Path) -> None:
     """Whoever sleeps wakes when its lock has passed on."""
     rng = Random(5)
     with running(tmp_path, groups=2) as cluster, shardkv.connect(cluster.endpoints) as kv:

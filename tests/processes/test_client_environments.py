@@ -137,13 +137,13 @@ def said(program: str, *arguments: str, begin: str = BEGIN) -> tuple[Any, str]:
 
 
 @pytest.mark.release
-def test_children_that_have_nothing_to_do_with_the_store_end_well(endpoint: str) -> None:
+def test_forked_children_that_ignore_the_client_exit_cleanly(endpoint: str) -> None:
     """Up to 42 of 100 crashed."""
     assert said(HAVE_NOTHING_TO_DO_WITH_IT, endpoint) == ([{"0": 300}, {"0": 30}], "")
 
 
 @pytest.mark.release
-def test_a_pool_of_processes_ends(endpoint: str) -> None:
+def test_process_pool_does_not_hang(endpoint: str) -> None:
     """One in three stood still for ever."""
     assert said(A_POOL, endpoint)[0] == [285] * 15
 
@@ -156,7 +156,7 @@ def test_a_client_made_before_a_fork_works_in_each_child(endpoint: str) -> None:
     assert rest == [{"6": 1}, {"7": 1}, 25, "the parent"]
 
 
-def test_an_asyncio_client_stays_with_its_process_and_a_child_can_open_one(endpoint: str) -> None:
+def test_asyncio_client_is_rejected_after_fork_but_a_new_one_works(endpoint: str) -> None:
     ends, errors = said(OF_ASYNCIO, endpoint)
 
     assert ends == [{"7": 5}, {"9": 5}]
@@ -271,7 +271,7 @@ with shardkv.connect(sys.argv[1], timeout=60) as stays, ThreadPoolExecutor(4) as
 """
 
 
-def test_clients_that_come_and_go_share_one_loop_and_print_nothing(endpoint: str) -> None:
+def test_short_lived_clients_share_one_loop_and_print_nothing(endpoint: str) -> None:
     """While any client is open, gRPC keeps each loop that it was used on, and may still call it."""
     assert said(COME_AND_GO, endpoint) == ({"threads": 1, "loops": 1, "guests": 40}, "")
 
@@ -318,7 +318,7 @@ with shardkv.connect(sys.argv[1]) as kv, kv.watch("green/") as changes:
 
 
 @pytest.mark.parametrize("kind", ["gevent", pytest.param("eventlet", marks=pytest.mark.release)])
-def test_green_threads_share_a_client_and_go_on_while_one_waits(endpoint: str, kind: str) -> None:
+def test_green_threads_share_a_client_without_blocking_each_other(endpoint: str, kind: str) -> None:
     """The whole process stood still."""
     (count, others_went_on, refusal), _ = said(GREEN, endpoint, kind, begin="")
 

@@ -50,7 +50,7 @@ def start_all(pods: Pods) -> None:
 
 
 @pytest.mark.release
-def test_a_rolling_restart_under_load_and_a_new_address_each_lose_nothing(
+def test_rolling_restart_with_new_addresses_under_load_loses_nothing(
     pods: Pods, tmp_path: Path
 ) -> None:
     """One pod after the other is stopped, gets another address (where pods have any), and is
@@ -95,7 +95,7 @@ def check_confined(pods: Pods) -> None:
 
 
 @pytest.mark.release
-def test_nodes_that_are_killed_anywhere_in_their_birth_form_one_cluster(pods: Pods) -> None:
+def test_nodes_killed_during_bootstrap_form_one_cluster(pods: Pods) -> None:
     """The first seed is killed again and again, sooner and later after its start, and so are the
     others; in the end there is one cluster, and all are of it."""
     for delay in (0.4, 0.8, 1.2, 1.8):
@@ -114,7 +114,7 @@ def test_nodes_that_are_killed_anywhere_in_their_birth_form_one_cluster(pods: Po
 
 
 @pytest.mark.release
-def test_a_node_that_stops_is_not_ready_before_it_hands_on(tmp_path: Path) -> None:
+def test_stopping_node_is_unready_before_it_transfers_leadership(tmp_path: Path) -> None:
     """The others stand still, so nobody takes its leadership over and it waits for them: what it
     says meanwhile can be looked at."""
     cluster = Cluster(tmp_path)
@@ -154,7 +154,7 @@ def readiness(url: str) -> tuple[int, list[str]]:
 
 
 @pytest.mark.release
-def test_a_pod_that_lost_its_volume_comes_back_as_a_stranger_and_is_replaced(pods: Pods) -> None:
+def test_pod_that_lost_its_volume_rejoins_with_new_replicas(pods: Pods) -> None:
     """Under its old name, and with new replicas: its old ones never vote again. It is not ready
     before the groups have made them, so nobody stops the next one meanwhile."""
     start_all(pods)
@@ -180,7 +180,7 @@ def test_a_pod_that_lost_its_volume_comes_back_as_a_stranger_and_is_replaced(pod
 
 
 @pytest.mark.release
-def test_copies_come_with_the_nodes(pods: Pods) -> None:
+def test_replica_count_grows_as_nodes_join(pods: Pods) -> None:
     """One node founds the cluster by itself, and others join it: it has three copies then, as by
     default, and says until then that it has not. Any node may be lost after that."""
     seeds = {"SHARDKV_SEEDS": pods.client_of("kv-0")}
@@ -221,7 +221,7 @@ def voters(pods: Pods, name: str) -> dict[str, list[str]]:
 
 
 @pytest.mark.release
-def test_a_blank_node_is_alive_and_says_what_it_waits_for(pods: Pods) -> None:
+def test_blank_node_is_live_and_reports_what_it_waits_for(pods: Pods) -> None:
     """Who is silent may hold a cluster: the first seed waits for it."""
     pods.start("kv-0")
     pods.start("kv-1")
@@ -241,7 +241,7 @@ def test_a_blank_node_is_alive_and_says_what_it_waits_for(pods: Pods) -> None:
     pods.wait_ready()
 
 
-def test_two_processes_on_one_volume_are_one_too_many(pods: Pods) -> None:
+def test_second_process_on_a_volume_is_rejected(pods: Pods) -> None:
     pods.start("kv-0")
     wait_for(lambda: pods.probe("kv-0", "live") == 0, "kv-0 alive", pause=ASK_SECONDS)
 
@@ -257,7 +257,7 @@ def test_two_processes_on_one_volume_are_one_too_many(pods: Pods) -> None:
     assert "in use by process " in second.err
 
 
-def test_what_is_missing_or_contradicts_is_named(tmp_path: Path) -> None:
+def test_missing_or_conflicting_settings_are_reported(tmp_path: Path) -> None:
     data = {"SHARDKV_DATA": str(tmp_path / "node"), "SHARDKV_NODE": "kv-0"}
 
     none = run_program("auto", **data)
@@ -279,7 +279,7 @@ def test_what_is_missing_or_contradicts_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.release
-def test_one_command_runs_several_nodes_and_starts_again_what_died(tmp_path: Path) -> None:
+def test_auto_supervises_several_nodes_and_restarts_dead_ones(tmp_path: Path) -> None:
     pods = Pods(tmp_path, 1, SETTINGS | {"SHARDKV_PROCESSES": "3"})
     try:
         pods.start("kv-0")
@@ -323,7 +323,7 @@ sys.exit(auto.run(Path(sys.argv[1]), flags=flags, bootstrap=options))
 
 
 @pytest.mark.release
-def test_a_signal_that_comes_as_the_directory_is_made_is_not_lost(tmp_path: Path) -> None:
+def test_signal_during_directory_creation_is_not_lost(tmp_path: Path) -> None:
     words = [sys.executable, "-c", STOPPED_AS_IT_IS_MADE, tmp_path / "n1", "127.0.0.1:7400"]
 
     assert subprocess.run(words, env=environment(), timeout=60, check=False).returncode == 0

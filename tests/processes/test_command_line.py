@@ -33,7 +33,7 @@ def typed(cluster: Cluster, line: str, **more: str) -> tuple[int, str, str]:
 
 
 @pytest.mark.parametrize("encoding", some(["ascii", "latin-1"]))
-def test_a_batch_that_was_done_says_so_in_any_encoding(cluster: Cluster, encoding: str) -> None:
+def test_batch_and_list_succeed_in_any_output_encoding(cluster: Cluster, encoding: str) -> None:
     """It ended with 1, *definitely not done*, after it was done; `list` broke off at the key."""
     status, out, err = typed(
         cluster, f"shardkv batch '{{ключ}}' {encoding} && shardkv list", PYTHONIOENCODING=encoding
@@ -45,7 +45,7 @@ def test_a_batch_that_was_done_says_so_in_any_encoding(cluster: Cluster, encodin
     assert typed(cluster, "shardkv get '{ключ}'")[1] == encoding
 
 
-def test_the_first_line_of_a_long_list(cluster: Cluster) -> None:
+def test_list_piped_to_head_exits_141_silently(cluster: Cluster) -> None:
     """More than a pipe holds, and `head` has gone before it is written."""
     for number in range(3):
         assert cluster.cli("put", f"long/{number}", "-", stdin=b"x" * 200_000).status == 0
@@ -56,7 +56,7 @@ def test_the_first_line_of_a_long_list(cluster: Cluster) -> None:
 
 
 @pytest.mark.release
-def test_odd_keys_go_from_list_to_get_and_delete(cluster: Cluster) -> None:
+def test_escaped_keys_from_list_work_with_get_and_delete(cluster: Cluster) -> None:
     """`list` escapes what a terminal must not be sent, and `get` did not know such a key."""
     keys = [b"odd/a\xff", b"odd/b\n\\n", "odd/c\u202e\x85 '".encode()]
     for key in keys:
@@ -83,7 +83,7 @@ def test_several_keys_are_deleted_at_once(cluster: Cluster) -> None:
     assert typed(cluster, "shardkv list gone/") == (0, "", "")
 
 
-def test_a_terminal_is_shown_text_and_no_photo(cluster: Cluster) -> None:
+def test_get_does_not_print_binary_values_to_a_terminal(cluster: Cluster) -> None:
     """Bytes at random switch a terminal's character set, or worse."""
     photo = b"\xff\xd8\xff\xe0\x00\x10JFIF\x1b(0"
     assert cluster.cli("put", "photo", "-", stdin=photo).status == 0
@@ -106,7 +106,7 @@ def test_a_terminal_is_shown_text_and_no_photo(cluster: Cluster) -> None:
     assert cluster.cli("get", "user").out == user
 
 
-def test_a_file_that_is_too_large_is_told_with_its_size(cluster: Cluster, tmp_path: Path) -> None:
+def test_oversized_value_error_shows_its_size(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "film").write_bytes(bytes(3_000_000))
 
     said = typed(cluster, f"shardkv put film - < {tmp_path}/film")[2]

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from shardkv import aio
-from shardkv.admin.cluster_init import ClusterOptions, prepare
+from shardkv.admin.cluster_init import ClusterOptions, prepare_cluster
 from shardkv.datadir import node_directory
 from tests.support.processes import (
     Cluster,
@@ -147,7 +147,7 @@ def files_of(directory: Path, patterns: tuple[str, ...]) -> list[str]:
 
 @pytest.mark.parametrize("kind", some(KINDS))
 @pytest.mark.parametrize("database", ["log", "data"])
-def test_a_damaged_database_is_refused_with_its_name_and_what_to_do(
+def test_corrupt_database_is_refused_with_its_path_and_a_remedy(
     cluster: Cluster, warm: Warm, tmp_path: Path, database: str, kind: str
 ) -> None:
     original = cluster.nodes["n3"].data
@@ -168,7 +168,7 @@ def test_a_damaged_database_is_refused_with_its_name_and_what_to_do(
 
 @pytest.mark.release
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_is_not_needed_may_be_damaged_and_one_of_two_promises_too(
+def test_node_starts_with_corrupt_optional_files_and_one_bad_promise(
     cluster: Cluster, kind: str
 ) -> None:
     """All of it at once; the node starts and catches up as ever."""
@@ -193,7 +193,7 @@ async def catches_up(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("kind", some(KINDS))
-def test_without_any_promise_a_node_refuses(
+def test_node_refuses_to_start_if_both_promise_files_are_corrupt(
     cluster: Cluster, warm: Warm, tmp_path: Path, kind: str
 ) -> None:
     copy = copy_of(cluster, "n3", tmp_path / "copy")
@@ -203,7 +203,9 @@ def test_without_any_promise_a_node_refuses(
     assert "promise-a" in said and "promise-b" in said and "add a new node to the cluster" in said
 
 
-def test_settings_that_are_damaged_are_named(cluster: Cluster, warm: Warm, tmp_path: Path) -> None:
+def test_corrupt_settings_file_is_named_in_the_error(
+    cluster: Cluster, warm: Warm, tmp_path: Path
+) -> None:
     for number, kind in enumerate(("cut", "empty", "delete")):
         copy = copy_of(cluster, "n3", tmp_path / f"copy-{number}")
         damage(copy / "node.yaml", kind)
@@ -257,7 +259,7 @@ def test_up_refuses_a_directory_of_another_cluster_before_it_starts_anything(
 ) -> None:
     data = tmp_path / "data"
     data.mkdir()
-    found = prepare(ClusterOptions(data=data, base_port=free_base_port(3)))
+    found = prepare_cluster(ClusterOptions(data=data, base_port=free_base_port(3)))
     settings = {"node": "n2", "client": found.nodes["n2"].client, "peer": found.nodes["n2"].peer}
     shutil.rmtree(data / "n2")
     node_directory.create(data / "n2", cluster=bytes(range(16)), settings=settings)
@@ -284,7 +286,7 @@ def contents(directory: Path) -> dict[str, str]:
 
 
 @pytest.mark.release
-def test_an_old_copy_put_back_counts_no_more_and_status_says_so(warm: Warm, tmp_path: Path) -> None:
+def test_rolled_back_node_is_excluded_and_reported_by_status(warm: Warm, tmp_path: Path) -> None:
     """The node itself cannot know; its leader, which it told that it had more, can: as long as it
     leads, and so nobody stands for election in between, nor evens leaderships."""
     steady = {
@@ -373,9 +375,7 @@ def test_a_directory_without_a_node_is_refused_and_nothing_is_created(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_node_directory_is_never_made_over_another(
-    cluster: Cluster, warm: Warm, tmp_path: Path
-) -> None:
+def test_init_refuses_a_non_empty_directory(cluster: Cluster, warm: Warm, tmp_path: Path) -> None:
     """`init` on a directory that holds a node, or anything."""
     copy = copy_of(cluster, "n3", tmp_path / "copy")
     (tmp_path / "stuff").mkdir()

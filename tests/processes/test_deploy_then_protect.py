@@ -40,7 +40,7 @@ def test_the_security_page_works_on_the_nodes_of_the_deployment_page(tmp_path: P
         reader.close()
 
 
-def test_a_node_takes_the_secret_of_its_own_cluster_and_user_only(
+def test_node_secret_is_copied_only_from_the_same_cluster_and_os_user(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, mark in (("another", b"a"), ("kv-0", b"b")):

@@ -31,7 +31,7 @@ NO_LOG_FLUSH = 2
 
 @pytest.mark.release
 @pytest.mark.parametrize("which", ["leader", "follower"])
-def test_a_full_disk_ends_the_node_and_nothing_else(tmp_path: Path, which: str) -> None:
+def test_full_disk_stops_only_that_node(tmp_path: Path, which: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
             await load.some(100)
@@ -79,7 +79,7 @@ def strace_works() -> bool:
 @pytest.mark.release
 @pytest.mark.skipif(not strace_works(), reason="strace is not here, or may not trace")
 @pytest.mark.parametrize("call", some(["fdatasync:error=EIO", "write:error=EIO"]))
-def test_an_error_of_the_disk_ends_the_node_at_once(tmp_path: Path, call: str) -> None:
+def test_disk_io_error_stops_the_node_immediately(tmp_path: Path, call: str) -> None:
     """Injected into the system calls on the log database's write-ahead log, once: a second try
     would succeed, and must not be made."""
 

@@ -33,7 +33,7 @@ from typing import NamedTuple
 
 import pytest
 
-from shardkv.cli.server import PORTS_BESIDE
+from shardkv.cli.server import PORT_OFFSETS
 from tests.support.ports import free_base_port_with
 from tests.support.processes import PROGRAM, ROOT, Cluster, environment
 
@@ -150,7 +150,7 @@ class Reader:
             case Act(("directory", flag)):
                 self.need(flag.removeprefix("needs="))
                 self.cluster = Cluster(self.directory)
-                self.cluster.base_port = free_base_port_with(PORTS_BESIDE.values())
+                self.cluster.base_port = free_base_port_with(PORT_OFFSETS.values())
             case Act(("lose", name)):
                 assert self.cluster is not None
                 self.cluster.kill(name)
@@ -250,7 +250,7 @@ class Reader:
 @pytest.mark.release
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("heading", list(sections()))
-def test_a_procedure_is_what_the_page_says(heading: str, tmp_path: Path) -> None:
+def test_documented_procedure_works_as_written(heading: str, tmp_path: Path) -> None:
     reader = Reader(tmp_path)
     try:
         for step in sections()[heading]:
@@ -263,7 +263,7 @@ def test_a_procedure_is_what_the_page_says(heading: str, tmp_path: Path) -> None
         reader.close()
 
 
-def test_the_pages_are_there() -> None:
+def test_documented_procedures_are_found() -> None:
     """Each with what its commands print; one that goes on belongs to the one before."""
     played = sections()
 
@@ -274,7 +274,7 @@ def test_the_pages_are_there() -> None:
     )
 
 
-def test_a_page_is_read_as_it_is_written() -> None:
+def test_page_is_parsed_into_steps() -> None:
     page = """## A
 <!-- tried: cluster nodes=3 -->
 ```console
@@ -314,5 +314,7 @@ $ not tried
         ((), ["a"], False),
     ],
 )
-def test_what_is_printed_is_compared(prints: tuple[str, ...], said: list[str], same: bool) -> None:
+def test_output_is_matched_against_the_documented_lines(
+    prints: tuple[str, ...], said: list[str], same: bool
+) -> None:
     assert matches(prints, said) is same

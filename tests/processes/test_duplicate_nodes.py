@@ -25,7 +25,7 @@ def beside(cluster: Cluster, copy: Path) -> subprocess.Popen[bytes]:
 
 
 @pytest.mark.release
-def test_a_copy_of_a_node_does_not_run_beside_it(tmp_path: Path) -> None:
+def test_second_instance_of_a_copied_node_exits(tmp_path: Path) -> None:
     """Both voted as n3."""
 
     async def scenario(cluster: Cluster) -> None:

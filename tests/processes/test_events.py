@@ -24,7 +24,7 @@ def texts(cluster: Cluster, at: str) -> list[str]:
 
 
 @pytest.mark.release
-def test_a_death_is_noted_at_its_time_though_nobody_looked(tmp_path: Path) -> None:
+def test_node_death_is_logged_on_time_without_a_viewer(tmp_path: Path) -> None:
     with running(tmp_path) as cluster:
         cluster.kill("n3")
         killed = time.time()

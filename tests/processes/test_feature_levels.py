@@ -32,7 +32,7 @@ from tests.support.versions import FIRST, SECOND, version_of
 async def lock(kv: aio.Clerk, key: bytes) -> None:
     """Prepare a transaction that writes the key, as a client does, and stop there."""
     engine = kv._operations
-    config, view = kv.config, engine._known.view
+    config, view = kv.config, engine._cluster_view.view
     assert config is not None and view is not None
     routing = SlotRouting(len(config.shards))
     shard = routing(key)
@@ -57,9 +57,7 @@ async def lock(kv: aio.Clerk, key: bytes) -> None:
 
 @pytest.mark.release
 @pytest.mark.parametrize("commit", [FIRST, SECOND])
-def test_an_older_client_waits_for_a_locked_key_and_for_nothing_else(
-    tmp_path: Path, commit: str
-) -> None:
+def test_old_client_blocks_only_on_a_locked_key(tmp_path: Path, commit: str) -> None:
     """The client that locked it has died. After two seconds the group's leader unlocks it."""
     program = version_of(commit, tmp_path / commit)
 
@@ -88,7 +86,7 @@ def test_an_older_client_waits_for_a_locked_key_and_for_nothing_else(
 
 
 @pytest.mark.release
-def test_each_kind_of_transaction_waits_for_the_nodes_that_lack_it(tmp_path: Path) -> None:
+def test_each_transaction_type_waits_until_all_nodes_support_it(tmp_path: Path) -> None:
     """One of the first version holds back all, one of the second those over several groups. Plain
     writes notice nothing, and all replicas are alike. Afterwards an older program leaves the
     directory alone, and says what to do."""

@@ -27,7 +27,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-def test_a_folder_with_odd_names_goes_in_and_comes_out(cluster: Cluster, tmp_path: Path) -> None:
+def test_directory_with_unusual_file_names_round_trips(cluster: Cluster, tmp_path: Path) -> None:
     source, back = tmp_path / "source", tmp_path / "back"
     names = [
         b"plain",
@@ -75,7 +75,7 @@ def test_curl_streams_files_and_ranges(cluster: Cluster, tmp_path: Path) -> None
     assert curl("-r", "10000000-10004095", url) == data[10_000_000:10_004_096]
 
 
-def test_a_killed_client_leaves_what_was_there(cluster: Cluster) -> None:
+def test_killed_upload_keeps_the_previous_content(cluster: Cluster) -> None:
     with shardkv.connect(cluster.endpoints) as kv:
         with kv.files.open("kept", "wb") as f:
             f.write(b"before" * MIB)
@@ -89,7 +89,7 @@ def test_a_killed_client_leaves_what_was_there(cluster: Cluster) -> None:
         assert kv.files.open("kept").read() == b"before" * MIB
 
 
-def test_a_file_is_whole_although_each_node_is_killed(cluster: Cluster) -> None:
+def test_file_stays_intact_while_each_node_is_killed(cluster: Cluster) -> None:
     """Each node dies once while it is written, and once while it is read."""
     size, piece = 120, os.urandom(MIB)
     ended = threading.Event()
@@ -122,7 +122,7 @@ def test_a_file_is_whole_although_each_node_is_killed(cluster: Cluster) -> None:
     cluster.wait_until_healthy()  # The next test calls a node without retrying.
 
 
-def test_any_language_has_files_by_grpc(cluster: Cluster) -> None:
+def test_files_work_over_typed_grpc(cluster: Cluster) -> None:
     """A stream that breaks off leaves what was there before."""
     data = os.urandom(3 * MIB + 7)
     with grpc.insecure_channel(cluster.endpoints[1]) as channel:

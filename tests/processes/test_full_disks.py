@@ -56,7 +56,7 @@ def with_disks(directory: Path) -> Iterator[tuple[Cluster, Disks]]:
         yield cluster, disks
 
 
-def test_a_leaders_disk_fills_up_to_the_last_byte(tmp_path: Path) -> None:
+def test_leader_with_a_full_disk_steps_down_and_restarts_on_its_ballast(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster, disks: Disks) -> None:
         async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
             await load.some(300)
@@ -105,7 +105,7 @@ def test_a_leaders_disk_fills_up_to_the_last_byte(tmp_path: Path) -> None:
         run(scenario(cluster, disks), 240)
 
 
-def test_where_most_disks_are_full_puts_are_refused_and_deletes_taken(tmp_path: Path) -> None:
+def test_majority_of_full_disks_rejects_puts_but_accepts_deletes(tmp_path: Path) -> None:
     """Two of three, whoever leads; and then all three."""
 
     async def scenario(cluster: Cluster, disks: Disks) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 import shardkv
 from shardkv import aio
-from simulator.transfers import Transfers
+from simulator.transfers import BankWorkload
 from tests.processes.test_moving_nodes import add_node
 from tests.support.processes import (
     Cluster,
@@ -49,7 +49,7 @@ def wait_for_shares(cluster: Cluster, wanted: dict[int, int]) -> None:
 
 
 @pytest.mark.release
-def test_new_nodes_get_their_share_and_give_it_back(tmp_path: Path) -> None:
+def test_new_nodes_get_shards_and_a_removed_group_is_not_rejoined(tmp_path: Path) -> None:
     """Once an operator has sent the group away, it is not called back."""
     with running(tmp_path, shards=16) as cluster, shardkv.connect(cluster.endpoints) as kv:
         for number in range(200):
@@ -90,7 +90,7 @@ def is_even(seen: Seen) -> bool:
 def test_transactions_stay_strictly_serializable_while_the_cluster_grows(tmp_path: Path) -> None:
     """A fourth and then a fifth node join, and each time a node is killed during rebalancing."""
 
-    async def transactions(eyes: Eyes, bank: Transfers) -> None:
+    async def transactions(eyes: Eyes, bank: BankWorkload) -> None:
         """Wait until 30 more operations have succeeded."""
         since = asyncio.get_running_loop().time()
         await eyes.until(
@@ -99,7 +99,7 @@ def test_transactions_stay_strictly_serializable_while_the_cluster_grows(tmp_pat
             SECONDS_MAX,
         )
 
-    async def grow(cluster: Cluster, bank: Transfers, size: int, leader_of: int) -> None:
+    async def grow(cluster: Cluster, bank: BankWorkload, size: int, leader_of: int) -> None:
         """Add a node, and kill the leader of a group as soon as a shard migrates to it."""
         name = (await asyncio.to_thread(add_node, cluster, size)).name
 
@@ -121,14 +121,14 @@ def test_transactions_stay_strictly_serializable_while_the_cluster_grows(tmp_pat
             clerks = [
                 await stack.enter_async_context(aio.connect(cluster.endpoints)) for _ in range(4)
             ]
-            bank = Transfers(clerks, Random(1), accounts=16)
-            await bank.open()
+            bank = BankWorkload(clerks, Random(1), accounts=16)
+            await bank.open_accounts()
             async with asyncio.TaskGroup() as clients:
                 clients.create_task(bank.run())
                 await grow(cluster, bank, 4, leader_of=1)
                 await grow(cluster, bank, 5, leader_of=0)
                 bank.stop()
-            await bank.judge(clerks[0], timeout=30.0)
+            await bank.check(clerks[0], timeout=30.0)
             print(f"checked {len(bank.steps)} operations; rejected: {bank.refused}")
 
     with running(tmp_path, shards=SHARDS) as cluster:

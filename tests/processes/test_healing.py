@@ -75,7 +75,7 @@ def without(seen: Seen, gone: str, commits: dict[int, int]) -> bool:
 
 @pytest.mark.release
 @pytest.mark.parametrize("victim", ["the controller's leader", "another"])
-def test_a_node_killed_for_good_is_made_up_for(tmp_path: Path, victim: str) -> None:
+def test_permanently_lost_node_is_replaced_automatically(tmp_path: Path, victim: str) -> None:
     """Four nodes, three groups of three, under load; one never comes back."""
 
     async def scenario(cluster: Cluster) -> None:
@@ -110,7 +110,7 @@ def pick(cluster: Cluster, leader: str) -> str:
 
 
 @pytest.mark.release
-def test_switched_off_it_only_says_what_is_wrong(tmp_path: Path) -> None:
+def test_disabled_healing_only_reports_problems(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster, eyes: Eyes) -> None:
         gone = pick(cluster, await eyes.leader(0))
         cluster.kill(gone)
@@ -134,7 +134,7 @@ def test_switched_off_it_only_says_what_is_wrong(tmp_path: Path) -> None:
 
 @pytest.mark.release
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a disk of one's own takes root")
-def test_on_a_full_disk_writes_are_refused_until_there_is_room(tmp_path: Path) -> None:
+def test_full_disk_rejects_writes_until_space_is_freed(tmp_path: Path) -> None:
     """All three nodes on one disk of 2 GiB; then one dies, and starts again on what its ballast
     leaves."""
 
@@ -245,7 +245,7 @@ def slow_disk(pid: int, seconds: float) -> Iterator[None]:
 
 
 @pytest.mark.release
-def test_a_slow_disk_gives_up_its_leaderships(tmp_path: Path) -> None:
+def test_node_with_slow_disk_transfers_leadership(tmp_path: Path) -> None:
     """Each sync of a leader takes 3 s, thrice the longest election time-out; E is 1 s."""
 
     async def scenario(cluster: Cluster) -> None:

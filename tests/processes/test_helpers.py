@@ -8,7 +8,7 @@ from tests.support.processes import Warm, is_running, wait_for
 from tests.support.progress import Progress
 
 
-def test_who_comes_after_a_test_that_was_cut_off_gets_answers_of_their_own(tmp_path: Path) -> None:
+def test_timed_out_command_does_not_leak_its_reply_to_the_next(tmp_path: Path) -> None:
     """One time-out made nine false failures: each command got the answer of the one before."""
     warm = Warm(tmp_path)
     with socket.socket() as silent:
@@ -26,7 +26,7 @@ def test_who_comes_after_a_test_that_was_cut_off_gets_answers_of_their_own(tmp_p
     wait_for(lambda: not is_running(waits) and not is_running(last), "the end of what was cut off")
 
 
-def test_a_long_run_says_how_far_it_is_and_what_takes_long() -> None:
+def test_progress_reports_completed_and_long_running_tests() -> None:
     now, said = [0.0], list[str]()
     progress = Progress(said.append, is_shared=False, clock=lambda: now[0])
     progress.pytest_xdist_node_collection_finished(None, ["a", "b", "c"])  # type: ignore[arg-type]

@@ -14,7 +14,7 @@ import shardkv.aio
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from shardkv.cli.connection import ClusterConnection
-from shardkv.cli.hinted_writes import not_backed_up, wait_for_handoff
+from shardkv.cli.hinted_writes import backup_warnings, wait_for_handoff
 from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown, Unavailable, Unfinished
 from shardkv.protocol.hinted_handoff import original_of
@@ -49,7 +49,7 @@ async def surely(kv: Clerk, key: str, value: str | None) -> str:
 @pytest.mark.parametrize(
     ("most", "seconds"), [(40, 5), pytest.param(2000, 60, marks=pytest.mark.real)]
 )
-def test_both_halves_are_written_to_and_every_value_is_accounted_for(
+def test_writes_on_both_sides_of_a_partition_are_not_lost(
     tmp_path: Path, most: int, seconds: float
 ) -> None:
     """For so many rounds, or as many as the machine makes in so many seconds."""
@@ -124,12 +124,12 @@ async def is_waited_for(cluster: Cluster, keeper: str) -> None:
             await wait_for_handoff(
                 reached, keeper, asyncio.get_running_loop().time() + 1, said.append
             )
-        assert f"not in this backup: {keeper} holds" in (await not_backed_up(reached))[0]
+        assert f"not in this backup: {keeper} holds" in (await backup_warnings(reached))[0]
     finally:
         await transport.close()
 
 
-def test_a_kept_write_whose_node_is_killed_comes_back_and_is_drained(tmp_path: Path) -> None:
+def test_hinted_write_survives_a_node_kill_and_is_delivered_on_drain(tmp_path: Path) -> None:
     with running(tmp_path, nodes=4, settings=KEEPS) as cluster:
         groups = json.loads(cluster.cli("status", "--json").out)["groups"]
         keeper, *others = sorted(groups[1]["voters"])

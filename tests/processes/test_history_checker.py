@@ -74,7 +74,7 @@ LISTS = {
 
 
 @pytest.mark.parametrize("name", LISTS)
-def test_a_list(name: str) -> None:
+def test_list_histories_get_the_expected_verdict(name: str) -> None:
     complaint, history = LISTS[name]
     if complaint is None:
         judge(history)
@@ -190,7 +190,7 @@ REGISTERS = {
 
 
 @pytest.mark.parametrize("name", REGISTERS)
-def test_a_register(name: str) -> None:
+def test_register_histories_get_the_expected_verdict(name: str) -> None:
     complaint, history = REGISTERS[name]
     if complaint is None:
         judge(history)
@@ -199,7 +199,7 @@ def test_a_register(name: str) -> None:
         judge(history)
 
 
-def test_giving_up_is_no_verdict() -> None:
+def test_exhausted_search_raises_undecided() -> None:
     history = [put(f"{n}", 0, 10, n + 1) for n in range(12)] + [get("x", 11, 12, 13)]
     history.append(put("x", 11, inf, outcome="unknown"))
     history.append(get(None, 13, 14, 0))

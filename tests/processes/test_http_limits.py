@@ -110,7 +110,7 @@ async def until_closed(port: int, begin: bytes, drip: bytes = b"") -> bytes:
 
 @pytest.mark.release
 @pytest.mark.timeout(180)
-def test_clients_that_only_hold_on_leave_nothing_behind(cluster: Cluster) -> None:
+def test_idle_and_slow_connections_time_out_without_leaks(cluster: Cluster) -> None:
     """3,000 connections that say nothing, headers and bodies that come a byte a second: who has a
     connection is served meanwhile, and 10 s later all is as it was (B8)."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -179,7 +179,7 @@ OCTETS = "application/octet-stream"
 
 @pytest.mark.release
 @pytest.mark.timeout(180)
-def test_a_thousand_clients_that_leave_at_any_moment(cluster: Cluster) -> None:
+def test_random_disconnects_cause_no_duplicate_writes_or_leaks(cluster: Cluster) -> None:
     """In the middle of the request, or before its answer: no append is done twice, what was
     answered is done, and nothing of them is left in the node."""
     target = port(cluster)
@@ -226,7 +226,7 @@ ACCEPT = {"Accept": OCTETS}
 
 
 @pytest.mark.release
-def test_the_log_is_json_and_keeps_nothing_that_users_sent(cluster: Cluster) -> None:
+def test_log_is_json_and_contains_no_user_data(cluster: Cluster) -> None:
     """Canaries in values, names, headers, paths and frames, where they are done and where they are
     refused, at the level that logs most (H4)."""
     value, name, agent, long = SECRETS

@@ -39,7 +39,7 @@ async def used_a_little(cluster: Cluster) -> None:
 
 
 @pytest.mark.release
-def test_an_idle_node_costs_little_memory_and_next_to_no_time(tmp_path: Path) -> None:
+def test_idle_node_uses_little_memory_and_cpu(tmp_path: Path) -> None:
     with running(tmp_path, groups=2, shards=64) as cluster:
         run(used_a_little(cluster))
         pids = [node.pid for node in cluster.nodes.values()]

@@ -62,7 +62,9 @@ def test_a_large_collection_is_never_transferred_without_its_segments(cluster: C
         kv.delete_many(source.stored)
 
 
-def test_a_spreadsheet_is_imported_whole_or_not_at_all(cluster: Cluster, tmp_path: Path) -> None:
+def test_spreadsheet_is_validated_before_any_row_is_imported(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     sheet = tmp_path / "people.csv"
     text = "Nr;Name;Ort\r\n1;Müller;Köln\r\n"
     words = ("import", str(sheet), "--key-field", "Nr", "--value-field", "Ort", "--prefix", "ort/")

@@ -84,14 +84,14 @@ def _node(tmp_path: Path, files: int) -> "subprocess.CompletedProcess[str]":
     )  # fmt: skip
 
 
-def test_a_node_that_may_open_too_few_files_says_how_many_it_needs(tmp_path: Path) -> None:
+def test_low_open_file_limit_is_reported_with_the_minimum(tmp_path: Path) -> None:
     refused = _node(tmp_path, files=64)
 
     assert refused.returncode == Exit.USAGE
     assert "open file limit is 64, but a node needs at least 1024" in refused.stderr
 
 
-def test_ctrl_c_is_how_a_watch_of_the_status_ends(cluster: Cluster) -> None:
+def test_ctrl_c_ends_status_watch_with_exit_0(cluster: Cluster) -> None:
     """0, with whatever it showed last."""
     with subprocess.Popen(
         [*PROGRAM, "status", "--watch", "--json", "--endpoints", ",".join(cluster.endpoints)],

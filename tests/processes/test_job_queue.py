@@ -38,7 +38,7 @@ def worker(cluster: Cluster) -> "subprocess.Popen[bytes]":
 
 
 @pytest.mark.release
-def test_workers_that_die_lose_no_job_and_do_none_twice(tmp_path: Path) -> None:
+def test_killed_workers_neither_lose_nor_repeat_jobs(tmp_path: Path) -> None:
     rng = random.Random(1)
     with running(tmp_path / "jobs", nodes=1, replicas=1, groups=2) as cluster:
         for number in range(JOBS):
@@ -67,7 +67,7 @@ def test_workers_that_die_lose_no_job_and_do_none_twice(tmp_path: Path) -> None:
         assert sorted(listed) == sorted(f"jobs/done/{number}\tx" for number in range(JOBS))
 
 
-def test_the_example_is_a_program(cluster: Cluster) -> None:
+def test_example_runs_as_a_script(cluster: Cluster) -> None:
     cluster.cli("put", "jobs/todo/1", "write me in capitals")
     command = [sys.executable, str(EXAMPLE), cluster.endpoints[0]]
     with subprocess.Popen(command, env=environment(), cwd=ROOT) as process:

@@ -33,7 +33,7 @@ SERVICE_GAP_SECONDS_MAX = 2.0
 
 
 @pytest.mark.release
-def test_the_leader_is_killed_again_and_again_under_load(tmp_path: Path) -> None:
+def test_repeated_leader_kills_under_load_lose_no_write(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> list[float]:
         gaps = []
         async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
@@ -57,7 +57,7 @@ def test_the_leader_is_killed_again_and_again_under_load(tmp_path: Path) -> None
 
 
 @pytest.mark.release
-def test_everything_is_killed_at_once_under_load_again_and_again(tmp_path: Path) -> None:
+def test_repeated_full_cluster_kills_under_load_lose_no_write(tmp_path: Path) -> None:
     """`up` too; it finds everything, without flags, and the clerks go on where they were."""
 
     async def scenario(cluster: Cluster) -> None:
@@ -163,7 +163,7 @@ def test_the_nodes_end_when_up_is_killed_and_up_resumes(tmp_path: Path) -> None:
 
 
 @pytest.mark.release
-def test_up_stops_in_order_by_either_signal_and_a_node_by_sigterm_hands_over(
+def test_up_stops_cleanly_on_signals_and_sigterm_transfers_leadership(
     tmp_path: Path,
 ) -> None:
     async def scenario(cluster: Cluster) -> float:

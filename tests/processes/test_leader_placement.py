@@ -58,7 +58,7 @@ async def cost_of_puts(cluster: Cluster) -> Cost:
 
 
 @pytest.mark.release
-def test_four_busy_groups_cost_the_messages_and_syncs_of_one(tmp_path: Path) -> None:
+def test_four_groups_share_messages_and_fsyncs(tmp_path: Path) -> None:
     with running(tmp_path / "one", groups=1, shards=16) as cluster:
         one = run(cost_of_puts(cluster))
     with running(tmp_path / "four", groups=4, shards=16) as cluster:

@@ -29,9 +29,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-def test_commands_work_within_the_prefix_and_not_beside_it(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_commands_work_only_within_the_users_prefix(cluster: Cluster, tmp_path: Path) -> None:
     web = {"SHARDKV_TOKEN_FILE": str(add_user(cluster, "cli", "--write", "cli/"))}
     source, exported, again = tmp_path / "source", tmp_path / "exported", tmp_path / "again"
     source.mkdir()
@@ -109,7 +107,7 @@ def test_a_revocation_reaches_open_connections(cluster: Cluster, change: tuple[s
     asyncio.run(main())
 
 
-def test_a_quiet_watch_ends_with_its_right(
+def test_idle_watch_ends_when_its_permission_is_revoked(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watches, "WAIT_SECONDS", 20.0)  # then a question ends by itself
@@ -125,7 +123,7 @@ def test_a_quiet_watch_ends_with_its_right(
     asyncio.run(main())
 
 
-def test_the_file_system_begins_at_the_top_of_the_prefix(cluster: Cluster, tmp_path: Path) -> None:
+def test_fsspec_is_confined_to_the_users_prefix(cluster: Cluster, tmp_path: Path) -> None:
     token = add_user(cluster, "fs", "--write", "fs/")
     fs = fsspec.filesystem("shardkv", endpoints=cluster.endpoints, token=token)
     try:

@@ -26,7 +26,7 @@ SHARDKV = " ".join(PROGRAM)
 COUNT = f"n=$({SHARDKV} get count || echo 0); {SHARDKV} put count $((n + 1))"
 
 
-def test_scripts_that_count_lose_nothing(cluster: Cluster) -> None:
+def test_increments_under_a_lock_are_not_lost(cluster: Cluster) -> None:
     cluster.cli("put", "count", "0")
     counting = [locked(cluster, "count", "--", "sh", "-c", COUNT) for _ in range(2)]
     for process in counting:
@@ -36,7 +36,7 @@ def test_scripts_that_count_lose_nothing(cluster: Cluster) -> None:
     assert cluster.cli("get", "count").out == b"2"
 
 
-def test_a_script_that_was_stopped_for_too_long_changes_nothing(cluster: Cluster) -> None:
+def test_paused_script_cannot_write_after_losing_its_lock(cluster: Cluster) -> None:
     """Its lock has passed on, and the next one has written."""
     cluster.cli("put", "late", "before")
     script = f"echo begun; while [ ! -e go ]; do sleep 0.1; done; {SHARDKV} put late mine; >tried"
@@ -64,7 +64,7 @@ def test_a_script_that_was_stopped_for_too_long_changes_nothing(cluster: Cluster
     assert "no longer held" in err, (out, err)
 
 
-def test_who_holds_it_and_who_waits_can_be_seen(cluster: Cluster) -> None:
+def test_lock_holder_and_waiters_are_listed(cluster: Cluster) -> None:
     free = cluster.cli("lock", "boss")
     assert (free.status, free.out, free.err) == (1, b"", "shardkv lock: 'boss' is not held\n")
     with locked(cluster, "boss", "--value", "n1", "--", "sleep", "60") as leads:
@@ -85,7 +85,7 @@ def test_who_holds_it_and_who_waits_can_be_seen(cluster: Cluster) -> None:
     assert json.loads(cluster.cli("status", "--json").out)["locks"] == {"held": 0, "waiting": 0}
 
 
-def test_what_belongs_to_the_command_goes_behind_two_dashes(cluster: Cluster) -> None:
+def test_child_command_options_require_a_double_dash(cluster: Cluster) -> None:
     """Whoever left them out lost an option of the command, without a word."""
     taken = cluster.cli("lock", "dashes", "echo", "--json", "x")
     assert (taken.status, taken.out) == (0, b"x\n")
@@ -103,7 +103,9 @@ def test_what_belongs_to_the_command_goes_behind_two_dashes(cluster: Cluster) ->
 
 
 @pytest.mark.parametrize(("script", "status"), some([("exit 7", 7), ("kill -9 $$", 137)]))
-def test_its_exit_status_is_the_command_s(cluster: Cluster, script: str, status: int) -> None:
+def test_lock_returns_the_exit_status_of_its_command(
+    cluster: Cluster, script: str, status: int
+) -> None:
     assert cluster.cli("lock", "status", "--", "sh", "-c", script).status == status
 
 
@@ -118,9 +120,7 @@ def test_its_exit_status_is_the_command_s(cluster: Cluster, script: str, status:
         ]
     ),
 )
-def test_who_is_ended_while_it_waits_leaves_the_queue(
-    cluster: Cluster, number: int, status: int
-) -> None:
+def test_terminated_waiter_leaves_the_queue(cluster: Cluster, number: int, status: int) -> None:
     """Its claim stayed for a ttl, and whoever came later waited for a dead process."""
     with locked(cluster, "left", "--", "sleep", "60") as holds:
         wait_for(lambda: b"holds" in cluster.cli("lock", "left").out, "a holder")
@@ -133,7 +133,7 @@ def test_who_is_ended_while_it_waits_leaves_the_queue(
         holds.terminate()
 
 
-def test_what_nohup_started_goes_on_without_its_terminal(cluster: Cluster) -> None:
+def test_lock_under_nohup_ignores_sighup(cluster: Cluster) -> None:
     with subprocess.Popen(
         ["nohup", *PROGRAM, "lock", "nohup", "--", "sh", "-c", "echo begun; sleep 0.5; echo done"],
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
@@ -167,7 +167,7 @@ exec timeout 600 sleep 607
     some([signal.SIGKILL, None, signal.SIGTERM, signal.SIGHUP, signal.SIGINT], quick=2),
     ids=lambda end: "lost" if end is None else end.name,
 )
-def test_all_that_came_from_a_command_has_ended_when_the_next_one_has_the_lock(
+def test_all_descendants_exit_before_the_next_holder_runs(
     cluster: Cluster, end: signal.Signals | None
 ) -> None:
     """Be it in a group or a session of its own, an orphan, or deaf to SIGTERM."""
@@ -231,7 +231,7 @@ def test_a_command_at_a_terminal_may_ask_for_a_password(cluster: Cluster) -> Non
     os.close(theirs)
 
 
-def test_a_lock_that_was_taken_away_meanwhile_is_no_success(cluster: Cluster) -> None:
+def test_lock_lost_during_the_command_exits_1(cluster: Cluster) -> None:
     """Somebody else may have run at the same time."""
     take = f'env -u SHARDKV_LOCK {SHARDKV} delete "${{SHARDKV_LOCK#*:}}"'
     with locked(cluster, "taken", "--ttl", "600", "--", "sh", "-c", take) as job:
@@ -240,7 +240,7 @@ def test_a_lock_that_was_taken_away_meanwhile_is_no_success(cluster: Cluster) ->
     assert "no longer held" in err
 
 
-def test_whatever_a_script_writes_is_refused_once_the_lock_has_passed_on(cluster: Cluster) -> None:
+def test_all_writes_are_fenced_after_the_lock_is_lost(cluster: Cluster) -> None:
     """Keys, files of any size, whole directories, and lives."""
     source = cluster.directory / "source"
     source.mkdir()
@@ -276,7 +276,7 @@ def test_whatever_a_script_writes_is_refused_once_the_lock_has_passed_on(cluster
 
 
 @pytest.mark.release
-def test_a_script_under_a_lock_writes_all_kinds_of_things(cluster: Cluster) -> None:
+def test_script_holding_a_lock_can_write_keys_files_and_ttls(cluster: Cluster) -> None:
     source = cluster.directory / "kinds"
     source.mkdir()
     (source / "short").write_bytes(b"x")
@@ -293,7 +293,7 @@ def test_a_script_under_a_lock_writes_all_kinds_of_things(cluster: Cluster) -> N
 
 
 @pytest.mark.release
-def test_a_key_is_there_for_as_long_as_a_command_runs(cluster: Cluster) -> None:
+def test_lease_keeps_its_key_while_the_command_runs(cluster: Cluster) -> None:
     """Also if somebody deletes it; but what another has written is left to that one."""
     command = [*PROGRAM, "lease", "web/7", "here", "--ttl", "5", "--", "sleep", "60"]
     named = environment(SHARDKV_ENDPOINTS=",".join(cluster.endpoints))
@@ -314,7 +314,7 @@ def test_a_key_is_there_for_as_long_as_a_command_runs(cluster: Cluster) -> None:
     assert cluster.cli("get", "web/7").out == b"there"
 
 
-def test_a_lease_ends_as_its_command_does(cluster: Cluster) -> None:
+def test_lease_ends_with_its_command_and_returns_its_status(cluster: Cluster) -> None:
     done = cluster.cli("lease", "web/8", "x", "--", "sh", "-c", f"{SHARDKV} get web/8; exit 3")
     assert (done.status, done.out) == (3, b"x")
     assert cluster.cli("get", "web/8").status == 1

@@ -101,7 +101,7 @@ def test_2_everything_is_killed_and_the_power_is_cut(tmp_path: Path) -> None:
         play(tmp_path, body, data=disk.path / "data")
 
 
-def test_3_the_leader_stands_still_for_two_to_ten_election_times(tmp_path: Path) -> None:
+def test_3_the_leader_is_paused_for_two_to_ten_election_timeouts(tmp_path: Path) -> None:
     async def body(cluster: Cluster, eyes: Eyes, load: Load) -> None:
         for seconds in (2.0, 8.0, 4.0):
             leader = await eyes.leader(1)
@@ -118,7 +118,7 @@ def test_3_the_leader_stands_still_for_two_to_ten_election_times(tmp_path: Path)
 
 @pytest.mark.skipif(not strace_works(), reason="strace is not here, or may not trace")
 @pytest.mark.parametrize("call", ["fdatasync", "write"])
-def test_8_an_error_of_the_leaders_disk_ends_it_and_nothing_else(tmp_path: Path, call: str) -> None:
+def test_8_disk_error_on_the_leader_stops_only_that_node(tmp_path: Path, call: str) -> None:
     """EIO in the leader's next call, whatever it is on; a second one would succeed."""
 
     async def body(cluster: Cluster, eyes: Eyes, load: Load) -> None:
@@ -279,7 +279,7 @@ def damage(path: Path, rng: Random, cycle: int) -> str:
             return "deleted"
 
 
-def test_11_shards_move_all_the_time_while_nodes_are_killed(tmp_path: Path) -> None:
+def test_11_shards_migrate_continuously_while_nodes_are_killed(tmp_path: Path) -> None:
     """Join or leave every two seconds, and a kill -9 between any two of them."""
 
     async def body(cluster: Cluster, eyes: Eyes, load: Load) -> None:

@@ -55,7 +55,7 @@ def settled_in(number: int) -> Callable[[Seen], bool]:
 
 
 @pytest.mark.release
-def test_either_leader_is_killed_at_each_step_of_a_hand_over(tmp_path: Path) -> None:
+def test_either_leader_is_killed_at_each_step_of_a_migration(tmp_path: Path) -> None:
     """M1, M2 on real processes: no write is lost or doubled, and every move comes to its end."""
     dooms = tmp_path / "dooms"
     dooms.mkdir()

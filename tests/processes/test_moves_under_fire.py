@@ -24,7 +24,7 @@ BALLAST_BYTES = 40_000
 
 
 @pytest.mark.release
-def test_groups_leave_and_join_while_leaders_and_everything_are_killed(tmp_path: Path) -> None:
+def test_shard_migration_survives_leader_and_full_cluster_kills(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
             await put_ballast(cluster)

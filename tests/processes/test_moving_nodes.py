@@ -133,7 +133,7 @@ def without(cluster: Cluster, name: str) -> None:
 
 @pytest.mark.release
 @pytest.mark.timeout(180)
-def test_a_replacement_that_is_cut_off_anywhere_is_finished_by_asking_again(
+def test_interrupted_node_replacement_completes_when_retried(
     tmp_path: Path,
 ) -> None:
     """The command is killed after each of its first steps, and the new node in between."""
@@ -222,7 +222,7 @@ def handed_over(node: Node) -> tuple[int, float]:
 
 @pytest.mark.release
 @pytest.mark.timeout(180)
-def test_a_node_that_was_removed_while_it_was_down_finds_out_and_drops_its_data(
+def test_node_removed_while_down_drops_its_data_on_restart(
     tmp_path: Path,
 ) -> None:
     """It is a voter by its own log, and nobody tells it any more; it asks, and is no trouble."""
@@ -272,7 +272,7 @@ def test_a_node_that_was_removed_while_it_was_down_finds_out_and_drops_its_data(
 
 @pytest.mark.release
 @pytest.mark.timeout(180)
-def test_every_node_is_replaced_and_the_cluster_is_found_where_it_went(tmp_path: Path) -> None:
+def test_cluster_stays_reachable_after_every_node_is_replaced(tmp_path: Path) -> None:
     """n1 to n3 become n4 to n6, the controller too. The new nodes were told of the old ones only,
     start again without them, and find each other."""
 
@@ -307,7 +307,7 @@ def test_every_node_is_replaced_and_the_cluster_is_found_where_it_went(tmp_path:
 
 @pytest.mark.release
 @pytest.mark.timeout(180)
-def test_operators_who_act_at_once_are_put_in_order(tmp_path: Path) -> None:
+def test_concurrent_membership_changes_are_serialized(tmp_path: Path) -> None:
     """Different wishes for the same replicas: each is done or refused, and nothing hangs."""
 
     async def scenario(cluster: Cluster) -> None:

@@ -112,7 +112,7 @@ async def load_leader(eyes: Eyes) -> str:
 
 @pytest.mark.release
 @pytest.mark.parametrize(("cycles", "operations"), LENGTHS)
-def test_a_partial_partition_of_five_has_a_leader_that_lasts(
+def test_five_nodes_keep_a_stable_leader_in_a_partial_partition(
     tmp_path: Path, cycles: int, operations: int
 ) -> None:
     play(tmp_path, partial, max(1, cycles // 2), operations, nodes=5)
@@ -137,7 +137,9 @@ async def far_apart(
 
 
 @pytest.mark.parametrize(("cycles", "operations"), LENGTHS[1:])
-def test_links_that_are_slow_stall_and_break(tmp_path: Path, cycles: int, operations: int) -> None:
+def test_cluster_tolerates_slow_stalled_and_broken_links(
+    tmp_path: Path, cycles: int, operations: int
+) -> None:
     # An answer takes a tenth of a second: it takes many clients to ask so often.
     play(tmp_path, far_apart, cycles, operations, clients=64)
 
@@ -163,7 +165,7 @@ async def noise(
 
 
 @pytest.mark.parametrize(("cycles", "operations"), LENGTHS[1:])
-def test_garbage_refusals_and_thin_links_disturb_nobody(
+def test_cluster_tolerates_garbage_refused_connections_and_low_bandwidth(
     tmp_path: Path, cycles: int, operations: int
 ) -> None:
     play(tmp_path, noise, cycles, operations)

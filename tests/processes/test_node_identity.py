@@ -92,7 +92,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
             process.wait()
 
 
-def test_nodes_found_join_and_move_with_certificates_for_their_own_address(hosts: Hosts) -> None:
+def test_nodes_bootstrap_join_and_move_with_per_node_certificates(hosts: Hosts) -> None:
     seeds = hosts.at(2, 3, 4)
     for number in (1, 2, 3):
         hosts.start(f"n{number}", number + 1, seeds)
@@ -114,7 +114,7 @@ def test_nodes_found_join_and_move_with_certificates_for_their_own_address(hosts
     assert hosts.says(moved, "put", "a", "two") is not None
 
 
-def test_a_certificate_for_another_host_is_named_by_the_node_and_by_those_who_call_it(
+def test_certificate_for_the_wrong_host_is_logged_by_node_and_peers(
     hosts: Hosts,
 ) -> None:
     """The node itself is well, and nobody can reach it."""

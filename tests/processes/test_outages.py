@@ -45,7 +45,7 @@ async def errors_of(endpoint: str) -> list[str]:
 
 
 @pytest.mark.release
-def test_who_is_missing_is_said_by_all_commands_and_errors(tmp_path: Path) -> None:
+def test_all_commands_name_the_missing_nodes(tmp_path: Path) -> None:
     with running(tmp_path) as cluster:
         for name in ("n1", "n3"):
             cluster.kill(name)
@@ -77,7 +77,7 @@ def test_who_is_missing_is_said_by_all_commands_and_errors(tmp_path: Path) -> No
 
 
 @pytest.mark.release
-def test_what_it_says_to_do_helps(tmp_path: Path) -> None:
+def test_suggested_command_restores_quorum(tmp_path: Path) -> None:
     with running(tmp_path) as cluster, shardkv.connect(cluster.endpoints) as kv:
         kv.put("a", "1")
         for name in ("n1", "n3"):
@@ -98,7 +98,7 @@ def test_what_it_says_to_do_helps(tmp_path: Path) -> None:
 
 
 @pytest.mark.release
-def test_to_wait_for_a_cluster_may_begin_before_any_node_answers(tmp_path: Path) -> None:
+def test_ctl_wait_can_start_before_any_node_responds(tmp_path: Path) -> None:
     with running(tmp_path) as cluster:
         cluster.crash()
         with subprocess.Popen(
@@ -129,7 +129,7 @@ def test_an_inaccessible_default_directory_fails_only_discovery(tmp_path: Path) 
         assert status == 2 and "cannot check for the cluster file ./data/" in message
 
 
-def test_a_cluster_whose_data_is_elsewhere_is_found(tmp_path: Path) -> None:
+def test_cluster_with_a_custom_data_directory_is_found(tmp_path: Path) -> None:
     """By the line that `up` prints, and inside that directory."""
     data = tmp_path / "elsewhere"
     with running(tmp_path / "here", data=data) as cluster:
@@ -142,7 +142,7 @@ def test_a_cluster_whose_data_is_elsewhere_is_found(tmp_path: Path) -> None:
 
 
 @pytest.mark.release
-def test_a_command_with_a_timeout_waits_for_a_node_that_is_not_there_yet(tmp_path: Path) -> None:
+def test_command_with_a_timeout_waits_for_a_node_to_start(tmp_path: Path) -> None:
     with running(tmp_path, nodes=1, replicas=1) as cluster, closing(Warm(tmp_path)) as shell:
         assert shell.run("put", "a", "1", "--endpoints", cluster.endpoints[0]).status == 0
         cluster.kill("n1")

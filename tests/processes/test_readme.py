@@ -120,7 +120,7 @@ def newcomer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Newcomer]:
         person.cluster.close()
 
 
-def test_make_has_the_two_commands() -> None:
+def test_make_test_and_make_demo_targets_exist() -> None:
     words = [command.split() for command, _ in commands(section("Run the tests"))]
 
     assert words == [["make", "test"], ["make", "demo"]]
@@ -133,7 +133,7 @@ def test_make_has_the_two_commands() -> None:
 
 
 @pytest.mark.smoke
-def test_the_start(newcomer: Newcomer) -> None:
+def test_quick_start_commands_work(newcomer: Newcomer) -> None:
     lines = list(commands(section("Quick start")))
     assert [line for line, _ in lines[:2]] == ["make", ".venv/bin/shardkv up"]
 
@@ -143,7 +143,7 @@ def test_the_start(newcomer: Newcomer) -> None:
     assert len(lines) == len(START) + 2
 
 
-def test_the_python(newcomer: Newcomer) -> None:
+def test_python_example_runs(newcomer: Newcomer) -> None:
     text = section("Example")
     installed = next(commands(text))[0]
     assert installed == 'pip install "git+file://$PWD"', "`.ci/pythons` installs a clone"
@@ -162,7 +162,7 @@ def test_the_python(newcomer: Newcomer) -> None:
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="no curl here")
-def test_http(newcomer: Newcomer) -> None:
+def test_curl_examples_run(newcomer: Newcomer) -> None:
     lines = [line for line, _ in commands(section("Example")) if "curl" in line]
 
     for line in lines:
@@ -172,7 +172,7 @@ def test_http(newcomer: Newcomer) -> None:
 
 @pytest.mark.release
 @pytest.mark.timeout(240)
-def test_run_it_for_long(newcomer: Newcomer) -> None:
+def test_common_operations_commands_work(newcomer: Newcomer) -> None:
     """n7 is a node that has joined, as the page on replacing one has it."""
     cluster = newcomer.cluster
     cluster.disable_rebalancing()
@@ -195,7 +195,7 @@ def test_run_it_for_long(newcomer: Newcomer) -> None:
 
 @pytest.mark.release
 @pytest.mark.timeout(240)
-def test_the_labs(newcomer: Newcomer) -> None:
+def test_lab_commands_run(newcomer: Newcomer) -> None:
     lines = [line for line, _ in commands(section("Run the tests", "docs/labs.md"))]
     for line in lines:
         newcomer.types(line, LABS[line], where=ROOT)

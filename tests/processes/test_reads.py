@@ -16,7 +16,7 @@ def listed_rows(cluster: Cluster, prefix: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.smoke
-def test_keys_go_out_and_come_back_exactly(cluster: Cluster, tmp_path: Path) -> None:
+def test_export_and_import_round_trip(cluster: Cluster, tmp_path: Path) -> None:
     """Files in, a list, an export, an import of it under another prefix, and a list again."""
     site = tmp_path / "site"
     site.mkdir()
@@ -56,14 +56,14 @@ def test_keys_go_out_and_come_back_exactly(cluster: Cluster, tmp_path: Path) -> 
 
 
 @pytest.mark.smoke
-def test_each_consistency_shows_what_was_written(cluster: Cluster) -> None:
+def test_get_returns_written_value_at_each_consistency_level(cluster: Cluster) -> None:
     assert cluster.cli("put", "greeting", "hello").status == 0
     for how in (["linearizable"], ["spread"], ["stale", "--max-age", "0.001"]):
         assert cluster.cli("get", "greeting", "--consistency", *how).out == b"hello"
 
 
 @pytest.mark.smoke
-def test_a_stale_read_that_nobody_is_new_enough_for_is_3(cluster: Cluster) -> None:
+def test_stale_read_exits_3_when_no_replica_is_fresh_enough(cluster: Cluster) -> None:
     """With the two other nodes stopped, what is left tells how old it is."""
     assert cluster.cli("put", "greeting", "hello").status == 0
     names = sorted(cluster.nodes)
@@ -82,7 +82,7 @@ def test_a_stale_read_that_nobody_is_new_enough_for_is_3(cluster: Cluster) -> No
     assert "no replica is known to be at most 0.01 s old" in narrow.err
 
 
-def test_ranges_levels_and_counts(cluster: Cluster) -> None:
+def test_list_ranges_delimiters_and_counts(cluster: Cluster) -> None:
     assert cluster.cli("batch", "tree/a", "1", "tree/b/1", "2", "tree/c", "3").status == 0
     level = cluster.cli("list", "tree/", "--delimiter", "/", "--end", "tree/c", "--reverse")
     assert level.out == b"tree/b/\ntree/a\n"

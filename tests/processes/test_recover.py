@@ -13,7 +13,7 @@ from shardkv import aio
 from shardkv.datadir import node_directory
 from shardkv.errors import VersionMismatch
 from shardkv.routing import SlotRouting
-from shardkv.statemachine.epochs import SPAN
+from shardkv.statemachine.epochs import CONFIG_SPAN
 from tests.support.processes import (
     Cluster,
     Ended,
@@ -77,7 +77,7 @@ def new_node(cluster: Cluster, name: str) -> None:
 
 @pytest.mark.release
 @pytest.mark.timeout(240)
-def test_two_of_three_nodes_are_lost_and_the_third_goes_on(tmp_path: Path) -> None:
+def test_recovery_from_one_surviving_node_of_three(tmp_path: Path) -> None:
     """The controller and both groups lose two of their three replicas, disks and all. Every write
     that was acknowledged and had reached the survivor is there; the cluster grows again."""
     with running(tmp_path, groups=2, shards=SHARDS) as cluster:
@@ -111,9 +111,9 @@ def test_two_of_three_nodes_are_lost_and_the_third_goes_on(tmp_path: Path) -> No
         with shardkv.connect(cluster.endpoints[:1]) as kv:
             for key, value in KEYS.items():
                 assert kv.get(key) == value
-            assert kv.put("since", "the recovery") > SPAN
+            assert kv.put("since", "the recovery") > CONFIG_SPAN
             lost = kv.put("key 0", KEYS[b"key 0"], if_version=1)
-            assert lost > SPAN, "a version that was lost is not given again"
+            assert lost > CONFIG_SPAN, "a version that was lost is not given again"
             with pytest.raises(VersionMismatch):
                 kv.put("key 0", "by who has read what is lost", if_version=2)
 
@@ -141,7 +141,7 @@ def test_two_of_three_nodes_are_lost_and_the_third_goes_on(tmp_path: Path) -> No
 
 @pytest.mark.release
 @pytest.mark.timeout(240)
-def test_the_longest_survivor_is_found_in_a_directory_too(tmp_path: Path) -> None:
+def test_recovery_plan_considers_a_stopped_nodes_directory(tmp_path: Path) -> None:
     """What a stopped node's directory holds counts in the plan, and is not changed by it."""
     with running(tmp_path, groups=1, shards=SHARDS) as cluster:
         run(fill(cluster))
@@ -187,7 +187,7 @@ def test_the_longest_survivor_is_found_in_a_directory_too(tmp_path: Path) -> Non
 
 @pytest.mark.release
 @pytest.mark.timeout(240)
-def test_a_group_that_is_lost_whole_is_given_up(tmp_path: Path) -> None:
+def test_abandoning_a_lost_group_reassigns_its_shards_empty(tmp_path: Path) -> None:
     """All three nodes of a group are gone. Its shards begin anew, empty, in the other group, whose
     own shards never notice; a client that comes with an old session is not taken for another."""
     with running(tmp_path, nodes=6, groups=2, shards=SHARDS) as cluster:
@@ -233,7 +233,7 @@ def test_a_group_that_is_lost_whole_is_given_up(tmp_path: Path) -> None:
             for key, value in KEYS.items():
                 lost = ROUTING(key) in gone["shards"]
                 assert kv.get(key) == (None if lost else value)
-            assert kv.put(b"key 1", b"again") > SPAN
+            assert kv.put(b"key 1", b"again") > CONFIG_SPAN
             assert kv.get(b"key 1") == b"again"
         again = cluster.cli("ctl", "abandon", "1", "--cluster", identity)
         assert (again.status, again.out) == (
@@ -254,7 +254,7 @@ def test_a_group_that_is_lost_whole_is_given_up(tmp_path: Path) -> None:
 
 
 @pytest.mark.release
-def test_a_majority_that_lives_is_not_recovered(tmp_path: Path) -> None:
+def test_recovery_is_refused_while_a_quorum_is_alive(tmp_path: Path) -> None:
     with running(tmp_path, groups=1, shards=SHARDS) as cluster:
         identity = cluster.cluster.hex()
         cluster.kill("n3")

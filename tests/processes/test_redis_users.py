@@ -100,7 +100,7 @@ def door(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Door]:
         cluster.close()
 
 
-def test_the_gateway_lends_nobody_its_certificate(door: Door) -> None:
+def test_clients_do_not_inherit_the_gateways_certificate_identity(door: Door) -> None:
     door.operate("user", "add", "certified", "--write-all", "--cert", "localhost")
     with door.client(certified=True) as anybody:
         with pytest.raises(AuthenticationError, match="Authentication required"):
@@ -112,7 +112,7 @@ def test_the_gateway_lends_nobody_its_certificate(door: Door) -> None:
             anybody.get("billing/7")
 
 
-def test_users_have_their_own_rights_and_share_nothing(door: Door) -> None:
+def test_users_have_separate_permissions_and_state(door: Door) -> None:
     with door.user("web", "--write", "web/") as web, door.user("eve", "--read-all") as eve:
         assert web.acl_whoami() == b"web"
         assert web.hset("web/h", "a", 1) == 1 and web.keys("web/*") == [b"web/h"]
@@ -142,7 +142,7 @@ def test_users_have_their_own_rights_and_share_nothing(door: Door) -> None:
             web.hgetall("web/h")
 
 
-def test_a_prefix_may_have_a_tag_or_lie_in_another_database(door: Door) -> None:
+def test_permission_prefix_can_have_a_hash_tag_or_another_database(door: Door) -> None:
     with door.user("tagged", "--escaped", "--write", "{t1}:", "--write", r"\x00\x01one/") as own:
         items = [b"x" * 1000] * 100
         assert own.rpush("{t1}:q", *items) == 100 and own.lrange("{t1}:q", 0, -1) == items
@@ -174,7 +174,7 @@ def test_subscribers_on_another_gateway_are_counted_within_permissions(door: Doo
         assert speaker.publish("chat/a", "x") == 2
 
 
-def test_wrong_passwords_are_slowed_and_tokens_are_not(door: Door) -> None:
+def test_wrong_passwords_are_throttled_but_tokens_are_not(door: Door) -> None:
     with door.user("ada", "--write-all") as by_token:
         door.operate("user", "password", "ada", stdin=f"{PASSWORD}\n{PASSWORD}\n".encode())
         with door.client(username="ada", password=PASSWORD) as ada:

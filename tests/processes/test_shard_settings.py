@@ -32,7 +32,7 @@ async def restarted(cluster: Cluster, eyes: Eyes, name: str) -> None:
 @pytest.mark.parametrize(
     "older", some([False, True]), ids=["made today", "made by the first version"]
 )
-def test_a_lost_setting_changes_nothing_and_a_wrong_one_is_refused(
+def test_missing_shard_count_is_harmless_and_a_wrong_one_is_refused(
     tmp_path: Path, older: bool
 ) -> None:
     """The node took 64 for a line that was gone, refused every configuration in its log, and went

@@ -10,7 +10,7 @@ from shardkv.datadir import node_directory
 from tests.support.processes import PROGRAM, ROOT, SOON, environment, free_base_port, wait_for
 
 
-def test_a_node_whose_standard_error_is_full_goes_on_and_ends(tmp_path: Path) -> None:
+def test_node_serves_and_stops_with_a_full_stderr_pipe(tmp_path: Path) -> None:
     """It stood still at its first line: no answer to /livez, and SIGTERM without effect."""
     base = free_base_port(1)
     client, peer, http = (f"127.0.0.1:{base + part}" for part in range(3))

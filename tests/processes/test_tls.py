@@ -12,7 +12,7 @@ import pytest
 
 import shardkv
 from labrpc.errors import Refused, Unreachable
-from labrpc.grpc.tls import NOT_YET
+from labrpc.grpc.tls import MEMBERS_UNKNOWN
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from shardkv.protocol.admin import STATUS, NodeStatus, Nothing, decode, encode
@@ -87,7 +87,7 @@ def test_commands_and_clients_with_a_certificate_are_served(
 
 @pytest.mark.release
 @pytest.mark.parametrize("runs", [("lock", "l"), ("watch", "c", "--key", "--existing")])
-def test_what_a_command_runs_reaches_the_same_cluster(
+def test_child_commands_inherit_endpoint_and_tls_options(
     cluster: Cluster, client: TlsFiles, runs: tuple[str, ...]
 ) -> None:
     """Whatever it was told by options, which the other program does not see."""
@@ -102,7 +102,7 @@ def test_what_a_command_runs_reaches_the_same_cluster(
 
 
 @pytest.mark.parametrize("kind", some(["nothing", "only the CA", "another CA"]))
-def test_a_command_that_is_not_let_in_says_why(
+def test_cli_explains_why_tls_handshake_failed(
     kind: str, cluster: Cluster, client: TlsFiles, tmp_path: Path
 ) -> None:
     other = Authority(tmp_path, "other").sign("stranger", ("someone",))
@@ -119,7 +119,7 @@ def test_a_command_that_is_not_let_in_says_why(
     assert done.err.count("\n") == 1
 
 
-def test_http_answers_probes_to_anybody_and_the_rest_to_who_shows_a_certificate(
+def test_http_requires_a_client_certificate_except_for_probes(
     cluster: Cluster, client: TlsFiles
 ) -> None:
     anybody, base = TlsFiles(client.ca), http(cluster)
@@ -162,7 +162,7 @@ def test_http_refuses_a_certificate_of_another_ca_and_the_log_says_so(
         ("someone", "unknown node someone:"),
     ],
 )
-def test_a_clients_certificate_opens_no_channel_of_raft(
+def test_client_certificate_cannot_open_a_raft_channel(
     name: str, reason: str, cluster: Cluster, client: TlsFiles
 ) -> None:
     """It is of the CA, and names no node: it may ask at the clients' port, and nothing else."""
@@ -180,7 +180,7 @@ def test_a_clients_certificate_opens_no_channel_of_raft(
                 )
         except Unreachable as error:
             # Until the node has loaded the member list, it asks unknown peers to try again.
-            if NOT_YET not in str(error):
+            if MEMBERS_UNKNOWN not in str(error):
                 raise
             return False
         finally:
@@ -216,7 +216,7 @@ def test_a_clients_certificate_opens_no_channel_of_raft(
         ),
     ],
 )
-def test_certificates_that_cannot_be_used_are_named_at_the_start(
+def test_unusable_certificates_are_reported_at_startup(
     change: dict[str, str], said: str, authority: Authority, client: TlsFiles, tmp_path: Path
 ) -> None:
     from shardkv.datadir import node_directory
@@ -250,7 +250,7 @@ def test_a_public_address_without_tls_is_refused(tmp_path: Path) -> None:
         assert "refusing to listen on a public address without TLS" in done.err
 
 
-def test_up_refuses_a_certificate_by_which_nobody_could_connect(
+def test_up_refuses_a_certificate_that_does_not_cover_its_nodes(
     authority: Authority, tmp_path: Path
 ) -> None:
     """It would wait for its nodes in vain: they run, and no handshake with them succeeds."""

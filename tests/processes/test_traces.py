@@ -64,7 +64,7 @@ def put(cluster: Cluster, headers: dict[str, str]) -> None:
 
 
 @pytest.mark.release
-def test_one_request_over_http_is_one_trace_at_the_collector(tmp_path: Path) -> None:
+def test_http_request_is_exported_as_one_trace(tmp_path: Path) -> None:
     """Of the caller's trace, from the three processes; what asked for no trace leaves none."""
     with collector() as (address, came):
         settings = {"SHARDKV_TRACE_ENDPOINT": address, "SHARDKV_TRACE_PER_MILLION": "0"}
@@ -87,7 +87,7 @@ def test_one_request_over_http_is_one_trace_at_the_collector(tmp_path: Path) -> 
 
 
 @pytest.mark.release
-def test_a_collector_that_is_away_holds_nothing_up(tmp_path: Path) -> None:
+def test_unreachable_collector_does_not_delay_requests(tmp_path: Path) -> None:
     settings = {"SHARDKV_TRACE_ENDPOINT": "http://127.0.0.1:9", "SHARDKV_TRACE_PER_MILLION": "0"}
     with running(tmp_path, settings=settings) as cluster:
         begun = time.monotonic()

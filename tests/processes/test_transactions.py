@@ -35,7 +35,7 @@ def bootstrapped_by(sources: Path, directory: Path, *, groups: int = 1) -> Itera
 
 
 @pytest.mark.release
-def test_a_node_of_the_first_version_holds_transactions_back_and_nothing_else(
+def test_first_version_node_blocks_only_transactions_until_upgraded(
     tmp_path: Path,
 ) -> None:
     """Whether it follows or leads. A second after its upgrade they work, and its replicas have all

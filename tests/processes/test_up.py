@@ -43,7 +43,7 @@ def refusal(cluster: Cluster, *arguments: str | bytes, status: int = 1) -> str:
 
 @pytest.mark.smoke
 @pytest.mark.timeout(300)  # about forty commands, each a process
-def test_a_cluster_is_founded_used_stopped_and_found_again(
+def test_up_bootstraps_serves_stops_and_restarts_a_cluster(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     """The newcomer's play, from `up` to `up` again."""
@@ -279,7 +279,7 @@ def _nobody_else_gets_in(cluster: Cluster) -> None:
 
 
 @pytest.mark.release
-def test_a_node_that_runs_by_hand_takes_part_and_is_left_alone(cluster: Cluster) -> None:
+def test_up_adopts_a_manually_started_node(cluster: Cluster) -> None:
     """As in the README's tour: killed, started in another terminal, and then `up` again."""
     ask(cluster, "put", "kept", "value")
     cluster.kill("n2")
@@ -300,7 +300,7 @@ def test_a_node_that_runs_by_hand_takes_part_and_is_left_alone(cluster: Cluster)
 
 
 @pytest.mark.release
-def test_up_after_an_up_that_was_killed_does_not_wait_for_what_is_ending(cluster: Cluster) -> None:
+def test_up_takes_over_from_a_killed_up(cluster: Cluster) -> None:
     """The nodes see that their `up` is gone and stop; the next one takes over wherever they are."""
     before = {node.pid for node in cluster.nodes.values()}
     cluster.up.kill()
@@ -334,7 +334,7 @@ def test_nodes_that_all_moved_at_once_find_each_other(cluster: Cluster) -> None:
 
 
 @pytest.mark.release
-def test_a_cluster_that_was_begun_by_nohup_outlives_its_terminal(tmp_path: Path) -> None:
+def test_up_under_nohup_ignores_sighup(tmp_path: Path) -> None:
     running = Cluster(tmp_path, nodes=1, replicas=1)
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)  # inherited, as `nohup` does it
     try:

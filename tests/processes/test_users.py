@@ -60,7 +60,7 @@ def told(ended: Ended) -> tuple[int, str]:
     return ended.status, ended.err.rstrip().rpartition("\n")[2].partition(": ")[2]
 
 
-def test_a_newcomer_protects_it_at_a_terminal(cluster: Cluster) -> None:
+def test_new_user_enables_authentication_from_a_terminal(cluster: Cluster) -> None:
     logins = cluster.directory / "config"
     env = {"SHARDKV_ENDPOINTS": ",".join(cluster.endpoints), "XDG_CONFIG_HOME": str(logins)}
     as_ops(cluster, "access", "off")
@@ -92,7 +92,7 @@ def test_a_newcomer_protects_it_at_a_terminal(cluster: Cluster) -> None:
     assert told(cluster.cli("status")) == (1, ASKED)
 
 
-def test_a_lost_password_is_set_anew_on_a_nodes_machine(cluster: Cluster) -> None:
+def test_lost_password_can_be_reset_on_a_node_host(cluster: Cluster) -> None:
     as_ops(cluster, "user", "add", "root", "--operate", "--password", stdin=b"long forgotten\n")
     assert told(cluster.cli("login", "root", stdin=PASSWORD))[0] == 1
     as_word = cluster.cli("login", "root", "long forgotten")
@@ -110,7 +110,7 @@ def test_a_lost_password_is_set_anew_on_a_nodes_machine(cluster: Cluster) -> Non
         assert kv.get("nothing") is None
 
 
-def test_a_token_is_in_a_file_that_is_there_only_if_it_holds(cluster: Cluster) -> None:
+def test_token_file_is_written_only_if_the_token_is_valid(cluster: Cluster) -> None:
     old, new = add_user(cluster, "job", "--write-all"), cluster.directory / "job.new"
     ops, before = {"SHARDKV_TOKEN_FILE": str(cluster.token)}, old.read_text()
 
@@ -134,7 +134,7 @@ def test_a_token_is_in_a_file_that_is_there_only_if_it_holds(cluster: Cluster) -
     ]
 
 
-def test_who_has_no_right_sees_the_cluster_and_is_refused_all_else(cluster: Cluster) -> None:
+def test_user_without_permissions_can_only_view_the_cluster(cluster: Cluster) -> None:
     env = {"SHARDKV_TOKEN_FILE": str(add_user(cluster, "watcher"))}
     sees = ("status", "status --events", "top --once", "ctl query", "ctl plan", "ctl wait")
     operates = (
@@ -159,7 +159,7 @@ def test_who_has_no_right_sees_the_cluster_and_is_refused_all_else(cluster: Clus
 
 
 @pytest.mark.parametrize("command", ["lock night", "lease here yes"])
-def test_a_child_asks_as_the_same_user(cluster: Cluster, command: str) -> None:
+def test_child_command_inherits_the_credentials(cluster: Cluster, command: str) -> None:
     assert cluster.token is not None
     child = ("--", *PROGRAM, "whoami")
     url = f"ops:{cluster.token.read_text().strip()}@{cluster.endpoints[0]}"
@@ -171,7 +171,7 @@ def test_a_child_asks_as_the_same_user(cluster: Cluster, command: str) -> None:
 
 
 @pytest.mark.parametrize("command", ["status --watch --json", "top --json"])
-def test_what_goes_on_looking_ends_with_its_user(cluster: Cluster, command: str) -> None:
+def test_live_view_exits_when_its_user_is_removed(cluster: Cluster, command: str) -> None:
     """It does not call the nodes dead that refuse it."""
     token = str(add_user(cluster, "looker"))
     words = [*command.split(), "--endpoints", cluster.endpoints[0], "--token-file", token]
@@ -184,13 +184,13 @@ def test_what_goes_on_looking_ends_with_its_user(cluster: Cluster, command: str)
         assert b"no user has this name and secret" in terminal.output
 
 
-def test_the_processes_of_bench_ask_as_the_same_user(cluster: Cluster) -> None:
+def test_bench_workers_inherit_the_credentials(cluster: Cluster) -> None:
     words = f"bench --seconds 0.2 --clients 2 --processes 2 --token-file {cluster.token}"
 
     assert cluster.cli(*shlex.split(words)).status == 0
 
 
-def test_a_node_that_lags_is_named_and_knows_a_new_user_at_once(cluster: Cluster) -> None:
+def test_lagging_node_is_reported_and_still_accepts_a_new_user(cluster: Cluster) -> None:
     others = {"SHARDKV_ENDPOINTS": cluster.endpoints[0], "SHARDKV_TOKEN_FILE": str(cluster.token)}
     token = cluster.directory / "late.token"
     as_ops(cluster, "ctl", "transfer", "0", "n1")
@@ -204,7 +204,7 @@ def test_a_node_that_lags_is_named_and_knows_a_new_user_at_once(cluster: Cluster
     assert added.status == 3 and "committed but has not reached n3;" in added.err
 
 
-def test_it_is_protected_after_a_restart(cluster: Cluster) -> None:
+def test_authentication_stays_enabled_after_a_restart(cluster: Cluster) -> None:
     as_ops(cluster, "put", "kept", "yes")
     assert cluster.interrupt() == 0
 
@@ -214,7 +214,7 @@ def test_it_is_protected_after_a_restart(cluster: Cluster) -> None:
     assert as_ops(cluster, "get", "kept").out == b"yes"
 
 
-def test_programs_with_tokens_notice_nothing_of_a_live_change(
+def test_enabling_auth_does_not_disrupt_clients_with_tokens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def ops(*words: str) -> Ended:
@@ -292,13 +292,13 @@ class Upgrade:
         return done.stdout + done.stderr
 
 
-def test_a_cluster_of_before_is_upgraded_node_by_node_and_then_protected(tmp_path: Path) -> None:
+def test_authentication_can_be_enabled_after_a_rolling_upgrade(tmp_path: Path) -> None:
     world = Upgrade(tmp_path)
     first_user = ("user", "add", "ops", "--operate", "--token", str(tmp_path / "early"))
     try:
         cluster = world.start()
         assert world.old_client("put", "a", "old") == "version 1\n"
-        secret = node_secret.shared_by(())
+        secret = node_secret.find_or_generate(())
         for name in ("n1", "n2"):
             node_secret.write(cluster.nodes[name].data, secret)
             world.upgrade(name)

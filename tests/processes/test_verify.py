@@ -14,9 +14,9 @@ from raft.disk.data_store import ReplicaData
 from raft.types import GroupId
 from shardkv import aio
 from shardkv.datadir import node_directory
-from shardkv.diagnosis.survey import ask_all
-from shardkv.protocol.alarms import TROUBLES, Alarms
-from shardkv.statemachine.rows import COPIES, DATA, DATA_KEY_BYTES, copy_of
+from shardkv.diagnosis.survey import call_all
+from shardkv.protocol.alarms import ALARMS, Alarms
+from shardkv.statemachine.rows import COPIES, DATA, DATA_KEY_BYTES, parse_copy_key
 from tests.support.processes import Cluster, run, running, wait_for
 
 SETTINGS = {"SHARDKV_RAFT_LOG_BYTES_MAX": "65536", "SHARDKV_HEAL": "false"}
@@ -32,7 +32,7 @@ async def alter(directory: Path, gid: GroupId) -> int:
             if key[DATA_KEY_BYTES - 1 : DATA_KEY_BYTES] == DATA:
                 data.commit([(key, row[:-1] + b"?")], data.applied, None)
                 await data.flush()
-                return int(copy_of(key)[0])
+                return int(parse_copy_key(key)[0])
         raise AssertionError("the tables hold no key yet")
     finally:
         await opened.close()
@@ -45,7 +45,7 @@ def verified(cluster: Cluster, status: int, *words: str) -> str:
 
 
 @pytest.mark.release
-def test_a_replica_that_differs_is_named_and_the_command_replaces_it(tmp_path: Path) -> None:
+def test_verify_finds_a_divergent_replica_and_its_suggested_fix_works(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.eyes() as eyes, aio.connect(cluster.endpoints) as kv:
             await eyes.whole()
@@ -59,7 +59,7 @@ def test_a_replica_that_differs_is_named_and_the_command_replaces_it(tmp_path: P
             assert json.loads(status.out)["differences"] == []
             transport = GrpcTransport(cluster.cluster, "test")
             clients = [node.client for node in cluster.nodes.values()]
-            found = await ask_all(transport, clients, TROUBLES, Alarms)
+            found = await call_all(transport, clients, ALARMS, Alarms)
             await transport.close()
             assert list(found.values()) == [Alarms(())] * 3, "each node says what it found"
 

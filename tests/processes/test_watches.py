@@ -43,7 +43,7 @@ def test_the_command_line_prints_changes_until_it_is_interrupted(cluster: Cluste
         assert watch.stderr is not None and watch.stderr.read() == b""
 
 
-def test_a_key_that_no_variable_can_hold_ends_no_watch(cluster: Cluster) -> None:
+def test_watch_survives_a_key_that_no_environment_variable_can_hold(cluster: Cluster) -> None:
     """Whoever may write one key would end all such watchers. Locks may have such names, too."""
     cluster.cli("put", "odd/\\x00\\xff", "1", "--escaped")
     cluster.cli("put", "odd/b", "2")
@@ -70,7 +70,7 @@ def test_a_command_is_run_for_each_change(cluster: Cluster) -> None:
         assert watch.wait(20) == 1
 
 
-def test_it_ends_after_as_many_changes_as_were_asked_for(cluster: Cluster) -> None:
+def test_watch_exits_after_limit_changes(cluster: Cluster) -> None:
     for number in range(5):
         cluster.cli("put", f"many/{number}", "x")
 
@@ -92,7 +92,7 @@ def test_any_node_streams_changes_over_http(cluster: Cluster) -> None:
         assert json.loads(data.removeprefix(b"data: "))["value"] == "1"
 
 
-def test_any_language_watches_by_grpc(cluster: Cluster) -> None:
+def test_watch_works_over_typed_grpc(cluster: Cluster) -> None:
     cluster.cli("put", "typed/a", "1")
     with grpc.insecure_channel(cluster.endpoints[1]) as channel:
         call = channel.unary_stream(

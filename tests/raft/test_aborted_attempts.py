@@ -130,7 +130,7 @@ def a_campaign(story: Story) -> Cost:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tried", [catching_up, a_snapshot, a_campaign])
-def test_leftovers_of_earlier_attempts_cost_a_newer_one_nothing(
+def test_stale_messages_do_not_disturb_a_newer_attempt(
     tried: Callable[[Story], Cost],
 ) -> None:
     alone, disturbed = tried(Story(disturbed=False)), tried(Story(disturbed=True))
@@ -141,10 +141,10 @@ def test_leftovers_of_earlier_attempts_cost_a_newer_one_nothing(
     assert disturbed.entries <= alone.entries + WINDOW
 
 
-def test_a_refusal_of_an_earlier_round_of_pre_votes_does_not_lose_this_one() -> None:
+def test_stale_pre_vote_rejection_does_not_fail_current_round() -> None:
     """The voter heard its leader then, and does not now. Both rounds are of one term."""
     replica = core(1, "1")
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
 
     replica.step(VoteReply(N2, N1, Term(1), False, pre=True), NOW)
     replica.step(VoteReply(N2, N1, Term(2), True, pre=True), NOW)

@@ -6,7 +6,7 @@ import pytest
 
 from labrpc.sim.loop import Unhandled, VirtualLoop, run
 from raft.host.background import (
-    PAUSE_SECONDS,
+    BACKOFF_SECONDS,
     cancel_and_wait,
     start_background_task,
     start_supervised_task,
@@ -22,7 +22,7 @@ async def never_ends() -> None:
     await asyncio.get_running_loop().create_future()
 
 
-def test_a_chore_that_fails_is_told_at_once_with_what_is_lost() -> None:
+def test_failed_background_task_is_reported_immediately() -> None:
     async def main() -> list[tuple[str, object]]:
         told: list[tuple[str, object]] = []
         loop = asyncio.get_running_loop()
@@ -39,7 +39,7 @@ def test_a_chore_that_fails_is_told_at_once_with_what_is_lost() -> None:
     assert isinstance(error, ValueError)
 
 
-def test_a_simulated_run_fails_by_it() -> None:
+def test_failed_background_task_fails_the_simulation() -> None:
     async def main() -> None:
         start_background_task(fails(), "nothing is swept")
         await asyncio.sleep(2.0)
@@ -48,7 +48,7 @@ def test_a_simulated_run_fails_by_it() -> None:
         run(main())
 
 
-def test_one_that_is_cancelled_at_the_end_says_nothing() -> None:
+def test_cancelled_background_task_is_not_reported() -> None:
     async def main() -> None:
         chore = start_background_task(never_ends(), "nothing is swept")
         await asyncio.sleep(2.0)
@@ -60,7 +60,7 @@ def test_one_that_is_cancelled_at_the_end_says_nothing() -> None:
     run(main())
 
 
-def test_what_goes_on_for_ever_is_begun_anew_after_a_failure() -> None:
+def test_long_running_task_restarts_with_backoff() -> None:
     begun: list[float] = []
     told: list[str] = []
 
@@ -75,21 +75,21 @@ def test_what_goes_on_for_ever_is_begun_anew_after_a_failure() -> None:
             await never_ends()
 
         chore = start_supervised_task(fails_twice, "nothing is swept")
-        await asyncio.sleep(10 * PAUSE_SECONDS)
+        await asyncio.sleep(10 * BACKOFF_SECONDS)
         chore.cancel()
         await asyncio.gather(chore, return_exceptions=True)
         assert chore.cancelled()
 
     run(main())
 
-    assert begun == [0.0, PAUSE_SECONDS, 3 * PAUSE_SECONDS]
+    assert begun == [0.0, BACKOFF_SECONDS, 3 * BACKOFF_SECONDS]
     assert told == [
         "nothing is swept; retrying in 1 s",
         "nothing is swept; retrying in 2 s",
     ]
 
 
-def test_tasks_are_over_when_they_were_ended() -> None:
+def test_cancel_and_wait_waits_for_task_cleanup() -> None:
     """Also one that has to put something away first, and one that failed by itself."""
 
     async def main() -> list[str]:

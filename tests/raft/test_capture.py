@@ -23,7 +23,7 @@ async def three(seed: int) -> World:
     return world
 
 
-def test_all_replicas_hold_the_state_of_the_same_entry_while_clients_write() -> None:
+def test_replicas_capture_the_same_index_under_writes() -> None:
     """Entries are applied in slices of hundreds, so the one after the mark would be in it."""
 
     async def main() -> None:
@@ -59,7 +59,7 @@ def test_all_replicas_hold_the_state_of_the_same_entry_while_clients_write() -> 
     run(main())
 
 
-def test_who_waits_no_more_gets_nothing() -> None:
+def test_cancelled_capture_is_not_delivered() -> None:
     async def main() -> None:
         world = await three(8)
         leader = await world.leader()
@@ -77,7 +77,7 @@ def test_who_waits_no_more_gets_nothing() -> None:
     run(main())
 
 
-def test_rows_that_cannot_be_gone_on_from_stop_one_replica_and_not_its_node(
+def test_reload_failure_stops_the_replica_but_not_the_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The node must still start, so that its other replicas can run."""
@@ -88,7 +88,7 @@ def test_rows_that_cannot_be_gone_on_from_stop_one_replica_and_not_its_node(
 
     async def main() -> None:
         world = await three(9)
-        follower = next(node for node in world.nodes.values() if not node.replica.leads)
+        follower = next(node for node in world.nodes.values() if not node.replica.is_leader)
         follower.crash()
         monkeypatch.setattr(hosts, "Ledger", Strange)
 
@@ -96,7 +96,7 @@ def test_rows_that_cannot_be_gone_on_from_stop_one_replica_and_not_its_node(
 
         assert follower.host is not None
         replica = follower.host.replicas[GID]
-        assert replica.stopped_because == "StopReplica: rows of another kind"
+        assert replica.stop_reason == "StopReplica: rows of another kind"
         assert (await world.leader()) is not follower
 
     run(main())

@@ -56,25 +56,25 @@ def there_and_back(value: Any) -> Any:
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_a_message_comes_back_as_it_was(message: AnyMessage) -> None:
+def test_message_round_trip(message: AnyMessage) -> None:
     decoded = decode_message(there_and_back(encode_message(message)))
 
     assert decoded == message
     assert type(decoded) is type(message)
 
 
-def test_every_kind_of_message_is_tried() -> None:
+def test_samples_cover_every_message_type() -> None:
     """A kind added to the union without a row here would escape the tests below."""
     assert {type(message) for message in MESSAGES} == set(AnyMessage.__args__)
 
 
-def test_a_membership_comes_back_as_it_was() -> None:
+def test_membership_round_trip() -> None:
     assert decode_membership(encode_membership(JOINT)) == JOINT
     meta = snapshot(9, 2, JOINT)
     assert decode_snapshot_meta(there_and_back(encode_snapshot_meta(meta))) == meta
 
 
-def test_entry_bytes_are_shipped_untouched() -> None:
+def test_entry_payload_is_not_copied() -> None:
     """No copy, no second encoding: the very object that was proposed."""
     data = b"x" * 1000
     sent = Entry(Index(5), T3, EntryKind.COMMAND, data)
@@ -124,7 +124,7 @@ def test_a_field_too_few_or_too_many_is_refused(message: AnyMessage) -> None:
         pytest.param([1, 2, b"\xc1"], "not a membership", id="a damaged membership"),
     ],
 )
-def test_entries_that_no_leader_sends_are_refused(flat: list[Any], says: str) -> None:
+def test_invalid_entries_are_rejected(flat: list[Any], says: str) -> None:
     with pytest.raises(BadMessage, match=says):
         decode_message([1, 3, 1, 2, 3, 4, 1, 0, flat])
 
@@ -142,7 +142,7 @@ def test_entries_that_no_leader_sends_are_refused(flat: list[Any], says: str) ->
         pytest.param([1, [[n, "n", "a"] for n in range(1, 30)], [], [], [], [], 99], id="too many"),
     ],
 )
-def test_memberships_that_cannot_be_are_refused(fields: list[Any]) -> None:
+def test_invalid_memberships_are_rejected(fields: list[Any]) -> None:
     with pytest.raises(BadMessage):
         decode_membership(msgpack.packb(fields))
 
@@ -174,7 +174,7 @@ def test_random_arrays_decode_to_a_plausible_message_or_bad_message(
 @pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(st.binary(max_size=60))
-def test_random_bytes_are_no_membership_or_a_whole_one(data: bytes) -> None:
+def test_random_bytes_decode_to_valid_membership_or_bad_message(data: bytes) -> None:
     """Lengths that claim gigabytes are refused before anything is allocated."""
     try:
         decoded = decode_membership(data)
@@ -186,7 +186,7 @@ def test_random_bytes_are_no_membership_or_a_whole_one(data: bytes) -> None:
 @pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.data())
-def test_a_flipped_byte_never_gets_past_the_checks(data: st.DataObject) -> None:
+def test_bit_flip_decodes_to_plausible_message_or_is_rejected(data: st.DataObject) -> None:
     message = data.draw(st.sampled_from(MESSAGES))
     packed = bytearray(msgpack.packb(encode_message(message)))
     packed[data.draw(st.integers(0, len(packed) - 1))] ^= 1 << data.draw(st.integers(0, 7))
@@ -201,7 +201,7 @@ def test_a_flipped_byte_never_gets_past_the_checks(data: st.DataObject) -> None:
     plausible(decoded)
 
 
-def test_a_claimed_length_allocates_nothing() -> None:
+def test_huge_declared_length_is_rejected_without_allocation() -> None:
     """An array header of 2**32 - 1 elements in a five-byte message."""
     with pytest.raises(BadMessage):
         decode_membership(b"\xdd\xff\xff\xff\xff")
@@ -221,7 +221,7 @@ def plausible(message: AnyMessage) -> None:
     assert decode_message(there_and_back(encode_message(message))) == message
 
 
-def test_ids_are_checked_before_the_kind_is_believed() -> None:
+def test_invalid_id_kind_or_format_is_rejected() -> None:
     with pytest.raises(BadMessage, match="nobody"):
         decode_message([1, 8, 0, 2, 3])
     with pytest.raises(BadMessage, match="unknown kind"):

@@ -15,7 +15,7 @@ from tests.support.seeds import some
 BUSY = {"busy": 0.3, "slow_apply": 0.3}
 
 
-def test_every_bound_is_small_in_some_run() -> None:
+def test_random_configs_vary_every_limit() -> None:
     """What happens at a bound, and for the rest of a leadership after it, no other test may see."""
     drawn = [draw_config(Random(seed), Mode.LAB) for seed in range(60)]
     usual = RaftConfig()
@@ -43,7 +43,7 @@ def test_core_keeps_its_invariants_and_converges(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(200, 212), 4), ids=lambda seed: f"seed{seed}")
-def test_a_leadership_that_comes_to_its_bounds_goes_on(seed: int) -> None:
+def test_stable_leader_converges_with_small_limits(seed: int) -> None:
     """Nobody dies and no link is cut, so one leader sees to nearly all of it."""
     cluster = Cluster(
         seed, size=3, faults=Faults(**BUSY, loss=0.1, repeat=0.1, late=0.1, outages=False)

@@ -35,7 +35,7 @@ class Kept:
 
     def save(self) -> None:
         self.log.take_unsaved()
-        self.log.persisted(*self.log.last)
+        self.log.on_persisted(*self.log.last)
 
     @property
     def entries(self) -> int:
@@ -44,7 +44,7 @@ class Kept:
 
 
 @pytest.mark.slow
-def test_a_hundred_logs_keep_no_more_than_one_may() -> None:
+def test_logs_share_one_cache_limit() -> None:
     memory = EntryCache(50 * SIZE)
     logs = [Kept(memory) for _ in range(100)]
 
@@ -54,7 +54,7 @@ def test_a_hundred_logs_keep_no_more_than_one_may() -> None:
         assert memory.used <= 50 * SIZE
 
 
-def test_the_log_that_has_not_grown_for_longest_forgets_first() -> None:
+def test_least_recently_appended_log_is_evicted_first() -> None:
     memory = EntryCache(30 * SIZE)
     idle, busy = Kept(memory), Kept(memory)
     idle.grow(10)
@@ -69,7 +69,7 @@ def test_the_log_that_has_not_grown_for_longest_forgets_first() -> None:
     assert idle.entries == 0
 
 
-def test_a_log_that_grows_again_is_not_the_first_to_forget() -> None:
+def test_append_refreshes_eviction_order() -> None:
     memory = EntryCache(30 * SIZE)
     one, other = Kept(memory), Kept(memory)
     one.grow(10)
@@ -81,19 +81,19 @@ def test_a_log_that_grows_again_is_not_the_first_to_forget() -> None:
     assert (one.entries, other.entries) == (21, int(30 * EVICTION_TARGET) - 21)
 
 
-def test_the_oldest_entries_of_a_log_go_first_and_are_read_back() -> None:
+def test_oldest_entries_are_evicted_first_and_read_from_disk() -> None:
     kept = Kept(EntryCache(10 * SIZE))
     kept.grow(11)
     log = kept.log
-    reads = log.reads_back
+    reads = log.disk_reads
 
     assert log.slice(Index(10), Index(12), 10**6) == tuple(kept.disk[9:11])
-    assert log.reads_back == reads, "the last ones are in memory"
+    assert log.disk_reads == reads, "the last ones are in memory"
     assert log.slice(Index(1), Index(3), 10**6) == tuple(kept.disk[:2])
-    assert log.reads_back == reads + 1
+    assert log.disk_reads == reads + 1
 
 
-def test_what_is_not_durable_is_kept_and_goes_when_it_is() -> None:
+def test_entries_are_not_evicted_until_durable() -> None:
     memory = EntryCache(10 * SIZE)
     other, kept = Kept(memory), Kept(memory)
     other.grow(5)
@@ -114,10 +114,10 @@ def test_what_is_not_durable_is_kept_and_goes_when_it_is() -> None:
         pytest.param(
             lambda log: log.reset(SnapshotMeta(log.id_at(Index(6)), log.membership)), id="reset"
         ),
-        pytest.param(lambda log: log.let_go(), id="let go"),
+        pytest.param(lambda log: log.release_cache(), id="let go"),
     ],
 )
-def test_what_a_log_drops_is_room_for_others(shrink: object) -> None:
+def test_dropped_entries_free_cache_capacity(shrink: object) -> None:
     memory = EntryCache(100 * SIZE)
     kept, other = Kept(memory), Kept(memory)
     kept.grow(8)
@@ -128,12 +128,12 @@ def test_what_a_log_drops_is_room_for_others(shrink: object) -> None:
     assert memory.used == kept.log.cached_bytes + 2 * SIZE < 10 * SIZE
 
 
-def test_a_log_that_was_let_go_counts_no_more_and_still_reads() -> None:
+def test_released_log_uses_no_cache_and_stays_readable() -> None:
     memory = EntryCache(100 * SIZE)
     kept = Kept(memory)
     kept.grow(8)
 
-    kept.log.let_go()
+    kept.log.release_cache()
 
     assert (memory.used, kept.entries) == (0, 0)
     assert kept.log.slice(Index(1), Index(9), 10**6) == tuple(kept.disk)
@@ -141,7 +141,7 @@ def test_a_log_that_was_let_go_counts_no_more_and_still_reads() -> None:
     assert memory.used == 0
 
 
-def test_a_log_that_kept_nothing_may_forget_again() -> None:
+def test_entries_larger_than_cache_are_always_evicted() -> None:
     """No entry fits: each one goes when it is durable."""
     kept = Kept(EntryCache(SIZE // 2))
 

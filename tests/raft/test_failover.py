@@ -26,7 +26,7 @@ async def group(seed: int, voters: int) -> tuple[World, Node, list[Node]]:
     leader = await world.found("n1")
     followers = [await world.join(f"n{number}") for number in range(2, voters + 1)]
     await asyncio.sleep(1 + world.chance.rng("phase").random())
-    assert leader.replica.leads
+    assert leader.replica.is_leader
     return world, leader, followers
 
 
@@ -50,7 +50,7 @@ async def kill_and_write(world: World, leader: Node, seconds: float = FAST_SECON
         successor = await world.leader()
         await successor.rsm.submit(b"after")
     await asyncio.sleep(2 * CONFIG.election_seconds_max)
-    assert successor.replica.leads
+    assert successor.replica.is_leader
     assert successor.replica.core.term == term + 1, "the votes were split"
     return successor
 
@@ -100,7 +100,7 @@ def test_voters_whose_logs_are_behind_do_not_delay_the_election(
     run(main())
 
 
-def test_a_pre_vote_is_repeated_for_a_voter_whose_report_came_late() -> None:
+def test_pre_vote_is_retried_for_voter_with_late_peer_down_report() -> None:
     """Only the first voter has the whole log, and the other refuses its first pre-vote."""
 
     async def main() -> None:
@@ -108,7 +108,7 @@ def test_a_pre_vote_is_repeated_for_a_voter_whose_report_came_late() -> None:
         world.network.cut(leader.address, second.address)  # It loses the report as well.
         await leader.rsm.submit(b"before")
         assert second.host is not None
-        asyncio.get_running_loop().call_later(0.06, second.host.peer_down, leader.address)
+        asyncio.get_running_loop().call_later(0.06, second.host.on_peer_down, leader.address)
 
         assert await kill_and_write(world, leader, 0.25) is first
 
@@ -147,7 +147,7 @@ def test_pre_votes_that_are_retried_before_their_replies_do_not_split_the_votes(
     run(main())
 
 
-def test_five_voters_fail_over_early_when_the_first_in_turn_is_down_too() -> None:
+def test_five_voters_fail_over_early_with_first_candidate_down() -> None:
     async def main() -> None:
         world, leader, followers = await group(1, 5)
         followers[0].kill()
@@ -157,7 +157,7 @@ def test_five_voters_fail_over_early_when_the_first_in_turn_is_down_too() -> Non
     run(main())
 
 
-def test_a_learner_takes_no_turn_and_follows_the_new_leader() -> None:
+def test_learner_does_not_campaign_and_follows_new_leader() -> None:
     async def main() -> None:
         world, leader, followers = await group(1, 3)
         learner = await add_learner(world, leader, "a-learner")
@@ -188,7 +188,7 @@ def test_the_death_of_a_follower_starts_no_election() -> None:
         _, leader, (dead, other) = await group(1, 3)
         assert other.host is not None
 
-        other.host.peer_down(dead.address)
+        other.host.on_peer_down(dead.address)
 
         assert other.replica.core.leader == leader.replica.id
 
@@ -237,7 +237,7 @@ def test_false_reports_at_a_minority_never_depose_the_leader(voters: int, busy: 
 
         assert not (busy and writing.done())
         writing.cancel()
-        assert leader.replica.leads and terms(world) == before
+        assert leader.replica.is_leader and terms(world) == before
 
     run(main())
 
@@ -250,7 +250,7 @@ def test_false_reports_at_learners_do_not_add_up_to_a_majority() -> None:
 
         await flap(world, leader, [followers[0], *learners], rejects=True)
 
-        assert leader.replica.leads and terms(world) == before
+        assert leader.replica.is_leader and terms(world) == before
 
     run(main())
 
@@ -263,7 +263,7 @@ def test_resetting_every_connection_at_once_never_deposes_the_leader(voters: int
 
         await flap(world, leader, followers, rejects=False)
 
-        assert leader.replica.leads and terms(world) == before
+        assert leader.replica.is_leader and terms(world) == before
 
     run(main())
 
@@ -277,13 +277,13 @@ def test_a_message_from_the_leader_cancels_a_report() -> None:
 
         for node in followers * 3:
             assert node.host is not None
-            node.host.peer_down(leader.address)
+            node.host.on_peer_down(leader.address)
             assert node.replica.core.leader == NO_REPLICA
             await asyncio.sleep(CONFIG.heartbeat_seconds + 0.005)
             assert node.replica.core.leader == leader.replica.id
             assert not node.replica.core.is_failing_over(asyncio.get_running_loop().time())
 
-        assert leader.replica.leads and terms(world) == before
+        assert leader.replica.is_leader and terms(world) == before
 
     run(main())
 
@@ -298,13 +298,13 @@ def test_a_leader_deposed_by_false_reports_serves_no_stale_read() -> None:
         for node in followers:
             assert node.host is not None
             world.network.partition([leader.address], [node.address])
-            loop.call_later(0.005, node.host.peer_down, leader.address)
-        await world.until(lambda: any(node.replica.leads for node in followers), FAST_SECONDS)
+            loop.call_later(0.005, node.host.on_peer_down, leader.address)
+        await world.until(lambda: any(node.replica.is_leader for node in followers), FAST_SECONDS)
         await (await world.leader()).rsm.submit(b"new")
         written_at = loop.time()
         await asyncio.sleep(0.05)
 
-        assert leader.replica.leads
+        assert leader.replica.is_leader
         assert leader.replica.age >= loop.time() - written_at
         with pytest.raises((NotLeader, Unavailable)):
             await leader.replica.read_barrier()

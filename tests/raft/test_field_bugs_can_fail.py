@@ -63,12 +63,12 @@ def small_terms_say_nothing(patch: Patch) -> None:
 
 
 def old_leaders_hear_nothing(patch: Patch) -> None:
-    settle = Raft._settle_term
+    settle = Raft._handle_term_mismatch
 
     def broken(self: Raft, message: Any, now: float) -> bool:
         return False if message.term < self.term else settle(self, message, now)
 
-    patch.setattr(Raft, "_settle_term", broken)
+    patch.setattr(Raft, "_handle_term_mismatch", broken)
 
 
 def a_step_down_leaves_the_leader_at_work(patch: Patch) -> None:
@@ -83,7 +83,7 @@ def a_step_down_leaves_the_leader_at_work(patch: Patch) -> None:
 
 
 def no_vote_for_oneself_when_leaving(patch: Patch) -> None:
-    counts = Candidacy.count
+    counts = Candidacy.record_vote
 
     def broken(self: Candidacy, state: State, reply: VoteReply) -> VoteResult:
         voters = [member.id for member in state.log.membership.voters]
@@ -91,7 +91,7 @@ def no_vote_for_oneself_when_leaving(patch: Patch) -> None:
             return VoteResult.PENDING
         return counts(self, state, reply)
 
-    patch.setattr(Candidacy, "count", broken)
+    patch.setattr(Candidacy, "record_vote", broken)
 
 
 def no_prevote_and_no_check_of_the_quorum(patch: Patch) -> None:
@@ -100,9 +100,9 @@ def no_prevote_and_no_check_of_the_quorum(patch: Patch) -> None:
 
 def everybody_must_agree(patch: Patch) -> None:
     def broken(self: VoterConfig, acked: Callable[[ReplicaId], int]) -> int:
-        return min((acked(voter) for voter in self.everyone), default=0)
+        return min((acked(voter) for voter in self.all_voters), default=0)
 
-    patch.setattr(VoterConfig, "committed", broken)
+    patch.setattr(VoterConfig, "quorum_acked", broken)
 
 
 def a_blank_node_gets_its_old_name(patch: Patch) -> None:
@@ -133,7 +133,7 @@ def no_term_is_zero(patch: Patch) -> None:
         return broken_term(self, entry.index) == entry.term
 
     patch.setattr(Log, "term", broken_term)
-    patch.setattr(Log, "holds", broken_holds)
+    patch.setattr(Log, "matches", broken_holds)
 
 
 def a_late_rejection_is_believed(patch: Patch) -> None:
@@ -147,8 +147,8 @@ def acknowledged_before_the_save(patch: Patch) -> None:
         told = ready(self)
         acks = tuple(m for m in told.messages if isinstance(m, AppendReply))
         rest = tuple(m for m in told.messages if not isinstance(m, AppendReply))
-        early: Any = (*told.early, *acks)
-        return told._replace(early=early, messages=rest)
+        early: Any = (*told.early_messages, *acks)
+        return told._replace(early_messages=early, messages=rest)
 
     patch.setattr(Raft, "ready", broken)
 
@@ -177,21 +177,21 @@ def a_transfer_never_expires(patch: Patch) -> None:
 
 
 def early_reads_are_dropped(patch: Patch) -> None:
-    read = Leader.read
+    read = Leader.handle_read
 
     def broken(self: Leader, asked: Any) -> None:
-        if self.commits_own_term:
+        if self.has_committed_in_term:
             read(self, asked)
 
-    patch.setattr(Leader, "read", broken)
+    patch.setattr(Leader, "handle_read", broken)
 
 
 def any_answer_confirms_reads(patch: Patch) -> None:
     def broken(self: Leader, reply: HeartbeatReply, now: float) -> None:
-        self.reads.start(self.replication.round)
+        self.reads.start_round(self.replication.round)
         self.reads.confirm(2**62)
 
-    patch.setattr(Leader, "on_heartbeat_reply", broken)
+    patch.setattr(Leader, "handle_heartbeat_reply", broken)
 
 
 def any_answer_is_the_answer(patch: Patch) -> None:
@@ -200,7 +200,7 @@ def any_answer_is_the_answer(patch: Patch) -> None:
             self._state.reads.append(ReadState(context, reply.index))
         self._requested_at = {}
 
-    patch.setattr(ForwardedReads, "answered", broken)
+    patch.setattr(ForwardedReads, "handle_reply", broken)
 
 
 def restored_by_half_and_going_on(patch: Patch) -> None:
@@ -224,20 +224,20 @@ class Bug:
         return f"{self.scenario.__name__.removeprefix('test_')}-{self.breaks.__name__}"
 
 
-ONE_WAY = elections.test_three_nodes_of_which_one_is_isolated_one_way
+ONE_WAY = elections.test_three_nodes_make_progress_under_asymmetric_partition
 SLOW_VOTES = fuzzy.test_hashicorp_fuzzy_slow_votes
 
 TABLE = (
     Bug(
-        elections.test_etcd_8243_a_node_with_a_small_term_does_not_hold_up_the_election,
+        elections.test_etcd_8243_low_term_node_does_not_block_election,
         small_terms_say_nothing,
     ),
     Bug(
-        elections.test_etcd_8501_a_node_with_a_large_term_and_a_short_log_is_taken_back,
+        elections.test_etcd_8501_node_with_high_term_and_short_log_rejoins,
         old_leaders_hear_nothing,
     ),
     Bug(
-        elections.test_hashicorp_695_a_heartbeat_changes_no_term_behind_the_leaders_back,
+        elections.test_hashicorp_695_higher_term_heartbeat_cannot_race_with_append,
         a_step_down_leaves_the_leader_at_work,
     ),
     Bug(
@@ -246,11 +246,11 @@ TABLE = (
         (0,),
     ),
     Bug(
-        elections.test_scylladb_10618_a_leader_that_leaves_votes_for_itself,
+        elections.test_scylladb_10618_outgoing_voter_votes_for_itself,
         no_vote_for_oneself_when_leaving,
     ),
     Bug(
-        elections.test_howard_2020_five_nodes_of_which_some_hear_only_one,
+        elections.test_howard_2020_leader_is_stable_under_partial_connectivity,
         no_prevote_and_no_check_of_the_quorum,
     ),
     Bug(ONE_WAY, no_prevote_and_no_check_of_the_quorum, ("leader", True, "all")),
@@ -262,7 +262,7 @@ TABLE = (
     Bug(ONE_WAY, everybody_must_agree, ("follower", False, "all")),
     Bug(ONE_WAY, everybody_must_agree, ("follower", False, "one")),
     Bug(
-        elections.test_rethinkdb_a_wiped_node_does_not_vote_and_returns_as_another_replica,
+        elections.test_rethinkdb_wiped_node_does_not_vote_and_rejoins_with_new_id,
         a_blank_node_gets_its_old_name,
     ),
     Bug(fuzzy.test_hashicorp_fuzzy_leader_partitions, safeguards.commit_the_highest, (0,)),
@@ -274,41 +274,41 @@ TABLE = (
         tries=[(n,) for n in range(5)],
     ),
     Bug(
-        replication.test_figure_8_an_entry_of_an_old_term_on_a_majority_is_not_committed,
+        replication.test_figure_8_old_term_entry_on_majority_is_not_committed,
         safeguards.commit_by_counting,
     ),
     Bug(replication.test_figure_8_with_disks_and_elections, safeguards.commit_by_counting),
     Bug(replication.test_etcd_raft_76f1249_a_compacted_term_matches_nothing, no_term_is_zero),
     Bug(
-        replication.test_etcd_raft_8ecce32_a_page_of_entries_does_not_stand_for_all,
+        replication.test_etcd_raft_8ecce32_paginated_apply_skips_no_entries,
         safeguards.skip_pages,
     ),
     Bug(
-        replication.test_openraft_1501_a_late_rejection_is_no_sign_of_a_lost_log,
+        replication.test_openraft_1501_late_rejection_is_not_treated_as_log_loss,
         a_late_rejection_is_believed,
     ),
     Bug(
-        replication.test_tikv_994_an_acknowledged_entry_survives_the_machine,
+        replication.test_tikv_994_acknowledged_entry_survives_power_loss,
         acknowledged_before_the_save,
     ),
     Bug(
-        replication.test_camunda_60086_a_recovered_joint_membership_is_committed_before_it_is_left,
+        replication.test_camunda_60086_recovered_joint_config_commits_before_leave,
         joint_is_left_at_once,
     ),
     Bug(
-        transfer.test_hashicorp_696_a_transfer_that_was_broken_off_binds_no_later_leadership,
+        transfer.test_hashicorp_696_aborted_transfer_does_not_block_later_term,
         raft_host.a_transfer_outlives_its_term,
     ),
     Bug(
-        transfer.test_hashicorp_493_a_transfer_that_fails_gives_the_leader_back,
+        transfer.test_hashicorp_493_leader_resumes_after_failed_transfer,
         a_transfer_never_expires,
     ),
     Bug(
-        snapshots.test_hashicorp_697_a_conflicting_tail_goes_with_the_snapshot,
+        snapshots.test_hashicorp_697_snapshot_discards_conflicting_log_tail,
         safeguards.keep_the_tail,
     ),
     Bug(
-        snapshots.test_scylladb_9551_the_membership_in_force_is_the_snapshots,
+        snapshots.test_scylladb_9551_snapshot_membership_overrides_log,
         safeguards.keep_the_tail,
     ),
     Bug(
@@ -317,54 +317,54 @@ TABLE = (
         (False,),
     ),
     Bug(
-        snapshots.test_redisraft_52_no_two_histories_after_crashes_and_partitions,
+        snapshots.test_redisraft_52_no_divergence_after_crashes_and_partitions,
         safeguards.two_batches,  # duplicate elements
         tries=[(n,) for n in range(6)],
     ),
     Bug(
-        snapshots.test_redisraft_52_no_two_histories_after_crashes_and_partitions,
+        snapshots.test_redisraft_52_no_divergence_after_crashes_and_partitions,
         safeguards.append_without_sync,  # lost ones
         tries=[(n,) for n in range(6)],
     ),
     Bug(
-        snapshots.test_rqlite_2759_a_failed_restore_is_the_replicas_end_and_nobody_elses,
+        snapshots.test_rqlite_2759_failed_restore_stops_only_that_replica,
         restored_by_half_and_going_on,
     ),
     Bug(
-        reads.test_etcd_7331_a_new_leader_answers_no_read_by_its_old_commit_index,
+        reads.test_etcd_7331_new_leader_serves_no_read_at_stale_commit_index,
         safeguards.read_before_an_own_commit,
     ),
     Bug(
-        reads.test_tikv_6340_a_followers_read_waits_for_the_new_leaders_first_commit,
+        reads.test_tikv_6340_follower_read_waits_for_leaders_first_commit,
         safeguards.read_before_an_own_commit,
     ),
     Bug(
-        reads.test_etcd_12680_a_read_that_comes_too_early_is_kept_and_not_dropped,
+        reads.test_etcd_12680_read_before_first_commit_is_queued,
         early_reads_are_dropped,
     ),
     Bug(
-        reads.test_etcd_20418_answers_from_before_a_pause_confirm_no_read_after_it,
+        reads.test_etcd_20418_acks_from_before_pause_confirm_no_later_read,
         any_answer_confirms_reads,
     ),
     Bug(
-        reads.test_etcd_20418_a_late_answer_serves_the_question_that_it_was_given_to_alone,
+        reads.test_etcd_20418_late_read_reply_does_not_match_newer_request,
         any_answer_is_the_answer,
     ),
     Bug(
-        reads.test_redisraft_18_a_minority_that_has_started_again_reads_nothing,
+        reads.test_redisraft_18_restarted_minority_serves_no_reads,
         quorum_of_one_for_reads,
     ),
     Bug(
-        reads.test_redisraft_19_a_leader_that_was_replaced_reads_nothing,
+        reads.test_redisraft_19_deposed_leader_serves_no_stale_reads,
         safeguards.read_without_a_quorum,
     ),
     Bug(
-        storage.test_etcd_13766_the_applied_index_and_the_data_are_one_batch,
+        storage.test_etcd_13766_applied_index_and_data_commit_atomically,
         safeguards.two_batches,
     ),
-    Bug(storage.test_etcd_14685_a_background_commit_tears_no_entry_apart, safeguards.two_batches),
+    Bug(storage.test_etcd_14685_background_flush_does_not_split_an_entry, safeguards.two_batches),
     Bug(
-        storage.test_tikv_994_power_goes_while_the_log_is_synced,
+        storage.test_tikv_994_power_loss_during_log_sync,
         safeguards.acknowledge_before_sync,
         (0.05,),
     ),
@@ -373,7 +373,7 @@ TABLE = (
 
 @pytest.mark.release
 @pytest.mark.parametrize("bug", TABLE, ids=str)
-def test_a_scenario_notices_its_bug(bug: Bug, monkeypatch: Patch) -> None:
+def test_scenario_detects_its_injected_bug(bug: Bug, monkeypatch: Patch) -> None:
     bug.breaks(monkeypatch)
 
     for arguments in bug.tries or (bug.arguments,):
@@ -398,7 +398,7 @@ def test_every_scenario_is_in_the_table() -> None:
     assert not missing
 
 
-def test_the_page_names_every_scenario_and_nothing_else() -> None:
+def test_field_bugs_page_lists_exactly_the_scenarios() -> None:
     """tests/raft/field-bugs.md; a `::name` without a file is of the one before it."""
     page = (ROOT / "tests/raft/field-bugs.md").read_text()
     named: dict[str, list[str]] = {}
@@ -417,5 +417,8 @@ def test_the_page_names_every_scenario_and_nothing_else() -> None:
         if path.stem.endswith(("can_fail", "membership")):
             continue
         tests = set(re.findall(r"^def (test_\w+)", path.read_text(), re.MULTILINE))
-        missing = tests - {*named[str(path.relative_to(ROOT))], "test_a_scenario_notices_its_bug"}
+        missing = tests - {
+            *named[str(path.relative_to(ROOT))],
+            "test_scenario_detects_its_injected_bug",
+        }
         assert not missing, f"not in tests/raft/field-bugs.md: {missing}"

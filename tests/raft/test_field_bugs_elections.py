@@ -26,7 +26,7 @@ EIGHT = [
 ]
 
 
-def test_etcd_8243_a_node_with_a_small_term_does_not_hold_up_the_election() -> None:
+def test_etcd_8243_low_term_node_does_not_block_election() -> None:
     """etcd#8243 (2017, PreVote): C was cut off in term 1 while A and B went on to term 5. C came
     back at the moment in which the leader B crashed. A ignored C's messages for their low term,
     and C's term did not rise by A's pre-votes: no pre-vote ever succeeded, nobody led."""
@@ -53,7 +53,7 @@ def test_etcd_8243_a_node_with_a_small_term_does_not_hold_up_the_election() -> N
     cluster.commits(b"after")
 
 
-def test_etcd_8501_a_node_with_a_large_term_and_a_short_log_is_taken_back() -> None:
+def test_etcd_8501_node_with_high_term_and_short_log_rejoins() -> None:
     """etcd#8501 (2017): while replicas were restarted with PreVote, one was left in a higher term
     with a shorter log. It could win no vote, and dropped its leader's messages for their low term
     without a word: it was out for ever, and with a second one so was the group."""
@@ -73,7 +73,7 @@ def test_etcd_8501_a_node_with_a_large_term_and_a_short_log_is_taken_back() -> N
     cluster.agree((1, 2, 3), seconds=20 * E)
 
 
-def test_hashicorp_695_a_heartbeat_changes_no_term_behind_the_leaders_back() -> None:
+def test_hashicorp_695_higher_term_heartbeat_cannot_race_with_append() -> None:
     """hashicorp/raft#695 (2026): heartbeats were handled on the thread of the transport. One of a
     higher term, between the leader's look at its term and its append, made the leader write and
     send its client's entry in a term that another node led: logs differed under one (index, term),
@@ -86,7 +86,7 @@ def test_hashicorp_695_a_heartbeat_changes_no_term_behind_the_leaders_back() -> 
     done = effects(old, NOW + 11)
 
     assert placed is not None and old.log.id_at(placed.index).term == term
-    assert not [m for m in (*done.early, *done.messages) if isinstance(m, AppendEntries)]
+    assert not [m for m in (*done.early_messages, *done.messages) if isinstance(m, AppendEntries)]
     assert old.role is Role.FOLLOWER and old.propose(b"late") is None
 
 
@@ -110,7 +110,7 @@ def test_hashicorp_695_partitions_that_heal_while_clients_write(seed: int) -> No
     cluster.converge()
 
 
-def test_scylladb_10618_a_leader_that_leaves_votes_for_itself() -> None:
+def test_scylladb_10618_outgoing_voter_votes_for_itself() -> None:
     """scylladb#10618 (2022): A was the only voter and appended the joint membership that makes B
     the voter in its place; the link broke, A gave up its leadership, and B had not the entry. A
     alone could win, and did not vote for itself because it was no voter of the new membership:
@@ -133,7 +133,7 @@ def test_scylladb_10618_a_leader_that_leaves_votes_for_itself() -> None:
     cluster.commits(b"after")
 
 
-def test_howard_2020_five_nodes_of_which_some_hear_only_one() -> None:
+def test_howard_2020_leader_is_stable_under_partial_connectivity() -> None:
     """Howard and Abraham 2020, and six hours of Cloudflare's outage: 1, 2 and 3 see each other, 4
     sees only 2 and 5 only 3. Without PreVote and CheckQuorum 4 and 5, which hear no leader, drive
     the terms up and depose each: none lasts. Here one does, from 20 E on."""
@@ -154,7 +154,9 @@ def test_howard_2020_five_nodes_of_which_some_hear_only_one() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("victim", "sends", "peers"), EIGHT)
-def test_three_nodes_of_which_one_is_isolated_one_way(victim: str, sends: bool, peers: str) -> None:
+def test_three_nodes_make_progress_under_asymmetric_partition(
+    victim: str, sends: bool, peers: str
+) -> None:
     """All cases of three nodes, after TigerBeetle's scripts: the leader or a follower can only
     send, or only receive, with regard to both others or to one (of a follower: the leader). An
     up-to-date voter has a majority both ways in each, so commands go through; an isolated leader
@@ -182,7 +184,7 @@ def test_three_nodes_of_which_one_is_isolated_one_way(victim: str, sends: bool, 
     cluster.agree((1, 2, 3))
 
 
-def test_rethinkdb_a_wiped_node_does_not_vote_and_returns_as_another_replica() -> None:
+def test_rethinkdb_wiped_node_does_not_vote_and_rejoins_with_new_id() -> None:
     """RethinkDB 2.2.3 (2016): a node was removed and added again, its log erased, under the name
     that the others knew. It voted as if it had promised nothing: two leaders, and what one of them
     had acknowledged was gone. Here n3 holds half of a majority for a write that n2 has missed, and

@@ -69,7 +69,7 @@ def led_by(cluster: Scripted, number: int) -> Node:
             )
             return node
         with suppress(TransferRefused):
-            core_of(lead).transfer(node.id)
+            core_of(lead).transfer_leadership(node.id)
         cluster.turn(lead)
         cluster.run(E)
     raise AssertionError(f"{number} does not come to lead")
@@ -91,7 +91,7 @@ def membership_appends_to(*targets: int) -> Callable[[AnyMessage], bool]:
 # redpanda#17675
 
 
-def test_redpanda_17675_two_of_three_replaced_in_quick_order_under_partition() -> None:
+def test_redpanda_17675_back_to_back_replacements_under_partition() -> None:
     """redpanda#17675 (2024): a leader that was cut off from two of its three voters took two
     changes, one after the other, before the first was committed. The voters that they added were
     on its side of the partition, so it counted them to a majority, while the other two voters
@@ -129,7 +129,7 @@ def test_redpanda_17675_two_of_three_replaced_in_quick_order_under_partition() -
 
 
 @pytest.mark.parametrize("until_joint", [False, True], ids=["as learners", "in the joint change"])
-def test_two_of_three_replaced_by_one_change_when_a_partition_comes(until_joint: bool) -> None:
+def test_replacing_two_of_three_voters_is_safe_under_partition(until_joint: bool) -> None:
     """The same replacement as one change: {1, 2, 3} to {1, 4, 5}. While it is joint, 1, 4 and 5
     are a majority of the new voters only, 2 and 3 of the old ones only: neither is enough."""
     cluster = Scripted(3, spare=2)
@@ -171,7 +171,7 @@ def test_two_of_three_replaced_by_one_change_when_a_partition_comes(until_joint:
         pytest.param({"remove": (4,)}, {"remove": (3,)}, id="two removed"),
     ],
 )
-def test_ongaro_2015_no_change_before_a_commit_of_ones_own_term(
+def test_ongaro_2015_no_change_before_commit_in_current_term(
     first: dict[str, tuple[int, ...]], second: dict[str, tuple[int, ...]]
 ) -> None:
     """The bug of single-server changes (raft-dev, July 2015). S1 of four appends a change and
@@ -205,14 +205,14 @@ def test_ongaro_2015_no_change_before_a_commit_of_ones_own_term(
     cluster.run(5 * E)
     wanted = {1, 2, 3, 4, *second.get("add", ())} - {*second.get("remove", ())}
     settled(cluster, sorted(wanted))
-    assert not core_of(s1).log.holds(lonely), "what was never committed is gone"
+    assert not core_of(s1).log.matches(lonely), "what was never committed is gone"
     cluster.commits(b"after")
 
 
 # openraft#1808
 
 
-def test_openraft_1808_a_snapshot_replaces_a_membership_that_was_never_committed() -> None:
+def test_openraft_1808_snapshot_replaces_uncommitted_membership() -> None:
     """openraft#1808 (2026): B, leader for a moment, appended a membership that was never committed.
     The others went on without it and cut their logs. The snapshot that B got then ended past that
     entry, but its own membership had a lower index, and so B took its stale one for the newer:
@@ -256,7 +256,7 @@ def test_openraft_1808_a_snapshot_replaces_a_membership_that_was_never_committed
 # openraft#1796
 
 
-def test_openraft_1796_six_voters_in_a_joint_change_elect_somebody() -> None:
+def test_openraft_1796_six_voters_elect_leader_in_joint_config() -> None:
     """openraft#1796 (2026): a leader of six voters began to remove the sixth. The joint entry
     reached half of them, which so had the longest log; the other half had a candidate, and so the
     highest term. With PreVote the first half was refused for its term, and never heard of the
@@ -318,7 +318,7 @@ def _committed(core: Raft) -> bool:
 @pytest.mark.parametrize("comes_back", [True, False], ids=["comes back", "stays down"])
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("point", CRASHES, ids=[name for name, _ in CRASHES])
-def test_a_leader_that_dies_around_its_change(
+def test_leader_crash_at_each_step_of_membership_change(
     point: tuple[str, Callable[[Raft], bool]], seed: int, comes_back: bool
 ) -> None:
     """G1 of the fault matrix: n4 for n2, and the leader dies before and after each append and each
@@ -358,7 +358,7 @@ def test_a_leader_that_dies_around_its_change(
 
 
 @pytest.mark.parametrize("away", [2, 25], ids=["while it is still told", "long after"])
-def test_a_leader_is_removed_while_it_is_cut_off_and_returns(away: int) -> None:
+def test_leader_removed_while_partitioned_does_not_disrupt(away: int) -> None:
     """G4: it is a voter, and a leader, by its own log. Back again it must depose nobody and lead
     nobody; while its former group still tells it, it learns that it is out, and falls silent."""
     cluster = Scripted(3)
@@ -384,7 +384,7 @@ def test_a_leader_is_removed_while_it_is_cut_off_and_returns(away: int) -> None:
     assert core_of(one).role is not Role.LEADER
     assert all(entry.data != b"nobody hears it" for entry in other.applied)
     if away < 10:
-        assert core_of(one).removed and core_of(one).deadline == float("inf")
+        assert core_of(one).is_removed and core_of(one).deadline == float("inf")
         assert all(entry.data != b"nobody hears it" for entry in one.applied)
     cluster.commits(b"after")
 
@@ -394,7 +394,7 @@ def test_a_leader_is_removed_while_it_is_cut_off_and_returns(away: int) -> None:
 
 @pytest.mark.quick_cases(8)
 @pytest.mark.parametrize("seed", range(24))
-def test_a_transfer_a_change_and_a_crash_at_once(seed: int) -> None:
+def test_concurrent_transfer_membership_change_and_crash(seed: int) -> None:
     """G9: n4 for n2 under way, the leadership handed to 3 in the middle of it, and one of the two
     dies at some moment. R16: a hand-over ends within E; L5: the change comes to its end, by
     whoever leads then."""
@@ -403,7 +403,7 @@ def test_a_transfer_a_change_and_a_crash_at_once(seed: int) -> None:
     change(cluster, one, add=(4,), remove=(2,))
     cluster.run(cluster.rng.uniform(0, 0.08))
     with suppress(TransferRefused, NotLeader):
-        core_of(one).transfer(ReplicaId(3))
+        core_of(one).transfer_leadership(ReplicaId(3))
     cluster.turn(one)
     cluster.run(cluster.rng.uniform(0, 0.06))
     victim = cluster.node(cluster.rng.choice((1, 3)))
@@ -424,7 +424,7 @@ def test_a_transfer_a_change_and_a_crash_at_once(seed: int) -> None:
     cluster.agree((1, 3, 4))
 
 
-def test_votes_of_the_new_voters_alone_elect_nobody_in_a_joint_change() -> None:
+def test_incoming_voters_alone_cannot_elect_in_joint_config() -> None:
     """async-raft#62 (2020): one count over both sets of voters. Here 1, 4 and 5 would be three of
     five, and lead while 2 and 3, who know nothing of the change, lead too."""
     cluster = Scripted(3, spare=2)

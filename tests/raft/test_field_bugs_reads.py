@@ -39,7 +39,7 @@ def world_of(seed: int, size: int = 3, *, plain: bool = False) -> ChaosWorld:
 
 
 @pytest.mark.slow
-def test_etcd_7331_a_new_leader_answers_no_read_by_its_old_commit_index() -> None:
+def test_etcd_7331_new_leader_serves_no_read_at_stale_commit_index() -> None:
     """etcd#7331 (2017): ReadIndex took the commit index of a new leader, which may be behind what
     its predecessor had acknowledged until an entry of its own term is committed. Here the old
     leader dies in the very moment in which it acknowledges a write, so that nobody else knows the
@@ -64,14 +64,14 @@ def test_etcd_7331_a_new_leader_answers_no_read_by_its_old_commit_index() -> Non
     run(main())
 
 
-def test_tikv_6340_a_followers_read_waits_for_the_new_leaders_first_commit() -> None:
+def test_tikv_6340_follower_read_waits_for_leaders_first_commit() -> None:
     """TiKV#6340 (2020): with follower reads a replica asked its new leader for a read index before
     that one had applied to its term, and was given an old one. The question waits, as the leader's
     own would."""
     lead = core(1, "1 1")
     elect(lead)
     lead.step(ReadRequest(N2, N1, lead.term, b"r"), NOW + 10)
-    lead.timeout(lead.deadline)
+    lead.tick(lead.deadline)
     for beat in beats(effects(lead)):
         lead.step(beat_reply(int(beat.target), lead, beat.token, 2), NOW + 10)
     early = [m for m in effects(lead).messages if isinstance(m, ReadReply)]
@@ -85,7 +85,7 @@ def test_tikv_6340_a_followers_read_waits_for_the_new_leaders_first_commit() -> 
     assert answers == [ReadReply(N1, N2, lead.term, b"r", Index(3))]
 
 
-def test_etcd_12680_a_read_that_comes_too_early_is_kept_and_not_dropped() -> None:
+def test_etcd_12680_read_before_first_commit_is_queued() -> None:
     """etcd#12680 (2021): a leader that had committed nothing in its term dropped the requests for
     a read index, and whoever asked waited for his time-out, seconds later. Here the read waits, and
     is answered as soon as the first entry is committed, without being asked again."""
@@ -112,7 +112,7 @@ def test_etcd_12680_a_read_that_comes_too_early_is_kept_and_not_dropped() -> Non
     run(main())
 
 
-def test_etcd_20418_answers_from_before_a_pause_confirm_no_read_after_it() -> None:
+def test_etcd_20418_acks_from_before_pause_confirm_no_later_read() -> None:
     """etcd#20418 (2025): a leader's process stood still while the others elected another one and
     acknowledged writes. When it went on, answers to its heartbeats of before the pause still lay in
     its sockets: they confirmed reads that clients asked for only now, with the old value. And a
@@ -133,12 +133,12 @@ def test_etcd_20418_answers_from_before_a_pause_confirm_no_read_after_it() -> No
     lead = leader(1, "1")
     lead.read_index(b"before the pause")
     effects(lead)
-    lead.timeout(wakes)
+    lead.tick(wakes)
     assert lead.role is not Role.LEADER, "by the clock it has heard nobody for long"
     assert effects(lead, wakes).reads == (ReadState(b"before the pause", Index(0)),)
 
 
-def test_etcd_20418_a_late_answer_serves_the_question_that_it_was_given_to_alone() -> None:
+def test_etcd_20418_late_read_reply_does_not_match_newer_request() -> None:
     """The follower's side of etcd#20418: the paused leader's answer to an old question came after
     a newer question had been asked, and was taken for an answer to it."""
     follower = core(2, "1 1")
@@ -157,7 +157,7 @@ def test_etcd_20418_a_late_answer_serves_the_question_that_it_was_given_to_alone
     assert effects(follower, NOW + 1).reads == ()
 
 
-def test_redisraft_18_a_minority_that_has_started_again_reads_nothing() -> None:
+def test_redisraft_18_restarted_minority_serves_no_reads() -> None:
     """RedisRaft#18 (2020): all nodes were killed and started, and then a majority of them killed.
     A node of the minority, with nothing applied yet, answered a read with an empty list."""
 
@@ -189,7 +189,7 @@ def test_redisraft_18_a_minority_that_has_started_again_reads_nothing() -> None:
     run(main())
 
 
-def test_redisraft_19_a_leader_that_was_replaced_reads_nothing() -> None:
+def test_redisraft_19_deposed_leader_serves_no_stale_reads() -> None:
     """RedisRaft#19 (2020): with processes that pause reads missed what had been acknowledged 0.7
     seconds before. An old leader of plain Raft, which no CheckQuorum ends, is asked for reads all
     the time while another one acknowledges writes."""
@@ -200,7 +200,7 @@ def test_redisraft_19_a_leader_that_was_replaced_reads_nothing() -> None:
         old = await led(world)
         await world.submit(old, b"known to all")
         world.network.isolate(old.address, [node.address for node in world.all])
-        assert old.replica.leads
+        assert old.replica.is_leader
         await world.until(lambda: world.leading() is not old)
         new = await led(world)
 
@@ -232,7 +232,7 @@ def is_led(world: ChaosWorld) -> bool:
 
 
 def beats(done: Ready) -> list[Heartbeat]:
-    return [m for m in (*done.early, *done.messages) if isinstance(m, Heartbeat)]
+    return [m for m in (*done.early_messages, *done.messages) if isinstance(m, Heartbeat)]
 
 
 def equal(world: ChaosWorld) -> bool:

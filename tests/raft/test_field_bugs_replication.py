@@ -31,7 +31,7 @@ from tests.support.builders import (
 from tests.support.scripted import E, Scripted
 
 
-def test_figure_8_an_entry_of_an_old_term_on_a_majority_is_not_committed() -> None:
+def test_figure_8_old_term_entry_on_majority_is_not_committed() -> None:
     """Raft (extended), section 5.4.2; LogCabin#44 (2013) and every second course solution: a
     leader that commits an earlier term's entry by counting replicas sees it overwritten later."""
     figure_8()
@@ -70,7 +70,7 @@ def test_etcd_raft_76f1249_a_compacted_term_matches_nothing() -> None:
     lead.compact(Index(4))
     lead.step(AppendReply(N2, N1, lead.term, rejected=Index(7), hint=id_of(1, 1)), NOW + 10)
     done = effects(lead)
-    appends = [m for m in done.early if isinstance(m, AppendEntries) and m.target == N2]
+    appends = [m for m in done.early_messages if isinstance(m, AppendEntries) and m.target == N2]
     assert all(append.prev.index >= 4 for append in appends)
     try:
         lead.log.term(Index(2))
@@ -79,7 +79,7 @@ def test_etcd_raft_76f1249_a_compacted_term_matches_nothing() -> None:
     raise AssertionError("a term that is not known has a value")
 
 
-def test_etcd_raft_8ecce32_a_page_of_entries_does_not_stand_for_all() -> None:
+def test_etcd_raft_8ecce32_paginated_apply_skips_no_entries() -> None:
     """etcd-io/raft 8ecce32: what is committed was handed out in pages of bounded size, and then
     all of it was marked as applied: the rest of it was never seen by the state machine. Here pages
     hold three entries, and a follower comes back to sixty."""
@@ -98,7 +98,7 @@ def test_etcd_raft_8ecce32_a_page_of_entries_does_not_stand_for_all() -> None:
     assert commands == [b"before", *(b"%d" % number * 60 for number in range(60))]
 
 
-def test_openraft_1501_a_late_rejection_is_no_sign_of_a_lost_log() -> None:
+def test_openraft_1501_late_rejection_is_not_treated_as_log_loss() -> None:
     """openraft#1501 (2025): a heartbeat's check failed at a follower that was behind; its answer
     came late, when the follower had long caught up. The leader took it for a follower whose log
     had gone back, and panicked; with reversion allowed it started again from the beginning
@@ -111,21 +111,21 @@ def test_openraft_1501_a_late_rejection_is_no_sign_of_a_lost_log() -> None:
     lead.step(ack(3, lead, 5), NOW + 10)
     effects(lead)
     progress = lead.progress[N2]
-    before = (progress.match, progress.next, progress.sending)
+    before = (progress.match, progress.next, progress.state)
     assert progress.match == 5
 
     for late in (early, early._replace(rejected=Index(3)), ack(2, lead, 2)):
         lead.step(late, NOW + 10)
         sent = effects(lead)
-        assert not [m for m in (*sent.early, *sent.messages) if m.target == N2]
+        assert not [m for m in (*sent.early_messages, *sent.messages) if m.target == N2]
     lead.step(beat_reply(2, lead, token=0, last=4), NOW + 10)
 
-    assert (progress.match, progress.next, progress.sending) == before
-    assert not progress.lost and lead.role is Role.LEADER
+    assert (progress.match, progress.next, progress.state) == before
+    assert not progress.lost_data and lead.role is Role.LEADER
 
 
 @pytest.mark.slow
-def test_tikv_994_an_acknowledged_entry_survives_the_machine() -> None:
+def test_tikv_994_acknowledged_entry_survives_power_loss() -> None:
     """TiKV#994 (2016): a follower acknowledged entry 10 before its log was on disk, and its machine
     lost power. It came back with 9 entries, the leader's heartbeat said that 10 was committed, and
     it panicked; the leader counted it for what it had not. Here power goes at every twentieth of a
@@ -145,7 +145,7 @@ def test_tikv_994_an_acknowledged_entry_survives_the_machine() -> None:
         assert any(e.data == b"entry" for e in follower.applied)
 
 
-def test_camunda_60086_a_recovered_joint_membership_is_committed_before_it_is_left() -> None:
+def test_camunda_60086_recovered_joint_config_commits_before_leave() -> None:
     """camunda#60086 (2026): a leader that found an uncommitted joint membership in its log appended
     the final one at once. In force from the moment it was appended, it made the new members decide
     alone: 1 and 2 scale down to 1, and 2's removal was committed without 2."""
@@ -154,7 +154,7 @@ def test_camunda_60086_a_recovered_joint_membership_is_committed_before_it_is_le
     log = log_of("1", at=membership(1, 2))
     log.append(held[1:])
     log.take_unsaved()
-    log.persisted(*held[1].id)
+    log.on_persisted(*held[1].id)
     recovered = core(1, log=log, term=1)
     campaign(recovered)
     recovered.step(VoteReply(N2, N1, recovered.term, True), NOW + 10)

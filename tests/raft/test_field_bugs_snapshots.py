@@ -60,7 +60,7 @@ async def with_a_tail(world: ChaosWorld, count: int) -> tuple[ChaosNode, ChaosNo
     return old, new
 
 
-def test_hashicorp_697_a_conflicting_tail_goes_with_the_snapshot() -> None:
+def test_hashicorp_697_snapshot_discards_conflicting_log_tail() -> None:
     """hashicorp/raft#697 (2026): a follower with uncommitted entries of its own got a snapshot that
     ended among them, restored it and kept the entries. The entry at the snapshot's end had another
     term than the snapshot: every append was refused, and the snapshot sent again, for ever, while
@@ -86,7 +86,7 @@ def test_hashicorp_697_a_conflicting_tail_goes_with_the_snapshot() -> None:
     run(main())
 
 
-def test_scylladb_9551_the_membership_in_force_is_the_snapshots() -> None:
+def test_scylladb_9551_snapshot_membership_overrides_log() -> None:
     """scylladb#9551 (2021): a server with an uncommitted change of members in its log got a
     snapshot from a leader that had never seen that change, kept its own entries behind the
     snapshot, and went by the members that it had read there: two disjoint majorities."""
@@ -160,7 +160,7 @@ def test_redisraft_43_no_gap_between_the_snapshot_and_the_log(gentle: bool) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-def test_redisraft_52_no_two_histories_after_crashes_and_partitions(seed: int) -> None:
+def test_redisraft_52_no_divergence_after_crashes_and_partitions(seed: int) -> None:
     """RedisRaft#52 (2020): after crashes and partitions operations that reads had seen were gone,
     others were there twice, and nodes told two histories of one key. Crashes at every kind of
     moment, partitions and snapshots of a few entries; at the end all show one history, in which
@@ -180,7 +180,7 @@ def test_redisraft_52_no_two_histories_after_crashes_and_partitions(seed: int) -
     assert oracle.acknowledged and len(oracle.commands) == len(set(oracle.commands))
 
 
-def test_rqlite_2759_a_failed_restore_is_the_replicas_end_and_nobody_elses() -> None:
+def test_rqlite_2759_failed_restore_stops_only_that_replica() -> None:
     """rqlite#2759 (2026): restoring a snapshot failed half-way; the node logged that and went on,
     applied entries on top of what it had, showed rows twice, was elected leader and gave its state
     to the others. Here the replica stops: it neither votes nor leads, the others go on, and a new
@@ -193,10 +193,10 @@ def test_rqlite_2759_a_failed_restore_is_the_replicas_end_and_nobody_elses() -> 
         world.network.heal()
         breaks_in_the_middle(victim)
         for _ in range(200):
-            if victim.replica.stopped_because is not None:
+            if victim.replica.stop_reason is not None:
                 break
             await asyncio.sleep(0.02)
-        assert victim.replica.stopped_because is not None, "R13: half restored, it goes on"
+        assert victim.replica.stop_reason is not None, "R13: half restored, it goes on"
         for number in range(5):
             await world.submit(leader, b"without it %d" % number)
 

@@ -64,7 +64,7 @@ async def ended_while_it_applies(flushes: bool) -> None:
 
 
 @pytest.mark.slow
-def test_etcd_13766_the_applied_index_and_the_data_are_one_batch() -> None:
+def test_etcd_13766_applied_index_and_data_commit_atomically() -> None:
     """etcd#13766 (2022): the index of what was applied was written, by a timer, in another
     transaction than the data. A crash between the two, under high load, and a member had an index
     without its data: it skipped entries for ever, and differed from the others in silence."""
@@ -72,7 +72,7 @@ def test_etcd_13766_the_applied_index_and_the_data_are_one_batch() -> None:
 
 
 @pytest.mark.slow
-def test_etcd_14685_a_background_commit_tears_no_entry_apart() -> None:
+def test_etcd_14685_background_flush_does_not_split_an_entry() -> None:
     """etcd#14685 (2022): a defragmentation committed the open transaction while an entry was being
     applied: its index was on disk, half of what it did was not. A crash then, and the member had
     another history than the others. Here the data database is flushed at every moment of an
@@ -81,7 +81,7 @@ def test_etcd_14685_a_background_commit_tears_no_entry_apart() -> None:
 
 
 @pytest.mark.parametrize("sync_seconds", [0.05, 0.5])
-def test_tikv_994_power_goes_while_the_log_is_synced(sync_seconds: float) -> None:
+def test_tikv_994_power_loss_during_log_sync(sync_seconds: float) -> None:
     """TiKV#994 (2016), with real parts: what a follower says must be on its disk (R9 at every
     message), also when the disk takes long, and when power goes before it has done."""
 

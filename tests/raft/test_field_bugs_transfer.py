@@ -10,7 +10,7 @@ from tests.support.raft_sim import Node
 from tests.support.scripted import E, Scripted
 
 
-def test_hashicorp_696_a_transfer_that_was_broken_off_binds_no_later_leadership() -> None:
+def test_hashicorp_696_aborted_transfer_does_not_block_later_term() -> None:
     """hashicorp/raft#696 (2026): A was handing over to B and waited for B to catch up when it lost
     its leadership to C. The transfer's goroutine waited for ever, and its flag "in progress" stayed
     set. Much later A was elected again, and refused every command, without a word and for good."""
@@ -25,7 +25,7 @@ def test_hashicorp_696_a_transfer_that_was_broken_off_binds_no_later_leadership(
     cluster.cut_off(a.id)
     cluster.run(0.9 * E)  # it still believes to lead
     assert a.core is not None
-    a.core.transfer(b.id)
+    a.core.transfer_leadership(b.id)
     cluster.turn(a)
     assert not cluster.propose(a, b"during the transfer"), "it waits for b"
     cluster.lost = lambda m: False
@@ -40,7 +40,7 @@ def test_hashicorp_696_a_transfer_that_was_broken_off_binds_no_later_leadership(
     cluster.commits(b"much later", seconds=E)
 
 
-def test_hashicorp_493_a_transfer_that_fails_gives_the_leader_back() -> None:
+def test_hashicorp_493_leader_resumes_after_failed_transfer() -> None:
     """hashicorp/raft#493 (2022): the flag was cleared only when a transfer succeeded."""
     cluster = Scripted(3)
     cluster.commits(b"before")
@@ -49,7 +49,7 @@ def test_hashicorp_493_a_transfer_that_fails_gives_the_leader_back() -> None:
     b = cluster.node(cluster.numbers(a.id)[0])
     cluster.cut_off(b.id)
     assert a.core is not None
-    a.core.transfer(b.id)
+    a.core.transfer_leadership(b.id)
     cluster.turn(a)
 
     cluster.run(RaftConfig().election_seconds_max + 0.3)
@@ -67,7 +67,7 @@ def hand_over_to(cluster: Scripted, node: Node) -> None:
             return
         assert lead.core is not None
         with suppress(TransferRefused):
-            lead.core.transfer(node.id)
+            lead.core.transfer_leadership(node.id)
         cluster.turn(lead)
         cluster.run(E)
     raise AssertionError("L5: the leadership does not move")

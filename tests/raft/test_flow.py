@@ -38,7 +38,7 @@ T1 = Term(1)
 
 
 def appends(done: Ready, to: int = N2) -> list[AppendEntries]:
-    return [m for m in done.early if isinstance(m, AppendEntries) and m.target == to]
+    return [m for m in done.early_messages if isinstance(m, AppendEntries) and m.target == to]
 
 
 def sent(done: Ready, to: int = N2) -> list[Entry]:
@@ -53,12 +53,12 @@ def propose(replica: Raft, *numbers: int) -> Ready:
 
 def beat(replica: Raft) -> int:
     """Let it send heartbeats; the token of the one for replica 2."""
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     done = effects(replica)
-    return next(m.token for m in done.early if isinstance(m, Heartbeat) and m.target == N2)
+    return next(m.token for m in done.early_messages if isinstance(m, Heartbeat) and m.target == N2)
 
 
-def test_a_follower_that_keeps_up_gets_each_entry_as_it_comes() -> None:
+def test_appends_are_pipelined_to_up_to_date_follower() -> None:
     """Optimistic pipelining: nothing waits for an acknowledgement."""
     replica = leader(1, voters=TWO)
 
@@ -67,7 +67,7 @@ def test_a_follower_that_keeps_up_gets_each_entry_as_it_comes() -> None:
     assert got == [[entry(2, 1)], [entry(3, 1)], [entry(4, 1)]]
 
 
-def test_a_probe_waits_for_its_answer() -> None:
+def test_only_one_probe_is_in_flight() -> None:
     """Where the logs agree is not known yet: one message, not a flood of wrong ones."""
     replica = core(1, voters=TWO)
     first = elect(replica)
@@ -80,7 +80,7 @@ def test_a_probe_waits_for_its_answer() -> None:
     assert sent(effects(replica)) == list(entries("1 1", after=1))
 
 
-def test_a_lost_probe_is_repeated_without_its_entries_when_a_later_heartbeat_is_answered() -> None:
+def test_lost_probe_is_resent_empty_after_heartbeat_reply() -> None:
     replica = core(1, voters=TWO)
     elect(replica)
     token = beat(replica)
@@ -93,7 +93,7 @@ def test_a_lost_probe_is_repeated_without_its_entries_when_a_later_heartbeat_is_
     assert len(sent(effects(replica))) == 1, "then the entries, once more"
 
 
-def test_an_answer_to_a_heartbeat_from_before_the_probe_proves_nothing() -> None:
+def test_stale_heartbeat_reply_does_not_resend_probe() -> None:
     replica = core(1, voters=TWO, config=LAB)
     elect(replica)
 
@@ -102,7 +102,7 @@ def test_an_answer_to_a_heartbeat_from_before_the_probe_proves_nothing() -> None
     assert appends(effects(replica)) == []
 
 
-def test_a_lost_append_is_found_by_a_bare_message_and_sent_again() -> None:
+def test_lost_append_is_detected_by_empty_append_and_resent() -> None:
     replica = leader(1, voters=TWO)
     assert sent(propose(replica, 2, 3)) == list(entries("1 1", after=1))
     token = beat(replica)
@@ -133,7 +133,7 @@ def test_a_slow_append_is_not_sent_again() -> None:
     assert (total, replica.commit) == ([], 3)
 
 
-def test_one_rejection_is_followed_once() -> None:
+def test_burst_of_rejections_triggers_one_resend() -> None:
     """Of a burst behind a lost message each is rejected; only the first moves anything."""
     replica = leader(1, voters=TWO)
     for n in (2, 3, 4, 5):
@@ -148,7 +148,7 @@ def test_one_rejection_is_followed_once() -> None:
     assert again == list(entries("1 1 1 1", after=1))
 
 
-def test_a_rejection_that_comes_seconds_late_changes_nothing() -> None:
+def test_stale_rejection_is_ignored() -> None:
     """Long reordering: it was answered long ago, and following it would send all again."""
     replica = leader(1, voters=TWO)
     propose(replica, 2, 3)
@@ -160,11 +160,11 @@ def test_a_rejection_that_comes_seconds_late_changes_nothing() -> None:
         replica.step(rejection, NOW + 12)
 
     progress = replica.progress[N2]
-    assert (progress.match, progress.next, progress.sending) == (3, 5, ProgressState.REPLICATE)
+    assert (progress.match, progress.next, progress.state) == (3, 5, ProgressState.REPLICATE)
     assert appends(effects(replica)) == []
 
 
-def test_a_rejection_never_moves_next_to_or_below_what_is_acknowledged() -> None:
+def test_rejection_keeps_next_index_above_match_index() -> None:
     replica = core(1, "1 1 1", voters=TWO)
     elect(replica)
     replica.progress[N2].match = Index(2)
@@ -175,7 +175,7 @@ def test_a_rejection_never_moves_next_to_or_below_what_is_acknowledged() -> None
     assert replica.progress[N2].next == 3
 
 
-def test_a_rejection_of_what_was_acknowledged_is_not_answered_with_the_same_again() -> None:
+def test_rejection_at_match_index_triggers_no_resend() -> None:
     """Late, or of a replica that lost data: either way not a message for a message for ever."""
     replica = leader(1, voters=TWO)
     propose(replica, 2)
@@ -225,7 +225,7 @@ def test_an_append_is_bounded_by_bytes_or_one_entry() -> None:
     assert got == [[100], [100], [1000], [10]], "a counted entry is its data and 64 bytes"
 
 
-def test_followers_at_the_same_place_share_one_slice() -> None:
+def test_followers_at_same_index_share_one_slice() -> None:
     """The same tuple object: the codec and the log do the work once."""
     replica = leader(1)
 
@@ -234,7 +234,7 @@ def test_followers_at_the_same_place_share_one_slice() -> None:
     assert appends(done, N2)[0].entries is appends(done, N3)[0].entries
 
 
-def test_each_entry_travels_once_to_each_follower_without_loss() -> None:
+def test_each_entry_is_sent_once_per_follower_without_loss() -> None:
     """Lab 3B: ten commands of 5,000 bytes to two followers may cost 200 kB, and need 100."""
     leads = leader(1, config=LAB)
     followers = {n: core(n, config=LAB) for n in (N2, N3)}
@@ -248,8 +248,8 @@ def test_each_entry_travels_once_to_each_follower_without_loss() -> None:
         for _ in range(6):  # message rounds, a heartbeat among them
             now += 0.03
             if now >= leads.deadline:
-                leads.timeout(now)
-            for message in effects(leads, now).early:
+                leads.tick(now)
+            for message in effects(leads, now).early_messages:
                 if isinstance(message, AppendEntries):
                     bytes_sent += sum(len(e.data) for e in message.entries)
                     messages_sent += 1
@@ -266,7 +266,7 @@ def test_each_entry_travels_once_to_each_follower_without_loss() -> None:
 # Bounds of memory
 
 
-def test_proposals_beyond_the_bound_are_refused_until_something_commits() -> None:
+def test_proposals_over_uncommitted_limit_are_rejected() -> None:
     """Invariant B2: back to 0 when all is committed."""
     replica = leader(1, voters=TWO, config=replace(PRODUCTION, uncommitted_bytes_max=100))
     replica.propose(b"x" * 60)
@@ -282,13 +282,13 @@ def test_proposals_beyond_the_bound_are_refused_until_something_commits() -> Non
         replica.propose(b"x")
 
 
-def test_committed_entries_wait_in_the_log_while_the_machine_lags() -> None:
+def test_committed_entries_are_held_while_state_machine_lags() -> None:
     config = replace(PRODUCTION, unapplied_bytes_max=1, append_bytes_max=1)
     replica = leader(1, voters=membership(1), config=config)
     for n in (2, 3):
         replica.propose(b"%d/1" % n)
     ready = replica.ready()
-    replica.persisted(*ready.entries[-1].id)
+    replica.on_persisted(*ready.entries[-1].id)
     assert replica.commit == 3
 
     assert replica.ready().committed == entries("1", after=1)
@@ -297,20 +297,20 @@ def test_committed_entries_wait_in_the_log_while_the_machine_lags() -> None:
     assert replica.ready().committed == entries("1", after=2)
 
 
-def test_while_nothing_is_applied_one_page_waits_and_no_more() -> None:
+def test_paused_apply_hands_out_at_most_one_page() -> None:
     """The bound is each group's: of hundreds on one node it is none."""
     replica = leader(1, config=replace(PRODUCTION, append_bytes_max=1))
     propose(replica, 2, 3, 4)
-    replica.hold_back(on=True)
+    replica.throttle_apply(on=True)
     replica.step(ack(2, replica, 4), NOW + 10)
 
     first = replica.ready().committed
     assert len(first) == 1 and replica.ready().committed == ()
-    replica.hold_back(on=False)
+    replica.throttle_apply(on=False)
     assert [entry.index for _ in range(2) for entry in replica.ready().committed] == [3, 4]
 
 
-def test_a_page_never_skips_what_it_did_not_hold() -> None:
+def test_committed_entry_pagination_skips_nothing() -> None:
     """Safeguard B20 (etcd-io/raft 8ecce32): applied := commit though one page was applied."""
     replica = core(1, "1 1 1 1 1", voters=TWO, config=replace(PRODUCTION, append_bytes_max=150))
     replica.step(Heartbeat(N2, N1, T1, Index(5)), NOW)
@@ -323,7 +323,7 @@ def test_a_page_never_skips_what_it_did_not_hold() -> None:
     assert tuple(e for page in pages for e in page) == entries("1 1 1 1 1")
 
 
-def test_applying_out_of_order_is_a_broken_invariant() -> None:
+def test_applying_out_of_order_asserts() -> None:
     replica = core(1, "1 1", voters=TWO)
 
     with pytest.raises(AssertionError, match="applied index moved backward or past"):
@@ -344,17 +344,17 @@ def test_applying_out_of_order_is_a_broken_invariant() -> None:
     ],
     ids=lambda value: "" if isinstance(value, dict) else value.split()[0],
 )
-def test_a_configuration_that_cannot_work_is_refused(fields: dict[str, float], says: str) -> None:
+def test_invalid_config_is_rejected(fields: dict[str, float], says: str) -> None:
     with pytest.raises(ValueError, match=says):
         RaftConfig(**fields)  # type: ignore[arg-type]
 
 
-def test_an_unwise_configuration_is_allowed_and_warned_about() -> None:
+def test_risky_config_is_accepted_with_warning() -> None:
     assert RaftConfig().warnings() == ()
     (warning,) = RaftConfig(election_seconds_min=0.4).warnings()
     assert "below 5 x heartbeat_seconds" in warning
 
 
-def test_the_switch_has_two_positions() -> None:
+def test_check_quorum_is_off_only_in_lab_mode() -> None:
     assert RaftConfig().checks_quorum
     assert not RaftConfig(mode=Mode.LAB).checks_quorum

@@ -40,13 +40,13 @@ PARCELS = [
 FRAME = CODEC.pack(PARCELS)
 
 
-def test_a_frame_says_who_sent_it_and_all_that_was_packed() -> None:
+def test_frame_round_trips_sender_and_envelopes() -> None:
     frame = CODEC.unpack(FRAME)
 
     assert (frame.node, frame.address, frame.envelopes) == ("n1", "here", PARCELS)
 
 
-def test_a_frame_says_whether_its_sender_has_room_when_it_is_packed() -> None:
+def test_frame_carries_senders_current_disk_space_flag() -> None:
     codec = FrameCodec(b"c" * 16, NodeId("n2"), "there")
     assert codec.unpack(codec.pack(PARCELS)).has_disk_space
     codec.has_disk_space = lambda: False
@@ -54,7 +54,7 @@ def test_a_frame_says_whether_its_sender_has_room_when_it_is_packed() -> None:
     assert not CODEC.unpack(codec.pack([])).has_disk_space
 
 
-def test_a_flipped_bit_is_noticed_wherever_it_is() -> None:
+def test_any_bit_flip_is_detected() -> None:
     """Fault N12. Without the checksum a term, an index or a value would be another, unnoticed."""
     for bit in range(8 * len(FRAME)):
         damaged = bytearray(FRAME)
@@ -65,14 +65,14 @@ def test_a_flipped_bit_is_noticed_wherever_it_is() -> None:
 
 
 @pytest.mark.parametrize("length", [0, 1, CHECKSUM_BYTES, CHECKSUM_BYTES + 1, len(FRAME) - 1])
-def test_a_frame_without_its_end_is_refused(length: int) -> None:
+def test_truncated_frame_is_rejected(length: int) -> None:
     with pytest.raises(BadMessage):
         CODEC.unpack(FRAME[:length])
 
 
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=80))
-def test_bytes_with_a_right_checksum_are_still_looked_at(data: bytes) -> None:
+def test_malformed_payload_with_valid_checksum_is_rejected(data: bytes) -> None:
     with pytest.raises(BadMessage):
         CODEC.unpack(crc32(data).to_bytes(CHECKSUM_BYTES, "big") + data)
 
@@ -91,7 +91,7 @@ def test_bytes_with_a_right_checksum_are_still_looked_at(data: bytes) -> None:
         ([1, b"c" * 16, "n1", "here", True, [[1, b"u", 2, [2, 1, -5, 1]]]], "chunk reply"),
     ],
 )
-def test_a_whole_frame_of_something_else_is_told_by_reason(fields: list[object], says: str) -> None:
+def test_foreign_frame_is_rejected_with_reason(fields: list[object], says: str) -> None:
     packed = msgpack.packb(fields)
 
     with pytest.raises(BadMessage, match=says):

@@ -110,7 +110,7 @@ def test_clients_that_write_in_a_loop_share_each_round(count):
     [arrivals(100), arrivals(500), arrivals(2000), clients(4, 10 * ROUND), clients(32, 20 * ROUND)],
     ids=["100/s", "500/s", "2000/s", "4 clients with pauses", "32 clients with pauses"],
 )
-def test_writes_do_not_wait_for_clients_that_stay_away(load):
+def test_writes_do_not_wait_for_idle_clients(load):
     """A write waits for half of the round in flight on average, and then for its own."""
     assert mean(latencies(load, seconds=20)) < 1.6
 

@@ -17,8 +17,14 @@ from raft.errors import NotLeader, OutcomeUnknown, RaftError
 from raft.host.envelope import Envelope
 from raft.host.frames import CHECKSUM_BYTES, FORMAT, FrameCodec
 from raft.host.group_commit import HOLD_SECONDS
-from raft.host.host import LARGE_TIMES, REASONS_MAX, SENDER_MISMATCH, CompactionConfig, Host
-from raft.host.replica import APPLY_BEHIND_MAX, Replica
+from raft.host.host import (
+    DROP_REASONS_MAX,
+    LARGE_LOG_FACTOR,
+    SENDER_MISMATCH,
+    CompactionConfig,
+    Host,
+)
+from raft.host.replica import APPLY_LAG_MAX, Replica
 from raft.types import Member, NodeId, ReplicaId, Role
 from tests.support.hosts import CLUSTER, GID, UUID, Node, World, ledger
 
@@ -43,7 +49,7 @@ async def submit(world: World, command: bytes) -> None:
             return
 
 
-def test_a_group_is_born_with_one_voter_and_grows_through_its_log() -> None:
+def test_group_bootstraps_with_one_voter_and_grows() -> None:
     async def main() -> None:
         world = await three(1)
 
@@ -57,7 +63,7 @@ def test_a_group_is_born_with_one_voter_and_grows_through_its_log() -> None:
     run(main())
 
 
-def test_everybody_applies_the_same_commands_in_the_same_order() -> None:
+def test_replicas_apply_same_commands_in_same_order() -> None:
     async def main() -> None:
         world = await three(2)
         commands = [b"%d" % i for i in range(200)]
@@ -71,20 +77,20 @@ def test_everybody_applies_the_same_commands_in_the_same_order() -> None:
     run(main())
 
 
-def test_a_leadership_that_ends_answers_some_of_what_is_committed_and_stops_nobody(
+def test_step_down_answers_bounded_backlog_and_rest_is_unknown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """What waits to be applied may be a lot: that is why leaderships end. The rest is unknown to
     those who wait, and is applied all the same."""
     monkeypatch.setattr(raft.host.replica, "APPLY_ENTRIES_MAX", 2)
-    monkeypatch.setattr(raft.host.replica, "LAST_SLICES_MAX", 3)
+    monkeypatch.setattr(raft.host.replica, "FINAL_BATCHES_MAX", 3)
 
     async def main() -> None:
         world = await three(9)
         leader = await world.leader()
         commands = [b"%d" % i for i in range(20)]
         with monkeypatch.context() as held_up:
-            held_up.setattr(Replica, "may_apply", False)
+            held_up.setattr(Replica, "should_apply", False)
             before = leader.replica.applied
             waiting = []
             for command in commands:  # an entry each
@@ -93,7 +99,7 @@ def test_a_leadership_that_ends_answers_some_of_what_is_committed_and_stops_nobo
             await world.until(lambda: len(leader.replica._committed) == len(commands))
             others = [node.address for node in world.nodes.values() if node is not leader]
             world.network.isolate(leader.address, others)
-            await world.until(lambda: not leader.replica.leads)
+            await world.until(lambda: not leader.replica.is_leader)
             assert leader.replica.applied == before + 6
         outcomes = await asyncio.gather(*waiting, return_exceptions=True)
         assert outcomes[:6] == list(range(1, 7))
@@ -106,7 +112,7 @@ def test_a_leadership_that_ends_answers_some_of_what_is_committed_and_stops_nobo
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_what_was_acknowledged_survives_a_power_cut_of_every_node(seed: int) -> None:
+def test_acknowledged_writes_survive_power_loss_on_all_nodes(seed: int) -> None:
     async def main() -> None:
         world = await three(seed)
         for i in range(20):
@@ -169,7 +175,7 @@ def test_a_follower_far_behind_gets_a_snapshot_and_keeps_it_through_a_crash(seed
 
 
 @pytest.mark.patches
-def test_a_log_of_large_entries_is_cut_seldom_and_to_half_its_bound() -> None:
+def test_log_of_large_entries_is_compacted_rarely_to_half_limit() -> None:
     """A few entries, such as the chunks of an incoming shard, can exceed the log's byte limit. Each
     log compaction costs a flush, so it must free enough: frequent flushes create small tables that
     LevelDB compacts repeatedly."""
@@ -196,7 +202,7 @@ def test_a_log_of_large_entries_is_cut_seldom_and_to_half_its_bound() -> None:
 
 
 @pytest.mark.slow
-def test_a_log_of_entries_with_files_of_their_own_may_be_longer() -> None:
+def test_entries_in_value_files_allow_a_longer_log() -> None:
     """A follower that is away for some seconds while a file is written must not need a snapshot of
     everything: these entries take no room of their own."""
 
@@ -211,12 +217,12 @@ def test_a_log_of_entries_with_files_of_their_own_may_be_longer() -> None:
             held = [node.host.log_bytes(GID) for node in world.nodes.values() if node.host]
             highest = max(highest, *held)
 
-        assert 7_000_000 <= highest <= LARGE_TIMES * 1_000_000 + 2 * LARGE_BYTES
+        assert 7_000_000 <= highest <= LARGE_LOG_FACTOR * 1_000_000 + 2 * LARGE_BYTES
 
         hosts = [node.host for node in world.nodes.values() if node.host]
         assert min(host.log_bytes(GID) for host in hosts) > 2_000_000
         for host in hosts:
-            host.watch_disk(lambda: False)
+            host.set_disk_space_check(lambda: False)
         await asyncio.sleep(5)
         assert max(host.log_bytes(GID) for host in hosts) <= 1_000_000  # deletes give room back
 
@@ -234,7 +240,7 @@ def count_flushes(host: Host, flushes: dict[NodeId, int]) -> None:
     host.compact = counted  # type: ignore[method-assign]
 
 
-def test_a_read_barrier_on_any_replica_sees_what_was_acknowledged() -> None:
+def test_read_barrier_on_any_replica_sees_acknowledged_writes() -> None:
     async def main() -> None:
         world = await three(3)
         for i in range(10):
@@ -246,7 +252,7 @@ def test_a_read_barrier_on_any_replica_sees_what_was_acknowledged() -> None:
     run(main())
 
 
-def test_reads_of_a_group_that_nothing_happens_to_wait_for_no_heartbeat() -> None:
+def test_reads_on_idle_group_do_not_wait_for_heartbeat() -> None:
     """Nor does one that came in while others were confirmed."""
 
     async def main() -> None:
@@ -284,23 +290,23 @@ def test_a_deposed_leader_answers_no_read_and_no_command() -> None:
     run(main())
 
 
-def test_one_broken_machine_stops_one_replica_and_says_why() -> None:
+def test_state_machine_error_stops_only_its_replica() -> None:
     async def main() -> None:
         world = await three(5)
-        victim = next(n for n in world.nodes.values() if not n.replica.leads)
+        victim = next(n for n in world.nodes.values() if not n.replica.is_leader)
         _break(victim)
 
         await submit(world, b"a")
-        await world.until(lambda: victim.replica.stopped_because is not None)
+        await world.until(lambda: victim.replica.stop_reason is not None)
         await submit(world, b"b")
 
-        assert victim.replica.stopped_because == "ZeroDivisionError: a bug"
+        assert victim.replica.stop_reason == "ZeroDivisionError: a bug"
         assert victim.host is not None and victim.host.replicas[GID] is victim.replica
 
     run(main())
 
 
-def test_a_leader_that_has_stopped_hands_nothing_over() -> None:
+def test_stopped_leader_rejects_leadership_transfer() -> None:
     """A stopped replica sends no messages, so it must not report a transfer as started."""
 
     async def main() -> None:
@@ -309,10 +315,10 @@ def test_a_leader_that_has_stopped_hands_nothing_over() -> None:
         heir = next(n for n in world.nodes.values() if n is not victim)
         _break(victim)
         victim.replica.propose(b"a")
-        await world.until(lambda: victim.replica.stopped_because is not None)
+        await world.until(lambda: victim.replica.stop_reason is not None)
 
         with pytest.raises(NotLeader):
-            victim.replica.transfer(heir.replica.id)
+            victim.replica.transfer_leadership(heir.replica.id)
 
     run(main())
 
@@ -324,15 +330,15 @@ def _break(node: Node) -> None:
     node.rsm.machine.apply = apply  # type: ignore[method-assign]
 
 
-def test_leadership_is_handed_over_on_request() -> None:
+def test_leadership_is_transferred_on_request() -> None:
     async def main() -> None:
         world = await three(6)
         await submit(world, b"a")
         old = await world.leader()
         assert old.host is not None
 
-        old.host.hand_over()
-        await world.until(lambda: not old.replica.leads, seconds=1)
+        old.host.transfer_leaderships()
+        await world.until(lambda: not old.replica.is_leader, seconds=1)
         await submit(world, b"b")
 
         assert (await world.leader()) is not old
@@ -341,7 +347,7 @@ def test_leadership_is_handed_over_on_request() -> None:
 
 
 @pytest.mark.parametrize("avoided", [0, 1])
-def test_leadership_is_not_handed_to_a_node_that_is_to_be_avoided(avoided: int) -> None:
+def test_leadership_transfer_skips_avoided_nodes(avoided: int) -> None:
     async def main() -> None:
         world = await three(6)
         await submit(world, b"a")
@@ -350,15 +356,15 @@ def test_leadership_is_not_handed_to_a_node_that_is_to_be_avoided(avoided: int) 
         assert old.host is not None
         others = [name for name, node in world.nodes.items() if node is not old]
 
-        old.host.hand_over([others.pop(avoided)])
-        await world.until(lambda: not old.replica.leads, seconds=1)
+        old.host.transfer_leaderships([others.pop(avoided)])
+        await world.until(lambda: not old.replica.is_leader, seconds=1)
 
         assert (await world.leader()) is world.nodes[others[0]]
 
     run(main())
 
 
-def test_a_node_that_has_room_again_counts_again() -> None:
+def test_voter_with_freed_disk_space_counts_toward_quorum_again() -> None:
     async def main() -> None:
         world = await three(6)
         leader = await world.leader()
@@ -372,16 +378,16 @@ def test_a_node_that_has_room_again_counts_again() -> None:
 
         one, other = [node for node in world.nodes.values() if node is not leader]
         say(one, has_disk_space=False)
-        assert host.has_room(GID), "a majority has"
+        assert host.quorum_has_space(GID), "a majority has"
         say(other, has_disk_space=False)
-        assert not host.has_room(GID)
+        assert not host.quorum_has_space(GID)
         say(one, has_disk_space=True)
-        assert host.has_room(GID)
+        assert host.quorum_has_space(GID)
 
     run(main())
 
 
-def test_the_room_of_a_dead_node_is_of_no_use() -> None:
+def test_dead_voter_does_not_count_toward_disk_space_quorum() -> None:
     """With one voter dead and one full, no quorum has space; more writes would stop the full
     one."""
 
@@ -392,15 +398,15 @@ def test_the_room_of_a_dead_node_is_of_no_use() -> None:
         assert host is not None
         full, dead = [node for node in world.nodes.values() if node is not leader]
         assert full.host is not None
-        full.host.watch_disk(lambda: False)
+        full.host.set_disk_space_check(lambda: False)
 
         await asyncio.sleep(2)
-        assert host.has_room(GID), "the other two write"
+        assert host.quorum_has_space(GID), "the other two write"
         dead.crash()
         await asyncio.sleep(2)
 
-        assert leader.replica.leads
-        assert not host.has_room(GID)
+        assert leader.replica.is_leader
+        assert not host.quorum_has_space(GID)
 
     run(main())
 
@@ -411,17 +417,17 @@ def test_a_replica_that_stopped_keeps_no_entries_in_memory() -> None:
         for number in range(20):
             await submit(world, b"%d" % number)
         leader = await world.leader()
-        assert leader.host is not None and leader.host.entry_memory.used > 0
+        assert leader.host is not None and leader.host.entry_cache.used > 0
 
         leader.replica.stop("enough")
 
-        assert leader.host.entry_memory.used == 0
+        assert leader.host.entry_cache.used == 0
 
     run(main())
 
 
 @pytest.mark.slow
-def test_a_follower_applies_under_a_load_that_never_pauses() -> None:
+def test_follower_applies_under_continuous_load() -> None:
     """Its disk is slower than entries come in: the next save begins with the end of the last."""
 
     async def main() -> None:
@@ -435,8 +441,8 @@ def test_a_follower_applies_under_a_load_that_never_pauses() -> None:
             await asyncio.sleep(0.002)
 
         committed = leader.replica.core.commit
-        assert committed > 4 * APPLY_BEHIND_MAX
-        assert follower.replica.applied > committed - 2 * APPLY_BEHIND_MAX
+        assert committed > 4 * APPLY_LAG_MAX
+        assert follower.replica.applied > committed - 2 * APPLY_LAG_MAX
         await asyncio.gather(*writes)
 
     run(main())
@@ -458,7 +464,7 @@ def test_a_backlog_is_applied_without_waiting_for_heartbeats() -> None:
     run(main())
 
 
-def test_a_node_that_stops_leaves_a_hand_over_as_it_is() -> None:
+def test_shutdown_keeps_target_of_in_flight_transfer() -> None:
     """To another than it would choose now."""
 
     async def main() -> None:
@@ -467,36 +473,36 @@ def test_a_node_that_stops_leaves_a_hand_over_as_it_is() -> None:
         slow, quick = [node for node in world.nodes.values() if node is not leader]
         world.network.cut(leader.address, slow.address)
         await submit(world, b"a")
-        leader.replica.transfer(slow.replica.id)
+        leader.replica.transfer_leadership(slow.replica.id)
         assert leader.host is not None
         assert leader.replica.core.best_successor() == quick.replica.id
 
-        leader.host.hand_over()
+        leader.host.transfer_leaderships()
 
         assert leader.replica.core.transfer_target == slow.replica.id
 
     run(main())
 
 
-def test_why_frames_were_not_taken_is_counted_for_a_bounded_number_of_reasons() -> None:
+def test_dropped_frame_reasons_are_bounded() -> None:
     """They may quote what a stranger sent."""
 
     async def main() -> None:
         world = await three(6)
         host = (await world.leader()).host
         assert host is not None
-        for number in range(3 * REASONS_MAX):
+        for number in range(3 * DROP_REASONS_MAX):
             fields = (FORMAT, CLUSTER, "n2", "n2", True, [[GID, UUID, f"kind {number}", []]])
             packed = msgpack.packb(fields)
             host.receive(crc32(packed).to_bytes(CHECKSUM_BYTES, "big") + packed)
 
-        assert sum(host.dropped.values()) >= 3 * REASONS_MAX
-        assert len(host.dropped) <= REASONS_MAX + 1
+        assert sum(host.dropped.values()) >= 3 * DROP_REASONS_MAX
+        assert len(host.dropped) <= DROP_REASONS_MAX + 1
 
     run(main())
 
 
-def test_a_leader_is_answered_where_it_was_heard_whatever_an_uncommitted_membership_says() -> None:
+def test_reply_goes_to_sender_despite_uncommitted_membership() -> None:
     """An uncommitted membership may map the leader's replica ID to another node. The follower must
     reply to the node that sent the message.
 
@@ -524,12 +530,12 @@ def test_a_leader_is_answered_where_it_was_heard_whatever_an_uncommitted_members
         old.replica.change_members(add=[(NodeId("n6"), world.nodes["n6"].address)])
         await world.until(lambda: _learners(follower) == [(ReplicaId(6), "n6")], seconds=1)
         old.crash()
-        await world.until(lambda: any(node.replica.leads for node in rest))
+        await world.until(lambda: any(node.replica.is_leader for node in rest))
         second = await world.leader()
         await submit(world, b"b")
         seventh = await _add(world, second, "n7")
-        second.replica.transfer(ReplicaId(6))
-        await world.until(lambda: seventh.replica.leads)
+        second.replica.transfer_leadership(ReplicaId(6))
+        await world.until(lambda: seventh.replica.is_leader)
         assert _learners(follower) == [(ReplicaId(6), "n6")]
         world.network.heal()
 
@@ -560,7 +566,7 @@ def _learners(node: Node) -> list[tuple[ReplicaId, str]]:
     return [(member.id, str(member.node)) for member in node.replica.core.membership.learners]
 
 
-def test_a_node_speaks_for_itself_alone() -> None:
+def test_messages_impersonating_another_node_are_dropped() -> None:
     """Its certificate says which node it is: a vote or an acknowledgement in another's name would
     count as that one's."""
 

@@ -34,20 +34,20 @@ seen: Counter[str] = Counter()
 @pytest.mark.parametrize(
     "first", release_except(range(FIRST, FIRST + SEEDS, BATCH), FIRST, FIRST + 2 * BATCH)
 )
-def test_no_schedule_breaks_a_promise(first: int) -> None:
+def test_invariants_hold_under_random_faults(first: int) -> None:
     for seed in range(first, min(first + BATCH, FIRST + SEEDS)):
         seen.update(replay(seed))
 
 
 @pytest.mark.release
-def test_the_schedules_reached_the_rare_places() -> None:
+def test_fault_schedules_reach_rare_states() -> None:
     """A simulation that never visits the hard states proves nothing. Runs after the one above."""
     missed = [probe for probe in PROBES if not seen[probe]]
 
     assert missed == [] or len(seen) == 0 or SEEDS < DEFAULT
 
 
-def test_a_seed_is_a_run() -> None:
+def test_same_seed_reproduces_the_run() -> None:
     """The same seed twice: the same messages, entries and answers."""
     first, again = live(3), live(3)
 

@@ -24,7 +24,7 @@ from raft.errors import NotLeader, RaftError, ReplicaStopped, Unavailable
 from raft.host.envelope import Envelope
 from raft.host.host import HOUSEKEEPING_SECONDS, CompactionConfig
 from raft.host.replica import Replica
-from raft.host.snapshot_stream import REPEATS_MAX
+from raft.host.snapshot_stream import CHUNK_ATTEMPTS_MAX
 from raft.types import (
     Entry,
     EntryId,
@@ -83,7 +83,7 @@ async def behind(world: ChaosWorld, leader: ChaosNode) -> ChaosNode:
     follower.power_cut()
     last = leader.replica.core.log.last.index
     if leader.replica.transfers.floor is not None:  # the one before is waited for a while
-        await asyncio.sleep(2 * REPEATS_MAX * QUICK.snapshot_reply_seconds)
+        await asyncio.sleep(2 * CHUNK_ATTEMPTS_MAX * QUICK.snapshot_reply_seconds)
     await fill(world, leader)
     assert leader.host is not None
     await leader.host.compact()
@@ -97,7 +97,7 @@ async def behind(world: ChaosWorld, leader: ChaosNode) -> ChaosNode:
 @pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize("gentle", [False, True], ids=["power cut", "process ended"])
-def test_an_installation_may_be_cut_at_any_moment(gentle: bool) -> None:
+def test_replica_recovers_from_interrupted_snapshot_install(gentle: bool) -> None:
     """Each time a little later, until it is over; each time the replica must come back."""
 
     async def main() -> int:
@@ -141,13 +141,13 @@ async def all_is_sent(leader: ChaosNode, follower: ChaosNode) -> None:
 def watch_install(follower: ChaosNode) -> "asyncio.Future[Ready]":
     """Done in the turn in which the follower begins to install a snapshot, with what says so."""
     begins: asyncio.Future[Ready] = asyncio.get_running_loop().create_future()
-    install = follower.replica._install
+    install = follower.replica._install_snapshot
 
     def watched(ready: Ready, meta: SnapshotMeta) -> Coroutine[Any, Any, None]:
         begins.set_result(ready)
         return install(ready, meta)
 
-    follower.replica._install = watched  # type: ignore[method-assign]
+    follower.replica._install_snapshot = watched  # type: ignore[method-assign]
     return begins
 
 
@@ -156,7 +156,7 @@ def _agrees(node: ChaosNode, leader: ChaosNode) -> bool:
 
 
 @pytest.mark.patches
-def test_rows_and_what_mirrors_them_change_in_one_step() -> None:
+def test_install_switches_rows_and_machine_state_atomically() -> None:
     """Whoever looks while a snapshot is being installed sees one state or the other."""
 
     async def main() -> None:
@@ -177,7 +177,7 @@ def test_rows_and_what_mirrors_them_change_in_one_step() -> None:
 
 
 @pytest.mark.patches
-def test_what_was_committed_and_is_covered_by_a_snapshot_is_not_applied_again() -> None:
+def test_entries_covered_by_snapshot_are_not_reapplied() -> None:
     """A follower saves before it applies. So where its disk stands still, entries that are
     committed wait for their turn; and a snapshot may come to take their place, because the leader
     sends no more entries than it may, and cuts its log."""
@@ -225,7 +225,7 @@ class Behind:
 
 
 @pytest.mark.patches
-def test_while_its_disk_is_behind_a_leader_applies_nothing_and_leads_on() -> None:
+def test_leader_under_disk_backpressure_pauses_apply_and_leads() -> None:
     async def main() -> None:
         world, leader = await three()
         await world.submit(leader, b"before")
@@ -237,7 +237,7 @@ def test_while_its_disk_is_behind_a_leader_applies_nothing_and_leads_on() -> Non
         assert leader.replica.core.commit > leader.replica.applied == applied
         one, other = others(world, leader)
         assert _agrees(one, other) and one.replica.applied > applied
-        assert (leader.replica.leads, leader.replica.core.term) == (True, term)
+        assert (leader.replica.is_leader, leader.replica.core.term) == (True, term)
 
         disk.catch_up()
         await waiting
@@ -248,12 +248,12 @@ def test_while_its_disk_is_behind_a_leader_applies_nothing_and_leads_on() -> Non
 
 
 @pytest.mark.patches
-def test_a_leader_whose_disk_stays_behind_hands_over() -> None:
+def test_leader_under_prolonged_disk_backpressure_transfers() -> None:
     async def main() -> None:
         world, leader = await three()
         disk = Behind(leader)
         waiting = asyncio.ensure_future(world.submit(leader, b"nobody is answered"))
-        await world.until(lambda: not leader.replica.leads)
+        await world.until(lambda: not leader.replica.is_leader)
         await world.until(lambda: world.leading() not in (None, leader))
         disk.catch_up()
         await asyncio.gather(waiting, return_exceptions=True)
@@ -263,7 +263,7 @@ def test_a_leader_whose_disk_stays_behind_hands_over() -> None:
 
 
 @pytest.mark.patches
-def test_how_far_behind_a_replica_is_does_not_depend_on_the_heartbeats() -> None:
+def test_replica_lag_is_independent_of_heartbeat_interval() -> None:
     """A follower at rest asks by them, and seldom. Who has just led is not behind at all."""
 
     async def main() -> None:
@@ -275,27 +275,27 @@ def test_how_far_behind_a_replica_is_does_not_depend_on_the_heartbeats() -> None
         most = 0.0
         for _ in range(300):
             await asyncio.sleep(0.3)
-            most = max(most, *(node.replica.behind_seconds for node in world.all))
+            most = max(most, *(node.replica.lag_seconds for node in world.all))
         assert most == 0.0
         assert leader.host is not None
-        leader.host.hand_over()
-        await world.until(lambda: not leader.replica.leads)
-        assert leader.replica.behind_seconds == 0.0
+        leader.host.transfer_leaderships()
+        await world.until(lambda: not leader.replica.is_leader)
+        assert leader.replica.lag_seconds == 0.0
 
     run(main())
 
 
 @pytest.mark.patches
-def test_a_snapshot_comes_no_faster_than_the_disk_takes_it() -> None:
+def test_snapshot_stream_respects_disk_backpressure() -> None:
     async def main() -> None:
         world, leader = await three(SHORT_LOGS)
         follower = await behind(world, leader)
         follower.power_up()
         await world.until(lambda: follower.up and follower.has_replica)
         disk = Behind(follower)
-        await world.until(lambda: follower.replica.transfers.receiver._expects > 0)
+        await world.until(lambda: follower.replica.transfers.receiver._next_chunk > 0)
         await asyncio.sleep(2 * QUICK.snapshot_reply_seconds)
-        assert follower.replica.transfers.receiver._expects == 1
+        assert follower.replica.transfers.receiver._next_chunk == 1
 
         disk.catch_up()
         await world.until(lambda: _agrees(follower, leader))
@@ -305,7 +305,7 @@ def test_a_snapshot_comes_no_faster_than_the_disk_takes_it() -> None:
 
 
 @pytest.mark.patches
-def test_a_term_and_a_vote_are_saved_in_order_around_an_installation() -> None:
+def test_hard_state_is_saved_in_order_during_snapshot_install() -> None:
     """The snapshot tells of a term that was not heard of; while it is installed, another comes."""
 
     async def main() -> None:
@@ -324,9 +324,9 @@ def test_a_term_and_a_vote_are_saved_in_order_around_an_installation() -> None:
         assert (await begins).hard_state == HardState(Term(term + 1))
         last = leader.replica.core.log.last
         campaign = RequestVote(third.id, replica.id, Term(term + 2), last, transfer=True)
-        replica.take(campaign, "n9")
+        replica.receive(campaign, "n9")
 
-        await world.until(lambda: not replica.installing or replica.stopped_because is not None)
+        await world.until(lambda: not replica.installing or replica.stop_reason is not None)
         world.look_for_silent()
         assert (replica.core.term, replica.core.vote) == (term + 2, third.id)
         await world.until(lambda: _agrees(follower, leader))
@@ -337,7 +337,7 @@ def test_a_term_and_a_vote_are_saved_in_order_around_an_installation() -> None:
 # Snapshots on their way out
 
 
-def test_a_stream_ends_with_the_leadership_that_began_it() -> None:
+def test_snapshot_stream_is_cancelled_on_step_down() -> None:
     async def main() -> None:
         world, leader = await three(SHORT_LOGS)
         follower = await behind(world, leader)
@@ -349,7 +349,7 @@ def test_a_stream_ends_with_the_leadership_that_began_it() -> None:
         assert leader.replica.transfers.floor is not None and leader.replica._tasks
 
         world.network.isolate(leader.address, [node.address for node in world.all])
-        await world.until(lambda: not leader.replica.leads)
+        await world.until(lambda: not leader.replica.is_leader)
         await asyncio.sleep(0.01)
 
         assert leader.replica.transfers.floor is None
@@ -358,7 +358,7 @@ def test_a_stream_ends_with_the_leadership_that_began_it() -> None:
     run(main())
 
 
-def test_the_log_is_kept_from_where_a_stream_began() -> None:
+def test_snapshot_stream_blocks_compaction_past_its_index() -> None:
     async def main() -> None:
         world, leader = await three(SHORT_LOGS)
         follower = await behind(world, leader)
@@ -379,7 +379,7 @@ def test_the_log_is_kept_from_where_a_stream_began() -> None:
     run(main())
 
 
-def test_one_snapshot_is_enough_while_the_group_writes_on() -> None:
+def test_follower_needs_only_one_snapshot_under_writes() -> None:
     """What the follower lacks behind it is there until it has fetched it, and no longer."""
 
     async def main() -> None:
@@ -403,7 +403,7 @@ def test_one_snapshot_is_enough_while_the_group_writes_on() -> None:
     run(main())
 
 
-def test_a_follower_that_dies_with_its_snapshot_does_not_hold_the_log() -> None:
+def test_follower_crash_after_snapshot_unblocks_compaction() -> None:
     async def main() -> None:
         world, leader = await three(SHORT_LOGS)
         follower = await behind(world, leader)
@@ -414,7 +414,7 @@ def test_a_follower_that_dies_with_its_snapshot_does_not_hold_the_log() -> None:
         floor = leader.replica.transfers.floor
         assert floor is not None
 
-        await asyncio.sleep(2 * REPEATS_MAX * QUICK.snapshot_reply_seconds)
+        await asyncio.sleep(2 * CHUNK_ATTEMPTS_MAX * QUICK.snapshot_reply_seconds)
         await fill(world, leader)
         await asyncio.sleep(2 * HOUSEKEEPING_SECONDS)
 
@@ -425,7 +425,7 @@ def test_a_follower_that_dies_with_its_snapshot_does_not_hold_the_log() -> None:
 
 
 @pytest.mark.slow
-def test_a_stream_that_is_slower_than_the_writes_does_not_fill_the_disk() -> None:
+def test_slow_snapshot_stream_does_not_grow_log_without_bound() -> None:
     """The follower takes no chunk, or hardly any, and the group writes on: past a bound the log is
     cut all the same, and the follower gets a newer snapshot once it can take one."""
 
@@ -458,7 +458,7 @@ def test_a_stream_that_is_slower_than_the_writes_does_not_fill_the_disk() -> Non
 
 
 @pytest.mark.patches
-def test_a_log_that_a_stream_needs_is_not_flushed_for_in_vain() -> None:
+def test_no_flush_while_stream_blocks_compaction() -> None:
     """To flush costs tables that are joined again; it is done where something can be cut."""
 
     async def main() -> None:
@@ -479,7 +479,7 @@ def test_a_log_that_a_stream_needs_is_not_flushed_for_in_vain() -> None:
 
         leader.host.compact = counted  # type: ignore[method-assign]
         await fill(world, leader)
-        await asyncio.sleep(0.9 * REPEATS_MAX * QUICK.snapshot_reply_seconds)
+        await asyncio.sleep(0.9 * CHUNK_ATTEMPTS_MAX * QUICK.snapshot_reply_seconds)
 
         assert leader.replica.transfers.floor is not None
         assert flushes <= 1
@@ -488,7 +488,7 @@ def test_a_log_that_a_stream_needs_is_not_flushed_for_in_vain() -> None:
 
 
 @pytest.mark.patches
-def test_housekeeping_outlives_a_leadership_that_was_streaming() -> None:
+def test_housekeeping_survives_step_down_during_snapshot_stream() -> None:
     """Who steps down knows no more how far its follower was, only where the stream began; the log
     may be cut past that by then."""
 
@@ -513,15 +513,15 @@ def test_housekeeping_outlives_a_leadership_that_was_streaming() -> None:
         assert replica.core.log.start.last.index > stream.floor, "it was cut"
 
         third = next(node for node in others(world, leader) if node is not follower)
-        bound = host._bound_streams
+        bound = host._limit_snapshot_backlog
 
         def deposed_before(one: Replica) -> None:
-            if one.leads:  # a turn later the replica has ended its streams
+            if one.is_leader:  # a turn later the replica has ended its streams
                 news = AppendReply(third.replica.id, one.id, Term(one.core.term + 1))
-                one.take(news, third.address)
+                one.receive(news, third.address)
             bound(one)
 
-        host._bound_streams = deposed_before  # type: ignore[method-assign]
+        host._limit_snapshot_backlog = deposed_before  # type: ignore[method-assign]
         await asyncio.sleep(3 * HOUSEKEEPING_SECONDS)  # a chore that fails fails the run
 
     run(main())
@@ -535,7 +535,7 @@ def _id_of(leader: ChaosNode, node: ChaosNode) -> ReplicaId:
 # Stopping
 
 
-def test_a_node_that_stops_sends_nothing_that_was_not_durable_yet() -> None:
+def test_stopped_node_sends_no_messages_for_pending_saves() -> None:
     """Saves are on their way when it stops: they may land, but nobody is told of them."""
 
     async def main() -> None:
@@ -568,7 +568,7 @@ def _frames_of(node: ChaosNode) -> Callable[[], int]:
     return lambda: len(posted)
 
 
-def test_a_store_closes_although_a_caller_gave_up() -> None:
+def test_store_closes_after_cancelled_bootstrap() -> None:
     """The birth was cancelled while its save was on its way: it lands, and close waits for it."""
 
     async def main() -> None:
@@ -577,7 +577,7 @@ def test_a_store_closes_although_a_caller_gave_up() -> None:
         await node.start(create=True)
         node.made = True
         assert node.host is not None
-        birth = asyncio.ensure_future(node.host.found_group(GID, UUID, incarnation=1))
+        birth = asyncio.ensure_future(node.host.bootstrap_group(GID, UUID, incarnation=1))
         await asyncio.sleep(0.0001)
         birth.cancel()
         await asyncio.gather(birth, return_exceptions=True)
@@ -593,7 +593,7 @@ def test_a_store_closes_although_a_caller_gave_up() -> None:
     run(main())
 
 
-def test_reads_and_commands_end_when_the_node_stops() -> None:
+def test_reads_and_commands_fail_when_node_stops() -> None:
     async def main() -> None:
         world, leader = await three()
         world.network.isolate(leader.address, [node.address for node in world.all])
@@ -620,7 +620,7 @@ def test_reads_and_commands_end_when_the_node_stops() -> None:
 
 
 @pytest.mark.patches
-def test_no_answer_to_a_heartbeat_shows_less_than_was_acknowledged() -> None:
+def test_heartbeat_reply_never_reports_less_than_acknowledged() -> None:
     """A follower that shows less has lost what it promised, and its leader counts it no more. So
     nothing may be acknowledged too early: messages are read in this moment, too."""
 
@@ -641,12 +641,12 @@ def test_no_answer_to_a_heartbeat_shows_less_than_was_acknowledged() -> None:
             nonlocal asked
             asked += 1
             (source, target), last = (leader.replica.id, follower.id), follower.core.log.last
-            follower.take(
+            follower.receive(
                 AppendEntries(source, target, lead.term, last, (), lead.commit), leader.address
             )
-            follower.turn()
-            follower.take(Heartbeat(source, target, lead.term, Index(0), 0), leader.address)
-            follower.turn()
+            follower.run_turn()
+            follower.receive(Heartbeat(source, target, lead.term, Index(0), 0), leader.address)
+            follower.run_turn()
 
         def posts(address: str, envelope: Envelope) -> None:
             nonlocal acknowledged
@@ -670,7 +670,7 @@ def test_no_answer_to_a_heartbeat_shows_less_than_was_acknowledged() -> None:
 # Reads where nothing else ever happens
 
 
-def test_a_read_on_a_follower_waits_for_no_save_that_it_does_not_need() -> None:
+def test_follower_read_does_not_wait_for_unrelated_save() -> None:
     """A follower saves before it applies, unless somebody waits for what is applied."""
 
     async def main() -> None:
@@ -691,14 +691,14 @@ def test_a_read_on_a_follower_waits_for_no_save_that_it_does_not_need() -> None:
         async with asyncio.timeout(0.05):
             await follower.rsm.read()
 
-        assert ledger(replica)[-1] == b"committed" and replica._saving
+        assert ledger(replica)[-1] == b"committed" and replica._is_saving
         for node in (follower, third):
             node.drive.heal()
 
     run(main())
 
 
-def test_a_read_on_a_learner_that_is_cut_off_ends() -> None:
+def test_read_on_partitioned_learner_fails() -> None:
     """A learner has no election timer, so nothing else would ever wake it."""
 
     async def main() -> None:
@@ -738,7 +738,7 @@ def test_a_blank_replica_refuses_reads_and_never_campaigns() -> None:
         await asyncio.sleep(5)
 
         assert node.replica.core.term == 0
-        assert node.replica.stopped_because is None
+        assert node.replica.stop_reason is None
 
     run(main())
 
@@ -747,7 +747,7 @@ def test_a_blank_replica_refuses_reads_and_never_campaigns() -> None:
 
 
 @pytest.mark.parametrize("crash", ["none", "before it starts", "after it caught up"])
-def test_a_later_replica_sees_nothing_of_an_earlier_one(crash: str) -> None:
+def test_recreated_replica_sees_no_data_of_its_predecessor(crash: str) -> None:
     async def main() -> None:
         world, leader = await three()
         await fill(world, leader)
@@ -799,7 +799,7 @@ def test_rows_of_a_dropped_replica_stay_until_the_drop_is_durable() -> None:
         before = rows()
         old.drive.stall()
         dropping = asyncio.ensure_future(host.drop_replica(GID))
-        host._orphans = True
+        host._may_have_orphans = True
         await asyncio.sleep(5 * HOUSEKEEPING_SECONDS)
         assert not dropping.done() and rows() == before > 0
 
@@ -812,14 +812,14 @@ def test_rows_of_a_dropped_replica_stay_until_the_drop_is_durable() -> None:
 
 
 @pytest.mark.parametrize("turns", range(0, 40, 4))
-def test_a_birth_that_a_power_cut_interrupts_happened_or_did_not(turns: int) -> None:
+def test_bootstrap_is_atomic_across_power_loss(turns: int) -> None:
     async def main() -> None:
         world = world_of(1)
         node = world.nodes["n1"] = world.make_node("n1")
         await node.start(create=True)
         node.made = True
         assert node.host is not None
-        birth = asyncio.ensure_future(node.host.found_group(GID, UUID, incarnation=1))
+        birth = asyncio.ensure_future(node.host.bootstrap_group(GID, UUID, incarnation=1))
         for _ in range(turns):
             await asyncio.sleep(0.00002)
         told = birth.done()
@@ -831,16 +831,16 @@ def test_a_birth_that_a_power_cut_interrupts_happened_or_did_not(turns: int) -> 
         assert node.host is not None
         assert node.has_replica or not told, "a birth that was reported is gone"
         if not node.has_replica:
-            await node.host.found_group(GID, UUID, incarnation=2)
+            await node.host.bootstrap_group(GID, UUID, incarnation=2)
             await node.start_replica(GID)
-        await world.until(lambda: node.replica.leads)
+        await world.until(lambda: node.replica.is_leader)
         await world.submit(node, b"x")
         world.oracle.check()
 
     run(main())
 
 
-def test_the_state_knows_the_members_of_its_moment() -> None:
+def test_snapshot_records_membership_at_applied_index() -> None:
     """A snapshot of it says who is counted, and the log before it may be cut."""
 
     async def main() -> None:
@@ -856,7 +856,7 @@ def test_the_state_knows_the_members_of_its_moment() -> None:
     run(main())
 
 
-def test_no_two_lives_of_a_replica_name_a_question_alike() -> None:
+def test_read_contexts_are_unique_across_restarts() -> None:
     """An answer that the life before had asked for may come late."""
 
     async def main() -> None:
@@ -872,7 +872,7 @@ def test_no_two_lives_of_a_replica_name_a_question_alike() -> None:
     run(main())
 
 
-def test_no_peer_says_that_a_snapshot_lies_staged_here() -> None:
+def test_install_snapshot_message_from_network_is_dropped() -> None:
     """Its own driver does, once it has all of it: a frame that says so is dropped."""
 
     async def main() -> None:
@@ -882,16 +882,16 @@ def test_no_peer_says_that_a_snapshot_lies_staged_here() -> None:
         far = SnapshotMeta(EntryId(Index(before.index + 9), before.term), follower.core.membership)
         told = InstallSnapshot(leader.replica.id, follower.id, follower.core.term, far)
 
-        follower.take(told, leader.name)
+        follower.receive(told, leader.name)
         await asyncio.sleep(0.1)
 
-        assert follower.stopped_because is None and not follower.installing
+        assert follower.stop_reason is None and not follower.installing
         assert follower.core.log.last == before
 
     run(main())
 
 
-def test_a_broken_reload_stops_the_replica_alone() -> None:
+def test_reload_failure_stops_only_the_replica() -> None:
     async def main() -> None:
         world, leader = await three(SHORT_LOGS)
         follower = await behind(world, leader)
@@ -902,10 +902,10 @@ def test_a_broken_reload_stops_the_replica_alone() -> None:
             raise ZeroDivisionError("a bug")
 
         follower.rsm.machine.reload = reload  # type: ignore[assignment, method-assign]
-        await world.until(lambda: follower.replica.stopped_because is not None)
+        await world.until(lambda: follower.replica.stop_reason is not None)
         await fill(world, leader, 3)
 
-        assert follower.replica.stopped_because == "ZeroDivisionError: a bug"
+        assert follower.replica.stop_reason == "ZeroDivisionError: a bug"
         assert follower.host is not None and not follower.replica._tasks
         follower.power_cut()
         follower.power_up()

@@ -1,6 +1,6 @@
 """Tests that the fast path for an idle group's heartbeats matches the general path.
 
-The general path goes through `timeout`, `step` and `ready`.
+The general path goes through `tick`, `step` and `ready`.
 """
 
 from collections.abc import Callable
@@ -12,7 +12,7 @@ import pytest
 from raft.core.messages import AppendEntries, Heartbeat, HeartbeatReply, ReadRequest
 from raft.core.progress import Progress
 from raft.core.raft import Raft
-from raft.host.deadlines import NEVER, Deadlines
+from raft.host.deadlines import NEVER, DeadlineQueue
 from raft.host.quiescence import QuiescentRaft
 from raft.types import EntryId, Index, Role, Term
 from tests.support.builders import (
@@ -46,29 +46,29 @@ def shape(replica: QuiescentRaft) -> dict[str, Any]:
     """All that a heartbeat may touch."""
     state = replica._state
     followers = {
-        progress.id: (progress.heard, progress.token, progress.match, progress.next)
+        progress.id: (progress.last_contact, progress.acked_round, progress.match, progress.next)
         for progress in replica.progress.values()
     }
     leads = replica._leader
     round_ = None if leads is None else (leads.replication.round, leads._heartbeat_at)
-    times = (state.heard_at, state.election_at, replica.deadline, replica._now)
+    times = (state.last_contact, state.election_deadline, replica.deadline, replica._now)
     return {
         "role": (state.role, state.term, state.leader, state.commit),
         "times": times,
         "followers": followers,
         "round": round_,
-        "effects": (state.early, state.messages, state.reads),
+        "effects": (state.early_messages, state.messages, state.reads),
     }
 
 
 @pytest.mark.parametrize("asks", [False, True])
-def test_an_answer_at_rest_is_the_answer_of_the_long_way(asks: bool) -> None:
+def test_fast_heartbeat_reply_matches_general_path(asks: bool) -> None:
     short, long = follower(), follower()
     if asks:
         short.read_index(b"q", piggybacked=True)
         long.read_index(b"q", piggybacked=True)
 
-    answer = short.answer(BEAT, LATER)
+    answer = short.try_idle_heartbeat(BEAT, LATER)
     long.step(BEAT, LATER)
 
     assert effects(long).messages == (answer,)
@@ -110,30 +110,30 @@ KNOWN = pytest.mark.parametrize(
         pytest.param(lambda _: BEAT._replace(source=N3), id="not of the leader that is known"),
         pytest.param(lambda _: BEAT._replace(target=N3), id="for another replica"),
         pytest.param(lambda _: BEAT._replace(read_context=b"q"), id="a question is answered"),
-        pytest.param(lambda replica: replica.timeout(LATER + 9) or BEAT, id="a pre-candidate"),
+        pytest.param(lambda replica: replica.tick(LATER + 9) or BEAT, id="a pre-candidate"),
         pytest.param(lambda _: BEAT._replace(commit=Index(3)), id="something more is committed"),
         pytest.param(wait_for_a_read, id="a question waits"),
         pytest.param(keep_something_unsaid, id="something is not handed out"),
         pytest.param(grow, id="an entry is not saved"),
     ],
 )
-def test_an_answer_at_rest_is_refused_where_more_follows(
+def test_fast_heartbeat_reply_is_skipped_when_not_idle(
     unrest: Callable[[QuiescentRaft], Heartbeat], known: bool
 ) -> None:
     replica = follower()
     if known:
-        assert replica.answer(BEAT._replace(token=6), NOW) is not None
+        assert replica.try_idle_heartbeat(BEAT._replace(token=6), NOW) is not None
     beat = unrest(replica)
     before = shape(replica)
 
-    assert replica.answer(beat, LATER) is None
+    assert replica.try_idle_heartbeat(beat, LATER) is None
     assert shape(replica) == before, "refused, and yet something was done"
 
 
 def resting_leader() -> QuiescentRaft:
     """Everybody has its log and answered its first heartbeats."""
     replica = leader(1, now=NOW + 10)
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     effects(replica)
     for source in (2, 3):
         replica.step(beat_reply(source, replica, 1, 1), replica._now)
@@ -141,14 +141,14 @@ def resting_leader() -> QuiescentRaft:
     return replica
 
 
-def test_beats_at_rest_are_those_of_the_long_way() -> None:
+def test_fast_heartbeats_match_general_path() -> None:
     short, long = resting_leader(), resting_leader()
     due = short.deadline
 
-    beats = short.beat(due)
-    long.timeout(due)
+    beats = short.try_idle_tick(due)
+    long.tick(due)
 
-    assert tuple(beats or ()) == effects(long).early != ()
+    assert tuple(beats or ()) == effects(long).early_messages != ()
     assert shape(short) == shape(long)
 
 
@@ -172,16 +172,16 @@ def wait_for_a_round(replica: QuiescentRaft) -> float:
 
 
 def lose_a_follower(replica: QuiescentRaft) -> float:
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     effects(replica)
     assert replica._leader is not None
     replica.step(beat_reply(3, replica, replica._leader.replication.round, 0), replica._now)
-    assert replica.progress[N3].lost
+    assert replica.progress[N3].lost_data
     return replica.deadline
 
 
 def hand_over(replica: QuiescentRaft) -> float:
-    replica.transfer(N2)
+    replica.transfer_leadership(N2)
     effects(replica)
     return replica.deadline
 
@@ -200,7 +200,7 @@ def have_removed_one(replica: QuiescentRaft) -> float:
         for source in replica.progress:
             replica.step(ack(source, replica, replica.log.last.index), replica._now)
     effects(replica)
-    assert replica.progress[N3].removed_at is not None
+    assert replica.progress[N3].removal_index is not None
     assert N3 not in [member.id for member in replica.membership.voters]
     return replica.deadline
 
@@ -220,37 +220,37 @@ def have_removed_one(replica: QuiescentRaft) -> float:
         pytest.param(have_removed_one, id="one is told that it was removed"),
     ],
 )
-def test_beats_at_rest_are_refused_where_more_is_to_be_done(
+def test_fast_heartbeats_are_skipped_when_not_idle(
     unrest: Callable[[QuiescentRaft], float], known: bool
 ) -> None:
     replica = resting_leader()
     if known:
-        assert replica.beat(replica.deadline) is not None
+        assert replica.try_idle_tick(replica.deadline) is not None
     moment = unrest(replica)
     before = shape(replica)
 
-    assert replica.beat(moment) is None
+    assert replica.try_idle_tick(moment) is None
     assert {**shape(replica), "times": ()} == {**before, "times": ()}
 
 
-def test_a_leader_whose_own_disk_lags_looks_at_it() -> None:
+def test_leader_with_unsaved_entries_skips_fast_path() -> None:
     replica = resting_leader()
     replica.propose(b"x")
     ready = replica.ready()
     assert ready.entries, "handed to the disk, and not durable"
 
-    assert replica.beat(replica.deadline) is None
+    assert replica.try_idle_tick(replica.deadline) is None
 
 
 @pytest.mark.patches
 @pytest.mark.parametrize("question", [b"", b"q"])
-def test_an_answer_is_heard_at_rest_as_by_the_long_way(question: bytes) -> None:
+def test_fast_reply_handling_matches_general_path(question: bytes) -> None:
     short, long = resting_leader(), resting_leader()
     for replica in (short, long):
-        replica.beat(replica.deadline)
-    reply = beat_reply(2, short, 2, 1)._replace(question=question)
+        replica.try_idle_tick(replica.deadline)
+    reply = beat_reply(2, short, 2, 1)._replace(read_context=question)
 
-    assert short.hear(reply, LATER)
+    assert short.try_idle_reply(reply, LATER)
     long.step(reply, LATER)
 
     assert not effects(long)
@@ -276,74 +276,74 @@ def test_an_answer_is_heard_at_rest_as_by_the_long_way(question: bytes) -> None:
         ),
     ],
 )
-def test_an_answer_is_not_heard_at_rest_where_more_follows(
+def test_fast_reply_handling_is_skipped_when_not_idle(
     unrest: Callable[[QuiescentRaft], HeartbeatReply], known: bool
 ) -> None:
     replica = resting_leader()
-    beats = replica.beat(replica.deadline)
+    beats = replica.try_idle_tick(replica.deadline)
     assert beats is not None, "now it is known to be at rest"
     if not known:
-        replica._rest = None
+        replica._idle = None
     reply = unrest(replica)
     before = shape(replica)
 
-    assert not replica.hear(reply, LATER)
+    assert not replica.try_idle_reply(reply, LATER)
     assert {**shape(replica), "times": ()} == {**before, "times": ()}
 
 
 STIRRING: dict[str, Callable[[QuiescentRaft], object]] = {
-    "timeout": lambda r: r.timeout(r._now),
-    "leader_down": lambda r: r.leader_down(r._now),
+    "tick": lambda r: r.tick(r._now),
+    "report_leader_down": lambda r: r.report_leader_down(r._now),
     "step": lambda r: r.step(beat_reply(2, r, 2, 1), r._now),
     "propose": lambda r: r.propose(b"x"),
     "read_index": lambda r: r.read_index(b"r"),
     "change_members": lambda r: r.change_members(remove=[N3]),
-    "transfer": lambda r: r.transfer(N2),
-    "persisted": lambda r: r.persisted(Index(1), T1),
+    "transfer_leadership": lambda r: r.transfer_leadership(N2),
+    "on_persisted": lambda r: r.on_persisted(Index(1), T1),
     "applied_to": lambda r: r.applied_to(Index(1)),
-    "hold_back": lambda r: r.hold_back(on=True),
+    "throttle_apply": lambda r: r.throttle_apply(on=True),
     "compact": lambda r: r.compact(Index(0)),
     "report_snapshot": lambda r: r.report_snapshot(N2, ok=True),
 }
 PUBLIC = [name for name, at in vars(Raft).items() if isfunction(at) and name[0] != "_"]
-RESTFUL = ("ready", "let_go", "hears")
+RESTFUL = ("ready", "release_cache", "is_active")
 
 
 @pytest.mark.parametrize("name", PUBLIC)
-def test_what_a_core_is_told_ends_what_it_knows_of_its_rest(name: str) -> None:
+def test_state_changing_calls_invalidate_idle_cache(name: str) -> None:
     """Or a heartbeat would be answered by what was true before."""
     replica = resting_leader()
-    assert replica.beat(replica.deadline) is not None and replica._rest is not None
+    assert replica.try_idle_tick(replica.deadline) is not None and replica._idle is not None
 
     if name in RESTFUL:
         assert name not in STIRRING
     else:
         STIRRING[name](replica)
-        assert replica._rest is None
+        assert replica._idle is None
 
 
-def test_a_leader_whose_followers_lost_what_they_promised_steps_down() -> None:
+def test_leader_steps_down_when_majority_lost_data() -> None:
     """However well they are heard: they are no majority that it could count on."""
     replica = resting_leader()
     for follower in (N2, N3):
-        replica.progress[follower].lost = True
+        replica.progress[follower].lost_data = True
 
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
 
     assert replica.role is Role.FOLLOWER
 
 
-def test_one_follower_that_lost_what_it_promised_costs_no_majority() -> None:
+def test_leader_stays_when_one_follower_lost_data() -> None:
     replica = resting_leader()
-    replica.progress[N3].lost = True
+    replica.progress[N3].lost_data = True
 
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
 
     assert replica.role is Role.LEADER
 
 
 @pytest.mark.parametrize("beats", [43, 81, 86, 91, 162])
-def test_the_next_beat_is_later_than_this_one(beats: int) -> None:
+def test_heartbeat_deadline_advances_despite_float_rounding(beats: int) -> None:
     """Also where a multiple of the interval, divided by it, is a little less than the number."""
     every = PRODUCTION.heartbeat_seconds
     assert (beats * every) / every < beats, "nothing is shown"
@@ -356,42 +356,42 @@ def test_the_next_beat_is_later_than_this_one(beats: int) -> None:
 # Deadlines
 
 
-def test_deadlines_come_in_their_order_and_once() -> None:
-    deadlines: Deadlines[str] = Deadlines()
-    deadlines.note("b", 2.0)
-    deadlines.note("a", 1.0)
-    deadlines.note("c", 3.0)
+def test_deadlines_fire_once_in_order() -> None:
+    deadlines: DeadlineQueue[str] = DeadlineQueue()
+    deadlines.schedule("b", 2.0)
+    deadlines.schedule("a", 1.0)
+    deadlines.schedule("c", 3.0)
 
-    assert deadlines.first == 1.0
-    assert list(deadlines.take(2.5)) == ["a", "b"]
-    assert list(deadlines.take(2.5)) == []
-    assert deadlines.first == 3.0
-
-
-def test_an_earlier_deadline_counts_and_a_later_one_waits_for_the_look() -> None:
-    deadlines: Deadlines[str] = Deadlines()
-    deadlines.note("a", 5.0)
-    deadlines.note("a", 3.0)
-    deadlines.note("a", 7.0)
-
-    assert list(deadlines.take(3.0)) == ["a"]
-    assert list(deadlines.take(9.0)) == [], "the one that was overtaken is forgotten"
+    assert deadlines.earliest == 1.0
+    assert list(deadlines.pop_due(2.5)) == ["a", "b"]
+    assert list(deadlines.pop_due(2.5)) == []
+    assert deadlines.earliest == 3.0
 
 
-def test_one_that_was_overtaken_does_not_wake_whoever_was_noted_since() -> None:
-    deadlines: Deadlines[str] = Deadlines()
-    deadlines.note("a", 5.0)
-    deadlines.note("a", 3.0)
-    assert list(deadlines.take(3.0)) == ["a"]
-    deadlines.note("a", 8.0)
+def test_earliest_deadline_for_a_key_wins() -> None:
+    deadlines: DeadlineQueue[str] = DeadlineQueue()
+    deadlines.schedule("a", 5.0)
+    deadlines.schedule("a", 3.0)
+    deadlines.schedule("a", 7.0)
 
-    assert list(deadlines.take(5.0)) == []
-    assert list(deadlines.take(8.0)) == ["a"]
+    assert list(deadlines.pop_due(3.0)) == ["a"]
+    assert list(deadlines.pop_due(9.0)) == [], "the one that was overtaken is forgotten"
 
 
-def test_who_never_wants_to_be_woken_is_not() -> None:
-    deadlines: Deadlines[str] = Deadlines()
-    deadlines.note("a", NEVER)
+def test_superseded_deadline_does_not_fire_a_newer_one_early() -> None:
+    deadlines: DeadlineQueue[str] = DeadlineQueue()
+    deadlines.schedule("a", 5.0)
+    deadlines.schedule("a", 3.0)
+    assert list(deadlines.pop_due(3.0)) == ["a"]
+    deadlines.schedule("a", 8.0)
 
-    assert deadlines.first == NEVER
-    assert list(deadlines.take(1e9)) == []
+    assert list(deadlines.pop_due(5.0)) == []
+    assert list(deadlines.pop_due(8.0)) == ["a"]
+
+
+def test_infinite_deadline_never_fires() -> None:
+    deadlines: DeadlineQueue[str] = DeadlineQueue()
+    deadlines.schedule("a", NEVER)
+
+    assert deadlines.earliest == NEVER
+    assert list(deadlines.pop_due(1e9)) == []

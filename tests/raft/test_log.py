@@ -30,15 +30,15 @@ def test_terms_are_known_for_every_index_from_the_start_on() -> None:
     assert (log.first, log.last) == (6, id_of(8, 3))
 
 
-def test_what_is_compacted_is_an_error_and_never_term_0() -> None:
+def test_compacted_index_raises_instead_of_returning_term_0() -> None:
     """etcd-io/raft 76f1249: a missing term that reads as 0 matches another 0."""
     log = log_of("2 2 3", snapshot(5, 1, THREE))
 
     for ask in (
         lambda: log.term(at(4)),
-        lambda: log.holds(id_of(4, 0)),
+        lambda: log.matches(id_of(4, 0)),
         lambda: log.slice(at(5), at(7), BIG),
-        lambda: log.last_not_above(at(8), Term(0)),
+        lambda: log.find_conflict_by_term(at(8), Term(0)),
     ):
         with pytest.raises(Compacted, match="the log starts at 6"):
             ask()
@@ -53,8 +53,8 @@ def test_what_is_compacted_is_an_error_and_never_term_0() -> None:
         pytest.param(4, 3, False, id="past the end"),
     ],
 )
-def test_holds(index: int, term: int, holds: bool) -> None:
-    assert log_of("1 1 3").holds(id_of(index, term)) is holds
+def test_holds_matches_index_and_term(index: int, term: int, holds: bool) -> None:
+    assert log_of("1 1 3").matches(id_of(index, term)) is holds
 
 
 @pytest.mark.parametrize(
@@ -69,10 +69,10 @@ def test_holds(index: int, term: int, holds: bool) -> None:
 )
 def test_back_tracking_skips_whole_terms(index: int, term: int, found: object) -> None:
     """Raft (extended), end of section 5.3."""
-    assert log_of("1 1 1 4 4 4").last_not_above(at(index), Term(term)) == found
+    assert log_of("1 1 1 4 4 4").find_conflict_by_term(at(index), Term(term)) == found
 
 
-def test_slice_gives_at_least_one_entry_and_then_what_fits() -> None:
+def test_slice_respects_byte_limit_but_returns_one_entry() -> None:
     log = log_of("1 1 1 1")
     size = len(b"1/1") + ENTRY_OVERHEAD_BYTES
 
@@ -81,7 +81,7 @@ def test_slice_gives_at_least_one_entry_and_then_what_fits() -> None:
     assert log.slice(at(2), at(4), BIG) == entries("1 1 1 1")[1:3]
 
 
-def test_truncation_brings_back_the_membership_before() -> None:
+def test_truncation_restores_previous_membership() -> None:
     """Raft (extended), section 6: a server uses the latest configuration in its log."""
     log = log_of("1 1", at=THREE)
     log.append((membership_entry(3, 2, 1, 2, 3, 4), entry(4, 2), membership_entry(5, 2, 1)))
@@ -95,11 +95,11 @@ def test_truncation_brings_back_the_membership_before() -> None:
     assert log.last == id_of(1, 1)
 
 
-def test_compaction_keeps_the_membership_in_force_there() -> None:
+def test_compaction_records_membership_at_snapshot_index() -> None:
     log = log_of("1 1", at=THREE)
     log.append((membership_entry(3, 2, 1, 2), entry(4, 2), membership_entry(5, 2, 1)))
     log.take_unsaved()
-    log.persisted(at(5), Term(2))
+    log.on_persisted(at(5), Term(2))
 
     start = log.compact(at(4))
 
@@ -111,7 +111,7 @@ def test_compaction_keeps_the_membership_in_force_there() -> None:
     assert log.membership == membership(1, 2)
 
 
-def test_reset_drops_everything_whatever_the_log_held() -> None:
+def test_reset_discards_the_whole_log() -> None:
     """hashicorp/raft#697: a tail kept behind an installed snapshot contradicts it."""
     log = log_of("1 1 1 1 1 1", at=THREE)
     log.append((membership_entry(7, 1, 9),))
@@ -121,8 +121,8 @@ def test_reset_drops_everything_whatever_the_log_held() -> None:
     assert (log.first, log.last, log.membership) == (6, id_of(5, 3), THREE)
     assert log.take_unsaved() == ()
     assert log.durable == 4, "the snapshot itself is not durable yet"
-    log.note_reset_saved()
-    log.persisted(at(5), Term(3))
+    log.begin_reset_save()
+    log.on_persisted(at(5), Term(3))
     assert log.durable == 5
 
 
@@ -133,11 +133,11 @@ def test_entries_are_saved_once_and_durable_when_their_save_ends() -> None:
     taken = log.take_unsaved()
 
     assert (taken, log.take_unsaved(), log.durable) == (entries("1 1", after=1), (), 1)
-    log.persisted(at(3), Term(1))
+    log.on_persisted(at(3), Term(1))
     assert log.durable == 3
 
 
-def test_a_save_whose_entries_were_replaced_counts_only_for_what_is_left() -> None:
+def test_save_of_replaced_entries_counts_only_surviving_prefix() -> None:
     """Safeguard H09."""
     log = log_of("1")
     log.append(entries("1 1 1", after=1))
@@ -145,13 +145,13 @@ def test_a_save_whose_entries_were_replaced_counts_only_for_what_is_left() -> No
 
     log.truncate(at(3))
     log.append((entry(3, 2),))
-    log.persisted(at(4), Term(1))
+    log.on_persisted(at(4), Term(1))
 
     assert log.durable == 2
     assert log.take_unsaved() == (entry(3, 2),), "the replacement is saved from the cut on"
 
 
-def test_an_entry_that_comes_back_is_durable_only_by_its_own_save() -> None:
+def test_reappended_entry_is_durable_only_after_its_own_save() -> None:
     """(2, 1) is saved, replaced by (2, 2), and comes back: when the first save ends the second
     may still be on its way, and a crash would leave (2, 2) on the disk."""
     log = log_of("1")
@@ -164,30 +164,30 @@ def test_an_entry_that_comes_back_is_durable_only_by_its_own_save() -> None:
     log.append((entry(2, 1),))
     log.take_unsaved()
 
-    log.persisted(at(2), Term(1))
+    log.on_persisted(at(2), Term(1))
     assert log.durable == 1
-    log.persisted(at(2), Term(2))
+    log.on_persisted(at(2), Term(2))
     assert log.durable == 1
-    log.persisted(at(2), Term(1))
+    log.on_persisted(at(2), Term(1))
     assert log.durable == 2
 
 
-def test_a_save_that_nobody_made_counts_for_nothing() -> None:
+def test_persisted_without_a_save_is_ignored() -> None:
     log = log_of("1")
     log.append((entry(2, 1),))
 
-    log.persisted(at(2), Term(1))
+    log.on_persisted(at(2), Term(1))
 
     assert log.durable == 1
 
 
-def test_one_report_stands_for_all_saves_before_it() -> None:
+def test_persisted_covers_all_earlier_saves() -> None:
     log = log_of("")
     for index in (1, 2, 3):
         log.append((entry(index, 1),))
         log.take_unsaved()
 
-    log.persisted(at(3), Term(1))
+    log.on_persisted(at(3), Term(1))
 
     assert log.durable == 3
 
@@ -207,7 +207,7 @@ def test_old_entries_leave_memory_and_are_read_back() -> None:
     assert reads == []
 
     log.take_unsaved()
-    log.persisted(at(20), Term(1))
+    log.on_persisted(at(20), Term(1))
 
     assert log.slice(at(20), at(21), BIG) == held[19:]
     assert reads == []
@@ -215,7 +215,7 @@ def test_old_entries_leave_memory_and_are_read_back() -> None:
     assert reads == [(1, 3)]
 
 
-def test_a_log_store_that_gives_another_entry_is_found_out() -> None:
+def test_unexpected_entry_from_log_store_asserts() -> None:
     def read(lo: Index, hi: Index, bytes_max: int) -> tuple[Entry, ...]:
         return (entry(lo, 9),)
 
@@ -260,7 +260,7 @@ def test_the_log_behaves_like_a_list(data: st.DataObject) -> None:
                 for index in [n for n in disk if n >= saved[0].index]:
                     del disk[index]
                 disk.update({e.index: e for e in saved})
-                log.persisted(saved[-1].index, saved[-1].term)
+                log.on_persisted(saved[-1].index, saved[-1].term)
             case "compact" if log.durable >= first:
                 index = data.draw(st.integers(first, log.durable))
                 log.compact(at(index))

@@ -3,11 +3,11 @@
 import asyncio
 
 from labrpc.sim.loop import run
-from raft.host.log_trimming import IDLE_BYTES, TAIL_BYTES, WORTH_BYTES, LogTrimmer
+from raft.host.log_trimming import IDLE_BYTES, TAIL_BYTES, TRIM_BYTES_MIN, LogTrimmer
 from tests.support.hosts import GID, Node, World, ledger
 
 COMMAND = bytes(32 * 1024)
-MANY = 2 * (WORTH_BYTES + TAIL_BYTES) // len(COMMAND)
+MANY = 2 * (TRIM_BYTES_MIN + TAIL_BYTES) // len(COMMAND)
 
 
 def trimmer_of(node: Node) -> LogTrimmer:
@@ -41,7 +41,7 @@ def test_every_replica_trims_an_idle_log_and_loses_nothing_in_a_crash() -> None:
         for node in world.nodes.values():
             trimmer = trimmer_of(node)
             await trimmer.trim()
-            assert log_bytes(node) > WORTH_BYTES, "one look cannot tell that a group is idle"
+            assert log_bytes(node) > TRIM_BYTES_MIN, "one look cannot tell that a group is idle"
             await trimmer.trim()
             assert len(COMMAND) < log_bytes(node) < TAIL_BYTES + 100
         await asyncio.sleep(1)
@@ -64,9 +64,9 @@ def test_a_busy_log_is_trimmed_only_on_request() -> None:
         await trimmer.trim()
         await write(leader, IDLE_BYTES // len(COMMAND))
         await trimmer.trim()
-        assert log_bytes(leader) > WORTH_BYTES
-        await trimmer.trim(busy_too=True)
-        assert log_bytes(leader) < WORTH_BYTES
+        assert log_bytes(leader) > TRIM_BYTES_MIN
+        await trimmer.trim(include_busy=True)
+        assert log_bytes(leader) < TRIM_BYTES_MIN
 
     run(main())
 
@@ -74,9 +74,9 @@ def test_a_busy_log_is_trimmed_only_on_request() -> None:
 def test_a_short_log_is_left_alone() -> None:
     async def main() -> None:
         _, leader = await three_nodes()
-        await write(leader, WORTH_BYTES // len(COMMAND))
-        await trimmer_of(leader).trim(busy_too=True)
-        assert log_bytes(leader) > WORTH_BYTES
+        await write(leader, TRIM_BYTES_MIN // len(COMMAND))
+        await trimmer_of(leader).trim(include_busy=True)
+        assert log_bytes(leader) > TRIM_BYTES_MIN
 
     run(main())
 
@@ -87,12 +87,12 @@ def test_a_leader_keeps_the_entries_that_a_follower_lacks() -> None:
         follower = next(node for node in world.nodes.values() if node is not leader)
         follower.crash()
         await write(leader, MANY)
-        await trimmer_of(leader).trim(busy_too=True)
+        await trimmer_of(leader).trim(include_busy=True)
         assert log_bytes(leader) > MANY * len(COMMAND)
         await follower.start()
         await world.until(lambda: follower.replica.applied == leader.replica.applied)
         await asyncio.sleep(1)
-        await trimmer_of(leader).trim(busy_too=True)
-        assert log_bytes(leader) < WORTH_BYTES
+        await trimmer_of(leader).trim(include_busy=True)
+        assert log_bytes(leader) < TRIM_BYTES_MIN
 
     run(main())

@@ -4,7 +4,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft.core.membership import begin, enter_joint, is_change_in_progress, leave_joint, members
+from raft.core.membership import (
+    begin_change,
+    enter_joint,
+    is_change_in_progress,
+    leave_joint,
+    members,
+)
 from raft.errors import MembershipRefused
 from raft.types import Member, Membership, NodeId, ReplicaId
 from tests.support.builders import member, membership
@@ -13,16 +19,16 @@ N4 = (NodeId("n4"), "n4:1")
 N5 = (NodeId("n5"), "n5:1")
 
 
-def test_an_added_replica_begins_as_a_learner_that_waits_for_promotion() -> None:
+def test_added_replica_starts_as_learner_pending_promotion() -> None:
     """Dissertation, section 4.2.1: it must not hold up commits while it catches up."""
-    begun = begin(membership(1, 2, 3), add=[N4], remove=[], promote=True)
+    begun = begin_change(membership(1, 2, 3), add=[N4], remove=[], promote=True)
 
     assert begun == membership(1, 2, 3, learners=(4,), promote=(4,))
 
 
-def test_a_replacement_leaves_only_together_with_the_promotion() -> None:
+def test_replaced_voter_leaves_together_with_promotion() -> None:
     """One operator's wish, three entries: learner, joint, settled."""
-    begun = begin(membership(1, 2, 3), add=[N4], remove=[ReplicaId(1)], promote=True)
+    begun = begin_change(membership(1, 2, 3), add=[N4], remove=[ReplicaId(1)], promote=True)
     joint = enter_joint(begun)
     settled = leave_joint(joint)
 
@@ -31,42 +37,44 @@ def test_a_replacement_leaves_only_together_with_the_promotion() -> None:
     assert settled == membership(2, 3, 4)
 
 
-def test_a_removal_alone_is_joint_at_once() -> None:
-    begun = begin(membership(1, 2, 3), add=[], remove=[ReplicaId(3)], promote=True)
+def test_removal_enters_joint_config_immediately() -> None:
+    begun = begin_change(membership(1, 2, 3), add=[], remove=[ReplicaId(3)], promote=True)
 
     assert begun == membership(1, 2, outgoing=(1, 2, 3))._replace(next_id=ReplicaId(4))
 
 
-def test_learners_come_and_go_without_a_joint_change() -> None:
+def test_learner_changes_need_no_joint_config() -> None:
     """They are not counted, so the electorate does not change."""
-    added = begin(membership(1, 2, 3), add=[N4], remove=[], promote=False)
-    removed = begin(added, add=[], remove=[ReplicaId(4)], promote=True)
+    added = begin_change(membership(1, 2, 3), add=[N4], remove=[], promote=False)
+    removed = begin_change(added, add=[], remove=[ReplicaId(4)], promote=True)
 
     assert added == membership(1, 2, 3, learners=(4,))
     assert removed == membership(1, 2, 3)._replace(next_id=ReplicaId(5))
 
 
-def test_standing_learners_are_promoted_on_request() -> None:
-    begun = begin(membership(1, learners=(2, 3)), add=[], remove=[], promote=True)
+def test_existing_learners_are_promoted_on_request() -> None:
+    begun = begin_change(membership(1, learners=(2, 3)), add=[], remove=[], promote=True)
 
     assert begun == membership(1, learners=(2, 3), promote=(2, 3))
 
 
-def test_an_id_is_never_given_twice() -> None:
+def test_replica_id_is_never_reused() -> None:
     """A removed replica's id stays used: its log may be gone, its promises are not (E14)."""
-    shrunk = leave_joint(begin(membership(1, 2, 3), add=[], remove=[ReplicaId(3)], promote=True))
+    shrunk = leave_joint(
+        begin_change(membership(1, 2, 3), add=[], remove=[ReplicaId(3)], promote=True)
+    )
 
-    again = begin(shrunk, add=[(NodeId("n3"), "n3:1")], remove=[], promote=True)
+    again = begin_change(shrunk, add=[(NodeId("n3"), "n3:1")], remove=[], promote=True)
 
     assert again.learners == (Member(ReplicaId(4), NodeId("n3"), "n3:1"),)
     assert again.next_id == 5
 
 
-def test_a_learner_that_never_comes_up_can_be_given_up() -> None:
+def test_removing_pending_learner_cancels_the_change() -> None:
     """Removing it cancels the whole change, the removal that waited for it too."""
-    begun = begin(membership(1, 2, 3), add=[N4], remove=[ReplicaId(1)], promote=True)
+    begun = begin_change(membership(1, 2, 3), add=[N4], remove=[ReplicaId(1)], promote=True)
 
-    cancelled = begin(begun, add=[], remove=[ReplicaId(4)], promote=True)
+    cancelled = begin_change(begun, add=[], remove=[ReplicaId(4)], promote=True)
 
     assert cancelled == membership(1, 2, 3)._replace(next_id=ReplicaId(5))
 
@@ -74,10 +82,10 @@ def test_a_learner_that_never_comes_up_can_be_given_up() -> None:
 def refused(at: Membership, says: str, **change: object) -> None:
     arguments = {"add": [], "remove": [], "promote": True, **change}
     with pytest.raises(MembershipRefused, match=says):
-        begin(at, **arguments)  # type: ignore[arg-type]
+        begin_change(at, **arguments)  # type: ignore[arg-type]
 
 
-def test_what_makes_no_sense_is_refused_with_the_reason() -> None:
+def test_invalid_changes_are_rejected_with_reason() -> None:
     three = membership(1, 2, 3)
 
     refused(three, "nothing to change")
@@ -104,14 +112,14 @@ def test_one_change_at_a_time() -> None:
 
 def test_a_node_may_replace_its_own_replica() -> None:
     """A wiped node comes back under a new id while its old one leaves."""
-    begun = begin(
+    begun = begin_change(
         membership(1, 2, 3), add=[(NodeId("n3"), "n3:1")], remove=[ReplicaId(3)], promote=True
     )  # fmt: skip
 
     assert [m.id for m in enter_joint(begun).voters] == [1, 2, 4]
 
 
-def test_members_names_everybody_once_in_order() -> None:
+def test_members_lists_each_replica_once_in_order() -> None:
     at = membership(3, 4, outgoing=(1, 3), learners=(2,))
 
     assert list(members(at)) == [1, 2, 3, 4]
@@ -120,7 +128,7 @@ def test_members_names_everybody_once_in_order() -> None:
 
 @pytest.mark.slow
 @given(st.data())
-def test_random_walks_keep_the_shape(data: st.DataObject) -> None:
+def test_random_changes_preserve_membership_invariants(data: st.DataObject) -> None:
     """Sorted places, nobody in two of them but old and new voter, ids that never come back."""
     at = membership(1, 2, 3)
     given_ids = {1, 2, 3}
@@ -135,7 +143,7 @@ def test_random_walks_keep_the_shape(data: st.DataObject) -> None:
                 remove = data.draw(st.lists(st.sampled_from(list(members(at))), max_size=2))
                 before = at.next_id
                 add = [(NodeId(node), f"{node}:1") for node in nodes]
-                at = begin(at, add=add, remove=remove, promote=data.draw(st.booleans()))
+                at = begin_change(at, add=add, remove=remove, promote=data.draw(st.booleans()))
                 fresh = set(range(before, at.next_id))
                 assert not fresh & given_ids
                 given_ids |= fresh

@@ -87,7 +87,7 @@ def test_a_higher_term_in_any_message_makes_a_follower(role: Role, message: AnyM
     assert done.hard_state is not None and done.hard_state.term == 5, "durable (safeguard A17)"
 
 
-def test_a_stale_leader_is_told_the_term_and_changes_nothing() -> None:
+def test_append_from_stale_leader_is_rejected_with_current_term() -> None:
     """Section 5.1: "if a server receives a request with a stale term number, it rejects it"."""
     replica = core(1, "1 2", term=3)
 
@@ -97,7 +97,7 @@ def test_a_stale_leader_is_told_the_term_and_changes_nothing() -> None:
     assert (replica.log.last, replica.leader) == (id_of(2, 2), NO_REPLICA)
 
 
-def test_a_term_that_no_cluster_reaches_is_dropped_and_counted() -> None:
+def test_message_with_implausible_term_is_dropped_and_counted() -> None:
     replica = core(1, "1")
 
     replica.step(vote_request(2, TERM_JUMP_MAX + 2, id_of(1, 1)), NOW)
@@ -135,11 +135,11 @@ def test_election_timeouts_are_drawn_from_the_interval_and_differ() -> None:
     assert max(waits) - min(waits) > 0.8 * (high - low)
 
 
-def test_a_follower_that_hears_nobody_campaigns_in_a_new_term() -> None:
+def test_follower_campaigns_in_new_term_after_election_timeout() -> None:
     """Section 5.2: it increments its term, votes for itself and asks all others."""
     replica = core(2, "1 1", config=LAB)
 
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     done = effects(replica)
 
     assert replica.role is Role.CANDIDATE
@@ -150,15 +150,15 @@ def test_a_follower_that_hears_nobody_campaigns_in_a_new_term() -> None:
     )
 
 
-def test_requests_and_the_own_vote_leave_only_with_the_durable_vote() -> None:
+def test_vote_requests_and_self_vote_wait_for_durable_vote() -> None:
     """Invariant R9, safeguard A01: they are `messages` of the Ready that saves term and vote,
     and the candidate's own vote is one of them."""
     replica = core(1, config=LAB)
 
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     ready = replica.ready()
 
-    assert ready.hard_state == HardState(T1, N1) and ready.early == ()
+    assert ready.hard_state == HardState(T1, N1) and ready.early_messages == ()
     assert VoteReply(N1, N1, T1, True) in ready.messages
     replica.step(VoteReply(N2, N1, T1, True), NOW)
     assert replica.role is Role.CANDIDATE, "its own vote is not on the disk yet"
@@ -166,10 +166,10 @@ def test_requests_and_the_own_vote_leave_only_with_the_durable_vote() -> None:
     assert replica.role is Role.LEADER
 
 
-def test_a_group_of_one_leads_only_once_its_vote_is_durable() -> None:
+def test_single_voter_leads_only_after_its_vote_is_durable() -> None:
     replica = core(1, voters=membership(1))
 
-    replica.timeout(NOW)
+    replica.tick(NOW)
     ready = replica.ready()
     assert (replica.role, ready.hard_state) == (Role.CANDIDATE, HardState(T1, N1))
 
@@ -229,7 +229,7 @@ def test_a_majority_of_votes_wins(size: int, votes: dict[int, bool], role: Role)
     assert replica.role is role
 
 
-def test_a_voter_is_counted_once_however_often_it_answers() -> None:
+def test_duplicate_votes_are_counted_once() -> None:
     """Safeguard A09: the network repeats messages."""
     replica = core(1, voters=FIVE, config=LAB)
     campaign(replica)
@@ -261,17 +261,17 @@ def test_a_candidate_yields_to_the_leader_of_its_term() -> None:
     assert (replica.role, replica.leader, replica.term) == (Role.FOLLOWER, N3, 1)
 
 
-def test_a_candidate_without_a_verdict_tries_again_in_a_new_term() -> None:
+def test_candidate_retries_in_new_term_after_timeout() -> None:
     """Section 5.2: split votes time out."""
     replica = core(1, config=LAB)
     campaign(replica)
 
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
 
     assert (replica.role, replica.term) == (Role.CANDIDATE, 2)
 
 
-def test_a_new_leader_speaks_at_once_to_prevent_new_elections() -> None:
+def test_new_leader_sends_append_immediately() -> None:
     """Section 5.2, and figure 2: an empty AppendEntries "upon election"."""
     replica = core(1, "1 1")
 
@@ -279,7 +279,7 @@ def test_a_new_leader_speaks_at_once_to_prevent_new_elections() -> None:
 
     first = empty(3, 2)
     assert done.entries == (first,)
-    assert done.early == (
+    assert done.early_messages == (
         AppendEntries(N1, N2, T2, id_of(2, 1), (first,), Index(0)),
         AppendEntries(N1, N3, T2, id_of(2, 1), (first,), Index(0)),
     )
@@ -293,7 +293,7 @@ def test_a_new_leader_speaks_at_once_to_prevent_new_elections() -> None:
         pytest.param(vote_request(2, 2, id_of(9, 1)), id="a vote given"),
     ],
 )
-def test_what_restarts_the_election_timer(message: AnyMessage) -> None:
+def test_leader_message_or_granted_vote_resets_election_timer(message: AnyMessage) -> None:
     """Figure 2, rules for servers: an AppendEntries from the current leader, or a vote given."""
     replica = core(1, "1")
     before = replica.deadline
@@ -312,7 +312,7 @@ def test_what_restarts_the_election_timer(message: AnyMessage) -> None:
         pytest.param(VoteReply(N2, N1, T3, False), id="somebody's answer"),
     ],
 )
-def test_what_does_not_restart_the_election_timer(message: AnyMessage) -> None:
+def test_other_messages_do_not_reset_election_timer(message: AnyMessage) -> None:
     """Safeguard A14: a replica that cannot win must not keep those who can from trying."""
     replica = core(1, "3 3")
     before = replica.deadline
@@ -351,7 +351,7 @@ def test_a_vote_is_given_only_to_a_log_at_least_as_up_to_date(
 # Section 5.3: log replication
 
 
-def test_a_leader_appends_what_clients_propose_and_sends_it_in_one_message() -> None:
+def test_leader_batches_proposals_into_one_append() -> None:
     """Section 5.3; everything since the last `ready` travels together."""
     replica = leader(1)
 
@@ -360,7 +360,7 @@ def test_a_leader_appends_what_clients_propose_and_sends_it_in_one_message() -> 
 
     assert ids == [id_of(2, 1), id_of(3, 1)]
     assert done.entries == entries("1 1", after=1)
-    assert done.early == tuple(
+    assert done.early_messages == tuple(
         AppendEntries(N1, follower, T1, id_of(1, 1), entries("1 1", after=1), Index(1))
         for follower in (N2, N3)
     )
@@ -373,7 +373,7 @@ def test_only_a_leader_takes_proposals() -> None:
     assert replica.propose(b"x") is None
 
 
-def test_a_leader_commits_what_a_majority_holds_and_tells_it_with_what_comes_next() -> None:
+def test_leader_commits_on_majority_and_piggybacks_commit_index() -> None:
     """Section 5.3: "keeps track of the highest index it knows to be committed, and includes
     that index in future AppendEntries RPCs"; nothing is sent for its sake alone."""
     replica = leader(1)
@@ -382,12 +382,12 @@ def test_a_leader_commits_what_a_majority_holds_and_tells_it_with_what_comes_nex
 
     replica.step(ack(2, replica, 2), NOW + 10)
     done = effects(replica)
-    assert (replica.commit, done.committed, done.early, done.messages) == (
+    assert (replica.commit, done.committed, done.early_messages, done.messages) == (
         2, entries("1", after=1), (), (),
     )  # fmt: skip
 
     replica.propose(b"3/1")
-    assert [m.commit for m in effects(replica).early] == [2, 2]
+    assert [m.commit for m in effects(replica).early_messages] == [2, 2]
 
 
 def test_a_leader_counts_itself_only_once_its_own_disk_has_the_entry() -> None:
@@ -395,12 +395,12 @@ def test_a_leader_counts_itself_only_once_its_own_disk_has_the_entry() -> None:
     replica = leader(1)
     replica.propose(b"2/1")
     ready = replica.ready()
-    assert ready.early, "the appends overlap the leader's own save"
+    assert ready.early_messages, "the appends overlap the leader's own save"
 
     replica.step(ack(2, replica, 2), NOW + 10)
     assert replica.commit == 1, "one follower and an unfinished save are one of three"
 
-    replica.persisted(*ready.entries[-1].id)
+    replica.on_persisted(*ready.entries[-1].id)
     assert replica.commit == 2
 
 
@@ -415,7 +415,7 @@ def test_followers_can_commit_without_their_leaders_disk() -> None:
     assert replica.commit == 2
     assert replica.ready().committed == ()
 
-    replica.persisted(*ready.entries[-1].id)
+    replica.on_persisted(*ready.entries[-1].id)
     assert replica.ready().committed == entries("1", after=1)
 
 
@@ -427,10 +427,10 @@ def test_a_persisted_report_of_replaced_entries_does_not_count() -> None:
     replica.step(AppendEntries(N3, N1, T2, id_of(1, 1), (entry(2, 2),), Index(2)), NOW)
     assert replica.ready().committed == (entry(1, 1),)
 
-    replica.persisted(Index(2), T1)
+    replica.on_persisted(Index(2), T1)
     assert replica.ready().committed == ()
 
-    replica.persisted(Index(2), T2)
+    replica.on_persisted(Index(2), T2)
     assert replica.ready().committed == (entry(2, 2),)
 
 
@@ -456,7 +456,7 @@ def test_entries_are_durable_before_they_are_acknowledged() -> None:
         pytest.param(id_of(3, 1), 3, id_of(1, 1), id="another term: skips the whole term 2"),
     ],
 )
-def test_an_append_that_does_not_fit_is_refused_with_a_hint(
+def test_mismatched_append_is_rejected_with_conflict_hint(
     prev: EntryId, rejected: int, hint: EntryId
 ) -> None:
     """Section 5.3: the consistency check, and the conflict's term for going back quickly."""
@@ -479,7 +479,7 @@ def test_an_append_that_does_not_fit_is_refused_with_a_hint(
         pytest.param("1 1 1", id_of(3, 1), "", "1 1 1", id="a probe changes nothing"),
     ],
 )
-def test_a_followers_log_becomes_the_leaders(
+def test_follower_log_is_overwritten_to_match_leader(
     before: str, prev: EntryId, new: str, after: str
 ) -> None:
     """Section 5.3, figure 2 steps 3 and 4; safeguard B07 is the fourth row."""
@@ -496,7 +496,7 @@ def test_a_followers_log_becomes_the_leaders(
         assert done.entries[-1] == expected[-1], "saved from the cut on"
 
 
-def test_a_followers_commit_is_clamped_to_what_the_message_proved() -> None:
+def test_follower_commit_is_clamped_to_last_matched_index() -> None:
     """Figure 2 step 5, and safeguard B06: the own tail may be another leader's."""
     replica = core(1, "1 1 1", term=2)
 
@@ -536,7 +536,7 @@ def test_two_leaders_in_one_term_stop_the_replica() -> None:
         replica.step(AppendEntries(N2, N1, T1, id_of(0, 0)), NOW + 10)
 
 
-def test_a_leader_never_cuts_its_own_log() -> None:
+def test_leader_never_truncates_its_own_log() -> None:
     """Leader Append-Only: messages that would cut a follower's log are another leader's, so it
     is a follower by the time it cuts."""
     replica = leader(1, "1 1", settled=False)
@@ -557,7 +557,7 @@ def rejections(leader_log: str, follower_log: str) -> int:
     leads = core(1, leader_log, term=10)
     follows = core(2, follower_log, term=10)
     count = 0
-    outgoing = [m for m in elect(leads).early if m.target == N2]
+    outgoing = [m for m in elect(leads).early_messages if m.target == N2]
     for _ in range(200):
         if not outgoing:
             break
@@ -650,7 +650,7 @@ def test_figure_8() -> None:
     assert VoteReply(N3, N5, Term(5), False) in said(s3), "now S5 cannot win"
 
 
-def test_a_new_leader_commits_what_earlier_terms_left_without_waiting_for_clients() -> None:
+def test_new_leader_commits_earlier_terms_with_no_op_entry() -> None:
     """Section 8: "each leader commit a blank no-op entry at the start of its term" (A19)."""
     replica = core(1, "1 1")
     elect(replica)
@@ -660,14 +660,14 @@ def test_a_new_leader_commits_what_earlier_terms_left_without_waiting_for_client
     assert done.committed == (*entries("1 1"), empty(3, 2))
 
 
-def test_the_raft_lab_counts_from_one() -> None:
+def test_raft_lab_mode_appends_no_initial_no_op() -> None:
     """With `empty_entry_at_start` off the first entry is the first command, and a new leader
     still speaks at once."""
     replica = core(1, config=replace(LAB, empty_entry_at_start=False))
     done = elect(replica)
 
     assert done.entries == ()
-    assert done.early == (
+    assert done.early_messages == (
         AppendEntries(N1, N2, T1, id_of(0, 0)),
         AppendEntries(N1, N3, T1, id_of(0, 0)),
     )
@@ -688,7 +688,7 @@ def test_acknowledgements_of_an_earlier_term_do_not_count() -> None:
     assert replica.commit == 2
 
 
-def test_what_a_follower_acknowledged_never_falls_by_a_late_answer() -> None:
+def test_late_reply_never_lowers_match_index() -> None:
     """etcd#1366: reordered answers."""
     replica = leader(1)
     for n in (2, 3, 4):
@@ -700,10 +700,10 @@ def test_what_a_follower_acknowledged_never_falls_by_a_late_answer() -> None:
     replica.step(AppendReply(N2, N1, T1, rejected=Index(3), hint=id_of(1, 1)), NOW + 10)
 
     assert (replica.progress[N2].match, replica.progress[N2].next) == (4, 5)
-    assert effects(replica).early == (), "nothing is sent again"
+    assert effects(replica).early_messages == (), "nothing is sent again"
 
 
-def test_an_acknowledgement_of_what_was_never_sent_is_dropped() -> None:
+def test_ack_beyond_sent_index_is_dropped() -> None:
     replica = leader(1)
 
     replica.step(ack(2, replica, 99), NOW + 10)
@@ -712,7 +712,7 @@ def test_an_acknowledgement_of_what_was_never_sent_is_dropped() -> None:
     assert replica.commit == 1
 
 
-def test_answers_of_strangers_change_nothing() -> None:
+def test_replies_from_non_members_are_ignored() -> None:
     """A removed replica may still answer."""
     replica = leader(1)
     replica.propose(b"2/1")

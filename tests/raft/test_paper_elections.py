@@ -46,10 +46,10 @@ def pre_vote(source: int, term: int, index: int, last_term: int) -> RequestVote:
 # PreVote
 
 
-def test_a_pre_vote_changes_nothing_durable_anywhere() -> None:
+def test_pre_vote_changes_no_durable_state() -> None:
     """Section 9.6: the term is not increased before a majority would vote."""
     replica = core(1, "1 1")
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
 
     assert effects(replica) == Ready(
         messages=(
@@ -60,7 +60,7 @@ def test_a_pre_vote_changes_nothing_durable_anywhere() -> None:
     assert (replica.role, replica.term, replica.vote) == (Role.PRE_CANDIDATE, 1, NO_REPLICA)
 
 
-def test_a_voter_gives_a_pre_vote_without_giving_its_vote() -> None:
+def test_granting_pre_vote_changes_neither_term_nor_vote() -> None:
     replica = core(1, "1", term=3, vote=2)
     before = replica.deadline
 
@@ -78,7 +78,7 @@ def test_a_voter_gives_a_pre_vote_without_giving_its_vote() -> None:
 
 def test_a_majority_of_pre_votes_starts_the_campaign() -> None:
     replica = core(1, "1")
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     effects(replica)
 
     replica.step(VoteReply(N2, N1, T2, True, pre=True), NOW)
@@ -91,7 +91,7 @@ def test_a_pre_candidate_that_cannot_win_keeps_its_term() -> None:
     """Section 9.6: a server that was partitioned away does not disturb when it comes back."""
     replica = core(1, "1")
     for _ in range(5):
-        replica.timeout(replica.deadline)
+        replica.tick(replica.deadline)
         effects(replica)
         for voter in (N2, N3):
             replica.step(VoteReply(voter, N1, T1, False, pre=True), NOW)
@@ -103,7 +103,7 @@ def test_a_pre_candidate_that_cannot_win_keeps_its_term() -> None:
 def test_pre_votes_count_only_for_the_term_they_were_asked_for() -> None:
     """A late grant of an earlier round, and a real vote, are not pre-votes of this round."""
     replica = core(1, "1", term=2)
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     effects(replica)
 
     replica.step(VoteReply(N2, N1, T2, True, pre=True), NOW)
@@ -120,7 +120,7 @@ def test_a_pre_vote_is_refused_to_a_stale_log() -> None:
     assert said(replica) == [VoteReply(N1, N2, T2, False, pre=True)]
 
 
-def test_a_pre_vote_of_a_lower_term_is_answered_with_ours() -> None:
+def test_lower_term_pre_vote_is_rejected_with_current_term() -> None:
     """openraft#1796: left unanswered, the higher term never spreads and nobody leads for ever."""
     replica = core(1, "1", term=5)
 
@@ -129,10 +129,10 @@ def test_a_pre_vote_of_a_lower_term_is_answered_with_ours() -> None:
     assert said(replica) == [VoteReply(N1, N2, Term(5), False, pre=True)]
 
 
-def test_a_refusal_with_a_higher_term_is_adopted() -> None:
+def test_pre_candidate_adopts_higher_term_from_rejection() -> None:
     """The other half of openraft#1796."""
     replica = core(1, "1")
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     effects(replica)
 
     replica.step(VoteReply(N2, N1, Term(5), False, pre=True), NOW)
@@ -140,12 +140,12 @@ def test_a_refusal_with_a_higher_term_is_adopted() -> None:
     assert (replica.role, replica.term) == (Role.FOLLOWER, 5)
 
 
-def test_a_pre_candidate_knows_no_leader_so_it_votes_for_others() -> None:
+def test_pre_candidate_forgets_leader_and_grants_pre_votes() -> None:
     """openraft#1796: two pre-candidates would refuse each other for ever."""
     replica = core(1, "1")
     replica.step(Heartbeat(N3, N1, T1), NOW)
     assert replica.leader == N3
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     effects(replica)
 
     replica.step(pre_vote(2, 2, 1, 1), NOW + 0.1)
@@ -158,7 +158,7 @@ def test_a_pre_candidate_knows_no_leader_so_it_votes_for_others() -> None:
 
 
 @pytest.mark.parametrize("pre", [True, False], ids=["pre-vote", "vote"])
-def test_no_vote_while_a_leader_is_heard(pre: bool) -> None:
+def test_vote_is_refused_while_leader_is_active(pre: bool) -> None:
     """Section 4.2.3: "it does not update its term or grant its vote"."""
     replica = core(1, "1")
     replica.step(Heartbeat(N2, N1, T1), NOW)
@@ -185,7 +185,7 @@ def test_a_leader_refuses_votes_as_long_as_it_leads() -> None:
     assert (replica.role, replica.term, said(replica)) == (Role.LEADER, 1, [])
 
 
-def test_the_leaders_own_order_to_campaign_passes_the_refusal() -> None:
+def test_leadership_transfer_bypasses_leader_stickiness() -> None:
     """Section 4.2.3: the candidate says that it has permission, from a leadership transfer."""
     replica = core(1, "1")
     replica.step(Heartbeat(N2, N1, T1), NOW)
@@ -196,7 +196,7 @@ def test_the_leaders_own_order_to_campaign_passes_the_refusal() -> None:
     assert said(replica) == [VoteReply(N1, N3, T2, True)]
 
 
-def test_who_follows_a_terms_leader_has_no_vote_left_in_that_term() -> None:
+def test_follower_with_known_leader_grants_no_vote_in_that_term() -> None:
     """It may never have been asked for its own; a majority has given its votes to that leader."""
     replica = core(1, "1", config=LAB)
     replica.step(AppendEntries(N2, N1, T2, id_of(1, 1), (), Index(0)), NOW)
@@ -211,9 +211,7 @@ def test_who_follows_a_terms_leader_has_no_vote_left_in_that_term() -> None:
 
 
 @pytest.mark.parametrize(("first", "role"), [(False, Role.CANDIDATE), (True, Role.LEADER)])
-def test_a_voters_first_answer_counts_and_what_follows_changes_nothing(
-    first: bool, role: Role
-) -> None:
+def test_only_first_vote_reply_per_voter_counts(first: bool, role: Role) -> None:
     replica = core(1, "1", voters=membership(1, 2, 3, 4, 5))
     campaign(replica)
     for answer in (first, not first):
@@ -223,7 +221,7 @@ def test_a_voters_first_answer_counts_and_what_follows_changes_nothing(
     assert replica.role is role
 
 
-def test_lab_mode_has_none_of_this() -> None:
+def test_lab_mode_has_no_leader_stickiness() -> None:
     """Plain Raft: a heard leader does not keep a voter from a higher term."""
     replica = core(1, "1", config=LAB)
     replica.step(Heartbeat(N2, N1, T1), NOW)
@@ -248,7 +246,7 @@ def test_a_follower_stuck_in_a_higher_term_makes_its_leader_step_down() -> None:
     assert (old.role, old.term) == (Role.FOLLOWER, 6)
 
 
-def test_five_nodes_with_one_well_connected_elect_it() -> None:
+def test_pre_vote_protects_leader_under_partial_connectivity() -> None:
     """Howard and Abraham 2020: with 4-2 and 5-3 as the only links to 4 and 5, PreVote keeps
     those two from deposing a leader that the majority 1-2-3 hears."""
     follower = core(2, "1", voters=membership(1, 2, 3, 4, 5))
@@ -269,14 +267,14 @@ def run_leader(replica_now: float, until: float, answers: bool) -> tuple[Role, f
     replica = leader(1, now=replica_now)
     while replica.role is Role.LEADER and replica.deadline <= until:
         now = replica.deadline
-        replica.timeout(now)
+        replica.tick(now)
         for message in said(replica, now):
             if answers and isinstance(message, Heartbeat) and message.target == N2:
                 replica.step(beat_reply(2, replica, message.token, 1), now)
     return replica.role, now
 
 
-def test_a_leader_without_a_quorum_steps_down_within_e() -> None:
+def test_leader_without_quorum_steps_down_within_election_timeout() -> None:
     """Section 6.2: "if an election timeout elapses without a successful round of heartbeats"."""
     role, at = run_leader(NOW, NOW + 5, answers=False)
 
@@ -284,7 +282,7 @@ def test_a_leader_without_a_quorum_steps_down_within_e() -> None:
     assert at - NOW <= E_MAX + 2 * PRODUCTION.heartbeat_seconds
 
 
-def test_a_leader_that_a_majority_answers_leads_on() -> None:
+def test_leader_with_quorum_stays_leader() -> None:
     role, _ = run_leader(NOW, NOW + 5, answers=True)
 
     assert role is Role.LEADER
@@ -294,15 +292,15 @@ def test_a_paused_leader_steps_down_by_the_clock_and_not_by_ticks() -> None:
     """etcd#20418: ticks stand still while a process is stopped."""
     replica = leader(1)
 
-    replica.timeout(NOW + 30)
+    replica.tick(NOW + 30)
 
     assert replica.role is Role.FOLLOWER
 
 
-def test_learners_do_not_keep_a_leader_in_office() -> None:
+def test_learners_do_not_count_toward_check_quorum() -> None:
     replica = leader(1, voters=membership(1, 2, 3, learners=(4, 5)))
     for now in (NOW + 10.5, NOW + 11, NOW + 11.5):
-        replica.timeout(now)
+        replica.tick(now)
         for learner in (4, 5):
             replica.step(beat_reply(learner, replica, 1, 1), now)
 
@@ -314,12 +312,12 @@ def test_a_lab_leader_stays_without_a_quorum() -> None:
     replica = leader(1, config=LAB)
 
     for step in range(100):
-        replica.timeout(NOW + 10 + step)
+        replica.tick(NOW + 10 + step)
 
     assert replica.role is Role.LEADER
 
 
-def test_a_leader_whose_own_disk_hangs_hands_over() -> None:
+def test_leader_with_stalled_disk_transfers_leadership() -> None:
     """Gray failure: the followers' majority is ahead of the leader's disk. After 2 E it orders a
     campaign; after 3 E, since the order was lost, it steps down whoever comes after it."""
     replica = leader(1)
@@ -332,13 +330,13 @@ def test_a_leader_whose_own_disk_hangs_hands_over() -> None:
     ordered_at = None
     while replica.role is Role.LEADER and now < NOW + 20:
         now = replica.deadline
-        replica.timeout(now)
+        replica.tick(now)
         orders = [said for said in replica.ready().messages if isinstance(said, TimeoutNow)]
         if orders and ordered_at is None:
             ordered_at = now
         for follower in (2, 3):
             if replica.role is Role.LEADER:
-                token = replica.progress[N2].token + 1
+                token = replica.progress[N2].acked_round + 1
                 replica.step(beat_reply(follower, replica, token, 2), now)
 
     assert ordered_at is not None
@@ -350,7 +348,7 @@ def test_a_leader_whose_own_disk_hangs_hands_over() -> None:
 # Heartbeats
 
 
-def test_heartbeats_of_all_groups_of_a_node_fall_on_one_grid() -> None:
+def test_heartbeats_of_all_groups_are_aligned() -> None:
     """So a node wakes once for all of them, and their messages share frames."""
     every = PRODUCTION.heartbeat_seconds
     for began in (NOW + 10.01, NOW + 10.07, NOW + 10.0999):
@@ -360,7 +358,7 @@ def test_heartbeats_of_all_groups_of_a_node_fall_on_one_grid() -> None:
         assert began < replica.deadline <= began + every + 1e-9
 
 
-def test_a_heartbeat_commits_no_more_than_its_target_is_known_to_hold() -> None:
+def test_heartbeat_commit_is_clamped_to_match_index() -> None:
     """The target's log may differ beyond; the paper's clamp needs `prev`, a heartbeat has none."""
     replica = leader(1)
     replica.propose(b"2/1")
@@ -368,13 +366,13 @@ def test_a_heartbeat_commits_no_more_than_its_target_is_known_to_hold() -> None:
     replica.step(ack(2, replica, 2), NOW + 10)
     assert replica.commit == 2
 
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
 
     beats = {m.target: m.commit for m in said(replica) if isinstance(m, Heartbeat)}
     assert beats == {N2: 2, N3: 1}
 
 
-def test_a_follower_commits_and_answers_by_heartbeat() -> None:
+def test_heartbeat_advances_follower_commit_and_gets_reply() -> None:
     replica = core(1, "1 1")
 
     replica.step(Heartbeat(N2, N1, T1, Index(2), 7), NOW)
@@ -385,7 +383,7 @@ def test_a_follower_commits_and_answers_by_heartbeat() -> None:
     assert (reply.token, reply.last) == (7, 2)  # type: ignore[union-attr]
 
 
-def test_a_follower_that_lost_entries_believes_no_commit_beyond_them() -> None:
+def test_follower_ignores_commit_index_beyond_its_log() -> None:
     replica = core(1, "1 1")
 
     replica.step(Heartbeat(N2, N1, T1, Index(9)), NOW)
@@ -393,7 +391,7 @@ def test_a_follower_that_lost_entries_believes_no_commit_beyond_them() -> None:
     assert replica.commit == 0
 
 
-def test_a_replica_that_lost_what_it_acknowledged_is_not_counted_again() -> None:
+def test_replica_that_lost_acked_entries_is_excluded_from_quorum() -> None:
     """A restarted replica tells its last index; a leader that had a higher one
     acknowledged by it in this term stops counting it."""
     replica = leader(1)
@@ -402,7 +400,7 @@ def test_a_replica_that_lost_what_it_acknowledged_is_not_counted_again() -> None
     effects(replica)
     replica.step(ack(2, replica, 3), NOW + 10)
     replica.step(beat_reply(2, replica, 0, 3), NOW + 10)
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     effects(replica)
 
     replica.step(beat_reply(2, replica, 1, 1), NOW + 11)
@@ -416,10 +414,10 @@ def test_a_replica_that_lost_what_it_acknowledged_is_not_counted_again() -> None
     assert replica.commit == 4
 
 
-def test_a_late_heartbeat_answer_is_no_proof_of_loss() -> None:
+def test_late_heartbeat_reply_is_not_treated_as_data_loss() -> None:
     """An answer that left before the acknowledgement tells of less, and lost nothing."""
     replica = leader(1)
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     effects(replica)
     replica.propose(b"2/1")
     effects(replica)
@@ -438,7 +436,7 @@ def test_a_learner_never_campaigns_but_votes() -> None:
     replica = core(4, "1", voters=membership(1, 2, 3, learners=(4,)))
     assert replica.deadline == float("inf")
 
-    replica.timeout(NOW + 100)
+    replica.tick(NOW + 100)
     replica.step(RequestVote(N1, N4, T2, id_of(1, 1)), NOW)
 
     assert said(replica) == [VoteReply(N4, N1, T2, True)]
@@ -449,7 +447,7 @@ def test_the_only_voter_campaigns_at_once() -> None:
     assert core(1, voters=membership(1)).deadline == NOW
 
 
-def test_a_stale_campaign_ends_with_a_leaders_append() -> None:
+def test_candidate_steps_down_on_append_and_ignores_late_votes() -> None:
     replica = core(1, "1")
     campaign(replica)
     assert replica.role is Role.CANDIDATE

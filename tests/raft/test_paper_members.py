@@ -82,7 +82,7 @@ def test_a_new_server_is_a_learner_then_joint_then_a_voter() -> None:
     replica.change_members(add=ADD_4)
     done = effects(replica)
     assert memberships(done) == [membership(1, 2, 3, learners=(4,), promote=(4,))]
-    assert [m.target for m in done.early] == [N2, N3, N4]
+    assert [m.target for m in done.early_messages] == [N2, N3, N4]
 
     done = everybody_acknowledges(replica)
     assert memberships(done) == [membership(1, 2, 3, 4, outgoing=(1, 2, 3))]
@@ -106,7 +106,7 @@ def test_a_learner_does_not_hold_up_commits() -> None:
     assert replica.membership == membership(1, 2, 3, learners=(4,), promote=(4,))
 
 
-def test_a_learner_is_promoted_when_its_last_round_was_short() -> None:
+def test_learner_is_promoted_after_short_catch_up_round() -> None:
     """Dissertation, section 4.2.1: rounds of catching up, the last within an election timeout."""
     replica = leader(1, voters=membership(1, 2, 3))
     replica.change_members(add=ADD_4)
@@ -122,7 +122,7 @@ def test_a_learner_is_promoted_when_its_last_round_was_short() -> None:
     assert memberships(effects(replica)) == [membership(1, 2, 3, 4, outgoing=(1, 2, 3))]
 
 
-def test_a_learner_that_died_while_it_waited_for_others_is_not_promoted() -> None:
+def test_learner_that_died_after_catching_up_is_not_promoted() -> None:
     """Or the group might have no majority any more, with all of its former voters alive. The change
     goes on when it is back, though nothing is written meanwhile."""
     replica = leader(1, voters=membership(1, 2, 3))
@@ -144,8 +144,8 @@ def live(replica: Raft, answering: tuple[int, ...], now: float, seconds: float) 
     end = now + seconds
     while now < end:
         now = max(now, replica.deadline)
-        replica.timeout(now)
-        for beat in effects(replica).early:
+        replica.tick(now)
+        for beat in effects(replica).early_messages:
             if isinstance(beat, Heartbeat) and beat.target in answering:
                 match = replica.progress[beat.target].match
                 replica.step(beat_reply(beat.target, replica, beat.token, match), now)
@@ -166,7 +166,7 @@ def test_the_first_step_must_be_committed_before_the_next() -> None:
     assert len(memberships(effects(replica))) == 1
 
 
-def test_no_step_is_taken_before_an_entry_of_the_leaders_term_is_committed() -> None:
+def test_change_waits_for_commit_in_current_term() -> None:
     """A new leader may know that the step before is committed, and not what came after (Ongaro)."""
     catching_up = membership(1, 2, 3, learners=(4,), promote=(4,))
     replica = leader(1, voters=catching_up, settled=False)
@@ -178,13 +178,13 @@ def test_no_step_is_taken_before_an_entry_of_the_leaders_term_is_committed() -> 
     assert memberships(effects(replica)) == [membership(1, 2, 3, 4, outgoing=(1, 2, 3))]
 
 
-def test_a_learner_that_lost_what_it_held_is_not_promoted() -> None:
+def test_learner_that_lost_entries_is_not_promoted() -> None:
     """It had caught up, and waited for another newcomer."""
     two = membership(1, 2, 3, learners=(4, 5), promote=(4, 5))
     replica = leader(1, voters=two, settled=False)
     everybody_acknowledges(replica, 5)
     replica.step(beat_reply(4, replica, 0, 1), NOW + 10)
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     effects(replica)
     replica.step(beat_reply(4, replica, 1, 0), NOW + 10)
     assert replica.lost_replicas == (N4,)
@@ -242,10 +242,10 @@ def test_elections_during_a_joint_change_need_both_majorities() -> None:
     assert replica.role is Role.LEADER
 
 
-def test_a_candidate_of_six_joint_voters_asks_each_once() -> None:
+def test_joint_candidate_requests_each_vote_once() -> None:
     """openraft#1796 was found with six voters in a joint change."""
     replica = core(1, "1", voters=membership(1, 4, 5, 6, outgoing=(1, 2, 3)))
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
 
     assert [m.target for m in said(replica)] == [2, 3, 4, 5, 6]
 
@@ -253,7 +253,7 @@ def test_a_candidate_of_six_joint_voters_asks_each_once() -> None:
 # In force from the append, undone by truncation
 
 
-def test_a_membership_is_in_force_from_the_moment_it_is_appended() -> None:
+def test_membership_takes_effect_when_appended() -> None:
     """Section 6: "a server always uses the latest configuration in its log, regardless of
     whether the entry is committed"."""
     replica = core(4, voters=Membership())
@@ -304,7 +304,7 @@ def test_a_deposed_leader_forgets_the_learner_it_had_added() -> None:
         ),
     ],
 )
-def test_a_new_leader_carries_a_change_on(at: Membership, then: Membership) -> None:
+def test_new_leader_resumes_pending_membership_change(at: Membership, then: Membership) -> None:
     """The wish travels in the log: it needs nobody to ask again. And only after an entry of the
     new leader's own term is committed."""
     replica = core(2, "1", voters=membership(1, 2, 3))
@@ -340,9 +340,9 @@ def test_only_the_leader_changes_members() -> None:
         core(1).change_members(add=ADD_4)
 
 
-def test_no_change_while_the_leadership_is_handed_over() -> None:
+def test_no_membership_change_during_leadership_transfer() -> None:
     replica = leader(1)
-    replica.transfer(N2)
+    replica.transfer_leadership(N2)
 
     with pytest.raises(MembershipRefused, match="leadership transfer"):
         replica.change_members(add=ADD_4)
@@ -362,7 +362,7 @@ def ask(replica: Raft, kind: str, who: int) -> EntryId:
 
 
 @pytest.mark.parametrize(("first", "second"), ONGARO_CASES)
-def test_ongaro_2015(first: str, second: str) -> None:
+def test_ongaro_2015_single_server_change_bug_is_prevented(first: str, second: str) -> None:
     """The three cases of the 2015 bug. S1 appends a change, reaches nobody and is cut off. S2
     leads the next term from the log before it. Without the rule it would start a change of its
     own at once, commit it with a majority that S1's majority need not meet, and S1 could then
@@ -409,7 +409,7 @@ def test_a_snapshot_replaces_an_uncommitted_membership() -> None:
 # Removal
 
 
-def test_a_removed_leader_leads_until_its_removal_is_committed_then_hands_over() -> None:
+def test_removed_leader_transfers_after_its_removal_commits() -> None:
     """Dissertation, section 4.2.2: it does not count itself, and steps down after the commit."""
     replica = leader(1, voters=membership(1, 2, 3))
     replica.change_members(remove=[N1])
@@ -437,7 +437,7 @@ def test_a_group_shrinks_to_one_voter_that_is_not_its_leader() -> None:
     assert (replica.role, replica.membership.voters[0].id) == (Role.FOLLOWER, 2)
 
 
-def test_whoever_may_not_be_removed_yet_still_campaigns() -> None:
+def test_voter_with_uncommitted_removal_still_campaigns() -> None:
     """Dissertation, section 4.2.2: a replica with the only copy of its own removal entry may be the
     only one that can win an election, so it must campaign."""
     joint = membership(2, 3, outgoing=(1, 2))
@@ -460,18 +460,18 @@ def test_whoever_may_not_be_removed_yet_still_campaigns() -> None:
     assert (replica.role, replica.commit) == (Role.FOLLOWER, 3)
 
 
-def test_a_removed_replica_whose_removal_is_committed_is_quiet() -> None:
+def test_replica_with_committed_removal_never_campaigns() -> None:
     replica = core(1, "1", voters=membership(1, 2, 3))
     removal = (change(2, 1, membership(2, 3)),)
     replica.step(AppendEntries(N2, N1, T1, id_of(1, 1), removal, Index(2)), NOW)
 
-    assert (replica.removed, replica.deadline) == (True, float("inf"))
-    replica.timeout(NOW + 100)
+    assert (replica.is_removed, replica.deadline) == (True, float("inf"))
+    replica.tick(NOW + 100)
     assert replica.role is Role.FOLLOWER
-    assert not core(4, voters=Membership()).removed, "a blank replica is still to be added"
+    assert not core(4, voters=Membership()).is_removed, "a blank replica is still to be added"
 
 
-def test_a_newcomer_that_reads_of_the_members_before_it_was_not_removed() -> None:
+def test_new_replica_is_not_removed_by_older_membership_entry() -> None:
     """Its log tells of those who belonged before it was added, committed long ago; nobody had been
     given its id by then. Its node deletes a replica that was removed, data and all."""
     newcomer = core(4, voters=Membership())
@@ -479,18 +479,18 @@ def test_a_newcomer_that_reads_of_the_members_before_it_was_not_removed() -> Non
     newcomer.step(
         AppendEntries(N1, N4, T1, id_of(0, 0), (change(1, 1, membership(1, 2, 3)),), Index(1)), NOW
     )
-    assert (newcomer.commit, newcomer.removed) == (1, False)
+    assert (newcomer.commit, newcomer.is_removed) == (1, False)
 
     added = change(2, 1, membership(1, 2, 3, learners=(4,), promote=(4,)))
     newcomer.step(AppendEntries(N1, N4, T1, id_of(1, 1), (added,), Index(2)), NOW)
-    assert not newcomer.removed
+    assert not newcomer.is_removed
 
     struck = membership(1, 2, 3)._replace(next_id=N5)
     newcomer.step(AppendEntries(N1, N4, T1, id_of(2, 1), (change(3, 1, struck),), Index(3)), NOW)
-    assert newcomer.removed
+    assert newcomer.is_removed
 
 
-def test_a_newcomer_filled_by_a_snapshot_from_before_it_was_not_removed() -> None:
+def test_new_replica_is_not_removed_by_older_snapshot() -> None:
     """The leader may have taken it before the entry that adds the newcomer was applied."""
     newcomer = core(4, voters=Membership())
     before = SnapshotMeta(id_of(7, 1), membership(1, 2, 3))
@@ -498,10 +498,10 @@ def test_a_newcomer_filled_by_a_snapshot_from_before_it_was_not_removed() -> Non
     newcomer.step(InstallSnapshot(N1, N4, T1, before), NOW)
     effects(newcomer)
 
-    assert (newcomer.commit, newcomer.removed) == (7, False)
+    assert (newcomer.commit, newcomer.is_removed) == (7, False)
 
 
-def test_a_removed_follower_is_told_and_then_left_alone() -> None:
+def test_removed_follower_learns_of_commit_and_is_then_dropped() -> None:
     """It hears of the commit of its removal, so that it need not campaign to find out."""
     replica = leader(1, voters=membership(1, 2, 3))
     replica.change_members(remove=[N3])
@@ -514,7 +514,7 @@ def test_a_removed_follower_is_told_and_then_left_alone() -> None:
 
     told = []
     for _ in range(3):
-        replica.timeout(replica.deadline)
+        replica.tick(replica.deadline)
         for message in said(replica):
             if isinstance(message, Heartbeat) and message.target == N3:
                 told.append(message.commit)
@@ -536,7 +536,7 @@ def test_a_removed_follower_that_is_dead_is_not_waited_for() -> None:
     now = NOW + 10
     while now < NOW + 25:
         now = replica.deadline
-        replica.timeout(now)
+        replica.tick(now)
         for message in said(replica, now):
             if isinstance(message, Heartbeat) and message.target == N2:
                 replica.step(beat_reply(2, replica, message.token, 4), now)
@@ -544,11 +544,11 @@ def test_a_removed_follower_that_is_dead_is_not_waited_for() -> None:
     assert (replica.role, list(replica.progress)) == (Role.LEADER, [N2])
 
 
-def test_a_transfer_ends_where_its_target_leaves_by_a_change_that_was_under_way() -> None:
+def test_transfer_aborts_when_pending_change_removes_its_target() -> None:
     begun = membership(1, 2, 3, learners=(4,), promote=(4,), leaving=(2,))
     replica = leader(1, voters=begun, settled=False)
     everybody_acknowledges(replica, 2, 4)
-    replica.transfer(N2)
+    replica.transfer_leadership(N2)
     assert replica.propose(b"x") is None
 
     for _ in range(3):
@@ -560,11 +560,11 @@ def test_a_transfer_ends_where_its_target_leaves_by_a_change_that_was_under_way(
 
 def test_removing_the_target_of_a_transfer_is_refused_until_it_ends() -> None:
     replica = leader(1)
-    replica.transfer(N3)
-    replica.timeout(NOW + 10.9)
+    replica.transfer_leadership(N3)
+    replica.tick(NOW + 10.9)
     for follower in (2, 3):
         replica.step(beat_reply(follower, replica, 1, 1), NOW + 10.9)
-    replica.timeout(NOW + 11.2)
+    replica.tick(NOW + 11.2)
 
     replica.change_members(remove=[N3])
 

@@ -38,30 +38,30 @@ T1, T2 = Term(1), Term(2)
 
 
 def beats(done: Ready) -> list[Heartbeat]:
-    return [m for m in done.early if isinstance(m, Heartbeat)]
+    return [m for m in done.early_messages if isinstance(m, Heartbeat)]
 
 
 def reads(replica: Raft) -> tuple[ReadState, ...]:
     return effects(replica).reads
 
 
-def test_a_read_waits_for_a_majority_that_answers_a_later_heartbeat() -> None:
+def test_read_waits_for_quorum_on_a_later_heartbeat() -> None:
     """Step 3: a round of heartbeats that begins after the read came in (safeguard D01)."""
     replica = leader(1)
 
     replica.read_index(b"r")
     done = effects(replica)
     assert done.reads == ()
-    assert beats(done) == [Heartbeat(N1, n, T1, Index(1), 1, asks=True) for n in (N2, N3)]
+    assert beats(done) == [Heartbeat(N1, n, T1, Index(1), 1, urgent=True) for n in (N2, N3)]
 
     replica.step(beat_reply(2, replica, 1, 1), NOW + 10)
     assert reads(replica) == (ReadState(b"r", Index(1)),)
 
 
-def test_an_answer_to_an_earlier_heartbeat_confirms_nothing() -> None:
+def test_reply_to_earlier_heartbeat_does_not_confirm_read() -> None:
     """The leadership may have been lost between that heartbeat and the read."""
     replica = leader(1)
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     (first, _) = beats(effects(replica))
     replica.read_index(b"r")
     effects(replica)
@@ -73,17 +73,17 @@ def test_an_answer_to_an_earlier_heartbeat_confirms_nothing() -> None:
     assert reads(replica) == (ReadState(b"r", Index(1)),)
 
 
-def test_only_heartbeats_that_a_read_waits_for_ask_for_a_prompt_answer() -> None:
+def test_only_read_heartbeats_request_immediate_reply() -> None:
     """The others' answers may travel with whatever goes that way next (`raft/host/sender.py`)."""
     replica = leader(1)
-    replica.timeout(replica.deadline)
-    assert [beat.asks for beat in beats(effects(replica))] == [False, False]
+    replica.tick(replica.deadline)
+    assert [beat.urgent for beat in beats(effects(replica))] == [False, False]
 
     replica.read_index(b"r")
-    assert [beat.asks for beat in beats(effects(replica))] == [True, True]
+    assert [beat.urgent for beat in beats(effects(replica))] == [True, True]
 
 
-def test_an_answer_of_an_earlier_term_confirms_nothing() -> None:
+def test_reply_from_earlier_term_does_not_confirm_read() -> None:
     replica = leader(1, "1")
     replica.read_index(b"r")
     effects(replica)
@@ -93,7 +93,7 @@ def test_an_answer_of_an_earlier_term_confirms_nothing() -> None:
     assert reads(replica) == ()
 
 
-def test_answers_of_learners_and_strangers_confirm_nothing() -> None:
+def test_learners_and_non_members_do_not_confirm_reads() -> None:
     replica = leader(1, voters=membership(1, 2, 3, learners=(4,)))
     replica.read_index(b"r")
     effects(replica)
@@ -112,7 +112,7 @@ def test_no_read_before_an_entry_of_the_leaders_term_is_committed() -> None:
     done = effects(replica)
     assert (beats(done), done.reads) == ([], ())
 
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     (beat, _) = beats(effects(replica))
     replica.step(beat_reply(2, replica, beat.token, 2), NOW + 10)
     assert reads(replica) == (), "that round does not count either: commit was not known"
@@ -123,7 +123,7 @@ def test_no_read_before_an_entry_of_the_leaders_term_is_committed() -> None:
     assert reads(replica) == (ReadState(b"r", Index(3)),)
 
 
-def test_one_round_confirms_all_reads_that_wait_when_it_starts() -> None:
+def test_one_heartbeat_round_confirms_all_queued_reads() -> None:
     """What comes in while it is under way is the next round."""
     replica = leader(1)
     for context in (b"a", b"b"):
@@ -142,21 +142,21 @@ def test_one_round_confirms_all_reads_that_wait_when_it_starts() -> None:
     assert reads(replica) == (ReadState(b"c", Index(1)), ReadState(b"d", Index(1)))
 
 
-def test_a_lost_round_is_made_up_by_the_next_heartbeat() -> None:
+def test_next_heartbeat_confirms_reads_of_a_lost_round() -> None:
     replica = leader(1)
     replica.read_index(b"a")
     effects(replica)
     replica.read_index(b"b")
     effects(replica)
 
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     (beat, _) = beats(effects(replica))
     replica.step(beat_reply(3, replica, beat.token, 1), NOW + 11)
 
     assert reads(replica) == (ReadState(b"a", Index(1)), ReadState(b"b", Index(1)))
 
 
-def test_the_index_is_the_commit_index_when_the_round_starts() -> None:
+def test_read_index_is_commit_index_at_round_start() -> None:
     replica = leader(1)
     replica.read_index(b"r")
     effects(replica)
@@ -170,7 +170,7 @@ def test_the_index_is_the_commit_index_when_the_round_starts() -> None:
     assert reads(replica) == (ReadState(b"r", Index(1)),)
 
 
-def test_a_group_of_one_confirms_itself() -> None:
+def test_single_voter_confirms_reads_immediately() -> None:
     replica = leader(1, voters=membership(1))
 
     replica.read_index(b"r")
@@ -178,11 +178,11 @@ def test_a_group_of_one_confirms_itself() -> None:
     assert reads(replica) == (ReadState(b"r", Index(1)),)
 
 
-def test_a_replica_that_lost_what_it_acknowledged_confirms_nothing() -> None:
+def test_replica_that_lost_acked_entries_does_not_confirm_reads() -> None:
     """What it forgot may have been its vote for another leader."""
     replica = leader(1)
     replica.step(beat_reply(2, replica, 0, 1), NOW + 10)
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     effects(replica)
     replica.step(beat_reply(2, replica, 1, 0), NOW + 10)
     assert replica.lost_replicas == (N2,)
@@ -210,7 +210,7 @@ def test_during_a_joint_change_both_majorities_confirm() -> None:
     assert reads(replica) == (ReadState(b"r", Index(1)),)
 
 
-def test_a_follower_asks_its_leader() -> None:
+def test_follower_forwards_read_index_to_leader() -> None:
     """Section 6.4: followers help with reads; the leader does the confirming. Of five voters the
     asker and the leader are two: one more must answer."""
     five = membership(1, 2, 3, 4, 5)
@@ -235,7 +235,7 @@ def test_a_follower_asks_its_leader() -> None:
     assert reads(follower) == (ReadState(b"r", Index(1)),), "once, however often it is told"
 
 
-def test_of_three_the_question_itself_is_the_answer_that_was_missing() -> None:
+def test_follower_request_completes_read_quorum_of_three() -> None:
     """It is of this term, and was sent after the read came in; with the leader that is a majority.
     So no other leader was elected before, and what he would have acknowledged came later."""
     leads = leader(1)
@@ -246,7 +246,7 @@ def test_of_three_the_question_itself_is_the_answer_that_was_missing() -> None:
     assert (beats(done), done.messages) == ([], (ReadReply(N1, N2, T1, b"r", Index(1)),))
 
 
-def test_a_question_of_who_does_not_count_is_no_answer() -> None:
+def test_request_from_learner_or_lossy_voter_is_no_confirmation() -> None:
     """A learner's; one of a joint change that is no majority of both; one of a voter that lost what
     it had acknowledged, and may have forgotten a vote too."""
     learner = leader(1, voters=membership(1, 2, 3, learners=(4,)))
@@ -254,12 +254,12 @@ def test_a_question_of_who_does_not_count_is_no_answer() -> None:
     assert beats(effects(learner)) != []
 
     lossy = leader(1)
-    lossy.progress[N2].lost = True
+    lossy.progress[N2].lost_data = True
     lossy.step(ReadRequest(N2, N1, T1, b"r"), NOW + 10)
     assert beats(effects(lossy)) != []
 
 
-def test_a_follower_asks_again_when_the_leader_lives_and_does_not_answer() -> None:
+def test_follower_retries_unanswered_read_request() -> None:
     """The request or its answer was lost: a read must not wait for the next election."""
     replica = core(2, "1")
     replica.step(Heartbeat(N1, N2, T1), NOW)
@@ -279,24 +279,24 @@ def test_a_follower_asks_again_when_the_leader_lives_and_does_not_answer() -> No
 
 def piggyback_read(replica: Raft, token: int, question: bytes = b"q") -> None:
     """Follower 2 of a leader asks, with its answer to a heartbeat."""
-    replica.step(HeartbeatReply(N2, N1, T1, token, Index(1), question=question), NOW + 10)
+    replica.step(HeartbeatReply(N2, N1, T1, token, Index(1), read_context=question), NOW + 10)
 
 
 def next_beats(replica: Raft) -> tuple[Heartbeat, Heartbeat]:
     """Those of the next round: to 2 and to 3."""
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     (to_second, to_third) = beats(effects(replica))
     return to_second, to_third
 
 
-def test_a_patient_question_is_answered_by_heartbeats_that_are_due_anyway() -> None:
+def test_piggybacked_read_uses_only_regular_heartbeats() -> None:
     """`raft/host/staleness.py`: it costs no message, and is confirmed like any other."""
     replica = leader(1)
     piggyback_read(replica, 0)
     assert beats(effects(replica)) == [], "it starts no round"
 
     (beat, _) = next_beats(replica)
-    assert (beat.asks, beat.read_context) == (False, b""), "nobody has answered a later heartbeat"
+    assert (beat.urgent, beat.read_context) == (False, b""), "nobody has answered a later heartbeat"
     replica.step(beat_reply(3, replica, beat.token, 1), NOW + 10)
     to_second, to_third = next_beats(replica)
 
@@ -304,7 +304,7 @@ def test_a_patient_question_is_answered_by_heartbeats_that_are_due_anyway() -> N
     assert to_third.read_context == b"", "who did not ask is told nothing"
 
 
-def test_an_answer_to_an_earlier_heartbeat_confirms_no_patient_question() -> None:
+def test_earlier_heartbeat_does_not_confirm_piggybacked_read() -> None:
     """It may have been sent before the question: another leader may have come in between."""
     replica = leader(1)
     (earlier, _) = next_beats(replica)
@@ -316,7 +316,7 @@ def test_an_answer_to_an_earlier_heartbeat_confirms_no_patient_question() -> Non
     assert next_beats(replica)[0].read_context == b""
 
 
-def test_each_patient_question_is_confirmed_by_a_round_of_its_own() -> None:
+def test_each_piggybacked_read_needs_its_own_round() -> None:
     """What was committed before it came in is older than that round."""
     replica = leader(1)
     piggyback_read(replica, 0)
@@ -337,7 +337,7 @@ def test_each_patient_question_is_confirmed_by_a_round_of_its_own() -> None:
     assert next_beats(replica)[0][-2:] == (b"p", Index(2))
 
 
-def test_a_patient_question_waits_for_nothing_that_is_not_committed() -> None:
+def test_piggybacked_read_does_not_wait_for_uncommitted_entries() -> None:
     replica = leader(1)
     replica.propose(b"x")
     effects(replica)
@@ -348,7 +348,7 @@ def test_a_patient_question_waits_for_nothing_that_is_not_committed() -> None:
     assert next_beats(replica)[0][-2:] == (b"q", Index(1))
 
 
-def test_a_patient_question_waits_for_an_entry_of_the_term() -> None:
+def test_piggybacked_read_waits_for_commit_in_current_term() -> None:
     """As every read (dissertation, section 6.4, step 1)."""
     replica = leader(1, settled=False)
     piggyback_read(replica, 0)
@@ -364,7 +364,7 @@ def test_a_patient_question_waits_for_an_entry_of_the_term() -> None:
     assert (next_beats(replica)[0].read_context, replica.commit) == (b"q", 1)
 
 
-def test_a_patient_question_is_asked_until_it_is_answered() -> None:
+def test_piggybacked_read_is_resent_until_answered() -> None:
     replica = core(2, "1")
     replica.step(Heartbeat(N1, N2, T1, Index(1)), NOW)
     effects(replica)
@@ -377,12 +377,12 @@ def test_a_patient_question_is_asked_until_it_is_answered() -> None:
     replica.step(Heartbeat(N1, N2, T1, Index(1), 3, read_context=b"q", read_index=Index(1)), NOW)
     done = effects(replica)
 
-    assert asked == [HeartbeatReply(N2, N1, T1, t, Index(1), question=b"q") for t in (1, 2)]
+    assert asked == [HeartbeatReply(N2, N1, T1, t, Index(1), read_context=b"q") for t in (1, 2)]
     assert done.reads == (ReadState(b"q", Index(1)),)
     assert done.messages == (HeartbeatReply(N2, N1, T1, 3, Index(1)),)
 
 
-def test_the_answer_to_another_question_answers_nothing() -> None:
+def test_reply_with_other_read_context_is_ignored() -> None:
     """Of an earlier life of this replica, say: its names are never used again."""
     replica = core(2, "1")
     replica.step(Heartbeat(N1, N2, T1, Index(1)), NOW)
@@ -394,7 +394,7 @@ def test_the_answer_to_another_question_answers_nothing() -> None:
     assert reads(replica) == ()
 
 
-def test_a_newer_patient_question_takes_the_place_of_an_older_one() -> None:
+def test_newer_piggybacked_read_replaces_older_one() -> None:
     replica = core(2, "1")
     replica.step(Heartbeat(N1, N2, T1, Index(1)), NOW)
     effects(replica)
@@ -407,7 +407,7 @@ def test_a_newer_patient_question_takes_the_place_of_an_older_one() -> None:
     assert reads(replica) == (ReadState(b"q", Index(1)),)
 
 
-def test_a_patient_question_ends_with_its_leader() -> None:
+def test_piggybacked_read_fails_on_leader_change() -> None:
     replica = core(2, "1")
     replica.step(Heartbeat(N1, N2, T1, Index(1)), NOW)
     effects(replica)
@@ -420,7 +420,7 @@ def test_a_patient_question_ends_with_its_leader() -> None:
     assert done.messages == (HeartbeatReply(N2, N3, T2, 0, Index(1)),)
 
 
-def test_a_patient_question_without_a_leader_is_refused() -> None:
+def test_piggybacked_read_without_leader_is_rejected() -> None:
     replica = core(2, "1")
 
     replica.read_index(b"q", piggybacked=True)
@@ -428,7 +428,7 @@ def test_a_patient_question_without_a_leader_is_refused() -> None:
     assert reads(replica) == (ReadState(b"q", Index(0)),)
 
 
-def test_the_answer_says_what_is_committed_as_far_as_the_logs_are_known_to_agree() -> None:
+def test_read_reply_advances_commit_up_to_matched_index() -> None:
     """A read on a follower need not wait for the heartbeat that says so again."""
     replica = core(2, "1")
     replica.step(AppendEntries(N1, N2, T1, id_of(1, 1), entries("1", after=1)), NOW)
@@ -441,7 +441,7 @@ def test_the_answer_says_what_is_committed_as_far_as_the_logs_are_known_to_agree
     assert replica.commit == 2, "and not 3, which this log does not hold"
 
 
-def test_what_is_known_to_agree_is_known_of_this_terms_leader_alone() -> None:
+def test_read_reply_ignores_match_with_previous_leader() -> None:
     """Also where another leader before it had shown that more of the log agreed with its own."""
     replica = core(2, "1 1 1")
     replica.step(AppendEntries(N3, N2, T1, id_of(3, 1)), NOW)
@@ -455,7 +455,7 @@ def test_what_is_known_to_agree_is_known_of_this_terms_leader_alone() -> None:
     assert replica.commit == 2
 
 
-def test_what_another_leader_left_in_the_log_is_not_committed_by_an_answer() -> None:
+def test_read_reply_does_not_commit_unmatched_entries() -> None:
     """Safeguard B06 again: only what this term's leader sent is known to agree with its log."""
     replica = core(2, "1 1 1")
     replica.step(Heartbeat(N1, N2, T2), NOW)
@@ -475,7 +475,7 @@ def test_without_a_leader_a_read_is_refused_at_once() -> None:
     assert reads(replica) == (ReadState(b"r", Index(0)),)
 
 
-def test_whoever_is_not_the_leader_says_so() -> None:
+def test_non_leader_rejects_read_request() -> None:
     replica = core(1, "1")
 
     replica.step(ReadRequest(N2, N1, T1, b"r"), NOW)
@@ -484,7 +484,7 @@ def test_whoever_is_not_the_leader_says_so() -> None:
 
 
 @pytest.mark.parametrize("confirming", [True, False], ids=["round under way", "gathering"])
-def test_losing_the_leadership_refuses_every_read_that_waits(confirming: bool) -> None:
+def test_step_down_rejects_all_pending_reads(confirming: bool) -> None:
     five = membership(1, 2, 3, 4, 5)
     replica = leader(1, voters=five) if confirming else core(1, "1")
     if not confirming:
@@ -501,7 +501,7 @@ def test_losing_the_leadership_refuses_every_read_that_waits(confirming: bool) -
     assert ReadReply(N1, N2, Term(9), b"other", Index(0)) in done.messages
 
 
-def test_a_follower_that_loses_its_leader_refuses_what_it_asked() -> None:
+def test_follower_rejects_pending_reads_when_leader_is_lost() -> None:
     replica = core(2, "1")
     replica.step(Heartbeat(N1, N2, T1), NOW)
     replica.read_index(b"r")
@@ -512,7 +512,7 @@ def test_a_follower_that_loses_its_leader_refuses_what_it_asked() -> None:
     assert (reads(replica), replica.leader) == ((ReadState(b"r", Index(0)),), NO_REPLICA)
 
 
-def test_reads_that_wait_are_bounded() -> None:
+def test_pending_reads_are_bounded() -> None:
     few = replace(PRODUCTION, reads_waiting_max=2)
     replica = leader(1, config=few)
     for context in (b"a", b"b", b"c"):
@@ -541,11 +541,11 @@ def test_a_lab_leader_confirms_reads_the_same_way() -> None:
     assert reads(replica) == (ReadState(b"r", Index(1)),)
 
 
-def test_an_unexpected_answer_from_the_future_is_ignored() -> None:
+def test_heartbeat_reply_with_unissued_token_is_ignored() -> None:
     """A token that was never given confirms nothing."""
     replica = leader(1, voters=membership(1, 2, 3, learners=(4,)))
     replica.step(beat_reply(2, replica, 99, 1), NOW + 10)
     replica.read_index(b"r")
 
     assert reads(replica) == ()
-    assert replica.progress[N4].token == replica.progress[ReplicaId(2)].token == 0
+    assert replica.progress[N4].acked_round == replica.progress[ReplicaId(2)].acked_round == 0

@@ -69,7 +69,7 @@ def test_a_snapshot_replaces_a_log_that_does_not_hold_its_last_entry(held: str) 
     assert replica.membership == FOUR
 
 
-def test_a_snapshot_of_what_the_log_holds_commits_it_and_installs_nothing() -> None:
+def test_snapshot_matching_log_only_advances_commit() -> None:
     """Section 7: a prefix of the log; the entries behind it are kept and still valid."""
     replica = core(1, "1 1 2 2", term=2)
 
@@ -92,7 +92,7 @@ def test_an_old_snapshot_changes_nothing() -> None:
     assert (done.snapshot, done.messages) == (None, (AppendReply(N1, N2, T3, Index(3)),))
 
 
-def test_a_snapshot_of_an_old_leader_is_answered_with_the_term() -> None:
+def test_snapshot_from_stale_leader_is_rejected_with_current_term() -> None:
     replica = core(1, "1", term=5)
 
     install(replica, 9, 2)
@@ -100,24 +100,24 @@ def test_a_snapshot_of_an_old_leader_is_answered_with_the_term() -> None:
     assert effects(replica) == Ready(messages=(AppendReply(N1, N2, Term(5)),))
 
 
-def test_nothing_is_appended_acknowledged_or_campaigned_for_during_an_install() -> None:
-    """The log is being replaced: it is silent until `persisted` says the snapshot is durable."""
+def test_no_append_ack_or_campaign_during_snapshot_install() -> None:
+    """The log is being replaced: it is silent until `on_persisted` says the snapshot is durable."""
     replica = core(1, "1")
     meta = install(replica, 5, 3)
     replica.ready()
 
     replica.step(AppendEntries(N2, N1, T3, meta.last, (entry(6, 3),), Index(6)), NOW)
     replica.step(Heartbeat(N2, N1, T3, Index(5), 4), NOW)
-    replica.timeout(NOW + 100)
+    replica.tick(NOW + 100)
     assert (replica.ready(), replica.deadline) == (Ready(), float("inf"))
 
-    replica.persisted(*meta.last)
+    replica.on_persisted(*meta.last)
     replica.step(Heartbeat(N2, N1, T3, Index(5), 5), NOW)
     assert said(replica) == [HeartbeatReply(N1, N2, T3, 5, Index(5))]
     assert (replica.applied, replica.deadline < float("inf")) == (5, True)
 
 
-def test_replication_goes_on_behind_an_installed_snapshot() -> None:
+def test_replication_resumes_after_snapshot_install() -> None:
     replica = core(1, "1")
     meta = install(replica, 5, 3)
     effects(replica)
@@ -129,7 +129,7 @@ def test_replication_goes_on_behind_an_installed_snapshot() -> None:
     assert done.messages == (AppendReply(N1, N2, T3, Index(6)),)
 
 
-def test_saves_from_before_the_snapshot_count_for_nothing_after_it() -> None:
+def test_save_from_before_snapshot_does_not_advance_durable_index() -> None:
     """An old save that ends late must not make entries durable that were dropped."""
     replica = core(1, "1", term=1)
     replica.step(AppendEntries(N2, N1, T1, id_of(1, 1), entries("1 1 1 1 1 1", 1)), NOW)
@@ -137,7 +137,7 @@ def test_saves_from_before_the_snapshot_count_for_nothing_after_it() -> None:
     install(replica, 5, 3)
     replica.ready()
 
-    replica.persisted(Index(7), T1)
+    replica.on_persisted(Index(7), T1)
 
     assert replica.log.durable < 5
 
@@ -145,7 +145,7 @@ def test_saves_from_before_the_snapshot_count_for_nothing_after_it() -> None:
 # Compaction
 
 
-def test_only_what_was_applied_is_compacted() -> None:
+def test_only_applied_entries_are_compacted() -> None:
     """Invariant R7."""
     replica = leader(1, "1 1 1")
     assert replica.applied == 4
@@ -157,10 +157,10 @@ def test_only_what_was_applied_is_compacted() -> None:
         replica.log.term(Index(2))
 
 
-def test_a_compacted_log_still_leads_and_votes() -> None:
+def test_campaign_after_compaction_uses_correct_last_entry() -> None:
     replica = core(1, log=log_of("2 2", snapshot(5, 1, THREE)))
 
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
 
     assert {m.last for m in said(replica)} == {id_of(7, 2)}  # type: ignore[union-attr]
 
@@ -174,7 +174,7 @@ def lagging() -> Raft:
     replica.progress[N2].become_probe(Index(5))
     replica.progress[N2].match = Index(0)
     replica.compact(Index(3))
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     effects(replica)
     replica.step(AppendReply(N2, N1, T2, rejected=Index(4), hint=id_of(0, 0)), NOW + 10)
     return replica
@@ -185,29 +185,29 @@ def test_a_follower_whose_next_entries_are_compacted_gets_a_snapshot() -> None:
     replica = lagging()
 
     done = effects(replica)
-    assert (done.send_snapshot, replica.progress[N2].sending) == ((N2,), ProgressState.SNAPSHOT)
+    assert (done.send_snapshot, replica.progress[N2].state) == ((N2,), ProgressState.SNAPSHOT)
 
     replica.propose(b"5/2")
     for now in (NOW + 10.2, NOW + 10.3):
-        replica.timeout(now)
-        token = replica.progress[N2].token + 1
+        replica.tick(now)
+        token = replica.progress[N2].acked_round + 1
         replica.step(beat_reply(2, replica, token, 0), now)
         done = effects(replica)
         assert done.send_snapshot == (), "while one is on its way, no other (invariant L11)"
-        assert not any(isinstance(m, AppendEntries) and m.target == N2 for m in done.early)
+        assert not any(isinstance(m, AppendEntries) and m.target == N2 for m in done.early_messages)
 
 
-def test_a_late_acknowledgement_of_less_begins_no_stream_anew() -> None:
+def test_stale_ack_does_not_restart_snapshot_stream() -> None:
     replica = lagging()
     assert effects(replica).send_snapshot == (N2,)
 
     replica.step(ack(2, replica, 2), NOW + 10)
 
     assert effects(replica).send_snapshot == ()
-    assert replica.progress[N2].sending is ProgressState.SNAPSHOT
+    assert replica.progress[N2].state is ProgressState.SNAPSHOT
 
 
-def test_replication_goes_on_when_the_follower_acknowledges_the_snapshot() -> None:
+def test_replication_resumes_after_snapshot_ack() -> None:
     replica = lagging()
     effects(replica)
 
@@ -219,7 +219,7 @@ def test_replication_goes_on_when_the_follower_acknowledges_the_snapshot() -> No
     assert (append.target, append.prev, append.entries) == (N2, id_of(4, 2), (entry(5, 2),))
 
 
-def test_a_stream_that_failed_is_tried_again_after_a_sign_of_life() -> None:
+def test_failed_snapshot_is_retried_after_heartbeat_reply() -> None:
     """Not at once: a follower that cannot take it must not be flooded."""
     replica = lagging()
     effects(replica)
@@ -227,13 +227,13 @@ def test_a_stream_that_failed_is_tried_again_after_a_sign_of_life() -> None:
     replica.report_snapshot(N2, False)
     assert effects(replica).send_snapshot == ()
 
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     effects(replica)
-    replica.step(beat_reply(2, replica, replica.progress[N3].token + 2, 0), NOW + 11)
+    replica.step(beat_reply(2, replica, replica.progress[N3].acked_round + 2, 0), NOW + 11)
     assert effects(replica).send_snapshot == (N2,)
 
 
-def test_a_lost_acknowledgement_of_a_snapshot_is_made_up_by_a_heartbeat() -> None:
+def test_heartbeat_reply_recovers_from_lost_snapshot_ack() -> None:
     """A lost acknowledgement must not stall replication. A follower is silent while it installs, so
     a reply to a heartbeat sent after the stream ended means that it has either installed or
     discarded the snapshot."""
@@ -241,20 +241,20 @@ def test_a_lost_acknowledgement_of_a_snapshot_is_made_up_by_a_heartbeat() -> Non
         replica = lagging()
         effects(replica)
         replica.report_snapshot(N2, True)
-        replica.step(beat_reply(2, replica, replica.progress[N2].token + 1, last), NOW + 10)
+        replica.step(beat_reply(2, replica, replica.progress[N2].acked_round + 1, last), NOW + 10)
         assert said(replica) == [], "that heartbeat left before the stream ended"
-        replica.timeout(replica.deadline)
+        replica.tick(replica.deadline)
         beat = next(m for m in said(replica) if isinstance(m, Heartbeat) and m.target == N2)
 
         replica.step(beat_reply(2, replica, beat.token, last), NOW + 11)
         done = effects(replica)
 
         assert (done.send_snapshot == (N2,)) is again
-        probes = [m for m in done.early if isinstance(m, AppendEntries) and m.target == N2]
+        probes = [m for m in done.early_messages if isinstance(m, AppendEntries) and m.target == N2]
         assert [probe.prev for probe in probes] == ([] if again else [id_of(4, 2)])
 
 
-def test_reports_about_strangers_change_nothing() -> None:
+def test_unexpected_snapshot_reports_are_ignored() -> None:
     """Nor does a late one about a follower that needs no snapshot any more."""
     replica = leader(1)
     replica.report_snapshot(N2, True)
@@ -262,4 +262,4 @@ def test_reports_about_strangers_change_nothing() -> None:
     replica.report_snapshot(Index(9), False)  # type: ignore[arg-type]
     core(1).report_snapshot(N2, True)
 
-    assert replica.progress[N2].sending is ProgressState.REPLICATE
+    assert replica.progress[N2].state is ProgressState.REPLICATE

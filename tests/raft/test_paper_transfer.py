@@ -28,11 +28,11 @@ T1, T2 = Term(1), Term(2)
 E_MAX = PRODUCTION.election_seconds_max
 
 
-def test_a_target_with_the_whole_log_is_told_at_once() -> None:
+def test_up_to_date_target_gets_timeout_now_immediately() -> None:
     """Section 3.10, step 3."""
     replica = leader(1)
 
-    replica.transfer(N2)
+    replica.transfer_leadership(N2)
 
     assert said(replica) == [TimeoutNow(N1, N2, T1)]
     assert replica.transfer_target == N2
@@ -43,7 +43,7 @@ def test_a_target_that_lags_is_brought_up_to_date_first() -> None:
     replica = leader(1)
     replica.propose(b"2/1")
     effects(replica)
-    replica.transfer(N2)
+    replica.transfer_leadership(N2)
     assert said(replica) == []
 
     replica.step(ack(3, replica, 2), NOW + 10)
@@ -54,11 +54,11 @@ def test_a_target_that_lags_is_brought_up_to_date_first() -> None:
     assert said(replica) == [TimeoutNow(N1, N2, T1)], "once"
 
 
-def test_no_proposals_while_handing_over() -> None:
+def test_proposals_are_rejected_during_transfer() -> None:
     """Section 3.10, step 1: or the target might never catch up."""
     replica = leader(1)
 
-    replica.transfer(N2)
+    replica.transfer_leadership(N2)
 
     assert replica.propose(b"x") is None
     assert replica.log.last == id_of(1, 1)
@@ -82,7 +82,7 @@ def test_the_target_campaigns_at_once_and_without_a_pre_vote(config: object) -> 
 
 def test_the_old_leader_votes_for_its_successor() -> None:
     replica = leader(1)
-    replica.transfer(N2)
+    replica.transfer_leadership(N2)
     effects(replica)
 
     replica.step(RequestVote(N2, N1, T2, id_of(1, 1), transfer=True), NOW + 10)
@@ -90,28 +90,28 @@ def test_the_old_leader_votes_for_its_successor() -> None:
     assert (replica.role, replica.vote) == (Role.FOLLOWER, N2)
 
 
-def test_a_transfer_ends_after_e_and_service_goes_on() -> None:
+def test_transfer_aborts_after_election_timeout() -> None:
     """Section 3.10: "if leadership transfer does not complete after about an election timeout,
     the prior leader aborts" (invariant R16)."""
     replica = leader(1, config=LAB)
-    replica.transfer(N2)
+    replica.transfer_leadership(N2)
     effects(replica)
     expires = NOW + 10 + E_MAX
 
     while replica.deadline < expires:
-        replica.timeout(replica.deadline)
+        replica.tick(replica.deadline)
         assert replica.propose(b"x") is None
-    replica.timeout(expires)
+    replica.tick(expires)
 
     assert replica.transfer_target == NO_REPLICA
     assert replica.propose(b"2/1") == id_of(2, 1)
 
 
-def test_a_transfer_dies_with_the_leadership() -> None:
+def test_transfer_is_cleared_on_step_down() -> None:
     """Safeguard D13 (hashicorp/raft#696): a flag that outlived the role refused proposals for
     ever once the same replica led again."""
     replica = leader(1)
-    replica.transfer(N2)
+    replica.transfer_leadership(N2)
     effects(replica)
 
     replica.step(AppendEntries(N3, N1, T2, id_of(1, 1)), NOW + 10)
@@ -123,32 +123,32 @@ def test_a_transfer_dies_with_the_leadership() -> None:
     assert replica.propose(b"x") is not None
 
 
-def test_asking_again_for_the_same_target_changes_nothing() -> None:
+def test_repeated_transfer_to_same_target_is_a_no_op() -> None:
     replica = leader(1)
-    replica.transfer(N2)
+    replica.transfer_leadership(N2)
     effects(replica)
 
-    replica.transfer(N2)
+    replica.transfer_leadership(N2)
 
     assert said(replica) == []
     with pytest.raises(TransferRefused, match="to replica 2 is already in progress"):
-        replica.transfer(N3)
+        replica.transfer_leadership(N3)
 
 
 @pytest.mark.parametrize(
     "target", [pytest.param(N1, id="itself"), pytest.param(N4, id="a learner")]
 )
-def test_only_another_voter_can_be_handed_the_leadership(target: int) -> None:
+def test_transfer_target_must_be_another_voter(target: int) -> None:
     replica = leader(1, voters=membership(1, 2, 3, learners=(4,)))
 
     with pytest.raises(TransferRefused, match="not another voter"):
-        replica.transfer(target)  # type: ignore[arg-type]
+        replica.transfer_leadership(target)  # type: ignore[arg-type]
 
     with pytest.raises(NotLeader):
-        core(1).transfer(N2)
+        core(1).transfer_leadership(N2)
 
 
-def test_an_order_of_an_old_leader_is_ignored() -> None:
+def test_timeout_now_from_stale_leader_is_ignored() -> None:
     replica = core(2, "1 2")
 
     replica.step(TimeoutNow(N1, N2, T1), NOW)
@@ -156,7 +156,7 @@ def test_an_order_of_an_old_leader_is_ignored() -> None:
     assert (replica.role, said(replica)) == (Role.FOLLOWER, [])
 
 
-def test_a_learner_or_a_leader_ignores_the_order() -> None:
+def test_learner_and_leader_ignore_timeout_now() -> None:
     learner = core(4, "1", voters=membership(1, 2, 3, learners=(4,)))
     learner.step(TimeoutNow(N1, N4, T1), NOW)
     assert learner.role is Role.FOLLOWER
@@ -166,7 +166,7 @@ def test_a_learner_or_a_leader_ignores_the_order() -> None:
     assert leads.role is Role.LEADER
 
 
-def test_the_best_successor_is_the_voter_that_holds_most() -> None:
+def test_best_successor_is_most_up_to_date_voter() -> None:
     replica = leader(1, voters=membership(1, 2, 3, learners=(4,)))
     replica.propose(b"2/1")
     effects(replica)
@@ -181,10 +181,10 @@ def test_the_best_successor_is_the_voter_that_holds_most() -> None:
     assert core(1).best_successor() is None
 
 
-def test_reads_are_still_confirmed_while_handing_over() -> None:
+def test_reads_are_confirmed_during_transfer() -> None:
     """Only proposals stop; it leads until it is deposed."""
     replica = leader(1)
-    replica.transfer(N2)
+    replica.transfer_leadership(N2)
     replica.read_index(b"r")
     effects(replica)
 

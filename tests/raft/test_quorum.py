@@ -53,7 +53,7 @@ def test_tally_is_won_or_lost_only_when_no_later_vote_could_change_it(size: int)
             assert verdict is VoteResult.PENDING
 
 
-def test_votes_of_others_do_not_count() -> None:
+def test_votes_of_non_voters_do_not_count() -> None:
     """Learners and strangers may answer; they are not voters (octo-im#43)."""
     votes = {ReplicaId(n): True for n in (3, 4, 5, 6)}
 
@@ -73,7 +73,7 @@ def test_any_two_majorities_share_a_voter() -> None:
         assert all(a & b for a in majorities for b in majorities)
 
 
-def test_joint_decisions_need_both_majorities_each_counted_by_itself() -> None:
+def test_joint_decisions_need_separate_majorities() -> None:
     """Raft (extended), section 6. Of {1,2,3} and {3,4,5}, the old majority 1,2,3 is a majority of
     the union too: a single counter would let it decide alone (safeguard E05, async-raft#62)."""
     joint = VoterConfig.of(membership(3, 4, 5, outgoing=(1, 2, 3)))
@@ -83,16 +83,16 @@ def test_joint_decisions_need_both_majorities_each_counted_by_itself() -> None:
     assert joint.tally({**old, ReplicaId(4): True}) is VoteResult.WON
     assert joint.tally({ReplicaId(4): False, ReplicaId(5): False}) is VoteResult.LOST
     acked = {1: 9, 2: 9, 3: 9, 4: 4, 5: 2}
-    assert joint.committed(lambda replica: acked[replica]) == 4
+    assert joint.quorum_acked(lambda replica: acked[replica]) == 4
 
 
-def test_nobody_decides_without_voters() -> None:
+def test_empty_voter_set_has_no_quorum() -> None:
     """A blank replica knows no members yet: it must not elect itself by a vacuous majority."""
     nobody = VoterConfig(())
 
     assert nobody.tally({ReplicaId(1): True}) is VoteResult.LOST
-    assert nobody.committed(lambda _: 9) == 0
-    assert not nobody.agrees(lambda _: True)
+    assert nobody.quorum_acked(lambda _: 9) == 0
+    assert not nobody.has_quorum(lambda _: True)
 
 
 @given(
@@ -111,7 +111,7 @@ def test_joint_and_settled_quorums_intersect(
         VoterConfig.of(membership(*sorted(new))),
     )
 
-    if joint.agrees(lambda replica: replica in some):
+    if joint.has_quorum(lambda replica: replica in some):
         for settled in (before, after):
-            if settled.agrees(lambda replica: replica in others):
+            if settled.has_quorum(lambda replica: replica in others):
                 assert some & others

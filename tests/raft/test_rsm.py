@@ -32,18 +32,18 @@ class FakeReplica:
         self.term = Term(1)
         self.log: list[Entry] = []
         self.applied = 0
-        self.leads, self.overloaded = True, False
+        self.is_leader, self.overloaded = True, False
         self.leader: Member | None = None
         rsm.attach(self)
 
     def propose(self, data: bytes) -> EntryId | None:
         if self.overloaded:
             raise Overloaded("4 MiB wait for commit")
-        return self.append(EntryKind.COMMAND, data).id if self.leads else None
+        return self.append(EntryKind.COMMAND, data).id if self.is_leader else None
 
     def read_barrier(self) -> "asyncio.Future[None]":
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        if self.leads:
+        if self.is_leader:
             future.set_result(None)
         else:
             future.set_exception(NotLeader(self.leader))
@@ -79,7 +79,7 @@ class Appender:
     def reload(self, rows: Reader) -> None:
         self.indexes.clear()
 
-    def garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
+    def find_garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
         return ()
 
 
@@ -90,7 +90,7 @@ def in_loop(test: Callable[[Scene], Awaitable[None]]) -> Callable[[], None]:
     """Run a test on a loop of its own; at its end nothing waits for an answer any more."""
 
     async def scene() -> None:
-        rsm = ReplicatedStateMachine(Appender(), entry_bytes_max=10, late_seconds=LATE)
+        rsm = ReplicatedStateMachine(Appender(), entry_bytes_max=10, wait_seconds_max=LATE)
         await test((rsm, FakeReplica(rsm, MemoryRows())))
         assert rsm.pending == 0
 
@@ -105,7 +105,7 @@ async def turn() -> None:
 
 
 @in_loop
-async def test_commands_of_one_turn_are_one_entry_and_each_sees_those_before_it(
+async def test_concurrent_commands_share_an_entry_and_apply_in_order(
     scene: Scene,
 ) -> None:
     """Scorecard H07: two appends to one key in one entry are two appends."""
@@ -130,7 +130,7 @@ async def test_bulk_commands_share_one_entry_behind_earlier_commands(scene: Scen
 
     assert [decode_entry(entry) for entry in replica.log] == [[b"a"], bulk]
     assert (await earlier, await outcomes) == (b"a", [b"aB", b"aBC"])
-    replica.leads = False
+    replica.is_leader = False
     assert [type(outcome) for outcome in await rsm.submit_entry(bulk, bulk)] == [NotLeader] * 2
 
 
@@ -222,8 +222,8 @@ async def test_a_held_command_fails_definitely_when_leadership_is_lost(scene: Sc
     held = rsm.submit(b"b")
     await turn()
 
-    replica.leads = False
-    rsm.leadership_changed(False)
+    replica.is_leader = False
+    rsm.on_leadership_change(False)
     await turn()
 
     assert isinstance(proposed.exception(), OutcomeUnknown)
@@ -232,7 +232,7 @@ async def test_a_held_command_fails_definitely_when_leadership_is_lost(scene: Sc
 
 
 @in_loop
-async def test_an_entry_closes_before_it_is_too_long_but_holds_one_command(scene: Scene) -> None:
+async def test_entry_respects_size_limit_but_holds_one_command(scene: Scene) -> None:
     rsm, replica = scene
     commands = [b"12345", b"67890", b"x", b"longer than ten", b"y"]
     answers = [rsm.submit(command) for command in commands]
@@ -263,33 +263,33 @@ async def test_a_frame_is_answered_together_across_entries(scene: Scene) -> None
 
 
 @in_loop
-async def test_a_follower_gives_way_while_it_applies_and_a_leader_does_not(_: Scene) -> None:
+async def test_follower_yields_during_apply_but_leader_does_not(_: Scene) -> None:
     seen: list[int] = []
     machine = Appender()
-    rsm = ReplicatedStateMachine(machine, give_way=lambda: seen.append(len(machine.indexes)))
+    rsm = ReplicatedStateMachine(machine, yield_cpu=lambda: seen.append(len(machine.indexes)))
     replica = FakeReplica(rsm, MemoryRows())
     commands = [b"%d" % n for n in range(2 * YIELD_COMMANDS + 1)]
     many = Entry(Index(1), Term(1), EntryKind.COMMAND, encode_entry(commands))
 
-    rsm.leadership_changed(True)
+    rsm.on_leadership_change(True)
     rsm.apply([many], MemoryRows())
     assert seen == []
 
     machine.indexes.clear()
-    rsm.leadership_changed(False)
+    rsm.on_leadership_change(False)
     rsm.apply([many], replica.rows)
     assert seen == [YIELD_COMMANDS, 2 * YIELD_COMMANDS, len(commands)]
     assert replica.rows.get(b"row") == b"".join(commands)
 
 
 @in_loop
-async def test_a_frame_says_of_each_command_what_became_of_it(scene: Scene) -> None:
+async def test_frame_reports_an_outcome_per_command(scene: Scene) -> None:
     rsm, replica = scene
     answer = rsm.submit_frame([b"12345", b"67890", b"x"])
     await turn()
     replica.rsm.apply(replica.log[:1], replica.rows)
 
-    rsm.leadership_changed(False)
+    rsm.on_leadership_change(False)
 
     first, second, third = await answer
     assert (first, second) == (b"12345", b"1234567890")
@@ -297,9 +297,9 @@ async def test_a_frame_says_of_each_command_what_became_of_it(scene: Scene) -> N
 
 
 @in_loop
-async def test_a_follower_names_the_leader_and_proposes_nothing(scene: Scene) -> None:
+async def test_follower_rejects_command_with_leader_hint(scene: Scene) -> None:
     rsm, replica = scene
-    replica.leads, replica.leader = False, OTHER
+    replica.is_leader, replica.leader = False, OTHER
 
     with pytest.raises(NotLeader) as refused:
         await rsm.submit(b"a")
@@ -309,7 +309,7 @@ async def test_a_follower_names_the_leader_and_proposes_nothing(scene: Scene) ->
 
 
 @in_loop
-async def test_too_much_on_its_way_is_refused(scene: Scene) -> None:
+async def test_overloaded_replica_rejects_commands(scene: Scene) -> None:
     rsm, replica = scene
     replica.overloaded = True
 
@@ -318,7 +318,7 @@ async def test_too_much_on_its_way_is_refused(scene: Scene) -> None:
 
 
 @in_loop
-async def test_while_one_has_waited_for_too_long_the_next_is_refused_at_once(scene: Scene) -> None:
+async def test_commands_are_shed_while_oldest_exceeds_wait_limit(scene: Scene) -> None:
     """Invariant L10: the queue must not fill with commands whose callers have timed out."""
     rsm, replica = scene
     old = rsm.submit(b"a")
@@ -339,7 +339,7 @@ async def test_while_one_has_waited_for_too_long_the_next_is_refused_at_once(sce
 
 
 @in_loop
-async def test_what_others_may_be_waiting_for_is_taken_however_late_they_are(scene: Scene) -> None:
+async def test_urgent_commands_bypass_load_shedding(scene: Scene) -> None:
     """It goes before what was queued in the same turn, in an entry of its own."""
     rsm, replica = scene
     old = rsm.submit(b"a")
@@ -356,16 +356,16 @@ async def test_what_others_may_be_waiting_for_is_taken_however_late_they_are(sce
 
 
 @in_loop
-async def test_what_was_replaced_or_given_up_is_not_waited_for(scene: Scene) -> None:
+async def test_abandoned_commands_do_not_trigger_load_shedding(scene: Scene) -> None:
     rsm, replica = scene
     lost = [rsm.submit(b"a")]
     await turn()
     lost.append(rsm.submit(b"b"))
     await asyncio.sleep(2 * LATE)
-    rsm.leadership_changed(False)
+    rsm.on_leadership_change(False)
     replica.truncate(0)
     replica.term = Term(2)
-    rsm.leadership_changed(True)
+    rsm.on_leadership_change(True)
 
     taken = rsm.submit(b"c")
     await turn()
@@ -378,7 +378,7 @@ async def test_what_was_replaced_or_given_up_is_not_waited_for(scene: Scene) -> 
 
 
 @in_loop
-async def test_not_applied_is_said_once_another_terms_entry_is_applied_there(
+async def test_command_fails_once_other_term_entry_applies_at_its_index(
     scene: Scene,
 ) -> None:
     """Scorecard B22: an answer belongs to an (index, term), not to an index."""
@@ -399,7 +399,7 @@ async def test_not_applied_is_said_once_another_terms_entry_is_applied_there(
 
 
 @in_loop
-async def test_a_new_leaders_empty_entry_takes_a_place_too(scene: Scene) -> None:
+async def test_command_fails_when_no_op_entry_replaces_it(scene: Scene) -> None:
     rsm, replica = scene
     ours = rsm.submit(b"ours")
     await turn()
@@ -414,25 +414,25 @@ async def test_a_new_leaders_empty_entry_takes_a_place_too(scene: Scene) -> None
 
 
 @in_loop
-async def test_lost_leadership_is_unknown_at_once_and_the_command_may_yet_be_applied(
+async def test_step_down_gives_outcome_unknown_and_command_may_apply(
     scene: Scene,
 ) -> None:
     rsm, replica = scene
-    rsm.leadership_changed(True)
+    rsm.on_leadership_change(True)
     ours = rsm.submit(b"ours")
     await turn()
 
-    rsm.leadership_changed(False)
+    rsm.on_leadership_change(False)
 
     with pytest.raises(OutcomeUnknown):
         await ours
-    assert not rsm.leads
+    assert not rsm.is_leader
     replica.commit()
     assert replica.rows.get(b"row") == b"ours"
 
 
 @in_loop
-async def test_leadership_lost_and_won_within_a_turn_is_unknown(scene: Scene) -> None:
+async def test_unnoticed_term_change_gives_outcome_unknown(scene: Scene) -> None:
     rsm, replica = scene
     old = rsm.submit(b"old")
     await asyncio.sleep(HOLD_SECONDS)
@@ -449,14 +449,14 @@ async def test_leadership_lost_and_won_within_a_turn_is_unknown(scene: Scene) ->
 
 
 @in_loop
-async def test_a_snapshot_over_the_index_is_unknown_and_spares_later_ones(scene: Scene) -> None:
+async def test_snapshot_gives_outcome_unknown_only_to_covered_commands(scene: Scene) -> None:
     rsm, replica = scene
     covered = rsm.submit(b"a")
     await asyncio.sleep(HOLD_SECONDS)
     later = rsm.submit(b"b")
     await turn()
 
-    rsm.snapshot_installed(Index(1))
+    rsm.on_snapshot_installed(Index(1))
 
     with pytest.raises(OutcomeUnknown):
         await covered
@@ -466,13 +466,13 @@ async def test_a_snapshot_over_the_index_is_unknown_and_spares_later_ones(scene:
 
 
 @in_loop
-async def test_a_stopped_replica_answers_everybody(scene: Scene) -> None:
+async def test_stop_fails_all_pending_commands(scene: Scene) -> None:
     rsm, _ = scene
     proposed = rsm.submit(b"a")
     await turn()
     queued = rsm.submit(b"b")
 
-    rsm.stopped()
+    rsm.on_stop()
 
     with pytest.raises(OutcomeUnknown):
         await proposed
@@ -483,7 +483,7 @@ async def test_a_stopped_replica_answers_everybody(scene: Scene) -> None:
 
 
 @in_loop
-async def test_a_cancelled_caller_changes_nothing_for_the_others(scene: Scene) -> None:
+async def test_cancelled_caller_does_not_affect_other_commands(scene: Scene) -> None:
     """Bad input: what was proposed runs its course."""
     rsm, replica = scene
 
@@ -503,7 +503,7 @@ async def test_a_cancelled_caller_changes_nothing_for_the_others(scene: Scene) -
 
 
 @in_loop
-async def test_a_cancelled_frame_is_applied_all_the_same(scene: Scene) -> None:
+async def test_cancelled_frame_is_still_applied(scene: Scene) -> None:
     rsm, replica = scene
     frame = rsm.submit_frame([b"a", b"b"])
     await turn()
@@ -515,7 +515,7 @@ async def test_a_cancelled_frame_is_applied_all_the_same(scene: Scene) -> None:
 
 
 @in_loop
-async def test_entries_of_other_kinds_reach_no_machine(scene: Scene) -> None:
+async def test_non_command_entries_skip_the_state_machine(scene: Scene) -> None:
     rsm, replica = scene
     replica.append(EntryKind.EMPTY)
     replica.append(EntryKind.MEMBERSHIP, b"members")
@@ -530,7 +530,7 @@ async def test_entries_of_other_kinds_reach_no_machine(scene: Scene) -> None:
 
 
 @in_loop
-async def test_a_follower_applies_without_anybody_waiting(scene: Scene) -> None:
+async def test_follower_applies_entries_without_waiters(scene: Scene) -> None:
     _, replica = scene
     replica.append(EntryKind.COMMAND, encode_entry([b"a", b"b"]))
 
@@ -551,17 +551,17 @@ async def test_a_format_or_command_of_a_newer_version_stops_the_replica(scene: S
 
 
 @in_loop
-async def test_a_read_waits_for_the_replicas_word(scene: Scene) -> None:
+async def test_read_waits_for_read_barrier(scene: Scene) -> None:
     rsm, replica = scene
     await rsm.read()
-    replica.leads = False
+    replica.is_leader = False
 
     with pytest.raises(NotLeader):
         await rsm.read()
 
 
 @in_loop
-async def test_a_read_of_a_replica_that_stops_in_the_turn_of_its_barrier_is_refused(
+async def test_read_fails_if_replica_stops_as_barrier_completes(
     scene: Scene,
 ) -> None:
     """Who reads goes on after the turn; what the machine keeps in memory may be half an entry's."""
@@ -572,14 +572,14 @@ async def test_a_read_of_a_replica_that_stops_in_the_turn_of_its_barrier_is_refu
     await asyncio.sleep(0)
 
     barrier.set_result(None)
-    rsm.stopped()
+    rsm.on_stop()
 
     with pytest.raises(ReplicaStopped):
         await reading
 
 
 @in_loop
-async def test_reload_reaches_the_machine(scene: Scene) -> None:
+async def test_reload_is_forwarded_to_state_machine(scene: Scene) -> None:
     rsm, replica = scene
     replica.append(EntryKind.COMMAND, encode_entry([b"a"]))
     replica.commit()
@@ -591,7 +591,7 @@ async def test_reload_reaches_the_machine(scene: Scene) -> None:
 
 
 @in_loop
-async def test_each_outcome_is_its_command_s_however_frames_fall_into_entries(
+async def test_outcomes_match_commands_when_frames_span_entries(
     scene: Scene,
 ) -> None:
     rsm, replica = scene
@@ -617,7 +617,7 @@ async def test_each_outcome_is_its_command_s_however_frames_fall_into_entries(
 
 
 @in_loop
-async def test_the_machine_gets_what_was_decoded_at_the_door_command_by_command(
+async def test_state_machine_receives_predecoded_commands(
     scene: Scene,
 ) -> None:
     """However frames fall into entries, and with others between them that nobody has decoded."""
@@ -638,7 +638,7 @@ async def test_the_machine_gets_what_was_decoded_at_the_door_command_by_command(
 
 
 @in_loop
-async def test_what_was_decoded_is_for_the_very_entry_it_was_put_into(scene: Scene) -> None:
+async def test_predecoded_commands_are_not_used_for_replaced_entry(scene: Scene) -> None:
     """Another leader's entry took the place: its commands are applied, as its bytes say."""
     rsm, replica = scene
     ours = rsm.submit_frame([b"a"], [b"A"])
@@ -655,13 +655,13 @@ async def test_what_was_decoded_is_for_the_very_entry_it_was_put_into(scene: Sce
 
 @pytest.mark.patches
 @in_loop
-async def test_each_command_that_is_turned_away_counts_and_has_an_error_of_its_own(
+async def test_each_rejected_command_is_counted_and_gets_its_own_error(
     scene: Scene,
 ) -> None:
     rsm, replica = scene
     replica.overloaded = True
     counts: list[int] = []
-    rsm.turned_away = counts.append  # type: ignore[method-assign]
+    rsm.on_load_shed = counts.append  # type: ignore[method-assign]
 
     frame, single = rsm.submit_frame([b"a", b"b", b"c"]), rsm.submit(b"d")
     await turn()
@@ -674,8 +674,8 @@ async def test_each_command_that_is_turned_away_counts_and_has_an_error_of_its_o
 @in_loop
 async def test_a_replica_that_stopped_does_not_lead(scene: Scene) -> None:
     rsm, _ = scene
-    rsm.leadership_changed(True)
+    rsm.on_leadership_change(True)
 
-    rsm.stopped()
+    rsm.on_stop()
 
-    assert not rsm.leads
+    assert not rsm.is_leader

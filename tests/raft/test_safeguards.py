@@ -35,7 +35,7 @@ from raft.core.messages import (
 )
 from raft.core.quorum import VoterConfig, VoteResult
 from raft.core.raft import Raft
-from raft.core.reads import LeaderReads, Read, answer
+from raft.core.reads import LeaderReads, Read, respond_to_read
 from raft.core.ready import Ready
 from raft.core.replication import Replication
 from raft.core.state import State
@@ -96,15 +96,15 @@ def acknowledge_before_sync(patch: pytest.MonkeyPatch) -> None:
 
 
 def _post_early(patch: pytest.MonkeyPatch, chosen: Callable[[AnyMessage], bool]) -> None:
-    carry_out = Replica._carry_out
+    carry_out = Replica._handle_ready
 
     def broken(self: Replica, ready: Ready) -> None:
         for message in filter(chosen, ready.messages):
-            self._post(message)
+            self._send(message)
         rest = tuple(message for message in ready.messages if not chosen(message))
         carry_out(self, ready._replace(messages=rest))
 
-    patch.setattr(Replica, "_carry_out", broken)
+    patch.setattr(Replica, "_handle_ready", broken)
 
 
 def vote_twice(patch: pytest.MonkeyPatch) -> None:
@@ -126,7 +126,7 @@ def count_a_vote_twice(patch: pytest.MonkeyPatch) -> None:
         won = 2 * grants > len(state.voter_config.voters)
         return VoteResult.WON if won else state.voter_config.tally(self.votes)
 
-    patch.setattr(Candidacy, "count", broken)
+    patch.setattr(Candidacy, "record_vote", broken)
 
 
 def half_is_a_majority(patch: pytest.MonkeyPatch) -> None:
@@ -143,13 +143,13 @@ def half_is_a_majority(patch: pytest.MonkeyPatch) -> None:
 
 
 def ignore_terms_of(patch: pytest.MonkeyPatch, kinds: tuple[type, ...]) -> None:
-    settle = Raft._settle_term
+    settle = Raft._handle_term_mismatch
 
     def broken(self: Raft, message: Any, now: float) -> bool:
         higher = message.term > self.term and isinstance(message, kinds)
         return False if higher else settle(self, message, now)
 
-    patch.setattr(Raft, "_settle_term", broken)
+    patch.setattr(Raft, "_handle_term_mismatch", broken)
 
 
 def keep_a_raised_term_in_memory(patch: pytest.MonkeyPatch) -> None:
@@ -169,13 +169,13 @@ def keep_a_raised_term_in_memory(patch: pytest.MonkeyPatch) -> None:
 def commit_by_counting(patch: pytest.MonkeyPatch) -> None:
     def broken(self: Replication) -> bool:
         state = self._state
-        agreed = Index(state.voter_config.committed(self.match))
+        agreed = Index(state.voter_config.quorum_acked(self.match))
         if agreed <= state.commit:
             return False
         state.commit_to(agreed)
         return True
 
-    patch.setattr(Replication, "advance_commit", broken)
+    patch.setattr(Replication, "maybe_commit", broken)
 
 
 def commit_at_append(patch: pytest.MonkeyPatch) -> None:
@@ -191,9 +191,9 @@ def commit_at_append(patch: pytest.MonkeyPatch) -> None:
 
 def commit_the_highest(patch: pytest.MonkeyPatch) -> None:
     def broken(self: VoterConfig, acked: Callable[[ReplicaId], int]) -> int:
-        return max((acked(voter) for voter in self.everyone), default=0)
+        return max((acked(voter) for voter in self.all_voters), default=0)
 
-    patch.setattr(VoterConfig, "committed", broken)
+    patch.setattr(VoterConfig, "quorum_acked", broken)
 
 
 def count_oneself_early(patch: pytest.MonkeyPatch) -> None:
@@ -223,21 +223,21 @@ def truncate_always(patch: pytest.MonkeyPatch) -> None:
                 state.log.truncate(entries[0].index)
             state.log.append(entries)
 
-    patch.setattr(raft.core.replication, "_reconcile", broken)
+    patch.setattr(raft.core.replication, "_truncate_and_append", broken)
 
 
 def take_old(patch: pytest.MonkeyPatch, kind: type) -> None:
-    settle = Raft._settle_term
+    settle = Raft._handle_term_mismatch
 
     def broken(self: Raft, message: Any, now: float) -> bool:
         old = message.term < self.term and isinstance(message, kind)
         return True if old else settle(self, message, now)
 
-    patch.setattr(Raft, "_settle_term", broken)
+    patch.setattr(Raft, "_handle_term_mismatch", broken)
 
 
 def skip_pages(patch: pytest.MonkeyPatch) -> None:
-    take = State.take_committed
+    take = State.next_committed
 
     def broken(self: State) -> tuple[Entry, ...]:
         page = take(self)
@@ -245,7 +245,7 @@ def skip_pages(patch: pytest.MonkeyPatch) -> None:
             self.emitted = Index(min(self.commit, self.log.durable))
         return page
 
-    patch.setattr(State, "take_committed", broken)
+    patch.setattr(State, "next_committed", broken)
 
 
 def two_batches(patch: pytest.MonkeyPatch) -> None:
@@ -266,17 +266,17 @@ def answer_by_index(patch: pytest.MonkeyPatch) -> None:
 
     def broken(self: ReplicatedStateMachine, entries: Sequence[Entry], rows: Any) -> None:
         for entry in entries:
-            placed = self._placed.get(entry.index)
+            placed = self._proposed.get(entry.index)
             if placed is not None and entry.kind is EntryKind.COMMAND and placed.term != entry.term:
                 commands = decode_entry(entry)
                 waiters = placed.waiters[: len(commands)]
-                self._placed[entry.index] = placed._replace(
+                self._proposed[entry.index] = placed._replace(
                     term=entry.term, commands=commands, waiters=waiters
                 )
         apply(self, entries, rows)
 
     patch.setattr(ReplicatedStateMachine, "apply", broken)
-    patch.setattr(ReplicatedStateMachine, "leadership_changed", lambda self, leads: None)
+    patch.setattr(ReplicatedStateMachine, "on_leadership_change", lambda self, leads: None)
 
 
 def append_without_sync(patch: pytest.MonkeyPatch) -> None:
@@ -323,7 +323,7 @@ def keep_the_tail(patch: pytest.MonkeyPatch) -> None:
 def compact_before_flush(patch: pytest.MonkeyPatch) -> None:
     async def broken(self: Host) -> None:
         for replica in self.replicas.values():
-            replica.compact(replica.applied, self._keep_from(replica))
+            replica.compact(replica.applied, self._compaction_limit(replica))
 
     patch.setattr(Host, "compact", broken)
 
@@ -333,8 +333,8 @@ def cut_the_log_before_the_state(patch: pytest.MonkeyPatch) -> None:
         await self._log_store.reset(self.gid, meta)
         await install(self, ready, meta)
 
-    install = Replica._install
-    patch.setattr(Replica, "_install", broken)
+    install = Replica._install_snapshot
+    patch.setattr(Replica, "_install_snapshot", broken)
 
 
 # D. Reads
@@ -342,13 +342,13 @@ def cut_the_log_before_the_state(patch: pytest.MonkeyPatch) -> None:
 
 def read_without_a_quorum(patch: pytest.MonkeyPatch) -> None:
     def broken(self: LeaderReads, read: Read) -> None:
-        answer(self._state, read, self._state.commit)
+        respond_to_read(self._state, read, self._state.commit)
 
     patch.setattr(LeaderReads, "add", broken)
 
 
 def read_before_an_own_commit(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Leader, "commits_own_term", property(lambda self: True))
+    patch.setattr(Leader, "has_committed_in_term", property(lambda self: True))
 
 
 def read_before_it_is_applied(patch: pytest.MonkeyPatch) -> None:
@@ -356,8 +356,8 @@ def read_before_it_is_applied(patch: pytest.MonkeyPatch) -> None:
         self.ready = [(Index(0), futures) for _, futures in self.ready]
         serve(self, applied)
 
-    serve = ReadBarriers.serve
-    patch.setattr(ReadBarriers, "serve", broken)
+    serve = ReadBarriers.release_up_to
+    patch.setattr(ReadBarriers, "release_up_to", broken)
 
 
 # E. Members
@@ -368,7 +368,7 @@ def change_twice_at_once(patch: pytest.MonkeyPatch) -> None:
         membership = self._state.log.membership
         settled = membership._replace(promote=(), leaving=())
         return self._append_membership(
-            raft.core.membership.begin(settled, add=add, remove=remove, promote=promote)
+            raft.core.membership.begin_change(settled, add=add, remove=remove, promote=promote)
         )
 
     patch.setattr(Leader, "change_members", broken)
@@ -378,24 +378,24 @@ def change_before_an_own_commit(patch: pytest.MonkeyPatch) -> None:
     change = Leader.change_members
 
     def broken(self: Leader, add: Any, remove: Any, promote: bool) -> EntryId:
-        began, self._began_at = self._began_at, Index(-1)
+        began, self._term_start_index = self._term_start_index, Index(-1)
         try:
             return change(self, add, remove, promote)
         finally:
-            self._began_at = began
+            self._term_start_index = began
 
     patch.setattr(Leader, "change_members", broken)
 
 
 def one_counter_for_both(patch: pytest.MonkeyPatch) -> None:
     def committed(self: VoterConfig, acked: Callable[[ReplicaId], int]) -> int:
-        everyone = self.everyone
+        everyone = self.all_voters
         return raft.core.quorum.committed_index([acked(v) for v in everyone]) if everyone else 0
 
     def tally(self: VoterConfig, votes: dict[ReplicaId, bool]) -> VoteResult:
-        return raft.core.quorum.tally(self.everyone, votes) if self.voters else VoteResult.LOST
+        return raft.core.quorum.tally(self.all_voters, votes) if self.voters else VoteResult.LOST
 
-    patch.setattr(VoterConfig, "committed", committed)
+    patch.setattr(VoterConfig, "quorum_acked", committed)
     patch.setattr(VoterConfig, "tally", tally)
 
 
@@ -409,7 +409,7 @@ def promise_beside_the_sync(patch: pytest.MonkeyPatch) -> None:
         self: LogStore, group: Any, rows: Any, hard_state: HardState | None, *args: Any, **kw: Any
     ) -> "asyncio.Future[None]":
         done = sync(self, group, rows, hard_state, *args, **kw)
-        self._promise_writer.synced(self._number)
+        self._promise_writer.on_log_synced(self._write_number)
         if hard_state is not None:
             group.ticket = self._promise_writer.record_vote(
                 group.record.gid, group.record.replica, hard_state
@@ -423,11 +423,11 @@ def count_replaced_entries(patch: pytest.MonkeyPatch) -> None:
     def broken(self: Log, index: Index, term: Term) -> None:
         self.durable = max(self.durable, Index(min(index, self.last.index)))
 
-    patch.setattr(Log, "persisted", broken)
+    patch.setattr(Log, "on_persisted", broken)
 
 
 def apply_what_is_not_durable(patch: pytest.MonkeyPatch) -> None:
-    take = State.take_committed
+    take = State.next_committed
 
     def broken(self: State) -> tuple[Entry, ...]:
         durable, self.log.durable = self.log.durable, self.commit
@@ -436,7 +436,7 @@ def apply_what_is_not_durable(patch: pytest.MonkeyPatch) -> None:
         finally:
             self.log.durable = durable
 
-    patch.setattr(State, "take_committed", broken)
+    patch.setattr(State, "next_committed", broken)
 
 
 QUICK: Final = RaftConfig(
@@ -639,7 +639,9 @@ TABLE: Final = (
 
 @pytest.mark.release
 @pytest.mark.parametrize("guard", TABLE, ids=[f"{guard.id}-{guard.what}" for guard in TABLE])
-def test_a_broken_safeguard_is_noticed(guard: Safeguard, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_runs_detect_broken_safeguard(
+    guard: Safeguard, monkeypatch: pytest.MonkeyPatch
+) -> None:
     guard.breaks(monkeypatch)
 
     for seed in range(guard.first, guard.first + guard.seeds):
@@ -652,7 +654,7 @@ def test_a_broken_safeguard_is_noticed(guard: Safeguard, monkeypatch: pytest.Mon
 
 
 @pytest.mark.slow
-def test_the_runs_are_quiet_when_nothing_is_broken() -> None:
+def test_random_runs_pass_without_mutation() -> None:
     """The other canary: the runs that catch the broken ones find no fault with what is whole."""
     kinds = {(guard.faults, repr(guard.knobs)): guard for guard in TABLE}
     for guard in kinds.values():
@@ -684,7 +686,7 @@ async def a_leader_that_hears_nobody(world: ChaosWorld) -> None:
         world.network.cut(other.address, leader.address)
 
     await asyncio.sleep(3)
-    world.oracle.must(not leader.replica.leads, "L2", "a leader that hears nobody leads on")
+    world.oracle.must(not leader.replica.is_leader, "L2", "a leader that hears nobody leads on")
 
 
 async def a_late_acknowledgement(world: ChaosWorld) -> None:
@@ -731,7 +733,7 @@ async def put(node: ChaosNode, key: bytes, value: bytes) -> None:
 
 def load_without_the_chain(patch: pytest.MonkeyPatch) -> None:
     def broken(gid: GroupId, index: Index, raw: bytes, previous: bytes) -> tuple[Entry, bytes]:
-        term, chain = raft.disk.records.entry_link(gid, index, raw)
+        term, chain = raft.disk.records.peek_entry(gid, index, raw)
         return Entry(index, term, EntryKind(raw[1]), raw[26:]), chain
 
     patch.setattr(raft.disk.log_store, "decode_entry", broken)
@@ -824,14 +826,12 @@ def play(script: Script) -> None:
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=[f"{s.id}-{s.what}" for s in SCRIPTS])
-def test_a_script_is_quiet_when_nothing_is_broken(script: Script) -> None:
+def test_script_passes_without_mutation(script: Script) -> None:
     play(script)
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=[f"{s.id}-{s.what}" for s in SCRIPTS])
-def test_a_script_notices_a_broken_safeguard(
-    script: Script, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_script_detects_broken_safeguard(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
     script.breaks(monkeypatch)
 
     with pytest.raises(AssertionError) as caught:

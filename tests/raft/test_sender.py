@@ -6,7 +6,7 @@ from labrpc.sim.loop import run
 from raft.core.messages import AnyMessage, AppendEntries, Heartbeat, HeartbeatReply
 from raft.host.envelope import Envelope
 from raft.host.frames import FrameCodec
-from raft.host.sender import BARE_MESSAGES_MAX, FRAME_BYTES_MAX, FrameSender
+from raft.host.sender import FRAME_BYTES_MAX, SMALL_MESSAGES_MAX, FrameSender
 from raft.types import (
     ZERO,
     Entry,
@@ -21,7 +21,7 @@ from raft.types import (
 
 N1, N2, T1 = ReplicaId(1), ReplicaId(2), Term(1)
 BEAT = Heartbeat(N1, N2, T1)
-HURRIED = HeartbeatReply(N1, N2, T1, token=3, was_requested=True)
+HURRIED = HeartbeatReply(N1, N2, T1, token=3, urgent=True)
 UNHURRIED = HeartbeatReply(N1, N2, T1, token=3)
 
 
@@ -62,7 +62,7 @@ def append(size: int) -> AppendEntries:
     return AppendEntries(N1, N2, T1, ZERO, (entry,), Index(0))
 
 
-def test_one_frame_a_peer_with_all_groups_and_entries_last() -> None:
+def test_one_frame_per_peer_for_all_groups_with_entries_last() -> None:
     async def main() -> None:
         wire = Wire()
         wire.post(append(10), gid=1)
@@ -76,7 +76,7 @@ def test_one_frame_a_peer_with_all_groups_and_entries_last() -> None:
     run(main())
 
 
-def test_a_frame_is_closed_at_its_bound_but_takes_any_one_message() -> None:
+def test_frame_respects_size_limit_but_holds_one_message() -> None:
     async def main() -> None:
         wire = Wire()
         big, bigger = append(FRAME_BYTES_MAX // 2), append(2 * FRAME_BYTES_MAX)
@@ -90,7 +90,7 @@ def test_a_frame_is_closed_at_its_bound_but_takes_any_one_message() -> None:
     run(main())
 
 
-def test_an_answer_that_a_read_waits_for_leaves_at_once() -> None:
+def test_urgent_reply_is_sent_immediately() -> None:
     async def main() -> None:
         wire = Wire()
         wire.post(HURRIED)
@@ -102,7 +102,7 @@ def test_an_answer_that_a_read_waits_for_leaves_at_once() -> None:
     run(main())
 
 
-def test_an_answer_in_no_hurry_travels_with_the_next_frame_to_that_node() -> None:
+def test_deferred_reply_piggybacks_on_next_frame_to_that_peer() -> None:
     async def main() -> None:
         wire = Wire()
         wire.post(UNHURRIED)
@@ -120,7 +120,7 @@ def test_an_answer_in_no_hurry_travels_with_the_next_frame_to_that_node() -> Non
     run(main())
 
 
-def test_an_answer_without_company_leaves_after_a_heartbeat_s_time() -> None:
+def test_deferred_reply_is_flushed_after_heartbeat_interval() -> None:
     async def main() -> None:
         wire = Wire()
         wire.post(UNHURRIED)
@@ -135,7 +135,7 @@ def test_an_answer_without_company_leaves_after_a_heartbeat_s_time() -> None:
     run(main())
 
 
-def test_a_closed_courier_says_nothing_more() -> None:
+def test_closed_sender_sends_nothing() -> None:
     async def main() -> None:
         wire = Wire()
         wire.post(UNHURRIED)
@@ -147,7 +147,7 @@ def test_a_closed_courier_says_nothing_more() -> None:
     run(main())
 
 
-def test_the_unhurried_travel_with_entries_too() -> None:
+def test_deferred_reply_piggybacks_on_appends() -> None:
     async def main() -> None:
         wire = Wire()
         wire.post(UNHURRIED)
@@ -161,7 +161,7 @@ def test_the_unhurried_travel_with_entries_too() -> None:
     run(main())
 
 
-def test_the_unhurried_are_released_each_time() -> None:
+def test_deferred_flush_timer_is_rearmed() -> None:
     async def main() -> None:
         wire = Wire()
         for count in (1, 2):
@@ -172,7 +172,7 @@ def test_the_unhurried_are_released_each_time() -> None:
     run(main())
 
 
-def test_the_unhurried_that_came_a_moment_ago_wait_for_company_yet() -> None:
+def test_recent_deferred_replies_are_not_flushed_early() -> None:
     """Released with those that are late they would be a frame each time: the next heartbeats to
     their node, which they can wait for, are due soon."""
 
@@ -197,12 +197,12 @@ def test_the_unhurried_that_came_a_moment_ago_wait_for_company_yet() -> None:
     run(main())
 
 
-def test_very_many_messages_without_entries_are_several_frames_too() -> None:
+def test_many_messages_without_entries_are_split_into_frames() -> None:
     async def main() -> None:
         wire = Wire()
-        for gid in range(BARE_MESSAGES_MAX + 1):
+        for gid in range(SMALL_MESSAGES_MAX + 1):
             wire.post(BEAT, gid=gid)
         wire.sender.flush()
-        assert [len(messages) for _, messages in wire.said] == [BARE_MESSAGES_MAX, 1]
+        assert [len(messages) for _, messages in wire.said] == [SMALL_MESSAGES_MAX, 1]
 
     run(main())

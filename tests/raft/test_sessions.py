@@ -12,11 +12,11 @@ from hypothesis.stateful import (
     rule,
 )
 
-from raft.disk.overlay import LateOverlay
+from raft.disk.overlay import LazyOverlay
 from raft.disk.write_buffer import materialize
 from raft.host import sessions
 from raft.host.sessions import (
-    ANSWER_BYTES_MAX,
+    RESULT_BYTES_MAX,
     Outcome,
     Recorded,
     SessionRowDamaged,
@@ -41,7 +41,7 @@ def table() -> SessionTable:
     return SessionTable(PREFIX, window=4, sessions_max=3)
 
 
-def test_sessions_are_numbered_from_one_and_a_number_never_comes_twice(
+def test_session_ids_start_at_one_and_are_never_reused(
     rows: MemoryRows, table: SessionTable
 ) -> None:
     assert [table.open(rows), table.open(rows)] == [1, 2]
@@ -51,7 +51,7 @@ def test_sessions_are_numbered_from_one_and_a_number_never_comes_twice(
     assert table.open(rows) == 3
 
 
-def test_a_full_table_opens_nothing_and_draws_no_number(
+def test_full_table_rejects_open_without_consuming_an_id(
     rows: MemoryRows, table: SessionTable
 ) -> None:
     for _ in range(3):
@@ -66,9 +66,7 @@ def test_a_full_table_opens_nothing_and_draws_no_number(
     assert table.count(rows) == 3
 
 
-def test_a_command_is_fresh_once_and_then_has_its_first_answer(
-    rows: MemoryRows, table: SessionTable
-) -> None:
+def test_retry_returns_the_recorded_result(rows: MemoryRows, table: SessionTable) -> None:
     """RIFL, section 3: a retry returns the result of the first execution."""
     session = table.open(rows)
     assert session is not None
@@ -103,7 +101,7 @@ def opened(rows: MemoryRows, table: SessionTable, *seqs: int, floor: int = 1) ->
         pytest.param(2**64 - 1, 1, Verdict.OVER_WINDOW, id="far beyond the window"),
     ],
 )
-def test_the_floor_and_the_window_decide(
+def test_verdict_depends_on_floor_and_window(
     rows: MemoryRows, table: SessionTable, seq: int, floor: int, outcome: Outcome
 ) -> None:
     session = opened(rows, table, 3, 5, floor=3)
@@ -113,7 +111,7 @@ def test_the_floor_and_the_window_decide(
     assert rows.map == before, "a check changes nothing"
 
 
-def test_the_floor_never_falls(rows: MemoryRows, table: SessionTable) -> None:
+def test_floor_never_decreases(rows: MemoryRows, table: SessionTable) -> None:
     """Scorecard H06: a late request with an old floor must not open what was closed."""
     session = opened(rows, table, 5, floor=5)
 
@@ -132,7 +130,7 @@ def test_a_repeated_command_may_raise_the_floor(rows: MemoryRows, table: Session
     assert table.check(rows, session, 3, 1, PUT) == Recorded(b"3")
 
 
-def test_a_floor_that_leaps_costs_no_more_than_the_window(
+def test_huge_floor_jump_costs_no_more_than_the_window(
     rows: MemoryRows, table: SessionTable
 ) -> None:
     """A client may claim any floor up to 2**64 - 1; one command must not loop over the gap."""
@@ -153,7 +151,7 @@ def test_a_floor_that_leaps_costs_no_more_than_the_window(
         pytest.param(2**64 - 1, id="never opened, the greatest number"),
     ],
 )
-def test_what_has_no_row_is_expired(rows: MemoryRows, table: SessionTable, session: int) -> None:
+def test_unknown_session_is_expired(rows: MemoryRows, table: SessionTable, session: int) -> None:
     opened(rows, table, 1)
     opened(rows, table, 1)
     table.drop(rows, 1)
@@ -164,14 +162,14 @@ def test_what_has_no_row_is_expired(rows: MemoryRows, table: SessionTable, sessi
 
 def test_only_a_session_that_stayed_idle_is_dropped(rows: MemoryRows, table: SessionTable) -> None:
     idle, busy = opened(rows, table, 1, 2), opened(rows, table, 1)
-    seen = dict(table.survey(rows))
+    seen = dict(table.scan_activity(rows))
     assert seen == {idle: 2, busy: 1}
 
     table.record(rows, busy, 2, 1, PUT, b"")
 
     assert not table.drop(rows, busy, idle_since=seen[busy])
     assert table.drop(rows, idle, idle_since=seen[idle])
-    assert dict(table.survey(rows)) == {busy: 2}
+    assert dict(table.scan_activity(rows)) == {busy: 2}
 
 
 def test_acknowledging_everything_still_counts_as_use(
@@ -181,10 +179,10 @@ def test_acknowledging_everything_still_counts_as_use(
 
     table.acknowledge(rows, session, 3)
 
-    assert dict(table.survey(rows)) == {session: 2}
+    assert dict(table.scan_activity(rows)) == {session: 2}
 
 
-def test_the_table_is_its_rows(rows: MemoryRows, table: SessionTable) -> None:
+def test_table_state_is_fully_stored_in_rows(rows: MemoryRows, table: SessionTable) -> None:
     """A table that moved, or came by a snapshot, goes on where it was (invariant S4), and one
     replaced behind the back of its reader is read as it now is, once it is told."""
     session = opened(rows, table, 3, floor=2)
@@ -194,14 +192,14 @@ def test_the_table_is_its_rows(rows: MemoryRows, table: SessionTable) -> None:
     there.record(moved, session, 5, 4, PUT, b"there")
     for key, row in moved.map.items():
         rows.put(key, row)
-    table.forget()
+    table.clear_cache()
 
     assert table.check(rows, session, 5, 4, PUT) == Recorded(b"there")
     assert table.check(rows, session, 3, 1, PUT) is Verdict.STALE
     assert table.open(rows) == there.open(moved) == session + 1
 
 
-def test_what_is_kept_decoded_is_what_the_rows_say(rows: MemoryRows) -> None:
+def test_session_cache_is_bounded_and_matches_rows(rows: MemoryRows) -> None:
     """More sessions than are kept, in any order: a table that reads each anew says the same."""
     table = SessionTable(PREFIX, sessions_max=3 * sessions._CACHED_MAX)
     numbers = [opened(rows, table) for _ in range(2 * sessions._CACHED_MAX)]
@@ -217,22 +215,22 @@ def test_what_is_kept_decoded_is_what_the_rows_say(rows: MemoryRows) -> None:
     assert len(table._cached) <= sessions._CACHED_MAX
 
 
-def test_tables_under_other_prefixes_are_strangers(rows: MemoryRows) -> None:
+def test_tables_with_different_prefixes_are_isolated(rows: MemoryRows) -> None:
     ours, theirs = SessionTable(b"a"), SessionTable(b"b")
     session = opened(rows, ours, 1)
 
     assert theirs.check(rows, session, 1, 1, PUT) is Verdict.EXPIRED
     assert theirs.count(rows) == 0
-    assert list(theirs.survey(rows)) == []
+    assert list(theirs.scan_activity(rows)) == []
 
 
-def test_an_answer_is_small(rows: MemoryRows, table: SessionTable) -> None:
+def test_recorded_result_size_is_limited(rows: MemoryRows, table: SessionTable) -> None:
     session = opened(rows, table)
-    table.record(rows, session, 1, 1, PUT, b"x" * ANSWER_BYTES_MAX)
-    assert table.check(rows, session, 1, 1, PUT) == Recorded(b"x" * ANSWER_BYTES_MAX)
+    table.record(rows, session, 1, 1, PUT, b"x" * RESULT_BYTES_MAX)
+    assert table.check(rows, session, 1, 1, PUT) == Recorded(b"x" * RESULT_BYTES_MAX)
 
     with pytest.raises(AssertionError):
-        table.record(rows, session, 2, 1, PUT, b"x" * (ANSWER_BYTES_MAX + 1))
+        table.record(rows, session, 2, 1, PUT, b"x" * (RESULT_BYTES_MAX + 1))
 
 
 @pytest.mark.parametrize(
@@ -249,7 +247,7 @@ def test_an_answer_is_small(rows: MemoryRows, table: SessionTable) -> None:
         pytest.param(0, b"\x02" + bytes(12), id="a counter of a newer format"),
     ],
 )
-def test_a_damaged_row_is_never_guessed_at(
+def test_damaged_session_row_raises(
     rows: MemoryRows, table: SessionTable, at: int, row: bytes
 ) -> None:
     rows.put(PREFIX + at.to_bytes(8, "big"), row)
@@ -261,16 +259,16 @@ def test_a_damaged_row_is_never_guessed_at(
             table.open(rows)
 
 
-def test_digests_tell_apart_how_the_parts_are_cut() -> None:
+def test_digest_distinguishes_part_boundaries() -> None:
     assert digest(b"ab", b"c") != digest(b"a", b"bc")
     assert digest(b"ab", b"c") == digest(b"ab", b"c")
 
 
-def test_a_row_that_is_made_late_says_what_it_said_then(rows: MemoryRows) -> None:
+def test_lazily_encoded_row_reflects_state_at_write_time(rows: MemoryRows) -> None:
     """A disk is told of a session's row long after the command, and together with rows of the same
     moment: whatever the session has done since must not show."""
     ours, theirs = SessionTable(PREFIX, window=4), SessionTable(PREFIX, window=4)
-    late = LateOverlay(MemoryRows())
+    late = LazyOverlay(MemoryRows())
     assert ours.open(rows) == theirs.open(late) == 1
     said: list[tuple[bytes | None, bytes | None]] = []
     for seq in range(1, 12):
@@ -364,7 +362,7 @@ class Histories(RuleBasedStateMachine):
         assert self.rows.map == self.twin_rows.map
         assert self.table.count(self.rows) == len(self.floors)
         for key, row in self.rows.map.items():
-            assert len(row) <= 13 + self.window * (17 + ANSWER_BYTES_MAX), key
+            assert len(row) <= 13 + self.window * (17 + RESULT_BYTES_MAX), key
 
 
 Histories.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)

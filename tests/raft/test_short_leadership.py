@@ -17,13 +17,13 @@ from tests.raft.test_host_edges import others, three
 
 
 @pytest.mark.parametrize("entries", [1, 4])
-def test_commands_of_a_leadership_that_no_turn_saw_are_answered(entries: int) -> None:
+def test_commands_of_leadership_between_host_rounds_are_answered(entries: int) -> None:
     async def main() -> None:
         world, leader = await three()
         follower, third = others(world, leader)
         replica, core = follower.replica, follower.replica.core
         await world.until(lambda: replica.applied == leader.replica.core.log.last.index)
-        follower.rsm._late_seconds = 1.0  # as in production
+        follower.rsm._wait_seconds_max = 1.0  # as in production
         assert follower.host is not None
         receive, held = follower.host.receive, list[bytes]()
 
@@ -35,9 +35,9 @@ def test_commands_of_a_leadership_that_no_turn_saw_are_answered(entries: int) ->
             held.append(frame) if core.role is Role.CANDIDATE else receive(frame)
 
         process.frame_handler = gather
-        leader.replica.transfer(replica.id)
+        leader.replica.transfer_leadership(replica.id)
         await world.until(lambda: core.role is Role.CANDIDATE)
-        await world.until(lambda: third.replica.leads or leader.replica.leads)
+        await world.until(lambda: third.replica.is_leader or leader.replica.is_leader)
         await asyncio.sleep(0.1)
 
         # One pass of its loop takes all that has come.
@@ -56,8 +56,8 @@ def test_commands_of_a_leadership_that_no_turn_saw_are_answered(entries: int) ->
         over = asyncio.gather(*futures, return_exceptions=True)
         successor = world.leading()
         assert successor is not None and successor is not follower
-        successor.replica.transfer(replica.id)
-        await world.until(lambda: replica.leads)
+        successor.replica.transfer_leadership(replica.id)
+        await world.until(lambda: replica.is_leader)
         await asyncio.sleep(1)
         try:
             answer: object = await asyncio.wait_for(follower.rsm.submit(b"later"), 2)

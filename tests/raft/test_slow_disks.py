@@ -25,7 +25,7 @@ async def three() -> ChaosWorld:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.1, 0.25, 0.5])
-def test_a_vote_that_takes_longer_than_the_wait_is_counted_in_the_end(seconds: float) -> None:
+def test_leader_is_elected_when_votes_outlast_election_timeout(seconds: float) -> None:
     """Each costs a sync at the candidate and one at the voter; a healthy group works with those."""
 
     async def main() -> float:
@@ -38,7 +38,7 @@ def test_a_vote_that_takes_longer_than_the_wait_is_counted_in_the_end(seconds: f
         other = next(node for node in world.all if node is not led)
         assert other.replica is not None
         await world.submit(led, b"0/0", 30)
-        led.replica.transfer(other.replica.id)
+        led.replica.transfer_leadership(other.replica.id)
         with_leader = 0
         for _ in range(600):
             await asyncio.sleep(0.1)
@@ -48,7 +48,7 @@ def test_a_vote_that_takes_longer_than_the_wait_is_counted_in_the_end(seconds: f
     assert run(main()) > 0.75
 
 
-def test_slow_votes_are_waited_for_instead_of_asked_for_anew() -> None:
+def test_candidate_waits_for_slow_votes_instead_of_new_term() -> None:
     """Each new term costs every voter another sync, so a candidate that restarts its campaign too
     early never receives a vote in time."""
 
@@ -69,7 +69,7 @@ def test_slow_votes_are_waited_for_instead_of_asked_for_anew() -> None:
 
 
 @pytest.mark.slow
-def test_nobody_gives_a_leadership_away_where_all_disks_are_slow() -> None:
+def test_no_leadership_transfer_when_all_disks_are_slow() -> None:
     """At any one moment some others are ahead of the leader's own disk: their syncs end at other
     times. That is no reason to think them faster."""
 
@@ -83,7 +83,7 @@ def test_nobody_gives_a_leadership_away_where_all_disks_are_slow() -> None:
         for number in range(600):
             writes.append(asyncio.ensure_future(world.submit(led, b"0/%d" % number, 30)))
             await asyncio.sleep(0.1)
-            assert led.replica.leads and led.replica.core.transfer_target == NO_REPLICA
+            assert led.replica.is_leader and led.replica.core.transfer_target == NO_REPLICA
         await asyncio.gather(*writes, return_exceptions=True)
         return led.replica.core.slow_disk_at
 
@@ -117,7 +117,7 @@ def test_a_learner_on_a_slow_disk_becomes_a_voter() -> None:
 
 
 @pytest.mark.slow
-def test_reads_that_were_given_up_at_a_stalled_follower_are_not_kept() -> None:
+def test_abandoned_reads_on_stalled_follower_do_not_accumulate() -> None:
     async def main() -> int:
         world = await three()
         led = world.leading()
@@ -134,7 +134,7 @@ def test_reads_that_were_given_up_at_a_stalled_follower_are_not_kept() -> None:
     assert run(main()) < 100
 
 
-def test_a_refusal_of_an_old_term_says_nothing_of_the_log() -> None:
+def test_rejection_of_old_term_message_triggers_no_snapshot() -> None:
     """It has a match of 0, where a snapshot begins. A late heartbeat of that term brings it."""
     leads = core(1, "1 1 1 1 1 1", term=1, applied=6)
     leads.compact(Index(5))
@@ -147,7 +147,7 @@ def test_a_refusal_of_an_old_term_says_nothing_of_the_log() -> None:
     assert leads.progress[N2].next == 7
 
 
-def test_a_window_from_the_disk_is_sent_piece_by_piece() -> None:
+def test_entries_read_from_disk_are_sent_one_batch_at_a_time() -> None:
     """Read and packed in one turn, it would stop the loop for longer than an election takes."""
     held = entries("1 " * 40)
     start = SnapshotMeta(EntryId(Index(0), Term(0)), membership(1, 2, 3))
@@ -160,8 +160,8 @@ def test_a_window_from_the_disk_is_sent_piece_by_piece() -> None:
     leads.step(behind, NOW + 10)
     effects(leads)
     leads.step(ack(2, leads, 3), NOW + 10)
-    pieces = [m for m in leads.ready().early if isinstance(m, AppendEntries)]
+    pieces = [m for m in leads.ready().early_messages if isinstance(m, AppendEntries)]
     assert [len(piece.entries) for piece in pieces] == [2]
 
     leads.step(ack(2, leads, 5), NOW + 10)
-    assert len(leads.ready().early) == 1, "the next with its answer"
+    assert len(leads.ready().early_messages) == 1, "the next with its answer"

@@ -18,11 +18,11 @@ E = PRODUCTION.election_seconds_max
 START = NOW + 10
 
 
-def test_the_oldest_waiting_entry_counts_although_the_disk_moves() -> None:
+def test_disk_wait_tracks_oldest_unsaved_entry() -> None:
     disk = LeaderDiskWait()
 
     waited = [
-        disk.waited(Index(durable), Index(last), now)
+        disk.measure(Index(durable), Index(last), now)
         for durable, last, now in [
             (5, 5, 0.0),  # nothing waits
             (5, 6, 0.1),  # 6 is seen to wait
@@ -36,21 +36,21 @@ def test_the_oldest_waiting_entry_counts_although_the_disk_moves() -> None:
     assert waited == pytest.approx([0.0, 0.0, 1.0, 1.0, 2.0, 0.0])
 
 
-def test_what_was_truncated_waits_no_more() -> None:
+def test_truncation_resets_disk_wait() -> None:
     disk = LeaderDiskWait()
-    disk.waited(Index(0), Index(9), 0.0)
+    disk.measure(Index(0), Index(9), 0.0)
 
-    assert disk.waited(Index(0), Index(4), 5.0) == 0.0
+    assert disk.measure(Index(0), Index(4), 5.0) == 0.0
 
 
-def test_what_waits_for_long_is_counted_in_bounded_memory() -> None:
+def test_disk_wait_tracking_uses_bounded_memory() -> None:
     """Of one voter no others are ever ahead, and of three with one dead nobody gets further."""
     disk = FollowerDiskWait(5.0)
     for beat in range(10_000):
-        assert disk.waited(Index(0), Index(beat), beat / 10) <= 5.0
+        assert disk.measure(Index(0), Index(beat), beat / 10) <= 5.0
     assert len(disk._disk._samples) < 100
 
-    assert disk.waited(Index(10_000), Index(10_000), 1010.0) < 2.0, "and is soon forgotten"
+    assert disk.measure(Index(10_000), Index(10_000), 1010.0) < 2.0, "and is soon forgotten"
 
 
 class Slow:
@@ -67,16 +67,16 @@ class Slow:
         until = self.now + seconds
         while self.now < until and self.core.role is Role.LEADER:
             self.now = max(self.core.deadline, self.now + 0.001)
-            self.core.timeout(self.now)
+            self.core.tick(self.now)
             while ready := self.core.ready():  # its disk does nothing
-                self.said += ready.early + ready.messages
+                self.said += ready.early_messages + ready.messages
             for follower, progress in list(self.core.progress.items()):
                 if follower in acking:
                     last = self.core.log.last.index
                     self.core.step(ack(follower, self.core, last), self.now)
                 elif self.core.role is Role.LEADER:
                     reply = HeartbeatReply(
-                        follower, self.core.id, self.core.term, progress.token, progress.match
+                        follower, self.core.id, self.core.term, progress.acked_round, progress.match
                     )
                     self.core.step(reply, self.now)
 
@@ -85,7 +85,7 @@ class Slow:
         return [message.target for message in self.said if isinstance(message, TimeoutNow)]
 
 
-def test_it_hands_over_to_a_voter_that_is_caught_up() -> None:
+def test_slow_disk_leader_transfers_to_caught_up_voter() -> None:
     slow = Slow()
     slow.core.propose(b"x")
 
@@ -97,7 +97,7 @@ def test_it_hands_over_to_a_voter_that_is_caught_up() -> None:
     assert slow.core.slow_disk_at == pytest.approx(slow.now, abs=0.2), "remembered for a while"
 
 
-def test_it_steps_down_if_nobody_takes_over() -> None:
+def test_slow_disk_leader_steps_down_if_transfer_fails() -> None:
     slow = Slow()
     slow.core.propose(b"x")
 
@@ -107,7 +107,7 @@ def test_it_steps_down_if_nobody_takes_over() -> None:
     assert slow.now - START < 3 * E + 0.3
 
 
-def test_a_slow_disk_that_moves_is_found_too() -> None:
+def test_slow_but_progressing_disk_is_detected() -> None:
     """Each sync takes 1.5 E, a new one begins at once: no entry is durable within 2 E for long."""
     slow = Slow()
     for _ in range(4):
@@ -118,13 +118,13 @@ def test_a_slow_disk_that_moves_is_found_too() -> None:
         slow.run(0.75 * E, acking=(2, 3))
         slow.core.propose(b"z")
         if slow.core.role is Role.LEADER and not slow.told:
-            slow.core.persisted(Index(saving.index - 1), saving.term)
+            slow.core.on_persisted(Index(saving.index - 1), saving.term)
 
     assert slow.told[:1] == [2]
 
 
 @pytest.mark.parametrize("acking", [(), (2,)], ids=["nobody", "one of two"])
-def test_it_stays_where_the_others_are_no_further(acking: tuple[int, ...]) -> None:
+def test_leader_stays_when_followers_are_not_ahead(acking: tuple[int, ...]) -> None:
     """All disks are slow, or no majority of the others has the entry: nothing would be gained."""
     slow = Slow()
     slow.core.propose(b"x")
@@ -135,7 +135,7 @@ def test_it_stays_where_the_others_are_no_further(acking: tuple[int, ...]) -> No
     assert slow.told == []
 
 
-def test_it_stays_while_nothing_waits() -> None:
+def test_leader_stays_without_unsaved_entries() -> None:
     slow = Slow()
 
     slow.run(5 * E, acking=(2, 3))

@@ -66,36 +66,36 @@ def test_chunks_in_order_are_staged_and_the_last_completes() -> None:
     store = FakeStore()
     receiver = SnapshotReceiver(store)  # type: ignore[arg-type]
 
-    assert receiver.take(chunk(0, b"a")) == 1
+    assert receiver.receive_chunk(chunk(0, b"a")) == 1
     assert receiver.staged is None
-    assert receiver.take(chunk(1, b"b", done=True)) == 2
+    assert receiver.receive_chunk(chunk(1, b"b", done=True)) == 2
 
     assert receiver.staged == META
     assert store.stagings[0].chunks == [b"a", b"b"]
 
 
-def test_a_repeated_chunk_is_answered_again_and_staged_once() -> None:
+def test_duplicate_chunk_is_acked_again_and_staged_once() -> None:
     store = FakeStore()
     receiver = SnapshotReceiver(store)  # type: ignore[arg-type]
-    receiver.take(chunk(0, b"a"))
+    receiver.receive_chunk(chunk(0, b"a"))
 
-    assert receiver.take(chunk(0, b"a")) == 1
+    assert receiver.receive_chunk(chunk(0, b"a")) == 1
 
     assert store.stagings[0].chunks == [b"a"]
 
 
-def test_a_gap_gives_the_stream_up() -> None:
+def test_chunk_gap_aborts_the_stream() -> None:
     receiver = SnapshotReceiver(FakeStore())  # type: ignore[arg-type]
-    receiver.take(chunk(0))
+    receiver.receive_chunk(chunk(0))
 
-    assert receiver.take(chunk(2)) == -1
+    assert receiver.receive_chunk(chunk(2)) == -1
 
 
-def test_a_stream_that_does_not_begin_at_its_beginning_is_refused() -> None:
+def test_stream_without_first_chunk_is_rejected() -> None:
     store = FakeStore()
     receiver = SnapshotReceiver(store)  # type: ignore[arg-type]
 
-    assert receiver.take(chunk(3)) == -1
+    assert receiver.receive_chunk(chunk(3)) == -1
     assert store.stagings == []
 
 
@@ -104,49 +104,49 @@ def test_a_stream_that_does_not_begin_at_its_beginning_is_refused() -> None:
     [chunk(0, stream=1), chunk(0, stream=9, source=N3)._replace(term=Term(2))],
     ids=["of the same leader", "of a deposed one"],
 )
-def test_a_late_chunk_of_an_older_stream_ends_no_newer_one(older: SnapshotChunk) -> None:
+def test_late_chunk_of_older_stream_does_not_abort_newer_one(older: SnapshotChunk) -> None:
     store = FakeStore()
     receiver = SnapshotReceiver(store)  # type: ignore[arg-type]
-    receiver.take(chunk(0, stream=2))
+    receiver.receive_chunk(chunk(0, stream=2))
 
-    assert receiver.take(older) == -1
-    assert receiver.take(chunk(1, stream=2)) == 2
+    assert receiver.receive_chunk(older) == -1
+    assert receiver.receive_chunk(chunk(1, stream=2)) == 2
 
     assert [staging.aborted for staging in store.stagings] == [False]
 
 
-def test_what_the_log_has_overtaken_is_staged_no_longer() -> None:
+def test_staging_is_aborted_when_log_reaches_snapshot_index() -> None:
     """Else the rows of a stream that its sender gave up lie there until another one comes."""
     store = FakeStore()
     receiver = SnapshotReceiver(store)  # type: ignore[arg-type]
-    receiver.take(chunk(0))
+    receiver.receive_chunk(chunk(0))
 
-    receiver.reached(Index(META.last.index - 1))
+    receiver.abort_if_obsolete(Index(META.last.index - 1))
     assert not store.stagings[0].aborted
 
-    receiver.reached(META.last.index)
+    receiver.abort_if_obsolete(META.last.index)
     assert store.stagings[0].aborted
-    assert receiver.take(chunk(1)) == -1, "its sender is told, if it is still there"
+    assert receiver.receive_chunk(chunk(1)) == -1, "its sender is told, if it is still there"
 
 
-def test_what_is_complete_waits_for_the_core_alone() -> None:
+def test_complete_staging_is_kept_when_log_reaches_its_index() -> None:
     store = FakeStore()
     receiver = SnapshotReceiver(store)  # type: ignore[arg-type]
-    receiver.take(chunk(0, done=True))
+    receiver.receive_chunk(chunk(0, done=True))
 
-    receiver.reached(META.last.index)
+    receiver.abort_if_obsolete(META.last.index)
 
     assert receiver.staged == META and not store.stagings[0].aborted
 
 
-def test_a_stream_that_was_given_up_does_not_begin_again() -> None:
+def test_aborted_stream_cannot_restart() -> None:
     store = FakeStore()
     receiver = SnapshotReceiver(store)  # type: ignore[arg-type]
-    receiver.take(chunk(0))
+    receiver.receive_chunk(chunk(0))
     receiver.abort()
 
-    assert receiver.take(chunk(0)) == -1
-    assert receiver.take(chunk(1)) == -1
+    assert receiver.receive_chunk(chunk(0)) == -1
+    assert receiver.receive_chunk(chunk(1)) == -1
 
     assert len(store.stagings) == 1
 
@@ -159,14 +159,14 @@ def test_a_stream_that_was_given_up_does_not_begin_again() -> None:
 def test_a_new_stream_replaces_the_staging(newer: SnapshotChunk) -> None:
     store = FakeStore()
     receiver = SnapshotReceiver(store)  # type: ignore[arg-type]
-    receiver.take(chunk(0))
+    receiver.receive_chunk(chunk(0))
 
-    assert receiver.take(newer) == 1
+    assert receiver.receive_chunk(newer) == 1
 
     assert [staging.aborted for staging in store.stagings] == [True, False]
 
 
-def test_sender_repeats_what_was_lost_and_closes_its_capture() -> None:
+def test_sender_resends_lost_chunks_and_closes_capture() -> None:
     async def main() -> tuple[list[int], bool, bool]:
         capture = FakeCapture(b"a", b"b")
         sender = SnapshotSender(reply_seconds=0.005)
@@ -176,7 +176,7 @@ def test_sender_repeats_what_was_lost_and_closes_its_capture() -> None:
             posted.append(sent.number)
             if posted.count(sent.number) > 1:  # the first copy of each chunk is lost
                 reply = ChunkReply(N2, N1, sent.stream, sent.number + 1)
-                asyncio.get_running_loop().call_soon(sender.answered, reply)
+                asyncio.get_running_loop().call_soon(sender.handle_reply, reply)
 
         complete = await sender.run(capture, 1, N1, N2, Term(3), lossy)
         return posted, complete, capture.closed
@@ -184,14 +184,14 @@ def test_sender_repeats_what_was_lost_and_closes_its_capture() -> None:
     assert run(main()) == ([0, 0, 1, 1], True, True)
 
 
-def test_sender_gives_up_on_silence_and_on_a_refusal() -> None:
+def test_sender_aborts_on_timeout_or_rejection() -> None:
     async def main(refuse: bool) -> bool:
         sender = SnapshotSender(reply_seconds=0.001)
 
         def post(sent: SnapshotChunk) -> None:
             if refuse:
                 reply = ChunkReply(N2, N1, sent.stream, -1)
-                asyncio.get_running_loop().call_soon(sender.answered, reply)
+                asyncio.get_running_loop().call_soon(sender.handle_reply, reply)
 
         return await sender.run(FakeCapture(b"a", b"b"), 1, N1, N2, Term(3), post)
 
@@ -206,11 +206,11 @@ def test_sender_ignores_answers_to_earlier_chunks_and_streams() -> None:
 
         def post(sent: SnapshotChunk) -> None:
             posted.append(sent.number)
-            sender.answered(ChunkReply(N2, N1, stream=9, expects=sent.number + 1))
-            sender.answered(ChunkReply(N2, N1, stream=1, expects=sent.number))
+            sender.handle_reply(ChunkReply(N2, N1, stream=9, next_chunk=sent.number + 1))
+            sender.handle_reply(ChunkReply(N2, N1, stream=1, next_chunk=sent.number))
             if posted.count(sent.number) > 1:  # so it was waited for
-                reply = ChunkReply(N2, N1, stream=1, expects=sent.number + 1)
-                asyncio.get_running_loop().call_soon(sender.answered, reply)
+                reply = ChunkReply(N2, N1, stream=1, next_chunk=sent.number + 1)
+                asyncio.get_running_loop().call_soon(sender.handle_reply, reply)
 
         assert await sender.run(FakeCapture(b"a", b"b", b"c"), 1, N1, N2, Term(3), post)
         return posted

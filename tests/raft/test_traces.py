@@ -15,7 +15,7 @@ from raft.core.log import Log
 from raft.core.messages import AnyMessage, InstallSnapshot
 from raft.core.raft import Raft
 from raft.core.ready import Ready
-from raft.core.trace import membership_text, ready_lines, role_line
+from raft.core.trace import format_membership, format_ready, format_role
 from raft.errors import MembershipRefused, TransferRefused
 from raft.types import (
     ZERO,
@@ -85,12 +85,12 @@ class Story:
         self.cores[number] = core(
             number, log=log, term=hard_state.term, vote=hard_state.vote, config=self.config
         )  # fmt: skip
-        self.roles[number] = role_line(self.cores[number])
+        self.roles[number] = format_role(self.cores[number])
 
     def do_campaign(self, number: str) -> Iterator[str]:
         replica = self.cores[int(number)]
         self.now = max(self.now, replica.deadline)
-        replica.timeout(self.now)
+        replica.tick(self.now)
         yield from self.effects(int(number))
 
     do_tick = do_campaign
@@ -101,7 +101,7 @@ class Story:
         while (due := min(self.cores[n].deadline for n in numbers)) <= until:
             self.now = max(self.now, due)
             for number in numbers:
-                self.cores[number].timeout(self.now)
+                self.cores[number].tick(self.now)
                 deque(self.effects(number), maxlen=0)
             while waiting := [link for link in sorted(self.links) if self.links[link]]:
                 for a, b in waiting:
@@ -176,7 +176,7 @@ class Story:
 
     def do_transfer(self, number: str, to: str) -> Iterator[str]:
         try:
-            self.cores[int(number)].transfer(ReplicaId(int(to)))
+            self.cores[int(number)].transfer_leadership(ReplicaId(int(to)))
         except TransferRefused as error:
             yield f"no    {number}: {error}"
         yield from self.effects(int(number))
@@ -204,8 +204,8 @@ class Story:
         for _, replica in sorted(self.cores.items()):
             last = replica.log.last
             yield (
-                f"{role_line(replica)} last={last.index}/{last.term} commit={replica.commit} "
-                f"{membership_text(replica.membership)}"
+                f"{format_role(replica)} last={last.index}/{last.term} commit={replica.commit} "
+                f"{format_membership(replica.membership)}"
             )
 
     def effects(self, number: int) -> Iterator[str]:
@@ -216,9 +216,13 @@ class Story:
             slow = number in self.held
             if slow:
                 self.held[number].append(ready)
-                shown = Ready(early=ready.early, committed=ready.committed, reads=ready.reads)
-            yield from ready_lines(replica.id, shown)
-            for early in ready.early:
+                shown = Ready(
+                    early_messages=ready.early_messages,
+                    committed=ready.committed,
+                    reads=ready.reads,
+                )
+            yield from format_ready(replica.id, shown)
+            for early in ready.early_messages:
                 self.links.setdefault((early.source, early.target), deque()).append(early)
             for entry in ready.committed:
                 if entry.kind is EntryKind.MEMBERSHIP:
@@ -233,7 +237,7 @@ class Story:
         late = Ready(
             hard_state=ready.hard_state, entries=ready.entries, messages=ready.messages
         )  # fmt: skip
-        yield from ready_lines(ReplicaId(number), late)
+        yield from format_ready(ReplicaId(number), late)
         self.complete(number, ready)
 
     def complete(self, number: int, ready: Ready) -> None:
@@ -242,11 +246,11 @@ class Story:
         hard_state, start, entries = self.disks[number]
         if ready.snapshot is not None:
             start, entries = ready.snapshot, []
-            replica.persisted(*ready.snapshot.last)
+            replica.on_persisted(*ready.snapshot.last)
         if ready.entries:
             entries = [e for e in entries if e.index < ready.entries[0].index]
             entries += ready.entries
-            replica.persisted(*ready.entries[-1].id)
+            replica.on_persisted(*ready.entries[-1].id)
         self.disks[number] = (ready.hard_state or hard_state, start, entries)
         for message in ready.messages:
             if message.target == number:
@@ -256,7 +260,7 @@ class Story:
                 self.links.setdefault(link, deque()).append(message)
 
     def role(self, number: int) -> Iterator[str]:
-        line = role_line(self.cores[number])
+        line = format_role(self.cores[number])
         if line != self.roles[number]:
             self.roles[number] = line
             yield line
@@ -271,7 +275,7 @@ def test_trace(path: Path) -> None:
     check(path, Story().run)
 
 
-def test_a_trace_that_prints_something_else_is_noticed() -> None:
+def test_changed_trace_output_is_detected() -> None:
     text = TRACES[0].read_text().replace("term=1", "term=9", 1)
 
     assert replay(text, Story().run) != text

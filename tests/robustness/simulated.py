@@ -51,7 +51,7 @@ from tests.support.users import NOBODY, SALT, bearer, secret, user
 USERS: Final = {
     name: user(
         name,
-        operates=name == "admin",
+        is_operator=name == "admin",
         reads=[reads.encode()],
         writes=[] if writes is None else [writes.encode()],
     )
@@ -90,9 +90,9 @@ def small_thresholds(plan: Plan) -> Iterator[None]:
             patch.setattr(range_delete, "STEP_KEYS", 2)
         if "sweep" in plan.features:
             patch.setattr(segment_gc, "SWEEP_SECONDS", 2.0)
-            patch.setattr(segment_gc, "SECOND_LOOK_SECONDS", 1.0)
+            patch.setattr(segment_gc, "RECHECK_SECONDS", 1.0)
         if "collect_files" in plan.features:
-            for name in ("LOOK_SECONDS", "GRACE_SECONDS", "KEPT_SECONDS"):
+            for name in ("SCAN_INTERVAL_SECONDS", "GRACE_SECONDS", "CHUNK_RETENTION_SECONDS"):
                 patch.setattr(file_gc, name, 1.0)
         yield
 
@@ -121,7 +121,7 @@ class SimulatedDeployment:
 
     async def start(self) -> None:
         cluster = self._new_cluster()
-        for client in await cluster.begin():
+        for client in await cluster.bootstrap():
             await client.close()
         await self._connect(cluster)
 
@@ -152,17 +152,17 @@ class SimulatedDeployment:
 
     def _new_front(self) -> SimFront:
         node = self.cluster.nodes["n1"]
-        seed = self.cluster.chance.rng(f"front/{node.lives}").getrandbits(64)
+        seed = self.cluster.chance.rng(f"front/{node.starts}").getrandbits(64)
         front = SimFront(node, self._directory, TABLE, seed=seed)
-        if node.keeper is not None and front.clerk is not None:
-            front.clerk.set_hint_node(HintedHandoffService(node.keeper).ask)
+        if node.hint_queue is not None and front.clerk is not None:
+            front.clerk.set_hint_node(HintedHandoffService(node.hint_queue).execute)
         self._typed = TypedAuthenticator(lambda: front.clerk, front.facts, front.logins)
         return front
 
     async def _settle(self) -> None:
         """Wait until no shard is migrating."""
         number = (await self._users.controller.newest()).config.number
-        while not self.cluster.quiet(number):  # noqa: ASYNC110 - nothing announces it
+        while not self.cluster.is_stable_at(number):  # noqa: ASYNC110 - nothing announces it
             await asyncio.sleep(0.02)
 
     # Calls
@@ -189,7 +189,7 @@ class SimulatedDeployment:
         token = bearer(USERS[name])["authorization"].encode()
         caller: Any = SimpleNamespace(authorization=(token,), address="127.0.0.1", names=())
         try:
-            service = await self._typed.admitted(method, caller)
+            service = await self._typed.authorize(method, caller)
             handler = getattr(service, re.sub(r"(?<=.)([A-Z])", r"_\1", method).lower())
             if method in ("DeleteRange", "GetFile"):
                 return [reply async for reply in handler(request)]
@@ -222,8 +222,8 @@ class SimulatedDeployment:
         response = await self._http("admin", *request, {"content-type": "application/octet-stream"})
         assert response.status == 202, response
         network.heal()
-        assert node.keeper is not None
-        while node.keeper.about().keys:  # noqa: ASYNC110 - nothing announces it
+        assert node.hint_queue is not None
+        while node.hint_queue.status().keys:  # noqa: ASYNC110 - nothing announces it
             await asyncio.sleep(0.1)
 
     # Events
@@ -292,7 +292,7 @@ class SimulatedDeployment:
             await asyncio.sleep(0.5)
             next(
                 r for n, r in self.cluster.replicas() if n is leader and r.record.gid == gid
-            ).transfer(target)
+            ).transfer_leadership(target)
             await asyncio.sleep(0.2)
         await self._settle()
 
@@ -307,7 +307,7 @@ class SimulatedDeployment:
         if where in self._gateways:
             self._gateways[where].clock_offset += seconds
         else:
-            (await self._leader_of(where)).jump(seconds)
+            (await self._leader_of(where)).jump_clock(seconds)
 
     async def pause_gateway(self, via: str, seconds: float) -> None:
         self._loop.pause(via)
@@ -348,7 +348,7 @@ class _Gateway:
     @classmethod
     async def started(cls, deployment: SimulatedDeployment, name: str) -> "_Gateway":
         gateway = cls(deployment, name)
-        await gateway._inside(gateway._gateway.accounts.look())
+        await gateway._inside(gateway._gateway.accounts.check_cluster())
         return gateway
 
     def _inside(self, work: Any) -> "asyncio.Task[Any]":
@@ -378,12 +378,14 @@ class _Gateway:
         await self._gateway.accounts.close()
 
     @asynccontextmanager
-    async def opened(self, credential: Credential) -> AsyncIterator[tuple[StoreSession, Identity]]:
+    async def open_session(
+        self, credential: Credential
+    ) -> AsyncIterator[tuple[StoreSession, Identity]]:
         if (one := USERS.get(credential.name)) is None:
             raise NotLoggedIn
 
         async def who(is_used: bool) -> Identity:
-            return Identity(one.name, one.operates, one.reads, one.writes)
+            return Identity(one.name, one.is_operator, one.reads, one.writes)
 
         async with AsyncExitStack() as stack:
             clerk = self._deployment.new_clerk(one.name)

@@ -54,7 +54,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     "DEL counts an expired key": (
         Edit(
             "shardkv.redis.fast_path",
-            "if not (await kv.get_ttl(write.key, timeout=retry_policy.left)).version:",
+            "if not (await kv.get_ttl(write.key, timeout=retry_policy.remaining)).version:",
             "if False:",
         ),
         (*REDIS, "ttl"),

@@ -91,8 +91,8 @@ def a_jump_counts_whole(patch: pytest.MonkeyPatch) -> None:
 
     def read(self: SteadyClock) -> float:
         now = self._now()
-        self._measured += max(now - self._seen, 0.0)
-        self._seen = now
+        self._measured += max(now - self._last_reading, 0.0)
+        self._last_reading = now
         return self._measured
 
     patch.setattr(SteadyClock, "read", read)
@@ -100,24 +100,24 @@ def a_jump_counts_whole(patch: pytest.MonkeyPatch) -> None:
 
 def comes_with_its_old_anchor(patch: pytest.MonkeyPatch) -> None:
     """The clock of a shard that was here before goes on from then."""
-    came = ShardClocks.came
+    came = ShardClocks.anchor_loaded
 
     def broken(self: ShardClocks, times: Mapping[ShardId, int]) -> None:
         came(self, {shard: at for shard, at in times.items() if shard not in self._anchors})
 
-    patch.setattr(ShardClocks, "came", broken)
+    patch.setattr(ShardClocks, "anchor_loaded", broken)
 
 
 def clock_runs_late(patch: pytest.MonkeyPatch) -> None:
     """A leader loses what it took to apply each of its own commands."""
-    said = ShardClocks.said
+    said = ShardClocks.anchor_recorded
 
     def broken(self: ShardClocks, times: Mapping[ShardId, int]) -> None:
         said(self, times)
         if self._leader_anchors is not None:
             self._leader_anchors.update({shard: self._anchors[shard] for shard in times})
 
-    patch.setattr(ShardClocks, "said", broken)
+    patch.setattr(ShardClocks, "anchor_recorded", broken)
 
 
 def shorter_ttl_keeps_the_later_place(patch: pytest.MonkeyPatch) -> None:
@@ -125,33 +125,33 @@ def shorter_ttl_keeps_the_later_place(patch: pytest.MonkeyPatch) -> None:
         self: TtlTable, rows: Rows, key: bytes, version: int, ttl: int, due: int | None = None
     ) -> None:
         due = self.time + ttl if due is None else due
-        known = self._entry(rows, key)
-        filed = due if known is None else known.filed
+        known = self._read_entry(rows, key)
+        filed = due if known is None else known.check_at
         if known is None:
-            self._file(rows, filed, key)
-        self._put(rows, key, TtlEntry(version, ttl, due, filed))
+            self._add_to_index(rows, filed, key)
+        self._write_entry(rows, key, TtlEntry(version, ttl, due, filed))
 
-    patch.setattr(TtlTable, "begin", begin)
+    patch.setattr(TtlTable, "set_ttl", begin)
 
 
 def part_forgets_the_ttl(patch: pytest.MonkeyPatch) -> None:
     """What a transaction writes in another group stays for good."""
-    do = store_machine._do
+    do = store_machine._apply_prepared_write
 
     def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, late: bool) -> None:
         do(held, write._replace(ttl=0, due=0), rows, late=late)
 
-    patch.setattr(store_machine, "_do", broken)
+    patch.setattr(store_machine, "_apply_prepared_write", broken)
 
 
 def late_part_has_lived_meanwhile(patch: pytest.MonkeyPatch) -> None:
     """A key may then end before anybody could see it."""
-    do = store_machine._do
+    do = store_machine._apply_prepared_write
 
     def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, late: bool) -> None:
         do(held, write, rows, late=False)
 
-    patch.setattr(store_machine, "_do", broken)
+    patch.setattr(store_machine, "_apply_prepared_write", broken)
 
 
 def ends_what_is_locked(patch: pytest.MonkeyPatch) -> None:
@@ -172,7 +172,7 @@ def leaves_the_version_free(patch: pytest.MonkeyPatch) -> None:
 
     def broken(self: StoreMachine, held: HeldShard, command: Expire, rows: Rows) -> Answer:
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(HeldShard, "delete", lambda *_: None)
+            inner.setattr(HeldShard, "record_deleted_version", lambda *_: None)
             return expire(self, held, command, rows)
 
     patch.setattr(StoreMachine, "_expire", broken)
@@ -182,7 +182,7 @@ def looks_for_nothing_after_a_restart(patch: pytest.MonkeyPatch) -> None:
     def broken(self: TtlTable, rows: Reader) -> None:
         """The first place is not looked for."""
 
-    patch.setattr(TtlTable, "_find_first", broken)
+    patch.setattr(TtlTable, "_find_next_check", broken)
 
 
 def no_grace(patch: pytest.MonkeyPatch) -> None:
@@ -194,23 +194,23 @@ def no_grace(patch: pytest.MonkeyPatch) -> None:
 
 def remembers_over_elections(patch: pytest.MonkeyPatch) -> None:
     def look(self: ChangeFeed) -> None:
-        if self._memory is not None and not self.server.rsm.leads:
-            self._answers.clear()
-            self._waiting.wake_all()
+        if self._recent is not None and not self.server.rsm.is_leader:
+            self._replies.clear()
+            self._waiters.wake_all()
 
     patch.setattr(ChangeFeed, "_check_leadership", look)
 
 
 def passes_over_what_leaves(patch: pytest.MonkeyPatch) -> None:
     """What is written to a shard while it is copied is told by its next owner alone."""
-    changed = ChangeFeed._changed
+    changed = ChangeFeed._changed_keys
 
     def broken(self: ChangeFeed, rows: Rows) -> Iterator[tuple[ShardId, bytes]]:
         for shard, key in changed(self, rows):
             if self.server.machine.record(shard).phase is Phase.SERVING:
                 yield shard, key
 
-    patch.setattr(ChangeFeed, "_changed", broken)
+    patch.setattr(ChangeFeed, "_changed_keys", broken)
 
 
 def follows_right_after_a_list(patch: pytest.MonkeyPatch) -> None:
@@ -223,7 +223,7 @@ def follows_right_after_a_list(patch: pytest.MonkeyPatch) -> None:
         move(self, place)
 
     patch.setattr(WatchState, "_move", broken)
-    patch.setattr(WatchState, "read", lambda self, key: None)
+    patch.setattr(WatchState, "record_read", lambda self, key: None)
 
 
 # Locks
@@ -250,7 +250,7 @@ def renews_what_is_gone(patch: pytest.MonkeyPatch) -> None:
     async def broken(self: Claim, seconds: float) -> None:
         clock, sent = self._clerk.clock, self._clerk.clock()
         await self._clerk.renew_ttls({self.key: self.token}, seconds)
-        self._validity.renewed(sent, clock())
+        self._validity.record_renewal(sent, clock())
 
     patch.setattr(Claim, "_renew_claim", broken)
 
@@ -261,11 +261,11 @@ def tells_after_a_ttl(patch: pytest.MonkeyPatch) -> None:
 
 
 def hears_no_late_answer(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ttl_client.TtlLink, "_came_late", lambda *_: None)
+    patch.setattr(ttl_client.TtlLink, "_on_late_reply", lambda *_: None)
 
 
 def leaves_all_at_once(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(leases, "LEAVING_MAX", 1_000_000)
+    patch.setattr(leases, "CONCURRENT_DELETES_MAX", 1_000_000)
 
 
 def fails_as_its_claim_does(patch: pytest.MonkeyPatch) -> None:
@@ -273,7 +273,7 @@ def fails_as_its_claim_does(patch: pytest.MonkeyPatch) -> None:
 
 
 def takes_who_entered_for_who_is_inside(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(self_deadlock.Block, "_is_around", lambda *_: True)
+    patch.setattr(self_deadlock.LockBlock, "_encloses", lambda *_: True)
 
 
 def looks_and_then_writes(patch: pytest.MonkeyPatch) -> None:
@@ -330,28 +330,28 @@ def rows() -> list[Row]:
             held(16)),
         Row("U18", "a holder counts its TTL from the response",
             is_sure_from_the_answer_on, ("test",), tests("tests/simulation/test_locks.py::"
-                  "test_who_hears_late_that_it_has_its_place_is_not_sure_for_too_long")),
+                  "test_late_claim_reply_does_not_extend_lock_validity")),
         Row("U25", "the claim check and the write are not atomic", looks_and_then_writes,
             ("K4", "K5"), held(8, seconds=40.0)),
         Row("U26", "a renewal of a missing claim counts as a success",
             renews_what_is_gone, ("test",),
-            tests("tests/simulation/test_locks.py::test_a_body_ends_when_its_lock_is_lost")),
+            tests("tests/simulation/test_locks.py::test_lock_loss_interrupts_the_with_block")),
         Row("U41", "a holder learns of its loss only after the TTL", tells_after_a_ttl, ("test",),
             tests("tests/simulation/test_lock_outages.py::"
-                  "test_who_is_inside_hears_of_the_loss_before_the_next_one_has_the_lock")),
+                  "test_holder_sees_lock_loss_before_next_holder_acquires")),
         Row("U42", "a late response to a renewal is ignored", hears_no_late_answer, ("test",),
             tests("tests/simulation/test_lock_outages.py::"
-                  "test_a_lock_outlives_outages[0-answers_are_slow-10.0]")),
+                  "test_lock_survives_short_outages[0-answers_are_slow-10.0]")),
         Row("U43", "closing a lease sends all its deletes concurrently",
             leaves_all_at_once, ("test",), tests("tests/simulation/test_lock_outages.py::"
                   "test_the_end_of_a_lease_deletes_all_its_keys")),
         Row("U44", "a lock waiter sees the errors of its claim requests", fails_as_its_claim_does,
             ("test",), tests("tests/simulation/test_lock_outages.py::"
-                  "test_who_waits_hears_nothing_of_the_requests_that_are_made_for_it")),
+                  "test_waiter_does_not_see_errors_of_internal_requests")),
         Row("U45", "entering a lock's block is mistaken for still being in it",
             takes_who_entered_for_who_is_inside, ("test",),
             tests("tests/shardkv/client/recipes/test_blocking_locks.py::"
-                  "test_a_lock_that_others_leave_is_waited_for_by_the_thread_that_took_it")),
+                  "test_lock_released_by_another_thread_is_not_a_self_deadlock")),
         Row("U27", "a delayed participant's TTL starts before its write applies",
             late_part_has_lived_meanwhile, ENDS, story(stories.a_part_is_written_late)),
         Row("U19", "a watch lists keys before it gets its cursor",
@@ -363,13 +363,13 @@ def rows() -> list[Row]:
         Row("U22", "a reelected leader reuses its old change buffer",
             remembers_over_elections, ("test",),
             tests("tests/simulation/test_watches.py::"
-                  "test_who_leads_again_after_a_snapshot_remembers_nothing_of_before")),
+                  "test_reelected_leader_resets_change_history_after_snapshot")),
         Row("U23", "a watch skips its check after a listing", follows_right_after_a_list, ("test",),
-            tests("tests/shardkv/client/test_watch_model.py::test_at_rest_a_watch_has_told_the_store")),
+            tests("tests/shardkv/client/test_watch_model.py::test_watch_converges_to_store_contents")),
         Row("U28", "a leader reports no changes of outgoing shards",
             passes_over_what_leaves, ("test",),
             tests("tests/simulation/test_watches.py::"
-                  "test_a_shard_that_is_on_its_way_is_watched_where_it_is")),
+                  "test_migrating_shard_is_watched_at_its_source")),
         Row("U24", "a new leader expires keys without a grace period", no_grace, ("test",),
             tests("tests/simulation/test_ttl.py::"
                   "test_a_lease_outlives_ten_minutes_without_a_majority")),

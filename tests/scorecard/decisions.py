@@ -9,22 +9,21 @@ from collections.abc import Iterator
 from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
-WATCHES = "tests/simulation/test_watch_bounds.py::test_all_that_changes_is_told_soon[{}]"
+WATCHES = "tests/simulation/test_watch_bounds.py::test_all_changes_arrive_despite_tiny_limits[{}]"
 VERDICTS = "tests/shardkv/verify/test_verdicts.py"
 INSPECTING = "tests/shardkv/verify/test_scrubber.py"
 FILES = (
     "tests/shardkv/client/recipes/test_files_model.py::"
-    "test_files_are_whole_and_nothing_else_is_left[0]"
+    "test_files_stay_complete_and_leak_no_chunks_under_faults[0]"
 )
 CLEANER = (
-    "tests/shardkv/client/recipes/test_files_model.py::"
-    "test_a_file_appears_between_any_two_steps_of_a_cleaner"
+    "tests/shardkv/client/recipes/test_files_model.py::test_file_commit_racing_any_gc_step_is_safe"
 )
-SLOW = "tests/shardkv/client/recipes/test_files_model.py::test_a_slow_writer_is_not_given_up"
+SLOW = "tests/shardkv/client/recipes/test_files_model.py::test_file_gc_spares_slow_writer"
 LEASES = "tests/shardkv/client/recipes/test_leases.py"
 TOGETHER = "tests/shardkv/client/txn/test_snapshots.py"
-LEFT = "tests/simulation/test_watches.py::test_who_waits_hears_at_once_that_its_shard_has_left"
-LOCKS = "tests/simulation/test_lock_runs.py::test_a_short_run_of_the_same"
+LEFT = "tests/simulation/test_watches.py::test_watch_follows_shard_move_immediately"
+LOCKS = "tests/simulation/test_lock_runs.py::test_counter_under_lock_loses_no_update_in_short_run"
 LIFETIMES = "tests/shardkv/statemachine/test_ttl.py"
 CACHE = "tests/simulation/test_cache.py"
 
@@ -36,7 +35,7 @@ _ROWS = (
     (
         "W02", "a full reply omits the changes of its last entry",
         "tests/shardkv/server/test_change_feed.py::"
-        "test_an_answer_that_is_full_ends_with_a_whole_entry",
+        "test_full_reply_ends_at_an_entry_boundary",
         Edit(
             "shardkv.server.change_feed",
             "for each, at in found if at <= applied]",
@@ -51,7 +50,7 @@ _ROWS = (
         "W04", "waiting watches are not notified when a shard leaves", LEFT,
         Edit(
             "shardkv.server.change_feed",
-            "self._waiting.wake_all()  # some watches may need a redirect",
+            "self._waiters.wake_all()  # some watches may need a redirect",
             "pass",
         ),
     ),
@@ -107,13 +106,14 @@ _ROWS = (
         "W13", "a backup may contain a file's head without its chunks", FILES,
         Edit(
             "shardkv.client.recipes.files",
-            "checks += [Version(key) for key in await self._one_a_group()]",
-            "await self._one_a_group()",
+            "checks += [Version(key) for key in await self._one_chunk_per_group()]",
+            "await self._one_chunk_per_group()",
         ),
     ),
     (
         "W14", "old file content expires while it is being read", FILES,
-        Edit("shardkv.client.recipes.files", "loop.time() - self._looked > LOOK_SECONDS", "False"),
+        Edit("shardkv.client.recipes.files",
+             "loop.time() - self._checked_at > REPLACED_CHECK_SECONDS", "False"),
     ),
     (
         "W15", "a lease mistakes its own write for another client's", LEASES,
@@ -123,8 +123,8 @@ _ROWS = (
         "W16", "an unresponsive shard blocks renewal of a lease's other keys", LEASES,
         Edit(
             "shardkv.client.recipes.leases",
-            "if under_way is None or under_way.done():",
-            "if all(one.done() for one in self._under_way.values()):",
+            "if renewal is None or renewal.done():",
+            "if all(one.done() for one in self._renewals.values()):",
         ),
     ),
     (
@@ -144,19 +144,19 @@ _ROWS = (
         "W19", "of two reads of a key, one is returned and the other validated", TOGETHER,
         Edit(
             "shardkv.client.txn.optimistic",
-            "notes.rows.setdefault(name, row)",
-            "notes.rows[name] = row",
+            "rw_set.rows.setdefault(name, row)",
+            "rw_set.rows[name] = row",
         ),
     ),
     (
         "W20", "the holder is chosen from only the start of a long queue", LOCKS,
-        Edit("shardkv.server.locks", "if not queue.ended:", "if False:"),
+        Edit("shardkv.server.locks", "if not queue.is_complete:", "if False:"),
     ),
     (
         "W21", "due keys beyond the first scan are never expired", LIFETIMES,
         Edit(
             "shardkv.statemachine.ttl",
-            "self.first, self._front = filed, self._place(filed, key)",
+            "self.next_check, self._index_lo = check_at, self._index_key(check_at, key)",
             "pass",
         ),
     ),

@@ -57,7 +57,8 @@ _ROWS = (
         "N08", "an idempotency record is deleted before it expires",
         "shardkv/statemachine/test_idempotency.py::test_"
         "expiry_spares_a_record_that_is_a_millisecond_younger",
-        Edit("shardkv.statemachine.idempotency", "(age - KEEP_MS + 1)", "(age - KEEP_MS + 2)"),
+        Edit("shardkv.statemachine.idempotency", "(age - RETENTION_MS + 1)",
+             "(age - RETENTION_MS + 2)"),
     ),
     (
         "N09", "an idle log is trimmed before the data is flushed",
@@ -67,33 +68,33 @@ _ROWS = (
     ),
     (
         "N10", "the live rows of a replica are deleted as snapshot garbage",
-        DATA_STORE + "garbage_is_deleted_in_bounded_slices_and_nothing_else",
+        DATA_STORE + "gc_deletes_only_garbage_in_bounded_slices",
         Edit("raft.disk.data_store", "lo = number + 1", "lo = number"),
     ),
     (
         "N11", "the rows of a group are deleted although the node still has its replica",
-        DATA_STORE + "rows_of_a_dropped_replica_go_in_slices_its_progress_last",
-        Edit("raft.disk.data_store", "if gid in held:", "if False:"),
+        DATA_STORE + "orphan_sweep_deletes_rows_in_slices_and_progress_last",
+        Edit("raft.disk.data_store", "if gid in hosted:", "if False:"),
     ),
     (
         "N12", "a large-value file is deleted before the delete of its row is durable",
-        LARGE_VALUES + "a_file_stays_while_a_crash_could_bring_its_row_back",
-        Edit("raft.disk.large_values", "self._dead.append(number)", "self._remove([number])"),
+        LARGE_VALUES + "overwritten_value_file_is_kept_until_flush",
+        Edit("raft.disk.large_values", "self._dead.append(number)",
+             "self._queue_removal([number])"),
     ),
     (
         "N13", "startup treats referenced large-value files as orphans",
-        LARGE_VALUES + "no_file_is_deleted_because_the_index_cannot_be_read",
+        LARGE_VALUES + "unreadable_index_does_not_delete_value_files",
         Edit("raft.disk.large_values", "sorted(found - needed)", "sorted(found)"),
     ),
     (
         "N14", "the WAL stays truncated although a torn write did not explain its corruption",
-        "raft/disk/test_torn_log.py::test_"
-        "a_cut_that_did_not_help_is_undone_without_touching_the_rest",
-        Edit("raft.disk.leveldb_files", "_put_back(newest, end, whole[end:])", "pass"),
+        "raft/disk/test_torn_log.py::test_failed_tail_truncation_is_undone_without_rewriting_wal",
+        Edit("raft.disk.leveldb_files", "_restore_tail(newest, end, content[end:])", "pass"),
     ),
     (
         "N15", "a replica is reported as removed before its removal is committed",
-        "shardkv/node/test_admin_service.py::test_only_what_is_committed_says_who_is_a_member",
+        "shardkv/node/test_admin_service.py::test_membership_status_uses_only_committed_entries",
         Edit("shardkv.node.admin_service", "= replica.core.log.membership_at(replica.core.commit)",
              "= replica.core.membership"),
     ),
@@ -131,11 +132,11 @@ _ROWS = (
     (
         "N22", "a restore clears any directory that has the name of its temporary directory",
         BYSTANDERS + "a_restore_clears_its_temporary_directory_only_if_it_has_the_marker",
-        Edit("shardkv.backup.restore", "not file_checks.exists(aside / RESTORING)", "False"),
+        Edit("shardkv.backup.restore", "not file_checks.exists(staging / RESTORE_LOCK)", "False"),
     ),
     (
         "N23", "an export replaces a file that appeared while it was running",
-        "shardkv/cli/test_export.py::test_a_file_that_appears_meanwhile_is_not_replaced",
+        "shardkv/cli/test_export.py::test_concurrently_created_file_is_not_overwritten",
         Edit("shardkv.cli.export_command", "self._rename_into_place(here)",
              "os.rename(self._partial, NAME, src_dir_fd=here, dst_dir_fd=here)"),
     ),
@@ -156,7 +157,7 @@ _ROWS = (
     ),
     (
         "N27", "a node is created in a directory that contains other files",
-        "shardkv/datadir/test_node_directory.py::test_it_is_never_made_over_something",
+        "shardkv/datadir/test_node_directory.py::test_create_rejects_non_empty_directory",
         Edit("shardkv.datadir.node_directory",
              "if file_checks.entries(directory):", "if False:"),
     ),
@@ -182,12 +183,12 @@ _ROWS = (
     ),
     (
         "N32", "a client sends no keepalives for a slow transaction",
-        SLOW_LINKS + "a_group_keeps_its_part_while_the_client_sends_to_another",
+        SLOW_LINKS + "participant_stays_prepared_during_slow_send_to_another",
         Edit("shardkv.client.txn.keepalive", "engine.start(prepare, SEND_SECONDS)", "pass"),
     ),
     (
         "N33", "a stuck client sends keepalives forever",
-        SLOW_LINKS + "a_client_that_is_stuck_on_one_group_stops_keeping_its_locks_in_the_other",
+        SLOW_LINKS + "client_stuck_on_one_group_releases_locks_in_the_other",
         Edit("shardkv.client.txn.keepalive", "self._loop.time() >= self._until or ", ""),
     ),
     (

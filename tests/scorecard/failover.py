@@ -14,24 +14,25 @@ _ROWS = (
         RAFT + "test_false_reports_at_a_minority_never_depose_the_leader",
         Edit(
             "raft.core.raft",
-            "state.election_at = state.failover.first_attempt(now)",
-            "self._become_candidate(now, transfer=False)",
+            "state.election_deadline = state.failover.first_attempt(now)",
+            "self._become_candidate(now, transfer_leadership=False)",
         ),
     ),
     (
         "A31", "two early pre-votes that cross both continue",
         RAFT + "test_pre_votes_that_cross_on_a_slow_link_do_not_split_the_votes",
-        Edit("raft.core.raft", "if failover.yields_to(request, state.log.last):", "if False:"),
+        Edit("raft.core.raft", "if failover.should_yield_to(request, state.log.last):",
+             "if False:"),
     ),
     (
         "A32", "an early pre-vote is not repeated",
-        RAFT + "test_a_pre_vote_is_repeated_for_a_voter_whose_report_came_late",
-        Edit("raft.core.raft", "failover.next_attempt(now)", "state.election_at"),
+        RAFT + "test_pre_vote_is_retried_for_voter_with_late_peer_down_report",
+        Edit("raft.core.raft", "failover.next_attempt(now)", "state.election_deadline"),
     ),
     (
         "A33", "a closed connection alone is reported as a dead peer",
         TRANSPORT + "test_two_probes_in_a_row_must_be_rejected",
-        Edit("labrpc.grpc.liveness", "elif await _rejects(address):", "elif True:"),
+        Edit("labrpc.grpc.liveness", "elif await _is_refusing(address):", "elif True:"),
     ),
     (
         "A34", "a peer is reported down while its own stream is open",

@@ -17,7 +17,7 @@ Patch = pytest.MonkeyPatch
 
 def each_replica_waits_as_it_likes(patch: Patch) -> None:
     rng = Random(1)
-    patch.setattr(SharedElectionTimeout, "share", lambda self, now: rng.random())
+    patch.setattr(SharedElectionTimeout, "fraction", lambda self, now: rng.random())
 
 
 def rows() -> list[Row]:
@@ -25,32 +25,32 @@ def rows() -> list[Row]:
         Row("V01", "leaders are colocated regardless of node load",
             lambda p: p.setattr(leader_placement, "TARGET_UTILIZATION", 9.0), ("test",),
             tests("tests/shardkv/healing/test_planner.py::"
-                  "test_groups_of_the_same_nodes_gather_at_one")),
+                  "test_groups_on_the_same_nodes_colocate_their_leaders")),
         Row("V02", "a leader moves to an event loop that it would saturate",
             lambda p: p.setattr(leader_placement, "GAIN", -1.0),
             ("test",), tests("tests/shardkv/healing/test_planner.py::"
-                             "test_leaderships_come_to_rest_whatever_the_load")),
+                             "test_leader_placement_converges_under_any_load")),
         Row("V03", "colocated groups use independent election timeouts",
             each_replica_waits_as_it_likes, ("test",),
             tests("tests/simulation/test_leader_placement.py::"
-                  "test_when_their_home_dies_groups_find_the_same_new_one")),
+                  "test_groups_fail_over_to_the_same_node")),
         Row("V04", "a stopping node picks each group's successor separately",
             lambda p: p.setattr(RaftStatus, "successors", lambda self, now: {}), ("test",),
             tests("tests/simulation/test_leader_placement.py::"
-                  "test_a_node_that_stops_hands_all_its_groups_to_one")),
+                  "test_stopping_node_transfers_all_groups_to_one_node")),
         Row("V05", "a replica is rebalanced while another one lags",
             lambda p: p.setattr(PlanningContext, "is_caught_up", lambda self, group: True),
             ("test",), tests("tests/shardkv/healing/test_growth.py::"
                              "test_a_replica_stays_while_another_one_lags")),
         Row("V06", "a group that has left is replaced by a new one",
             Edit("shardkv.healing.growth", "if group.gid in growth.known]",
-                 "if group.gid in growth.taking_part]"),
+                 "if group.gid in growth.joined]"),
             ("test",), tests("tests/shardkv/healing/test_growth.py::"
                              "test_a_group_that_has_left_is_neither_joined_again_nor_replaced")),
         Row("V07", "an outage causes new groups",
-            Edit("shardkv.healing.growth", "if _down(context) and not", "if False and not"),
+            Edit("shardkv.healing.growth", "if _down_nodes(context) and not", "if False and not"),
             ("test",), tests("tests/shardkv/healing/test_growth.py::"
-                "test_a_successor_relieves_the_node_that_stood_in_for_a_dead_one")),
+                "test_new_node_relieves_the_node_that_replaced_a_dead_one")),
         Row("V08", "a replica moves into a failure domain that its group already uses",
             Edit("shardkv.healing.layout", "if _keeps_spread(g.nodes, source, target, places)",
                  "if target not in g.nodes"),
@@ -60,5 +60,5 @@ def rows() -> list[Row]:
             lambda p: p.setattr(replication_factor, "_with_factor", lambda wishes, gid,
                 copies: wishes),
             ("test",), tests("tests/shardkv/admin/test_replication_factor.py::"
-                             "test_healing_is_told_before_a_copy_is_taken_away")),
+                             "test_replication_factor_is_lowered_before_removing_a_voter")),
     ]  # fmt: skip

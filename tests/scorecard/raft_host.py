@@ -58,7 +58,7 @@ def read_on_a_follower(patch: Patch) -> None:
     barrier = Replica.read_barrier
 
     def broken(self: Replica) -> Any:
-        if self.leads:
+        if self.is_leader:
             return barrier(self)
         future = self._loop.create_future()
         future.set_result(None)
@@ -105,7 +105,7 @@ def create_at_a_start(patch: Patch) -> None:
         path.mkdir(exist_ok=True)
         trust = more.pop("trust_log")
         failed = more.pop("on_failure", leveldb.abort_process)
-        return leveldb.LevelDB._locked(path, options, failed, create=False, trust_log=trust)
+        return leveldb.LevelDB._lock_and_open(path, options, failed, create=False, trust_log=trust)
 
     leveldb_with(patch, create_if_missing=True)
     patch.setattr(leveldb.LevelDB, "open", broken)
@@ -138,17 +138,17 @@ def forget_tombstones(patch: Patch) -> None:
 
 
 def told_in_pieces(patch: Patch) -> None:
-    tell = leveldb.LevelDB._tell
+    tell = leveldb.LevelDB._write_unsynced
 
     def broken(self: leveldb.LevelDB, batch: Batch) -> None:
         for key, value in batch.items():
             tell(self, Batch({key: value}))
 
-    patch.setattr(leveldb.LevelDB, "_tell", broken)
+    patch.setattr(leveldb.LevelDB, "_write_unsynced", broken)
 
 
 def ranges_of_what_leveldb_has(patch: Patch) -> None:
-    patch.setattr(WriteBuffer, "written", lambda self, lo, hi: [])
+    patch.setattr(WriteBuffer, "writes_in", lambda self, lo, hi: [])
 
 
 def rows() -> list[Row]:
@@ -156,9 +156,9 @@ def rows() -> list[Row]:
     reads = Safeguard("D11", "", read_on_a_follower, ("R14",), knobs={"reads": 0.7})
     return [
         Row("A26", "a missing hard state is treated as term 0", begin_without_a_promise, case,
-            tests(disk + "test_log_store.py::test_a_damaged_record_is_refused_by_name")),
+            tests(disk + "test_log_store.py::test_damaged_record_error_names_the_record")),
         Row("B28", "a failed disk write is retried", retry_a_failed_write, case,
-            tests(disk + "test_leveldb.py::test_a_failed_sync_is_the_end_of_the_handle")),
+            tests(disk + "test_leveldb.py::test_failed_sync_fails_all_later_operations")),
         Row("D11", "followers serve reads from local state",
             read_on_a_follower, ("R14",), chaos(reads)),
         Row("D13", "a leadership transfer outlives its term", a_transfer_outlives_its_term,
@@ -168,10 +168,10 @@ def rows() -> list[Row]:
         Row("G03", "verify_checksums=False", values_unverified, case,
             tests(disk + "test_leveldb.py::test_a_damaged_table_is_found_when_it_is_read")),
         Row("H04", "the data store's own WAL is trusted",
-            lambda p: p.setattr(leveldb, "set_logs_aside", lambda path: None), case,
-            tests(disk + "test_leveldb.py::test_logs_of_unsynced_rows_are_set_aside")),
+            lambda p: p.setattr(leveldb, "set_wal_aside", lambda path: None), case,
+            tests(disk + "test_leveldb.py::test_untrusted_wal_is_set_aside_on_open")),
         Row("K12", "the write buffer is written to LevelDB row by row", told_in_pieces, case,
-            tests(disk + "test_leveldb.py::test_a_crash_leaves_the_state_after_some_write")),
+            tests(disk + "test_leveldb.py::test_crash_recovers_a_prefix_of_write_batches")),
         Row("K13", "a range scan ignores the write buffer", ranges_of_what_leveldb_has, case,
-            tests(disk + "test_leveldb.py::test_rows_read_the_same_wherever_they_are")),
+            tests(disk + "test_leveldb.py::test_reads_are_consistent_across_buffers_and_leveldb")),
     ]  # fmt: skip

@@ -5,18 +5,18 @@ from tests.scorecard.trials import Row, tests
 
 GATEWAY = "tests/shardkv/redis/test_gateway.py::"
 BOUNDS = "tests/shardkv/redis/test_bounds.py::"
-SCAN = GATEWAY + "test_a_scan_that_goes_on_at_another_gateway_misses_no_key"
+SCAN = GATEWAY + "test_scan_resumed_at_another_gateway_misses_no_key"
 
 _ROWS = (
     (
         "Q10", "a script can access `python`",
         Edit("shardkv.redis.commands.lua", "xpcall]])", "xpcall python]])"),
-        "tests/shardkv/redis/test_scripts.py::test_scripts_see_nothing_by_which_they_could_get_out",
+        "tests/shardkv/redis/test_scripts.py::test_sandbox_exposes_no_escape_route",
     ),
     (
         "Q12", "a string offset is not limited",
         Edit("shardkv.redis.commands.strings", "    check_size(offset + len(part))\n", ""),
-        BOUNDS + "test_any_argument_may_be_huge_negative_absent_or_no_number",
+        BOUNDS + "test_extreme_missing_or_non_numeric_arguments_are_handled",
     ),
     (
         "Q13", "an unknown scan cursor returns 0",
@@ -41,7 +41,7 @@ _ROWS = (
             "            if len(self._replies) >= self._window:\n",
             "            if False:\n",
         ),
-        GATEWAY + "test_a_client_that_does_not_read_costs_little",
+        GATEWAY + "test_client_that_does_not_read_gets_backpressure",
     ),
 )  # fmt: skip
 

@@ -8,52 +8,51 @@ from tests.scorecard.trials import Row, tests
 _ROWS = (
     (
         "Q01", "every write sets the key's remaining TTL again",
-        "linearizable.py::test_a_counter_ends_in_time_however_often_it_is_written",
+        "linearizable.py::test_counter_expires_on_time_under_constant_increments",
         "data.rows", "if not kept.keeps_ttl:", "if True:",
     ),
     (
         "Q02", "a cached value is reused after an aborted attempt",
-        "linearizable.py::test_a_run_that_lacked_a_row_leaves_no_trace_in_a_remembered_value",
+        "linearizable.py::test_rerun_after_a_missing_row_does_not_corrupt_the_cached_value",
         "data.rows", " and not seen.value.effects", "",
     ),
     (
         "Q03", "a cached value is used without checking its version",
-        "linearizable.py::test_two_gateways_are_as_one_server[0]",
+        "linearizable.py::test_history_across_two_gateways_is_linearizable[0]",
         "fast_path", " or known.row.version != ttl_result.version", "",
     ),
     (
         "Q04", "the appended record does not match the command's effect",
-        "types.py::test_stored_effects_make_what_commands_left[0]",
+        "types.py::test_replaying_stored_effects_reproduces_the_value[0]",
         "commands.lists", "        value.splice(0, 0, items[::-1])",
         "        value.splice(0, 0, items[::-1]); value.effects[-1] = ('RPUSH', *items)",
     ),
     (
         "Q05", "a waiter does not recheck after its watch starts",
-        "waiters.py::test_a_push_between_the_look_and_the_watch_is_found",
-        "waiters", "self._changed([name])  # Cover any change from before the watch started.",
-        "pass",
+        "waiters.py::test_push_between_the_read_and_the_watch_wakes_the_waiter",
+        "waiters", "self._on_keys_changed([name])  # Cover", "pass  # Cover",
     ),
     (
         "Q06", "EXEC does not check keys that were only watched",
-        "executor.py::test_a_transaction_does_nothing_if_a_watched_key_was_written",
+        "executor.py::test_transaction_aborts_if_a_watched_key_was_written",
         "data.rows", "expected.update(watched)", "pass",
     ),
     (
         "Q07", "the replies of a batch go to the wrong clients",
-        "batching.py::test_a_hundred_clients_push_to_a_queue_in_two_log_entries",
+        "batching.py::test_concurrent_pushes_are_batched_into_two_commits",
         "batching", "left = iter(answers)", "left = reversed(answers)",
     ),
     (
         "Q08", "an unknown outcome is reported as retryable",
-        "linearizable.py::test_a_write_that_may_yet_be_done_is_not_to_be_tried_again",
+        "linearizable.py::test_write_that_may_still_commit_returns_outcome_unknown",
         "errors", 'f"OUTCOMEUNKNOWN ', 'f"TRYAGAIN ',
     ),
     (
         "Q09", "segments are deleted before the commit that drops them",
-        "segments.py::test_a_queue_is_whole_if_its_commit_fails",
+        "segments.py::test_queue_stays_consistent_if_its_commit_fails",
         "executor", "begun = self._time()",
-        "from shardkv.redis import segment_gc; await segment_gc.delete(self._kv, later); "
-        "begun = self._time()",
+        "from shardkv.redis import segment_gc; await segment_gc.delete_segments(self._kv, later)"
+        "; begun = self._time()",
     ),
     (
         "Q11", "the keys of a channel have no hash tag",
@@ -62,23 +61,23 @@ _ROWS = (
     ),
     (
         "Q14", "a busy gateway never backs off",
-        "waiters.py::test_a_busy_gateway_lets_another_one_in",
+        "waiters.py::test_busy_gateway_does_not_starve_another",
         "contention_backoff", "if each.count >= each.allowed]", "if False]",
     ),
     (
         "Q15", "an item popped for a disconnected client is not put back",
-        "waiters.py::test_a_client_that_goes_away_takes_nothing_whenever_it_goes",
+        "waiters.py::test_disconnecting_waiter_never_loses_an_element",
         "waiters", "if words := undo_command(", "if words := [] and undo_command(",
     ),
     (
         "Q16", "a waiter that popped nothing does not wake the next one",
-        "waiters.py::test_waiters_that_take_nothing_pass_the_turn_on",
+        "waiters.py::test_waiter_that_cannot_pop_wakes_the_next_waiter",
         "waiters", "elif waiter.is_due and waiter.kind is not Stream:", "elif False:",
     ),
     (
         "Q17", "a short message overtakes a long one that did not fit",
-        "pubsub.py::test_a_short_message_does_not_pass_long_ones_that_fill_an_answer",
-        "..server.change_feed", "if fits else -1", "if fits else room",
+        "pubsub.py::test_small_message_does_not_overtake_large_ones",
+        "..server.change_feed", "if fits else -1", "if fits else bytes_left",
     ),
     (
         "Q32", "a replaced key keeps a TTL that was set after it was read",

@@ -40,17 +40,17 @@ def readers(*faults: str, seeds: int = 12) -> Callable[[], Iterator[Trial]]:
 
 
 def followers_do_not_wait(patch: Patch) -> None:
-    confirmed = ReadBarriers.confirmed
+    confirmed = ReadBarriers.handle_read_state
 
     def broken(self: ReadBarriers, read: Any, applied: Any) -> None:
         leads = self._core.role is Role.LEADER
         confirmed(self, read if leads or not read.index else read._replace(index=1), applied)
 
-    patch.setattr(ReadBarriers, "confirmed", broken)
+    patch.setattr(ReadBarriers, "handle_read_state", broken)
 
 
 def an_answer_commits_all_that_is_here(patch: Patch) -> None:
-    answered = ForwardedReads.answered
+    answered = ForwardedReads.handle_reply
 
     def broken(self: ForwardedReads, reply: Any) -> None:
         state = self._state
@@ -59,7 +59,7 @@ def an_answer_commits_all_that_is_here(patch: Patch) -> None:
         if asked and state.installing is None:
             state.commit_to(min(reply.index, state.log.last.index))
 
-    patch.setattr(ForwardedReads, "answered", broken)
+    patch.setattr(ForwardedReads, "handle_reply", broken)
 
 
 def always_young(patch: Patch) -> None:
@@ -67,12 +67,12 @@ def always_young(patch: Patch) -> None:
 
 
 def an_answer_counts_before_it_is_applied(patch: Patch) -> None:
-    answered = Staleness.answered
+    answered = Staleness.record_result
 
     def broken(self: Staleness, read: Any, applied: Any) -> None:
         answered(self, read, max(applied, read.index))
 
-    patch.setattr(Staleness, "answered", broken)
+    patch.setattr(Staleness, "record_result", broken)
 
 
 def marks_are_ignored(patch: Patch) -> None:
@@ -95,7 +95,7 @@ def pages_of_whatever_is_here(patch: Patch) -> None:
 
     def broken(self: StoreMachine, *asked: Any) -> Any:
         with patch.context() as inside:
-            inside.setattr(StoreMachine, "_answers_about", lambda self, held: True)
+            inside.setattr(StoreMachine, "_is_served", lambda self, held: True)
             return spans(self, *asked)
 
     patch.setattr(StoreMachine, "spans", broken)
@@ -108,7 +108,7 @@ def pages_are_the_ends(patch: Patch) -> None:
     async def broken(self: Scan, rows_max: int | None) -> None:
         await fetch(self, rows_max)
         for run in self._runs.values():
-            run.open = ()
+            run.cursors = ()
 
     patch.setattr(Scan, "_fetch", broken)
 
@@ -122,7 +122,7 @@ def answers_confirm_every_group(patch: Patch) -> None:
             return
         for gid, replica in self.replicas.items():
             led = replica.core._leader
-            if gid == envelope.gid or not replica.leads or led is None:
+            if gid == envelope.gid or not replica.is_leader or led is None:
                 continue
             for member in replica.core.membership.voters:
                 if member.address == address:
@@ -133,7 +133,7 @@ def answers_confirm_every_group(patch: Patch) -> None:
                         led.replication.round,
                         replica.core.log.last.index,
                     )
-                    replica.take(answer, address)
+                    replica.receive(answer, address)
 
     patch.setattr(Host, "deliver", broken)
 
@@ -149,24 +149,24 @@ def rows() -> list[Row]:
         Row("J03", "a ReadIndex response commits unverified follower entries",
             an_answer_commits_all_that_is_here, ("test",),
             tests("tests/raft/test_paper_reads.py::"
-                  "test_what_another_leader_left_in_the_log_is_not_committed_by_an_answer")),
+                  "test_read_reply_does_not_commit_unmatched_entries")),
         Row("J04", "the staleness limit is ignored", always_young, ("C6",), readers()),
         Row("J05", "a read index resets staleness before it is applied",
             an_answer_counts_before_it_is_applied, ("test", "C6"),
             tests("tests/raft/test_freshness.py::"
-                  "test_an_answer_counts_once_its_index_is_applied")),
+                  "test_reply_counts_only_once_its_index_is_applied")),
         Row("J06", "causal tokens are ignored", marks_are_ignored, ("test", "C6"),
             tests("tests/shardkv/server/test_replica_reads.py::"
-                  "test_what_a_session_has_seen_is_waited_for")),
+                  "test_session_read_ahead_of_the_replica_waits_for_a_barrier")),
         Row("J07", "causal tokens compare indexes without epochs", marks_are_indexes_alone,
             ("test", "C6"), tests("tests/shardkv/server/test_replica_reads.py::"
-                                  "test_a_replica_of_an_older_epoch_covers_nothing")),
+                                  "test_replica_does_not_cover_a_mark_from_a_newer_epoch")),
         Row("J08", "a listing includes a shard that is not being served", pages_of_whatever_is_here,
             ("C9",), readers()),
         Row("J09", "a listing stops after the first page of each shard",
             pages_are_the_ends, ("test",),
-            tests(stories + "test_a_page_is_a_thousand_rows_or_a_mebibyte")),
+            tests(stories + "test_page_is_limited_to_1000_rows_or_1_mib")),
         Row("H11", "a heartbeat response confirms every group of its sender",
             answers_confirm_every_group, ("test", "R14"),
-            tests(stories + "test_an_answer_about_one_group_confirms_no_other")),
+            tests(stories + "test_heartbeat_reply_for_one_group_confirms_no_other")),
     ]  # fmt: skip

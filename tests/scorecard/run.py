@@ -172,7 +172,7 @@ def rename_a_local(patch: pytest.MonkeyPatch) -> None:
         number = type(entries.last.index)(entries.last.index + 1)
         entries.append((Entry(number, self._state.term, kind, data),))
         if kind is EntryKind.MEMBERSHIP:
-            self.sync_members()
+            self.sync_followers()
         return entries.last
 
     patch.setattr(Leader, "append", append)

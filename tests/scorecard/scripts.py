@@ -127,7 +127,7 @@ def one_apply_that_fails() -> None:
             await world.submit(leader, b"after %d" % number)
         await asyncio.sleep(0.5)
         world.oracle.must(
-            victim.replica.stopped_because is not None, "R6", "it went on behind what it missed"
+            victim.replica.stop_reason is not None, "R6", "it went on behind what it missed"
         )
         world.oracle.check()
 
@@ -287,7 +287,7 @@ def is_record(key: bytes) -> bool:
 
 def successors_do_not_resume(patch: Patch) -> None:
     """Only who led when the configuration was taken does what it asks for."""
-    look, advance = MigrationDriver.look, MigrationDriver._advance
+    look, advance = MigrationDriver.reconcile, MigrationDriver._advance
 
     async def noted(self: MigrationDriver, step: Any) -> bool:
         done = await advance(self, step)
@@ -297,12 +297,12 @@ def successors_do_not_resume(patch: Patch) -> None:
 
     def broken(self: MigrationDriver) -> None:
         machine = self._server.machine
-        if machine.unsettled and getattr(self, "saw", None) != machine.number:
+        if machine.migrating and getattr(self, "saw", None) != machine.config_number:
             return
         look(self)
 
     patch.setattr(MigrationDriver, "_advance", noted)
-    patch.setattr(MigrationDriver, "look", broken)
+    patch.setattr(MigrationDriver, "reconcile", broken)
 
 
 def frames_of_any_cluster(patch: Patch) -> None:
@@ -361,21 +361,21 @@ def an_ill_disk_is_nobodys_business(patch: Patch) -> None:
 
 def heartbeats_commit_anything(patch: Patch) -> None:
     """Also what the follower is not known to hold: its tail may be another leader's."""
-    beat = Leader.beat
+    beat = Leader.broadcast_heartbeat
 
     def broken(self: Leader) -> None:
         beat(self)
-        early = self._state.early
+        early = self._state.early_messages
         for place, message in enumerate(early):
             if isinstance(message, Heartbeat):
                 early[place] = message._replace(commit=self._state.commit)
 
-    patch.setattr(Leader, "beat", broken)
+    patch.setattr(Leader, "broadcast_heartbeat", broken)
 
 
 def rows() -> list[Row]:
     leveldb = "tests/raft/disk/test_paranoid.py"
-    one_way = elections.test_three_nodes_of_which_one_is_isolated_one_way
+    one_way = elections.test_three_nodes_make_progress_under_asymmetric_partition
     return [
         Row("A14", "any message resets the election timer",
             raft_host.any_message_restarts_the_timer,
@@ -389,10 +389,10 @@ def rows() -> list[Row]:
             lambda p: snapshots_without(p, is_record), ("R13", "R6", "S5", "S1", "silent"),
             cluster("isolate", "crash", "power-cut", seeds=30)),
         Row("C18", "a replica continues after a failed restore", raft_host.go_on, ("R13",),
-            script(snapshots.test_rqlite_2759_a_failed_restore_is_the_replicas_end_and_nobody_elses)),
+            script(snapshots.test_rqlite_2759_failed_restore_stops_only_that_replica)),
         Row("E14", "a wiped node rejoins under its old ID", a_blank_node_gets_its_old_name,
             ("R8", "R1", "R5", "R9"),
-            script(elections.test_rethinkdb_a_wiped_node_does_not_vote_and_returns_as_another_replica)),
+            script(elections.test_rethinkdb_wiped_node_does_not_vote_and_rejoins_with_new_id)),
         Row("F24", "a new leader does not resume shard migrations", successors_do_not_resume,
             ("L4", "L2", "S12"),
             cluster("changes", "migration-crash", "transfer", "kill", seeds=20, seconds=8.0)),
@@ -415,7 +415,7 @@ def rows() -> list[Row]:
             ("R10", "R11"),
             chaos(Safeguard("K03", "", joint_is_left_at_once, (), (*MEMBERS, "transfer")))),
         Row("K04", "a leadership transfer never times out", a_transfer_never_expires, ("R16",),
-            script(transfer.test_hashicorp_493_a_transfer_that_fails_gives_the_leader_back)),
+            script(transfer.test_hashicorp_493_leader_resumes_after_failed_transfer)),
         Row("K05", "the log is not checked against the promise file", the_promise_is_not_compared,
             ("R18",), script(an_old_log_is_put_back)),
         Row("K06", "a leader with a failing disk keeps leading", an_ill_disk_is_nobodys_business,

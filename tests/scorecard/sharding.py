@@ -9,15 +9,15 @@ import pytest
 
 import shardctrler.rebalance
 import shardkv.statemachine.ownership
-from raft.disk.overlay import LateOverlay
+from raft.disk.overlay import LazyOverlay
 from raft.host.sessions import SessionTable, _Session
 from shardctrler.machine import ControllerMachine
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.operation import Pending
 from shardkv.errors import VersionMismatch
 from shardkv.migration.peers import Peers
-from shardkv.protocol.commands import Chunk, counter_at
-from shardkv.protocol.migration import SettledReply
+from shardkv.protocol.commands import Chunk, cursor_counter
+from shardkv.protocol.migration import TakeoverReply
 from shardkv.statemachine import chunks, transitions
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import SESSIONS
@@ -32,7 +32,7 @@ Patch = pytest.MonkeyPatch
 def sessions_stay_behind(patch: Patch) -> None:
     pull = chunks.pull
 
-    def broken(*args: Any) -> chunks.Pulled:
+    def broken(*args: Any) -> chunks.PullResult:
         pulled = pull(*args)
         if pulled.chunk is None:
             return pulled
@@ -43,12 +43,12 @@ def sessions_stay_behind(patch: Patch) -> None:
 
 
 def _chunks(patch: Patch, changed: Callable[[Any, Any, Any], Any]) -> None:
-    chunk = StoreMachine._chunk
+    chunk = StoreMachine._stage_chunk
 
     def broken(self: StoreMachine, held: Any, command: Chunk, rows: Any) -> Answer:
         return chunk(self, held, changed(held, command, rows), rows)
 
-    patch.setattr(StoreMachine, "_chunk", broken)
+    patch.setattr(StoreMachine, "_stage_chunk", broken)
 
 
 def old_numbers(held: Any, command: Chunk, rows: Any) -> Chunk:
@@ -63,7 +63,7 @@ def any_copy_and_cursor(held: Any, command: Chunk, rows: Any) -> Chunk:
 
 def repeated_overwrites(held: Any, command: Chunk, rows: Any) -> Chunk:
     record = held.record
-    if record.phase is Phase.SERVING and record.taken == record.number == command.number:
+    if record.phase is Phase.SERVING and record.taken_in == record.number == command.number:
         for key, row in command.rows:
             if row is not None:
                 rows.put(held.prefix + key, row)
@@ -74,9 +74,11 @@ def copy_before_the_freeze(patch: Patch) -> None:
     """What changed in the end is not copied: the last change rows are left out."""
     pull = chunks.pull
 
-    def broken(rows: Any, source: chunks.Source, cursor: bytes, *args: Any) -> chunks.Pulled:
+    def broken(
+        rows: Any, source: chunks.OutgoingShard, cursor: bytes, *args: Any
+    ) -> chunks.PullResult:
         pulled = pull(rows, source, cursor, *args)
-        if not source.frozen or pulled.chunk is None or counter_at(cursor) is None:
+        if not source.frozen or pulled.chunk is None or cursor_counter(cursor) is None:
             return pulled
         return pulled._replace(chunk=pulled.chunk._replace(rows=()))
 
@@ -98,10 +100,10 @@ def _writes_pass_in(patch: Patch, *phases: Phase) -> None:
 
 
 def drop_without_asking(patch: Patch) -> None:
-    async def broken(self: Peers, gid: Any, shard: Any, number: int) -> SettledReply:
-        return SettledReply(True, number)
+    async def broken(self: Peers, gid: Any, shard: Any, number: int) -> TakeoverReply:
+        return TakeoverReply(True, number)
 
-    patch.setattr(Peers, "settled", broken)
+    patch.setattr(Peers, "query_takeover", broken)
 
 
 def skip_a_configuration(patch: Patch) -> None:
@@ -110,7 +112,7 @@ def skip_a_configuration(patch: Patch) -> None:
     def broken(self: StoreMachine, index: Any, command: Any, rows: Any) -> Answer:
         config = decode(command.config)
         held = self.config
-        if held is not None and config.number > held.number + 1 and not self._unsettled:
+        if held is not None and config.number > held.number + 1 and not self._migrating:
             self.config = replace(held, number=config.number - 1)
         answer = configure(self, index, command, rows)
         if answer.code is not Code.OK:
@@ -136,7 +138,7 @@ def hold_requests(patch: Patch) -> None:
     pull = StoreMachine.pull
 
     def broken(self: StoreMachine, *args: Any, **limits: Any) -> Any:
-        busy = any(record.phase is Phase.ARRIVING for _, record in self.unsettled)
+        busy = any(record.phase is Phase.ARRIVING for _, record in self.migrating)
         return Answer(Code.OUT_OF_STEP) if busy else pull(self, *args, **limits)
 
     patch.setattr(StoreMachine, "pull", broken)
@@ -157,21 +159,23 @@ def a_source_that_serves_what_is_frozen(patch: Patch) -> None:
 
 
 def a_new_number_for_a_repetition(patch: Patch) -> None:
-    wire = Pending.wire
+    wire = Pending.to_wire
 
     def broken(pending: Pending) -> object:
         session = pending.session
-        if pending.sent > 1 and session is not None:
-            pending.seq = session.take(session.used) or pending.seq
+        if pending.send_count > 1 and session is not None:
+            pending.seq = session.allocate_seq(session.last_used) or pending.seq
         return wire(pending)
 
-    patch.setattr(Pending, "wire", broken)
+    patch.setattr(Pending, "to_wire", broken)
 
 
 def ignore_what_is_expected(patch: Patch) -> None:
-    decide = ControllerMachine._decide
+    decide = ControllerMachine._apply_change
     patch.setattr(
-        ControllerMachine, "_decide", lambda s, r, rows: decide(s, r._replace(expect=None), rows)
+        ControllerMachine,
+        "_apply_change",
+        lambda s, r, rows: decide(s, r._replace(expect=None), rows),
     )
 
 
@@ -213,7 +217,7 @@ def forget_refusals(patch: Patch) -> None:
 
 
 def read_below_the_entry(patch: Patch) -> None:
-    patch.setattr(LateOverlay, "get", lambda self, key: self._base.get(key))
+    patch.setattr(LazyOverlay, "get", lambda self, key: self._base.get(key))
 
 
 def versions_begin_again(patch: Patch) -> None:
@@ -265,7 +269,7 @@ def rows() -> list[Row]:
             lambda p: _chunks(p, old_numbers), (*COPY, "S7", "L4", "test"),
             first_of(model(20), tests(
                 "tests/shardkv/statemachine/test_shard_moves.py::"
-                "test_a_shard_that_comes_back_is_a_new_copy_that_late_steps_do_not_touch"))),
+                "test_late_steps_do_not_affect_a_shard_that_moved_back"))),
         Row("F04", "a duplicate chunk overwrites data", lambda p: _chunks(p, repeated_overwrites),
             (*ONCE, "S7", "S3", "R6"), model()),
         Row("F05", "the freeze is not persisted", migration.a_freeze_in_memory,

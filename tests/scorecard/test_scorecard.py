@@ -4,8 +4,12 @@ CI runs all rows for each commit. These tests run both canaries, rows with each 
 one row that must not be detected.
 """
 
+import builtins
 import gc
 import logging
+import re
+import symtable
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -49,7 +53,30 @@ def test_every_mutation_still_matches_the_source() -> None:
     assert stale == []
 
 
-def test_the_published_table_speaks_of_all_of_them() -> None:
+def global_names(table):
+    own = {symbol.get_name() for symbol in table.get_symbols() if symbol.is_global()}
+    return own.union(*map(global_names, table.get_children()))
+
+
+def undefined_names(edit):
+    """Return the names that the edit's replacement uses and that nothing defines."""
+    used = global_names(symtable.symtable(edit.sources()[1], edit.module, "exec"))
+    defined = {*vars(sys.modules[edit.module]), *vars(builtins)}
+    return (used & set(re.findall(r"\w+", edit.new))) - defined
+
+
+@pytest.mark.slow
+def test_no_mutation_uses_an_undefined_name():
+    """A mutation that raises `NameError` would count as caught without testing its safeguard."""
+    edits = [each for each in gc.get_objects() if type(each) is Edit]
+
+    assert undefined_names(Edit("shardkv.routing", "def slot_of(", "gone()\ndef slot_of(")) == {
+        "gone"
+    }
+    assert [edit for edit in edits if undefined_names(edit)] == []
+
+
+def test_published_table_lists_every_row_as_caught() -> None:
     page = Path(__file__).with_name("README.md").read_text()
     told = {line.split(" | ")[0].removeprefix("| "): line for line in page.splitlines()}
 
@@ -58,7 +85,7 @@ def test_the_published_table_speaks_of_all_of_them() -> None:
 
 
 @pytest.mark.release
-def test_the_wrong_canary_dies_in_every_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_faulty_canary_is_caught_in_every_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "CANARY_SEEDS", 2)
 
     line = run.wrong_canary()
@@ -67,7 +94,7 @@ def test_the_wrong_canary_dies_in_every_run(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.release
-def test_the_harmless_canary_lives(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_harmless_canary_passes(monkeypatch: pytest.MonkeyPatch) -> None:
     guards = [guard for guard in consensus.TABLE if guard.id in ("canary", "C08")]
     monkeypatch.setattr(consensus, "TABLE", tuple(guards))
 
@@ -86,7 +113,7 @@ def test_a_row_is_caught(id_: str) -> None:
     assert " caught by " in str(line)
 
 
-def test_what_nothing_notices_is_said_to_be_not_caught() -> None:
+def test_undetected_mutation_is_reported_as_not_caught() -> None:
     row = Row("X01", "nothing at all", lambda patch: None, ("R1",), TABLE["B13"].trials)
 
     line = run.judge(row)
@@ -94,7 +121,7 @@ def test_what_nothing_notices_is_said_to_be_not_caught() -> None:
     assert (line.verdict, line.good) == ("not caught", False)
 
 
-def test_a_trial_that_fails_by_itself_counts_for_nothing() -> None:
+def test_trial_that_fails_without_the_mutation_does_not_count() -> None:
     def fail() -> None:
         raise AssertionError("R1: always")
 
@@ -105,7 +132,7 @@ def test_a_trial_that_fails_by_itself_counts_for_nothing() -> None:
     assert not line.good and "fails without it too" in line.verdict
 
 
-def test_another_invariant_than_the_named_is_not_as_expected() -> None:
+def test_catch_by_an_unexpected_invariant_is_reported() -> None:
     broken: list[bool] = []
 
     def fail_when_broken() -> None:
@@ -130,7 +157,7 @@ def test_the_names_of_invariants_are_read_from_errors() -> None:
 
 
 @pytest.mark.release
-def test_a_row_that_goes_wrong_is_played_alone_and_both_are_told(
+def test_failed_row_is_rerun_alone_and_both_results_are_printed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def spoiled(row: Row) -> run.Line:

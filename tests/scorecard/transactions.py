@@ -21,12 +21,12 @@ from shardkv.client.txn.coordinator import (
     Coordinator,
     Decide,
     FinishAll,
-    Forgettable,
     PrepareAll,
     QueryOutcome,
+    ScheduleForget,
 )
 from shardkv.client.txn.snapshots import IncompleteReason
-from shardkv.client.txn.transaction import ShardPart, Tally, TransactionPending
+from shardkv.client.txn.transaction import ShardPart, TransactionPending, WriteResults
 from shardkv.client.txn.transaction_runner import ControlOperations
 from shardkv.client.txn.transactions import Transactions, _Replan
 from shardkv.node import assembly
@@ -91,17 +91,17 @@ def settle_knows_sessions_alone(patch: pytest.MonkeyPatch) -> None:
     settle = StoreMachine._settle
 
     def broken(self: StoreMachine, home: HeldShard, command: Settle, rows: Rows) -> Answer:
-        known = home.unfinished.outcomes
-        home.unfinished.outcomes = {}
+        known = home.txns.commit_records
+        home.txns.commit_records = {}
         answer = settle(self, home, command, rows)
-        home.unfinished.outcomes = known
+        home.txns.commit_records = known
         return answer
 
     patch.setattr(StoreMachine, "_settle", broken)
 
 
 def taken_is_not_recorded(patch: pytest.MonkeyPatch) -> None:
-    record = StoreMachine._record_many
+    record = StoreMachine._record_result
 
     def broken(
         self: StoreMachine, held: HeldShard, command: Any, digest: bytes, answer: Answer, rows: Rows
@@ -109,7 +109,7 @@ def taken_is_not_recorded(patch: pytest.MonkeyPatch) -> None:
         if not (isinstance(command, Commit) and answer.code is Code.TAKEN):
             record(self, held, command, digest, answer, rows)
 
-    patch.setattr(StoreMachine, "_record_many", broken)
+    patch.setattr(StoreMachine, "_record_result", broken)
 
 
 def commits_pass_locks(patch: pytest.MonkeyPatch) -> None:
@@ -118,7 +118,7 @@ def commits_pass_locks(patch: pytest.MonkeyPatch) -> None:
 
     def broken(self: StoreMachine, home: HeldShard, command: Commit, rows: Rows) -> Answer:
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(TransactionTable, "excludes", lambda self, checks, writes: False)
+            inner.setattr(TransactionTable, "has_conflict", lambda self, checks, writes: False)
             return commit(self, home, command, rows)
 
     patch.setattr(StoreMachine, "_commit", broken)
@@ -131,14 +131,14 @@ def unfinished_goes_with_its_session(patch: pytest.MonkeyPatch, *, parts: bool) 
     def broken(self: StoreMachine, held: HeldShard, command: ExpireSessions, rows: Rows) -> Answer:
         answer = expire(self, held, command, rows)
         if answer.code is Code.OK and answer.facts[0]:
-            noting = self._noting(held, rows)
+            noting = self._track_changes(held, rows)
             gone = [session for session, _ in command.idle]
-            for id_ in [id_ for id_ in held.unfinished.outcomes if id_.session in gone]:
+            for id_ in [id_ for id_ in held.txns.commit_records if id_.session in gone]:
                 if not parts:
-                    held.unfinished.forget(noting, id_)
-            for id_ in list(held.unfinished.parts) if parts else ():
-                held.unfinished.take(noting, id_)
-            held.note()
+                    held.txns.forget_commit(noting, id_)
+            for id_ in list(held.txns.parts) if parts else ():
+                held.txns.pop_part(noting, id_)
+            held.update_fast_paths()
         return answer
 
     patch.setattr(StoreMachine, "_expire_sessions", broken)
@@ -161,7 +161,7 @@ def prepared_without_a_number(patch: pytest.MonkeyPatch) -> None:
 
 
 def checks_lock_nothing(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(TransactionTable, "locks", lambda self, key: key in self.written)
+    patch.setattr(TransactionTable, "is_locked", lambda self, key: key in self.write_locks)
 
 
 def plain_writes_pass_locks(patch: pytest.MonkeyPatch) -> None:
@@ -169,7 +169,7 @@ def plain_writes_pass_locks(patch: pytest.MonkeyPatch) -> None:
 
     def broken(self: StoreMachine, command: Mutation, rows: Rows) -> Answer:
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(TransactionTable, "locks", lambda self, key: False)
+            inner.setattr(TransactionTable, "is_locked", lambda self, key: False)
             return mutate(self, command, rows)
 
     patch.setattr(StoreMachine, "_mutate", broken)
@@ -177,17 +177,17 @@ def plain_writes_pass_locks(patch: pytest.MonkeyPatch) -> None:
 
 def the_first_of_two_unlocks(patch: pytest.MonkeyPatch) -> None:
     """Two transactions have checked a key, and one of them is finished."""
-    take = TransactionTable.take
+    take = TransactionTable.pop_part
 
     def broken(self: TransactionTable, rows: Rows, id_: TransactionId) -> PreparedPart | None:
         part = take(self, rows, id_)
         for key in () if part is None else part.checked:
-            if key in self._checked:
-                self._checked[key] = 0
-                self._checked = _Free(self._checked)
+            if key in self._read_locks:
+                self._read_locks[key] = 0
+                self._read_locks = _Free(self._read_locks)
         return part
 
-    patch.setattr(TransactionTable, "take", broken)
+    patch.setattr(TransactionTable, "pop_part", broken)
 
 
 class _Free(dict[bytes, int]):
@@ -199,14 +199,14 @@ class _Free(dict[bytes, int]):
 
 def versions_are_reserved_in_memory(patch: pytest.MonkeyPatch) -> None:
     """A replica that starts anew gives them once more."""
-    keep = StoreMachine._keep
+    keep = StoreMachine._prepare_part
 
     def broken(self: StoreMachine, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
         with pytest.MonkeyPatch.context() as inner:
             inner.setattr(HeldShard, "store_versions", lambda *_: None)
             return keep(self, held, command, rows)
 
-    patch.setattr(StoreMachine, "_keep", broken)
+    patch.setattr(StoreMachine, "_prepare_part", broken)
 
 
 def refusals_leave_versions(patch: pytest.MonkeyPatch) -> None:
@@ -224,31 +224,31 @@ def refusals_leave_versions(patch: pytest.MonkeyPatch) -> None:
 
 def parts_miss_the_copy(patch: pytest.MonkeyPatch) -> None:
     """A shard is copied while a part is kept: the copy does not hear of it."""
-    keep = TransactionTable.keep
+    keep = TransactionTable.add_part
 
     def broken(self: TransactionTable, rows: Rows, part: PreparedPart) -> None:
         keep(self, rows._rows if isinstance(rows, ChangeTrackingRows) else rows, part)
 
-    patch.setattr(TransactionTable, "keep", broken)
+    patch.setattr(TransactionTable, "add_part", broken)
 
 
 def gets_pass_write_locks(patch: pytest.MonkeyPatch) -> None:
-    note = HeldShard.note
+    note = HeldShard.update_fast_paths
 
     def broken(self: HeldShard) -> None:
         note(self)
-        self.opens = self.serves and self.is_named
+        self.can_fast_read = self.serves and self.is_named
 
-    patch.setattr(HeldShard, "note", broken)
+    patch.setattr(HeldShard, "update_fast_paths", broken)
 
 
 def versions_are_given_at_the_finish(patch: pytest.MonkeyPatch) -> None:
-    do = store_machine._do
+    do = store_machine._apply_prepared_write
 
     def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, late: bool) -> None:
         do(held, write._replace(version=held.highest + 1), rows, late=late)
 
-    patch.setattr(store_machine, "_do", broken)
+    patch.setattr(store_machine, "_apply_prepared_write", broken)
 
 
 def locks_stay_behind_when_a_shard_moves(patch: pytest.MonkeyPatch) -> None:
@@ -264,11 +264,11 @@ def forgotten_before_the_finish(patch: pytest.MonkeyPatch) -> None:
         transaction: TransactionId, away: Sequence[ShardPart], *, done: bool
     ) -> Generator[Any, Any, None]:
         if away and done:
-            yield Forgettable(transaction)
+            yield ScheduleForget(transaction)
         if away:
             yield FinishAll(transaction, tuple([one.part.shard for one in away]), done, 10.0)
 
-    patch.setattr(coordinator, "_finish", broken)
+    patch.setattr(coordinator, "_finish_participants", broken)
 
 
 def silence_is_taken_for_no(patch: pytest.MonkeyPatch) -> None:
@@ -276,7 +276,7 @@ def silence_is_taken_for_no(patch: pytest.MonkeyPatch) -> None:
     decide = Coordinator._decide
 
     def broken(
-        self: Coordinator, number: AllocatedId, here: Any, away: Any, tally: Tally
+        self: Coordinator, number: AllocatedId, here: Any, away: Any, tally: WriteResults
     ) -> Generator[Any, Any, Any]:
         steps = decide(self, number, here, away, tally)
         reply = None
@@ -299,7 +299,7 @@ def a_new_plan_under_the_same_number(patch: pytest.MonkeyPatch) -> None:
     decide = Coordinator._decide
 
     def broken(
-        self: Coordinator, number: AllocatedId, here: Any, away: Any, tally: Tally
+        self: Coordinator, number: AllocatedId, here: Any, away: Any, tally: WriteResults
     ) -> Generator[Any, Any, Done | Any]:
         if len(here) > 1:
             parts = tuple([share.part for share in here])
@@ -356,12 +356,12 @@ def snapshots_are_not_checked(patch: pytest.MonkeyPatch) -> None:
 
 def old_sessions_decide(patch: pytest.MonkeyPatch) -> None:
     """A home that has lost what it refused does it, when it is asked again."""
-    patch.setattr(StoreMachine, "_may_be_forgotten", lambda self, held, session, rows: False)
+    patch.setattr(StoreMachine, "_predates_recovery", lambda self, held, session, rows: False)
 
 
 def rows_are_read_one_by_one(patch: pytest.MonkeyPatch) -> None:
     """A snapshot within one group is no longer one frame of reads."""
-    together = snapshots.read_together
+    together = snapshots.read_in_one_frame
 
     async def broken(
         network: Any, routing: Any, keys: Sequence[bytes], until: float
@@ -374,25 +374,27 @@ def rows_are_read_one_by_one(patch: pytest.MonkeyPatch) -> None:
             found += rows
         return found
 
-    patch.setattr(snapshots, "read_together", broken)
+    patch.setattr(snapshots, "read_in_one_frame", broken)
 
 
 def begins_beside_open_parts(patch: pytest.MonkeyPatch) -> None:
     """A group says how it stands for a backup before its transactions are finished."""
 
     async def broken(server: GroupServer, seconds: float) -> LeaderState:
-        server.proposal_filter.stand_still(seconds)
+        server.proposal_filter.pause_transactions(seconds)
         await server.rsm.read()
         machine, term = server.machine, server.replica.core.term
-        unsettled = machine.unsettled_count
-        return LeaderState(machine.level, term, machine.number, unsettled, machine.parts_made, ())
+        unsettled = machine.migrating_count
+        return LeaderState(
+            machine.level, term, machine.config_number, unsettled, machine.parts_prepared, ()
+        )
 
-    patch.setattr(assembly, "stand_still", broken)
+    patch.setattr(assembly, "pause_transactions", broken)
 
 
 def asks_no_second_time(patch: pytest.MonkeyPatch) -> None:
     """Whether groups stood still all the while is not looked at."""
-    stand_still = BackupCreator._stand_still
+    stand_still = BackupCreator._pause_transactions
     said: dict[str, Any] = {}
 
     async def broken(self: BackupCreator, view: Any, seen: Any, seconds: float) -> Any:
@@ -401,7 +403,7 @@ def asks_no_second_time(patch: pytest.MonkeyPatch) -> None:
             said["first"] = stood
         return said["first"]
 
-    patch.setattr(BackupCreator, "_stand_still", broken)
+    patch.setattr(BackupCreator, "_pause_transactions", broken)
 
 
 def late_backups() -> Iterator[Trial]:
@@ -434,7 +436,7 @@ def backups() -> Iterator[Trial]:
 
 def nobody_settles(patch: pytest.MonkeyPatch) -> None:
     """Leaders see old parts, and do nothing."""
-    patch.setattr(TransactionResolver, "_begin", lambda self, left, work: work.close())
+    patch.setattr(TransactionResolver, "_start_resolving", lambda self, left, work: work.close())
 
 
 def leader_forgets_what_nobody_has_heard(patch: pytest.MonkeyPatch) -> None:
@@ -444,17 +446,21 @@ def leader_forgets_what_nobody_has_heard(patch: pytest.MonkeyPatch) -> None:
         self: TransactionResolver, id_: TransactionId, others: tuple[ShardId, ...]
     ) -> None:
         for shard in others:
-            await self._ask(Finish(shard, id_, True))
-        await self._ask(Forget(id_.home, (id_,)))
+            await self._send(Finish(shard, id_, True))
+        await self._send(Forget(id_.home, (id_,)))
 
-    patch.setattr(TransactionResolver, "_finish", broken)
+    patch.setattr(TransactionResolver, "_finish_participants", broken)
 
 
 def begins_anew_where_it_may_be_done(patch: pytest.MonkeyPatch) -> None:
     """The shards of a transaction that was sent to one group are with two by now."""
 
     def broken(self: Transactions, pending: Any) -> None:
-        if isinstance(pending, TransactionPending) and pending.shares and self._is_apart(pending):
+        if (
+            isinstance(pending, TransactionPending)
+            and pending.parts
+            and self._is_cross_group(pending)
+        ):
             self._loop.call_soon(self._fail, pending, _Replan())
         else:
             route(self, pending)
@@ -465,14 +471,14 @@ def begins_anew_where_it_may_be_done(patch: pytest.MonkeyPatch) -> None:
 
 def expired_is_taken_for_refused(patch: pytest.MonkeyPatch) -> None:
     """A home that has forgotten a client's session may have done what the client has sent."""
-    not_done = ControlOperations._not_done
+    not_done = ControlOperations._on_rejected
 
     def broken(self: ControlOperations, gid: Any, pending: Any, result: Any) -> None:
         if isinstance(result, Answer) and result.code is Code.SESSION_EXPIRED:
-            pending.doubtful = False
+            pending.maybe_sent = False
         not_done(self, gid, pending, result)
 
-    patch.setattr(ControlOperations, "_not_done", broken)
+    patch.setattr(ControlOperations, "_on_rejected", broken)
 
 
 def rows() -> list[Row]:
@@ -484,7 +490,7 @@ def rows() -> list[Row]:
         Row("T03", "a commit that was rejected by a lock may apply later",
             taken_is_not_recorded, ("test",),
             tests("tests/shardkv/client/txn/test_cross_group_model.py::"
-                  "test_a_commit_that_met_a_lock_is_never_done")),
+                  "test_commit_rejected_by_a_lock_never_applies_on_retry")),
         Row("T04", "a commit ignores the locks of other transactions",
             commits_pass_locks, ORDER, groups()),
         Row("T05", "an outcome expires with its session",
@@ -507,13 +513,13 @@ def rows() -> list[Row]:
         Row("T15", "a replanned transaction reuses its sequence number",
             a_new_plan_under_the_same_number,
             ("test",), tests("tests/shardkv/client/txn/test_cross_group_model.py::"
-                             "test_who_plans_anew_settles_the_old_number_first")),
+                             "test_replanning_settles_previous_transaction_id_first")),
         Row("T16", "a participant aborts if its home shard is unresponsive",
             a_resolver_guesses, ORDER, groups()),
         Row("T17", "a snapshot read is not validated", snapshots_are_not_checked, ORDER, groups()),
         Row("T18", "old sessions decide outcomes after data loss", old_sessions_decide, ("test",),
             tests("tests/shardkv/statemachine/test_two_phase_commit.py::"
-                  "test_a_home_that_forgot_a_refusal_does_not_do_what_it_had_refused")),
+                  "test_recovered_home_rejects_a_late_commit_from_an_old_session")),
         Row("T19", "a backup does not pause new transactions", whole.nobody_stands_still,
             ("X7",), backups),
         Row("T20", "transactions of dead clients are never resolved", nobody_settles, ("test",),
@@ -529,14 +535,14 @@ def rows() -> list[Row]:
         Row("T28", "the home leader forgets before all participants finish",
             leader_forgets_what_nobody_has_heard, ("test",),
             tests("tests/simulation/test_transaction_scenarios.py::"
-                  "test_a_home_remembers_what_it_did_until_the_other_shard_has_heard")),
+                  "test_coordinator_keeps_outcome_until_participant_finishes")),
         Row("T29", "a single-group transaction restarts if its shards separate",
             begins_anew_where_it_may_be_done, ("test",),
             tests("tests/simulation/test_transaction_scenarios.py::"
-                  "test_a_transaction_of_one_group_is_done_once_although_its_shards_part")),
+                  "test_single_group_transaction_applies_once_as_shards_split")),
         Row("T30", "an expired session is treated as a rejection", expired_is_taken_for_refused,
             ("test",), tests("tests/simulation/test_transaction_scenarios.py::"
-                             "test_whoever_hears_that_its_session_is_over_does_nothing_twice")),
+                             "test_transaction_is_not_repeated_after_session_expiry")),
         Row("T31", "a backup does not recheck that transactions stayed paused", asks_no_second_time,
             ("X7",), late_backups),
         Row("T27", "a rejection rolls back only the home shard's versions", refusals_leave_versions,

@@ -52,7 +52,7 @@ async def histories_agree(world: ControllerWorld) -> list[ShardConfig]:
     return [world.controllers()[0].config(number) for number in range(newest + 1)]
 
 
-def test_changes_are_read_back_by_everybody_who_asks_later() -> None:
+def test_changes_are_visible_to_later_queries() -> None:
     async def main() -> None:
         world = ControllerWorld(1)
         await world.start()
@@ -96,7 +96,7 @@ def test_refusals_reach_the_client_with_their_reason() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_two_administrators_at_once_are_serialised_and_the_losers_are_told(seed: int) -> None:
+def test_concurrent_changes_are_serialized_and_conflicts_reported(seed: int) -> None:
     """Bad input: each change that was acknowledged made one page; each loser made none."""
 
     async def administrate(client: ControllerClient, first: int) -> int:
@@ -178,7 +178,7 @@ def test_clients_change_exactly_once_through_losses_and_crashes(seed: int) -> No
     run(main())
 
 
-def test_a_minority_answers_nothing_and_a_change_through_it_is_unknown() -> None:
+def test_minority_serves_no_queries_and_commits_no_changes() -> None:
     """Bad input: never two histories; a leader cut off answers no linearizable query."""
 
     async def main() -> None:
@@ -209,7 +209,7 @@ def test_a_minority_answers_nothing_and_a_change_through_it_is_unknown() -> None
     run(main())
 
 
-def test_a_watch_brings_news_at_once_and_the_same_after_a_while() -> None:
+def test_watch_returns_on_change_or_at_its_timeout() -> None:
     async def main() -> None:
         world = ControllerWorld(4)
         await world.start()
@@ -240,7 +240,7 @@ def test_a_watch_brings_news_at_once_and_the_same_after_a_while() -> None:
     run(main())
 
 
-def test_nothing_new_is_said_in_a_few_bytes_however_many_nodes_there_are() -> None:
+def test_unchanged_watch_reply_is_small_for_any_node_count() -> None:
     """Every node asks all the time: the view is as long as there are nodes, so together they would
     be sent the square of their number."""
 
@@ -262,7 +262,7 @@ def test_nothing_new_is_said_in_a_few_bytes_however_many_nodes_there_are() -> No
     run(main())
 
 
-def test_a_server_that_does_not_know_the_call_for_news_is_asked_for_views() -> None:
+def test_watch_falls_back_to_full_views_on_an_older_server() -> None:
     """As nodes of an older version are, while a cluster is upgraded."""
 
     async def main() -> None:
@@ -284,7 +284,7 @@ def test_a_server_that_does_not_know_the_call_for_news_is_asked_for_views() -> N
     run(main())
 
 
-def test_the_table_of_users_is_replaced_by_who_knew_the_last_one() -> None:
+def test_user_table_is_replaced_by_compare_and_set() -> None:
     """Two operators at once: one is told, so that no user who was removed comes back unseen. Who
     watches is woken, and is sent the table only if it is news."""
 
@@ -314,7 +314,7 @@ def test_the_table_of_users_is_replaced_by_who_knew_the_last_one() -> None:
     run(main())
 
 
-def test_a_server_that_does_not_know_the_table_of_users_has_none() -> None:
+def test_older_server_without_the_access_rpc_has_no_users() -> None:
     async def main() -> None:
         world = ControllerWorld(17)
         await world.start()
@@ -367,7 +367,7 @@ def test_followers_name_the_leader_once_nodes_are_registered() -> None:
     run(main())
 
 
-def test_bytes_that_are_no_request_are_refused_at_the_door() -> None:
+def test_malformed_requests_are_rejected_before_the_log() -> None:
     async def main() -> None:
         world = ControllerWorld(7)
         await world.start()
@@ -387,7 +387,7 @@ def test_bytes_that_are_no_request_are_refused_at_the_door() -> None:
     run(main())
 
 
-def test_nobody_there_is_unavailable_within_the_deadline() -> None:
+def test_all_nodes_down_raises_unavailable_within_the_deadline() -> None:
     async def main() -> None:
         world = ControllerWorld(8)
         await world.start()
@@ -407,7 +407,7 @@ def test_nobody_there_is_unavailable_within_the_deadline() -> None:
     run(main())
 
 
-def test_a_change_whose_session_was_never_opened_was_certainly_not_made() -> None:
+def test_failure_to_open_a_session_is_a_definite_failure() -> None:
     async def main() -> None:
         world = ControllerWorld(8)
         await world.start()
@@ -421,7 +421,7 @@ def test_a_change_whose_session_was_never_opened_was_certainly_not_made() -> Non
     run(main())
 
 
-def test_a_change_given_up_does_not_happen_after_the_next_one() -> None:
+def test_timed_out_change_is_not_applied_after_the_next_one() -> None:
     """The next change's floor passes the one that was given up: it is stale from there on."""
 
     async def main() -> None:
@@ -459,10 +459,10 @@ def test_a_closed_session_is_gone_and_an_idle_one_expires_in_time() -> None:
         await closing.close()
         leader = await world.leader()
         assert isinstance(leader, ControllerNode)
-        assert len(leader.controller.survey_sessions()) == 1
+        assert len(leader.controller.session_activity()) == 1
         await asyncio.sleep(130)
 
-        assert leader.controller.survey_sessions() == {}
+        assert leader.controller.session_activity() == {}
         assert await idle.join([group(3)]) == 3, "it opens another: nothing of its was unanswered"
 
     try:

@@ -11,11 +11,11 @@ from raft.types import GroupId, Index, NodeId
 from shardctrler.codec import BadConfig, decode_config, decode_view, encode_config, encode_view
 from shardctrler.commands import (
     Adopt,
-    Answer,
     Change,
     CloseSession,
     Code,
     Command,
+    CommandResult,
     ExpireSessions,
     ForgetNode,
     Join,
@@ -26,10 +26,10 @@ from shardctrler.commands import (
     Request,
     SetAccess,
     UpdateMembers,
-    decode_answer,
     decode_command,
-    encode_answer,
+    decode_result,
     encode_command,
+    encode_result,
 )
 from shardctrler.machine import VERSIONS_SKIPPED, ControllerMachine
 from shardctrler.types import (
@@ -70,7 +70,7 @@ def test_each_change_makes_exactly_one_configuration(controller: Controller) -> 
     assert Counter(controller.shards) in (Counter({1: 6, 2: 4}), Counter({1: 4, 2: 6}))
 
 
-def test_a_move_is_undone_by_the_next_join_as_far_as_balance_asks(controller: Controller) -> None:
+def test_join_rebalances_after_manual_moves(controller: Controller) -> None:
     controller.join(1, 2)
     for shard in range(NSHARDS):
         controller.move(shard, 1)
@@ -84,7 +84,7 @@ def test_a_move_is_undone_by_the_next_join_as_far_as_balance_asks(controller: Co
 def test_history_never_changes(controller: Controller) -> None:
     """Invariant S6: a page is the same for ever, to every reader, also after a restart."""
     pages = [controller.machine.config()]
-    steps: list[Callable[[], Answer]] = [
+    steps: list[Callable[[], CommandResult]] = [
         lambda: controller.join(1),
         lambda: controller.join(2, 3),
         lambda: controller.move(4, 3),
@@ -113,7 +113,7 @@ def test_query_answers_the_newest_for_none_minus_one_and_beyond(
     assert controller.machine.config(number).number == 2
 
 
-def test_a_configuration_names_where_each_shard_was_last(controller: Controller) -> None:
+def test_config_records_the_previous_owner_of_each_shard(controller: Controller) -> None:
     """A shard given to nobody is parked where it is; the previous owner is the last one that was
     somebody, and it stays findable after it left."""
     labs = Controller(last_may_leave=True)
@@ -140,63 +140,71 @@ def test_a_configuration_names_where_each_shard_was_last(controller: Controller)
     assert labs.machine.config().group(GroupId(1)) is None, "nothing leaves it any more"
 
 
-REFUSED: list[tuple[str, Change, Answer]] = [
-    ("gid 0", Join((group(7)._replace(gid=GroupId(0)),)), Answer(Code.GROUP_ID_OUT_OF_RANGE, (0,))),
+REFUSED: list[tuple[str, Change, CommandResult]] = [
+    (
+        "gid 0",
+        Join((group(7)._replace(gid=GroupId(0)),)),
+        CommandResult(Code.GROUP_ID_OUT_OF_RANGE, (0,)),
+    ),
     (
         "gid -1",
         Join((group(7)._replace(gid=GroupId(-1)),)),
-        Answer(Code.GROUP_ID_OUT_OF_RANGE, (-1,)),
+        CommandResult(Code.GROUP_ID_OUT_OF_RANGE, (-1,)),
     ),
-    ("a group that takes part", Join((group(1),)), Answer(Code.ALREADY_JOINED, (1,))),
-    ("one new group and one old", Join((group(9), group(1))), Answer(Code.ALREADY_JOINED, (1,))),
-    ("no group", Join(()), Answer(Code.INVALID_GROUP_LIST)),
-    ("a group twice", Join((group(7), group(7))), Answer(Code.INVALID_GROUP_LIST)),
-    ("no members", Join((group(7)._replace(members=()),)), Answer(Code.NO_MEMBERS, (7,))),
+    ("a group that takes part", Join((group(1),)), CommandResult(Code.ALREADY_JOINED, (1,))),
+    (
+        "one new group and one old",
+        Join((group(9), group(1))),
+        CommandResult(Code.ALREADY_JOINED, (1,)),
+    ),
+    ("no group", Join(()), CommandResult(Code.INVALID_GROUP_LIST)),
+    ("a group twice", Join((group(7), group(7))), CommandResult(Code.INVALID_GROUP_LIST)),
+    ("no members", Join((group(7)._replace(members=()),)), CommandResult(Code.NO_MEMBERS, (7,))),
     (
         "another group under a gid that left",
         Join((group(3)._replace(uuid=group(8).uuid),)),
-        Answer(Code.UUID_DIFFERS, (3,)),
+        CommandResult(Code.UUID_DIFFERS, (3,)),
     ),
     (
         "one group under two gids",
         Join((group(7)._replace(uuid=group(1).uuid),)),
-        Answer(Code.UUID_DIFFERS, (7,)),
+        CommandResult(Code.UUID_DIFFERS, (7,)),
     ),
     (
         "one new group under two gids",
         Join((group(7), group(8)._replace(uuid=group(7).uuid))),
-        Answer(Code.UUID_DIFFERS, (8,)),
+        CommandResult(Code.UUID_DIFFERS, (8,)),
     ),
     (
         "more than 4 groups",
         Join((group(7), group(8), group(9))),
-        Answer(Code.TOO_MANY_GROUPS, (4,)),
+        CommandResult(Code.TOO_MANY_GROUPS, (4,)),
     ),
-    ("leave of nobody", Leave(()), Answer(Code.INVALID_GROUP_LIST)),
-    ("leave twice", Leave((GroupId(1), GroupId(1))), Answer(Code.INVALID_GROUP_LIST)),
-    ("leave of a stranger", Leave((GroupId(9),)), Answer(Code.UNKNOWN_GROUP, (9,))),
-    ("leave of one that left", Leave((GroupId(3),)), Answer(Code.UNKNOWN_GROUP, (3,))),
-    ("leave of gid 0", Leave((GroupId(0),)), Answer(Code.UNKNOWN_GROUP, (0,))),
-    ("leave of everybody", Leave((GroupId(1), GroupId(2))), Answer(Code.LAST_GROUP, (2,))),
-    ("shard -1", Move(ShardId(-1), GroupId(1)), Answer(Code.SHARD_OUT_OF_RANGE, (-1, 9))),
-    ("shard N", Move(ShardId(10), GroupId(1)), Answer(Code.SHARD_OUT_OF_RANGE, (10, 9))),
-    ("move to a stranger", Move(ShardId(0), GroupId(9)), Answer(Code.UNKNOWN_GROUP, (9,))),
-    ("move to nobody", Move(ShardId(0), GroupId(0)), Answer(Code.UNKNOWN_GROUP, (0,))),
+    ("leave of nobody", Leave(()), CommandResult(Code.INVALID_GROUP_LIST)),
+    ("leave twice", Leave((GroupId(1), GroupId(1))), CommandResult(Code.INVALID_GROUP_LIST)),
+    ("leave of a stranger", Leave((GroupId(9),)), CommandResult(Code.UNKNOWN_GROUP, (9,))),
+    ("leave of one that left", Leave((GroupId(3),)), CommandResult(Code.UNKNOWN_GROUP, (3,))),
+    ("leave of gid 0", Leave((GroupId(0),)), CommandResult(Code.UNKNOWN_GROUP, (0,))),
+    ("leave of everybody", Leave((GroupId(1), GroupId(2))), CommandResult(Code.LAST_GROUP, (2,))),
+    ("shard -1", Move(ShardId(-1), GroupId(1)), CommandResult(Code.SHARD_OUT_OF_RANGE, (-1, 9))),
+    ("shard N", Move(ShardId(10), GroupId(1)), CommandResult(Code.SHARD_OUT_OF_RANGE, (10, 9))),
+    ("move to a stranger", Move(ShardId(0), GroupId(9)), CommandResult(Code.UNKNOWN_GROUP, (9,))),
+    ("move to nobody", Move(ShardId(0), GroupId(0)), CommandResult(Code.UNKNOWN_GROUP, (0,))),
     (
         "members of a stranger",
         UpdateMembers(GroupId(9), 5, group(9).members),
-        Answer(Code.UNKNOWN_GROUP, (9,)),
+        CommandResult(Code.UNKNOWN_GROUP, (9,)),
     ),
-    ("no members any more", UpdateMembers(GroupId(1), 5, ()), Answer(Code.NO_MEMBERS, (1,))),
+    ("no members any more", UpdateMembers(GroupId(1), 5, ()), CommandResult(Code.NO_MEMBERS, (1,))),
     (
         "members of before",
         UpdateMembers(GroupId(2), 3, group(7).members),
-        Answer(Code.OLD_MEMBERSHIP, (2, 4)),
+        CommandResult(Code.OLD_MEMBERSHIP, (2, 4)),
     ),
     (
         "other members under the same version",
         UpdateMembers(GroupId(2), 4, group(7).members),
-        Answer(Code.OLD_MEMBERSHIP, (2, 4)),
+        CommandResult(Code.OLD_MEMBERSHIP, (2, 4)),
     ),
 ]
 
@@ -204,7 +212,7 @@ REFUSED: list[tuple[str, Change, Answer]] = [
 @pytest.mark.parametrize(
     ("change", "answer"), [pytest.param(*case[1:], id=case[0]) for case in REFUSED]
 )
-def test_a_refusal_is_an_answer_and_changes_nothing(change: Change, answer: Answer) -> None:
+def test_rejected_change_modifies_only_the_session(change: Change, answer: CommandResult) -> None:
     """Bad input: Nothing but the session that records the answer is written."""
     controller = Controller(groups_max=4)
     controller.join(1, 2, 3)
@@ -232,58 +240,58 @@ def test_at_most_64_groups_take_part(controller: Controller) -> None:
     for number in range(1, 65):
         controller.join(number)
 
-    assert controller.join(65) == Answer(Code.TOO_MANY_GROUPS, (64,))
+    assert controller.join(65) == CommandResult(Code.TOO_MANY_GROUPS, (64,))
     assert Counter(Counter(controller.shards).values()) == {1: NSHARDS}
 
 
-def test_of_two_administrators_who_expect_the_same_configuration_one_is_told(
+def test_second_change_with_the_same_expected_config_is_rejected(
     controller: Controller,
 ) -> None:
     """Safeguard F31, bad input: compare and set by the configuration's number."""
     controller.join(1)
 
     assert controller.ask(Join((group(2),)), expect=1) == ok(2)
-    assert controller.ask(Join((group(3),)), expect=1) == Answer(Code.CONFIG_CHANGED, (2,))
+    assert controller.ask(Join((group(3),)), expect=1) == CommandResult(Code.CONFIG_CHANGED, (2,))
     assert list(controller.machine.config().groups) == [1, 2]
 
 
-def test_a_repeated_change_is_answered_and_not_carried_out_again(controller: Controller) -> None:
+def test_retried_change_is_deduplicated(controller: Controller) -> None:
     request = Request(controller.session, 1, 1, Join((group(1),)))
     assert controller.tell(request) == ok(1)
     controller.seq = 1
     controller.leave(1)
     controller.join(2)
 
-    assert controller.tell(request) == Answer(Code.SEQUENCE_STALE)
+    assert controller.tell(request) == CommandResult(Code.SEQUENCE_STALE)
     again = Request(controller.session, controller.seq, controller.seq, Join((group(2),)))
     assert controller.tell(again) == ok(2)
     assert controller.machine.config().number == 2
 
 
-def test_a_refusal_is_recorded_too(controller: Controller) -> None:
+def test_retry_of_a_rejected_change_is_rejected_again(controller: Controller) -> None:
     """Scorecard H06: a repetition gets the first answer even if it would succeed by now."""
     refused = Request(controller.session, 1, 1, Move(ShardId(0), GroupId(2)))
-    assert controller.tell(refused) == Answer(Code.UNKNOWN_GROUP, (2,))
-    other = controller.tell(OpenSession()).facts[0]
+    assert controller.tell(refused) == CommandResult(Code.UNKNOWN_GROUP, (2,))
+    other = controller.tell(OpenSession()).details[0]
     controller.tell(Request(other, 1, 1, Join((group(1), group(2)))))
 
-    assert controller.tell(refused) == Answer(Code.UNKNOWN_GROUP, (2,))
+    assert controller.tell(refused) == CommandResult(Code.UNKNOWN_GROUP, (2,))
 
 
-def test_what_the_session_refuses(controller: Controller) -> None:
+def test_session_rejects_reused_out_of_window_and_expired_requests(controller: Controller) -> None:
     session, change = controller.session, Join((group(1),))
     controller.tell(Request(session, 1, 1, change))
 
-    def answer(session: int, seq: int, change: Change) -> Answer:
+    def answer(session: int, seq: int, change: Change) -> CommandResult:
         return controller.tell(Request(session, seq, 1, change))
 
-    assert answer(session, 1, Join((group(2),))) == Answer(Code.SEQUENCE_REUSED)
-    assert answer(session, 65, change) == Answer(Code.SEQUENCE_OVER_WINDOW, (64,))
-    assert answer(session + 1, 1, change) == Answer(Code.SESSION_EXPIRED)
+    assert answer(session, 1, Join((group(2),))) == CommandResult(Code.SEQUENCE_REUSED)
+    assert answer(session, 65, change) == CommandResult(Code.SEQUENCE_OVER_WINDOW, (64,))
+    assert answer(session + 1, 1, change) == CommandResult(Code.SESSION_EXPIRED)
     assert controller.machine.config().number == 1
 
 
-def test_the_same_change_with_another_expectation_is_another_change(
+def test_retry_with_another_expected_config_is_sequence_reuse(
     controller: Controller,
 ) -> None:
     change = Join((group(1),))
@@ -291,7 +299,7 @@ def test_the_same_change_with_another_expectation_is_another_change(
 
     answer = controller.tell(Request(controller.session, 1, 1, change, ConfigNumber(0)))
 
-    assert answer == Answer(Code.SEQUENCE_REUSED)
+    assert answer == CommandResult(Code.SEQUENCE_REUSED)
 
 
 def test_commands_of_one_entry_see_each_other(controller: Controller) -> None:
@@ -303,24 +311,24 @@ def test_commands_of_one_entry_see_each_other(controller: Controller) -> None:
         Request(session, 3, 1, Join((group(2),)), ConfigNumber(2)),
     )
 
-    assert answer == Answer(Code.ALREADY_JOINED, (2,))
+    assert answer == CommandResult(Code.ALREADY_JOINED, (2,))
     assert controller.machine.config().number == 2
     assert controller.restarted().config(1).groups.keys() == {1}
 
 
 def test_idle_and_closed_sessions_end(controller: Controller) -> None:
     controller.join(1)
-    idle = controller.tell(OpenSession()).facts[0]
-    seen = controller.machine.survey_sessions()
+    idle = controller.tell(OpenSession()).details[0]
+    seen = controller.machine.session_activity()
     assert seen == {controller.session: 1, idle: 0}
     controller.join(2)
 
     controller.tell(ExpireSessions(tuple(seen.items())))
-    assert controller.machine.survey_sessions() == {controller.session: 2}
+    assert controller.machine.session_activity() == {controller.session: 2}
 
     controller.tell(CloseSession(controller.session))
-    assert controller.machine.survey_sessions() == {}
-    assert controller.join(3) == Answer(Code.SESSION_EXPIRED)
+    assert controller.machine.session_activity() == {}
+    assert controller.join(3) == CommandResult(Code.SESSION_EXPIRED)
 
 
 def test_the_directory_follows_members_and_nodes_without_a_new_configuration(
@@ -344,7 +352,7 @@ def test_the_directory_follows_members_and_nodes_without_a_new_configuration(
     assert now == directory.members(GroupId(1)), "the next page knows"
 
 
-def test_a_repetition_says_too_what_its_client_waits_for_no_more(controller: Controller) -> None:
+def test_retry_can_raise_the_session_floor(controller: Controller) -> None:
     one, two = (Join((group(number),)) for number in (1, 2))
     for seq, change in ((1, one), (2, two)):
         assert controller.tell(Request(controller.session, seq, 1, change)) == ok(seq)
@@ -352,10 +360,10 @@ def test_a_repetition_says_too_what_its_client_waits_for_no_more(controller: Con
     assert controller.tell(Request(controller.session, 2, 2, two)) == ok(2)
 
     again = controller.tell(Request(controller.session, 1, 1, one))
-    assert again == Answer(Code.SEQUENCE_STALE)
+    assert again == CommandResult(Code.SEQUENCE_STALE)
 
 
-def test_an_installed_snapshot_brings_its_own_sessions() -> None:
+def test_snapshot_install_replaces_cached_sessions() -> None:
     """What this replica had read of them before is of rows that are no more."""
     behind, ahead = Controller(), Controller()
     for controller in (behind, ahead):
@@ -375,7 +383,7 @@ def test_a_node_is_forgotten_once_no_group_has_a_member_there(controller: Contro
     for node in (here, gone):
         controller.ask(RegisterNode(node, NodeAddresses("a:1", "a:2")))
 
-    assert controller.ask(ForgetNode(here)) == Answer(Code.NODE_IS_MEMBER, (1,))
+    assert controller.ask(ForgetNode(here)) == CommandResult(Code.NODE_IS_MEMBER, (1,))
     assert controller.ask(ForgetNode(gone)) == ok(1)
     assert list(controller.machine.view.directory.nodes) == [here]
     version = controller.machine.view.directory.version
@@ -386,7 +394,7 @@ def test_a_node_is_forgotten_once_no_group_has_a_member_there(controller: Contro
     assert controller.machine.view == view, "its row is gone too"
 
 
-def test_saying_again_what_is_known_is_done_and_no_news(controller: Controller) -> None:
+def test_redundant_update_keeps_the_directory_version(controller: Controller) -> None:
     controller.join(1)
     addresses = NodeAddresses("a:1", "a:2")
     controller.ask(RegisterNode(NodeId("a"), addresses))
@@ -398,7 +406,7 @@ def test_saying_again_what_is_known_is_done_and_no_news(controller: Controller) 
     assert controller.machine.view.directory.version == version
 
 
-def test_a_group_that_comes_back_does_not_bring_back_older_members(controller: Controller) -> None:
+def test_rejoining_group_keeps_its_newer_members(controller: Controller) -> None:
     controller.join(1, 2)
     newer = group(1, nodes=["new"], version=3)
     controller.ask(UpdateMembers(GroupId(1), 3, newer.members))
@@ -409,7 +417,7 @@ def test_a_group_that_comes_back_does_not_bring_back_older_members(controller: C
     assert controller.machine.config().groups[GroupId(1)].members == newer.members
 
 
-def test_watchers_hear_of_changes_and_of_nothing_else(controller: Controller) -> None:
+def test_on_change_fires_only_for_effective_changes(controller: Controller) -> None:
     heard: list[int] = []
     controller.machine.on_change = lambda: heard.append(controller.machine.view.config.number)
 
@@ -421,7 +429,7 @@ def test_watchers_hear_of_changes_and_of_nothing_else(controller: Controller) ->
     assert heard == [1, 2]
 
 
-def test_replicas_agree_whatever_order_the_groups_are_named_in() -> None:
+def test_configs_do_not_depend_on_the_order_of_groups() -> None:
     """Scorecard F18: equal rows, byte for byte."""
     one, other = Controller(), Controller()
 
@@ -457,20 +465,20 @@ def test_rows_for_another_number_of_shards_or_of_a_newer_format_stop_the_replica
         controller.restarted()
 
 
-def test_the_table_of_users_stays_and_its_version_never_falls(controller: Controller) -> None:
-    first = controller.ask(SetAccess(0, b"one")).facts[0]
+def test_user_table_persists_and_its_version_never_decreases(controller: Controller) -> None:
+    first = controller.ask(SetAccess(0, b"one")).details[0]
     controller.join(1)
 
     assert controller.restarted().access == Access(first, b"one")
-    assert controller.ask(SetAccess(0, b"two")) == Answer(Code.ACCESS_CHANGED, (first,))
+    assert controller.ask(SetAccess(0, b"two")) == CommandResult(Code.ACCESS_CHANGED, (first,))
     controller.ask(Adopt(controller.machine.view))  # as `ctl recover` does: entries may be lost
-    assert controller.ask(SetAccess(first, b"two")).facts[0] > first + VERSIONS_SKIPPED
+    assert controller.ask(SetAccess(first, b"two")).details[0] > first + VERSIONS_SKIPPED
 
 
-def test_bytes_that_are_no_command_are_answered(controller: Controller) -> None:
+def test_malformed_command_returns_bad_command(controller: Controller) -> None:
     for data in (b"", b"\xff", b"\x93\x01\x00\x90", b"\x93\x01\x01\x90", b"\x92\x01\x02"):
         answer = controller.machine.apply(Index(9), data, controller.rows)
-        assert answer == Answer(Code.BAD_COMMAND), data
+        assert answer == CommandResult(Code.BAD_COMMAND), data
 
 
 @pytest.mark.parametrize(
@@ -500,21 +508,21 @@ COMMANDS: list[Command] = [
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: type(command).__name__)
-def test_commands_are_read_as_they_were_written(command: Command) -> None:
+def test_commands_round_trip(command: Command) -> None:
     assert decode_command(encode_command(command)) == command
 
 
 @pytest.mark.parametrize("code", list(Code))
-def test_answers_are_small_and_read_as_they_were_written(code: Code) -> None:
-    answer = Answer(code, (2**63 - 1, -(2**63)))
+def test_answers_are_small_and_round_trip(code: Code) -> None:
+    answer = CommandResult(code, (2**63 - 1, -(2**63)))
 
-    data = encode_answer(answer)
+    data = encode_result(answer)
 
     assert len(data) <= 64
-    assert decode_answer(data) == answer
+    assert decode_result(data) == answer
 
 
-def test_views_are_read_as_they_were_written() -> None:
+def test_views_round_trip() -> None:
     labs = Controller(last_may_leave=True)
     labs.join(1, 2)
     labs.ask(RegisterNode(NodeId("a"), NodeAddresses("a:1", "a:2", "a:3")))

@@ -31,7 +31,7 @@ from shardctrler.node_states import (
 )
 from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
 from shardctrler.types import Directory, NodeAddresses
-from shardkv.admin.cordons import migrating
+from shardkv.admin.cordons import states_after_migration
 from tests.support.controller_machine import NSHARDS, Controller, ok
 from tests.support.controllers import ControllerWorld
 from tests.support.versions import BEFORE_USERS, FIRST, RELEASE_0_3, version_of
@@ -117,12 +117,12 @@ def test_the_next_change_resets_a_node_that_an_older_tool_forgot(controller: Con
 
 def test_the_migration_runs_once_and_does_not_overrule_an_operator(controller: Controller) -> None:
     controller.ask(setting(controller, b=ACTIVE))
-    assert migrating(controller.machine.view.directory, "ab") == {"a": VACATED}
+    assert states_after_migration(controller.machine.view.directory, "ab") == {"a": VACATED}
 
     controller.ask(setting(controller, migrated=True))
 
     assert is_migrated(controller.restarted().view.directory)
-    assert migrating(controller.machine.view.directory, "ab") == {}
+    assert states_after_migration(controller.machine.view.directory, "ab") == {}
 
 
 def test_the_nodes_of_a_restored_cluster_are_active(controller: Controller) -> None:
@@ -172,8 +172,9 @@ assert module.__file__.startswith(sys.argv[1])
 
 class Rows(dict):
     put = dict.__setitem__
-    def put_late(self, key, row):
+    def put_lazy(self, key, row):
         self[key] = row.encode()
+    put_late = put_lazy  # the name in releases up to 0.5.0
     def delete(self, key):
         self.pop(key, None)
     def range(self, low, high, *rest, **more):

@@ -66,9 +66,7 @@ def splits(total: int, parts: int) -> Iterator[tuple[int, ...]]:
 @pytest.mark.slow
 @pytest.mark.parametrize("groups", [1, 2, 3, 4, 5])
 @pytest.mark.parametrize("nshards", range(1, 17))
-def test_whatever_the_groups_hold_the_outcome_is_balanced_by_fewest_moves(
-    nshards: int, groups: int
-) -> None:
+def test_any_distribution_is_balanced_with_the_fewest_moves(nshards: int, groups: int) -> None:
     """Every distribution of up to 16 shards over up to 5 groups and nobody.
 
     This covers whatever a sequence of joins, leaves and moves can lead to: how many shards move
@@ -121,7 +119,7 @@ def test_every_sequence_of_joins_and_leaves_stays_balanced_by_fewest_moves(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("nshards", [5, 12, 16])
-def test_several_at_once_are_balanced_by_fewest_moves_too(nshards: int) -> None:
+def test_multi_group_changes_are_balanced_with_the_fewest_moves(nshards: int) -> None:
     """From every state of 5 groups within 4 changes to every other set of groups."""
     for shards, _ in reachable(nshards, 5, 4):
         for size in range(6):
@@ -139,7 +137,7 @@ def test_the_order_of_the_groups_changes_nothing() -> None:
         assert {balance(shards, order) for order in orders} == {expected}
 
 
-def test_outcomes_known_from_the_labs() -> None:
+def test_placement_matches_mit_shardcfg() -> None:
     """MIT 6.5840 (2025), package shardcfg: its placement rule, step by step."""
     shards: Shards = (NO_GROUP,) * 12
     steps: list[tuple[list[int], str]] = [
@@ -198,7 +196,7 @@ def test_many_shards_and_groups_take_less_than_a_second() -> None:
 
 
 @pytest.mark.parametrize("seed", some(range(300), 60))
-def test_a_parked_shard_goes_back_to_its_holder_where_that_costs_no_balance(seed: int) -> None:
+def test_parked_shard_returns_to_its_holder_if_balance_allows(seed: int) -> None:
     """Balanced and with the fewest moves as ever; and of parked shards each group with rows of
     them gets as many back as its share leaves room for."""
     rng = Random(seed)
@@ -224,7 +222,7 @@ def test_a_parked_shard_goes_back_to_its_holder_where_that_costs_no_balance(seed
         assert back >= min(parked, max(0, share - own))
 
 
-def test_all_that_was_parked_goes_home_when_its_groups_come_back() -> None:
+def test_parked_shards_return_when_their_groups_rejoin() -> None:
     """The last group left and every shard was parked; the groups join again: nothing moves."""
     before = balance((NO_GROUP,) * 12, gids(1, 2, 3))
 

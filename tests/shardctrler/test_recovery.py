@@ -14,9 +14,9 @@ from shardctrler.commands import (
     NO_UUID,
     Abandon,
     Adopt,
-    Answer,
     Change,
     Code,
+    CommandResult,
     Join,
     JoiningGroup,
     Leave,
@@ -86,26 +86,32 @@ def test_a_recovered_group_keeps_its_shards_under_another_uuid(controller: Contr
 def test_of_two_recoveries_the_second_is_refused(controller: Controller) -> None:
     assert controller.ask(recover()) == ok(2)
 
-    assert controller.ask(recover(new=GroupUuid(b"o" * 16))) == Answer(Code.UUID_CHANGED, (1,))
-    assert controller.ask(recover(expected=NEW, new=uuid(2))) == Answer(Code.UUID_DIFFERS, (1,))
-    assert controller.ask(recover(expected=NEW, new=RETIRED)) == Answer(Code.UUID_DIFFERS, (1,))
-    assert controller.ask(recover(7)) == Answer(Code.UNKNOWN_GROUP, (7,))
+    assert controller.ask(recover(new=GroupUuid(b"o" * 16))) == CommandResult(
+        Code.UUID_CHANGED, (1,)
+    )
+    assert controller.ask(recover(expected=NEW, new=uuid(2))) == CommandResult(
+        Code.UUID_DIFFERS, (1,)
+    )
+    assert controller.ask(recover(expected=NEW, new=RETIRED)) == CommandResult(
+        Code.UUID_DIFFERS, (1,)
+    )
+    assert controller.ask(recover(7)) == CommandResult(Code.UNKNOWN_GROUP, (7,))
     assert controller.machine.config().number == 2
 
 
-def test_the_group_that_was_says_nothing_any_more(controller: Controller) -> None:
+def test_member_updates_from_the_old_uuid_are_rejected(controller: Controller) -> None:
     """However far its lost log had come; and the new one's members count from the first on."""
     late = UpdateMembers(G1, 10**6, (HERE,), uuid(1))
     assert controller.ask(late).code is Code.OK
     controller.ask(recover())
 
-    assert controller.ask(late._replace(version=10**7)) == Answer(Code.UUID_DIFFERS, (1,))
+    assert controller.ask(late._replace(version=10**7)) == CommandResult(Code.UUID_DIFFERS, (1,))
     grown = UpdateMembers(G1, 5, (HERE, GroupMember(NodeId("s9"), "s9")), NEW)
     assert controller.ask(grown).code is Code.OK
     assert len(controller.machine.view.directory.members(G1)) == 2
 
 
-def test_an_abandoned_group_s_shards_are_lost_and_begin_elsewhere(controller: Controller) -> None:
+def test_abandoned_groups_shards_are_marked_lost_and_reassigned(controller: Controller) -> None:
     before = controller.machine.config()
     owned, others = before.shards_of(G1), before.shards_of(G2)
 
@@ -118,30 +124,32 @@ def test_an_abandoned_group_s_shards_are_lost_and_begin_elsewhere(controller: Co
     assert all(after.previous[shard] == G2 for shard in others)
     assert not after.departed
     assert decode_config(encode_config(after)) == after
-    assert controller.ask(Join((group(1),))) == Answer(Code.UUID_DIFFERS, (1,))
-    assert controller.ask(abandon()) == Answer(Code.UNKNOWN_GROUP, (1,))
-    assert controller.ask(recover()) == Answer(Code.UNKNOWN_GROUP, (1,))
+    assert controller.ask(Join((group(1),))) == CommandResult(Code.UUID_DIFFERS, (1,))
+    assert controller.ask(abandon()) == CommandResult(Code.UNKNOWN_GROUP, (1,))
+    assert controller.ask(recover()) == CommandResult(Code.UNKNOWN_GROUP, (1,))
     assert controller.ask(Join((group(3),))) == ok(3)
     later = controller.machine.config()
     assert (later.abandoned, later.lost) == ((), ()), "said once"
 
 
-def test_a_gid_that_was_given_up_means_no_group_whoever_names_it(controller: Controller) -> None:
+def test_abandoned_gid_cannot_be_rejoined_or_updated(controller: Controller) -> None:
     """Not by the uuid that stands in the place of its own either, nor by members without one."""
     controller.ask(abandon())
     before = controller.machine.view
 
     nobody = JoiningGroup(G1, RETIRED, (HERE,))
-    assert controller.ask(Join((nobody,))) == Answer(Code.UUID_DIFFERS, (1,))
-    assert controller.ask(Join((nobody._replace(gid=G3),))) == Answer(Code.UUID_DIFFERS, (3,))
+    assert controller.ask(Join((nobody,))) == CommandResult(Code.UUID_DIFFERS, (1,))
+    assert controller.ask(Join((nobody._replace(gid=G3),))) == CommandResult(
+        Code.UUID_DIFFERS, (3,)
+    )
     for named in (NO_UUID, RETIRED, uuid(1)):
         late = UpdateMembers(G1, 10**6, (HERE,), named)
-        assert controller.ask(late) == Answer(Code.UNKNOWN_GROUP, (1,))
+        assert controller.ask(late) == CommandResult(Code.UNKNOWN_GROUP, (1,))
 
     assert controller.machine.view == before
 
 
-def test_a_shard_that_never_left_is_kept_where_it_is(controller: Controller) -> None:
+def test_abandon_keeps_a_shard_that_a_live_group_still_holds(controller: Controller) -> None:
     kept = controller.machine.config().shards_of(G1)[0]
 
     assert controller.ask(abandon(**{f"s{kept}": 2})) == ok(2)
@@ -151,7 +159,7 @@ def test_a_shard_that_never_left_is_kept_where_it_is(controller: Controller) -> 
     assert (after.shards[kept], after.previous[kept]) == (G2, G2)
 
 
-def test_a_group_that_had_left_is_given_up_too(controller: Controller) -> None:
+def test_group_that_already_left_can_be_abandoned(controller: Controller) -> None:
     """Its shards were on their way from it."""
     controller.ask(Leave((G1,)))
 
@@ -165,29 +173,29 @@ def test_a_group_that_had_left_is_given_up_too(controller: Controller) -> None:
 
 REFUSED = [
     pytest.param(
-        Abandon(G1, NEW, (), ()), Answer(Code.UUID_CHANGED, (1,)), id="means another by now"
+        Abandon(G1, NEW, (), ()), CommandResult(Code.UUID_CHANGED, (1,)), id="means another by now"
     ),
     pytest.param(
         Abandon(G1, uuid(1), ((ShardId(0), G3),), ()),
-        Answer(Code.UNKNOWN_GROUP, (3,)),
+        CommandResult(Code.UNKNOWN_GROUP, (3,)),
         id="kept by nobody",
     ),
     pytest.param(
         Abandon(G1, uuid(1), ((ShardId(0), G1),), ()),
-        Answer(Code.UNKNOWN_GROUP, (1,)),
+        CommandResult(Code.UNKNOWN_GROUP, (1,)),
         id="kept by itself",
     ),
     pytest.param(
         Abandon(G1, uuid(1), (), (ShardId(10),)),
-        Answer(Code.SHARD_OUT_OF_RANGE, (10, 9)),
+        CommandResult(Code.SHARD_OUT_OF_RANGE, (10, 9)),
         id="no such shard",
     ),
 ]
 
 
 @pytest.mark.parametrize(("change", "answer"), REFUSED)
-def test_what_is_refused_changes_nothing(
-    controller: Controller, change: Change, answer: Answer
+def test_rejected_recovery_command_changes_nothing(
+    controller: Controller, change: Change, answer: CommandResult
 ) -> None:
     before = controller.machine.view
 
@@ -196,15 +204,15 @@ def test_what_is_refused_changes_nothing(
     assert controller.machine.view == before
 
 
-def test_the_last_group_is_not_given_up(controller: Controller) -> None:
+def test_last_group_cannot_be_abandoned(controller: Controller) -> None:
     """Its shards would have nowhere to go: let another group join first."""
     controller.ask(abandon())
 
     last = Abandon(G2, uuid(2), (), ())
-    assert controller.ask(last) == Answer(Code.LAST_GROUP, (2,))
+    assert controller.ask(last) == CommandResult(Code.LAST_GROUP, (2,))
 
 
-def test_commands_are_read_as_they_were_written(controller: Controller) -> None:
+def test_recovery_commands_round_trip(controller: Controller) -> None:
 
     for change in (
         recover(),
@@ -229,7 +237,7 @@ def behind(*lost: Change) -> tuple[Controller, Controller]:
     return was, survivor
 
 
-def test_a_survivor_takes_over_what_it_lacked_page_by_page() -> None:
+def test_survivor_adopts_missing_configs_one_by_one() -> None:
     was, survivor = behind(
         Move(ShardId(0), G2), Join((group(3),)), RegisterNode(NodeId("n9"), NodeAddresses("a", "b"))
     )
@@ -253,7 +261,7 @@ def test_a_survivor_takes_over_what_it_lacked_page_by_page() -> None:
     assert survivor.restarted().view == survivor.machine.view
 
 
-def test_where_no_configuration_is_lacking_the_directory_is_still_taken_over() -> None:
+def test_survivor_adopts_the_directory_even_with_current_configs() -> None:
     """Nodes believe no earlier version of it than the last that they heard."""
     was, survivor = behind(RegisterNode(NodeId("n9"), NodeAddresses("a", "b")))
     known = was.machine.view
@@ -264,7 +272,7 @@ def test_where_no_configuration_is_lacking_the_directory_is_still_taken_over() -
     assert survivor.machine.view.directory.version > known.directory.version
 
 
-def test_what_a_survivor_knows_better_stays() -> None:
+def test_adopt_keeps_nodes_known_only_to_the_survivor() -> None:
     """An entry that the lost majority had not heard of, and that is committed now."""
     was, survivor = behind()
     own = RegisterNode(NodeId("n8"), NodeAddresses("c", "d"))
@@ -275,32 +283,32 @@ def test_what_a_survivor_knows_better_stays() -> None:
     assert NodeId("n8") in survivor.machine.view.directory.nodes
 
 
-def test_no_session_number_is_given_twice() -> None:
+def test_session_ids_are_not_reused_after_adopt() -> None:
     was, survivor = behind()
-    given = was.tell(OpenSession()).facts[0]
+    given = was.tell(OpenSession()).details[0]
 
     assert survivor.ask(Adopt(was.machine.view)) == ok(1)
 
-    assert survivor.tell(OpenSession()).facts[0] > given + 1000
+    assert survivor.tell(OpenSession()).details[0] > given + 1000
 
 
 def test_a_configuration_of_another_history_is_refused() -> None:
     was, survivor = behind(Move(ShardId(0), G2), Move(ShardId(0), G1), Move(ShardId(2), G2))
     directory = was.machine.view.directory
 
-    def adopt(number: int) -> Answer:
+    def adopt(number: int) -> CommandResult:
         return survivor.ask(Adopt(View(was.machine.config(number), directory)))
 
-    assert adopt(3) == Answer(Code.CONFIG_CHANGED, (1,)), "one is missing between"
+    assert adopt(3) == CommandResult(Code.CONFIG_CHANGED, (1,)), "one is missing between"
     assert adopt(2) == ok(2)
     assert survivor.ask(Move(ShardId(4), G2)) == ok(3)
-    assert adopt(3) == Answer(Code.HISTORY_DIFFERS, (3,)), "that number was given again"
+    assert adopt(3) == CommandResult(Code.HISTORY_DIFFERS, (3,)), "that number was given again"
     before = survivor.machine.view
-    assert adopt(4) == Answer(Code.HISTORY_DIFFERS, (4,)), "it follows another"
+    assert adopt(4) == CommandResult(Code.HISTORY_DIFFERS, (4,)), "it follows another"
     assert survivor.machine.view == before
 
 
-def test_groups_that_the_later_directory_does_not_name_are_kept() -> None:
+def test_adopt_keeps_groups_missing_from_the_newer_directory() -> None:
     """A gid means one group for ever: what the survivor knows, and what the page itself names."""
     was, survivor = behind(Join((group(3),)))
     assert survivor.ask(UpdateMembers(G2, 7, (HERE,))).code is Code.OK
@@ -315,15 +323,15 @@ def test_groups_that_the_later_directory_does_not_name_are_kept() -> None:
     assert groups[G3] == GroupRecord(info.uuid, 0, info.members), "of no version yet"
 
 
-def test_a_page_of_another_number_of_shards_is_refused() -> None:
+def test_adopting_a_config_with_another_shard_count_is_rejected() -> None:
     was, survivor = behind()
     newest, directory = was.machine.view
     fewer = replace(newest, shards=newest.shards[:-1], previous=newest.previous[:-1])
 
-    assert survivor.ask(Adopt(View(fewer, directory))) == Answer(Code.BAD_COMMAND)
+    assert survivor.ask(Adopt(View(fewer, directory))) == CommandResult(Code.BAD_COMMAND)
 
 
-def test_to_adopt_travels_whole() -> None:
+def test_adopt_command_round_trips() -> None:
     was, _ = behind(Join((group(3),)), Leave((G3,)))
     request = Request(1, 2, 2, Adopt(was.machine.view))
 
@@ -333,7 +341,7 @@ def test_to_adopt_travels_whole() -> None:
 # Put back from a backup
 
 
-def test_a_controller_put_back_names_the_groups_of_today_and_keeps_its_history(
+def test_restored_controller_has_new_groups_and_keeps_its_history(
     controller: Controller,
 ) -> None:
     old, new = NodeId("old"), NodeId("new")
@@ -361,4 +369,4 @@ def test_a_controller_put_back_names_the_groups_of_today_and_keeps_its_history(
     assert controller.ask(Join((group(2),))).code is Code.UUID_DIFFERS
     assert controller.tell(OpenSession()) == ok(controller.session + SESSIONS_SKIPPED + 1)
     forgotten = Request(controller.session + 1, 1, 1, Leave((G1,)))
-    assert controller.tell(forgotten) == Answer(Code.SESSION_EXPIRED)
+    assert controller.tell(forgotten) == CommandResult(Code.SESSION_EXPIRED)

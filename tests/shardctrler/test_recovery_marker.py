@@ -7,7 +7,7 @@ import pytest
 
 from shardctrler.commands import Adopt
 from shardctrler.machine import rewrite_restored_rows
-from shardctrler.recovery_marker import has_recovery_marker, skips_lost, with_recovery_marker
+from shardctrler.recovery_marker import count_lost_skips, has_recovery_marker, with_recovery_marker
 from shardctrler.replication_factor import (
     ReplicationFactors,
     replication_factors_in,
@@ -28,19 +28,19 @@ def directory(controller: Controller) -> Directory:
     return controller.machine.view.directory
 
 
-def test_a_controller_that_was_never_recovered_need_not_be_taught(controller: Controller) -> None:
+def test_unrecovered_controller_needs_no_recovery_marker(controller: Controller) -> None:
     assert has_recovery_marker(directory(controller), 0)
     assert not has_recovery_marker(directory(controller), 1)
 
 
-def test_one_that_an_older_version_taught_is_known_by_its_versions(controller: Controller) -> None:
+def test_recovery_by_an_older_release_is_detected_by_version(controller: Controller) -> None:
     controller.ask(Adopt(controller.machine.view))
 
     assert has_recovery_marker(directory(controller), 1)
     assert not has_recovery_marker(directory(controller), 2)
 
 
-def test_a_wish_for_copies_is_no_lesson(controller: Controller) -> None:
+def test_replication_factor_change_is_not_a_recovery_marker(controller: Controller) -> None:
     for copies in (3, 5, 3):
         controller.ask(
             set_replication_factors_command(controller.machine.view, ReplicationFactors(copies))
@@ -49,7 +49,7 @@ def test_a_wish_for_copies_is_no_lesson(controller: Controller) -> None:
     assert not has_recovery_marker(directory(controller), 1)
 
 
-def test_the_note_stays_with_wishes_and_without(controller: Controller) -> None:
+def test_marker_survives_replication_factor_changes_and_restart(controller: Controller) -> None:
     controller.ask(set_replication_factors_command(controller.machine.view, ReplicationFactors(3)))
     config, known = controller.machine.view
     controller.ask(Adopt(View(config, with_recovery_marker(known, 1))))
@@ -63,7 +63,7 @@ def test_the_note_stays_with_wishes_and_without(controller: Controller) -> None:
     assert has_recovery_marker(controller.restarted().view.directory, 1)
 
 
-def test_a_restored_controller_is_not_taken_for_one_that_was_taught(
+def test_restored_controller_has_no_recovery_marker(
     controller: Controller,
 ) -> None:
     controller.ask(set_replication_factors_command(controller.machine.view, ReplicationFactors(3)))
@@ -73,12 +73,12 @@ def test_a_restored_controller_is_not_taken_for_one_that_was_taught(
     assert not has_recovery_marker(controller.restarted().view.directory, 1)
 
 
-def test_what_lost_wishes_had_skipped_is_skipped_again(controller: Controller) -> None:
+def test_skips_lost_counts_lost_replication_factor_changes(controller: Controller) -> None:
     survivor = directory(controller)
     for copies in (3, 5):
         controller.ask(
             set_replication_factors_command(controller.machine.view, ReplicationFactors(copies))
         )
 
-    assert skips_lost(survivor, directory(controller)) == 2
-    assert skips_lost(directory(controller), survivor) == 0
+    assert count_lost_skips(survivor, directory(controller)) == 2
+    assert count_lost_skips(directory(controller), survivor) == 0

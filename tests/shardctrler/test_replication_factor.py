@@ -34,12 +34,12 @@ def wishes(controller: Controller) -> ReplicationFactors:
     return replication_factors_in(controller.machine.view.directory)
 
 
-def test_nobody_has_said_anything_at_first(controller: Controller) -> None:
+def test_replication_factors_are_initially_unset(controller: Controller) -> None:
     assert wishes(controller) == ReplicationFactors()
     assert wishes(controller).of(1) == 0
 
 
-def test_a_wish_is_remembered_and_changes_no_configuration(controller: Controller) -> None:
+def test_replication_factor_persists_without_a_new_config(controller: Controller) -> None:
     before = controller.machine.view
 
     assert controller.ask(
@@ -54,7 +54,7 @@ def test_a_wish_is_remembered_and_changes_no_configuration(controller: Controlle
     assert replication_factors_in(decode_view(encode_view(after)).directory) == wishes(controller)
 
 
-def test_what_a_group_was_told_can_be_taken_back(controller: Controller) -> None:
+def test_per_group_override_can_be_removed(controller: Controller) -> None:
     controller.ask(
         set_replication_factors_command(controller.machine.view, ReplicationFactors(3, {2: 1}))
     )
@@ -64,7 +64,7 @@ def test_what_a_group_was_told_can_be_taken_back(controller: Controller) -> None
     assert wishes(controller) == THREE
 
 
-def test_a_change_that_came_first_is_not_undone(controller: Controller) -> None:
+def test_stale_command_does_not_undo_a_concurrent_change(controller: Controller) -> None:
     """The command holds the directory as it was read; meanwhile a node and a member have moved."""
     read = controller.machine.view
     moved = NodeAddresses("elsewhere:1", "elsewhere:2")
@@ -81,7 +81,7 @@ def test_a_change_that_came_first_is_not_undone(controller: Controller) -> None:
     assert wishes(controller) == THREE, "one that is there stays: whoever asked looks again"
 
 
-def test_old_versions_take_the_records_for_groups_that_were_given_up(
+def test_records_look_like_abandoned_groups_to_older_releases(
     controller: Controller,
 ) -> None:
     """They know `RETIRED` records without members: they ask nobody for such a group, and let none
@@ -102,7 +102,7 @@ def test_old_versions_take_the_records_for_groups_that_were_given_up(
     assert controller.ask(Abandon(gid, RETIRED, (), ())).code is Code.UNKNOWN_GROUP
 
 
-def test_a_restored_cluster_is_told_anew(controller: Controller) -> None:
+def test_restore_clears_replication_factors(controller: Controller) -> None:
     """It has other nodes, and whoever restores it says how many copies it gets there."""
     controller.ask(
         set_replication_factors_command(controller.machine.view, ReplicationFactors(5, {1: 1}))
@@ -113,7 +113,7 @@ def test_a_restored_cluster_is_told_anew(controller: Controller) -> None:
     assert replication_factors_in(controller.restarted().view.directory) == ReplicationFactors()
 
 
-def test_a_client_writes_a_wish_once_and_looks_again_if_others_were_faster() -> None:
+def test_client_retries_on_conflict_and_skips_redundant_writes() -> None:
     async def main() -> None:
         world = ControllerWorld(1)
         await world.start()
@@ -122,11 +122,13 @@ def test_a_client_writes_a_wish_once_and_looks_again_if_others_were_faster() -> 
 
         def three(before: ReplicationFactors) -> ReplicationFactors:
             asked.append(before)
-            return before._replace(every=3)
+            return before._replace(default=3)
 
         found = await asyncio.gather(
             client.set_replication_factor(three),
-            other.set_replication_factor(lambda before: before._replace(own={**before.own, 1: 5})),
+            other.set_replication_factor(
+                lambda before: before._replace(overrides={**before.overrides, 1: 5})
+            ),
         )
 
         assert ReplicationFactors(3, {1: 5}) in found

@@ -59,4 +59,4 @@ def test_arguments_take_precedence(monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
     tls, login = TlsFiles(tmp_path / "own.pem"), Login(name="own", password="secret")
 
     assert connect_arguments(tls, login, clear_login=False) == (("a:1",), tls, login)
-    assert connect_arguments(None, None, clear_login=True)[2].may_be_seen
+    assert connect_arguments(None, None, clear_login=True)[2].allow_cleartext

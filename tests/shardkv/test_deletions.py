@@ -17,7 +17,7 @@ from shardkv.errors import InvalidArgument, LockLost
 from shardkv.process.log_writer import FileSink
 from shardkv.redis.data.pubsub_messages import MESSAGES
 from shardkv.redis.data.pubsub_registrations import Topic
-from shardkv.redis.subscriber_counts import GatewayTally, Registrar
+from shardkv.redis.subscriber_counts import LocalCounts, Registrar
 from shardkv.testing import LocalCluster
 from shardkv.util.output_files import _Replacement
 from tests.support.one_node import in_virtual_time, one_node
@@ -57,10 +57,10 @@ async def test_releasing_a_lock_spares_a_claim_key_that_another_client_overwrote
 @in_virtual_time
 async def test_a_gateway_deletes_only_its_own_subscriber_registrations() -> None:
     async with one_node(1) as node:
-        first, second = (Registrar(node.kv, GatewayTally(Random(seed))) for seed in (1, 2))
+        first, second = (Registrar(node.kv, LocalCounts(Random(seed))) for seed in (1, 2))
         for registrar in (first, second):
             registrar.add(Topic(b"news", False), 1)
-            await registrar.settled()
+            await registrar.wait_stored()
 
         counts = []
         for registrar in (first, second):
@@ -75,11 +75,11 @@ def test_a_restore_clears_its_temporary_directory_only_if_it_has_the_marker(tmp_
     notes = notes_in(partial)
 
     with pytest.raises(BackupFailed, match="not an unfinished restore"):
-        os.close(restore._made_aside(partial))
+        os.close(restore._prepare_staging(partial))
     assert notes.read_text() == NOTES
 
-    (partial / restore.RESTORING).touch()
-    os.close(restore._made_aside(partial))
+    (partial / restore.RESTORE_LOCK).touch()
+    os.close(restore._prepare_staging(partial))
     assert not notes.exists()
 
 
@@ -140,10 +140,10 @@ def test_the_demo_deletes_only_a_directory_that_it_created(
         return 0
 
     monkeypatch.setattr(demo, "_run", succeed)
-    monkeypatch.setattr(demo, "ROOM_BYTES", -(2**60))  # The disk may be almost full.
+    monkeypatch.setattr(demo, "DISK_BYTES_MAX", -(2**60))  # The disk may be almost full.
     monkeypatch.setattr(signal, "signal", lambda *_: None)  # Keep pytest's handlers.
 
-    assert demo.run(base_port=0, keep=tmp_path if is_kept else None, say=print) == 0
+    assert demo.run(base_port=0, keep=tmp_path if is_kept else None, report=print) == 0
     assert [file.exists() for file in used] == [is_kept]
 
 

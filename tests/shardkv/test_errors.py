@@ -35,7 +35,7 @@ SHARD, GROUP = ShardId(5), GroupId(2)
         (Answer(Code.BAD_COMMAND), errors.BadCommand, "group 2", False, False),
     ],
 )
-def test_each_refusal_is_an_error_with_its_facts(
+def test_each_error_code_maps_to_its_exception_and_policy(
     answer: Answer, kind: type[ShardKVError], text: str, retriable: bool, config_is_stale: bool
 ) -> None:
     error = error_of(answer, shard=SHARD, group=GROUP)
@@ -47,7 +47,7 @@ def test_each_refusal_is_an_error_with_its_facts(
 
 
 @pytest.mark.parametrize("code", [code for code in Code if code is not Code.OK])
-def test_an_error_is_the_same_in_another_process(code: Code) -> None:
+def test_errors_survive_pickling(code: Code) -> None:
     """It said "the key is at version the key is at version 7" there; or it failed to be made, and a
     `ProcessPoolExecutor` was broken by it, a `multiprocessing.Pool` waited for ever."""
     error = error_of(Answer(code, (7, 1, 3)), shard=SHARD, group=GROUP)
@@ -60,7 +60,7 @@ def test_an_error_is_the_same_in_another_process(code: Code) -> None:
         assert (str(there), vars(there)) == (str(told), vars(told))
 
 
-def test_what_an_operation_may_end_with_is_offered_and_in_the_guide() -> None:
+def test_operation_errors_are_exported_and_documented() -> None:
     """Who caught what the guide named met others, and found them nowhere in `shardkv`."""
     refusals = [Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG, Code.NAME_REUSED, Code.NAMES_FULL]
     answers = [error_of(Answer(code, (7,)), shard=SHARD, group=GROUP) for code in refusals]
@@ -75,7 +75,7 @@ def test_ok_is_no_error() -> None:
     assert error_of(Answer(Code.OK, (1,)), shard=SHARD, group=GROUP) is None
 
 
-def test_no_refusal_is_without_its_error() -> None:
+def test_every_code_except_ok_maps_to_an_error() -> None:
     facts = (1, 2, 3)
 
     mapped = [error_of(Answer(code, facts), shard=SHARD, group=GROUP) for code in Code]
@@ -83,7 +83,7 @@ def test_no_refusal_is_without_its_error() -> None:
     assert mapped.count(None) == 1
 
 
-def test_an_unknown_outcome_is_told_apart_from_everything_else() -> None:
+def test_outcome_unknown_is_distinct_and_not_retriable() -> None:
     """Repeating it under a new number might do it twice: it is never retriable."""
     assert not errors.OutcomeUnknown.retriable
     assert errors.OutcomeUnknown.__bases__ == (ShardKVError,)

@@ -75,7 +75,7 @@ class TestOpen(Fixtures, AbstractOpenTests):  # type: ignore[misc]
 
 
 class TestPipe(Fixtures, AbstractPipeTests):  # type: ignore[misc]
-    def test_parts_and_transactions(self, fs: ShardKVFileSystem) -> None:
+    def test_range_reads_transactions_and_moves(self, fs: ShardKVFileSystem) -> None:
         data = os.urandom(1_500_000)
         with fs.transaction:
             with fs.open("t/a", "wb") as f:
@@ -112,7 +112,7 @@ def fs(options: dict[str, str]) -> Iterator[ShardKVFileSystem]:
 
 @pytest.fixture
 def kv(fs: ShardKVFileSystem) -> Iterator[shardkv.Store]:
-    with fs._use() as kv:
+    with fs._use_store() as kv:
         yield kv
 
 
@@ -134,7 +134,7 @@ Opened = Callable[[ShardKVFileSystem, dict[str, str]], Any]
         ),
     ],
 )
-def test_a_block_that_an_error_leaves_changes_nothing(
+def test_exception_in_with_block_discards_the_write(
     fs: ShardKVFileSystem, options: dict[str, str], opened: Opened
 ) -> None:
     """Those wrappers close the file as if it was whole."""
@@ -154,7 +154,7 @@ def test_a_block_that_an_error_leaves_changes_nothing(
         assert fs.cat_file("f") == b"old"
 
 
-def test_a_wrapper_around_a_file_of_the_store_discards_it_too(kv: shardkv.Store) -> None:
+def test_exception_in_text_wrapper_discards_the_write(kv: shardkv.Store) -> None:
     def write(text: str) -> None:
         with io.TextIOWrapper(kv.files.open("own", "wb")) as file:
             file.write(text)
@@ -168,7 +168,7 @@ def test_a_wrapper_around_a_file_of_the_store_discards_it_too(kv: shardkv.Store)
     assert kv.files.open("own").read() == b"old"
 
 
-def test_a_file_that_is_closed_while_an_error_is_handled_is_whole(fs: ShardKVFileSystem) -> None:
+def test_close_inside_except_block_commits_the_file(fs: ShardKVFileSystem) -> None:
     file = fs.open("f", "wb")
     try:
         file.write(b"all")
@@ -180,7 +180,7 @@ def test_a_file_that_is_closed_while_an_error_is_handled_is_whole(fs: ShardKVFil
 
 
 @pytest.mark.parametrize("kind", ["gzip", "bz2", "xz", "zip"])
-def test_what_is_packed_is_there_when_it_is_closed(fs: ShardKVFileSystem, kind: str) -> None:
+def test_compressed_file_is_committed_on_close(fs: ShardKVFileSystem, kind: str) -> None:
     file = fs.open("packed", "wb", compression=kind)
     file.write(b"data" * 1000)
     file.close()
@@ -188,7 +188,7 @@ def test_what_is_packed_is_there_when_it_is_closed(fs: ShardKVFileSystem, kind: 
     assert fs.open("packed", compression=kind).read() == b"data" * 1000
 
 
-def test_a_file_that_nobody_closes_is_closed_by_the_collector(fs: ShardKVFileSystem) -> None:
+def test_unclosed_file_is_committed_on_garbage_collection(fs: ShardKVFileSystem) -> None:
     """As with files on a disk. Many programs count on it."""
     pickle.dump([1, 2], fs.open("pickled", "wb"))
 
@@ -209,7 +209,7 @@ def test_appending_keeps_what_is_there(fs: ShardKVFileSystem) -> None:
     assert fs.cat_file("log") == b"1" * 1_100_000 + b"3"
 
 
-def test_a_name_that_is_there_is_no_pattern(fs: ShardKVFileSystem, tmp_path: Path) -> None:
+def test_existing_file_name_is_not_treated_as_a_glob(fs: ShardKVFileSystem, tmp_path: Path) -> None:
     names = ["p/run1/x", "p/run[1]/x", "p/a?", "p/ab"]
     for name in names:
         fs.pipe_file(name, name.encode())
@@ -228,7 +228,7 @@ def test_a_name_that_is_there_is_no_pattern(fs: ShardKVFileSystem, tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_a_directory_that_is_there_is_no_pattern(fs: ShardKVFileSystem) -> None:
+def test_existing_directory_name_is_not_treated_as_a_glob(fs: ShardKVFileSystem) -> None:
     names = ["run1/a", "run1/b", "run[1]/a", "run[1]/c", "run[1]/d/e"]
     fs.pipe({name: name.encode() for name in names})
     mapper = fs.get_mapper("run[1]")
@@ -245,7 +245,9 @@ def test_a_directory_that_is_there_is_no_pattern(fs: ShardKVFileSystem) -> None:
     assert fs.cat_file("run-moved/a") == b"run[1]/a"
 
 
-def test_a_name_on_the_disk_is_no_pattern_either(fs: ShardKVFileSystem, tmp_path: Path) -> None:
+def test_existing_local_name_is_not_treated_as_a_glob(
+    fs: ShardKVFileSystem, tmp_path: Path
+) -> None:
     for name in ("a1", "a[1]"):
         (tmp_path / name).write_text(name)
     (tmp_path / "d[1]").mkdir()
@@ -260,7 +262,7 @@ def test_a_name_on_the_disk_is_no_pattern_either(fs: ShardKVFileSystem, tmp_path
     assert fs.cat_file("put/one") == b"a[1]"
 
 
-def test_names_without_a_directory_are_copied_into_one(
+def test_top_level_names_are_copied_into_target_directory(
     fs: ShardKVFileSystem, tmp_path: Path
 ) -> None:
     """fsspec takes them for the directory."""
@@ -276,7 +278,7 @@ def test_names_without_a_directory_are_copied_into_one(
     assert (tmp_path / "top.txt").read_bytes() == b"1"
 
 
-def test_what_is_moved_to_itself_stays(fs: ShardKVFileSystem) -> None:
+def test_moving_a_file_onto_itself_is_a_no_op(fs: ShardKVFileSystem) -> None:
     fs.pipe_file("m/x", b"1")
 
     fs.mv("m/x", "shardkv://m/x")
@@ -297,7 +299,7 @@ def test_what_is_moved_to_itself_stays(fs: ShardKVFileSystem) -> None:
         pytest.param(["o/x", "o/z/x"], ["o/z/x", "o/x"], "", id="to each other's places"),
     ],
 )
-def test_no_file_is_lost_since_another_one_takes_its_place(
+def test_overlapping_recursive_move_loses_no_file(
     fs: ShardKVFileSystem, source: Any, target: Any, moved: str
 ) -> None:
     names = ["x", "z/x", "z/z/x"] if source == "o/z/" else ["x", "z/x"]
@@ -314,7 +316,7 @@ def test_no_file_is_lost_since_another_one_takes_its_place(
     fs.rm("o", recursive=True)
 
 
-def test_a_file_on_the_disk_stays_if_what_should_replace_it_breaks_off(
+def test_failed_download_keeps_existing_local_file(
     fs: ShardKVFileSystem, kv: shardkv.Store, tmp_path: Path
 ) -> None:
     fs.pipe_file("broken", os.urandom(3 * CHUNK_BYTES))
@@ -329,9 +331,7 @@ def test_a_file_on_the_disk_stays_if_what_should_replace_it_breaks_off(
     assert [(each.name, each.read_text()) for each in tmp_path.iterdir()] == [("old", "old")]
 
 
-def test_two_files_of_one_name_are_not_put_or_got_into_one_place(
-    fs: ShardKVFileSystem, tmp_path: Path
-) -> None:
+def test_put_and_get_reject_colliding_target_names(fs: ShardKVFileSystem, tmp_path: Path) -> None:
     fs.pipe({"g/1/x": b"1", "g/2/x": b"2"})
     fs.get("g", os.fspath(tmp_path), recursive=True)
     there = [os.fspath(tmp_path / "g" / name) for name in ("1", "2")]
@@ -344,7 +344,9 @@ def test_two_files_of_one_name_are_not_put_or_got_into_one_place(
     assert not fs.exists("flat") and not (tmp_path / "flat").exists()
 
 
-def test_values_are_not_there_and_directories_are(fs: ShardKVFileSystem, kv: shardkv.Store) -> None:
+def test_plain_values_are_hidden_and_directories_are_listed(
+    fs: ShardKVFileSystem, kv: shardkv.Store
+) -> None:
     kv.put("v/value", "1")
     fs.pipe_file("v/dir/file", b"12")
 
@@ -388,7 +390,7 @@ def test_threads_share_a_store_and_a_closed_one_is_not_handed_out(
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
-def test_a_fork_while_another_thread_begins_to_read_holds_up_no_child(
+def test_fork_while_another_thread_holds_lock_does_not_hang(
     fs: ShardKVFileSystem,
 ) -> None:
     """As the workers of a data loader are forked."""
@@ -442,7 +444,7 @@ def test_files_are_read_through_the_caches_of_fsspec(
 
 def test_a_directory_is_shown_once_whatever_its_keys_are(tmp_path: Path) -> None:
     fs = ShardKVFileSystem(path=os.fspath(tmp_path / "store"), skip_instance_cache=True)
-    with fs._use() as kv:
+    with fs._use_store() as kv:
         for key in (b"d/a", b"d/" + b"\xff" * 40, b"d0", b"/no", b"d//no"):
             with kv.files.open(key, "wb") as f:
                 f.write(b"x")

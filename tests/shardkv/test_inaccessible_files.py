@@ -14,7 +14,7 @@ import pytest
 import shardkv
 from labrpc.grpc.discovery import ClusterInfo
 from raft.disk.leveldb import LevelDB
-from raft.disk.preallocation import newest_log
+from raft.disk.preallocation import newest_wal
 from raft.errors import DataUnusable
 from shardkv.backup import files, retention
 from shardkv.cli.main import run
@@ -45,7 +45,7 @@ def loop(name: str) -> Path:
 
 def test_a_wal_directory_does_not_look_empty() -> None:
     with pytest.raises(OSError, match=LOOP):
-        newest_log(loop("log"))
+        newest_wal(loop("log"))
 
 
 @pytest.mark.parametrize("name", ["log", "log/CURRENT"])
@@ -117,8 +117,8 @@ def test_explicit_endpoints_do_not_need_the_cluster_file(monkeypatch: pytest.Mon
 def test_saved_logins_are_needed_only_if_the_cluster_has_users() -> None:
     login = credentials.saved_login({"XDG_CONFIG_HOME": str(loop("config"))})
 
-    show = asyncio.run(login.shown(ClusterInfo(b"id"), None))
+    show = asyncio.run(login.credential_provider(ClusterInfo(b"id"), None))
     assert not credentials.has_credential(show)
 
     with pytest.raises(ConfigError, match=f"saved login in config/shardkv: {LOOP}"):
-        asyncio.run(login.shown(ClusterInfo(b"id", salt=b"salt"), None))
+        asyncio.run(login.credential_provider(ClusterInfo(b"id", salt=b"salt"), None))

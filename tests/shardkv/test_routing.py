@@ -35,7 +35,7 @@ def test_slots_are_those_of_redis_cluster(key: bytes, slot: int) -> None:
         (b"", b""),
     ],
 )
-def test_the_first_tag_that_is_not_empty_is_hashed(key: bytes, tag: bytes) -> None:
+def test_first_nonempty_hash_tag_selects_the_shard(key: bytes, tag: bytes) -> None:
     """Redis Cluster specification, "Hash tags"."""
     assert hash_tag(key) == tag
 

@@ -11,7 +11,7 @@ import pytest
 import shardkv
 from shardkv.client.clerk import Clerk
 from shardkv.protocol.lists import Listed
-from shardkv.sync import CALLS, MEANT, Store
+from shardkv.sync import METHOD_HINTS, METHOD_NAMES, Store
 from shardkv.types import Version
 
 SHARED = [
@@ -21,7 +21,7 @@ SHARED = [
 ]
 
 
-def test_a_call_is_written_once_and_says_the_same_on_both() -> None:
+def test_blocking_and_async_calls_share_signature_and_docstring() -> None:
     assert {"get", "put", "txn", "list"} <= set(SHARED)
     for name in SHARED:
         both = getattr(Store, name), getattr(Clerk, name)
@@ -32,13 +32,13 @@ def test_a_call_is_written_once_and_says_the_same_on_both() -> None:
         assert not inspect.iscoroutinefunction(both[0]), name
 
 
-def test_help_and_dir_show_what_a_program_without_asyncio_calls() -> None:
+def test_help_and_dir_show_the_blocking_api() -> None:
     shown = inspect.signature(Store.list).return_annotation
     assert shown in (Iterator[Listed], inspect.Signature.empty)  # a compiled function tells nothing
     assert {"connect", "open", "Put"} <= set(dir(shardkv)) == set(shardkv.__all__)
 
 
-def test_dir_shows_what_a_program_with_asyncio_calls() -> None:
+def test_dir_shows_only_the_public_asyncio_api() -> None:
     assert {"Opening", "Store", "Lock", "connect", "open"} <= set(dir(shardkv.aio))
     assert not {"Clerk", "connected", "time"} & set(dir(shardkv.aio))
     assert all(hasattr(shardkv.aio, name) for name in dir(shardkv.aio))
@@ -50,7 +50,9 @@ def test_dir_shows_what_a_program_with_asyncio_calls() -> None:
     [("set", "put"), ("incr", "add"), ("keys", "list"), ("get_rows", "get_row"), ("xyz", ""),
      ("decr", "add(key, -n)"), ("flushdb", "delete_prefix"), ("unlock", "")],
 )  # fmt: skip
-def test_a_call_of_another_store_leads_to_ours(tmp_path: Path, name: str, meant: str) -> None:
+def test_method_name_from_another_store_suggests_ours(
+    tmp_path: Path, name: str, meant: str
+) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         assert not hasattr(kv, name)
         with pytest.raises(AttributeError) as unknown:
@@ -61,14 +63,14 @@ def test_a_call_of_another_store_leads_to_ours(tmp_path: Path, name: str, meant:
     )
 
 
-def test_every_call_that_is_meant_is_there() -> None:
-    calls = {re.split("[.(]", meant)[0] for meant in MEANT.values()} - {"key in kv", ""}
+def test_every_suggested_method_exists() -> None:
+    calls = {re.split("[.(]", meant)[0] for meant in METHOD_HINTS.values()} - {"key in kv", ""}
 
-    assert calls <= set(CALLS) and not MEANT.keys() & set(CALLS)
+    assert calls <= set(METHOD_NAMES) and not METHOD_HINTS.keys() & set(METHOD_NAMES)
 
 
 @pytest.mark.parametrize("name", SHARED)
-def test_what_both_say_is_true_for_both(name: str) -> None:
+def test_shared_docstrings_do_not_mention_async(name: str) -> None:
     said = inspect.getdoc(getattr(Store, name))
 
     assert said
@@ -103,7 +105,7 @@ def test_a_call_with_wrong_arguments_fails_where_it_is_made(tmp_path: Path) -> N
         assert kv.get("a") is None
 
 
-def test_what_is_given_lazily_may_ask_the_store_itself(tmp_path: Path) -> None:
+def test_generator_arguments_may_call_the_store(tmp_path: Path) -> None:
     """Also by name, and where there are two of them. The loop's thread could not wait for it."""
     with shardkv.open(tmp_path / "store", shards=1) as kv:
         kv.put_many({"a": "1", "b": "2"})

@@ -34,7 +34,7 @@ def test_every_consistency_sessions_and_lists_without_asyncio(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_a_list_may_be_left_in_the_middle(tmp_path: Path) -> None:
+def test_list_iterator_can_be_abandoned_early(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store", shards=8) as kv:
         for number in range(600):
             kv.put(f"{number:03}", "")
@@ -46,7 +46,7 @@ def test_a_list_may_be_left_in_the_middle(tmp_path: Path) -> None:
         next(iter(kv.list()))
 
 
-def test_a_write_that_is_named_may_be_repeated_by_whoever_comes_after(tmp_path: Path) -> None:
+def test_idempotent_write_is_deduplicated_across_reopen(tmp_path: Path) -> None:
     for _ in range(2):  # the second one as another process, which does not know what became of it
         with shardkv.open(tmp_path / "store", shards=8) as kv:
             assert kv.append("log", "paid ", once="order-4711") == 1

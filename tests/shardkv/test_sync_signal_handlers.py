@@ -34,7 +34,7 @@ with shardkv.open(sys.argv[1]) as kv:
 
 
 @pytest.mark.slow
-def test_a_signal_s_handler_may_ask_whenever_it_comes(tmp_path: Path) -> None:
+def test_signal_handler_may_call_the_store_at_any_time(tmp_path: Path) -> None:
     """`Future.result` holds the future's lock for a moment before it waits; the loop's thread wants
     that lock. A handler that comes just then, and asks the loop, waited for ever."""
     done = subprocess.run(

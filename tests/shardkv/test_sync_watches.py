@@ -17,7 +17,7 @@ def kv(tmp_path: Path) -> Iterator[shardkv.Store]:
         yield store
 
 
-def test_a_loop_hears_of_each_key_that_changes(kv: shardkv.Store) -> None:
+def test_watch_iterator_yields_each_changed_key(kv: shardkv.Store) -> None:
     kv.put("config/a", "0")
     changes = kv.watch("config/")
     kv.put("config/a", "1")
@@ -33,7 +33,7 @@ def test_a_loop_hears_of_each_key_that_changes(kv: shardkv.Store) -> None:
     assert change.version == kv.get_row(change.key).version
 
 
-def test_it_begins_with_what_is_there_if_it_is_asked_to(kv: shardkv.Store) -> None:
+def test_watch_with_existing_yields_current_values_first(kv: shardkv.Store) -> None:
     version = kv.put("boss", "n1")
 
     with kv.watch(key="boss", existing=True) as changes:
@@ -42,7 +42,7 @@ def test_it_begins_with_what_is_there_if_it_is_asked_to(kv: shardkv.Store) -> No
 
 
 @pytest.mark.slow
-def test_more_keys_than_it_holds_at_a_time(kv: shardkv.Store) -> None:
+def test_watch_yields_more_keys_than_its_buffer_holds(kv: shardkv.Store) -> None:
     """It goes on as its program takes them."""
     kv.put_many({f"many/{number}": bytes(1_000) for number in range(6_000)})
 
@@ -96,7 +96,7 @@ def test_a_store_that_is_closed_ends_the_loops_of_other_threads(tmp_path: Path) 
         store.watch("a")
 
 
-def test_the_next_change_is_waited_for_as_long_as_one_wants(kv: shardkv.Store) -> None:
+def test_watch_next_times_out_without_losing_changes(kv: shardkv.Store) -> None:
     """In vain it costs none of the changes that come later."""
     with kv.watch("next/") as changes:
         for number in range(3):

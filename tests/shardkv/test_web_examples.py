@@ -60,7 +60,7 @@ def server(kv: shardkv.Store) -> Flask:
     return app
 
 
-def test_a_session_is_known_to_all_servers_until_it_ends(kv: shardkv.Store) -> None:
+def test_session_is_shared_across_servers_until_logout(kv: shardkv.Store) -> None:
     browser, other = server(kv).test_client(), server(kv).test_client()
     browser.post("/login/Ada")
     cookie = browser.get_cookie("session")
@@ -76,7 +76,7 @@ def test_a_session_is_known_to_all_servers_until_it_ends(kv: shardkv.Store) -> N
     assert list(kv.list("session/")) == []
 
 
-def test_who_logs_out_is_not_brought_back_by_a_request_that_is_under_way(kv: shardkv.Store) -> None:
+def test_in_flight_request_does_not_undo_logout(kv: shardkv.Store) -> None:
     browser = server(kv).test_client()
     browser.post("/login/Ada")
 
@@ -86,7 +86,7 @@ def test_who_logs_out_is_not_brought_back_by_a_request_that_is_under_way(kv: sha
     assert browser.get("/").text == "nobody"
 
 
-def test_nobody_is_given_a_session_of_a_name_that_others_chose(kv: shardkv.Store) -> None:
+def test_login_prevents_session_fixation(kv: shardkv.Store) -> None:
     for chosen in ("x" * 43, "../greeting", "", "x" * 3000):
         browser = server(kv).test_client()
         browser.set_cookie("session", chosen)
@@ -105,7 +105,7 @@ def cache(kv: shardkv.Store) -> Any:
     return caches["default"]
 
 
-def test_django_keeps_any_value(cache: Any) -> None:
+def test_django_cache_round_trips_any_value(cache: Any) -> None:
     values = {"a": 7, "b": True, "c": None, "d": ("x", [1.5]), "e": "7", "f": b"=", "g": -(10**30)}
 
     cache.set_many(values)
@@ -117,7 +117,7 @@ def test_django_keeps_any_value(cache: Any) -> None:
     assert cache.get("a", version=2) is None
 
 
-def test_django_counts_and_the_end_stays(cache: Any, kv: shardkv.Store) -> None:
+def test_django_cache_incr_keeps_ttl(cache: Any, kv: shardkv.Store) -> None:
     assert cache.add("hits", 1, 100) is True
     assert cache.add("hits", 1, 900) is False
 
@@ -129,7 +129,7 @@ def test_django_counts_and_the_end_stays(cache: Any, kv: shardkv.Store) -> None:
     assert "absent" not in cache
 
 
-def test_django_s_ends_and_deletes(cache: Any, kv: shardkv.Store) -> None:
+def test_django_cache_timeouts_touch_and_delete(cache: Any, kv: shardkv.Store) -> None:
     cache.set("k", "v")
     assert kv.remaining("cache/:1:k") == pytest.approx(300, abs=20), "Django's default"
 
@@ -141,7 +141,7 @@ def test_django_s_ends_and_deletes(cache: Any, kv: shardkv.Store) -> None:
 
 
 @pytest.mark.slow
-def test_django_clears_its_own_alone(cache: Any, kv: shardkv.Store) -> None:
+def test_django_cache_clear_deletes_only_its_own_keys(cache: Any, kv: shardkv.Store) -> None:
     caches["other"].set("k", "stays")
     kv.put("greeting", "stays")
     cache.set_many({str(number): number for number in range(120)})
@@ -152,7 +152,7 @@ def test_django_clears_its_own_alone(cache: Any, kv: shardkv.Store) -> None:
     assert kv.get("greeting") == b"stays"
 
 
-def test_who_asks_too_often_waits_until_the_span_is_over(kv: shardkv.Store) -> None:
+def test_rate_limiter_rejects_until_window_ends(kv: shardkv.Store) -> None:
     now = [600.0]
     limits = {"requests": 2, "seconds": 60, "clock": lambda: now[0]}
     apps = [Flask("site"), Flask("site")]

@@ -56,8 +56,8 @@ def left_by_a_client(step: str, *, leaders_die: bool = False) -> tuple[bool, flo
         await asyncio.sleep(10.0)
         for gid in cluster.gids:
             for machine in cluster.machines(gid):
-                assert not list(machine.parts())
-                assert not list(machine.outcomes())
+                assert not list(machine.prepared_parts())
+                assert not list(machine.commit_records())
         cluster.observer.finish()
         assert len(values) == 1, values
         return values == {b"2"}, took
@@ -67,7 +67,7 @@ def left_by_a_client(step: str, *, leaders_die: bool = False) -> tuple[bool, flo
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("step", "done"), [("prepare", False), ("commit", True)])
-def test_leaders_settle_what_a_dead_client_left(step: str, done: bool) -> None:
+def test_leaders_resolve_transaction_of_dead_client(step: str, done: bool) -> None:
     was_done, seconds = left_by_a_client(step)
 
     assert was_done is done
@@ -76,7 +76,7 @@ def test_leaders_settle_what_a_dead_client_left(step: str, done: bool) -> None:
 
 @pytest.mark.release
 @pytest.mark.parametrize(("step", "done"), [("prepare", False), ("commit", True)])
-def test_so_do_the_next_leaders(step: str, done: bool) -> None:
+def test_new_leaders_resolve_transaction_of_dead_client(step: str, done: bool) -> None:
     was_done, seconds = left_by_a_client(step, leaders_die=True)
 
     assert was_done is done
@@ -84,12 +84,12 @@ def test_so_do_the_next_leaders(step: str, done: bool) -> None:
 
 
 @pytest.mark.slow
-def test_a_leader_names_the_keys_that_wait_for_a_home_without_a_majority() -> None:
+def test_leader_reports_keys_blocked_by_unavailable_coordinator() -> None:
     """And once the home is back they are free."""
 
     async def main() -> None:
         cluster = SimCluster(Chance("a silent home"), nodes=6, groups=2, nshards=4)
-        clerk, _ = await cluster.begin()
+        clerk, _ = await cluster.bootstrap()
         keys = [b"key %d" % number for number in range(20)]
         await clerk.batch([Put(key, "1") for key in keys])
         await asyncio.sleep(2.0)
@@ -114,7 +114,7 @@ def test_a_leader_names_the_keys_that_wait_for_a_home_without_a_majority() -> No
         leader = cluster.leader(other)
         assert leader is not None
         assert leader.assembly is not None
-        (said, *_) = leader.assembly.groups[other].settling.problems()
+        (said, *_) = leader.assembly.groups[other].resolver.problems()
         assert "cannot read or write 'key " in said
         assert "its coordinator, shard 3, is not responding" in said
 
@@ -122,16 +122,18 @@ def test_a_leader_names_the_keys_that_wait_for_a_home_without_a_majority() -> No
             await node.start()
         assert {await clerk.get(key, timeout=30.0) for key in keys} in ({b"1"}, {b"2"})
         await asyncio.sleep(10.0)
-        assert leader.assembly.groups[other].settling.problems() == ()
+        assert leader.assembly.groups[other].resolver.problems() == ()
         cluster.observer.finish()
 
     run(main(), seed="a silent home")
 
 
 @pytest.mark.slow
-def test_parts_of_a_silent_home_keep_no_other_key_locked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unavailable_coordinator_does_not_block_other_resolutions(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """They take all places at which a leader settles; the others have their turn all the same."""
-    monkeypatch.setattr(abandoned_transactions, "AT_ONCE", 1)
+    monkeypatch.setattr(abandoned_transactions, "CONCURRENCY_MAX", 1)
 
     async def main() -> None:
         first, second, third = (["n1", "n2", "n3"], ["n4", "n5", "n6"], ["n7", "n8", "n9"])
@@ -181,7 +183,7 @@ def test_parts_of_a_silent_home_keep_no_other_key_locked(monkeypatch: pytest.Mon
     run(main(), seed="places")
 
 
-def test_a_home_forgets_what_all_have_finished() -> None:
+def test_coordinator_forgets_finished_transaction_of_dead_client() -> None:
     """The client has told every shard, and not the home that it has."""
     was_done, seconds = left_by_a_client("finish")
 

@@ -76,7 +76,7 @@ async def moved(seed: int, seconds: float = 8.0) -> tuple[int, int]:
         election_seconds=cluster.raft.election_seconds_max, acknowledged=lambda: 0,
     )  # fmt: skip
     with cluster.oracle.watching():
-        await nemesis.strike(seconds)
+        await nemesis.inject(seconds)
         await nemesis.heal(None)
         await asyncio.sleep(3.0)
         for task in tasks:
@@ -102,7 +102,7 @@ async def move(admin: ControllerClient, chance: Chance) -> None:
 
 
 @pytest.mark.parametrize("seed", some(range(16), quick=0))
-def test_the_sum_never_changes(seed: int) -> None:
+def test_total_balance_is_preserved_under_faults(seed: int) -> None:
     done, seen = run(moved(seed), seed=f"accounts {seed}")
 
     assert done > 20

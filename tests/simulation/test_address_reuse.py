@@ -28,7 +28,7 @@ SEEDS = range(1, 7)
 def test_the_cluster_and_its_clients_recover_once_names_are_correct(stale: dict[str, str]) -> None:
     async def main() -> None:
         cluster = SimCluster(Chance("reuse"), nodes=3, groups=2)
-        clerk, _ = await cluster.begin()
+        clerk, _ = await cluster.bootstrap()
         await clerk.put("k", "before")
         for name, other in stale.items():
             cluster.nodes[name].kill()
@@ -45,9 +45,9 @@ def test_the_cluster_and_its_clients_recover_once_names_are_correct(stale: dict[
         await waiting
         assert await clerk.get("k") == b"before!!"
         await asyncio.sleep(2.0)
-        assert all(cluster.converged(gid) for gid in cluster.placement)
+        assert all(cluster.is_converged(gid) for gid in cluster.placement)
         assert all(
-            replica.applied == replica.core.commit and replica.hears_leader
+            replica.applied == replica.core.commit and replica.has_leader_contact
             for _, replica in cluster.replicas()
         )
         cluster.observer.finish()
@@ -69,7 +69,7 @@ def test_the_simulator_catches_a_transport_that_accepts_any_peer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(AddressBook, "mismatch", lambda *_: "")
-    monkeypatch.setattr(AddressBook, "is_in_doubt", lambda *_: False)
+    monkeypatch.setattr(AddressBook, "is_unverified", lambda *_: False)
 
     with pytest.raises(Played, match=r"^L\d"):
         for seed in SEEDS:

@@ -24,7 +24,7 @@ from shardkv.backup.rows import BackupDamaged, RowReader, check_cut
 from shardkv.healing.cluster_view import HealPolicy
 from shardkv.protocol import admin as messages
 from shardkv.protocol.backup import NEXT, OPEN, NextChunk, OpenSnapshot, SnapshotOpened
-from shardkv.statemachine.rows import DATA, copy_of, decode_row, prefix_of
+from shardkv.statemachine.rows import DATA, copy_prefix, decode_row, parse_copy_key
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 from simulator.history import History
@@ -61,12 +61,14 @@ class Rows(RowReader):
 
     def write(self, batch) -> None:  # type: ignore[no-untyped-def]
         super().write(batch)
-        skip = len(prefix_of(ShardId(0), 0)) + 1  # type: ignore[arg-type]
+        skip = len(copy_prefix(ShardId(0), 0)) + 1  # type: ignore[arg-type]
         for key, row in batch:
             if key[:1] != b"s" or key[skip - 1 : skip] != DATA:
                 continue
-            shard, generation = copy_of(key)
-            if self._live.get(shard) == generation:  # what is not is garbage on its way out
+            shard, generation = parse_copy_key(key)
+            if (
+                self._live_generations.get(shard) == generation
+            ):  # what is not is garbage on its way out
                 self.kept[key[skip:]] = decode_row(key, row).value or b""
 
 
@@ -93,7 +95,7 @@ def scene(seed: str) -> SimCluster:
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(1, 7)))
-def test_a_backup_in_a_storm_of_moves_and_crashes_is_consistent_or_none(seed: int) -> None:
+def test_backup_under_moves_and_crashes_is_consistent_or_fails(seed: int) -> None:
     """What was acknowledged before it began is in it; each key once."""
     name = f"storm/{seed}"
     taken = 0
@@ -106,7 +108,7 @@ def test_a_backup_in_a_storm_of_moves_and_crashes_is_consistent_or_none(seed: in
         admin = pairs[0][1]
         await admin.join([cluster.joining(gid) for gid in cluster.gids[:2]])
         history = History()
-        config = WorkloadConfig(lists=8, registers=0, pairs=0, apart=0, pause_max=0.03)
+        config = WorkloadConfig(lists=8, registers=0, pairs=0, cross_shard_pairs=0, pause_max=0.03)
         workload = Workload([c for c, _ in pairs[1:]], Random(seed), config, history)
         asking = asyncio.ensure_future(workload.run())
         await asyncio.sleep(1.5)
@@ -136,12 +138,12 @@ def test_a_backup_in_a_storm_of_moves_and_crashes_is_consistent_or_none(seed: in
             before = {
                 op.value: op.key
                 for op in history.operations
-                if op.writes and op.happened and op.value
+                if op.is_write and op.happened and op.value
             }
             memory, lines = Memory(), list[str]()
             taker = BackupCreator(transport, controller, RateLimit(50_000), lines.append)
             try:
-                cut = await taker.take(memory, settle_seconds=6.0)
+                cut = await taker.read_cut(memory, settle_seconds=6.0)
             except (BackupFailed, ShardCtrlerError, RaftError):
                 continue  # definite: nothing was made
             taken += 1
@@ -162,16 +164,16 @@ def test_a_backup_in_a_storm_of_moves_and_crashes_is_consistent_or_none(seed: in
 
 
 @pytest.mark.release
-def test_states_that_nobody_reads_are_let_go() -> None:
+def test_abandoned_backup_streams_are_released() -> None:
     """A backup that dies costs a node nothing after a while."""
 
     async def main() -> None:
         cluster = scene("idle streams")
-        _, admin = await cluster.begin()
+        _, admin = await cluster.bootstrap()
         await asyncio.sleep(2.0)
         transport = cluster.network.transport(Address("operator"))
         taker = BackupCreator(transport, admin, RateLimit(1), lambda _: None)
-        reading = asyncio.ensure_future(taker.take(Memory(), settle_seconds=5.0))
+        reading = asyncio.ensure_future(taker.read_cut(Memory(), settle_seconds=5.0))
         await asyncio.sleep(1.0)
         held = [n.assembly.backups.streams for n in cluster.nodes.values() if n.assembly]
         assert sum(held) == 4
@@ -188,7 +190,7 @@ def test_states_that_nobody_reads_are_let_go() -> None:
     run(main())
 
 
-def test_a_chunk_is_given_again_and_none_is_passed_over() -> None:
+def test_backup_chunk_can_be_retried_but_not_skipped() -> None:
     async def main() -> None:
         cluster = scene("chunks")
         await cluster.start()
@@ -211,13 +213,13 @@ def test_a_chunk_is_given_again_and_none_is_passed_over() -> None:
     run(main())
 
 
-def test_a_new_group_has_its_state_before_it_has_a_log() -> None:
+def test_restored_group_persists_state_before_its_log() -> None:
     """A power cut in the moment in which it is born leaves all of it, what was rewritten too."""
 
     async def main() -> None:
         source, target = Storage(), Storage()
         old = source.data()
-        old.adopt(7, ONE_VOTER)
+        old.bind_incarnation(7, ONE_VOTER)
         old.commit([(b"kept", b"1"), (b"rewritten", b"old")], entry_id(5, 2), ONE_VOTER)
         capture = old.capture()
         birth = GroupBootstrap(record(), ONE_VOTER.voters[0])
@@ -239,7 +241,7 @@ def test_a_new_group_has_its_state_before_it_has_a_log() -> None:
     run(main())
 
 
-def test_a_cut_that_does_not_fit_together_is_found_on_the_rows() -> None:
+def test_inconsistent_cross_group_cut_is_detected() -> None:
     """Whatever the replicas said of themselves: two groups at different configurations."""
 
     async def main() -> None:
@@ -251,11 +253,11 @@ def test_a_cut_that_does_not_fit_together_is_found_on_the_rows() -> None:
         transport = cluster.network.transport(Address("operator"))
         first, second = Memory(), Memory()
         taker = BackupCreator(transport, admin, RateLimit(1e9), lambda _: None)
-        one = await taker.take(first, settle_seconds=5.0)
+        one = await taker.read_cut(first, settle_seconds=5.0)
         await admin.move(
             ShardId(0), GroupId(2 if one.contents[GroupId(1)].phases[0][0] == 0 else 1)
         )
-        two = await taker.take(second, settle_seconds=10.0)
+        two = await taker.read_cut(second, settle_seconds=10.0)
 
         assert two.number == one.number + 1
         torn = {**two.contents, GroupId(1): one.contents[GroupId(1)]}
@@ -275,7 +277,7 @@ def test_a_cut_that_does_not_fit_together_is_found_on_the_rows() -> None:
     run(main())
 
 
-def test_a_manifest_is_read_as_it_was_written() -> None:
+def test_manifest_round_trips_and_detects_corruption() -> None:
     group = GroupFile(
         gid=0, uuid="00" * 16, index=7, term=2, newest_term=3, nodes=("n1",), rows=1, keys=0,
         sessions=0, bytes=10, sha256="00" * 32,

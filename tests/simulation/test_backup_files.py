@@ -11,8 +11,8 @@ from raft.types import EntryId, GroupId, Index, Term
 from shardctrler.types import ShardId
 from shardkv.backup.create import BackupCreator, ConsistentCut
 from shardkv.client.recipes.files import Files
-from shardkv.protocol.files import chunk_key, decode_head, is_head, unseal
-from shardkv.statemachine.rows import prefix_of
+from shardkv.protocol.files import chunk_key, decode_chunk, decode_head, is_head
+from shardkv.statemachine.rows import copy_prefix
 from shardkv.util.backoff import RateLimit
 from tests.simulation.test_backup import Memory, Rows, scene
 from tests.support.seeds import some
@@ -30,7 +30,7 @@ class WithLives(Rows):
 
     def write(self, batch) -> None:  # type: ignore[no-untyped-def]
         super().write(batch)
-        skip = len(prefix_of(ShardId(0), 0)) + 1  # type: ignore[arg-type]
+        skip = len(copy_prefix(ShardId(0), 0)) + 1  # type: ignore[arg-type]
         self.lives |= {
             key[skip:] for key, _ in batch if key[:1] == b"s" and key[skip - 1 : skip] == LIFE
         }
@@ -54,17 +54,17 @@ def files_in(cut: ConsistentCut, memory: Memory) -> int:
         for number in range(head.chunks):
             key = chunk_key(head.id, number)
             assert key not in lives, "it would end after a restore"
-            content += unseal(key, kept[key], head.length(number))
+            content += decode_chunk(key, kept[key], head.length(number))
         assert content == DATA[: head.size]
     return len(heads)
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(5)))
-def test_a_backup_has_whole_files_whatever_is_written_meanwhile(seed: int) -> None:
+def test_backup_has_only_complete_files_under_concurrent_writes(seed: int) -> None:
     async def main() -> None:
         cluster = scene(f"files/{seed}")
-        clerk, admin = await cluster.begin()
+        clerk, admin = await cluster.bootstrap()
         files, rng, ended = Files(clerk, lambda: 0, Random(seed)), Random(seed), False
 
         async def write(name: str) -> None:
@@ -82,7 +82,7 @@ def test_a_backup_has_whole_files_whatever_is_written_meanwhile(seed: int) -> No
         for _ in range(3):
             memory = Memory()
             taker = BackupCreator(transport, admin, RateLimit(1e9), lambda _: None)
-            found += files_in(await taker.take(memory, settle_seconds=20.0), memory)
+            found += files_in(await taker.read_cut(memory, settle_seconds=20.0), memory)
             await asyncio.sleep(rng.uniform(0, 1))
         ended = True
         await asyncio.gather(*writing)

@@ -12,7 +12,7 @@ from shardctrler.errors import ShardCtrlerError
 from shardkv.backup.create import BackupCreator, BackupFailed
 from shardkv.util.backoff import RateLimit
 from simulator.nemesis import Nemesis
-from simulator.transfers import OPENING, TransferProcesses, Transfers, list_of
+from simulator.transfers import OPENING_BALANCE, BankClients, BankWorkload, list_of
 from tests.simulation.test_backup import Memory, keys_in, scene
 from tests.support.seeds import some
 
@@ -29,16 +29,18 @@ def taken(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int:
         await cluster.start()
         witness, controller = cluster.client()
         await controller.join([cluster.joining(gid) for gid in cluster.gids[:2]])
-        tellers = TransferProcesses(cluster, 4)
-        transfers = Transfers(tellers.clerks, Chance(name).rng("transfers"), heir=tellers.heir)
-        await transfers.open()
+        tellers = BankClients(cluster, 4)
+        transfers = BankWorkload(
+            tellers.clerks, Chance(name).rng("transfers"), respawn=tellers.respawn
+        )
+        await transfers.open_accounts()
         asking = asyncio.ensure_future(transfers.run())
         await asyncio.sleep(1.0)
         nemesis = Nemesis(
             cluster, list(faults), Chance(name).rng("faults"), pause_max=0.5,
             election_seconds=cluster.raft.election_seconds_max, acknowledged=lambda: 0,
         )  # fmt: skip
-        striking = asyncio.ensure_future(nemesis.strike(1000.0))
+        striking = asyncio.ensure_future(nemesis.inject(1000.0))
         transport = cluster.network.transport(Address("operator"))
         lists = [list_of(account) for account in transfers.accounts]
         kept: list[dict[bytes, list[str]]] = []
@@ -46,12 +48,12 @@ def taken(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int:
             memory = Memory()
             taker = BackupCreator(transport, controller, RateLimit(10**9), lambda _: None)
             try:
-                cut = await taker.take(memory, settle_seconds=10.0)
+                cut = await taker.read_cut(memory, settle_seconds=10.0)
             except (BackupFailed, ShardCtrlerError):
                 continue
             rows = keys_in(cut, memory)
             balances = [int(rows[account]) for account in transfers.accounts]
-            assert sum(balances) == OPENING * len(balances), ("X7", balances)
+            assert sum(balances) == OPENING_BALANCE * len(balances), ("X7", balances)
             kept.append({list_: rows.get(list_, b"").decode().split() for list_ in lists})
             await asyncio.sleep(0.3)
         striking.cancel()
@@ -61,7 +63,7 @@ def taken(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int:
         assert len(transfers.steps) > before, "transactions go on"
         transfers.stop()
         await asking
-        await transfers.judge(witness)
+        await transfers.check(witness)
         cluster.observer.finish()
         for backup in kept:
             for step in transfers.steps:
@@ -81,7 +83,7 @@ def test_a_backup_has_all_of_a_transaction_or_none(seed: int) -> None:
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", range(6))
-def test_so_it_has_although_leaders_fail(seed: int) -> None:
+def test_backup_keeps_transactions_atomic_across_failovers(seed: int) -> None:
     assert taken(seed, faults=FAULTS) >= 1
 
 
@@ -91,12 +93,12 @@ def nobody_stands_still(patch: pytest.MonkeyPatch) -> None:
     async def broken(self: BackupCreator, *_: object) -> dict[object, object]:
         return {}
 
-    patch.setattr(BackupCreator, "_stand_still", broken)
+    patch.setattr(BackupCreator, "_pause_transactions", broken)
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("shortcut", [nobody_stands_still])
-def test_a_shortcut_is_found(
+def test_checker_detects_partial_transaction_in_backup(
     shortcut: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shortcut(monkeypatch)

@@ -24,7 +24,7 @@ ONE, TWO = GroupId(1), GroupId(2)
 
 
 @pytest.mark.slow
-def test_many_large_ones_at_once_are_all_done() -> None:
+def test_concurrent_transactions_exceeding_a_frame_all_commit() -> None:
     """Together they are more than a frame may hold, whichever step they take."""
 
     async def main() -> None:
@@ -46,7 +46,7 @@ def test_many_large_ones_at_once_are_all_done() -> None:
 
 
 @pytest.mark.patches
-def test_a_client_has_a_bound_on_what_it_has_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_limits_in_flight_transaction_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each one that is done, or refused, makes room."""
     monkeypatch.setattr(shared_state, "OPERATIONS_BYTES_MAX", 10_000)
 
@@ -68,7 +68,7 @@ def test_a_client_has_a_bound_on_what_it_has_in_flight(monkeypatch: pytest.Monke
 
 @pytest.mark.slow
 @pytest.mark.patches
-def test_a_home_that_has_its_fill_of_outcomes_is_told_what_it_may_forget(
+def test_client_frees_outcomes_promptly_when_coordinator_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """As a rule once a second. Many clients with one home would wait for that again and again."""
@@ -99,7 +99,7 @@ def test_a_home_that_has_its_fill_of_outcomes_is_told_what_it_may_forget(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("what", ["the group is late", "its node has its fill"])
-def test_only_what_frees_keys_is_let_in_by_whoever_has_too_much_to_do(what: str) -> None:
+def test_overloaded_group_admits_only_steps_that_release_locks(what: str) -> None:
     """What comes in the same frame would be more of what there is too much of."""
 
     async def main() -> None:

@@ -28,7 +28,7 @@ def played(story: Callable[[SimCluster, Clerk, Clerk], Awaitable[None]], seed: i
 
     async def main() -> None:
         cluster = SimCluster(Chance(f"cache/{seed}"), nodes=3, groups=1)
-        clients = await cluster.begin(), cluster.client()
+        clients = await cluster.bootstrap(), cluster.client()
         await story(cluster, clients[0][0], clients[1][0])
         for clerk, controller in clients:
             await clerk.close()
@@ -37,7 +37,7 @@ def played(story: Callable[[SimCluster, Clerk, Clerk], Awaitable[None]], seed: i
     run(main(), seed=seed)
 
 
-def test_a_key_is_read_once_until_somebody_changes_it() -> None:
+def test_key_is_cached_until_it_changes() -> None:
     async def story(cluster: SimCluster, kv: Clerk, other: Clerk) -> None:
         await other.put("config/colour", "blue")
         async with kv.cache("config/", max_age=HOUR) as config:
@@ -62,7 +62,7 @@ def test_a_key_is_read_once_until_somebody_changes_it() -> None:
     played(story)
 
 
-def test_cut_off_it_answers_until_its_values_are_too_old() -> None:
+def test_cache_serves_during_outage_until_max_age() -> None:
     async def story(cluster: SimCluster, kv: Clerk, _: Clerk) -> None:
         await kv.put("a", "1")
         cache = await kv.cache("", max_age=5)
@@ -79,7 +79,7 @@ def test_cut_off_it_answers_until_its_values_are_too_old() -> None:
     played(story)
 
 
-def test_it_keeps_to_its_room_and_keeps_what_is_used() -> None:
+def test_cache_respects_size_limit_and_keeps_hot_keys() -> None:
     async def story(_: SimCluster, kv: Clerk, __: Clerk) -> None:
         await kv.put_many({f"{number:02}": "x" * 1000 for number in range(30)})
         cache = await kv.cache("", mib=10 * (ENTRY_BYTES + 1002) / MIB, max_age=HOUR)
@@ -127,7 +127,7 @@ def with_a_deaf_watch(story: Callable[[Cache, Clerk, asyncio.Event], Awaitable[N
 
 
 @pytest.mark.patches
-def test_a_key_that_came_and_went_unheard_is_not_kept() -> None:
+def test_key_created_and_deleted_without_event_is_not_cached() -> None:
     async def story(cache: Cache, other: Clerk, answers: asyncio.Event) -> None:
         answers.set()
         await other.put("a", "1")
@@ -139,7 +139,7 @@ def test_a_key_that_came_and_went_unheard_is_not_kept() -> None:
 
 @pytest.mark.patches
 @pytest.mark.parametrize("waits", [True, False])
-def test_what_was_read_before_its_own_write_is_not_shown_after_it(waits: bool) -> None:
+def test_in_flight_read_does_not_hide_own_later_write(waits: bool) -> None:
     async def story(cache: Cache, _: Clerk, answers: asyncio.Event) -> None:
         before = asyncio.create_task(cache.get("a"))
         await asyncio.sleep(1)
@@ -155,7 +155,7 @@ def test_what_was_read_before_its_own_write_is_not_shown_after_it(waits: bool) -
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", range(4))
-def test_no_key_goes_back_own_writes_are_seen_and_in_the_end_all_is_right(seed: int) -> None:
+def test_cache_is_monotonic_reads_own_writes_and_converges(seed: int) -> None:
     """Messages overtake each other, so reads, writes and news meet in all orders. Keys that come
     and go are the hard ones: a watch may skip both."""
 

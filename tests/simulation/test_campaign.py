@@ -20,7 +20,7 @@ from simulator import cli
 from simulator.history import History
 from simulator.observer import InvariantBroken
 from simulator.outcome import Outcome
-from simulator.scenario import Played, ScenarioConfig, command_of
+from simulator.scenario import Played, ScenarioConfig, replay_command
 from tests.support.seeds import release_except
 
 
@@ -49,7 +49,7 @@ class Threads:
 
 
 @pytest.mark.release
-def test_a_run_that_failed_counts_although_the_time_was_up_before_a_longer_one_ended(
+def test_failure_is_reported_when_budget_ends_during_earlier_seed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     now, others_are_over = [0.0], Event()
@@ -74,7 +74,7 @@ def test_a_run_that_failed_counts_although_the_time_was_up_before_a_longer_one_e
 
 @pytest.mark.slow
 @pytest.mark.parametrize("jobs", release_except([1, 2], 2))
-def test_a_kept_seed_that_failed_is_played_again_with_its_own_flags(
+def test_failed_corpus_seed_is_replayed_with_its_own_flags(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path, jobs: int
 ) -> None:
     """Although the same seed comes again later, with other flags."""
@@ -96,7 +96,7 @@ def test_a_kept_seed_that_failed_is_played_again_with_its_own_flags(
 
 
 @pytest.mark.slow
-def test_a_failure_of_a_seed_that_is_a_word_is_shrunk(
+def test_failure_with_string_seed_is_shrunk(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def play(seed: int | str, config: ScenarioConfig, **_: Any) -> tuple[Outcome, History]:
@@ -118,7 +118,7 @@ def test_a_failure_of_a_seed_that_is_a_word_is_shrunk(
 
 
 @pytest.mark.slow
-def test_a_run_that_does_not_repeat_is_played_twice_again(
+def test_replay_of_nondeterministic_seed_runs_it_twice(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """One run alone is right, and would say so."""
@@ -163,7 +163,7 @@ def test_fault_flags_accept_the_names_of_earlier_releases(old: str, new: str) ->
         ["--seed", "7", "--topology", "T2", "--faults", "none", "--also", "death"],
     ],
 )
-def test_a_printed_command_plays_what_was_played(
+def test_printed_replay_command_reproduces_the_config(
     monkeypatch: pytest.MonkeyPatch, flags: list[str]
 ) -> None:
     played: list[tuple[int | str, ScenarioConfig]] = []
@@ -176,7 +176,7 @@ def test_a_printed_command_plays_what_was_played(
 
     monkeypatch.setattr(cli, "play", play)
     cli.simulate(parser().parse_args(["simulate", *flags]))
-    cli.simulate(parser().parse_args(shlex.split(command_of(*played[0]))[3:]))
+    cli.simulate(parser().parse_args(shlex.split(replay_command(*played[0]))[3:]))
 
     assert played[0] == played[1]
 
@@ -185,9 +185,7 @@ def test_a_printed_command_plays_what_was_played(
     "flags",
     ["--clients 0", "--seconds nan", "--minutes -1", "--seeds 1..2 --jobs 0", "--budget soon"],
 )
-def test_a_run_that_cannot_be_right_is_not_begun(
-    capsys: pytest.CaptureFixture[str], flags: str
-) -> None:
+def test_invalid_numeric_flags_are_rejected(capsys: pytest.CaptureFixture[str], flags: str) -> None:
     """A run without clients, for example, must be a usage error rather than a cluster failure."""
     with pytest.raises(SystemExit) as refused:
         parser().parse_args(["simulate", *flags.split()])
@@ -197,7 +195,7 @@ def test_a_run_that_cannot_be_right_is_not_begun(
 
 
 @pytest.mark.parametrize("flag", ["--trace", "--history", "--transactions"])
-def test_a_file_that_cannot_be_written_is_told_before_the_run(
+def test_unwritable_output_file_is_reported_before_the_run(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path, flag: str
 ) -> None:
     monkeypatch.delattr(cli, "play")

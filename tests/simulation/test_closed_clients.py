@@ -13,7 +13,7 @@ from simulator.cluster import SimCluster
 
 
 @pytest.mark.parametrize(("step", "known"), [("prepare", Unavailable), ("commit", OutcomeUnknown)])
-def test_a_transaction_under_way_ends_with_an_error_of_the_store(
+def test_closing_client_fails_in_flight_transaction_with_store_error(
     step: str, known: type[ShardKVError]
 ) -> None:
     async def main() -> None:

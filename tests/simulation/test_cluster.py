@@ -22,7 +22,7 @@ from raft.types import GroupId
 from shardkv.client.engine.operation import Pending
 from shardkv.migration.peers import Peers
 from shardkv.protocol.commands import COPY_END, Install, Mutation
-from shardkv.protocol.migration import SettledReply
+from shardkv.protocol.migration import TakeoverReply
 from shardkv.server.group import ProposalFilter
 from shardkv.server.group_machine import GroupStateMachine
 from shardkv.statemachine.change_log import ChangeTrackingRows
@@ -37,7 +37,7 @@ from simulator.knobs import Knobs
 from simulator.linearizability import NotLinearizable, check_list
 from simulator.nemesis import FAULTS, RARE_FAULTS
 from simulator.outcome import Outcome
-from simulator.scenario import Played, ScenarioConfig, drawn_faults, play
+from simulator.scenario import Played, ScenarioConfig, draw_faults, play
 from simulator.workload import Workload, WorkloadConfig
 from tests.support.seeds import some
 
@@ -47,22 +47,22 @@ SEEDS = range(1, 7)
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", some(SEEDS, 2))
-def test_nothing_is_lost_doubled_or_stale(seed: int) -> None:
+def test_no_lost_writes_duplicates_or_stale_reads_under_faults(seed: int) -> None:
     outcome, _ = play(seed, ScenarioConfig(seconds=8.0))
 
     assert outcome.acknowledged > 50, "a run in which nobody is answered shows nothing"
     assert outcome.checks > 1000, "a run that checked nothing shows nothing"
 
 
-def test_every_kind_of_fault_strikes_in_some_seed() -> None:
-    drawn = {fault for seed in range(1, 21) for fault in drawn_faults(seed)}
+def test_every_fault_kind_is_drawn_by_some_seed() -> None:
+    drawn = {fault for seed in range(1, 21) for fault in draw_faults(seed)}
 
     assert drawn - set(RARE_FAULTS) == {*FAULTS, "overload", "jump"}
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("topology", some(["T1", "T0", "T2", "T4"]))
-def test_a_seed_is_a_run(topology: str) -> None:
+def test_same_seed_reproduces_the_run(topology: str) -> None:
     """H2: the same seed, twice in one process, to the last digit."""
     config = ScenarioConfig(seconds=2.0, topology=topology)
 
@@ -88,7 +88,7 @@ def cut_off_the_leader(seed: int) -> int:
         key = workload.lists[0]
         loop = asyncio.get_running_loop()
         for client in range(6):
-            await workload.ask(client, Kind.GET, key, None)
+            await workload.execute(client, Kind.GET, key, None)
         until = loop.time() + 3.0
 
         async def ask(client: int, kind: Kind) -> None:
@@ -96,7 +96,7 @@ def cut_off_the_leader(seed: int) -> int:
             while loop.time() < until:
                 number += 1
                 value = b"%d.%d " % (client, number) if kind is Kind.APPEND else None
-                await workload.ask(client, kind, key, value)
+                await workload.execute(client, kind, key, value)
                 await asyncio.sleep(0.003)
 
         leader = cluster.leader(cluster.gids[0])
@@ -106,8 +106,8 @@ def cut_off_the_leader(seed: int) -> int:
         kinds = [Kind.GET] * 4 + [Kind.APPEND] * 2
         await asyncio.gather(*[ask(client, kind) for client, kind in enumerate(kinds)])
         cluster.network.heal()
-        last = await workload.ask(0, Kind.GET, key, None, 10.0)
-        check_list(history.of(key), last.value)
+        last = await workload.execute(0, Kind.GET, key, None, 10.0)
+        check_list(history.for_key(key), last.value)
         for clerk, controller in pairs:
             await clerk.close()
             await controller.close()
@@ -126,7 +126,7 @@ def test_a_leader_cut_off_from_its_group_answers_no_stale_read(seed: int) -> Non
 
 
 @pytest.mark.release
-def test_a_seed_is_a_run_in_any_process(tmp_path: Path) -> None:
+def test_seed_reproduces_the_same_run_in_any_process(tmp_path: Path) -> None:
     """H2: trace and history to the last byte, whatever order sets of strings have there."""
     said = []
     for seed in ("1", "2"):
@@ -148,7 +148,7 @@ def test_a_seed_is_a_run_in_any_process(tmp_path: Path) -> None:
 
 
 @pytest.mark.release
-def test_a_campaign_tells_the_same_stories_with_any_number_of_processes() -> None:
+def test_campaign_results_are_independent_of_process_count() -> None:
     """H2: in one process or several, whatever order sets of strings have there."""
     said = []
     for jobs, seed in (("1", "1"), ("2", "2")):
@@ -175,15 +175,15 @@ def plays(seeds: range, config: ScenarioConfig | None = None) -> Iterator[Outcom
 
 
 @pytest.mark.release
-def test_a_clerk_that_repeats_under_a_new_number_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retry_with_new_sequence_number_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def forgetful(pending: Pending) -> object:
         session = pending.session
-        if pending.sent > 1 and session is not None:
-            pending.seq = session.take(session.used) or pending.seq
+        if pending.send_count > 1 and session is not None:
+            pending.seq = session.allocate_seq(session.last_used) or pending.seq
         return original(pending)
 
-    original = Pending.wire
-    monkeypatch.setattr(Pending, "wire", forgetful)
+    original = Pending.to_wire
+    monkeypatch.setattr(Pending, "to_wire", forgetful)
 
     with pytest.raises(Played, match=r"C3: .* twice"):
         list(plays(range(10), ScenarioConfig(faults=("loss", "crash", "clients"))))
@@ -202,26 +202,26 @@ def test_reads_without_a_barrier_are_caught(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.release
-def test_a_source_that_drops_before_it_is_told_to_is_caught(
+def test_source_dropping_shard_too_early_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """S8. The copy is gone before it was taken, so the destination waits for ever."""
 
-    async def hasty(peers: Peers, gid: GroupId, shard: int, number: int) -> SettledReply:
-        return SettledReply(True, number)
+    async def hasty(peers: Peers, gid: GroupId, shard: int, number: int) -> TakeoverReply:
+        return TakeoverReply(True, number)
 
-    monkeypatch.setattr(Peers, "settled", hasty)
+    monkeypatch.setattr(Peers, "query_takeover", hasty)
 
     with pytest.raises(Played, match=r"S8: .* dropped shard"):
         list(plays(range(5), ScenarioConfig(seconds=6.0, faults=("changes", "loss"))))
 
 
 @pytest.mark.slow
-def test_an_answer_that_calls_an_unknown_write_undone_is_caught(
+def test_unknown_outcome_reported_as_failure_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """C4: definite errors tell the truth."""
-    monkeypatch.setattr(Pending, "unknown", property(lambda pending: False))
+    monkeypatch.setattr(Pending, "maybe_applied", property(lambda pending: False))
 
     with pytest.raises(Played, match=r"C4: .* reported as failed but took effect"):
         list(plays(range(10), ScenarioConfig(faults=("loss", "isolate", "deadlines"))))
@@ -240,9 +240,7 @@ def test_a_frozen_shard_that_still_takes_writes_is_caught(monkeypatch: pytest.Mo
 
     original = StoreMachine._mutate
     monkeypatch.setattr(StoreMachine, "_mutate", served)
-    monkeypatch.setattr(
-        ProposalFilter, "refusal", lambda door, command, *, has_disk_space=True: None
-    )
+    monkeypatch.setattr(ProposalFilter, "check", lambda door, command, *, has_disk_space=True: None)
 
     config = ScenarioConfig(seconds=6.0, topology="T1", faults=("changes", "loss", "isolate"))
 
@@ -251,7 +249,7 @@ def test_a_frozen_shard_that_still_takes_writes_is_caught(monkeypatch: pytest.Mo
 
 
 @pytest.mark.release
-def test_a_shard_that_comes_without_its_sessions_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shard_migrated_without_its_sessions_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def forgetful(machine: StoreMachine, held: HeldShard, install: Install, rows: Rows) -> Answer:
         answer = original(machine, held, install, rows)
         prefix = machine._shards[install.shard].prefix + SESSIONS
@@ -269,7 +267,7 @@ def test_a_shard_that_comes_without_its_sessions_is_caught(monkeypatch: pytest.M
 
 
 @pytest.mark.release
-def test_a_delete_without_its_change_row_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_untracked_delete_during_transfer_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """H01: the row stays at the destination, which had copied it before."""
     monkeypatch.setattr(ChangeTrackingRows, "delete", lambda self, key: self._rows.delete(key))
     config = ScenarioConfig(
@@ -295,13 +293,13 @@ def healthy(seconds_of_load: float = 2.0) -> tuple[History, float]:
         pairs = [cluster.client() for _ in range(6)]
         _, admin = pairs[0]
         await admin.join([cluster.joining(gid) for gid in cluster.gids[:2]])
-        config = WorkloadConfig(pairs=0, apart=0)
+        config = WorkloadConfig(pairs=0, cross_shard_pairs=0)
         workload = Workload([clerk for clerk, _ in pairs], Random(1), config, history)
         asking = asyncio.ensure_future(workload.run())
         await asyncio.sleep(seconds_of_load)
         number = await admin.join([cluster.joining(cluster.gids[2])])
         joined = asyncio.get_running_loop().time()
-        while not cluster.quiet(number):  # noqa: ASYNC110 - nothing announces it
+        while not cluster.is_stable_at(number):  # noqa: ASYNC110 - nothing announces it
             await asyncio.sleep(0.01)
         settled = asyncio.get_running_loop().time() - joined
         await asyncio.sleep(seconds_of_load)
@@ -326,7 +324,7 @@ def test_a_group_that_joins_serves_its_shards_within_a_second() -> None:
 
 
 @pytest.mark.slow
-def test_shards_that_do_not_move_are_served_throughout() -> None:
+def test_unmoved_shards_stay_available_during_migration() -> None:
     """S11. The first two groups keep most of their shards; no operation there notices."""
     history, _ = healthy()
 
@@ -335,7 +333,7 @@ def test_shards_that_do_not_move_are_served_throughout() -> None:
 
 
 @pytest.mark.slow
-def test_an_idle_cluster_only_beats() -> None:
+def test_idle_cluster_makes_only_periodic_calls() -> None:
     """L6: no question is repeated for ever by a cluster with nothing to do."""
 
     async def main() -> tuple[int, int]:
@@ -344,7 +342,7 @@ def test_an_idle_cluster_only_beats() -> None:
         clerk, admin = cluster.client()
         number = await admin.join([cluster.joining(gid) for gid in cluster.gids])
         await clerk.put("key", "value")
-        while not cluster.quiet(number):  # noqa: ASYNC110 - nothing announces it
+        while not cluster.is_stable_at(number):  # noqa: ASYNC110 - nothing announces it
             await asyncio.sleep(0.1)
         await asyncio.sleep(5.0)
         before = cluster.network.counts.calls

@@ -10,7 +10,7 @@ from simulator.cluster import SimCluster
 from simulator.scenario import has_majority
 
 
-def test_a_membership_counts_also_while_all_who_hold_it_are_down() -> None:
+def test_has_majority_uses_membership_of_crashed_replicas() -> None:
     """A group needs a majority of its voters even while none of its replicas is running."""
 
     async def main() -> None:
@@ -27,7 +27,7 @@ def test_a_membership_counts_also_while_all_who_hold_it_are_down() -> None:
     run(main())
 
 
-def test_a_replica_that_is_being_made_when_its_node_dies_is_given_up() -> None:
+def test_replica_creation_fails_when_its_node_crashes() -> None:
     """The disk of a crashed node never completes a sync, so the caller must not wait for it."""
 
     async def main() -> bool:
@@ -39,12 +39,12 @@ def test_a_replica_that_is_being_made_when_its_node_dies_is_given_up() -> None:
         asyncio.get_running_loop().call_later(0.5, node.crash)
         record = ReplicaRecord(gid, cluster.uuids[gid], ReplicaId(9), 1)
         async with asyncio.timeout(5.0):
-            return await node.create(record)
+            return await node.create_replica(record)
 
     assert not run(main())
 
 
-def test_rows_outlive_the_drop_of_their_replica_until_it_is_durable() -> None:
+def test_rows_of_dropped_replica_stay_until_drop_is_durable() -> None:
     """Otherwise a crash could keep the deletes but lose the drop, and the node would refuse to
     start with a log whose state is missing."""
 
@@ -58,7 +58,7 @@ def test_rows_outlive_the_drop_of_their_replica_until_it_is_durable() -> None:
         assert node.host is not None
         rows = node.host._data_disk
         node.drive.stall()
-        dropping = asyncio.ensure_future(node.drop(gid))
+        dropping = asyncio.ensure_future(node.drop_replica(gid))
         await asyncio.sleep(2.0)
         before = sum(1 for _ in rows.range(b"", b"\xff"))
         node.drive.heal()

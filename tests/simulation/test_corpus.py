@@ -4,31 +4,31 @@ from pathlib import Path
 
 import pytest
 
-from simulator.cli import _faults, run_seed
+from simulator.cli import _parse_faults, run_seed
 from simulator.corpus import SEEDS_MAX, BadCorpus, CorpusEntry, read_corpus
 from simulator.scenario import ScenarioConfig
 from tests.support.seeds import some
 
 CORPUS = Path(__file__).with_name("corpus.txt")
-KEPT = read_corpus(CORPUS, _faults)
+KEPT = read_corpus(CORPUS, _parse_faults)
 
 
 @pytest.mark.release
 @pytest.mark.parametrize(
     "kept", some(reversed(KEPT)), ids=lambda kept: f"{kept.seed}-{kept.found[:24]}"
 )
-def test_what_was_found_once_stays_mended(kept: CorpusEntry) -> None:
+def test_corpus_seeds_still_pass(kept: CorpusEntry) -> None:
     """The newest ones first; `make ci-sim` plays them all."""
     result = run_seed(kept.seed, kept.config)
 
     assert not result.failure, f"it once found: {kept.found}\nnow: {result.failure}"
 
 
-def test_a_line_holds_a_seed_its_flags_and_what_it_found(tmp_path: Path) -> None:
+def test_corpus_line_parses_to_seed_flags_and_finding(tmp_path: Path) -> None:
     file = tmp_path / "corpus.txt"
     file.write_text("# a remark\n\n7 --faults loss,crash --topology T4 --seconds 2 # L1: why\n")
 
-    (kept,) = read_corpus(file, _faults)
+    (kept,) = read_corpus(file, _parse_faults)
 
     wanted = ScenarioConfig(seconds=2.0, topology="T4", faults=("loss", "crash"))
     assert kept == CorpusEntry(7, wanted, "L1: why")
@@ -44,11 +44,11 @@ def test_a_line_holds_a_seed_its_flags_and_what_it_found(tmp_path: Path) -> None
         ("\n".join(["7 # L1"] * (SEEDS_MAX + 1)), "exceed the limit of 200"),
     ],
 )
-def test_a_line_that_cannot_be_played_is_named(tmp_path: Path, line: str, says: str) -> None:
+def test_invalid_corpus_line_is_reported(tmp_path: Path, line: str, says: str) -> None:
     file = tmp_path / "corpus.txt"
     file.write_text(line + "\n")
 
     with pytest.raises(BadCorpus, match=r"corpus\.txt") as refused:
-        read_corpus(file, _faults)
+        read_corpus(file, _parse_faults)
 
     assert says in str(refused.value)

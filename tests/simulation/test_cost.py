@@ -111,7 +111,7 @@ def cost_of(operation: Callable[[Clerk, int], Awaitable[object]]) -> Cost:
     ],
     ids=["a put", "a linearizable get"],
 )
-def test_an_operation_costs_no_more_than_it_did(
+def test_operation_cost_stays_within_budget(
     operation: Callable[[Clerk, int], Awaitable[object]], most: Cost
 ) -> None:
     cost = cost_of(operation)

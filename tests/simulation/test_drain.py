@@ -23,7 +23,7 @@ from shardctrler.node_states import NodeState, is_migrated, states_in
 from shardctrler.types import CONTROLLER
 from shardkv.admin import configuration
 from shardkv.admin.bootstrap import GroupSpec
-from shardkv.admin.cordons import NodeCordoned, cordoning, uncordoning
+from shardkv.admin.cordons import NodeCordoned, states_after_cordon, states_after_uncordon
 from shardkv.admin.drain import Drain
 from shardkv.admin.operator import ChangeAborted, MembersRefused, Operator, UnknownNode
 from shardkv.admin.relocation import Relocation
@@ -38,7 +38,7 @@ from tests.simulation.test_moving_replicas import holds, known, until, voters
 from tests.support.seeds import some
 
 ACTIVE, CORDONED, DRAINING, DRAINED, VACATED = NodeState
-HEALING = HealPolicy(grace_seconds=8.0, close_seconds=2.0, new_seconds=2.0)
+HEALING = HealPolicy(grace_seconds=8.0, colocated_seconds=2.0, stable_seconds=2.0)
 NO_HEALING = replace(HEALING, heal=False)
 GIDS = (CONTROLLER, GroupId(1))
 
@@ -59,7 +59,7 @@ class Scene:
     async def drain(self, *nodes: str, seconds: float = 60.0) -> dict[str, dict[int, str]]:
         """Run the command with a controller session of its own."""
         clerk, client = self.cluster.client()
-        tell = self.cluster.observer.tell
+        tell = self.cluster.observer.trace
         try:
             drain = Drain(client, self.transport, nodes, deadline=now() + seconds, progress=tell)
             return await drain.run()
@@ -68,12 +68,12 @@ class Scene:
             await client.close()
 
     async def relocation(self) -> Relocation:
-        return await Relocation.prepared(
-            self.admin, self.transport, reaching=10, deadline=now() + 30, progress=lambda _: None
+        return await Relocation.create(
+            self.admin, self.transport, timeout=10, deadline=now() + 30, progress=lambda _: None
         )
 
     async def join(self, gid: int, *nodes: str) -> None:
-        await configuration.join(
+        await configuration.join_groups(
             self.admin, self.transport, [GroupSpec(gid, nodes)], deadline=now() + 30, progress=print
         )
 
@@ -85,10 +85,10 @@ class Scene:
         )
 
     async def cordon(self, *nodes: str) -> None:
-        await self.admin.set_node_states(partial(cordoning, nodes=nodes))
+        await self.admin.set_node_states(partial(states_after_cordon, nodes=nodes))
 
     async def uncordon(self, *nodes: str) -> None:
-        await self.admin.set_node_states(partial(uncordoning, nodes=nodes))
+        await self.admin.set_node_states(partial(states_after_uncordon, nodes=nodes))
 
     async def states(self) -> dict[str, NodeState]:
         """Return the states of the nodes that are not active."""
@@ -117,7 +117,7 @@ class Scene:
     def plan(self) -> str:
         leader = self.cluster.leader(CONTROLLER)
         assert leader is not None and leader.healer is not None
-        return "\n".join(leader.healer.report().why)
+        return "\n".join(leader.healer.health_report().why)
 
 
 def play(
@@ -192,7 +192,7 @@ def test_overlapping_drains_leave_both_nodes_empty(seed: int, policy: HealPolicy
     play(story, "-----", policy, seed=seed)
 
 
-def test_healing_finishes_the_drain_of_a_dead_command_across_a_failover() -> None:
+def test_healer_finishes_interrupted_drain_across_failover() -> None:
     async def story(scene: Scene) -> None:
         command = asyncio.ensure_future(scene.drain("n2"))
         await scene.reaches(n2=DRAINING)
@@ -322,9 +322,9 @@ def test_no_command_places_anything_on_a_cordoned_node() -> None:
         await scene.cordon("n2", "n4")
         ctl = await scene.relocation()
         commands: list[Coroutine[Any, Any, None]] = [
-            ctl.carry_out([MemberChange(1, ("n4",))]),
-            ctl.carry_out(await ctl.replacements("n3", "n4")),
-            ctl.transfer(1, "n2"),
+            ctl.apply_changes([MemberChange(1, ("n4",))]),
+            ctl.apply_changes(await ctl.plan_replacement("n3", "n4")),
+            ctl.transfer_leadership(1, "n2"),
             scene.join(2, "n1", "n3", "n4"),
         ]
         for command in commands:
@@ -341,7 +341,7 @@ def test_no_command_places_anything_on_a_cordoned_node() -> None:
 
         await scene.uncordon("n4")
 
-        await (await scene.relocation()).carry_out([MemberChange(1, ("n4",))])
+        await (await scene.relocation()).apply_changes([MemberChange(1, ("n4",))])
 
     play(story, "----")
 
@@ -404,9 +404,9 @@ def test_healing_does_not_use_a_drained_node_until_it_is_uncordoned() -> None:
     play(story, "----")
 
 
-def test_a_node_that_the_cluster_emptied_replaces_a_dead_node_of_its_zone() -> None:
+def test_auto_vacated_node_replaces_dead_node_in_its_zone() -> None:
     async def story(scene: Scene) -> None:
-        await scene.admin.let_grow(True)
+        await scene.admin.set_auto_grow(True)
         await scene.settles_on("n1", "n3", "n4")
 
         scene.nodes["n1"].crash()
@@ -418,7 +418,7 @@ def test_a_node_that_the_cluster_emptied_replaces_a_dead_node_of_its_zone() -> N
 
 def test_a_zone_that_returns_during_a_failover_gets_its_replicas_back() -> None:
     async def story(scene: Scene) -> None:
-        await scene.admin.let_grow(True)
+        await scene.admin.set_auto_grow(True)
         scene.nodes["n3"].crash()
         await scene.settles_on("n1", "n2", "n4")
         await scene.nodes["n3"].start()
@@ -434,7 +434,7 @@ def test_nodes_that_were_drained_and_forgotten_get_a_group_when_they_return(tool
     async def story(scene: Scene) -> None:
         old = ("n1", "n2", "n3")
         await scene.drain(*old)
-        await scene.admin.let_grow(True)
+        await scene.admin.set_auto_grow(True)
         await asyncio.sleep(6)
         assert not any(holds(scene.cluster, node) for node in old)
         for node in map(NodeId, old):
@@ -457,15 +457,15 @@ def test_nodes_that_were_drained_and_forgotten_get_a_group_when_they_return(tool
 def test_a_replaced_node_stays_empty_until_a_command_names_it() -> None:
     async def story(scene: Scene) -> None:
         ctl = await scene.relocation()
-        await ctl.carry_out(await ctl.replacements("n3", "n4"))
-        await ctl.vacated("n3")
-        await scene.admin.let_grow(True)
+        await ctl.apply_changes(await ctl.plan_replacement("n3", "n4"))
+        await ctl.mark_vacated("n3")
+        await scene.admin.set_auto_grow(True)
         await scene.fail_over()
         await asyncio.sleep(8)
         assert await scene.states() == {"n3": VACATED} and holds(scene.cluster, "n3") == []
 
         ctl = await scene.relocation()
-        await ctl.carry_out(await ctl.replacements("n4", "n3"))
+        await ctl.apply_changes(await ctl.plan_replacement("n4", "n3"))
 
         await scene.reaches()
 
@@ -481,7 +481,7 @@ def test_a_node_that_an_older_release_drained_is_migrated(monkeypatch: pytest.Mo
 
     async def story(scene: Scene) -> None:
         ctl = await scene.relocation()
-        await ctl.carry_out(await ctl.replacements("n3", "n4"))
+        await ctl.apply_changes(await ctl.plan_replacement("n3", "n4"))
         await until(lambda: not holds(scene.cluster, "n3"), 10, "n3 is empty")
         await scene.cordon("n5")
         with pytest.raises(MembersRefused, match="n3 is drained"):  # Even before the migration.
@@ -491,7 +491,7 @@ def test_a_node_that_an_older_release_drained_is_migrated(monkeypatch: pytest.Mo
         monkeypatch.undo()
         await asyncio.sleep(4)
         await scene.nodes["n3"].start()
-        await scene.admin.let_grow(True)
+        await scene.admin.set_auto_grow(True)
 
         await scene.reaches(n3=VACATED)
 
@@ -504,11 +504,11 @@ def test_a_node_that_an_older_release_drained_is_migrated(monkeypatch: pytest.Mo
         await scene.reaches(n5=DRAINED)
 
     monkeypatch.setattr(Healer, "_record_states", records_nothing)
-    play(story, "abcaa", replace(HEALING, new_seconds=inf), migrated=False)  # no new groups
+    play(story, "abcaa", replace(HEALING, stable_seconds=inf), migrated=False)  # no new groups
 
 
 @pytest.mark.parametrize("seed", some(range(12)))
-def test_a_node_stays_empty_after_a_successful_drain_whatever_else_happens(seed: int) -> None:
+def test_drained_node_stays_empty_under_races_and_crashes(seed: int) -> None:
     """Commands race and die, a tool ignores the states, and nodes lose power."""
 
     async def story(scene: Scene) -> None:

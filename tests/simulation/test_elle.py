@@ -9,7 +9,7 @@ import pytest
 
 from labs.__main__ import parser
 from simulator import cli
-from simulator.elle import RecordedTransaction, lines
+from simulator.elle import RecordedTransaction, edn_lines
 from simulator.serializability import Step, find_anomaly
 from tests.support.seeds import some
 
@@ -20,7 +20,7 @@ APPEND = re.compile(r"\[:append (\d+) (\d+)\]")
 READ = re.compile(r"\[:r (\d+) \[([\d ]*)\]\]")
 
 
-def test_a_history_is_written_as_events() -> None:
+def test_history_is_exported_as_elle_events() -> None:
     a, b = b"a", b"b"
     transactions = [
         RecordedTransaction(0, 1.0, 3.0, True, "0.1", (a, b)),
@@ -30,7 +30,7 @@ def test_a_history_is_written_as_events() -> None:
         RecordedTransaction(2, 7.0, 8.0, True, read={b"c": b""}),
     ]
 
-    assert [line[1:-1] for line in lines(transactions)] == [
+    assert [line[1:-1] for line in edn_lines(transactions)] == [
         ":index 0, :time 1000000000, :type :invoke, :process 0, :f :txn, "
         ":value [[:append 0 0] [:append 1 0]]",
         ":index 1, :time 2000000000, :type :invoke, :process 1, :f :txn, :value [[:append 1 1]]",
@@ -95,7 +95,9 @@ def verdict(text: Sequence[str]) -> str:
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(4)))
-def test_another_judge_comes_to_the_same(seed: int, tmp_path: Path) -> None:
+def test_independent_checker_accepts_history_and_finds_lost_write(
+    seed: int, tmp_path: Path
+) -> None:
     """Of a run that is right; and it notices if all reads lack what was appended and answered."""
     file = tmp_path / "transactions.edn"
 

@@ -12,10 +12,10 @@ from shardkv.types import Code, SessionId
 from simulator.cluster import SimCluster
 
 
-def test_transactions_over_groups_go_on_when_their_home_has_forgotten_the_session() -> None:
+def test_cross_group_transactions_continue_after_session_expiry() -> None:
     async def main() -> None:
         cluster = SimCluster(Chance("forgotten"), nodes=3, groups=2, nshards=4)
-        clerk, _ = await cluster.begin()
+        clerk, _ = await cluster.bootstrap()
         writes = [Add(b"key %d" % number, 1) for number in range(20)]
         await clerk.txn([], writes)
         await asyncio.sleep(2.0)
@@ -27,7 +27,7 @@ def test_transactions_over_groups_go_on_when_their_home_has_forgotten_the_sessio
         assert leader is not None
         assert leader.assembly is not None
         server = leader.assembly.groups[config.owner(home)].server
-        known = server.machine.survey(server.replica.store.reader, home)
+        known = server.machine.scan_sessions(server.replica.store.reader, home)
         idle = tuple([(SessionId(session), last) for session, last in known])
         answer = await server.rsm.submit(encode(ExpireSessions(home, idle)))
         assert answer.code is Code.OK

@@ -30,16 +30,16 @@ STEPS = 36
 
 @pytest.fixture
 def tenths(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(file_gc, "LOOK_SECONDS", 2.0)
+    monkeypatch.setattr(file_gc, "SCAN_INTERVAL_SECONDS", 2.0)
     monkeypatch.setattr(file_gc, "GRACE_SECONDS", 6.0)
-    monkeypatch.setattr(file_gc, "KEPT_SECONDS", 90.0)
-    monkeypatch.setattr(client, "LOOK_SECONDS", 24.0)
-    monkeypatch.setattr(client, "WRITING_SECONDS", 60.0)
-    monkeypatch.setattr(key_expiry, "SAY_SECONDS", 6.0)
+    monkeypatch.setattr(file_gc, "CHUNK_RETENTION_SECONDS", 90.0)
+    monkeypatch.setattr(client, "REPLACED_CHECK_SECONDS", 24.0)
+    monkeypatch.setattr(client, "CHUNK_TTL_SECONDS", 60.0)
+    monkeypatch.setattr(key_expiry, "RECORD_TIME_SECONDS", 6.0)
     monkeypatch.setattr(key_expiry, "GRACE_SECONDS", 0.5)
-    monkeypatch.setattr(idempotency, "KEEP_MS", 240_000)
+    monkeypatch.setattr(idempotency, "RETENTION_MS", 240_000)
     monkeypatch.setattr(session_expiry, "SURVEY_SECONDS", 6.0)
-    monkeypatch.setattr(session_expiry, "PASS_SECONDS", 5.0)
+    monkeypatch.setattr(session_expiry, "PASS_TIME_SECONDS", 5.0)
     monkeypatch.setattr(session_expiry, "SESSION_IDLE_SECONDS", 180.0)
 
 
@@ -55,13 +55,13 @@ async def kill_leaders(cluster: SimCluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.patches
-def test_nothing_old_stays_and_nothing_young_goes(tenths: None) -> None:
+def test_old_state_expires_and_live_state_survives_failovers(tenths: None) -> None:
     """Files that were replaced, sessions of programs that died, names of requests; and beside them
     a file that somebody reads, and a client that writes now and then."""
 
     async def story() -> None:
         cluster = SimCluster(Chance("old"), nodes=3, groups=1, nshards=2)
-        kv, controller = await cluster.begin()
+        kv, controller = await cluster.bootstrap()
         await controller.close()
         files = Files(kv, lambda: 0, Random(1))
         data = Random(2).randbytes(20_000)
@@ -100,10 +100,10 @@ def test_nothing_old_stays_and_nothing_young_goes(tenths: None) -> None:
         assert len([row async for row in kv.list(RECORDS)]) <= 12, "of files that were replaced"
         server = leader_of(cluster)
         lives = [
-            server.machine.names(server.replica.store.reader, ShardId(number))
+            server.machine.idempotency_stats(server.replica.store.reader, ShardId(number))
             for number in range(2)
         ]
-        assert 12 <= sum(life.names for life in lives if life is not None) <= 24
+        assert 12 <= sum(life.records for life in lives if life is not None) <= 24
         await kv.close()
 
     run(story())
@@ -118,4 +118,6 @@ def leader_of(cluster: SimCluster) -> GroupServer:
 def sessions(cluster: SimCluster, shard: ShardId) -> list[int]:
     """The numbers of those that a shard knows."""
     server = leader_of(cluster)
-    return [number for number, _ in server.machine.survey(server.replica.store.reader, shard)]
+    return [
+        number for number, _ in server.machine.scan_sessions(server.replica.store.reader, shard)
+    ]

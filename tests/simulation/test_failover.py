@@ -19,7 +19,7 @@ OUTAGE_SECONDS_MAX = 0.2
 def test_writes_resume_within_a_fifth_of_a_second(seed: int, victim: str) -> None:
     async def main() -> None:
         cluster = SimCluster(Chance(f"failover/{seed}"), nodes=3, groups=2)
-        clerk, _ = await cluster.begin()
+        clerk, _ = await cluster.bootstrap()
         keys = [f"k{number}" for number in range(16)]
         writers = [(cluster.client()[0], key) for key in keys]
         await asyncio.gather(*(writer.append(key, "a") for writer, key in writers))
@@ -43,7 +43,7 @@ def test_flapping_connections_change_no_term_in_any_group(rejects: bool) -> None
 
     async def main() -> None:
         cluster = SimCluster(Chance("flapping"), nodes=3, groups=2)
-        clerk, _ = await cluster.begin()
+        clerk, _ = await cluster.bootstrap()
         await asyncio.sleep(2)
         before = [replica.core.term for _, replica in cluster.replicas()]
         one, two, three = (node.address for node in cluster.nodes.values())

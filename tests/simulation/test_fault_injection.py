@@ -18,21 +18,21 @@ from shardctrler.types import ShardId
 from simulator.cluster import LOG, SimCluster
 from simulator.fault_points import FaultPoints
 from simulator.faults.arena import FaultContext
-from simulator.faults.disks import DAMAGES, DiskFaults
+from simulator.faults.disks import CORRUPTIONS, DiskFaults
 from simulator.faults.survey import DamageTracker
 from simulator.knobs import Knobs
 from simulator.nemesis import (
     COSTLY_FAULTS,
     FAULTS,
+    INJECTED_ELSEWHERE,
     NAMED_FAULTS,
-    NOT_STRUCK,
     RARE_FAULTS,
     TIMED_FAULTS,
     Nemesis,
 )
-from simulator.scenario import ScenarioConfig, drawn_faults, play
+from simulator.scenario import ScenarioConfig, draw_faults, play
 from simulator.swaps import swaps
-from simulator.topology import WEIGHTS, drawn, topology
+from simulator.topology import WEIGHTS, draw_topology, topology
 from tests.support.seeds import some
 from tests.support.stores import A, B
 
@@ -41,21 +41,21 @@ def arena(cluster: SimCluster) -> FaultContext:
     return FaultContext(cluster, Random(1), election_seconds=1.0, acknowledged=lambda: 0)
 
 
-def test_every_kind_is_carried_out_by_somebody() -> None:
+def test_every_fault_kind_has_an_implementation() -> None:
     async def main() -> set[str]:
         cluster = SimCluster(Chance("kinds"), groups=1)
         nemesis = Nemesis(
             cluster, list(FAULTS), Random(1),
             pause_max=1.0, election_seconds=1.0, acknowledged=lambda: 0,
         )  # fmt: skip
-        return set(nemesis._strikes)
+        return set(nemesis._injectors)
 
     kinds = {*FAULTS, *RARE_FAULTS, *COSTLY_FAULTS, *NAMED_FAULTS, *TIMED_FAULTS}
-    assert run(main()) | NOT_STRUCK == kinds
+    assert run(main()) | INJECTED_ELSEWHERE == kinds
 
 
-def test_the_swarm_draws_every_kind_and_the_rare_ones_seldom() -> None:
-    drawn_so = [drawn_faults(seed) for seed in range(300)]
+def test_swarm_draws_every_fault_kind_and_rare_ones_seldom() -> None:
+    drawn_so = [draw_faults(seed) for seed in range(300)]
 
     assert {kind for kinds in drawn_so for kind in kinds} == {
         *FAULTS, *RARE_FAULTS, *COSTLY_FAULTS, *TIMED_FAULTS
@@ -63,26 +63,26 @@ def test_the_swarm_draws_every_kind_and_the_rare_ones_seldom() -> None:
     assert 0 < sum("ruin" in kinds for kinds in drawn_so) < 20
 
 
-def test_the_atlas_spares_a_majority_of_every_group() -> None:
+def test_damage_tracker_spares_a_majority_of_every_group() -> None:
     async def main() -> list[bool]:
         cluster = SimCluster(Chance("atlas"), groups=1)
         await cluster.start()
         atlas = DamageTracker(cluster)
         first, second, third = (cluster.nodes[name] for name in cluster.placement[cluster.gids[0]])
-        allowed = [atlas.may_lose(first)]
+        allowed = [atlas.can_lose(first)]
         first.condemned = True
         first.crash()
-        allowed += [atlas.may_lose(second), atlas.may_lose(third)]
+        allowed += [atlas.can_lose(second), atlas.can_lose(third)]
         outside = next(n for n in cluster.nodes if n not in cluster.placement[cluster.gids[0]])
-        allowed.append(atlas.may_lose(cluster.nodes[outside]))
+        allowed.append(atlas.can_lose(cluster.nodes[outside]))
         return allowed
 
     assert run(main()) == [True, False, False, True]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("what", DAMAGES)
-def test_a_damaged_node_refuses_or_is_as_it_was(what: str) -> None:
+@pytest.mark.parametrize("what", CORRUPTIONS)
+def test_damaged_node_refuses_to_start_or_recovers(what: str) -> None:
     """And the group serves, and takes in the node that comes for it."""
 
     async def main() -> tuple[bool, str]:
@@ -100,16 +100,16 @@ def test_a_damaged_node_refuses_or_is_as_it_was(what: str) -> None:
         await asyncio.sleep(1.0)
         node.condemned = True
         node.crash()
-        harmed = DiskFaults(arena(cluster))._harm(node, what, before)
+        harmed = DiskFaults(arena(cluster))._corrupt_disk(node, what, before)
         if what.startswith("data"):
             for watcher in cluster.watchers.values():
-                watcher.data_lost(node.name, node.drive.durable("data"))
+                watcher.on_data_lost(node.name, node.drive.durable("data"))
         await node.start()
         await clerk.put("key", "after")
         await clerk.close()
         await admin.close()
         cluster.observer.finish()
-        return harmed, node.refused
+        return harmed, node.start_error
 
     harmed, refused = run(main())
 
@@ -119,7 +119,7 @@ def test_a_damaged_node_refuses_or_is_as_it_was(what: str) -> None:
         assert refused, "what it had promised is gone"
 
 
-def test_a_log_that_is_put_back_unnoticed_breaks_r18(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undetected_log_rollback_breaks_r18(monkeypatch: pytest.MonkeyPatch) -> None:
     """The simulator does not depend on the product's own check of the promise."""
 
     async def main() -> list[str]:
@@ -138,7 +138,7 @@ def test_a_log_that_is_put_back_unnoticed_breaks_r18(monkeypatch: pytest.MonkeyP
         await node.start()
         await clerk.close()
         await admin.close()
-        return [error.invariant for error in cluster.observer.broken]
+        return [error.invariant for error in cluster.observer.violations]
 
     with pytest.raises(Exception, match=r"R18: group \d: n\d started with"):
         run(main())
@@ -146,7 +146,7 @@ def test_a_log_that_is_put_back_unnoticed_breaks_r18(monkeypatch: pytest.MonkeyP
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", [1, 5])
-def test_damage_beyond_the_atlas_ends_in_refusals_and_no_wrong_answer(seed: int) -> None:
+def test_majority_damage_causes_errors_but_no_wrong_results(seed: int) -> None:
     """Seed 5 loses every node."""
     config = ScenarioConfig(topology="T1", faults=("ruin", "crash", "changes"))
     outcome, history = play(seed, config)
@@ -156,7 +156,7 @@ def test_damage_beyond_the_atlas_ends_in_refusals_and_no_wrong_answer(seed: int)
 
 
 @pytest.mark.release
-def test_clocks_differ_by_a_tenth_at_most() -> None:
+def test_clock_drift_is_at_most_ten_percent() -> None:
     rates: list[dict[str, float]] = []
     original = VirtualLoop.skew
 
@@ -176,7 +176,7 @@ def test_clocks_differ_by_a_tenth_at_most() -> None:
 
 @pytest.mark.release
 @pytest.mark.parametrize("name", some(sorted(WEIGHTS, key="T2".__eq__), len(WEIGHTS) - 1))
-def test_a_topology_is_what_its_name_says_and_is_played(name: str) -> None:
+def test_each_topology_has_expected_size_and_runs(name: str) -> None:
     drawn_so = [topology(name, Random(seed)) for seed in range(20)]
     most = {"T0": 5, "T1": 6, "T2": 8, "T3": 9, "T4": 1}
 
@@ -188,11 +188,11 @@ def test_a_topology_is_what_its_name_says_and_is_played(name: str) -> None:
 
 
 def test_seeds_draw_every_topology() -> None:
-    assert {drawn(Random(seed)) for seed in range(100)} == set(WEIGHTS)
+    assert {draw_topology(Random(seed)) for seed in range(100)} == set(WEIGHTS)
 
 
 @pytest.mark.release
-def test_points_are_put_in_for_the_run_and_taken_out_again() -> None:
+def test_fault_points_are_installed_only_during_the_run() -> None:
     before = LogStore.save
     outcome, _ = play("points", ScenarioConfig(seconds=4.0, topology="T1", faults=("points",)))
 
@@ -203,9 +203,9 @@ def test_points_are_put_in_for_the_run_and_taken_out_again() -> None:
         cluster = SimCluster(Chance("points"), groups=1)
         every = [FaultPoints(cluster, Random(seed)) for seed in range(20)]
         active = {name for points in every for name in points.active}
-        places = [(place, name) for place, name, _ in every[0]._made.values()]
+        places = [(place, name) for place, name, _ in every[0]._patches.values()]
         usual: list[object] = [getattr(place, name) for place, name in places]
-        with every[0].put_in():
+        with every[0].installed():
             pass
         return active, usual, [getattr(place, name) for place, name in places]
 
@@ -214,7 +214,7 @@ def test_points_are_put_in_for_the_run_and_taken_out_again() -> None:
     assert usual == after
 
 
-def test_a_log_row_that_reads_wrong_is_a_damage_that_the_store_names() -> None:
+def test_bit_flip_in_log_entry_is_reported_at_startup() -> None:
     async def main() -> str:
         cluster = SimCluster(Chance("flip"), groups=1)
         await cluster.start()
@@ -224,7 +224,7 @@ def test_a_log_row_that_reads_wrong_is_a_damage_that_the_store_names() -> None:
         key = next(key for key in sorted(node.drive.durable(LOG)) if key[:1] == b"e")
         node.drive.flip_bit(LOG, key)
         await node.start()
-        return node.refused
+        return node.start_error
 
     assert "entry" in run(main())
 
@@ -247,7 +247,7 @@ SHORT_LOGS = Knobs(compaction=CompactionConfig(log_entries_max=5, keep_entries=0
         ((), "named write answered from the table"),
     ],
 )
-def test_what_a_strike_aims_at_is_reached(faults: tuple[str, ...], probe: str) -> None:
+def test_targeted_faults_reach_their_probes(faults: tuple[str, ...], probe: str) -> None:
     """In one of a few runs that have hardly anything else."""
     config = ScenarioConfig(seconds=9.0, topology="T1", faults=faults, knobs=SHORT_LOGS)
 
@@ -255,7 +255,7 @@ def test_what_a_strike_aims_at_is_reached(faults: tuple[str, ...], probe: str) -
 
 
 @pytest.mark.release
-def test_a_run_begins_with_one_of_its_stories_and_with_nothing_beside_it() -> None:
+def test_run_opens_with_its_scripted_fault_alone() -> None:
     lines: list[str] = []
     config = ScenarioConfig(seconds=5.0, topology="T1", faults=("second-candidate", "crash"))
     play("opening", config, sink=lines.append)
@@ -264,7 +264,7 @@ def test_a_run_begins_with_one_of_its_stories_and_with_nothing_beside_it() -> No
     assert strikes[0] == ["second-candidate"]
 
 
-def test_swaps_end_with_their_run() -> None:
+def test_shard_swap_patch_is_removed_after_the_run() -> None:
     usual = vars(machine)["move"]
     with swaps():
         swapped = vars(machine)["move"]([A, A, B], ShardId(1), B)
@@ -276,7 +276,7 @@ def test_swaps_end_with_their_run() -> None:
 
 
 @pytest.mark.release
-def test_timers_that_ring_together_split_votes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_synchronized_election_timers_split_votes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         FaultPoints, "fires", lambda self, name: self.on and name == "timers ring together"
     )

@@ -72,7 +72,7 @@ def play(script: Callable[[Scene], Coroutine[Any, Any, None]], seed: int, **opti
         cluster = SimCluster(
             Chance(f"field/{seed}"), nodes=6, groups=2, nshards=4, observer=observer, **options
         )
-        clerk, admin = await cluster.begin()
+        clerk, admin = await cluster.bootstrap()
         async with asyncio.timeout(200):
             await script(Scene(cluster, clerk, admin))
         await clerk.close()
@@ -109,7 +109,7 @@ async def dgraph_2338(scene: Scene) -> None:
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(2)))
-def test_dgraph_2338_no_insert_is_lost_because_its_shard_moves(seed: int) -> None:
+def test_dgraph_2338_no_insert_is_lost_during_shard_move(seed: int) -> None:
     """dgraph#2338 (2018): with no crash and no fault of the network about one insert in five hours
     was acknowledged and lost, because its tablet moved meanwhile: it was written at the source
     after the copy had passed its place. Here six clients insert while the shard goes to and fro."""
@@ -163,7 +163,7 @@ async def dgraph_8581(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_dgraph_8581_a_shard_that_moved_there_and_back_is_readable(seed: int) -> None:
+def test_dgraph_8581_shard_moved_away_and_back_is_readable(seed: int) -> None:
     """dgraph#8581 (2023): a tablet that was moved to another group and back was unreadable: the
     first owner took its own mark of the deletion, or what it had kept, for the state. Here a shard
     goes there and back three times, with a short log so that snapshots carry it, and is written
@@ -207,7 +207,7 @@ async def jetcd_0_8_2(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_jetcd_0_8_2_a_retry_is_no_second_write(seed: int) -> None:
+def test_jetcd_0_8_2_retry_does_not_duplicate_write(seed: int) -> None:
     """jetcd 0.8.2 (2024): the client library asked again by itself when an answer did not come, and
     etcd has no way to know a repetition: writes took effect twice, and what was reported as failed
     had happened. Here answers are lost at each node in turn while the shard moves, so that the
@@ -220,7 +220,7 @@ def test_jetcd_0_8_2_a_retry_is_no_second_write(seed: int) -> None:
 
 def writes_pass_the_copy_by(patch: pytest.MonkeyPatch) -> None:
     """What is written at the source behind the copy's cursor does not follow (H01)."""
-    patch.setattr(ChangeLog, "note", lambda self, key, rows: None)
+    patch.setattr(ChangeLog, "record_change", lambda self, key, rows: None)
 
 
 def reads_before_the_install(patch: pytest.MonkeyPatch) -> None:
@@ -261,7 +261,7 @@ TABLE = (
 
 
 @pytest.mark.parametrize("bug", TABLE, ids=str)
-def test_a_scenario_notices_its_bug(bug: Bug, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scenario_detects_its_injected_bug(bug: Bug, monkeypatch: pytest.MonkeyPatch) -> None:
     bug.breaks(monkeypatch)
 
     for seed in range(3):

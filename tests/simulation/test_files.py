@@ -23,7 +23,7 @@ DATA = Random(3).randbytes(6_000_000)
 
 async def begun(seed: int) -> tuple[SimCluster, Clerk, Files]:
     cluster = SimCluster(Chance(f"files {seed}"), nodes=3, groups=2)
-    kv, controller = await cluster.begin()
+    kv, controller = await cluster.bootstrap()
     await controller.close()
     return cluster, kv, Files(kv, lambda: 0, Random(seed))
 
@@ -39,7 +39,7 @@ async def get(files: Files, key: str) -> bytes:
 
 
 @pytest.mark.slow
-def test_any_replica_gives_the_chunks_of_a_file() -> None:
+def test_file_chunks_are_read_from_replicas_with_leader_fallback() -> None:
     """Also where one has yet to hear of them: then its leader is asked."""
 
     async def story() -> None:
@@ -66,7 +66,7 @@ def test_any_replica_gives_the_chunks_of_a_file() -> None:
     run(story())
 
 
-def test_the_leader_gives_a_chunk_for_which_replicas_are_too_stale() -> None:
+def test_chunk_read_falls_back_to_leader_when_too_stale() -> None:
     """Who reads a file has not asked for a stale read."""
 
     async def story() -> None:
@@ -90,7 +90,7 @@ def test_the_leader_gives_a_chunk_for_which_replicas_are_too_stale() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(6)))
-def test_files_are_whole_whatever_crashes(seed: int) -> None:
+def test_files_stay_intact_across_node_crashes(seed: int) -> None:
     async def story() -> None:
         cluster, kv, files = await begun(seed)
         rng, ended = Random(seed), False
@@ -126,13 +126,15 @@ def test_files_are_whole_whatever_crashes(seed: int) -> None:
 
 @pytest.mark.release
 @pytest.mark.patches
-def test_what_nobody_can_read_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_gc_deletes_unreachable_chunks_but_spares_readers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """And an old reader goes on for as long as it reads. All patience is a tenth of what it is."""
-    monkeypatch.setattr(file_gc, "LOOK_SECONDS", 2.0)
+    monkeypatch.setattr(file_gc, "SCAN_INTERVAL_SECONDS", 2.0)
     monkeypatch.setattr(file_gc, "GRACE_SECONDS", 6.0)
-    monkeypatch.setattr(file_gc, "KEPT_SECONDS", 90.0)
-    monkeypatch.setattr(client, "LOOK_SECONDS", 24.0)
-    monkeypatch.setattr(client, "WRITING_SECONDS", 60.0)
+    monkeypatch.setattr(file_gc, "CHUNK_RETENTION_SECONDS", 90.0)
+    monkeypatch.setattr(client, "REPLACED_CHECK_SECONDS", 24.0)
+    monkeypatch.setattr(client, "CHUNK_TTL_SECONDS", 60.0)
 
     async def story() -> None:
         _, kv, files = await begun(1)

@@ -17,7 +17,7 @@ SECONDS = 2 * int(os.environ.get("SIM_SECONDS", "2"))
 
 
 @pytest.mark.timeout(SECONDS + 300)
-def test_fresh_seeds_are_all_right() -> None:
+def test_fresh_seeds_pass() -> None:
     command = [sys.executable, "-m", "labs", "simulate", "--fresh", "--budget", str(SECONDS)]
     played = subprocess.run(
         [*command, "--jobs", "1"],

@@ -18,12 +18,12 @@ from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.configuration import join_initial_groups
 from shardkv.admin.operator import Operator
 from shardkv.client.clerk import Clerk
-from shardkv.diagnosis.ask_nodes import answer_of
+from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import NotOneShard, Unavailable
 from shardkv.healing.cluster_view import HealPolicy
 from shardkv.protocol import admin as calls
 from shardkv.protocol.command_codec import NEWEST_FORMAT
-from shardkv.protocol.feature_levels import SPEAKS
+from shardkv.protocol.feature_levels import FORMAT_QUERY
 from shardkv.protocol.kv import pack
 from shardkv.routing import SlotRouting
 from shardkv.server.cluster_level import raise_cluster_level
@@ -89,10 +89,10 @@ def test_every_feature_works_if_a_node_dies_as_the_bootstrap_ends(lost: str) -> 
 def test_a_new_group_starts_at_the_newest_level_while_another_node_is_down() -> None:
     async def main() -> None:
         cluster = with_spares("new group", 6)
-        await cluster.begin()
+        await cluster.bootstrap()
         await asyncio.sleep(2.0)
         cluster.nodes["n3"].crash()
-        await cluster._grow(TWO, cluster.placement.setdefault(TWO, ["n4", "n5", "n6"]))
+        await cluster._bootstrap_group(TWO, cluster.placement.setdefault(TWO, ["n4", "n5", "n6"]))
         await asyncio.sleep(3.0)
 
         assert levels(cluster, TWO) == {NEWEST_FORMAT}, "although it has received no shard"
@@ -130,13 +130,13 @@ def test_concurrent_attempts_to_raise_the_level_do_not_starve_each_other(nodes: 
         racing = racing[:nodes]
 
         async with asyncio.timeout(2.0):
-            troubles = await asyncio.gather(*[one.reach(NEWEST_FORMAT) for one in racing * 2])
+            troubles = await asyncio.gather(*[one.try_raise(NEWEST_FORMAT) for one in racing * 2])
         assert set(troubles) == {""}
 
     run(main(), seed="contention")
 
 
-def test_the_error_tells_a_node_that_is_down_from_an_older_one() -> None:
+def test_error_distinguishes_down_node_from_older_node() -> None:
     async def main() -> None:
         cluster = with_spares("held back", 5)
         clerk, admin, upgrades = await mixed(cluster, {"n4": 1, "n5": 1})
@@ -161,10 +161,10 @@ def test_the_error_tells_a_node_that_is_down_from_an_older_one() -> None:
     run(main(), seed="held back")
 
 
-def test_an_older_node_that_joins_later_becomes_a_member_only_after_its_upgrade() -> None:
+def test_older_node_becomes_member_only_after_upgrade() -> None:
     async def main() -> None:
         cluster = with_spares("late", 3)
-        _, admin = await cluster.begin()
+        _, admin = await cluster.bootstrap()
         upgrade = run_as_older(await cluster.add_node(), NEWEST_FORMAT - 1)
         await asyncio.sleep(2.0)
         transport, leader = cluster.network.transport(Address("ctl")), cluster.leader(ONE)
@@ -172,7 +172,7 @@ def test_an_older_node_that_joins_later_becomes_a_member_only_after_its_upgrade(
 
         async def add(node: str) -> calls.MembersChanging:
             change = calls.ChangeMembers(ONE, cluster.uuids[ONE], ((node, node),), (), 0)
-            return await answer_of(
+            return await call_node(
                 transport, leader.name, calls.CHANGE_MEMBERS, calls.MembersChanging, change,
                 seconds=5.0,
             )  # fmt: skip
@@ -191,7 +191,7 @@ def test_an_older_node_that_joins_later_becomes_a_member_only_after_its_upgrade(
     run(main(), seed="late")
 
 
-def test_a_node_does_not_answer_for_a_lost_node_whose_address_it_has() -> None:
+def test_node_at_reused_address_is_not_taken_for_the_lost_node() -> None:
     async def main() -> None:
         cluster = with_spares("same address", 3)
         await cluster.start()
@@ -209,7 +209,7 @@ def test_a_node_does_not_answer_for_a_lost_node_whose_address_it_has() -> None:
     run(main(), seed="same address")
 
 
-def test_a_node_that_registers_while_the_others_are_asked_is_asked_too() -> None:
+def test_node_registering_during_level_check_is_also_queried() -> None:
     async def main() -> None:
         cluster = SimCluster(Chance("race"), nodes=3, groups=1)
         await cluster.start()
@@ -223,7 +223,7 @@ def test_a_node_that_registers_while_the_others_are_asked_is_asked_too() -> None
             await other.register_node(NodeId("n4"), NodeAddresses("n4", "n4"))
             return pack((1, NEWEST_FORMAT))
 
-        transport.serve(SPEAKS, speaks_after_a_registration)
+        transport.serve(FORMAT_QUERY, speaks_after_a_registration)
         view, formats = await raise_cluster_level(admin, transport, {})
 
         assert (cluster_level(view.directory), formats["n4"]) == (1, None)
@@ -232,7 +232,7 @@ def test_a_node_that_registers_while_the_others_are_asked_is_asked_too() -> None
 
 
 @pytest.mark.slow
-def test_a_shard_waits_for_its_next_owner_to_know_all_of_its_rows() -> None:
+def test_shard_move_waits_for_target_feature_level() -> None:
     """A group with a downgraded member cannot take the shard, so the old owner keeps serving it."""
 
     async def main() -> None:
@@ -263,7 +263,7 @@ def test_a_shard_waits_for_its_next_owner_to_know_all_of_its_rows() -> None:
 
         upgrade()
         await asyncio.sleep(10.0)
-        assert not any(machine.unsettled for machine in cluster.machines(THREE))
+        assert not any(machine.migrating for machine in cluster.machines(THREE))
         assert levels(cluster, THREE) == {NEWEST_FORMAT}
         assert set((await clerk.txn([], [Add(key) for key in KEYS])).numbers) == {3}
         cluster.observer.finish()
@@ -271,7 +271,7 @@ def test_a_shard_waits_for_its_next_owner_to_know_all_of_its_rows() -> None:
     run(main(), seed="levels")
 
 
-def test_each_kind_of_transaction_waits_for_the_nodes_that_lack_it() -> None:
+def test_each_transaction_kind_waits_for_its_feature_level() -> None:
     """Format 1 holds back all transactions, and format 2 those over several groups."""
 
     async def main() -> None:
@@ -302,7 +302,7 @@ def test_each_kind_of_transaction_waits_for_the_nodes_that_lack_it() -> None:
 
 
 @pytest.mark.slow
-def test_what_only_the_newest_nodes_know_waits_alone() -> None:
+def test_level_3_node_blocks_only_writes_that_keep_a_ttl() -> None:
     """A node that reads format 3 holds back writes that keep a TTL, but no other use of TTLs."""
 
     async def main() -> None:

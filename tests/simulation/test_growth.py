@@ -27,7 +27,7 @@ OLD, NEW = ("n1", "n2", "n3"), ("n4", "n5", "n6")
 FIRST, SECOND = GroupId(1), GroupId(2)
 POLICY = HealPolicy(
     grace_seconds=60.0, dead_seconds=3.0, uneven_seconds=3.0, transfer_pause_seconds=1.0,
-    led_seconds=1.0, new_seconds=3.0, close_seconds=3.0, sample_seconds=1.0,
+    led_seconds=1.0, stable_seconds=3.0, colocated_seconds=3.0, sample_seconds=1.0,
 )  # fmt: skip
 
 
@@ -90,7 +90,7 @@ async def strike(cluster: SimCluster, rng: Random, times: int, pause: float) -> 
 def shard_peak(cluster: SimCluster) -> float:
     """Return the healer's peak of the shards, or infinity while it has work to do."""
     node = cluster.leader(CONTROLLER)
-    report = node.healer.balance() if node is not None and node.healer is not None else None
+    report = node.healer.balance_report() if node is not None and node.healer is not None else None
     return report.peaks[0].ratio / 1000 if report and report.peaks and not report.notes else inf
 
 
@@ -112,22 +112,22 @@ async def begun(
     clerk, admin = cluster.client()
     await admin.join([cluster.joining(FIRST)])
     await until(lambda: all_known(cluster), 10, "every node has registered")
-    await admin.let_grow(True)
+    await admin.set_auto_grow(True)
     await admin.close()
     return cluster, clerk, Writer(clerk)
 
 
 @pytest.mark.parametrize("seed", some(range(12)))
-def test_new_nodes_serve_their_share_whoever_dies_meanwhile(seed: int) -> None:
+def test_new_nodes_get_their_share_despite_crashes(seed: int) -> None:
     async def main() -> None:
         cluster, clerk, writer = await begun(seed)
         rng = Random(seed)
-        await asyncio.sleep(POLICY.new_seconds)
+        await asyncio.sleep(POLICY.stable_seconds)
         await strike(cluster, rng, 4, rng.choice([0.05, 0.3, 1.0]))
 
         await until(lambda: shares(cluster) == {1: 6, 2: 6}, 60, "each group has half")
         cluster.placement[SECOND] = list(NEW)
-        await until(lambda: cluster.quiet(2), 30, "and serves it")
+        await until(lambda: cluster.is_stable_at(2), 30, "and serves it")
         await lasting(10.0, lambda: shares(cluster) == {1: 6, 2: 6}, "that was all")
 
         leader = cluster.leader(SECOND)
@@ -142,14 +142,14 @@ def test_new_nodes_serve_their_share_whoever_dies_meanwhile(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", some(range(6), quick=0))
-def test_a_fourth_and_a_fifth_node_take_their_share_despite_faults(seed: int) -> None:
+def test_growth_to_five_nodes_rebalances_despite_faults(seed: int) -> None:
     async def main() -> None:
         cluster, clerk, writer = await begun(f"five/{seed}", nodes=4, groups=5, shards=20)
         rng = Random(seed)
         for nodes in (4, 5):
             if nodes == 5:
                 await cluster.add_node()
-            await asyncio.sleep(POLICY.new_seconds)
+            await asyncio.sleep(POLICY.stable_seconds)
             await strike(cluster, rng, 3, 1.5)
 
             await until(
@@ -167,7 +167,7 @@ def test_a_fourth_and_a_fifth_node_take_their_share_despite_faults(seed: int) ->
     run(main(), seed=f"growth/five/{seed}")
 
 
-def test_the_loss_of_a_node_creates_no_group_and_its_successor_takes_its_share() -> None:
+def test_node_loss_creates_no_group_and_replacement_gets_its_share() -> None:
     async def main() -> None:
         cluster, clerk, writer = await begun("successor")
         await until(lambda: shard_peak(cluster) == 1, 30, "there are two groups")
@@ -203,7 +203,7 @@ def test_a_hundred_nodes_all_get_their_share() -> None:
 
 @pytest.mark.parametrize("kind", ["load", "data"])
 @pytest.mark.parametrize("seed", some(range(3), quick=0))
-def test_tenants_in_one_group_are_spread_despite_faults_and_then_stay(
+def test_hot_shards_spread_despite_faults_and_then_stay(
     kind: str, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shard_samples, *(("RATE_MIN", 10) if kind == "load" else ("BYTES_MIN", 1)))
@@ -236,7 +236,7 @@ def test_tenants_in_one_group_are_spread_despite_faults_and_then_stay(
 
 
 @pytest.mark.parametrize("seed", some(range(6)))
-def test_copies_move_to_other_zones_whoever_dies_meanwhile(seed: int) -> None:
+def test_replicas_spread_across_zones_despite_crashes(seed: int) -> None:
     """Both groups are born in one zone, of two nodes, and half of another."""
 
     async def main() -> None:
@@ -251,11 +251,11 @@ def test_copies_move_to_other_zones_whoever_dies_meanwhile(seed: int) -> None:
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(FIRST)])
         await until(lambda: all_known(cluster), 10, "every node has registered")
-        await admin.let_grow(True)
+        await admin.set_auto_grow(True)
         writer, rng = Writer(clerk), Random(seed)
 
         for _ in range(3):
-            await asyncio.sleep(POLICY.close_seconds * rng.random())
+            await asyncio.sleep(POLICY.colocated_seconds * rng.random())
             node = rng.choice(list(cluster.nodes.values()))
             node.kill()
             await asyncio.sleep(2 * rng.random())

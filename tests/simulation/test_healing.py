@@ -41,7 +41,7 @@ def whole_without(cluster: SimCluster, *gone: str) -> bool:
     return all(
         len(voters(cluster, gid)) == 3
         and not voters(cluster, gid) & set(gone)
-        and cluster.converged(gid)
+        and cluster.is_converged(gid)
         for gid in cluster.placement
     )
 
@@ -66,7 +66,7 @@ def leads(cluster: SimCluster) -> dict[str, int]:
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", release_except(["n1", "n2", "n5"], "n2"))
 @pytest.mark.parametrize("seed", some(range(2)))
-def test_a_node_that_dies_for_good_is_made_up_for(seed: int, victim: str) -> None:
+def test_permanently_lost_node_is_replaced(seed: int, victim: str) -> None:
     """n1 founded the controller's group and leads it at first: then its successor heals."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
@@ -90,7 +90,7 @@ def test_a_node_that_dies_for_good_is_made_up_for(seed: int, victim: str) -> Non
     play(story, f"{seed}/{victim}")
 
 
-def test_replicas_go_where_there_are_fewest() -> None:
+def test_replacement_replicas_go_to_least_loaded_nodes() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         cluster.nodes["n2"].crash()
 
@@ -107,7 +107,7 @@ def test_replicas_go_where_there_are_fewest() -> None:
 
 
 @pytest.mark.release
-def test_two_nodes_die_one_after_the_other() -> None:
+def test_cluster_heals_after_successive_node_losses() -> None:
     """The second as soon as what the first held is made anew: three of six would not be enough."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
@@ -124,7 +124,7 @@ def test_two_nodes_die_one_after_the_other() -> None:
     play(story, "two")
 
 
-def test_two_that_die_together_are_waited_for() -> None:
+def test_groups_without_quorum_wait_for_nodes_to_return() -> None:
     """n4 and n5 are two of three of groups 1 and 3: without a majority nothing can be changed."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
@@ -132,7 +132,7 @@ def test_two_that_die_together_are_waited_for() -> None:
             cluster.nodes[name].crash()
         await asyncio.sleep(GRACE + 10.0)
 
-        report = healer(cluster).report()
+        report = healer(cluster).health_report()
         assert [node.node for node in report.nodes if node.health == "dead"] == ["n4", "n5"]
         leaderless = [line.partition(":")[0] for line in report.why if "no leader" in line]
         assert leaderless == ["group 1 has no leader", "group 3 has no leader"]
@@ -144,7 +144,7 @@ def test_two_that_die_together_are_waited_for() -> None:
     play(story, "together")
 
 
-def test_a_node_that_returns_before_its_successor_has_caught_up_is_kept() -> None:
+def test_replacement_is_cancelled_if_node_returns_first() -> None:
     """n7 is empty, so it is chosen; it stands still, so it cannot catch up; n3 comes back."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
@@ -159,14 +159,16 @@ def test_a_node_that_returns_before_its_successor_has_caught_up_is_kept() -> Non
         ids = given(cluster)
         await lasting(2 * GRACE, lambda: given(cluster) == ids, "and nothing more is done")
         (done,) = [
-            line for line in healer(cluster).report().done if line.startswith("cancel adding")
+            line
+            for line in healer(cluster).health_report().done
+            if line.startswith("cancel adding")
         ]
         assert done.endswith("n3 is back")
 
     play(story, "returns", nodes=7, groups=1)
 
 
-def test_a_successor_that_dies_is_replaced_by_another() -> None:
+def test_dead_replacement_node_is_replaced_by_another() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         cluster.nodes["n3"].crash()
         await until(lambda: promoting(cluster, CONTROLLER) == ["n7"], GRACE + BOUND, "begun")
@@ -178,7 +180,7 @@ def test_a_successor_that_dies_is_replaced_by_another() -> None:
 
 
 @pytest.mark.slow
-def test_a_node_that_returns_too_late_lets_its_replicas_go() -> None:
+def test_node_returning_after_replacement_drops_its_replicas() -> None:
     """Its replicas were replaced, so it deletes them and becomes a spare."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
@@ -220,7 +222,7 @@ def test_a_flapping_node_is_left_alone() -> None:
 
 
 @pytest.mark.slow
-def test_who_is_cut_off_from_the_controller_alone_is_not_dead() -> None:
+def test_node_partitioned_only_from_controller_is_not_dead() -> None:
     """The controller's leader does not hear n5, and the leader of n5's groups does."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
@@ -232,7 +234,7 @@ def test_who_is_cut_off_from_the_controller_alone_is_not_dead() -> None:
 
         await lasting(3 * GRACE, lambda: given(cluster) in ({}, ids), "nothing is done")
 
-        found = {node.node: node.health for node in healer(cluster).report().nodes}
+        found = {node.node: node.health for node in healer(cluster).health_report().nodes}
         assert controller(cluster) is at
         assert found["n5"] == "suspect"
         assert {health for name, health in found.items() if name != "n5"} == {"alive"}
@@ -241,7 +243,7 @@ def test_who_is_cut_off_from_the_controller_alone_is_not_dead() -> None:
 
 
 @pytest.mark.release
-def test_a_controller_s_leader_that_is_cut_off_harms_nobody() -> None:
+def test_partitioned_controller_leader_replaces_no_healthy_node() -> None:
     """It cannot hear anybody; it must not conclude that they are all dead. Its successor counts
     anew, and makes up for it; when it is back, everybody agrees."""
 
@@ -261,7 +263,7 @@ def test_a_controller_s_leader_that_is_cut_off_harms_nobody() -> None:
 
 
 @pytest.mark.slow
-def test_a_controller_s_leader_that_stood_still_counts_anew() -> None:
+def test_paused_controller_leader_restarts_failure_detection() -> None:
     """Twice the grace period passed for it in an instant; nobody was silent."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
@@ -281,7 +283,7 @@ def test_a_controller_s_leader_that_stood_still_counts_anew() -> None:
 
 
 @pytest.mark.slow
-def test_a_learner_that_was_never_filled_is_struck() -> None:
+def test_orphaned_learner_is_removed() -> None:
     """An operator's command died between the leader's answer and the creation of the replica."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
@@ -298,7 +300,7 @@ def test_a_learner_that_was_never_filled_is_struck() -> None:
 
 
 @pytest.mark.slow
-def test_an_operator_s_replacement_is_left_to_end() -> None:
+def test_healer_does_not_cancel_operator_replacement() -> None:
     """n4 lives, and shall leave all the same: it did not 'come back'."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
@@ -310,7 +312,9 @@ def test_an_operator_s_replacement_is_left_to_end() -> None:
         learner = replica.core.membership.next_id
         replica.change_members(add=[(cluster.nodes["n1"].name, "n1")], remove=[leaving.id])
         await asyncio.sleep(POLICY.orphan_seconds - 2.0)
-        await cluster.nodes["n1"].create(ReplicaRecord(gid, cluster.uuids[gid], learner, 4711))
+        await cluster.nodes["n1"].create_replica(
+            ReplicaRecord(gid, cluster.uuids[gid], learner, 4711)
+        )
 
         await until(lambda: "n1" in voters(cluster, gid), 5.0, "it ends")
         ids = given(cluster)
@@ -321,7 +325,7 @@ def test_an_operator_s_replacement_is_left_to_end() -> None:
 
 
 @pytest.mark.release
-def test_one_node_leads_all_groups_of_its_nodes_after_all_were_restarted() -> None:
+def test_leaders_are_colocated_after_full_restart() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         for node in list(cluster.nodes.values()):
             node.kill()
@@ -339,7 +343,7 @@ def test_one_node_leads_all_groups_of_its_nodes_after_all_were_restarted() -> No
 
 
 @pytest.mark.release
-def test_a_quiet_cluster_stays_as_it_is() -> None:
+def test_idle_cluster_moves_no_leaders_or_replicas() -> None:
     """No leadership goes round and round."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
@@ -361,7 +365,7 @@ def test_a_quiet_cluster_stays_as_it_is() -> None:
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", range(6))
-def test_whatever_happens_it_comes_to_rest_and_nothing_is_lost(seed: int) -> None:
+def test_healing_converges_without_data_loss_under_random_faults(seed: int) -> None:
     """Nodes die for short and for long, links are cut, processes stand still, an operator changes
     members himself. Then all but one node are well: every group has three voters on living nodes,
     and no change of members is under way (L3, L5)."""
@@ -417,7 +421,7 @@ def test_whatever_happens_it_comes_to_rest_and_nothing_is_lost(seed: int) -> Non
 
 
 @pytest.mark.release
-def test_a_full_disk_gives_leaderships_to_disks_with_room() -> None:
+def test_node_with_full_disk_transfers_leadership() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await clerk.put("key", "before")
         clients = Clients(cluster, "full")
@@ -437,7 +441,7 @@ def test_a_full_disk_gives_leaderships_to_disks_with_room() -> None:
 
 
 @pytest.mark.slow
-def test_where_all_disks_are_full_writes_are_refused_and_the_rest_goes_on() -> None:
+def test_writes_are_rejected_while_all_disks_are_full() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await clerk.put("key", "before")
         for node in cluster.nodes.values():
@@ -466,7 +470,7 @@ def test_where_all_disks_are_full_writes_are_refused_and_the_rest_goes_on() -> N
 
 
 @pytest.mark.slow
-def test_a_slow_disk_gives_up_its_leaderships() -> None:
+def test_node_with_slow_disk_transfers_leadership() -> None:
     """Every sync takes 1.5 E. Clients wait for a hand-over or two, and not for that disk."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
@@ -482,7 +486,7 @@ def test_a_slow_disk_gives_up_its_leaderships() -> None:
         acknowledged = clients.acknowledged
         await lasting(15.0, lambda: cluster.leader(GroupId(1)) is not slow, "it is not given back")
         assert clients.acknowledged > acknowledged + 100
-        quick = {node.node: node.quick for node in healer(cluster).report().nodes}
+        quick = {node.node: node.is_disk_fast for node in healer(cluster).health_report().nodes}
         assert quick == {name: int(name != slow.name) for name in cluster.nodes}
         slow.drive.sync_seconds = 0.0002
         await until(lambda: whole_without(cluster), 20.0, "it catches up")
@@ -492,7 +496,7 @@ def test_a_slow_disk_gives_up_its_leaderships() -> None:
 
 
 @pytest.mark.slow
-def test_a_node_is_replaced_however_often_the_leader_that_looks_for_it_changes() -> None:
+def test_node_is_replaced_despite_frequent_controller_failovers() -> None:
     """It is killed sooner than anybody counts as gone."""
 
     async def story(cluster: SimCluster, _: Clerk, admin: ControllerClient) -> None:

@@ -38,7 +38,7 @@ async def isolate_every_node(sides: Sides) -> None:
 async def deliver_all(sides: Sides) -> None:
     await sides.heal()
     assert not any(
-        node.keeper and node.keeper.about().keys for node in sides.cluster.nodes.values()
+        node.hint_queue and node.hint_queue.status().keys for node in sides.cluster.nodes.values()
     )
 
 
@@ -60,7 +60,7 @@ def test_a_stalled_first_attempt_does_not_replace_a_newer_write(
         writing = asyncio.create_task(sides.keeper.write(key, value, 1))
         await asyncio.sleep(0.05)
         sides.cluster.network.retransmits = False  # no retry may overtake the first attempt
-        assert (await writing).end is HintedStatus.KEPT
+        assert (await writing).status is HintedStatus.HINTED
         sides.n1.pause()
         await sides.there.put(key, "newer")
         sides.cluster.network.heal()
@@ -74,7 +74,7 @@ def test_a_stalled_first_attempt_does_not_replace_a_newer_write(
     told(story)
 
 
-def test_with_a_quorum_a_write_replaces_a_version_that_its_node_has_not_applied() -> None:
+def test_write_with_quorum_replaces_locally_unapplied_version() -> None:
     async def story(sides: Sides) -> None:
         await make_n1_follow(sides)
         await sides.there.put(OLD, "rum")
@@ -86,7 +86,7 @@ def test_with_a_quorum_a_write_replaces_a_version_that_its_node_has_not_applied(
     told(story)
 
 
-def test_a_key_that_others_write_continuously_is_still_written_through_its_group() -> None:
+def test_contended_key_is_still_written_through_its_group() -> None:
     async def story(sides: Sides) -> None:
         async def hammer() -> None:
             while True:
@@ -116,7 +116,7 @@ def test_an_unconditional_attempt_is_never_reported_as_hinted(
 
         with pytest.raises(OutcomeUnknown):
             await sides.keeper.write(OLD, b"late", 1)
-        assert sides.keeper.about().keys == 0
+        assert sides.keeper.status().keys == 0
 
     told(story)
 
@@ -137,14 +137,14 @@ OWN_WRITES: dict[str, Callable[[Clerk, bytes], Awaitable[object]]] = {
 
 @pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("first", OWN_WRITES)
-def test_a_write_supersedes_its_clients_write_that_the_new_node_has_not_applied(first: str) -> None:
+def test_write_after_failover_supersedes_own_unapplied_write(first: str) -> None:
     async def story(sides: Sides) -> None:
         kv, writes = sides.here, {OLD: b"second", NEW: None, b"cart/9": b"second"}
         for key in reversed(writes):
             await OWN_WRITES[first](kv, key)
         sides.n1.crash()  # the leader, and the client's node
         await isolate_every_node(sides)
-        n2 = sides.cluster.nodes["n2"].keeper
+        n2 = sides.cluster.nodes["n2"].hint_queue
         assert n2 is not None and n2.peek(OLD).value == b"tea"
 
         for key, value in writes.items():
@@ -201,7 +201,7 @@ def test_a_read_modify_write_across_a_failover_loses_no_update(is_hinted: bool) 
 
 
 @pytest.mark.parametrize("consistency", ["one", "linearizable"])
-def test_a_client_does_not_supersede_its_write_after_a_read_that_lacked_it(
+def test_client_does_not_supersede_own_write_that_its_read_missed(
     consistency: str,
 ) -> None:
     async def story(sides: Sides) -> None:
@@ -222,7 +222,7 @@ def test_a_client_does_not_supersede_its_write_after_a_read_that_lacked_it(
     told(story)
 
 
-def test_a_client_does_not_supersede_what_another_wrote_after_it() -> None:
+def test_client_does_not_supersede_later_write_of_another_client() -> None:
     async def story(sides: Sides) -> None:
         await sides.here.put(OLD, "first", consistency="one")
         await sides.part()
@@ -265,7 +265,7 @@ DELETES: dict[str, Callable[[Clerk, bytes], Awaitable[object]]] = {
 
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("how", DELETES)
-def test_a_put_of_a_new_key_does_not_resurrect_it_after_others_deleted_it(how: str) -> None:
+def test_hinted_put_does_not_resurrect_key_deleted_by_others(how: str) -> None:
     async def story(sides: Sides) -> None:
         await sides.part()
         assert await sides.here.write_or_keep(NEW, "salt") == KEPT
@@ -295,7 +295,7 @@ def test_a_put_recreates_a_key_whose_delete_its_node_has_seen(
             cluster.nodes[name].crash()
         await asyncio.sleep(3)
         await cluster.nodes["n2"].start()
-        monkeypatch.setitem(sides.keeper._silent, sides.keeper._routing(OLD), None)
+        monkeypatch.setitem(sides.keeper._unresponsive, sides.keeper._routing(OLD), None)
 
         assert await sides.here.write_or_keep(OLD, "again") == KEPT
         await sides.heal()
@@ -338,16 +338,16 @@ def test_two_deletes_do_not_conflict_and_an_empty_value_is_no_deletion() -> None
 # Handoff and shutdown
 
 
-def test_a_write_that_arrives_during_the_handoff_does_not_replace_the_other_side() -> None:
+def test_write_during_handoff_does_not_overwrite_conflicting_value() -> None:
     async def story(sides: Sides) -> None:
         keeper = sides.keeper
         await sides.part()
         await keeper.write(OLD, b"ours", 5)
         await sides.there.put(OLD, "theirs")
         sides.cluster.network.heal()
-        while not keeper._may_answer(OLD):  # noqa: ASYNC110  (no event marks this moment)
+        while not keeper._is_responsive(OLD):  # noqa: ASYNC110  (no event marks this moment)
             await asyncio.sleep(0.0001)
-        assert keeper.about().keys == 1
+        assert keeper.status().keys == 1
 
         await keeper.write(OLD, b"ours again", 5)
         await sides.heal()
@@ -365,12 +365,14 @@ def test_a_client_moves_to_the_next_node_when_its_node_shuts_down() -> None:
         await asyncio.sleep(0)
         await keeper.close()
 
-        assert (await in_flight).end is HintedStatus.DONE
+        assert (await in_flight).status is HintedStatus.DONE
         assert await kv.put(OLD, "second", consistency="one") > 0
         assert await kv.get(OLD, consistency="one") == b"second"
         with pytest.raises(Refused, match="shutting down") as refusal:  # as a 0.3.0 client asks
-            await HintedHandoffService(keeper).keep(
-                hinted_handoff.encode_question(hinted_handoff.Question(3, OLD, None, 1000))
+            await HintedHandoffService(keeper).handle_request(
+                hinted_handoff.encode_hinted_request(
+                    hinted_handoff.HintedRequest(3, OLD, None, 1000)
+                )
             )
         assert refusal.value.code == "UNAVAILABLE"
 
@@ -416,7 +418,7 @@ def test_below_level_5_writes_are_delivered_as_conditional_writes() -> None:
     told(story, older="n3")
 
 
-def test_below_level_5_a_write_with_an_unknown_outcome_does_not_resurrect_a_key() -> None:
+def test_below_level_5_unknown_outcome_does_not_resurrect_key() -> None:
     async def story(sides: Sides) -> None:
         await done_and_not_heard_of(sides)
         await asyncio.sleep(3 * IDLE_SECONDS)

@@ -18,7 +18,7 @@ OLD, NEW = b"cart/7", b"cart/8"
 
 
 def keeper_of(sides: Sides, name: str) -> HintedWriteQueue:
-    keeper = sides.cluster.nodes[name].keeper
+    keeper = sides.cluster.nodes[name].hint_queue
     assert keeper is not None
     return keeper
 
@@ -32,7 +32,7 @@ async def isolate_every_node(sides: Sides) -> None:
 async def deliver_in_order(sides: Sides, *names: str) -> None:
     """Restart these nodes one by one, so that each delivers its writes before the next."""
     for name in names:
-        if sides.cluster.nodes[name].keeper is not None:
+        if sides.cluster.nodes[name].hint_queue is not None:
             sides.cluster.nodes[name].crash()
     sides.cluster.network.heal()
     for name in names:
@@ -41,7 +41,7 @@ async def deliver_in_order(sides: Sides, *names: str) -> None:
 
 
 @pytest.mark.parametrize("order", [("n1", "n2"), ("n2", "n1")], ids="-".join)
-def test_an_abandoned_request_does_not_make_another_clients_write_vanish(
+def test_abandoned_request_does_not_lose_another_clients_write(
     order: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def story(sides: Sides) -> None:
@@ -62,7 +62,7 @@ def test_an_abandoned_request_does_not_make_another_clients_write_vanish(
             await kv.put(OLD, "abandoned", consistency="one")
         keeper.is_stopping = True
         assert (await kv.write_or_keep(OLD, "retried")).kept_by == "n2"
-        assert (await write(OLD, b"theirs", 5)).end is HintedStatus.KEPT
+        assert (await write(OLD, b"theirs", 5)).status is HintedStatus.HINTED
         arrives.set()
         await late[0]
 
@@ -74,7 +74,7 @@ def test_an_abandoned_request_does_not_make_another_clients_write_vanish(
 
 
 @pytest.mark.parametrize("order", [("n1", "n2"), ("n2", "n1")], ids="-".join)
-def test_a_client_supersedes_its_acknowledged_write_that_replaced_another_clients(
+def test_client_supersedes_own_write_that_replaced_another_clients(
     order: tuple[str, str],
 ) -> None:
     async def story(sides: Sides) -> None:
@@ -94,7 +94,7 @@ def test_a_client_supersedes_its_acknowledged_write_that_replaced_another_client
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("has_replica", [True, False], ids=["replica", "no replica"])
 @pytest.mark.parametrize("first", [b"first", None], ids=["put", "delete"])
-def test_a_client_reads_its_last_write_after_only_an_earlier_one_was_delivered(
+def test_client_reads_its_last_write_after_partial_delivery(
     first: bytes | None, has_replica: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def story(sides: Sides) -> None:
@@ -120,10 +120,10 @@ def test_a_failed_write_does_not_hide_the_current_value_from_its_client() -> Non
     async def story(sides: Sides) -> None:
         kv = sides.here
         await kv.put(OLD, "first", consistency="one")
-        own = kv._hint_nodes.own
-        unanswered = own.begin(OLD)
+        own = kv._hint_nodes.own_writes
+        unanswered = own.begin_write(OLD)
         await sides.keeper.write(OLD, b"applied", 5, unanswered.base, unanswered.stamp)
-        own.begin(OLD)  # this one reaches no node
+        own.begin_write(OLD)  # this one reaches no node
 
         assert await kv.get(OLD, consistency="one") == b"applied"
 
@@ -153,7 +153,7 @@ def test_a_client_remembers_a_write_that_went_straight_to_the_group(value: bytes
     told(story)
 
 
-def test_a_write_that_could_not_be_hinted_does_not_block_writes_once_the_quorum_is_back() -> None:
+def test_failed_hinted_write_does_not_block_later_writes() -> None:
     async def story(sides: Sides) -> None:
         keeper = sides.keeper
         keeper._has_disk_space = lambda: False
@@ -162,18 +162,18 @@ def test_a_write_that_could_not_be_hinted_does_not_block_writes_once_the_quorum_
             await keeper.write(OLD, b"refused", 5)
         await sides.heal()
 
-        assert (await keeper.write(OLD, b"rum", 5)).end is HintedStatus.DONE
+        assert (await keeper.write(OLD, b"rum", 5)).status is HintedStatus.DONE
 
     told(story)
 
 
 @pytest.mark.parametrize(("key", "before"), [(OLD, b"tea"), (NEW, None)], ids=["present", "absent"])
-def test_an_isolated_node_knows_a_key_that_a_transaction_has_locked(
+def test_isolated_node_reads_and_hints_key_locked_by_transaction(
     key: bytes, before: bytes | None
 ) -> None:
     async def story(sides: Sides) -> None:
         async def submit(command: OpenSession | Prepare) -> tuple[int, ...]:
-            leader = next(server for server in sides.cluster.servers(1) if server.rsm.leads)
+            leader = next(server for server in sides.cluster.servers(1) if server.rsm.is_leader)
             return (await leader.rsm.submit(encode(command))).facts
 
         await sides.there.put(NEW, "salt")
@@ -248,10 +248,10 @@ def test_a_write_waits_for_an_early_election_instead_of_being_hinted() -> None:
         last = [node for node in cluster.nodes.values() if node is not leader][-1]
         assert last.host is not None
         leader.kill()
-        last.host.peer_down(leader.address)
+        last.host.on_peer_down(leader.address)
 
         written = await keeper_of(sides, last.name).write(OLD, b"coffee", 5)
 
-        assert written.end is HintedStatus.DONE
+        assert written.status is HintedStatus.DONE
 
     told(story)

@@ -10,13 +10,13 @@ import pytest
 
 import shardkv.hinted_handoff.queue
 import shardkv.hinted_handoff.view
-from shardkv.client.hint_nodes import SURE_SECONDS
-from shardkv.client.siblings import COPIES_MAX, NotAllSeen, merge_seen, siblings
+from shardkv.client.hint_nodes import ASSUME_ALIVE_SECONDS
+from shardkv.client.siblings import SIBLINGS_MAX, NotAllSeen, merge_seen, read_siblings
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable
-from shardkv.hinted_handoff.rows import decoded
+from shardkv.hinted_handoff.rows import decode_hints
 from shardkv.protocol.hinted_handoff import HintedStatus, original_of, sibling_prefix
 from shardkv.routing import slot_of
-from simulator.node import KEPT as KEPT_DISK
+from simulator.node import HINTS as KEPT_DISK
 from simulator.scenario import ScenarioConfig, play
 from tests.support.hinted import IDLE_SECONDS, KEPT, Sides, done_and_not_heard_of, told
 from tests.support.seeds import some
@@ -24,11 +24,11 @@ from tests.support.seeds import some
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(1, 9)))
-def test_every_value_is_accounted_for(seed: int) -> None:
+def test_no_hinted_write_is_silently_lost(seed: int) -> None:
     play(f"hinted_handoff/{seed}", ScenarioConfig(also=("hinted-handoff",)))
 
 
-def test_two_sides_leave_both_values_and_a_merge_takes_only_what_it_has_seen() -> None:
+def test_conflict_keeps_siblings_and_merge_removes_only_seen_ones() -> None:
     async def story(sides: Sides) -> None:
         here, there, clock = sides.here, sides.there, asyncio.get_running_loop().time
         await sides.part()
@@ -42,7 +42,7 @@ def test_two_sides_leave_both_values_and_a_merge_takes_only_what_it_has_seen() -
         assert await sides.values(b"cart/7") == (b"tea, rum", [b"tea, milk"])
         assert await there.with_copies("cart/") == await there.with_copies() == [b"cart/7"]
         assert await there.with_copies("cart/8") == []
-        before = await siblings(there, b"cart/7")
+        before = await read_siblings(there, b"cart/7")
         with pytest.raises(InvalidArgument, match="copies must be"):
             await there.merge("cart/8", None, before.copies)
         await there.put(before.copies[0].key, "tea, milk, salt")
@@ -50,13 +50,13 @@ def test_two_sides_leave_both_values_and_a_merge_takes_only_what_it_has_seen() -
             await there.merge("cart/7", "all", before.copies)
         with pytest.raises(NotAllSeen):
             await merge_seen(there, b"cart/7", b"all", before.seen)
-        await merge_seen(there, b"cart/7", b"all", (await siblings(there, b"cart/7")).seen)
+        await merge_seen(there, b"cart/7", b"all", (await read_siblings(there, b"cart/7")).seen)
         assert await sides.values(b"cart/7") == (b"all", [])
 
     told(story)
 
 
-def test_only_plain_writes_of_the_named_keys_are_kept() -> None:
+def test_only_plain_writes_to_configured_prefixes_are_hinted() -> None:
     async def story(sides: Sides) -> None:
         here = sides.here
         await sides.part()
@@ -70,17 +70,17 @@ def test_only_plain_writes_of_the_named_keys_are_kept() -> None:
         ):
             with pytest.raises(Unavailable):
                 await write
-        assert sides.keeper.about().keys == 0
+        assert sides.keeper.status().keys == 0
 
     told(story)
 
 
-def test_where_nothing_is_kept_a_silent_node_holds_up_the_first_call_alone() -> None:
+def test_without_hinting_unresponsive_node_delays_only_first_call() -> None:
     async def story(sides: Sides) -> None:
         clock = asyncio.get_running_loop().time
         await sides.part()
         await sides.there.put("cart/7", "rum", consistency="one")
-        await asyncio.sleep(SURE_SECONDS + 1)
+        await asyncio.sleep(ASSUME_ALIVE_SECONDS + 1)
 
         began = clock()
         assert await sides.there.put("cart/7", "gin", consistency="one") > 0
@@ -89,18 +89,18 @@ def test_where_nothing_is_kept_a_silent_node_holds_up_the_first_call_alone() -> 
     told(story, keeps=())
 
 
-def test_a_write_is_on_the_disk_when_it_is_answered() -> None:
+def test_hinted_write_is_durable_before_it_is_acknowledged() -> None:
     async def story(sides: Sides) -> None:
         await sides.part()
 
-        assert (await sides.keeper.write(b"cart/8", b"salt", 5)).end is HintedStatus.KEPT
+        assert (await sides.keeper.write(b"cart/8", b"salt", 5)).status is HintedStatus.HINTED
         rows = sides.n1.drive.image().volumes[KEPT_DISK].values()
-        assert [held and held.head.value for held in map(decoded, rows)] == [b"salt"]
+        assert [held and held.head.value for held in map(decode_hints, rows)] == [b"salt"]
 
     told(story)
 
 
-def test_a_node_that_starts_alone_knows_its_keys_and_what_it_kept() -> None:
+def test_isolated_node_keeps_keys_and_hints_across_restart() -> None:
     async def story(sides: Sides) -> None:
         await sides.part()
         assert await sides.here.write_or_keep("cart/8", "salt") == KEPT
@@ -117,7 +117,7 @@ def test_a_node_that_starts_alone_knows_its_keys_and_what_it_kept() -> None:
 
 
 @pytest.mark.slow
-def test_a_write_that_is_handed_over_again_is_not_done_again() -> None:
+def test_redelivered_hinted_write_is_deduplicated() -> None:
     async def story(sides: Sides) -> None:
         await done_and_not_heard_of(sides)
 
@@ -128,7 +128,7 @@ def test_a_write_that_is_handed_over_again_is_not_done_again() -> None:
     told(story)
 
 
-def test_a_write_whose_number_is_forgotten_does_not_bring_back_what_was_deleted() -> None:
+def test_redelivery_after_session_expiry_does_not_resurrect_key() -> None:
     async def story(sides: Sides) -> None:
         await done_and_not_heard_of(sides)
         await asyncio.sleep(3 * IDLE_SECONDS)
@@ -140,7 +140,7 @@ def test_a_write_whose_number_is_forgotten_does_not_bring_back_what_was_deleted(
     told(story)
 
 
-def test_a_write_whose_caller_has_left_does_not_come_later() -> None:
+def test_cancelled_write_is_not_delivered_later() -> None:
     async def story(sides: Sides) -> None:
         await sides.part(0)  # n1 does not know it yet
         with pytest.raises(TimeoutError):
@@ -154,7 +154,7 @@ def test_a_write_whose_caller_has_left_does_not_come_later() -> None:
 
 
 @pytest.mark.parametrize("key", [b"cart/7", b"cart/8"], ids=["there", "absent"])
-def test_a_node_shows_what_it_replaces_though_its_replica_is_behind(key: bytes) -> None:
+def test_node_reads_its_recent_write_while_its_replica_lags(key: bytes) -> None:
     async def story(sides: Sides) -> None:
         here = sides.here
         await sides.part(6)
@@ -173,7 +173,9 @@ def test_a_node_shows_what_it_replaces_though_its_replica_is_behind(key: bytes) 
     told(story)
 
 
-def test_a_write_that_a_node_cannot_show_is_not_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hinted_write_does_not_replace_value_it_could_not_read(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(shardkv.hinted_handoff.view, "RECENT_BYTES_MAX", 0)
 
     async def story(sides: Sides) -> None:
@@ -192,7 +194,7 @@ def test_a_write_that_a_node_cannot_show_is_not_replaced(monkeypatch: pytest.Mon
     told(story)
 
 
-def test_a_key_that_was_deleted_since_a_node_wrote_it_is_absent_to_that_node() -> None:
+def test_node_sees_delete_of_key_that_it_wrote() -> None:
     async def story(sides: Sides) -> None:
         await sides.here.write_or_keep("cart/8", "salt")
         await sides.there.delete("cart/8")
@@ -207,7 +209,7 @@ def test_a_key_that_was_deleted_since_a_node_wrote_it_is_absent_to_that_node() -
     told(story)
 
 
-def test_a_node_without_a_replica_does_not_show_its_own_write_for_ever(
+def test_node_without_replica_expires_its_cached_write(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def story(sides: Sides) -> None:
@@ -222,7 +224,7 @@ def test_a_node_without_a_replica_does_not_show_its_own_write_for_ever(
     told(story)
 
 
-def test_a_key_that_is_written_all_the_time_is_handed_over_all_the_same() -> None:
+def test_continuously_written_key_is_still_handed_off() -> None:
     async def story(sides: Sides) -> None:
         await sides.part()
         await sides.here.write_or_keep("cart/7", "0")
@@ -238,9 +240,9 @@ def test_a_key_that_is_written_all_the_time_is_handed_over_all_the_same() -> Non
     told(story)
 
 
-def test_more_copies_are_merged_than_a_transaction_takes() -> None:
+def test_merge_handles_more_siblings_than_fit_a_transaction() -> None:
     async def story(sides: Sides) -> None:
-        many = {f"{{cart/7}}/copy/{n:016x}": "salt" for n in range(2 * COPIES_MAX + 1)}
+        many = {f"{{cart/7}}/copy/{n:016x}": "salt" for n in range(2 * SIBLINGS_MAX + 1)}
         await sides.there.put_many(many)
 
         assert (await merge_seen(sides.there, b"cart/7", b"all", None))[1] == len(many)
@@ -249,7 +251,7 @@ def test_more_copies_are_merged_than_a_transaction_takes() -> None:
     told(story)
 
 
-def test_a_node_that_keeps_its_fill_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_hint_queue_rejects_new_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shardkv.hinted_handoff.queue, "HINTED_KEYS_MAX", 1)
 
     async def story(sides: Sides) -> None:
@@ -276,9 +278,7 @@ def test_a_node_that_keeps_its_fill_says_so(monkeypatch: pytest.MonkeyPatch) -> 
     ],
     ids=lambda value: repr(value)[:20],
 )
-def test_copies_lie_in_the_shard_of_their_key_and_are_its_alone(
-    key: bytes, place: bytes | None
-) -> None:
+def test_sibling_keys_share_slot_and_map_back_to_their_key(key: bytes, place: bytes | None) -> None:
     assert sibling_prefix(key) == place
     if place is not None:
         copy = place + b"0123456789abcdef"

@@ -11,9 +11,9 @@ from labrpc.errors import Refused, Unknown
 from labrpc.transport import Address
 from shardctrler.client import ControllerClient
 from shardkv.client.clerk import Clerk
-from shardkv.client.hint_nodes import SURE_SECONDS
+from shardkv.client.hint_nodes import ASSUME_ALIVE_SECONDS
 from shardkv.errors import NotLoggedIn, OutcomeUnknown, ShardKVError, Unavailable
-from shardkv.protocol.hinted_handoff import ABOUT, KEEP_2
+from shardkv.protocol.hinted_handoff import HINT_2, HINT_STATUS
 from tests.support.hinted import KEPT, Sides, told
 
 OLD, NEW = b"cart/7", b"cart/8"
@@ -24,7 +24,9 @@ TIMEOUT_SECONDS = 4.0
 @contextmanager
 def unresponsive(sides: Sides) -> Iterator[None]:
     """Make the nodes turn away requests with `one`, while their groups continue to respond."""
-    queues = [node.keeper for node in sides.cluster.nodes.values() if node.keeper is not None]
+    queues = [
+        node.hint_queue for node in sides.cluster.nodes.values() if node.hint_queue is not None
+    ]
     for queue in queues:
         queue.is_stopping = True
     try:
@@ -77,7 +79,7 @@ def test_a_read_fails_over_within_its_timeout_and_finds_a_newer_value() -> None:
     told(story)
 
 
-def test_while_no_node_responds_only_keys_that_the_client_wrote_are_read_from_its_memory() -> None:
+def test_only_own_writes_are_read_from_client_memory_in_outage() -> None:
     async def story(sides: Sides) -> None:
         await strand_on_n1(sides, NEW, b"salt")
         with unresponsive(sides):
@@ -90,13 +92,13 @@ def test_while_no_node_responds_only_keys_that_the_client_wrote_are_read_from_it
 
 
 @pytest.mark.parametrize("value", [b"second", None], ids=["put", "delete"])
-def test_a_write_waits_for_a_node_instead_of_overtaking_its_clients_hinted_write(
+def test_write_does_not_overtake_own_hinted_write(
     value: bytes | None,
 ) -> None:
     async def story(sides: Sides) -> None:
         kv = sides.here
         await strand_on_n1(sides, OLD, b"first")
-        await asyncio.sleep(SURE_SECONDS + 1)
+        await asyncio.sleep(ASSUME_ALIVE_SECONDS + 1)
         with unresponsive(sides):
             with pytest.raises(Unavailable, match="the write was not applied"):
                 await kv.write_or_keep(OLD, value, timeout=TIMEOUT_SECONDS)
@@ -111,7 +113,7 @@ def test_a_write_waits_for_a_node_instead_of_overtaking_its_clients_hinted_write
     told(story)
 
 
-def test_a_late_response_from_an_abandoned_node_does_not_suspend_the_search() -> None:
+def test_late_response_does_not_suspend_node_discovery() -> None:
     async def story(sides: Sides) -> None:
         kv = sides.here
         await strand_on_n1(sides, OLD, b"first")
@@ -134,7 +136,7 @@ def test_a_client_with_one_endpoint_discovers_the_nodes_to_fail_over_to() -> Non
         controller = ControllerClient(transport, [sides.n1.address], Random(1))
         kv = Clerk(transport, controller, rng=Random(2), nodes=lambda: controller.endpoints)
         await kv.put(OLD, "first", consistency="one")
-        await asyncio.sleep(SURE_SECONDS + 1)
+        await asyncio.sleep(ASSUME_ALIVE_SECONDS + 1)
         sides.n1.crash()
 
         await kv.put(OLD, "second", consistency="one")
@@ -165,10 +167,10 @@ def test_a_rejected_login_is_not_mistaken_for_unresponsive_nodes() -> None:
             raise Refused("UNAUTHENTICATED", "the token was revoked")
 
         await sides.here.put(OLD, "first", consistency="one")
-        await asyncio.sleep(SURE_SECONDS + 1)
+        await asyncio.sleep(ASSUME_ALIVE_SECONDS + 1)
         for node in sides.cluster.nodes.values():
             assert node.assembly is not None
-            node.assembly.transport.serve(ABOUT, reject)
+            node.assembly.transport.serve(HINT_STATUS, reject)
 
         with pytest.raises(NotLoggedIn):
             await sides.here.get(OLD, consistency="one")
@@ -182,13 +184,13 @@ async def read_through_n2_without_a_replica(
     sides: Sides, key: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> bytes | None:
     """Read through n2, whose first query of each replica is lost. Ordinary reads succeed."""
-    queue = sides.cluster.nodes["n2"].keeper
+    queue = sides.cluster.nodes["n2"].hint_queue
     assert queue is not None
     transport = queue._view._network.transport
     call, queried = transport.call, set[str]()
 
     async def lossy(to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
-        if method == KEEP_2 and to not in queried:
+        if method == HINT_2 and to not in queried:
             queried.add(to)
             raise Unknown("the connection was reset")
         return await call(to, method, body, timeout=timeout)
@@ -207,7 +209,7 @@ def test_a_node_without_a_replica_does_not_hide_a_clients_hinted_write(
     has_written: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def story(sides: Sides) -> None:
-        queue = sides.cluster.nodes["n2"].keeper
+        queue = sides.cluster.nodes["n2"].hint_queue
         assert queue is not None
         if has_written:
             await queue.write(NEW, b"pepper", 5)
@@ -217,7 +219,7 @@ def test_a_node_without_a_replica_does_not_hide_a_clients_hinted_write(
         assert await sides.here.write_or_keep(NEW, "salt") == KEPT
         sides.n1.crash()
         sides.cluster.network.heal()
-        await asyncio.sleep(SURE_SECONDS + 1)
+        await asyncio.sleep(ASSUME_ALIVE_SECONDS + 1)
 
         assert await read_through_n2_without_a_replica(sides, NEW, monkeypatch) == b"salt"
 

@@ -58,7 +58,7 @@ def test_a_join_that_does_not_balance_breaks_s10(monkeypatch: pytest.MonkeyPatch
     assert until_broken(range(2), SMALL) == "S10"
 
 
-def test_a_snapshot_that_lacks_a_row_breaks_r13(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_missing_a_row_breaks_r13(monkeypatch: pytest.MonkeyPatch) -> None:
     class Forgetful:
         def __init__(self, rows: object) -> None:
             self._rows = rows
@@ -81,7 +81,7 @@ def test_a_snapshot_that_lacks_a_row_breaks_r13(monkeypatch: pytest.MonkeyPatch)
     assert until_broken(range(6), config) == "R13"
 
 
-def test_answers_that_come_too_late_break_l7(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_delayed_heartbeat_replies_break_l7(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replies held for a full election timeout make an idle, healthy group change leaders."""
 
     def init(sender: FrameSender, dial: Any, codec: Any, hold_seconds: float) -> None:
@@ -95,7 +95,7 @@ def test_answers_that_come_too_late_break_l7(monkeypatch: pytest.MonkeyPatch) ->
     assert until_broken(range(6), config) == "L7"
 
 
-def test_half_a_batch_breaks_c10(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partially_applied_batch_breaks_c10(monkeypatch: pytest.MonkeyPatch) -> None:
     """Where it is applied: the writes before the one that was refused have stayed."""
     half_a_batch(monkeypatch)
 
@@ -123,7 +123,7 @@ WRITE = StoreMachine._write
 
 @pytest.mark.parametrize("broken", [blind, stubborn])
 @pytest.mark.parametrize("together", [False, True], ids=["alone", "in a batch"])
-def test_a_condition_that_decides_nothing_breaks_c12(
+def test_wrongly_evaluated_version_condition_breaks_c12(
     monkeypatch: pytest.MonkeyPatch, broken: Any, together: bool
 ) -> None:
     """Somebody was faster, and the second write is done; or nobody was, and it is not."""
@@ -145,7 +145,7 @@ def test_a_condition_that_decides_nothing_breaks_c12(
         run(main())
 
 
-def test_a_condition_on_a_key_that_is_gone_breaks_c12(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ignored_condition_on_deleted_key_breaks_c12(monkeypatch: pytest.MonkeyPatch) -> None:
     """The version that a deleted key had is taken for one that it has."""
 
     def lenient(
@@ -155,19 +155,21 @@ def test_a_condition_on_a_key_that_is_gone_breaks_c12(monkeypatch: pytest.Monkey
         return WRITE(machine, held, op, key, value, None if gone else named, rows)
 
     monkeypatch.setattr(StoreMachine, "_write", lenient)
-    busy = replace(SMALL, faults=(), workload=WorkloadConfig(pairs=1, apart=0, batches=0.7))
+    busy = replace(
+        SMALL, faults=(), workload=WorkloadConfig(pairs=1, cross_shard_pairs=0, batches=0.7)
+    )
 
     assert until_broken(range(2), busy) == "C12"
 
 
-def test_a_name_that_nobody_remembers_breaks_c3(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forgotten_idempotency_key_breaks_c3(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever comes again under it has a session of his own, which knows nothing of the first."""
-    monkeypatch.setattr(IdempotencyTable, "recall", lambda self, once, digest: None)
+    monkeypatch.setattr(IdempotencyTable, "lookup", lambda self, once, digest: None)
 
     assert until_broken(range(2), SMALL) == "C3"
 
 
-def test_a_list_that_shows_half_a_batch_breaks_c10(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listing_of_partial_batch_breaks_c10(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each write is right by itself, as a batch sent in pieces would have it; only who sees both
     halves at one moment can tell."""
 
@@ -190,13 +192,15 @@ def test_a_list_that_shows_half_a_batch_breaks_c10(monkeypatch: pytest.MonkeyPat
     busy = replace(
         SMALL,
         faults=(),
-        workload=WorkloadConfig(pairs=1, apart=0, batches=0.7, readers=4, named=0.0),
+        workload=WorkloadConfig(
+            pairs=1, cross_shard_pairs=0, batches=0.7, readers=4, idempotent=0.0
+        ),
     )
 
     assert until_broken(range(4), busy) == "C10"
 
 
-def test_a_read_that_lacks_the_other_half_of_what_was_told_breaks_c2() -> None:
+def test_stale_read_of_second_key_of_batch_breaks_c2() -> None:
     """One half was read after a batch; then nobody may be shown the other from before it."""
 
     async def main() -> None:
@@ -212,12 +216,12 @@ def test_a_read_that_lacks_the_other_half_of_what_was_told_breaks_c2() -> None:
 
         def read(key: bytes, value: bytes, version: int) -> None:
             said = Operation(0, Kind.GET, key, value, 0.0, 1.0, version, True)
-            oracle.ended(said, oracle.called(said), 10.0)
+            oracle.on_complete(said, oracle.on_invoke(said), 10.0)
 
         read(right, b"1", 1)  # nobody was told of more
         read(left, b"2", 2)
         read(right, b"2", 2)
-        assert not oracle.observer.broken
+        assert not oracle.observer.violations
         read(right, b"1", 1)
         await clerk.close()
         await admin.close()
@@ -228,9 +232,7 @@ def test_a_read_that_lacks_the_other_half_of_what_was_told_breaks_c2() -> None:
 
 
 @pytest.mark.parametrize("kind", [Workload, WeakerReads])
-def test_an_operation_that_never_ends_breaks_c7(
-    monkeypatch: pytest.MonkeyPatch, kind: type[Workload]
-) -> None:
+def test_hung_operation_breaks_c7(monkeypatch: pytest.MonkeyPatch, kind: type[Workload]) -> None:
     """While its run goes on: it would wait for the operation for ever."""
 
     async def hang(clerk: Clerk, *_: object, **__: object) -> None:
@@ -253,7 +255,7 @@ def test_an_operation_that_never_ends_breaks_c7(
         run(main())
 
 
-def test_a_task_that_outlives_its_process_breaks_b8(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leaked_task_breaks_b8(monkeypatch: pytest.MonkeyPatch) -> None:
     async def close(feed: ConfigFeed) -> None:
         return
 
@@ -269,7 +271,7 @@ def test_a_task_that_outlives_its_process_breaks_b8(monkeypatch: pytest.MonkeyPa
         run(main())
 
 
-def test_a_node_that_is_paused_does_nothing_and_leads_nothing_for_long() -> None:
+def test_paused_leader_is_frozen_and_then_replaced() -> None:
     """Its group has another leader within E and a little; it learns so when it goes on."""
 
     async def main() -> None:
@@ -289,10 +291,10 @@ def test_a_node_that_is_paused_does_nothing_and_leads_nothing_for_long() -> None
         applied = said.applied
         await clerk.put("key", "another", timeout=20.0)
         assert said.applied == applied, "nothing happens on a node that stands still"
-        assert said.leads, "and it does not know"
+        assert said.is_leader, "and it does not know"
         paused.resume()
         await asyncio.sleep(0.5)
-        assert not said.leads
+        assert not said.is_leader
         assert await clerk.get("key") == b"another"
         await clerk.close()
         await admin.close()

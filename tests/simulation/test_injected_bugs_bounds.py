@@ -55,28 +55,28 @@ def small(*faults: str, knobs: Knobs | None = None, topology: str = "T1") -> Sce
 
 
 def the_last_chunk_is_never_taken(patch: Patch) -> None:
-    take = SnapshotReceiver.take
+    take = SnapshotReceiver.receive_chunk
 
     def broken(self: SnapshotReceiver, chunk: SnapshotChunk) -> int:
         return -1 if chunk.done else take(self, chunk)
 
-    patch.setattr(SnapshotReceiver, "take", broken)
+    patch.setattr(SnapshotReceiver, "receive_chunk", broken)
 
 
 def logs_are_never_cut(patch: Patch) -> None:
-    patch.setattr(Host, "_log_is_long", lambda self, replica: False)
+    patch.setattr(Host, "_should_compact", lambda self, replica: False)
 
 
 def what_is_committed_still_counts_as_waiting(patch: Patch) -> None:
     def broken(self: Leader) -> None:
-        if self.replication.advance_commit():
+        if self.replication.maybe_commit():
             self._advance_membership()
 
-    patch.setattr(Leader, "_advance_commit", broken)
+    patch.setattr(Leader, "_maybe_commit", broken)
 
 
 def no_window_is_looked_at(patch: Patch) -> None:
-    stream = Replication._stream
+    stream = Replication._send_pipelined
 
     def broken(self: Replication, progress: Progress) -> None:
         state = self._state
@@ -87,11 +87,11 @@ def no_window_is_looked_at(patch: Patch) -> None:
         finally:
             state.config = usual
 
-    patch.setattr(Replication, "_stream", broken)
+    patch.setattr(Replication, "_send_pipelined", broken)
 
 
 def the_cache_of_the_log_grows(patch: Patch) -> None:
-    patch.setattr(EntryCache, "make_room", lambda self: None)
+    patch.setattr(EntryCache, "maybe_evict", lambda self: None)
 
 
 def rows_of_replaced_states_stay(patch: Patch) -> None:
@@ -103,7 +103,7 @@ def logs_of_idle_groups_are_not_swept(patch: Patch) -> None:
 
 
 def rows_of_dropped_replicas_stay(patch: Patch) -> None:
-    patch.setattr(OrphanSweep, "slice", lambda self, held, rows_max: False)
+    patch.setattr(OrphanSweep, "delete_batch", lambda self, held, rows_max: False)
 
 
 def shards_that_stay_are_refused_while_others_move(patch: Patch) -> None:
@@ -111,8 +111,8 @@ def shards_that_stay_are_refused_while_others_move(patch: Patch) -> None:
 
     def broken(self: StoreMachine, index: Index, command: bytes | Command, rows: Any) -> Answer:
         decoded = decode(command) if isinstance(command, bytes) else command
-        if self.unsettled and isinstance(decoded, Mutation):
-            return Answer(Code.WRONG_GROUP, (self.number,))
+        if self.migrating and isinstance(decoded, Mutation):
+            return Answer(Code.WRONG_GROUP, (self.config_number,))
         return apply(self, index, command, rows)
 
     patch.setattr(StoreMachine, "apply", broken)
@@ -120,12 +120,16 @@ def shards_that_stay_are_refused_while_others_move(patch: Patch) -> None:
 
 def the_door_sends_away_what_stays_while_others_move(patch: Patch) -> None:
     """Such a write never comes to the log, where each command is judged."""
-    refusal = StoreMachine.refusal
+    refusal = StoreMachine.check_ownership
 
     def broken(self: StoreMachine, shard: ShardId) -> Answer | None:
-        return Answer(Code.WRONG_GROUP, (self.number,)) if self.unsettled else refusal(self, shard)
+        return (
+            Answer(Code.WRONG_GROUP, (self.config_number,))
+            if self.migrating
+            else refusal(self, shard)
+        )
 
-    patch.setattr(StoreMachine, "refusal", broken)
+    patch.setattr(StoreMachine, "check_ownership", broken)
 
 
 def one_hand_over_at_a_time(patch: Patch) -> None:
@@ -133,7 +137,7 @@ def one_hand_over_at_a_time(patch: Patch) -> None:
     pull = TransferSource.pull
 
     async def broken(self: TransferSource, request: PullRequest) -> PullReply:
-        if self.machine.unsettled_count > 1:
+        if self.machine.migrating_count > 1:
             return PullReply(code=Code.OUT_OF_STEP)
         return await pull(self, request)
 
@@ -142,7 +146,7 @@ def one_hand_over_at_a_time(patch: Patch) -> None:
 
 def whoever_has_given_up_is_still_worked_for(patch: Patch) -> None:
     """One frame after the other, in a line without an end: behind those of whoever has gone."""
-    answer = GroupServer.answer
+    answer = GroupServer.handle_frame
     free_at: dict[GroupServer, float] = {}
 
     async def broken(self: GroupServer, frame: Frame, *, is_full: bool = False) -> Reply:
@@ -151,7 +155,7 @@ def whoever_has_given_up_is_still_worked_for(patch: Patch) -> None:
         await asyncio.sleep(free_at[self] - now)
         return await answer(self, frame, is_full=is_full)
 
-    patch.setattr(GroupServer, "answer", broken)
+    patch.setattr(GroupServer, "handle_frame", broken)
 
 
 @pytest.mark.parametrize(
@@ -175,7 +179,7 @@ def whoever_has_given_up_is_still_worked_for(patch: Patch) -> None:
         (the_door_sends_away_what_stays_while_others_move, small("changes"), ("S11",)),
     ],
 )
-def test_what_is_broken_breaks_its_invariant(
+def test_injected_bug_breaks_its_invariant(
     breaks: Callable[[Patch], None],
     config: ScenarioConfig,
     invariants: tuple[str, ...],
@@ -193,7 +197,7 @@ def test_what_is_broken_breaks_its_invariant(
     pytest.fail(f"{SEEDS} runs without it, and nothing noticed")
 
 
-def test_nodes_that_come_and_go_break_l8_without_prevote(monkeypatch: Patch) -> None:
+def test_flapping_nodes_break_l8_without_prevote(monkeypatch: Patch) -> None:
     """Each time a node is heard again it deposes the leader with the terms that it has counted."""
     monkeypatch.setattr(RaftConfig, "checks_quorum", property(lambda self: False))
 
@@ -204,21 +208,21 @@ def test_nodes_that_come_and_go_break_l8_without_prevote(monkeypatch: Patch) -> 
     assert failed.value.invariant == "L8"
 
 
-def test_a_node_that_comes_back_and_does_not_believe_its_leader_breaks_l9(
+def test_disruptive_rejoining_node_breaks_l9(
     monkeypatch: Patch,
 ) -> None:
     """In its first moments it takes every sign of life of its leader for a call to campaign; and
     without PreVote it deposes whoever leads."""
-    hear = Raft._hear
+    hear = Raft._record_leader_contact
     born: dict[Raft, float] = {}
 
     def broken(self: Raft, leader: ReplicaId, now: float) -> None:
         young = now - born.setdefault(self, now) < 4 * self.config.election_seconds_max
         hear(self, leader, now)
         if young:
-            self._state.election_at = now
+            self._state.election_deadline = now
 
-    monkeypatch.setattr(Raft, "_hear", broken)
+    monkeypatch.setattr(Raft, "_record_leader_contact", broken)
     monkeypatch.setattr(RaftConfig, "checks_quorum", property(lambda self: False))
 
     with pytest.raises(Played, match=r"elections, although only .* rejoined") as failed:
@@ -241,7 +245,7 @@ def test_a_handler_that_fails_breaks_h1(monkeypatch: Patch) -> None:
     assert failed.value.invariant == "H1"
 
 
-def test_a_circle_of_waits_is_found_wherever_it_begins() -> None:
+def test_wait_graph_finds_cycle_from_any_member() -> None:
     """1 waits for 2, 2 for 3, and 3 for 2: 2 and 3 wait in a circle, 1 only behind it."""
 
     async def main() -> WaitGraph:
@@ -257,16 +261,16 @@ def test_a_circle_of_waits_is_found_wherever_it_begins() -> None:
     waits = run(main())
 
     assert waits.waits_for(GroupId(1)) == [2]
-    assert waits.circle(GroupId(1)) == []
-    assert waits.circle(GroupId(2)) == [2, 3]
-    assert waits.circle(GroupId(3)) == [3, 2]
+    assert waits.find_cycle(GroupId(1)) == []
+    assert waits.find_cycle(GroupId(2)) == [2, 3]
+    assert waits.find_cycle(GroupId(3)) == [3, 2]
 
 
-def test_a_shard_that_waits_for_its_own_group_is_told() -> None:
+def test_shard_waiting_for_its_own_group_breaks_l12() -> None:
     async def main() -> None:
         observer = Observer()
         record = ShardRecord(Phase.ARRIVING, ConfigNumber(2), peer=GroupId(7))
-        WaitGraph(observer).moved_on(GroupId(7), ConfigNumber(2), ((ShardId(1), record),))
+        WaitGraph(observer).update(GroupId(7), ConfigNumber(2), ((ShardId(1), record),))
         observer.finish()
 
     with pytest.raises(

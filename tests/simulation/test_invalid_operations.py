@@ -13,7 +13,7 @@ from shardkv.client.engine.replica_link import ReadPending
 from shardkv.consistency import reading
 from shardkv.errors import InvalidArgument, Unavailable
 from shardkv.protocol import kv, reads
-from shardkv.protocol.causal_tokens import NOTHING
+from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.server import invalid_operations
 from shardkv.types import KEEP, Answer, Code, Version
 from tests.support.limited_users import Judged, key_in, with_users
@@ -129,7 +129,7 @@ def test_a_node_answers_the_valid_operations_of_a_frame(
             reply = kv.decode_reply(await call(method, frame))
             check(reply.results, lambda row: row.value)
             assert reply.epochs[0] == 0 < reply.epochs[1]
-        questions = tuple(reads.KeyRead(key, NOTHING) for key in keys)
+        questions = tuple(reads.KeyRead(key, NO_MARK) for key in keys)
         frame = reads.encode_read(reads.ReadFrame(gid, 0, False, 0, questions))
         read = reads.decode_read_reply(await call(reads.READ, frame))
         check(read.results, lambda served: served.row.value)
@@ -143,14 +143,14 @@ def test_a_node_answers_the_valid_operations_of_a_frame(
 @pytest.mark.patches
 def test_reads_do_not_wait_for_a_write_that_needs_an_upgrade() -> None:
     async def too_early(*_: object) -> NoReturn:
-        raise Refused(kv.TOO_EARLY, "a node runs an older version")
+        raise Refused(kv.LEVEL_TOO_LOW, "a node runs an older version")
 
     async def story(world: Judged) -> None:
         clerk = world.ops
         await clerk.put("a", "1", ttl=KEEP)
         for node in world.cluster.nodes.values():
             assert node.assembly is not None
-            node.assembly.service._see_that_it_takes = too_early  # type: ignore[method-assign]
+            node.assembly.service._require_feature_level = too_early  # type: ignore[method-assign]
         write = asyncio.ensure_future(clerk.put("a", "2", ttl=KEEP, timeout=5))
         for _ in range(3):
             assert (await asyncio.ensure_future(clerk.get_living("a", timeout=2))).value == b"1"

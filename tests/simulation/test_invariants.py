@@ -19,13 +19,13 @@ from raft.host.replica import Replica
 from raft.types import Member, Membership, NodeId, ReplicaId
 from shardkv.client.engine.operation import Pending
 from simulator.canonical import live_bytes, live_rows
-from simulator.checkers import quorums_meet
+from simulator.checkers import quorums_intersect
 from simulator.cluster import SimCluster
 from simulator.history import Kind, Operation
 from simulator.invariants import INVARIANTS
 from simulator.knobs import Knobs
 from simulator.nemesis import FAULTS
-from simulator.observer import REQUIRED_PROBES, InvariantBroken, Observer, missing
+from simulator.observer import REQUIRED_PROBES, InvariantBroken, Observer, missed_probes
 from simulator.scenario import ScenarioConfig, broken_invariant, play
 
 ROOT = Path(__file__).parents[2]
@@ -48,12 +48,12 @@ def printed() -> set[str]:
 
 
 @pytest.mark.release
-def test_every_id_that_is_printed_is_defined_and_the_other_way_round() -> None:
+def test_printed_and_defined_invariant_ids_match() -> None:
     assert len(printed()) > 45
     assert printed() | BY_TESTS == set(INVARIANTS)
 
 
-def test_a_broken_invariant_says_what_it_means() -> None:
+def test_broken_invariant_error_includes_its_definition() -> None:
     broken = InvariantBroken("R2", "n1 voted twice")
 
     assert str(broken) == "R2: n1 voted twice"
@@ -85,10 +85,10 @@ def test_every_required_probe_is_counted_somewhere() -> None:
         assert any(pattern.fullmatch(probe) for pattern in patterns), probe
 
 
-def test_a_campaign_without_a_required_probe_is_told_so() -> None:
+def test_missing_required_probe_is_reported() -> None:
     visited = Counter(dict.fromkeys(REQUIRED_PROBES[1:], 1))
 
-    assert missing(visited) == [REQUIRED_PROBES[0]]
+    assert missed_probes(visited) == [REQUIRED_PROBES[0]]
 
 
 def members(*ids: int) -> tuple[Member, ...]:
@@ -115,13 +115,13 @@ def members(*ids: int) -> tuple[Member, ...]:
         (Membership(members(*range(1, 10))), Membership(members(*range(2, 11))), False),
     ],
 )
-def test_quorums_that_need_not_meet_are_told_from_those_that_do(
+def test_quorums_meet_detects_disjoint_quorums(
     before: Membership, after: Membership, meet: bool
 ) -> None:
-    assert quorums_meet(before, after) is meet
+    assert quorums_intersect(before, after) is meet
 
 
-def test_a_stale_read_is_c2_and_a_lie_about_a_write_c4() -> None:
+def test_stale_read_breaks_c2_and_false_write_outcome_c4() -> None:
     async def main(kind: Kind) -> None:
         cluster = SimCluster(Chance("teeth"), groups=1)
         oracle = cluster.oracle
@@ -130,12 +130,12 @@ def test_a_stale_read_is_c2_and_a_lie_about_a_write_c4() -> None:
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(cluster.gids[0])])
         write = Operation(0, Kind.PUT, b"k", b"v", 0.0)
-        told = oracle.called(write)
+        told = oracle.on_invoke(write)
         write.version = await clerk.put(b"k", b"v")
         write.happened = kind is Kind.GET
-        oracle.ended(write, told, 10.0)
+        oracle.on_complete(write, told, 10.0)
         read = Operation(0, Kind.GET, b"k", None, 1.0, happened=True)
-        oracle.ended(read, oracle.called(read), 10.0)
+        oracle.on_complete(read, oracle.on_invoke(read), 10.0)
         await clerk.close()
         await admin.close()
         oracle.observer.finish()
@@ -165,22 +165,22 @@ def test_a_history_line_is_as_documented() -> None:
     get = Operation(3, Kind.GET, b"k", b"v", 12.5, 12.9, happened=True)
     lost = Operation(1, Kind.PUT, b"k", b"v", 1.0)
 
-    assert get.line() == (
+    assert get.to_json() == (
         '{"client":3,"call":12.5,"return":12.9,"kind":"get","key":"k","value":null,'
         '"outcome":"ok","result":"v"}'
     )
-    assert lost.line() == (
+    assert lost.to_json() == (
         '{"client":1,"call":1.0,"return":null,"kind":"put","key":"k","value":"v",'
         '"outcome":"unknown","result":null}'
     )
 
 
 @pytest.mark.release
-def test_a_batch_is_a_line_a_write_of_one_call_and_one_answer() -> None:
+def test_history_has_one_line_per_batch_write() -> None:
     """So that a checker which knows nothing of batches judges a history key by key, as ever."""
     _, history = play(11, ScenarioConfig(seconds=2.0, faults=()))
 
-    lines = [json.loads(operation.line()) for operation in history.operations]
+    lines = [json.loads(operation.to_json()) for operation in history.operations]
     together: dict[tuple[int, float], list[Any]] = {}
     for line in lines:
         together.setdefault((line["client"], line["call"]), []).append(line)
@@ -199,7 +199,7 @@ OF_THE_LABS = {"mode", "empty_entry_at_start"}
 """Fields of `RaftConfig` that the store never sets."""
 
 
-def test_every_bound_of_a_group_is_small_in_some_run() -> None:
+def test_random_knobs_vary_every_raft_limit() -> None:
     """What happens at a bound that no run comes to is tried by none."""
     drawn = [Knobs.draw(Chance(seed).rng("knobs")).raft for seed in range(60)]
 
@@ -220,8 +220,8 @@ def test_the_observer_keeps_the_last_events_and_a_hash_of_all() -> None:
     async def main() -> tuple[str, int, str]:
         observer = Observer()
         for number in range(100):
-            observer.tell(f"event {number}")
-        return observer.last[-1], len(observer.last), observer.story_hash
+            observer.trace(f"event {number}")
+        return observer.last[-1], len(observer.last), observer.trace_hash
 
     last, kept, story = run(main())
 
@@ -231,11 +231,11 @@ def test_the_observer_keeps_the_last_events_and_a_hash_of_all() -> None:
 
 
 @pytest.mark.release
-def test_a_failure_says_all_and_is_shrunk(
+def test_failure_report_has_replay_command_and_shrunk_run(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The write that was answered is taken for one that was not done."""
-    monkeypatch.setattr(Pending, "unknown", property(lambda pending: False))
+    monkeypatch.setattr(Pending, "maybe_applied", property(lambda pending: False))
     words = "simulate --seed 6 --seconds 4 --faults loss,isolate,deadlines --shrink-seconds 8"
     monkeypatch.setattr("sys.argv", ["labs", *words.split()])
 
@@ -280,7 +280,7 @@ def test_the_faults_of_a_run_can_be_named() -> None:
 
 
 @pytest.mark.release
-def test_what_a_state_weighs_is_what_its_live_rows_weigh(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_live_bytes_equals_size_of_live_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also while shards move: what was let go lies beside what is live, and does not count."""
     weighed: list[int] = []
 
@@ -293,4 +293,4 @@ def test_what_a_state_weighs_is_what_its_live_rows_weigh(monkeypatch: pytest.Mon
     monkeypatch.setattr(simulator.bounds, "live_bytes", both)
     outcome, _ = play(3, ScenarioConfig(seconds=6.0, topology="T1", faults=("changes", "isolate")))
 
-    assert outcome.hand_overs > 0 and len(set(weighed)) > 30
+    assert outcome.handoffs > 0 and len(set(weighed)) > 30

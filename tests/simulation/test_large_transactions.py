@@ -19,7 +19,7 @@ from shardkv.errors import (
 from shardkv.limits import KIB, MIB
 from shardkv.protocol.commands import Finish
 from shardkv.protocol.transaction_codec import LARGE_FORMAT
-from shardkv.server.abandoned_transactions import PIECE_SECONDS
+from shardkv.server.abandoned_transactions import PIECE_TIMEOUT_SECONDS
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.transactions import Add, Version
@@ -55,10 +55,10 @@ def test_transfers_in_pieces_are_serializable_under_faults(seed: int) -> None:
 @pytest.mark.release
 @pytest.mark.usefixtures("tiny_pieces")
 @pytest.mark.parametrize("seed", range(3))
-def test_rival_writers_are_atomic_while_shards_move_and_leaders_die(seed: int) -> None:
+def test_conflicting_writers_are_atomic_under_moves_and_failovers(seed: int) -> None:
     async def main() -> None:
         cluster = SimCluster(Chance(f"large {seed}"), groups=2, nshards=4)
-        reader, admin = await cluster.begin()
+        reader, admin = await cluster.bootstrap()
         trouble = asyncio.create_task(disrupt(cluster, admin, Random(seed)))
 
         async def write(name: bytes) -> None:
@@ -129,7 +129,7 @@ def test_leaders_finish_every_piece_that_a_dead_client_left(step: str, value: by
     found, seconds = abandoned_at(step)
 
     assert found == value
-    assert seconds < PIECE_SECONDS + 2.0
+    assert seconds < PIECE_TIMEOUT_SECONDS + 2.0
 
 
 @pytest.mark.slow
@@ -152,7 +152,7 @@ def test_a_shard_that_reports_ok_with_pieces_left_is_caught(
 def test_results_and_failures_refer_to_the_callers_positions() -> None:
     async def main() -> None:
         cluster = SimCluster(Chance("positions"), nodes=3, groups=1, nshards=1)
-        clerk, _ = await cluster.begin()
+        clerk, _ = await cluster.bootstrap()
         adds = [Add(f"k{number % 300}", 1) for number in range(600)]
 
         with pytest.raises(CheckFailed) as failed:
@@ -172,7 +172,7 @@ def test_results_and_failures_refer_to_the_callers_positions() -> None:
 def test_a_transaction_above_a_limit_is_rejected_before_it_is_sent() -> None:
     async def main() -> None:
         cluster = SimCluster(Chance("limits"), nodes=3, groups=1, nshards=2)
-        clerk, _ = await cluster.begin()
+        clerk, _ = await cluster.bootstrap()
         value = bytes(600 * KIB)
 
         with pytest.raises(TransactionCount, match="1 to 32768 checks and writes, not 32769"):

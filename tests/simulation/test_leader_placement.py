@@ -12,14 +12,14 @@ from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardkv.client.clerk import Clerk
 from shardkv.healing.cluster_view import HealPolicy
-from shardkv.protocol.admin import GroupWork, Work
+from shardkv.protocol.admin import GroupUtilization, Utilization
 from simulator.cluster import SimCluster, SimNode
 from tests.support.seeds import some
 
 GROUPS = 12
 SAME = {GroupId(gid): ["n1", "n2", "n3"] for gid in range(GROUPS + 1)}
 POLICY = HealPolicy(
-    uneven_seconds=3.0, transfer_pause_seconds=1.0, led_seconds=1.0, by_hand_seconds=12.0
+    uneven_seconds=3.0, transfer_pause_seconds=1.0, led_seconds=1.0, manual_transfer_seconds=12.0
 )
 
 
@@ -47,7 +47,7 @@ def play(seed: int, story: Callable[[SimCluster, Clerk], Any], **more: Any) -> N
         cluster = SimCluster(
             Chance(f"homes/{seed}"), nodes=3, groups=GROUPS, placement=SAME, nshards=24, **more
         )
-        clerk, admin = await cluster.begin()
+        clerk, admin = await cluster.bootstrap()
         await write(clerk, 50)
         await story(cluster, clerk)
         cluster.observer.finish()
@@ -64,7 +64,7 @@ def is_led_elsewhere(cluster: SimCluster, home: SimNode) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(6)))
-def test_when_their_home_dies_groups_find_the_same_new_one(seed: int) -> None:
+def test_groups_fail_over_to_the_same_node(seed: int) -> None:
     """And not one group after the other: the last one is led as soon as the first."""
 
     async def story(cluster: SimCluster, clerk: Clerk) -> None:
@@ -83,7 +83,7 @@ def test_when_their_home_dies_groups_find_the_same_new_one(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", some(range(4)))
-def test_a_node_that_stops_hands_all_its_groups_to_one(seed: int) -> None:
+def test_stopping_node_transfers_all_groups_to_one_node(seed: int) -> None:
     """In the middle of writes, of which other followers hold more in other groups."""
 
     async def story(cluster: SimCluster, clerk: Clerk) -> None:
@@ -91,7 +91,7 @@ def test_a_node_that_stops_hands_all_its_groups_to_one(seed: int) -> None:
         writing = asyncio.ensure_future(write(clerk, 400))
         await asyncio.sleep(0.004)
         assert home.host is not None
-        home.context.run(home.host.hand_over)
+        home.context.run(home.host.transfer_leaderships)
 
         await until(lambda: is_led_elsewhere(cluster, home), 1.0, "handed over")
 
@@ -102,25 +102,25 @@ def test_a_node_that_stops_hands_all_its_groups_to_one(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_groups_gather_while_it_is_quiet_and_part_when_their_home_is_full() -> None:
+def test_leaders_colocate_when_idle_and_spread_under_load() -> None:
     async def story(cluster: SimCluster, clerk: Clerk) -> None:
         for gid in (2, 5, 7, 8):
             leader = cluster.leader(GroupId(gid))
             assert leader is not None and leader.host is not None
             replica = leader.host.replicas[GroupId(gid)]
             to = next(m.id for m in replica.core.membership.voters if m.node == f"n{2 + gid % 2}")
-            leader.context.run(replica.transfer, to)
+            leader.context.run(replica.transfer_leadership, to)
         await until(lambda: len(homes(cluster)) == 3, 1.0, "led from three nodes")
         await asyncio.sleep(10.0)
         assert len(homes(cluster)) == 3, "they stay for a while where somebody put them"
 
         await until(lambda: len(homes(cluster)) == 1, 15.0, "gathered")
         (home,) = homes(cluster)
-        shares = tuple(GroupWork(gid, 300 if gid < 4 else 5) for gid in range(1, GROUPS + 1))
-        cluster.nodes[home].work = Work(960, 0, home, shares)
+        shares = tuple(GroupUtilization(gid, 300 if gid < 4 else 5) for gid in range(1, GROUPS + 1))
+        cluster.nodes[home].work = Utilization(960, 0, home, shares)
         for node in cluster.nodes.values():
             if node.name != home:
-                node.work = Work(100, 0, str(node.name), ())
+                node.work = Utilization(100, 0, str(node.name), ())
         await until(lambda: len(homes(cluster)) > 1, 10.0, "one group has gone elsewhere")
         (_, most), (_, gone) = homes(cluster).most_common()
         assert (most, gone) == (GROUPS, 1)

@@ -15,14 +15,14 @@ from labrpc.sim.network import HEALTHY
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine import shared_state
 from shardkv.client.recipes.lock_queue import _LOST, _SURE
-from shardkv.client.recipes.locks import RENEWALS, TRIES, Held, Lock
+from shardkv.client.recipes.locks import ATTEMPTS_PER_RENEWAL, RENEWALS, Held, Lock
 from shardkv.errors import LockLost, LockTimeout
 from simulator.cluster import SimCluster
 from tests.simulation.test_locks import on_a_cluster
 from tests.support.seeds import some
 
 TTL: Final = 10.0
-NOTICE: Final = TTL * (1 + 1 / TRIES) / RENEWALS
+NOTICE: Final = TTL * (1 + 1 / ATTEMPTS_PER_RENEWAL) / RENEWALS
 """From the last renewal before an outage to the first one after it, besides the outage."""
 A_MOMENT: Final = 0.1
 SLOW_SECONDS: Final = 3.0
@@ -107,7 +107,7 @@ async def is_sure_throughout(held: Held, rival: Rival, seconds: float) -> bool:
     ),
 )
 @pytest.mark.parametrize("seed", some(range(6)))
-def test_a_lock_outlives_outages(outage: Outage, outlives: float, seed: int) -> None:
+def test_lock_survives_short_outages(outage: Outage, outlives: float, seed: int) -> None:
     """As long as these its holder is sure all the time. A longer one may take the lock away, but
     only if no renewal could come through in time."""
     rng = Random(f"outages/{seed}")
@@ -135,7 +135,7 @@ def test_a_lock_outlives_outages(outage: Outage, outlives: float, seed: int) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("outage", [nobody_is_reached, answers_are_slow])
-def test_the_keys_of_a_lease_outlive_outages(outage: Outage) -> None:
+def test_lease_keys_survive_outages_up_to_half_the_ttl(outage: Outage) -> None:
     """Of up to half the ttl, at any moment."""
     rng = Random("leases")
 
@@ -156,7 +156,7 @@ def test_the_keys_of_a_lease_outlive_outages(outage: Outage) -> None:
     on_a_cluster(story)
 
 
-def test_who_is_inside_hears_of_the_loss_before_the_next_one_has_the_lock() -> None:
+def test_holder_sees_lock_loss_before_next_holder_acquires() -> None:
     """Nobody answers it any more, for good."""
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
@@ -187,7 +187,7 @@ def test_who_is_inside_hears_of_the_loss_before_the_next_one_has_the_lock() -> N
 
 
 @pytest.mark.parametrize("wait", [8.0, None])
-def test_who_waits_hears_nothing_of_the_requests_that_are_made_for_it(wait: float | None) -> None:
+def test_waiter_does_not_see_errors_of_internal_requests(wait: float | None) -> None:
     """Nobody answers for two ttls. The claim that is put meanwhile is no matter of the caller's."""
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:

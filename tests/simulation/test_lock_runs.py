@@ -9,7 +9,7 @@ from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes.locks import Claim, Lock
 from shardkv.errors import LockTimeout
-from shardkv.protocol.locks import QueueQuestion, QueueStatus
+from shardkv.protocol.locks import QueueRequest, QueueStatus
 from shardkv.server import locks
 from shardkv.server.group import GroupServer
 from shardkv.transactions import Done
@@ -21,7 +21,7 @@ from tests.support.seeds import some
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(1, 9), 2))
-def test_a_counter_under_a_lock_loses_nothing(seed: int) -> None:
+def test_counter_under_lock_loses_no_update(seed: int) -> None:
     turns = play(seed)
 
     came = sum(turns.done.values()) + turns.refused
@@ -34,7 +34,9 @@ def test_a_counter_under_a_lock_loses_nothing(seed: int) -> None:
     [1_000, 2, 0],
     ids=["the leader says who is next", "in a short queue alone", "nobody does"],
 )
-def test_a_short_run_of_the_same(keys_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_counter_under_lock_loses_no_update_in_short_run(
+    keys_max: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(locks, "KEYS_MAX", keys_max)
     if not keys_max:
         monkeypatch.setattr(Clerk, "queue_status", unknown)
@@ -76,28 +78,28 @@ def looks_at_the_queue_once(patch: pytest.MonkeyPatch) -> None:
     """When the claim before it is gone it takes itself for the first."""
 
     async def comes_first(self: Lock, claim: Claim, until: float) -> bool:
-        claims = await self._queue(values=False)
+        claims = await self._list_claims(values=False)
         at = next((at for at, row in enumerate(claims) if row.key == claim.key), 0)
-        if at and not await self._has_gone(claims[at - 1], until):
+        if at and not await self._wait_until_gone(claims[at - 1], until):
             raise LockTimeout("too late")
-        return await claim.is_surely_there()
+        return await claim.confirm()
 
-    patch.setattr(Lock, "_comes_first", comes_first)
+    patch.setattr(Lock, "_watch_until_first", comes_first)
     patch.setattr(Clerk, "queue_status", unknown)
 
 
 def says_first_too_early(patch: pytest.MonkeyPatch) -> None:
     """The leader takes a key for the first when the one just before it is gone."""
-    before = locks._before
+    before = locks._find_predecessor
     known: dict[bytes, bytes] = {}
 
-    def once(server: GroupServer, shard: ShardId, question: QueueQuestion) -> QueueStatus | bytes:
+    def once(server: GroupServer, shard: ShardId, question: QueueRequest) -> QueueStatus | bytes:
         found = before(server, shard, question)
         if not isinstance(found, bytes):
             return found
         return found if known.setdefault(question.key, found) == found else QueueStatus.FIRST
 
-    patch.setattr(locks, "_before", once)
+    patch.setattr(locks, "_find_predecessor", once)
 
 
 BUGS: Final[dict[str, Callable[[pytest.MonkeyPatch], None]]] = {
@@ -113,7 +115,7 @@ SEEDS: Final = {
 
 @pytest.mark.release
 @pytest.mark.parametrize("bug", BUGS)
-def test_it_is_noticed(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_injected_lock_bugs(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     BUGS[bug](monkeypatch)
 
     with pytest.raises(InvariantBroken, match=r"K[45]"):

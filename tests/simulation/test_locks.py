@@ -40,9 +40,7 @@ def on_a_cluster(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_old", [False, True], ids=["nodes of today", "nodes of before"])
-def test_one_holds_it_at_a_time_in_the_order_in_which_they_came(
-    is_old: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_lock_is_exclusive_and_fifo(is_old: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes of before do not say whose turn it is: clients look for themselves."""
     if is_old:
         monkeypatch.setattr(QueueService, "__init__", lambda *_: None)
@@ -72,7 +70,7 @@ def test_one_holds_it_at_a_time_in_the_order_in_which_they_came(
 
 
 @pytest.mark.slow
-def test_it_costs_what_a_put_and_a_delete_cost_and_goes_on_with_the_delete() -> None:
+def test_lock_costs_one_put_and_delete_and_passes_on_promptly() -> None:
     """In time, by the same network. Whoever is next hears of it when the holder does, though others
     wait, too."""
 
@@ -113,7 +111,7 @@ def test_it_costs_what_a_put_and_a_delete_cost_and_goes_on_with_the_delete() -> 
 
 
 @pytest.mark.slow
-def test_a_leader_that_falls_silent_holds_nobody_up_for_long() -> None:
+def test_unresponsive_leader_delays_lock_only_briefly() -> None:
     """Neither who wants a lock then, nor who waits for one already."""
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
@@ -128,7 +126,7 @@ def test_a_leader_that_falls_silent_holds_nobody_up_for_long() -> None:
                 for node in cluster.nodes.values()
                 if node.assembly is not None
                 for server in node.assembly.service.groups.values()
-                if server.rsm.leads and server.machine.refusal(shard) is None
+                if server.rsm.is_leader and server.machine.check_ownership(shard) is None
             ]
             (leader,) = led
             everybody = [node.address for node in cluster.nodes.values() if node is not leader]
@@ -145,7 +143,7 @@ def test_a_leader_that_falls_silent_holds_nobody_up_for_long() -> None:
     on_a_cluster(story)
 
 
-def test_a_leader_says_where_a_key_stands_in_its_queue() -> None:
+def test_leader_reports_lock_queue_status() -> None:
     """At once if that is certain, else when its turn comes; not once it leads no more."""
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
@@ -160,12 +158,12 @@ def test_a_leader_says_where_a_key_stands_in_its_queue() -> None:
         assert await one.queue_status(asked, b"{q}/3", 9) is QueueStatus.ABSENT
         waiting = asyncio.ensure_future(one.queue_status(asked, b"{q}/2", 9))
         await asyncio.sleep(0.5)
-        leaders = [server for server in _servers(cluster) if server.rsm.leads]
+        leaders = [server for server in _servers(cluster) if server.rsm.is_leader]
         for server in leaders:
-            server.rsm.leadership_changed(False)  # as it is told when it steps down
+            server.rsm.on_leadership_change(False)  # as it is told when it steps down
         assert await waiting is QueueStatus.UNKNOWN
         for server in leaders:
-            server.rsm.leadership_changed(True)
+            server.rsm.on_leadership_change(True)
 
     on_a_cluster(story)
 
@@ -175,7 +173,7 @@ def _servers(cluster: SimCluster) -> list[GroupServer]:
     return [s for each in assemblies if each is not None for s in each.service.groups.values()]
 
 
-def test_whoever_holds_it_can_be_seen() -> None:
+def test_lock_holder_can_be_queried() -> None:
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
         async with one.lock("boss", value="n1") as held:
@@ -193,7 +191,7 @@ def test_whoever_holds_it_can_be_seen() -> None:
     on_a_cluster(story)
 
 
-def test_a_holder_that_dies_leaves_it_after_its_ttl() -> None:
+def test_lock_of_dead_holder_expires_after_ttl() -> None:
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
         await one.lock("a", ttl=5).acquire()
@@ -206,7 +204,7 @@ def test_a_holder_that_dies_leaves_it_after_its_ttl() -> None:
     on_a_cluster(story)
 
 
-def test_what_is_written_through_a_lock_that_passed_on_is_not_done() -> None:
+def test_writes_through_a_lost_lock_are_fenced() -> None:
     """It was taken away by hand. Writes go to whatever group has the key."""
 
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
@@ -236,7 +234,7 @@ def test_what_is_written_through_a_lock_that_passed_on_is_not_done() -> None:
     on_a_cluster(story)
 
 
-def test_a_body_ends_when_its_lock_is_lost() -> None:
+def test_lock_loss_interrupts_the_with_block() -> None:
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
 
@@ -262,7 +260,7 @@ async def _take_away(clerk: Clerk, name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_over", [True, False], ids=["who entered has ended", "has gone on"])
-def test_who_is_inside_is_cancelled_and_not_who_entered(is_over: bool) -> None:
+def test_lock_loss_cancels_working_task_not_entering_task(is_over: bool) -> None:
     """One task enters the block, another works in it and leaves it."""
 
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
@@ -300,7 +298,7 @@ def test_who_is_inside_is_cancelled_and_not_who_entered(is_over: bool) -> None:
 
 
 @pytest.mark.slow
-def test_who_holds_it_for_a_day_hears_within_a_minute_that_it_was_taken_away() -> None:
+def test_loss_of_long_ttl_lock_is_noticed_within_a_minute() -> None:
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
         held = await one.lock("a", ttl=86_400).acquire()
@@ -315,7 +313,7 @@ def test_who_holds_it_for_a_day_hears_within_a_minute_that_it_was_taken_away() -
 
 
 @pytest.mark.parametrize("is_old", [False, True], ids=["nodes of today", "nodes of before"])
-def test_who_waits_hears_that_its_place_is_gone(
+def test_waiter_requeues_when_its_claim_is_deleted(
     is_old: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By its next renewal. It takes another place at once, and not when the holder leaves: others
@@ -342,7 +340,7 @@ def test_who_waits_hears_that_its_place_is_gone(
     on_a_cluster(story)
 
 
-def test_who_gives_up_waiting_leaves_the_queue() -> None:
+def test_cancelled_waiter_leaves_the_queue() -> None:
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, third, *_rest = clerks
         async with one.lock("a"):
@@ -362,7 +360,7 @@ def test_who_gives_up_waiting_leaves_the_queue() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(6)))
-def test_one_holds_it_and_nothing_is_left_wherever_tasks_are_cancelled(seed: int) -> None:
+def test_random_cancellation_keeps_exclusion_and_leaks_no_claim(seed: int) -> None:
     """While they ask, wait, hold or leave. A claim that is left would keep all others out for a
     day."""
     rng = Random(f"cancelled locks/{seed}")
@@ -398,7 +396,7 @@ def test_one_holds_it_and_nothing_is_left_wherever_tasks_are_cancelled(seed: int
 
 
 @pytest.mark.slow
-def test_who_gives_up_before_it_has_its_place_leaves_nothing() -> None:
+def test_cancel_during_enqueue_leaks_no_claim() -> None:
     """Its claim may be on its way: nobody renews it, and it would keep all others out for a day."""
 
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
@@ -421,7 +419,7 @@ def test_who_gives_up_before_it_has_its_place_leaves_nothing() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_cancelled", [False, True])
-def test_who_gives_up_and_ends_leaves_the_queue_before(is_cancelled: bool) -> None:
+def test_abandoned_claim_is_deleted_before_client_closes(is_cancelled: bool) -> None:
     """As a command does: its claim would come first one day, and keep all others out."""
 
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
@@ -440,7 +438,7 @@ def test_who_gives_up_and_ends_leaves_the_queue_before(is_cancelled: bool) -> No
     on_a_cluster(story)
 
 
-def test_a_block_ends_though_nobody_answers() -> None:
+def test_lock_and_lease_blocks_exit_while_cluster_is_down() -> None:
     """And not after the ttl, which may be a day."""
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
@@ -455,7 +453,7 @@ def test_a_block_ends_though_nobody_answers() -> None:
     on_a_cluster(story)
 
 
-def test_a_lock_is_not_entered_twice() -> None:
+def test_lock_rejects_reentry_and_invalid_arguments() -> None:
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
         lock = clerks[0].lock("a")
         async with lock:
@@ -475,7 +473,7 @@ def test_a_lock_is_not_entered_twice() -> None:
     on_a_cluster(story)
 
 
-def test_a_transaction_under_a_lock_runs_again_and_keeps_it() -> None:
+def test_transaction_under_lock_retries_and_keeps_the_lock() -> None:
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
         one = clerks[0]
         async with one.lock("a") as held:
@@ -518,7 +516,7 @@ def cut_off(kv_sure: float | None, monkeypatch: pytest.MonkeyPatch) -> float:
     return found[0]
 
 
-def test_who_is_cut_off_is_not_sure_when_the_next_one_holds_it(
+def test_partitioned_holder_is_unsure_before_lock_passes_on(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """K5. The holder has a quarter of the ttl to end what it does."""
@@ -526,7 +524,7 @@ def test_who_is_cut_off_is_not_sure_when_the_next_one_holds_it(
     assert cut_off(1.5, monkeypatch) < 0
 
 
-def test_who_hears_late_that_it_has_its_place_is_not_sure_for_too_long() -> None:
+def test_late_claim_reply_does_not_extend_lock_validity() -> None:
     """K5. The answer to its claim was lost, and came again nine seconds later."""
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
@@ -551,7 +549,7 @@ def test_who_hears_late_that_it_has_its_place_is_not_sure_for_too_long() -> None
     on_a_cluster(story)
 
 
-def test_who_gave_up_waiting_may_ask_again_by_the_same_lock() -> None:
+def test_lock_object_is_reusable_after_timeout() -> None:
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
         lock = clerks[1].lock("a", wait=1)
         async with clerks[0].lock("a"):
@@ -563,7 +561,7 @@ def test_who_gave_up_waiting_may_ask_again_by_the_same_lock() -> None:
     on_a_cluster(story)
 
 
-def test_a_renewal_counts_from_when_it_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renewal_is_measured_from_send_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """K5. It is done after 2.5 s, and its answer takes four more. No other one gets through."""
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
@@ -586,7 +584,7 @@ def test_a_renewal_counts_from_when_it_was_sent(monkeypatch: pytest.MonkeyPatch)
     on_a_cluster(story)
 
 
-def test_nodes_name_the_holder_whoever_has_renewed_last() -> None:
+def test_nodes_report_holder_regardless_of_renewal_order() -> None:
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
         async with clerks[0].lock("a", ttl=5, value="holds") as held:
             waiting = asyncio.ensure_future(clerks[1].lock("a", ttl=60, value="waits").acquire())

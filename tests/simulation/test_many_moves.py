@@ -34,7 +34,7 @@ async def there_and_back(turns: int, keys: int) -> None:
         value = b"%d" % turn
         number, *_ = await asyncio.gather(wished, *(clerk.put(name, value) for name in some))
         expected |= dict.fromkeys(some, value)
-        while not cluster.quiet(number):  # noqa: ASYNC110 - nothing announces it
+        while not cluster.is_stable_at(number):  # noqa: ASYNC110 - nothing announces it
             await asyncio.sleep(0.05)
     for at in range(0, keys, AT_A_TIME):
         some = names[at : at + AT_A_TIME]

@@ -10,7 +10,7 @@ from simulator.scenario import ScenarioConfig
 
 
 @pytest.mark.release
-def test_no_run_that_was_played_is_kept() -> None:
+def test_finished_runs_are_garbage_collected() -> None:
     """A cluster contains reference cycles, so it must be collected before the next run's event loop
     freezes the existing objects."""
     config = ScenarioConfig(seconds=1.0, topology="T4")

@@ -49,12 +49,12 @@ class Operators:
         rng = self._cluster.chance.rng(name)
         client = ControllerClient(transport, self._cluster.controllers, rng)
         deadline = asyncio.get_running_loop().time() + COMMAND_SECONDS
-        tell = self._cluster.observer.tell
+        tell = self._cluster.observer.trace
         try:
-            relocation = await Relocation.prepared(
+            relocation = await Relocation.create(
                 client,
                 transport,
-                reaching=10.0,
+                timeout=10.0,
                 deadline=deadline,
                 progress=lambda line: tell(f"{name}: {line}"),
             )
@@ -65,15 +65,15 @@ class Operators:
 
     async def replace(self, old: str, new: str) -> None:
         async def work(relocation: Relocation) -> None:
-            await relocation.carry_out(await relocation.replacements(old, new))
+            await relocation.apply_changes(await relocation.plan_replacement(old, new))
 
         await self.do(work)
 
     async def change(self, change: MemberChange) -> None:
-        await self.do(lambda relocation: relocation.carry_out([change]))
+        await self.do(lambda relocation: relocation.apply_changes([change]))
 
     async def transfer(self, gid: int, node: str) -> None:
-        await self.do(lambda relocation: relocation.transfer(gid, node))
+        await self.do(lambda relocation: relocation.transfer_leadership(gid, node))
 
 
 Story = Callable[[SimCluster, Operators], Coroutine[Any, Any, None]]
@@ -89,7 +89,7 @@ def play(seed: object, story: Story, *, clients: int = 4) -> None:
         await cluster.start()
         pairs = [cluster.client() for _ in range(clients)]
         number = await pairs[0][1].join([cluster.joining(gid) for gid in cluster.gids])
-        await until(lambda: cluster.quiet(number), 30, "the cluster serves")
+        await until(lambda: cluster.is_stable_at(number), 30, "the cluster serves")
         await until(lambda: known(cluster), 10, "every node is registered")
         workload = Workload(
             [clerk for clerk, _ in pairs],
@@ -102,11 +102,11 @@ def play(seed: object, story: Story, *, clients: int = 4) -> None:
         workload.stop()
         await asking
         for key in workload.keys:
-            last = await workload.ask(0, Kind.GET, key, None, 20.0)
+            last = await workload.execute(0, Kind.GET, key, None, 20.0)
             if key in workload.lists:
-                check_list(history.of(key), last.value)
+                check_list(history.for_key(key), last.value)
             else:
-                check_register(history.of(key))
+                check_register(history.for_key(key))
         cluster.observer.finish()
         for clerk, controller in pairs:
             await clerk.close()
@@ -155,7 +155,7 @@ def holds(cluster: SimCluster, name: str) -> list[int]:
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(6)))
-def test_a_replacement_survives_its_operators_and_its_nodes(seed: int) -> None:
+def test_replacement_survives_operator_and_node_crashes(seed: int) -> None:
     """G1, G3: n2 to n5, for the controller and group 2. Operators are cut off at any moment, nodes
     have power cuts; with odd seeds n2 is gone for good. Asked again at the end, it is done."""
 
@@ -181,7 +181,7 @@ def test_a_replacement_survives_its_operators_and_its_nodes(seed: int) -> None:
                 await operators.replace("n2", "n5")
                 break
             except (ShardKVError, ShardCtrlerError) as error:
-                cluster.observer.tell(f"again, after {error}")
+                cluster.observer.trace(f"again, after {error}")
         else:
             raise AssertionError("L5: it is never done")
         for gid in (0, 2):
@@ -196,7 +196,7 @@ def test_a_replacement_survives_its_operators_and_its_nodes(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_that_lost_its_disk_takes_its_own_place() -> None:
+def test_wiped_node_replaces_itself_with_new_replica_ids() -> None:
     """It is back under its name, a stranger; a voter that it lost is never that voter again."""
 
     async def story(cluster: SimCluster, operators: Operators) -> None:
@@ -223,7 +223,7 @@ def test_a_node_that_lost_its_disk_takes_its_own_place() -> None:
 
 
 @pytest.mark.slow
-def test_every_replica_moves_and_clients_that_know_only_the_old_nodes_go_on() -> None:
+def test_clients_with_old_endpoints_survive_moving_every_replica() -> None:
     """The controller too: it is found by those who were told where it was once."""
 
     async def story(cluster: SimCluster, operators: Operators) -> None:
@@ -251,7 +251,7 @@ def test_every_replica_moves_and_clients_that_know_only_the_old_nodes_go_on() ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_of_operators_with_different_wishes_each_is_done_or_told(seed: int) -> None:
+def test_conflicting_member_changes_each_succeed_or_are_refused(seed: int) -> None:
     """O4. n2 to n5 and n2 to n6 at once, a transfer and a removal beside them."""
 
     async def story(cluster: SimCluster, operators: Operators) -> None:
@@ -274,7 +274,7 @@ def test_of_operators_with_different_wishes_each_is_done_or_told(seed: int) -> N
 
 
 @pytest.mark.slow
-def test_what_would_cost_a_quorum_is_refused_without_any_effect() -> None:
+def test_change_that_would_lose_quorum_is_refused() -> None:
     """Refused: too many, the last, the unknown; by the operator's view and by the
     leader's own."""
 
@@ -316,7 +316,7 @@ def test_what_would_cost_a_quorum_is_refused_without_any_effect() -> None:
 
 
 @pytest.mark.release
-def test_the_directory_follows_the_members_and_never_goes_back() -> None:
+def test_directory_tracks_membership_monotonically() -> None:
     """A report carries the index of the membership: two leaders who report the same change, or an
     old one late, agree on what is newer."""
 
@@ -350,11 +350,11 @@ def test_the_directory_follows_the_members_and_never_goes_back() -> None:
     play("directory", story)
 
 
-def test_a_wait_that_began_before_the_nodes_registered_ends() -> None:
+def test_wait_started_before_nodes_register_completes() -> None:
     """As the first `ctl wait` of a cluster that forms itself."""
 
     async def early(relocation: Relocation) -> None:
         relocation._operator = Operator(relocation._operator._transport, {})
-        assert await relocation.whole() == ()
+        assert await relocation.wait_until_healthy() == ()
 
     play(1, lambda _, operators: operators.do(early), clients=1)

@@ -13,12 +13,12 @@ DEATHS = ScenarioConfig(seconds=30.0, also=("death",))
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(1, 9)))
-def test_whatever_else_goes_wrong_the_cluster_is_whole_again(seed: int) -> None:
+def test_cluster_heals_from_node_loss_under_other_faults(seed: int) -> None:
     play(f"deaths/{seed}", DEATHS)
 
 
 @pytest.mark.release
-def test_replicas_are_made_anew_while_shards_move_and_the_controller_fails_over() -> None:
+def test_healing_overlaps_shard_moves_and_controller_failover() -> None:
     """And taken back, and crossed by what administrators do: the runs above visit these."""
     config = replace(DEATHS, topology="T1", faults=("changes", "members", "controller"))
     visited: dict[str, int] = {}
@@ -40,14 +40,14 @@ def test_replicas_are_made_anew_while_shards_move_and_the_controller_fails_over(
 
 
 @pytest.mark.release
-def test_the_same_seed_tells_the_same_story() -> None:
-    stories = [play("deaths/again", DEATHS)[0].story_hash for _ in range(2)]
+def test_same_seed_reproduces_the_run() -> None:
+    stories = [play("deaths/again", DEATHS)[0].trace_hash for _ in range(2)]
 
     assert stories[0] == stories[1]
 
 
 @pytest.mark.release
-def test_nodes_that_die_while_nobody_heals_break_l13(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_loss_without_healing_breaks_l13(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("simulator.scenario.POLICY", HealPolicy(heal=False))
     config = replace(DEATHS, topology="T1", faults=("crash",))
 

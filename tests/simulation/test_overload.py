@@ -52,18 +52,18 @@ def _long_overload(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.release
-def test_an_overload_is_borne_and_forgotten() -> None:
+def test_store_recovers_after_overload() -> None:
     outcome, _ = play("overload", ONE_ENTRY_AT_A_TIME)
 
     assert outcome.probes["overload borne"] == 1
 
 
 @pytest.mark.release
-def test_without_refusals_a_group_works_on_for_those_who_have_gone(
+def test_overload_without_load_shedding_breaks_l10(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The queue is as long as the overload was; nobody who comes later is answered in time."""
-    monkeypatch.setattr(ReplicatedStateMachine, "waited", 0.0)
+    monkeypatch.setattr(ReplicatedStateMachine, "oldest_wait", 0.0)
 
     with pytest.raises(Played, match="L10") as failed:
         play("overload", ONE_ENTRY_AT_A_TIME)
@@ -71,7 +71,7 @@ def test_without_refusals_a_group_works_on_for_those_who_have_gone(
     assert failed.value.invariant == "L10"
 
 
-def test_a_store_that_answers_nobody_before_the_overload_has_not_borne_it(
+def test_store_unresponsive_before_overload_breaks_l10(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Any number of answers is nine tenths of none."""
@@ -83,22 +83,22 @@ def test_a_store_that_answers_nobody_before_the_overload_has_not_borne_it(
     async def main() -> None:
         cluster = SimCluster(Chance("silent"), nodes=3, groups=1, nshards=4)
         await cluster.start()
-        monkeypatch.setattr(GroupServer, "answer", silent)
+        monkeypatch.setattr(GroupServer, "handle_frame", silent)
         overload = Overload(cluster, History(), Random(1), first_client=0, election_seconds=1.0)
-        await overload.bear(cluster.raft)
+        await overload.run(cluster.raft)
 
     with pytest.raises(InvariantBroken, match="L10: 0 responses"):
         run(main())
 
 
 @pytest.mark.parametrize("mended", some([True, False]), ids=["as it is", "as it was"])
-def test_a_crowd_that_has_gone_leaves_nothing_to_do(
+def test_abandoned_requests_stop_opening_sessions(
     mended: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A client must stop requesting a session once no write waits for it, because each late request
     opens another session."""
     if not mended:
-        monkeypatch.setattr(ShardSessions, "given_up", lambda self: None)
+        monkeypatch.setattr(ShardSessions, "on_waiter_finished", lambda self: None)
 
     assert (run(entries_that_nobody_asked_for()) == 0) is mended
 

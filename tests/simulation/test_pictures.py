@@ -8,7 +8,7 @@ from labrpc.transport import Address
 from raft.core.reads import LeaderReads
 from simulator import bugs
 from simulator.bugs import BUGS, Bug
-from simulator.cli import showing
+from simulator.cli import find_failing_seed
 from simulator.links import Links, describe_partition
 from simulator.page.record import Role, recording
 from simulator.picture import findings
@@ -20,12 +20,12 @@ A, B, C = (Address(name) for name in ("n1", "n2", "n3"))
 
 
 @pytest.mark.release
-def test_a_run_with_a_picture_tells_the_same_story() -> None:
+def test_recording_a_report_does_not_change_the_run() -> None:
     plain, _ = play(7, SHORT)
     with recording() as recorder:
         drawn, history = play(7, SHORT)
 
-    assert drawn.story_hash == plain.story_hash
+    assert drawn.trace_hash == plain.trace_hash
     assert drawn.events == plain.events
     assert len(recorder.operations()) == len(history.operations) > 0
     groups = recorder.document({"title": "", "seed": "", "again": ""}, [])["groups"]
@@ -44,28 +44,28 @@ def test_a_run_with_a_picture_tells_the_same_story() -> None:
         ([(A, B), (B, A)], "cut n1->n2 n2->n1"),
     ],
 )
-def test_a_cut_is_told_by_its_sides_or_its_links(
+def test_partition_is_described_by_sides_or_links(
     cut: list[tuple[Address, Address]], text: str
 ) -> None:
     assert describe_partition([A, B, C], set(cut)) == text
 
 
-def test_a_partition_is_told_once_and_only_when_it_is_whole() -> None:
+def test_partition_is_reported_once_after_all_links_change() -> None:
     links = Links(None)
     links.nodes = [A, B, C]
 
     for one in (B, C):
-        links.changed(1.0, A, one, False)
-        links.changed(1.0, one, A, False)
-        assert links.take_change(1.0) is None
-    links.changed(1.0, A, Address("client1"), False)
+        links.on_change(1.0, A, one, False)
+        links.on_change(1.0, one, A, False)
+        assert links.pop_change(1.0) is None
+    links.on_change(1.0, A, Address("client1"), False)
 
-    assert links.take_change(1.5) == (1.0, "cut n1 | n2 n3")
-    assert links.take_change(2.0) is None
+    assert links.pop_change(1.5) == (1.0, "cut n1 | n2 n3")
+    assert links.pop_change(2.0) is None
 
 
 @pytest.mark.release
-def test_the_trace_names_nodes_wherever_it_speaks_of_them() -> None:
+def test_trace_uses_node_names() -> None:
     lines: list[str] = []
 
     play(7, SHORT, sink=lines.append)
@@ -82,13 +82,13 @@ def test_the_trace_names_nodes_wherever_it_speaks_of_them() -> None:
     release_except(BUGS, *(bug for bug in BUGS if bug.name in ("half", "cut-always"))),
     ids=[bug.name for bug in BUGS],
 )
-def test_a_planted_bug_shows_by_its_name_alone(bug: Bug) -> None:
+def test_named_planted_bug_is_detected_and_explained(bug: Bug) -> None:
     config = ScenarioConfig(
         seconds=bugs.SECONDS, topology=bugs.TOPOLOGY, faults=bug.faults, bug=bug.name
     )
 
     with recording() as recorder, pytest.raises(Played) as failure:
-        play(showing(config, bug), config)
+        play(find_failing_seed(config, bug), config)
 
     (finding,) = findings(recorder, failure.value.text, failure.value.invariant)
     assert finding.at is not None and finding.hint, "a rule with words for it"
@@ -98,7 +98,7 @@ def test_a_planted_bug_shows_by_its_name_alone(bug: Bug) -> None:
 def test_a_planted_bug_is_gone_after_its_run() -> None:
     before = vars(LeaderReads)["add"]
 
-    with bugs.planted("stale-reads"):
+    with bugs.injected_bug("stale-reads"):
         assert vars(LeaderReads)["add"] is not before
 
     assert vars(LeaderReads)["add"] is before

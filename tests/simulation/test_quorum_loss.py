@@ -32,27 +32,27 @@ from simulator.scenario import Played, ScenarioConfig, play
 from simulator.workload import WorkloadConfig
 from tests.support.seeds import some
 
-BEREFT = ScenarioConfig(seconds=8.0, also=("quorum-loss",))
-EXTINCT = ScenarioConfig(seconds=8.0, also=("group-loss",))
+QUORUM_LOSS = ScenarioConfig(seconds=8.0, also=("quorum-loss",))
+GROUP_LOSS = ScenarioConfig(seconds=8.0, also=("group-loss",))
 SEEDS = range(1, 26)
 """As many as a test may need, until one does what it waits for."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(1, 5)))
-def test_a_group_goes_on_from_what_is_left_of_it(seed: int) -> None:
-    play(f"survivor/{seed}", BEREFT)
+def test_group_recovers_from_surviving_replica(seed: int) -> None:
+    play(f"survivor/{seed}", QUORUM_LOSS)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(1, 3)))
-def test_a_group_of_which_nothing_is_left_is_given_up(seed: int) -> None:
-    play(f"given up/{seed}", EXTINCT)
+def test_group_without_survivors_is_abandoned(seed: int) -> None:
+    play(f"given up/{seed}", GROUP_LOSS)
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("config", [BEREFT, EXTINCT], ids=["quorum-loss", "group-loss"])
-def test_the_runs_visit_what_they_are_about(config: ScenarioConfig) -> None:
+@pytest.mark.parametrize("config", [QUORUM_LOSS, GROUP_LOSS], ids=["quorum-loss", "group-loss"])
+def test_runs_reach_their_recovery_probes(config: ScenarioConfig) -> None:
     visited: Counter[str] = Counter()
     probes = NAMED_PROBES[config.also[0]]
     for seed in SEEDS:
@@ -63,11 +63,11 @@ def test_the_runs_visit_what_they_are_about(config: ScenarioConfig) -> None:
 
 
 @pytest.mark.release
-def test_the_same_seed_tells_the_same_story() -> None:
-    assert not run_seed(100, BEREFT).failure, "every twentieth seed is played twice"
+def test_same_seed_reproduces_the_run() -> None:
+    assert not run_seed(100, QUORUM_LOSS).failure, "every twentieth seed is played twice"
 
 
-def test_one_kind_of_run_at_a_time() -> None:
+def test_recovery_run_types_are_mutually_exclusive() -> None:
     with pytest.raises(
         ValueError, match="quorum-loss and group-loss select different types of run"
     ):
@@ -90,16 +90,16 @@ def broken_by(config: ScenarioConfig) -> str:
 
 
 @pytest.mark.release
-def test_a_plan_that_forgets_what_begins_anew_breaks_c8(monkeypatch: pytest.MonkeyPatch) -> None:
-    forgotten = Recoverer.forgotten
+def test_plan_that_omits_emptied_shards_breaks_c8(monkeypatch: pytest.MonkeyPatch) -> None:
+    forgotten = Recoverer.predict_lost_shards
 
     async def broken(self: Recoverer, *asked: Any) -> ShardOutcomes | None:
         fates = await forgotten(self, *asked)
         return None if fates is None else fates._replace(emptied=())
 
-    monkeypatch.setattr(Recoverer, "forgotten", broken)
+    monkeypatch.setattr(Recoverer, "predict_lost_shards", broken)
 
-    assert broken_by(BEREFT) == "C8"
+    assert broken_by(QUORUM_LOSS) == "C8"
 
 
 def begins_anew_beside_its_owner(seed: str) -> None:
@@ -121,7 +121,7 @@ def begins_anew_beside_its_owner(seed: str) -> None:
         await cluster.start()
         clerk, admin = cluster.client()
         number = await admin.join([cluster.joining(gid) for gid in cluster.gids])
-        while not cluster.quiet(number):  # noqa: ASYNC110 - nothing announces it
+        while not cluster.is_stable_at(number):  # noqa: ASYNC110 - nothing announces it
             await asyncio.sleep(0.1)
         shard = (await admin.newest()).config.shards_of(owner)[0]
         behind = [Address(name) for name in cluster.placement[owner]]
@@ -134,7 +134,7 @@ def begins_anew_beside_its_owner(seed: str) -> None:
             cluster.nodes[name].crash()
             cluster.nodes[name].lose_disk()
             cluster.nodes[name].condemned = True
-        cluster.oracle.memory.gone(between)
+        cluster.oracle.recovery.on_group_lost(between)
         addresses = {name: str(node.address) for name, node in cluster.nodes.items()}
         operator = cluster.network.transport(Address("operator"))
         abandoner = AbandonProcedure(operator, addresses, lambda _: None)
@@ -153,12 +153,12 @@ def begins_anew_beside_its_owner(seed: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_shard_that_begins_anew_beside_its_owner_breaks_s1(
+def test_shard_reset_while_old_owner_serves_breaks_s1(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Nobody further back is asked: a group that is far behind serves on."""
     begins_anew_beside_its_owner("S1")
-    due = abandoned.what_to_propose
+    due = abandoned.plan_abandon
 
     async def broken(
         gid: GroupId, number: Any, unsettled: Any, feed: Any,
@@ -169,22 +169,22 @@ def test_a_shard_that_begins_anew_beside_its_owner_breaks_s1(
 
         return await due(gid, number, unsettled, feed, far)
 
-    monkeypatch.setattr(driver, "what_to_propose", broken)
+    monkeypatch.setattr(driver, "plan_abandon", broken)
 
     with pytest.raises(InvariantBroken, match="S1: "):
         begins_anew_beside_its_owner("S1")
 
 
 @pytest.mark.release
-def test_a_recovered_group_that_gives_versions_again_breaks_c11(
+def test_version_reuse_after_recovery_breaks_c11(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     refresh = HeldShard.refresh
 
     def broken(self: HeldShard, rows: Reader, number: ConfigNumber) -> None:
         refresh(self, rows, number)
-        self.epoch_begins = 0
+        self.epoch_start = 0
 
     monkeypatch.setattr(HeldShard, "refresh", broken)
 
-    assert broken_by(BEREFT) == "C11"
+    assert broken_by(QUORUM_LOSS) == "C11"

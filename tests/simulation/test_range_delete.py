@@ -44,11 +44,11 @@ async def disrupt(cluster: SimCluster, admin: ControllerClient, rng: Random) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(8)))
-def test_counts_and_survivors_match_a_model_while_shards_move_and_leaders_die(seed: int) -> None:
+def test_range_delete_matches_model_under_moves_and_failovers(seed: int) -> None:
     async def main() -> None:
         rng = Random(seed)
         cluster = SimCluster(Chance(f"range delete {seed}"), groups=2, nshards=6)
-        clerk, admin = await cluster.begin()
+        clerk, admin = await cluster.bootstrap()
         rival, _ = cluster.client()
         names = [b"%c/%03d" % (letter, number) for letter in b"abc" for number in range(70)]
         model: set[bytes] = set()
@@ -82,7 +82,7 @@ def test_counts_and_survivors_match_a_model_while_shards_move_and_leaders_die(se
 def test_steps_whose_responses_are_lost_are_counted_once() -> None:
     async def main() -> None:
         cluster = SimCluster(Chance("lost responses"), nodes=3, groups=1, nshards=2)
-        clerk, _ = await cluster.begin()
+        clerk, _ = await cluster.bootstrap()
         await clerk.put_many({f"k{number}": "v" for number in range(120)})
         cluster.network.set_faults(Faults(loss=0.1))
 
@@ -95,7 +95,7 @@ def test_steps_whose_responses_are_lost_are_counted_once() -> None:
 def test_a_failure_reports_how_many_keys_were_deleted() -> None:
     async def main() -> None:
         cluster = SimCluster(Chance("partway"), nodes=3, groups=1, nshards=1)
-        clerk, _ = await cluster.begin()
+        clerk, _ = await cluster.bootstrap()
         await clerk.put_many({f"k{number}": "v" for number in range(30)})
 
         def stop_all(deleted: int) -> None:
@@ -134,7 +134,7 @@ def test_an_older_node_causes_a_clear_error_until_it_is_upgraded() -> None:
 def test_delete_many_deletes_a_key_that_is_constantly_overwritten() -> None:
     async def main() -> None:
         cluster = SimCluster(Chance("hot"), nodes=3, groups=1, nshards=1)
-        clerk, _ = await cluster.begin()
+        clerk, _ = await cluster.bootstrap()
         await clerk.put("hot", "first")
 
         async def overwrite() -> None:

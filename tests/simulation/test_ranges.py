@@ -188,8 +188,8 @@ def test_an_older_node_is_skipped_or_named(monkeypatch: pytest.MonkeyPatch) -> N
 
         return answer_if_upgraded
 
-    monkeypatch.setattr(read_service, "answer_range", unless_old(ranges.answer_range))
-    monkeypatch.setattr(read_service, "answer_count", unless_old(ranges.answer_count))
+    monkeypatch.setattr(read_service, "serve_range", unless_old(ranges.serve_range))
+    monkeypatch.setattr(read_service, "serve_count", unless_old(ranges.serve_count))
 
     async def story(world: World) -> None:
         clerk = world.clerk
@@ -198,7 +198,7 @@ def test_an_older_node_is_skipped_or_named(monkeypatch: pytest.MonkeyPatch) -> N
             await clerk.count(timeout=2)
         with pytest.raises(Unavailable, match="does not support ranges or counts"):
             await clerk.list_page(end="a", timeout=2)
-        upgraded.append(next(s for s in world.cluster.servers(GroupId(1)) if not s.rsm.leads))
+        upgraded.append(next(s for s in world.cluster.servers(GroupId(1)) if not s.rsm.is_leader))
         assert await clerk.count() == 1
         assert (await clerk.list_page(end="a")).rows == ()
 

@@ -44,7 +44,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_group_goes_on_from_its_leader_and_nothing_is_lost(seed: int) -> None:
+def test_recovery_from_surviving_leader_loses_nothing(seed: int) -> None:
     """The other two are gone for good, under load and while shards move to a third group. What the
     leader had acknowledged is there; the group grows again, and survives the loss of the leader;
     the old two, when they come back, take no part and answer nobody."""
@@ -74,13 +74,13 @@ def test_a_group_goes_on_from_its_leader_and_nothing_is_lost(seed: int) -> None:
         new = [await world.cluster.add_node() for _ in range(2)]
         await world.registered()
         names = [str(node.name) for node in new]
-        await world.recoverer.grow(1, [node, *names], deadline=now + 60)
+        await world.recoverer.add_voters(1, [node, *names], deadline=now + 60)
         for old in lost:
             await old.start()
         await asyncio.sleep(0.5)
         for old in lost:
             assert old.host is not None
-            assert old.host.replicas[G1].stopped_because == SUPERSEDED
+            assert old.host.replicas[G1].stop_reason == SUPERSEDED
         world.lose(leader)
         await asyncio.sleep(2.0)
         last = await world.finish()
@@ -93,7 +93,7 @@ def test_a_group_goes_on_from_its_leader_and_nothing_is_lost(seed: int) -> None:
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_group_goes_on_from_a_follower_with_a_prefix_of_what_was_done(seed: int) -> None:
+def test_recovery_from_surviving_follower_keeps_a_prefix(seed: int) -> None:
     """What was acknowledged well before the loss is there, in order, each once; of the rest some
     may be gone, from one entry on. Without the writes that are gone all is linearizable."""
     name = f"follower/{seed}"
@@ -149,7 +149,7 @@ def test_a_group_goes_on_from_a_follower_with_a_prefix_of_what_was_done(seed: in
 
 @pytest.mark.release
 @pytest.mark.parametrize("under_way", [0.0, 0.01, 0.02, 0.04, 0.3])
-def test_a_follower_that_missed_moves_becomes_the_group_and_they_settle(under_way: float) -> None:
+def test_recovery_from_follower_that_missed_shard_moves_converges(under_way: float) -> None:
     """The survivor was cut off while shards went away, and came, and one was on its way. Others
     have acted on what it never heard of: a target serves what it still holds, another has staged
     what it lost, a source has dropped what it was given. The group still comes to the configuration
@@ -199,7 +199,7 @@ def test_a_follower_that_missed_moves_becomes_the_group_and_they_settle(under_wa
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", range(1, 9))
-def test_the_plan_names_every_shard_that_will_begin_anew(seed: int) -> None:
+def test_plan_lists_exactly_the_shards_that_are_emptied(seed: int) -> None:
     """Random moves among three groups while the survivor is cut off, maybe in the middle of one:
     what the plan says is what happens, no shard more and none less."""
     name = f"fates/{seed}"
@@ -245,7 +245,7 @@ def test_the_plan_names_every_shard_that_will_begin_anew(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_two_operators_at_once(seed: int) -> None:
+def test_concurrent_recoveries_create_one_new_group(seed: int) -> None:
     """The controller's log puts them in an order: the gid means one new group; and a node is never
     born again on a word that the controller does not confirm."""
 
@@ -258,7 +258,7 @@ def test_two_operators_at_once(seed: int) -> None:
         await asyncio.sleep(1.5)  # from here on nothing is acknowledged that b does not hold
         a.host.replicas[G1].stop("a damaged disk")  # type: ignore[union-attr]
         await world.leaderless(G1)
-        left, _ = await world.recoverer.left(1)
+        left, _ = await world.recoverer.find_survivors(1)
         survivor = next(one for one in left if one.node == b.name)
         forged = RecreateGroup(
             1, survivor.boot, survivor.uuid, survivor.replica, survivor.last_index,
@@ -285,7 +285,7 @@ def test_two_operators_at_once(seed: int) -> None:
 
 
 @pytest.mark.parametrize("at", ["the controller's word", "the birth"])
-def test_an_apply_that_dies_half_way_is_finished_by_another(at: str) -> None:
+def test_interrupted_apply_is_finished_by_a_rerun(at: str) -> None:
     async def main() -> None:
         world = World(f"half way/{at}")
         await world.start(G1, G2)
@@ -321,7 +321,7 @@ def test_an_apply_that_dies_half_way_is_finished_by_another(at: str) -> None:
 
 
 @pytest.mark.parametrize("seed", some(range(1, 7)))
-def test_a_group_that_is_lost_whole_is_given_up_and_nobody_waits_for_it(seed: int) -> None:
+def test_abandoning_lost_group_unblocks_shard_moves(seed: int) -> None:
     """All its replicas are gone while shards are on their way to it and from it. What it owned, or
     was giving away, begins anew; what it was to get stays; other shards never notice."""
     name = f"abandon/{seed}"
@@ -365,14 +365,14 @@ def test_a_group_that_is_lost_whole_is_given_up_and_nobody_waits_for_it(seed: in
         await asyncio.sleep(0.5)
         for node in world.replicas(G1):
             assert node.host is not None
-            assert node.host.replicas[G1].stopped_because == SUPERSEDED
+            assert node.host.replicas[G1].stop_reason == SUPERSEDED
 
     play(main(), name)
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", range(1, 7))
-def test_two_groups_that_are_lost_whole_are_given_up_one_after_the_other(seed: int) -> None:
+def test_two_lost_groups_are_abandoned_in_sequence(seed: int) -> None:
     """The same nodes held both, and shards were on their way between them, to them and from them.
     Neither can be asked what it held, so the operator says that both are lost."""
     name = f"abandon two/{seed}"
@@ -425,7 +425,7 @@ def test_two_groups_that_are_lost_whole_are_given_up_one_after_the_other(seed: i
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_controller_that_missed_configurations_takes_them_over_from_those_who_know(
+def test_recovered_controller_learns_missed_configurations(
     seed: int,
 ) -> None:
     """The survivor was cut off while shards moved and a node moved house. Groups have taken those
@@ -453,14 +453,16 @@ def test_a_controller_that_missed_configurations_takes_them_over_from_those_who_
         await asyncio.sleep(1.0)
 
         plan = await world.recoverer.plan(0, None)
-        assert await world.recoverer.missed(plan) == MissedChanges(1, number, ())
+        assert await world.recoverer.missed_configs(plan) == MissedChanges(1, number, ())
         now = asyncio.get_running_loop().time()
         node, _ = await world.recoverer.apply(world.admin, 0, deadline=now + 30)
 
         assert node == survivor.name
         view = await world.admin.newest()
         assert view.config.number == number
-        assert not await world.recoverer.caught_up(world.admin), "nothing is left to do"
+        assert not await world.recoverer.resume_controller_recovery(world.admin), (
+            "nothing is left to do"
+        )
         await world.settled(await world.admin.move(other, G1), (G1, G2))
         await asyncio.sleep(1.0)
         last = await world.finish()
@@ -470,7 +472,7 @@ def test_a_controller_that_missed_configurations_takes_them_over_from_those_who_
 
 
 @pytest.mark.parametrize("cut_off", [False, True], ids=["at once", "by a second apply"])
-def test_who_was_removed_stays_out_when_the_controller_goes_on_without_that(cut_off: bool) -> None:
+def test_removed_user_stays_removed_after_controller_recovery(cut_off: bool) -> None:
     """Only a node of another group has heard the last table."""
     name = "missed users"
 
@@ -507,7 +509,9 @@ def test_who_was_removed_stays_out_when_the_controller_goes_on_without_that(cut_
 
         now = await world.admin.access()
         assert (now.table, now.version > last.version) == (b"without web", True)
-        assert not await world.recoverer.caught_up(world.admin), "nothing is left to do"
+        assert not await world.recoverer.resume_controller_recovery(world.admin), (
+            "nothing is left to do"
+        )
         await world.finish()
 
     play(main(), name)
@@ -515,7 +519,7 @@ def test_who_was_removed_stays_out_when_the_controller_goes_on_without_that(cut_
 
 @pytest.mark.release
 @pytest.mark.parametrize("missed", [True, False], ids=["a configuration", "nothing"])
-def test_a_controller_that_was_born_and_not_taught_is_taught_by_the_next_apply(
+def test_rerun_finishes_catch_up_of_recreated_controller(
     missed: bool,
 ) -> None:
     """Also one that has missed nothing that anybody knows of: what only the lost entries gave,
@@ -565,7 +569,7 @@ def test_a_controller_that_was_born_and_not_taught_is_taught_by_the_next_apply(
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_former_controller_that_comes_back_falls_silent(seed: int) -> None:
+def test_returning_old_controller_replicas_stop_serving(seed: int) -> None:
     """The lost two were a majority, and are back with their disks: they would be a controller of
     their own, and give numbers of configurations a second time. Whichever node is asked, the one
     that was recovered answers; and it grows over the nodes of its former self."""
@@ -592,13 +596,13 @@ def test_a_former_controller_that_comes_back_falls_silent(seed: int) -> None:
 
         for old in lost:
             assert old.host is not None
-            assert old.host.replicas[GroupId(0)].stopped_because == SUPERSEDED
+            assert old.host.replicas[GroupId(0)].stop_reason == SUPERSEDED
             client = ControllerClient(world.transport, [old.address], Random(name))
             assert (await client.newest()).config.number == number
             await client.close()
         names = [str(node.name) for node in controller]
         now = asyncio.get_running_loop().time()
-        await world.recoverer.grow(0, names, deadline=now + 60)
+        await world.recoverer.add_voters(0, names, deadline=now + 60)
         world.lose(survivor)
         assert (await world.admin.newest()).config.number == number
         world.judge(await world.finish())
@@ -608,7 +612,7 @@ def test_a_former_controller_that_comes_back_falls_silent(seed: int) -> None:
 
 @pytest.mark.release
 @pytest.mark.parametrize("gid", [GroupId(0), G1], ids=["the controller", "a group of the store"])
-def test_a_former_group_is_not_gone_on_from_unless_it_is_said(gid: GroupId) -> None:
+def test_recovery_from_superseded_replicas_needs_explicit_flag(gid: GroupId) -> None:
     """1. A group goes on from its survivor, and acknowledges. 2. The others come back. 3. The one
     with all that was written since is away: it is waited for, unless the operator gives it up."""
     name = f"former/{gid}"

@@ -13,7 +13,7 @@ __all__ = ["nobody_watches"]  # A recovery loses committed entries, which the Ra
 
 
 @pytest.mark.slow
-def test_a_recovered_controller_has_the_node_states_that_its_survivor_missed() -> None:
+def test_recovered_controller_learns_missed_node_states() -> None:
     name = "recovered node states"
 
     async def main() -> None:
@@ -50,7 +50,7 @@ def test_a_survivor_at_the_address_of_a_dead_node_is_counted_once() -> None:
         world.lose(*(world.cluster.nodes[node] for node in ("n5", "n6")))
         addresses = {"n4": "n4", "n5": "n4", "n6": "n6"}
 
-        found, silent = await Survivors(world.transport, addresses).left(G1)
+        found, silent = await Survivors(world.transport, addresses).find_survivors(G1)
 
         assert ([left.node for left in found], silent) == (["n4"], ["n5", "n6"])
         for node in ("n5", "n6"):

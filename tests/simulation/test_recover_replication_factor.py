@@ -12,7 +12,7 @@ from tests.support.recovery_cluster import G1, G2, World, play
 
 
 @pytest.mark.release
-def test_a_wish_does_not_pass_for_what_a_newly_born_controller_must_be_taught() -> None:
+def test_replication_factor_record_does_not_skip_controller_catch_up() -> None:
     """The recovery is cut off after the birth. What only the lost entries gave, numbers of sessions
     and versions of the directory, must not be given again: the next `apply` sees to that."""
     name = "born after a wish"

@@ -11,7 +11,7 @@ import pytest
 
 from raft.types import GroupId
 from shardkv.client.clerk import Clerk
-from simulator.transfers import Transfers, list_of
+from simulator.transfers import BankWorkload, list_of
 from tests.support.recovery_cluster import G1, G2, SEEDS, World, nobody_watches, play
 
 __all__ = ["nobody_watches"]  # a fixture
@@ -25,11 +25,11 @@ def unfinished(world: World) -> list[object]:
         node = world.cluster.leader(gid)
         assert node is not None and node.assembly is not None
         machine = node.assembly.groups[gid].server.machine
-        found += [*machine.parts(), *machine.outcomes()]
+        found += [*machine.prepared_parts(), *machine.commit_records()]
     return found
 
 
-async def balances(clerk: Clerk, transfers: Transfers) -> list[int]:
+async def balances(clerk: Clerk, transfers: BankWorkload) -> list[int]:
     """Of all accounts, at one instant."""
     rows = await clerk.snapshot(transfers.accounts, timeout=10.0)
     return [int(row.value or b"0") for row in rows.values()]
@@ -38,7 +38,7 @@ async def balances(clerk: Clerk, transfers: Transfers) -> list[int]:
 @pytest.mark.release
 @pytest.mark.parametrize("lost", [G1, G2])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_what_a_lost_majority_leaves_of_transactions_is_settled(seed: int, lost: GroupId) -> None:
+def test_transactions_are_resolved_after_quorum_loss_recovery(seed: int, lost: GroupId) -> None:
     name = f"recover transactions/{lost}/{seed}"
 
     async def main() -> None:
@@ -46,8 +46,8 @@ def test_what_a_lost_majority_leaves_of_transactions_is_settled(seed: int, lost:
         await world.start(G1, G2)
         cluster = world.cluster
         clerks = [cluster.client()[0] for _ in range(4)]
-        transfers = Transfers(clerks[:3], world._rng, pause_max=0.02)
-        await transfers.open()
+        transfers = BankWorkload(clerks[:3], world._rng, pause_max=0.02)
+        await transfers.open_accounts()
         transferring = asyncio.ensure_future(transfers.run())
         await asyncio.sleep(1.0)
         leader = cluster.leader(lost)
@@ -72,7 +72,7 @@ def test_what_a_lost_majority_leaves_of_transactions_is_settled(seed: int, lost:
         before = await balances(clerks[3], transfers)
         for account in transfers.accounts:
             await clerks[3].put(list_of(account), "", timeout=5.0)
-        again = Transfers(clerks[:3], world._rng, pause_max=0.02)
+        again = BankWorkload(clerks[:3], world._rng, pause_max=0.02)
         transferring = asyncio.ensure_future(again.run())
         await asyncio.sleep(1.0)
         again.stop()

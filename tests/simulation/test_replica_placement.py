@@ -42,12 +42,12 @@ def play(
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(gid) for gid in gids[1:]])
         await until(lambda: all_known(cluster), 10, "every node has registered")
-        await admin.let_grow(grows)
+        await admin.set_auto_grow(grows)
 
         async def operator() -> Relocation:
             deadline = asyncio.get_running_loop().time() + 30
-            return await Relocation.prepared(
-                admin, admin._transport, reaching=5, deadline=deadline, progress=lambda _: None
+            return await Relocation.create(
+                admin, admin._transport, timeout=5, deadline=deadline, progress=lambda _: None
             )
 
         await story(cluster, operator)
@@ -65,7 +65,7 @@ def zones_of(cluster: SimCluster) -> set[str]:
     }
 
 
-def test_a_zone_that_was_given_up_gets_its_copies_back() -> None:
+def test_returning_zone_gets_its_replicas_back() -> None:
     async def story(cluster: SimCluster, operator: Callable[[], Awaitable[Relocation]]) -> None:
         cluster.nodes["n3"].kill()
         await asyncio.sleep(15)
@@ -75,7 +75,7 @@ def test_a_zone_that_was_given_up_gets_its_copies_back() -> None:
 
         await until(lambda: zones_of(cluster) == {"abc"}, 30, "each group is in all zones")
 
-    play(story, "abcab", replace(POLICY, grace_seconds=5.0, new_seconds=inf))  # no new groups
+    play(story, "abcab", replace(POLICY, grace_seconds=5.0, stable_seconds=inf))  # no new groups
 
 
 def test_a_replica_that_an_operator_moved_is_not_moved_back_at_once() -> None:
@@ -83,16 +83,16 @@ def test_a_replica_that_an_operator_moved_is_not_moved_back_at_once() -> None:
         await asyncio.sleep(2)  # healing has seen where it was
         ctl = await operator()
 
-        await ctl.carry_out(await ctl.replacements("n3", "n4", FIRST))
+        await ctl.apply_changes(await ctl.plan_replacement("n3", "n4", FIRST))
 
         await asyncio.sleep(15)
         assert zones_of(cluster) == {"abc", "aab"}
         await until(lambda: zones_of(cluster) == {"abc"}, 20, "its time is over")
 
-    play(story, "abca", replace(POLICY, by_hand_seconds=20.0))
+    play(story, "abca", replace(POLICY, manual_transfer_seconds=20.0))
 
 
-def test_leaderships_stay_where_an_operator_put_them_though_the_controller_could_gather() -> None:
+def test_operator_leader_placement_overrides_colocation() -> None:
     """The next healer would not know of them."""
 
     async def story(cluster: SimCluster, operator: Callable[[], Awaitable[Relocation]]) -> None:
@@ -102,9 +102,9 @@ def test_leaderships_stay_where_an_operator_put_them_though_the_controller_could
         ctl = await operator()
 
         for gid, node in zip((FIRST, SECOND), others, strict=True):
-            await ctl.transfer(gid, node.name)
+            await ctl.transfer_leadership(gid, node.name)
 
         await asyncio.sleep(17)
         assert [cluster.leader(FIRST), cluster.leader(SECOND)] == others
 
-    play(story, "aaa", replace(POLICY, by_hand_seconds=20.0), groups=2, grows=False)
+    play(story, "aaa", replace(POLICY, manual_transfer_seconds=20.0), groups=2, grows=False)

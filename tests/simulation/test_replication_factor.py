@@ -31,7 +31,7 @@ async def wish(admin: ControllerClient, every: int, **own: int) -> None:
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(3)))
-def test_a_cluster_that_began_with_one_node_gets_its_copies(seed: int) -> None:
+def test_single_node_cluster_grows_to_replication_factor(seed: int) -> None:
     """Under load. Any node may die then, and what was acknowledged stays."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
@@ -39,14 +39,14 @@ def test_a_cluster_that_began_with_one_node_gets_its_copies(seed: int) -> None:
         clients = Clients(cluster, seed)
         await cluster.add_node()
         await lasting(10.0, lambda: counts(cluster) == [1, 1, 1], "two copies are no better")
-        assert "group 1 has 1 of 3 replicas: add 1 node" in healer(cluster).report().why
+        assert "group 1 has 1 of 3 replicas: add 1 node" in healer(cluster).health_report().why
 
         await cluster.add_node()
 
         await until(lambda: counts(cluster) == [3, 3, 3], GROWN, "three copies of everything")
         await lasting(5.0, lambda: max(counts(cluster)) == 3, "and then nothing more")
-        assert healer(cluster).report().why == ()
-        await until(lambda: all(map(cluster.converged, cluster.placement)), 10, "caught up")
+        assert healer(cluster).health_report().why == ()
+        await until(lambda: all(map(cluster.is_converged, cluster.placement)), 10, "caught up")
         await clients.learn_of_new_nodes()  # Their only endpoint is n1.
         cluster.nodes["n1"].crash()  # it founded all
         await clients.judged()
@@ -54,7 +54,7 @@ def test_a_cluster_that_began_with_one_node_gets_its_copies(seed: int) -> None:
     play(story, f"grows/{seed}", nodes=1, replicas=1, groups=2)
 
 
-def test_a_cluster_that_was_never_told_a_number_is_left_as_it_is() -> None:
+def test_no_replicas_are_added_without_a_replication_factor() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         for _ in range(3):
             await cluster.add_node()
@@ -64,20 +64,20 @@ def test_a_cluster_that_was_never_told_a_number_is_left_as_it_is() -> None:
 
 
 @pytest.mark.slow
-def test_what_was_said_of_one_group_holds_for_it() -> None:
+def test_per_group_replication_factor_overrides_default() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await wish(admin, 3, g2=1)
         for _ in range(4):
             await cluster.add_node()
         await until(lambda: counts(cluster) == [3, 3, 1], GROWN, "copies as wished")
         await lasting(10.0, lambda: counts(cluster)[2] <= 1, "and no others")
-        assert healer(cluster).report().why == ()
+        assert healer(cluster).health_report().why == ()
 
     play(story, "own", nodes=1, replicas=1, groups=2)
 
 
 @pytest.mark.slow
-def test_a_newcomer_that_dies_while_it_catches_up_is_made_up_for() -> None:
+def test_new_node_that_dies_during_catch_up_is_replaced() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         for at in range(200):
             await clerk.put(f"k{at}", "x" * 2000)
@@ -97,7 +97,7 @@ def test_a_newcomer_that_dies_while_it_catches_up_is_made_up_for() -> None:
 
 
 @pytest.mark.slow
-def test_what_an_operator_takes_away_or_gives_back_stays_so() -> None:
+def test_manual_member_change_updates_replication_factor() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await wish(admin, 3)
         operators = Operators(cluster)
@@ -109,7 +109,7 @@ def test_what_an_operator_takes_away_or_gives_back_stays_so() -> None:
         assert replication_factors_in((await admin.newest()).directory) == ReplicationFactors(
             3, {1: 2}
         )
-        assert healer(cluster).report().why == ()
+        assert healer(cluster).health_report().why == ()
         await operators.change(MemberChange(1, ("n4",)))
         assert counts(cluster)[1] == 3
         assert replication_factors_in((await admin.newest()).directory) == ReplicationFactors(3)
@@ -119,7 +119,7 @@ def test_what_an_operator_takes_away_or_gives_back_stays_so() -> None:
     })  # fmt: skip
 
 
-def test_healing_leaves_alone_what_was_taken_away_while_nobody_led() -> None:
+def test_healer_respects_removal_requested_during_election() -> None:
     """The operator's command comes between two leaders, and is heeded all the same."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:

@@ -17,7 +17,7 @@ from shardctrler.types import ShardConfig, ShardId
 from shardkv.backup.restore import rewrite_group
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes.files import Files
-from shardkv.statemachine.rows import VERSIONS, prefix_of
+from shardkv.statemachine.rows import VERSIONS, copy_prefix
 from shardkv.types import Put
 from simulator.cluster import SimCluster
 from tests.support import simulated_restore
@@ -42,7 +42,7 @@ def new_cluster(seed: str) -> SimCluster:
 
 async def started(seed: str) -> SimCluster:
     cluster = new_cluster(seed)
-    for client in await cluster.begin():
+    for client in await cluster.bootstrap():
         await client.close()
     return cluster
 
@@ -78,7 +78,7 @@ async def move(cluster: SimCluster, controller: ControllerClient, shard: ShardId
     await controller.move(shard, next(gid for gid in cluster.gids if gid != owner))
     number = (await controller.newest()).config.number
     async with asyncio.timeout(20):
-        while not cluster.quiet(number):  # noqa: ASYNC110 - there is no event to wait for
+        while not cluster.is_stable_at(number):  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.02)
 
 
@@ -95,7 +95,7 @@ def test_values_and_versions_are_restored_and_new_versions_are_higher() -> None:
         assert not any(node.alive for node in old.nodes.values())
         assert [len(new.voters(gid)) for gid in new.placement] == [3, 3, 3]
         async with connected(new) as (clerk, controller):
-            assert new.quiet((await controller.newest()).config.number)
+            assert new.is_stable_at((await controller.newest()).config.number)
             assert await read_all(clerk) == before
             newest = max(version for _, version in before)
             for key, (_, version) in zip(KEYS, before, strict=True):
@@ -206,7 +206,7 @@ def test_the_checkers_detect_a_restore_that_reuses_versions(
 ) -> None:
     def rewrite_and_reset_versions(rows: Rows, config: ShardConfig) -> None:
         rewrite_group(rows, config)
-        length = len(prefix_of(ShardId(0), 0))  # type: ignore[arg-type]
+        length = len(copy_prefix(ShardId(0), 0))  # type: ignore[arg-type]
         for key, _ in list(rows.range(b"s", b"t")):
             if key[length:] == VERSIONS:
                 rows.delete(key)

@@ -14,7 +14,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.txn.keepalive import keepalive_part
 from shardkv.protocol.commands import BatchWrite, Op, Part
 from shardkv.routing import SlotRouting
-from shardkv.server.abandoned_transactions import PART_SECONDS, PIECE_SECONDS
+from shardkv.server.abandoned_transactions import PART_TIMEOUT_SECONDS, PIECE_TIMEOUT_SECONDS
 from simulator.cluster import SimCluster
 from tests.simulation.test_transactions import unlocked
 
@@ -30,7 +30,7 @@ def simulate(scenario: Scenario, bytes_per_second: int) -> None:
 
     async def main() -> None:
         cluster = SimCluster(Chance("slow links"), nodes=3, groups=2, nshards=2)
-        slow, _ = await cluster.begin()
+        slow, _ = await cluster.bootstrap()
         fast, _ = cluster.client()
         await slow.get("key")
         faults = HEALTHY.with_(bytes_per_second=bytes_per_second)
@@ -58,7 +58,7 @@ def lopsided(large_shard: int, count: int) -> list[Put]:
 
 @pytest.mark.parametrize("large_shard", [0, 1])
 @pytest.mark.parametrize("count", [9, 30], ids=["two commands", "pieces"])
-def test_a_group_keeps_its_part_while_the_client_sends_to_another(
+def test_participant_stays_prepared_during_slow_send_to_another(
     count: int, large_shard: int
 ) -> None:
     async def scenario(_: SimCluster, slow: Clerk, fast: Clerk) -> None:
@@ -76,7 +76,7 @@ def test_a_group_keeps_its_part_while_the_client_sends_to_another(
 def test_locks_are_released_soon_after_a_slow_client_stops(end: str) -> None:
     async def scenario(cluster: SimCluster, slow: Clerk, fast: Clerk) -> None:
         writes, clock = lopsided(0, 60), asyncio.get_running_loop().time
-        sending = 2.5 * PIECE_SECONDS
+        sending = 2.5 * PIECE_TIMEOUT_SECONDS
         timeout = sending + 0.1 if end == "timeout" else PATIENT
         transaction = asyncio.ensure_future(slow.txn([], writes, timeout=timeout))
         await asyncio.sleep(sending / 4)
@@ -91,7 +91,7 @@ def test_locks_are_released_soon_after_a_slow_client_stops(end: str) -> None:
             transaction.cancel()
 
         assert await reading is None
-        assert clock() - stopped < PIECE_SECONDS + 2.0
+        assert clock() - stopped < PIECE_TIMEOUT_SECONDS + 2.0
         transaction.cancel()
         await asyncio.gather(transaction, return_exceptions=True)
         assert await fast.count() == 0
@@ -99,7 +99,7 @@ def test_locks_are_released_soon_after_a_slow_client_stops(end: str) -> None:
     simulate(scenario, 250_000)
 
 
-def test_a_client_that_is_stuck_on_one_group_stops_keeping_its_locks_in_the_other() -> None:
+def test_client_stuck_on_one_group_releases_locks_in_the_other() -> None:
     async def scenario(cluster: SimCluster, slow: Clerk, fast: Clerk) -> None:
         writes, loop = lopsided(1, 1), asyncio.get_running_loop()
         await slow.txn([], writes)
@@ -112,7 +112,7 @@ def test_a_client_that_is_stuck_on_one_group_stops_keeping_its_locks_in_the_othe
 
         begun = loop.time()
         await fast.put(writes[0].key, "other", timeout=PATIENT)
-        assert 4.0 < loop.time() - begun < 6.0 + PART_SECONDS + 2.0
+        assert 4.0 < loop.time() - begun < 6.0 + PART_TIMEOUT_SECONDS + 2.0
         transaction.cancel()
         await asyncio.gather(transaction, return_exceptions=True)
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
+from itertools import count
 from typing import Any
 
 import pytest
@@ -19,11 +20,11 @@ from simulator.cluster import SimCluster
 
 
 @pytest.mark.slow
-def test_a_snapshot_begins_anew_if_a_key_changes_in_its_last_moment(
+def test_snapshot_retries_if_key_changes_before_validation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The home's keys are not locked: they are read, and then checked by the `Commit`."""
-    monkeypatch.setattr(snapshots, "LOST_MAX", 0)
+    monkeypatch.setattr(snapshots, "CONFLICTS_MAX", 0)
 
     async def main() -> None:
         cluster = SimCluster(Chance("last moment"), nodes=3, groups=2, nshards=4)
@@ -61,22 +62,24 @@ def test_a_snapshot_begins_anew_if_a_key_changes_in_its_last_moment(
         pytest.param(0, Transactions, "snapshot", id="the keys are locked"),
     ],
 )
-def test_a_snapshot_begins_anew_if_the_outcome_of_its_check_is_unknown(
+def test_snapshot_retries_if_validation_outcome_is_unknown(
     lost_max: int, kind: type, call: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its caller only reads, and has no outcome to wonder about."""
-    monkeypatch.setattr(snapshots, "LOST_MAX", lost_max)
+    """A snapshot only reads, so it never raises `OutcomeUnknown`."""
+    monkeypatch.setattr(snapshots, "CONFLICTS_MAX", lost_max)
 
     async def main() -> None:
         cluster = SimCluster(Chance("unknown"), nodes=3, groups=2, nshards=4)
-        clerk, _ = await cluster.begin()
+        clerk, _ = await cluster.bootstrap()
         keys = [b"key %d" % number for number in range(20)]
         await clerk.txn([], [Put(key, "old") for key in keys])
-        real = getattr(kind, call)
+        real, attempts = getattr(kind, call), count()
 
-        async def unanswered(*arguments: Any, **named: Any) -> None:
-            monkeypatch.setattr(kind, call, real)
-            await real(*arguments, **named)
+        async def unanswered(*arguments: Any, **named: Any) -> Any:
+            is_first = next(attempts) == 0
+            result = await real(*arguments, **named)
+            if not is_first:
+                return result
             await clerk.txn([], [Put(key, "new") for key in keys])
             raise OutcomeUnknown("no answer came")
 
@@ -91,19 +94,19 @@ def test_a_snapshot_begins_anew_if_the_outcome_of_its_check_is_unknown(
 
 @pytest.mark.release
 @pytest.mark.parametrize("shards", [(0, 3), (3, 3)], ids=["two groups", "one shard"])
-def test_a_key_that_never_rests_keeps_no_snapshot_from_its_end(
+def test_hot_key_does_not_starve_snapshot_read(
     shards: Sequence[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It lies in the home, and is written several times in one round trip."""
 
     async def too_long(*_: object) -> IncompleteReason:
-        return IncompleteReason.APART
+        return IncompleteReason.NEEDS_SPLIT
 
-    monkeypatch.setattr(snapshots, "read_together", too_long)  # the values are, for one reply
+    monkeypatch.setattr(snapshots, "read_in_one_frame", too_long)  # the values are, for one reply
 
     async def main() -> float:
         cluster = SimCluster(Chance("never rests"), nodes=3, groups=2, nshards=4)
-        clerk, _ = await cluster.begin()
+        clerk, _ = await cluster.bootstrap()
         routing, names = SlotRouting(4), iter(b"key %d" % number for number in range(99))
         keys = [next(key for key in names if routing(key) == shard) for shard in shards]
         await clerk.txn([], [Put(key, "0") for key in keys])

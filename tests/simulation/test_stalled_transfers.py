@@ -28,7 +28,7 @@ def phases(cluster: SimCluster, gid: GroupId, shards: list[ShardId]) -> set[Phas
     return {machine.record(shard).phase for shard in shards}
 
 
-def test_a_shard_is_served_where_it_is_until_its_next_owner_is_there(
+def test_source_serves_shard_while_target_is_down(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """However much is written meanwhile: the copy begins again, and nothing is frozen."""
@@ -69,7 +69,7 @@ def short_of_room(cluster: SimCluster, nodes: list[str]) -> None:
 
 
 @pytest.mark.release
-def test_a_shard_is_served_where_it_is_while_its_next_owner_has_no_room(
+def test_source_serves_shard_while_target_disk_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Although its copy has begun again as often as it may, and a part of it is there."""
@@ -109,7 +109,7 @@ def test_a_shard_is_served_where_it_is_while_its_next_owner_has_no_room(
 
 
 @pytest.mark.release
-def test_a_group_without_room_can_be_relieved_of_shards() -> None:
+def test_shards_can_move_off_a_group_with_full_disks() -> None:
     """It takes a later configuration only once it has settled what the one before gave it."""
 
     async def main() -> None:
@@ -136,7 +136,7 @@ def test_a_group_without_room_can_be_relieved_of_shards() -> None:
     run(main(), seed="relief")
 
 
-def test_copies_of_a_lost_group_hold_up_no_others() -> None:
+def test_transfers_from_lost_group_do_not_block_others() -> None:
     """Invariant L12, where the lost one's shards come first."""
 
     async def main() -> None:
@@ -183,7 +183,7 @@ def slow_copies(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.release
 @pytest.mark.usefixtures("slow_copies")
-def test_a_shard_that_waits_for_its_turn_is_served(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shard_queued_for_transfer_is_served(monkeypatch: pytest.MonkeyPatch) -> None:
     """However much is written to it: its next owner is there, and copies others first."""
     monkeypatch.setattr("shardkv.migration.driver.CHANGE_ROWS_MAX", 50)
     monkeypatch.setattr("shardkv.server.transfer_source.CHANGE_ROWS_MAX", 50)
@@ -204,7 +204,7 @@ def test_a_shard_that_waits_for_its_turn_is_served(monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.release
 @pytest.mark.usefixtures("slow_copies")
-def test_who_comes_late_finds_a_shard_whose_next_owner_is_busy() -> None:
+def test_new_client_finds_shard_whose_target_is_busy() -> None:
     """Two configurations later the owner, and the one before, are the group that is busy."""
 
     async def main() -> None:
@@ -223,7 +223,7 @@ def test_who_comes_late_finds_a_shard_whose_next_owner_is_busy() -> None:
     run(main(), seed="busy")
 
 
-def test_a_copy_gives_way_to_clients_of_its_next_owner_and_to_nobody_else() -> None:
+def test_transfer_is_throttled_only_by_target_client_load() -> None:
     """Where none of them asks for anything, it never waits: each chunk is asked for while the one
     before is committed."""
 

@@ -8,7 +8,7 @@ from shardkv.protocol.admin import STATUS
 from simulator.cluster import SimCluster
 
 
-def test_a_node_that_starts_knows_every_method_that_it_will_answer() -> None:
+def test_startup_defers_every_rpc_method_that_the_node_serves() -> None:
     """Or it would be taken for one of an older version, and hold new commands back."""
 
     async def main() -> set[str]:
@@ -18,5 +18,10 @@ def test_a_node_that_starts_knows_every_method_that_it_will_answer() -> None:
         assert node.transport is not None
         return set(node.transport._handlers)
 
-    of_recovery = {recovery.LEFT, recovery.SHARD_STATES, recovery.RECREATE_GROUP, recovery.RETIRE}
+    of_recovery = {
+        recovery.SURVIVOR,
+        recovery.SHARD_STATES,
+        recovery.RECREATE_GROUP,
+        recovery.RETIRE,
+    }
     assert run(main(), seed="methods") - set(DEFERRED_AT_STARTUP) - of_recovery <= {STATUS}

@@ -41,7 +41,7 @@ def client(world: World) -> Clerk:
     return clerk
 
 
-def test_a_replaced_cluster_ends_everything_that_waits() -> None:
+def test_cluster_replacement_fails_all_streams_and_waiters() -> None:
     async def story(world: World) -> None:
         kv = world.kv
         watch, cache = await kv.watch("a"), await kv.cache("a", max_age=3600)
@@ -65,7 +65,7 @@ def test_a_replaced_cluster_ends_everything_that_waits() -> None:
     played(story, gateways=0)
 
 
-def test_a_smaller_replacement_ends_a_watch_too() -> None:
+def test_replacement_by_smaller_cluster_fails_watch() -> None:
     async def story(world: World) -> None:
         watch = await world.kv.watch("a")
         first, *others = world.cluster.nodes.values()
@@ -81,7 +81,7 @@ def test_a_smaller_replacement_ends_a_watch_too() -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("node", range(3))
-def test_one_reused_address_ends_nothing(node: int) -> None:
+def test_one_reused_address_does_not_fail_watch(node: int) -> None:
     async def story(world: World) -> None:
         watch = await world.kv.watch("a")
         replace(world, [list(world.cluster.nodes.values())[node]])
@@ -105,10 +105,10 @@ def test_the_gateway_releases_its_clients_when_the_cluster_is_replaced() -> None
         for each in (worker, subscriber):
             assert "cluster id mismatch" in await each.next(10)
 
-        world.account().ask_who = no_answer
+        world.account().fetch_identity = no_answer
         await asyncio.sleep(5)
         accounts = world.gateways[0].accounts
-        assert accounts.anybody is None and isinstance(accounts.failure, IncompatibleCluster)
+        assert accounts.anonymous is None and isinstance(accounts.failure, IncompatibleCluster)
         assert worker.is_closing()
 
     played(story, gateways=1)

@@ -25,7 +25,7 @@ Act = Callable[[Random], Awaitable[object]]
 async def clerk_of_two_groups() -> tuple[Clerk, list[str], list[str], SimNetwork]:
     """And keys of each."""
     cluster = SimCluster(Chance("costs"), nodes=3, groups=2, nshards=64)
-    clerk, _ = await cluster.begin()
+    clerk, _ = await cluster.bootstrap()
     await clerk.put("first", "")
     config, routing = clerk.config, SlotRouting(64)
     assert config is not None
@@ -58,7 +58,7 @@ def median(found: list[list[float]]) -> float:
 
 
 @pytest.mark.parametrize("clients", some([1, 10, 100], 2))
-def test_over_two_groups_it_takes_little_more_than_two_puts(clients: int) -> None:
+def test_two_group_transaction_takes_about_two_put_latencies(clients: int) -> None:
     """Two commits, one after the other; what unlocks the keys holds up nobody."""
 
     async def main() -> float:
@@ -78,7 +78,7 @@ def test_over_two_groups_it_takes_little_more_than_two_puts(clients: int) -> Non
 
 
 @pytest.mark.parametrize("clients", release_except([10, 100], 100))
-def test_callers_that_go_on_together_share_their_messages(clients: int) -> None:
+def test_concurrent_transactions_share_rpcs(clients: int) -> None:
     """One call to the group where all prepare, and one to that where all commit. What unlocks the
     keys goes with the next transactions, and so does whoever met a lock."""
 
@@ -96,7 +96,7 @@ def test_callers_that_go_on_together_share_their_messages(clients: int) -> None:
     assert run(main(), seed="two groups") < 3.0
 
 
-def test_a_caller_that_does_not_go_on_leaves_no_key_locked() -> None:
+def test_locks_are_released_promptly_without_next_transaction() -> None:
     """What unlocks its keys waits for company, but not for long."""
 
     async def main() -> None:
@@ -114,7 +114,7 @@ def test_a_caller_that_does_not_go_on_leaves_no_key_locked() -> None:
 
 
 @pytest.mark.release
-def test_of_a_hundred_who_want_ten_accounts_each_gets_on() -> None:
+def test_hundred_clients_on_ten_accounts_all_make_progress() -> None:
     async def main() -> None:
         clerk, _, _, _ = await clerk_of_two_groups()
         accounts = [f"account {number}" for number in range(10)]

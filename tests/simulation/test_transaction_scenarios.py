@@ -130,7 +130,7 @@ async def rest(cluster: SimCluster) -> None:
     """X6: nothing is left of it, whoever has died."""
     loop = asyncio.get_running_loop()
     until = loop.time() + SOON_SECONDS
-    while left := cluster.oracle.transactions.map.left():
+    while left := cluster.oracle.transactions.map.leftovers():
         assert loop.time() < until, left
         await asyncio.sleep(0.05)
 
@@ -141,7 +141,7 @@ STEPS: Final = ("prepare", "commit", "finish")
 @pytest.mark.slow
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.parametrize("who", ["client", "source", "home", "both groups"])
-def test_whoever_dies_after_a_step_leaves_all_of_it_or_nothing(step: str, who: str) -> None:
+def test_transaction_is_atomic_with_a_crash_after_any_step(step: str, who: str) -> None:
     async def story(scene: Scene) -> None:
         cluster = scene.cluster
         transferring = asyncio.ensure_future(scene.transfer())
@@ -173,7 +173,7 @@ def test_whoever_dies_after_a_step_leaves_all_of_it_or_nothing(step: str, who: s
 @pytest.mark.slow
 @pytest.mark.parametrize("patience", [5.0, 90.0], ids=["it gave up", "it still waits"])
 @pytest.mark.parametrize("step", STEPS)
-def test_a_client_that_was_away_for_long_goes_on(step: str, patience: float) -> None:
+def test_client_continues_after_long_partition(step: str, patience: float) -> None:
     """All that was to be sent again has been given up by then, and the groups have settled it."""
 
     async def story(scene: Scene) -> None:
@@ -200,7 +200,7 @@ def test_a_client_that_was_away_for_long_goes_on(step: str, patience: float) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", STEPS)
-def test_both_leaders_stand_still_for_five_seconds(step: str) -> None:
+def test_transaction_commits_after_both_leaders_pause(step: str) -> None:
     async def story(scene: Scene) -> None:
         transferring = asyncio.ensure_future(scene.transfer(timeout=15.0))
         await scene.after(step)
@@ -219,7 +219,7 @@ def test_both_leaders_stand_still_for_five_seconds(step: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_shard_with_a_part_moves_twice_the_second_time_to_the_home() -> None:
+def test_prepared_shard_moves_twice_ending_at_coordinator_group() -> None:
     """Its client is cut off from the home meanwhile. The part goes with its shard, and whoever has
     it settles it."""
 
@@ -242,7 +242,7 @@ def test_a_shard_with_a_part_moves_twice_the_second_time_to_the_home() -> None:
 
 
 @pytest.mark.slow
-def test_keys_wait_for_a_home_without_majority_and_no_longer() -> None:
+def test_keys_stay_locked_only_while_coordinator_lacks_quorum() -> None:
     """Two of its three nodes are gone for a while, and the client for good."""
 
     async def story(scene: Scene) -> None:
@@ -266,13 +266,13 @@ def test_keys_wait_for_a_home_without_majority_and_no_longer() -> None:
     told(story, "a home without majority")
 
 
-def test_who_cannot_know_whether_it_was_done_hears_which_nodes_to_start(
+def test_outcome_unknown_error_names_the_nodes_to_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """As for a plain write, the error names the nodes to start and not only the shard.
     `tests/processes/test_outages.py` covers how the client finds them."""
     missing = {TWO: "start n7 or n8"}
-    monkeypatch.setattr(ClusterView, "outage", lambda _, gid: missing.get(gid, ""))
+    monkeypatch.setattr(ClusterView, "describe_outage", lambda _, gid: missing.get(gid, ""))
 
     async def story(scene: Scene) -> None:
         transfer = scene.clerk.txn([], [Add(FROM, -30), Add(TO, 30)], timeout=5.0)
@@ -292,7 +292,7 @@ def test_who_cannot_know_whether_it_was_done_hears_which_nodes_to_start(
     told(story, "which nodes to start")
 
 
-def test_a_home_remembers_what_it_did_until_the_other_shard_has_heard() -> None:
+def test_coordinator_keeps_outcome_until_participant_finishes() -> None:
     """That one has no majority for a while, and the client is gone for good."""
 
     async def story(scene: Scene) -> None:
@@ -316,7 +316,7 @@ def test_a_home_remembers_what_it_did_until_the_other_shard_has_heard() -> None:
 
 
 @pytest.mark.slow
-def test_a_transaction_of_one_group_is_done_once_although_its_shards_part() -> None:
+def test_single_group_transaction_applies_once_as_shards_split() -> None:
     """They do so before its client hears an answer. So it may have been done; and it was."""
 
     async def story(scene: Scene) -> None:
@@ -343,7 +343,7 @@ def test_a_transaction_of_one_group_is_done_once_although_its_shards_part() -> N
     told(story, "shards part")
 
 
-def test_whoever_hears_that_its_session_is_over_does_nothing_twice() -> None:
+def test_transaction_is_not_repeated_after_session_expiry() -> None:
     """Its home did the transaction, all shards have finished, and it has forgotten both that and
     the client."""
 
@@ -357,7 +357,7 @@ def test_whoever_hears_that_its_session_is_over_does_nothing_twice() -> None:
         leader = scene.leader(TWO)
         assert leader.assembly is not None
         server = leader.assembly.groups[TWO].server
-        known = server.machine.survey(server.replica.store.reader, scene.home)
+        known = server.machine.scan_sessions(server.replica.store.reader, scene.home)
         idle = tuple([(SessionId(session), last) for session, last in known])
         answer = await server.rsm.submit(encode(ExpireSessions(scene.home, idle)))
         assert answer.facts == (len(idle),)
@@ -369,13 +369,13 @@ def test_whoever_hears_that_its_session_is_over_does_nothing_twice() -> None:
     told(story, "a session is over")
 
 
-def test_whatever_was_sent_comes_again_when_all_is_over() -> None:
+def test_replayed_frames_have_no_effect_after_completion() -> None:
     """Each frame to each group, in the midst of later transfers: nothing is done twice, and no key
     is locked for long."""
 
     async def story(scene: Scene) -> None:
         cluster = scene.cluster
-        cluster.network.keep_frames(2_000)
+        cluster.network.record_frames(2_000)
         assert await scene.transfer() is True
         await asyncio.sleep(2.0)  # its outcome is forgotten
         frames = list(cluster.network.archive or ())
@@ -391,7 +391,7 @@ def test_whatever_was_sent_comes_again_when_all_is_over() -> None:
 
 
 @pytest.mark.slow
-def test_a_home_that_moves_decides_once_wherever_its_commits_arrive() -> None:
+def test_migrating_coordinator_decides_exactly_once() -> None:
     """Transfers go on while it freezes: some commits are in the log behind the freeze."""
 
     async def story(scene: Scene) -> None:
@@ -414,13 +414,13 @@ def test_a_home_that_moves_decides_once_wherever_its_commits_arrive() -> None:
 
 @pytest.mark.slow
 @pytest.mark.patches
-def test_a_home_that_remembers_all_that_it_may_takes_more_once_its_leader_has_seen_to_it(
+def test_full_coordinator_accepts_more_after_leader_cleanup(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Clients that never say what may be forgotten fill it up."""
     for module in (two_phase_commit, transaction_map):
         monkeypatch.setattr(module, "OUTCOMES_MAX", 3)
-    monkeypatch.setattr(TransactionRunner, "forgettable", lambda self, transaction: None)
+    monkeypatch.setattr(TransactionRunner, "schedule_forget", lambda self, transaction: None)
 
     async def story(scene: Scene) -> None:
         loop = asyncio.get_running_loop()

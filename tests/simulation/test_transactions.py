@@ -28,7 +28,7 @@ from simulator.convergence import check_clean_shutdown
 from simulator.nemesis import Nemesis
 from simulator.observer import InvariantBroken
 from simulator.serializability import Step, find_anomaly
-from simulator.transfers import TransferProcesses, Transfers
+from simulator.transfers import BankClients, BankWorkload
 from tests.support.older_nodes import run_as_older
 from tests.support.seeds import some
 
@@ -48,14 +48,14 @@ def transferred(seed: int, seconds: float = 12.0) -> Mapping[str, int]:
         chance = Chance(f"transfers {seed}")
         cluster = SimCluster(chance, nodes=5, groups=2, nshards=6)
         await cluster.start()
-        tellers = TransferProcesses(cluster, 5)
+        tellers = BankClients(cluster, 5)
         _, admin = cluster.client()
         await admin.join([cluster.joining(ONE)])
-        clients = Transfers(
+        clients = BankWorkload(
             tellers.clerks, chance.rng("transfers"),
-            heir=tellers.heir, in_time=cluster.oracle.in_time,
+            respawn=tellers.respawn, in_time=cluster.oracle.check_deadline,
         )  # fmt: skip
-        await clients.open()
+        await clients.open_accounts()
         await admin.join([cluster.joining(TWO)])
         nemesis = Nemesis(
             cluster, list(FAULTS), chance.rng("faults"), pause_max=2.0,
@@ -64,7 +64,7 @@ def transferred(seed: int, seconds: float = 12.0) -> Mapping[str, int]:
         with cluster.oracle.watching():
             asking = asyncio.ensure_future(clients.run())
             moving = asyncio.ensure_future(move(admin, chance))
-            await nemesis.strike(seconds)
+            await nemesis.inject(seconds)
             moving.cancel()
             await nemesis.heal(None)
             await asyncio.sleep(2.0)
@@ -72,7 +72,7 @@ def transferred(seed: int, seconds: float = 12.0) -> Mapping[str, int]:
             await asking
         await unlocked(cluster)
         witness, _ = cluster.client()
-        await clients.judge(witness)
+        await clients.check(witness)
         cluster.observer.finish()
         return {**cluster.observer.probes, **clients.refused, "done": len(clients.steps)}
 
@@ -83,11 +83,13 @@ async def unlocked(cluster: SimCluster) -> None:
     """X6: soon no key is locked, whoever has died; and then nothing is left to settle."""
     loop, transactions = asyncio.get_running_loop(), cluster.oracle.transactions.map
     healed = loop.time()
-    while transactions.left():
+    while transactions.leftovers():
         seconds = loop.time() - healed
         longest = SETTLED_SECONDS if transactions.parts else FORGOTTEN_SECONDS
         if seconds > longest:
-            raise InvariantBroken("X6", f"{transactions.left()}, {seconds:.1f} s after the healing")
+            raise InvariantBroken(
+                "X6", f"{transactions.leftovers()}, {seconds:.1f} s after the healing"
+            )
         await asyncio.sleep(0.1)
 
 
@@ -106,7 +108,7 @@ async def move(admin: ControllerClient, chance: Chance) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", some([range(1), *[range(at, at + 8) for at in range(1, 65, 8)]]))
-def test_transfers_keep_their_sum_and_their_order_under_faults(seeds: Sequence[int]) -> None:
+def test_transfers_are_strictly_serializable_under_faults(seeds: Sequence[int]) -> None:
     """X1 to X3 and X8: each is done whole or not, once, at an instant between call and answer."""
     seen: dict[str, int] = {}
     for seed in seeds:
@@ -154,7 +156,7 @@ def sessions_forget(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shortcut", [half_of_it, checks_are_taken_for_true, sessions_forget])
-def test_the_map_sees_a_shortcut(
+def test_checker_detects_injected_transaction_bug(
     shortcut: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shortcut(monkeypatch)
@@ -198,7 +200,7 @@ A, B = b"a", b"b"
         ),
     ],
 )  # fmt: skip
-def test_a_history_without_an_order_is_found(
+def test_checker_detects_non_serializable_history(
     steps: Sequence[Step], lists: Mapping[bytes, Sequence[str]], says: str
 ) -> None:
     found = find_anomaly(steps, lists)
@@ -275,7 +277,7 @@ def test_a_session_sees_its_transactions_on_any_replica() -> None:
     told(story)
 
 
-def test_a_node_of_the_version_before_holds_back_only_transactions_over_groups() -> None:
+def test_level_2_node_blocks_only_cross_group_transactions() -> None:
     """It knows those within one group. After its upgrade the others work, too."""
     upgrades: dict[str, Callable[[], None]] = {}
 
@@ -321,7 +323,8 @@ def test_shards_leave_for_a_new_group_although_a_node_is_down() -> None:
 
         async with asyncio.timeout(10.0):
             while any(  # noqa: ASYNC110 - nothing announces it
-                machine.number != number or machine.unsettled for machine in cluster.machines(three)
+                machine.config_number != number or machine.migrating
+                for machine in cluster.machines(three)
             ):
                 await asyncio.sleep(0.1)
         assert [await clerk.add(key) for key in keys] == [2] * len(keys)
@@ -329,7 +332,7 @@ def test_shards_leave_for_a_new_group_although_a_node_is_down() -> None:
     told(story, groups=3)
 
 
-def test_a_disk_that_stands_still_keeps_no_node_from_its_end(
+def test_stalled_downgrade_marker_write_does_not_block_shutdown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """With its first transaction over groups a node writes a sign for older programs."""
@@ -339,11 +342,11 @@ def test_a_disk_that_stands_still_keeps_no_node_from_its_end(
 
     async def main() -> None:
         cluster = SimCluster(Chance("a disk stands still"), nodes=3, groups=2)
-        clerk, admin = await cluster.begin()
+        clerk, admin = await cluster.bootstrap()
         await clerk.txn([], [Add(b"key %d" % number) for number in range(20)])
         await clerk.close()
         await admin.close()
         await check_clean_shutdown(cluster, 1.0)
 
-    monkeypatch.setattr(Host, "put_up_sign", never)
+    monkeypatch.setattr(Host, "raise_format_marker", never)
     run(main())

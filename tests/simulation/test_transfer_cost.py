@@ -72,7 +72,7 @@ class Transfer:
     async def verify(self) -> None:
         """Check that every replica of the target stores the same rows, and clients read them."""
         stored = [
-            list(server.replica.store.reader.range(*server.machine.extent(SHARD)))
+            list(server.replica.store.reader.range(*server.machine.row_range(SHARD)))
             for server in self.cluster.servers(TARGET)
         ]
         assert stored == [stored[0]] * len(NODES)
@@ -93,20 +93,20 @@ def batches(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         return await stage(driver, pull, batch)
 
     monkeypatch.setattr("shardkv.migration.driver.CHUNK_BYTES_MAX", SMALL_CHUNK_BYTES)
-    monkeypatch.setattr("shardkv.util.backoff.LOOK_SECONDS", 0.02)
+    monkeypatch.setattr("shardkv.util.backoff.SAMPLE_SECONDS", 0.02)
     monkeypatch.setattr(MigrationDriver, "_stage", recorded)
     return lengths
 
 
 def test_each_replica_validates_a_row_once(monkeypatch: pytest.MonkeyPatch) -> None:
     validated: list[bytes] = []
-    validate = command_codec._chunk_rows
+    validate = command_codec._decode_chunk_rows
 
     def recorded(pairs: Any, *bounds: bytes, allow_absent: bool) -> object:
         validated.extend(key for key, _ in pairs)
         return validate(pairs, *bounds, allow_absent=allow_absent)
 
-    monkeypatch.setattr(command_codec, "_chunk_rows", recorded)
+    monkeypatch.setattr(command_codec, "_decode_chunk_rows", recorded)
     # Simulated replicas normally share a cache of decoded commands, and the checker decodes too.
     monkeypatch.setattr(WatchedMachine, "_decode", staticmethod(command_codec.decode))
     monkeypatch.setattr(WatchedMachine, "apply", StoreMachine.apply)
@@ -227,8 +227,10 @@ def test_writes_through_another_node_keep_batches_at_one_chunk(batches: list[int
         transfer = await Transfer.prepare("writes", keys=1_000)
         cluster = transfer.cluster
         if cluster.leader(SOURCE) is cluster.leader(TARGET):
-            replica = next(s.replica for s in cluster.servers(TARGET) if s.rsm.leads)
-            replica.transfer(next(m.id for m in cluster.voters(TARGET) if m.id != replica.id))
+            replica = next(s.replica for s in cluster.servers(TARGET) if s.rsm.is_leader)
+            replica.transfer_leadership(
+                next(m.id for m in cluster.voters(TARGET) if m.id != replica.id)
+            )
         writing = asyncio.create_task(write(transfer.clerk))
         await asyncio.sleep(0.3)
         await transfer.move()

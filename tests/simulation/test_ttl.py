@@ -23,7 +23,7 @@ from shardkv.statemachine.ttl import TtlEntry, TtlTable
 from shardkv.types import Put
 from simulator.nemesis import Nemesis
 from simulator.node import SimNode
-from simulator.ttl_checker import TimedCluster, TtlWorkload
+from simulator.ttl_checker import TtlCluster, TtlWorkload
 from tests.simulation.test_transactions import move
 from tests.support.seeds import some
 
@@ -33,8 +33,8 @@ ONE, TWO = GroupId(1), GroupId(2)
 FAULTS = ("jump", "loss", "delay", "partition", "crash", "kill", "pause", "isolate", "power-cut")
 
 
-async def begun(chance: Chance, *, nodes: int = 5) -> tuple[TimedCluster, ControllerClient]:
-    cluster = TimedCluster(chance, nodes=nodes, groups=2, nshards=6)
+async def begun(chance: Chance, *, nodes: int = 5) -> tuple[TtlCluster, ControllerClient]:
+    cluster = TtlCluster(chance, nodes=nodes, groups=2, nshards=6)
     await cluster.start()
     _, admin = cluster.client()
     await admin.join([cluster.joining(ONE)])
@@ -56,18 +56,18 @@ def visited(
             cluster, list(faults), chance.rng("faults"), pause_max=4.0,
             election_seconds=cluster.raft.election_seconds_max, acknowledged=lambda: 0,
         )  # fmt: skip
-        with cluster.oracle.watching(), cluster.judge.watching():
+        with cluster.oracle.watching(), cluster.checker.watching():
             visiting = asyncio.ensure_future(guests.run())
             moving = asyncio.ensure_future(move(admin, chance) if moves else asyncio.sleep(0))
-            await nemesis.strike(seconds)
+            await nemesis.inject(seconds)
             moving.cancel()
             await nemesis.heal(None)
             guests.stop()
             await visiting
-            await guests.leave(10.0)
-            cluster.look()
+            await guests.wait_for_expiry(10.0)
+            cluster.check_indexes()
         cluster.observer.finish()
-        late = sorted(cluster.judge.late)
+        late = sorted(cluster.checker.late)
         figures = {"late": late[-1], "median": late[len(late) // 2], "done": guests.done}
         return {**cluster.observer.probes, **figures}
 
@@ -75,14 +75,14 @@ def visited(
 
 
 @pytest.mark.parametrize("seed", some(range(12)))
-def test_no_key_ends_too_early_and_each_ends(seed: int) -> None:
+def test_keys_expire_eventually_and_never_early(seed: int) -> None:
     seen = visited(seed)
 
     assert seen["key ended"] > 0
 
 
 @pytest.mark.release
-def test_with_a_stable_leader_keys_end_within_two_seconds() -> None:
+def test_keys_expire_within_two_seconds_with_stable_leader() -> None:
     seen = visited(1, faults=(), seconds=30.0, moves=False)
 
     assert seen["key ended"] > 10
@@ -94,14 +94,14 @@ def test_with_a_stable_leader_keys_end_within_two_seconds() -> None:
 
 def forgets_versions(patch: pytest.MonkeyPatch) -> None:
     """The row's version is not compared with that of the life."""
-    look = TtlTable._look
+    look = TtlTable._expire_key
 
     def broken(self: Any, rows: Any, key: bytes, life: Any, *rest: Any) -> Any:
-        row = rows.get(self._data + key)
+        row = rows.get(self._data_prefix + key)
         version = life.version if row is None else int.from_bytes(row[1:9])
         return look(self, rows, key, life._replace(version=version), *rest)
 
-    patch.setattr(TtlTable, "_look", broken)
+    patch.setattr(TtlTable, "_expire_key", broken)
 
 
 def files_twice(patch: pytest.MonkeyPatch) -> None:
@@ -111,10 +111,10 @@ def files_twice(patch: pytest.MonkeyPatch) -> None:
         self: Any, rows: Any, key: bytes, version: int, ttl: int, due: int | None = None
     ) -> None:
         filed = self.time + ttl
-        self._file(rows, filed, key)
-        self._put(rows, key, TtlEntry(version, ttl, filed, filed))
+        self._add_to_index(rows, filed, key)
+        self._write_entry(rows, key, TtlEntry(version, ttl, filed, filed))
 
-    patch.setattr(TtlTable, "begin", broken)
+    patch.setattr(TtlTable, "set_ttl", broken)
 
 
 @pytest.mark.parametrize(
@@ -124,7 +124,7 @@ def files_twice(patch: pytest.MonkeyPatch) -> None:
         pytest.param(files_twice, "K3", id="the old place is not deleted"),
     ],
 )
-def test_the_judge_tells_broken_rows(
+def test_checker_detects_injected_ttl_bugs(
     monkeypatch: pytest.MonkeyPatch, bug: Callable[[pytest.MonkeyPatch], None], invariant: str
 ) -> None:
     bug(monkeypatch)
@@ -133,13 +133,13 @@ def test_the_judge_tells_broken_rows(
         visited(0, faults=(), seconds=15.0, moves=False)
 
 
-def lived(story: Callable[[TimedCluster, Clerk], Coroutine[Any, Any, None]]) -> None:
+def lived(story: Callable[[TtlCluster, Clerk], Coroutine[Any, Any, None]]) -> None:
     """One client, and a group that hears the time only when that says something."""
 
     async def main() -> None:
         cluster, _ = await begun(Chance("story"))
         clerk, _ = cluster.client()
-        with cluster.judge.watching():
+        with cluster.checker.watching():
             await story(cluster, clerk)
             await asyncio.sleep(40.0)
         cluster.observer.finish()
@@ -147,24 +147,24 @@ def lived(story: Callable[[TimedCluster, Clerk], Coroutine[Any, Any, None]]) -> 
     run(main(), seed="story")
 
 
-async def renews_late(_: TimedCluster, clerk: Clerk) -> None:
+async def renews_late(_: TtlCluster, clerk: Clerk) -> None:
     version = await clerk.put(b"k", b"v", ttl=6.0)
     await asyncio.sleep(5.0)
     assert not await clerk.renew({b"k": version})
 
 
 def silent_renewals(patch: pytest.MonkeyPatch) -> None:
-    timed = KeyExpirer.timed
+    timed = KeyExpirer.add_timestamps
 
     def silent(self: KeyExpirer, proposal: Proposal) -> Any:
         said = timed(self, proposal)
         is_renewal = isinstance(proposal.command, RenewTtls)
         return said._replace(times=()) if is_renewal and isinstance(said, At) else said
 
-    patch.setattr(KeyExpirer, "timed", silent)
+    patch.setattr(KeyExpirer, "add_timestamps", silent)
 
 
-def test_a_renewal_that_says_no_time_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renewal_without_timestamp_breaks_k1(monkeypatch: pytest.MonkeyPatch) -> None:
     lived(renews_late)
     silent_renewals(monkeypatch)
 
@@ -172,7 +172,7 @@ def test_a_renewal_that_says_no_time_is_told(monkeypatch: pytest.MonkeyPatch) ->
         lived(renews_late)
 
 
-async def followers_run_ahead(cluster: TimedCluster, clerk: Clerk) -> tuple[GroupId, SimNode]:
+async def followers_run_ahead(cluster: TtlCluster, clerk: Clerk) -> tuple[GroupId, SimNode]:
     """The group of the key k, and its leader: the clocks of all others have jumped far ahead."""
     await clerk.put(b"k", b"v", ttl=60.0)
     (shard,) = await clerk.shards_of([b"k"])
@@ -182,12 +182,12 @@ async def followers_run_ahead(cluster: TimedCluster, clerk: Clerk) -> tuple[Grou
     for _ in range(60):
         for node in cluster.nodes.values():
             if node is not leader:
-                node.jump(3600.0)
+                node.jump_clock(3600.0)
         await asyncio.sleep(0.3)
     return gid, leader
 
 
-async def loses_its_leader(cluster: TimedCluster, clerk: Clerk) -> None:
+async def loses_its_leader(cluster: TtlCluster, clerk: Clerk) -> None:
     """The clocks of those that follow jump again and again; then one of them leads."""
     _, leader = await followers_run_ahead(cluster, clerk)
     await clerk.put(b"k", b"v", ttl=20.0)
@@ -196,7 +196,7 @@ async def loses_its_leader(cluster: TimedCluster, clerk: Clerk) -> None:
 
 
 def careless_anchors(patch: pytest.MonkeyPatch) -> None:
-    said = ShardClocks.said
+    said = ShardClocks.anchor_recorded
 
     def careless(self: Any, times: Mapping[ShardId, int]) -> None:
         steady = self._steady.read()
@@ -208,10 +208,10 @@ def careless_anchors(patch: pytest.MonkeyPatch) -> None:
         }
         said(self, kept)
 
-    patch.setattr(ShardClocks, "said", careless)
+    patch.setattr(ShardClocks, "anchor_recorded", careless)
 
 
-def test_an_anchor_that_the_log_does_not_set_back_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clock_anchor_not_reset_by_log_breaks_k1(monkeypatch: pytest.MonkeyPatch) -> None:
     lived(loses_its_leader)
     careless_anchors(monkeypatch)
 
@@ -222,7 +222,7 @@ def test_an_anchor_that_the_log_does_not_set_back_is_told(monkeypatch: pytest.Mo
 # K7: who lives keeps its leases
 
 
-async def leased(cluster: TimedCluster, ttl: float, keys: int = 12) -> Lease:
+async def leased(cluster: TtlCluster, ttl: float, keys: int = 12) -> Lease:
     """A lease of a client that has written some keys, in all shards."""
     clerk, _ = cluster.client()
     lease = await clerk.lease(ttl).__aenter__()
@@ -259,7 +259,7 @@ def test_a_lease_outlives_ten_minutes_without_a_majority() -> None:
 
 
 @pytest.mark.release
-def test_without_grace_it_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_expires_in_outage_without_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_expiry, "GRACE_SECONDS", 0.0)
 
     assert not outlives_ten_minutes()
@@ -277,9 +277,9 @@ def kept(seed: int, seconds: float = 40.0) -> bool:
             chance.rng("faults"), pause_max=3.0,
             election_seconds=cluster.raft.election_seconds_max, acknowledged=lambda: 0,
         )  # fmt: skip
-        with cluster.judge.watching():
+        with cluster.checker.watching():
             moving = asyncio.ensure_future(move(admin, chance))
-            await nemesis.strike(seconds)
+            await nemesis.inject(seconds)
             moving.cancel()
             await nemesis.heal(None)
             await asyncio.sleep(30.0)
@@ -293,11 +293,11 @@ def kept(seed: int, seconds: float = 40.0) -> bool:
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(8)))
-def test_a_client_that_goes_on_asking_keeps_its_leases(seed: int) -> None:
+def test_client_that_keeps_renewing_keeps_its_leases(seed: int) -> None:
     assert kept(seed)
 
 
-def test_a_key_that_is_over_is_never_shown_to_who_asks_how_long_it_lives() -> None:
+def test_ttl_query_never_returns_an_expired_key() -> None:
     async def main() -> None:
         cluster, _ = await begun(Chance("exact"))
         clerk, _ = cluster.client()
@@ -317,7 +317,7 @@ def test_a_key_that_is_over_is_never_shown_to_who_asks_how_long_it_lives() -> No
 
 
 @pytest.mark.release
-def test_a_slow_disk_does_not_hold_up_the_ends_of_many_keys() -> None:
+def test_slow_disk_does_not_delay_mass_expiry() -> None:
     """Nobody waits for an entry that a disk is busy with: so each has more keys, as there are
     fewer. Else keys might come faster than they end."""
 
@@ -340,7 +340,7 @@ def test_a_slow_disk_does_not_hold_up_the_ends_of_many_keys() -> None:
     run(main(), seed=1)
 
 
-async def leads_before_it_knows(cluster: TimedCluster, clerk: Clerk) -> None:
+async def leads_before_it_knows(cluster: TtlCluster, clerk: Clerk) -> None:
     """The clocks of those that follow are far ahead. What the leader says last they have in their
     logs, and have not applied when one of them leads: frames take a while."""
     gid, leader = await followers_run_ahead(cluster, clerk)
@@ -359,15 +359,17 @@ def tells_before_its_barrier(patch: pytest.MonkeyPatch) -> None:
     """A new leader has not applied yet what the one before it has said."""
 
     async def begin(self: KeyExpirer) -> None:
-        self._give_grace()
-        self._clocks.lead()
+        self._start_grace_period()
+        self._clocks.become_leader()
         self._term = self._replica.core.term
 
-    patch.setattr(KeyExpirer, "_begin", begin)
+    patch.setattr(KeyExpirer, "_start_clocks", begin)
 
 
 @pytest.mark.release
-def test_a_leader_that_tells_the_time_too_soon_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_advancing_time_before_read_barrier_breaks_k1(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     lived(leads_before_it_knows)
     tells_before_its_barrier(monkeypatch)
 

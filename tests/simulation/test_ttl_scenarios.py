@@ -20,15 +20,15 @@ from shardkv.transactions import Version
 from shardkv.types import KEEP, Put
 from simulator.node import SimNode
 from simulator.observer import InvariantBroken
-from simulator.ttl_checker import TimedCluster
+from simulator.ttl_checker import TtlCluster
 from tests.simulation.test_ttl import ONE, TWO, lived
 from tests.support.seeds import some
 
-Story = Callable[[TimedCluster, Clerk], Coroutine[Any, Any, None]]
+Story = Callable[[TtlCluster, Clerk], Coroutine[Any, Any, None]]
 GRACE_SECONDS = 6.0
 
 
-async def scene(cluster: TimedCluster, clerk: Clerk) -> tuple[GroupId, SimNode]:
+async def scene(cluster: TtlCluster, clerk: Clerk) -> tuple[GroupId, SimNode]:
     """The group that has `k`, and its leader, long after its election."""
     await clerk.put(b"{k}", b"warm", ttl=60.0)
     await asyncio.sleep(GRACE_SECONDS)
@@ -46,13 +46,13 @@ async def is_gone(clerk: Clerk, seconds: float) -> None:
         raise InvariantBroken("K2", f"the key is still there after {seconds:g} s")
 
 
-async def a_machine_sleeps_for_an_hour(cluster: TimedCluster, clerk: Clerk) -> None:
+async def a_machine_sleeps_for_an_hour(cluster: TtlCluster, clerk: Clerk) -> None:
     _, leader = await scene(cluster, clerk)
     await clerk.put(b"k", b"v", ttl=20.0)
-    leader.jump(3600.0)
+    leader.jump_clock(3600.0)
 
 
-async def a_shard_goes_and_comes_back(cluster: TimedCluster, clerk: Clerk) -> None:
+async def a_shard_goes_and_comes_back(cluster: TtlCluster, clerk: Clerk) -> None:
     """Meanwhile the clocks run ahead where it was."""
     here, _ = await scene(cluster, clerk)
     there = TWO if here == ONE else ONE
@@ -64,13 +64,13 @@ async def a_shard_goes_and_comes_back(cluster: TimedCluster, clerk: Clerk) -> No
     for _ in range(60):
         for node in cluster.nodes.values():
             if node is not other:
-                node.jump(3600.0)
+                node.jump_clock(3600.0)
         await asyncio.sleep(0.3)
     await clerk.put(b"k", b"v", ttl=25.0)
     await admin.move(shard, here)
 
 
-async def a_shard_hears_the_time_all_the_time(cluster: TimedCluster, clerk: Clerk) -> None:
+async def a_shard_hears_the_time_all_the_time(cluster: TtlCluster, clerk: Clerk) -> None:
     """Each time it takes a while until that is applied."""
     await scene(cluster, clerk)
     cluster.network.set_faults(HEALTHY.with_(delay_seconds_min=0.02, delay_seconds_max=0.03))
@@ -81,14 +81,14 @@ async def a_shard_hears_the_time_all_the_time(cluster: TimedCluster, clerk: Cler
     await is_gone(clerk, 0.0)
 
 
-async def a_key_gets_a_shorter_life(cluster: TimedCluster, clerk: Clerk) -> None:
+async def a_key_gets_a_shorter_life(cluster: TtlCluster, clerk: Clerk) -> None:
     await scene(cluster, clerk)
     await clerk.put(b"k", b"v", ttl=60.0)
     await clerk.put(b"k", b"w", ttl=2.0)
     await is_gone(clerk, 5.0)
 
 
-async def a_transaction_over_groups_gives_a_life(cluster: TimedCluster, clerk: Clerk) -> None:
+async def a_transaction_over_groups_gives_a_life(cluster: TtlCluster, clerk: Clerk) -> None:
     """One of its keys lies in the home; all end together."""
     await scene(cluster, clerk)
     names = [b"k", *[b"key %d" % number for number in range(12)]]
@@ -97,7 +97,7 @@ async def a_transaction_over_groups_gives_a_life(cluster: TimedCluster, clerk: C
     assert [row async for row in clerk.list(b"key ")] == [], "K2: some of them stay"
 
 
-async def a_part_is_written_late(cluster: TimedCluster, clerk: Clerk) -> None:
+async def a_part_is_written_late(cluster: TtlCluster, clerk: Clerk) -> None:
     """Its client dies, and a leader finishes it two seconds later: then its keys begin to live."""
     await scene(cluster, clerk)
     dying, _ = cluster.client()
@@ -116,7 +116,7 @@ async def a_part_is_written_late(cluster: TimedCluster, clerk: Clerk) -> None:
         raise InvariantBroken("K2", f"they have a ttl of two seconds: {left}")
 
 
-async def a_key_is_due_while_it_is_locked(cluster: TimedCluster, clerk: Clerk) -> None:
+async def a_key_is_due_while_it_is_locked(cluster: TtlCluster, clerk: Clerk) -> None:
     """Whoever has locked it dies."""
     await scene(cluster, clerk)
     names = [b"key %d" % number for number in range(12)]
@@ -132,14 +132,14 @@ async def a_key_is_due_while_it_is_locked(cluster: TimedCluster, clerk: Clerk) -
     await asyncio.gather(asking, return_exceptions=True)
 
 
-async def a_key_ends_and_is_made_anew(cluster: TimedCluster, clerk: Clerk) -> None:
+async def a_key_ends_and_is_made_anew(cluster: TtlCluster, clerk: Clerk) -> None:
     await scene(cluster, clerk)
     first = await clerk.put(b"k", b"v", ttl=1.0)
     await is_gone(clerk, 4.0)
     assert await clerk.put(b"k", b"w", if_version=0) > first, "C11: two values of one version"
 
 
-async def a_counter_is_counted_on(cluster: TimedCluster, clerk: Clerk) -> None:
+async def a_counter_is_counted_on(cluster: TtlCluster, clerk: Clerk) -> None:
     """Each addition keeps the end, however many there are: and the next one begins anew."""
     await scene(cluster, clerk)
     await clerk.put(b"k", b"0", ttl=2.0)
@@ -152,7 +152,7 @@ async def a_counter_is_counted_on(cluster: TimedCluster, clerk: Clerk) -> None:
     assert await clerk.remaining(b"k") is None, "an absent key has no end to keep"
 
 
-async def all_start_anew(cluster: TimedCluster, clerk: Clerk) -> None:
+async def all_start_anew(cluster: TtlCluster, clerk: Clerk) -> None:
     await scene(cluster, clerk)
     await clerk.put(b"k", b"v", ttl=4.0)
     await asyncio.gather(*[node.flush() for node in cluster.nodes.values()])
@@ -182,7 +182,7 @@ async def all_start_anew(cluster: TimedCluster, clerk: Clerk) -> None:
         quick=4,
     ),
 )
-def test_keys_end_when_they_should(story: Story) -> None:
+def test_keys_expire_on_time(story: Story) -> None:
     lived(story)
 
 
@@ -195,8 +195,8 @@ def test_a_ttl_begins_when_its_transaction_is_finished() -> None:
     async def main() -> None:
         names = [f"n{number}" for number in range(1, 7)]
         placement = {CONTROLLER: names[:3], ONE: names[:3], TWO: names[3:]}
-        cluster = TimedCluster(Chance("still"), nodes=6, groups=2, nshards=6, placement=placement)
-        clerk, _ = await cluster.begin()
+        cluster = TtlCluster(Chance("still"), nodes=6, groups=2, nshards=6, placement=placement)
+        clerk, _ = await cluster.bootstrap()
         keys = [b"key %d" % number for number in range(12)]
         await clerk.txn([], [Put(key, b"old", ttl=60.0) for key in keys])
         home = max(await clerk.shards_of(keys))
@@ -204,7 +204,7 @@ def test_a_ttl_begins_when_its_transaction_is_finished() -> None:
         prepared = asyncio.Event()
         cluster.oracle.transactions.on_step = lambda step: prepared.set()
         writes = [Put(key, b"new", ttl=4.0) for key in keys]
-        with cluster.judge.watching():
+        with cluster.checker.watching():
             asking = asyncio.ensure_future(clerk.txn([], writes, timeout=60.0))
             await prepared.wait()
             for name in placement[gid]:
@@ -225,7 +225,7 @@ def test_a_ttl_begins_when_its_transaction_is_finished() -> None:
 def test_a_key_that_is_due_after_a_move_can_still_be_renewed() -> None:
     """Its owner may not have been heard while the shard moved."""
 
-    async def story(cluster: TimedCluster, clerk: Clerk) -> None:
+    async def story(cluster: TtlCluster, clerk: Clerk) -> None:
         for number in range(12):  # so the other group's own grace is over, too
             await clerk.put(b"key %d" % number, b"v", ttl=30.0)
         here, _ = await scene(cluster, clerk)

@@ -112,7 +112,7 @@ def test_a_scan_is_exact_while_shards_move_and_a_leader_dies(
     with_users(story, seed=seed)
 
 
-def test_too_many_prefixes_keep_the_largest_and_state_the_error(
+def test_prefix_overflow_keeps_largest_and_reports_error_bound(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(usage, "PREFIXES_MAX", 16)

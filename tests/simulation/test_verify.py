@@ -18,13 +18,13 @@ from shardkv.errors import Unavailable
 from shardkv.healing.cluster_view import HealPolicy
 from shardkv.node.assembly import GroupServices
 from shardkv.protocol.verify import METHODS
-from shardkv.statemachine.rows import DATA, encode_row, prefix_of
-from shardkv.verify.comparison import OLDER, DivergentReplica
-from shardkv.verify.scrubber import AGAIN_SECONDS, Scrubber
-from shardkv.verify.service import DIFFERS, DROP_SECONDS
+from shardkv.statemachine.rows import DATA, copy_prefix, encode_row
+from shardkv.verify.comparison import UNSUPPORTED, DivergentReplica
+from shardkv.verify.scrubber import RECHECK_SECONDS, Scrubber
+from shardkv.verify.service import DIVERGED_REASON, DROP_SECONDS
 from simulator.cluster import SimCluster
 from simulator.observer import InvariantBroken
-from simulator.replica_comparison import compare_replicas, compared
+from simulator.replica_comparison import compare_replicas, run_verifier
 from tests.support.seeds import some
 
 BY_HAND = HealPolicy(heal=False)
@@ -40,7 +40,7 @@ def play(story: Story, seed: object, *, heal: HealPolicy = BY_HAND, **shape: Any
         await cluster.start()
         clerk, admin = cluster.client()
         number = await admin.join([cluster.joining(gid) for gid in cluster.gids])
-        while not cluster.quiet(number):  # noqa: ASYNC110 - nothing announces it
+        while not cluster.is_stable_at(number):  # noqa: ASYNC110 - nothing announces it
             await asyncio.sleep(0.05)
         await story(cluster, clerk, admin)
         cluster.observer.finish()
@@ -53,7 +53,7 @@ def play(story: Story, seed: object, *, heal: HealPolicy = BY_HAND, **shape: Any
 def held(cluster: SimCluster, gid: GroupId, *, leads: bool = False) -> tuple[str, Replica]:
     """A node and its replica of a group."""
     for node, replica in cluster.replicas():
-        if replica.gid == gid and replica.leads == leads:
+        if replica.gid == gid and replica.is_leader == leads:
             return str(node.name), replica
     raise AssertionError(f"no such replica of group {gid}")
 
@@ -65,7 +65,7 @@ def spoil(
     machine: Any = replica._machine
     while not hasattr(machine, "record"):
         machine = getattr(machine, "_inner", None) or machine.machine
-    prefix = prefix_of(ShardId(shard), machine.record(ShardId(shard)).generation)
+    prefix = copy_prefix(ShardId(shard), machine.record(ShardId(shard)).generation)
     replica.store.commit([(prefix + DATA + key, row)], replica.store.applied, None)
 
 
@@ -107,7 +107,7 @@ def inspecting(
             node.host,
             node.transport,
             cluster.chance.rng(f"inspector/{name}"),
-            places=lambda: {str(one.name): str(one.address) for one in cluster.nodes.values()},
+            addresses=lambda: {str(one.name): str(one.address) for one in cluster.nodes.values()},
             shards=shards,
             heal=heal,
             round_seconds=round_seconds,
@@ -126,7 +126,7 @@ async def until(condition: Callable[[], object], seconds: float, what: str) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True], ids=["a follower", "the leader"])
-def test_a_replica_that_differs_is_made_anew_by_itself(leads: bool) -> None:
+def test_divergent_replica_is_rebuilt_automatically(leads: bool) -> None:
     """Three nodes: the new one comes where the old one was, filled by the others."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
@@ -135,18 +135,18 @@ def test_a_replica_that_differs_is_made_anew_by_itself(leads: bool) -> None:
 
         def renewed() -> bool:
             found = {str(member.node): member.id for member in cluster.voters(G1)}
-            return found.get(node, replica.id) != replica.id and cluster.converged(G1)
+            return found.get(node, replica.id) != replica.id and cluster.is_converged(G1)
 
         async with writing(clerk, 1.0):
             await asyncio.sleep(1)
             spoil(replica, b"k", 3)
-            await until(lambda: replica.stopped_because, 60, f"{node} stops")
-            assert replica.stopped_because is not None
-            assert replica.stopped_because.startswith(DIFFERS)
+            await until(lambda: replica.stop_reason, 60, f"{node} stops")
+            assert replica.stop_reason is not None
+            assert replica.stop_reason.startswith(DIVERGED_REASON)
             await until(renewed, 60, f"a new replica on {node}")
         await until(lambda: not any(one.warnings for one in inspectors), 60, "no warning is left")
 
-        assert (await compared(cluster, G1)).verdict == ((), (), {})
+        assert (await run_verifier(cluster, G1)).verdict == ((), (), {})
         assert sum(one.found for one in inspectors) == 1
         await asyncio.gather(*(one.close() for one in inspectors))
 
@@ -154,7 +154,7 @@ def test_a_replica_that_differs_is_made_anew_by_itself(leads: bool) -> None:
 
 
 @pytest.mark.slow
-def test_a_replica_that_differs_keeps_its_data_while_the_others_need_it() -> None:
+def test_divergent_replica_keeps_data_while_needed_for_quorum() -> None:
     """One voter is lost just after another one was told to go: the group has no majority then. What
     the one that differs has in its log is the only second copy, and brings the group back."""
 
@@ -163,10 +163,10 @@ def test_a_replica_that_differs_keeps_its_data_while_the_others_need_it() -> Non
         node, replica = held(cluster, G1)
         (lost,) = [
             one for one, other in cluster.replicas()
-            if other.gid == G1 and other is not replica and not other.leads
+            if other.gid == G1 and other is not replica and not other.is_leader
         ]  # fmt: skip
         spoil(replica, b"k", 3)
-        await until(lambda: replica.stopped_because, 60, f"{node} stops")
+        await until(lambda: replica.stop_reason, 60, f"{node} stops")
         lost.crash()
 
         await asyncio.sleep(10 * DROP_SECONDS)
@@ -178,7 +178,7 @@ def test_a_replica_that_differs_keeps_its_data_while_the_others_need_it() -> Non
         await clerk.put("k", b"it goes on")
 
         await lost.start()
-        await until(lambda: cluster.converged(G1), 60, "the group is whole")
+        await until(lambda: cluster.is_converged(G1), 60, "the group is whole")
 
     play(story, "needed", groups=1, nodes=3, heal=HealPolicy(grace_seconds=3600.0))
 
@@ -187,7 +187,7 @@ def test_a_replica_that_differs_keeps_its_data_while_the_others_need_it() -> Non
 @pytest.mark.parametrize(
     ("replicas", "heal"), [(2, True), (3, False)], ids=["one of two", "healing is off"]
 )
-def test_a_difference_is_only_told_where_nobody_may_mend_it(replicas: int, heal: bool) -> None:
+def test_divergence_is_only_reported_when_repair_is_unavailable(replicas: int, heal: bool) -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         inspectors = inspecting(cluster, heal=heal)
         _, replica = held(cluster, G1)
@@ -196,7 +196,7 @@ def test_a_difference_is_only_told_where_nobody_may_mend_it(replicas: int, heal:
         await until(lambda: any(one.warnings for one in inspectors), 60, "a warning")
         await asyncio.sleep(30)
 
-        assert replica.stopped_because is None
+        assert replica.stop_reason is None
         (warning,) = [text for one in inspectors for text in one.warnings]
         assert warning.startswith("group 1, shard 3: the replica"), warning
         await asyncio.gather(*(one.close() for one in inspectors))
@@ -206,7 +206,7 @@ def test_a_difference_is_only_told_where_nobody_may_mend_it(replicas: int, heal:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(3)))
-def test_replicas_are_alike_at_one_entry_while_clients_write_and_shards_move(seed: int) -> None:
+def test_replicas_match_at_same_index_under_writes_and_moves(seed: int) -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         for number in range(150):
             await clerk.put(f"large/{number}", b"x" * 60_000)
@@ -215,11 +215,11 @@ def test_replicas_are_alike_at_one_entry_while_clients_write_and_shards_move(see
             moving = 0
             for _ in range(6):
                 for gid in (G1, G2, GroupId(0)):
-                    moving += any(machine.unsettled for machine in cluster.machines(gid or G1))
+                    moving += any(machine.migrating for machine in cluster.machines(gid or G1))
                     before = done[0]
-                    found = await compared(cluster, gid)
+                    found = await run_verifier(cluster, gid)
                     assert not found.failure and not found.skipped, found
-                    assert len(found.held) == 3 and found.index > 0
+                    assert len(found.digests) == 3 and found.index > 0
                     assert found.verdict == ((), (), {}), found
                     assert gid == 0 or done[0] > before, "nobody waits for it"
             assert moving, "shards were compared while they moved"
@@ -228,22 +228,22 @@ def test_replicas_are_alike_at_one_entry_while_clients_write_and_shards_move(see
 
 
 @pytest.mark.slow
-def test_a_replica_that_differs_is_named_with_its_shard() -> None:
+def test_divergent_replica_and_shard_are_reported() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         node, replica = held(cluster, G1)
         async with writing(clerk):
             await asyncio.sleep(1)
             spoil(replica, b"k", 3)
-            found = await compared(cluster, G1)
+            found = await run_verifier(cluster, G1)
 
-        assert found.verdict.odd == (DivergentReplica(node, (3,)),)
+        assert found.verdict.divergent == (DivergentReplica(node, (3,)),)
         assert not found.verdict.undecided
-        assert (await compared(cluster, GroupId(0))).verdict.odd == ()
+        assert (await run_verifier(cluster, GroupId(0))).verdict.divergent == ()
 
     play(story, 1, groups=1)
 
 
-def test_the_simulator_judges_by_it() -> None:
+def test_simulator_detects_divergent_replica() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         _, replica = held(cluster, G1)
         assert await compare_replicas(cluster, G1)
@@ -256,7 +256,7 @@ def test_the_simulator_judges_by_it() -> None:
 
 
 @pytest.mark.slow
-def test_a_difference_that_was_put_right_is_told_no_more() -> None:
+def test_warning_clears_soon_after_divergence_is_repaired() -> None:
     """Not only when the shard's turn comes again, a day later."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
@@ -265,42 +265,42 @@ def test_a_difference_that_was_put_right_is_told_no_more() -> None:
         inspectors = inspecting(cluster, heal=False, round_seconds=24 * 3600.0)
         leader, leading = held(cluster, G1, leads=True)
         inspector = inspectors[list(cluster.nodes).index(leader)]
-        await inspector._inspect(G1, leading, (3,))
+        await inspector._scrub(G1, leading, (3,))
         assert inspector.warnings
 
         spoil(replica, b"k", 3, row=None)
-        await until(lambda: not inspector.warnings, 2 * AGAIN_SECONDS, "no warning")
+        await until(lambda: not inspector.warnings, 2 * RECHECK_SECONDS, "no warning")
         await asyncio.gather(*(one.close() for one in inspectors))
 
     play(story, 7, groups=1)
 
 
-def test_of_two_nobody_knows_which_is_right() -> None:
+def test_divergence_between_two_replicas_is_undecided() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         _, replica = held(cluster, G1)
         spoil(replica, b"k", 3)
 
-        found = await compared(cluster, G1)
+        found = await run_verifier(cluster, G1)
 
         assert found.verdict == ((), (3,), {})
 
     play(story, 2, groups=1, replicas=2)
 
 
-def test_a_silent_replica_does_not_keep_the_others_from_being_compared() -> None:
+def test_unresponsive_replica_is_skipped() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         node, _ = held(cluster, G1)
         cluster.nodes[node].crash()
 
-        found = await compared(cluster, G1)
+        found = await run_verifier(cluster, G1)
 
         assert dict(found.skipped) == {node: "the node is not responding"}
-        assert len(found.held) == 2 and found.verdict == ((), (), {})
+        assert len(found.digests) == 2 and found.verdict == ((), (), {})
 
     play(story, 3, groups=1)
 
 
-def test_a_node_of_the_first_version_is_passed_over_and_named() -> None:
+def test_node_without_verify_support_is_skipped_and_reported() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         node, _ = held(cluster, G1)
         transport = cluster.nodes[node].transport
@@ -308,21 +308,21 @@ def test_a_node_of_the_first_version_is_passed_over_and_named() -> None:
         for method in METHODS:
             del transport._handlers[method]
 
-        found = await compared(cluster, G1)
+        found = await run_verifier(cluster, G1)
 
-        assert dict(found.skipped) == {node: OLDER}
-        assert len(found.held) == 2 and found.verdict == ((), (), {})
+        assert dict(found.skipped) == {node: UNSUPPORTED}
+        assert len(found.digests) == 2 and found.verdict == ((), (), {})
 
     play(story, 5, groups=1)
 
 
 @pytest.mark.slow
-def test_two_who_compare_at_once_do_not_take_different_moments_for_differences() -> None:
+def test_concurrent_verifications_report_no_false_divergence() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         async with writing(clerk):
             for _ in range(5):
                 both = await asyncio.gather(
-                    compared(cluster, G1, "one"), compared(cluster, G1, "other")
+                    run_verifier(cluster, G1, "one"), run_verifier(cluster, G1, "other")
                 )
                 for found in both:
                     assert found.failure or found.verdict == ((), (), {}), found

@@ -35,18 +35,18 @@ def draw(rng: Random, patch: pytest.MonkeyPatch) -> None:
     """Each bound is tiny in some runs."""
     rows = rng.choice((1, 2, 3, 1_000))
     for module in (change_feed, client_news, watch_state):
-        patch.setattr(module, "ROWS", rows)
+        patch.setattr(module, "REPLY_ROWS_MAX", rows)
     defaults = change_feed.RecentChanges.__init__.__kwdefaults__
     patch.setitem(defaults, "keys_max", rng.choice((1, 3, 10_000)))
     patch.setitem(defaults, "bytes_max", rng.choice((400, 2_000_000)))
     patch.setattr(change_feed, "VALUES_BYTES_MAX", rng.choice((0, 15, 1_000_000)))
-    patch.setattr(change_feed, "SHARED_BYTES_MAX", rng.choice((0, 60_000)))
-    patch.setattr(change_feed, "ANSWERS_MAX", rng.choice((1, 4_096)))
-    patch.setattr(change_feed, "KNOWN_BYTES_MAX", rng.choice((0, 1_000)))
+    patch.setattr(change_feed, "CACHED_REPLY_BYTES_MAX", rng.choice((0, 60_000)))
+    patch.setattr(change_feed, "CACHED_REPLIES_MAX", rng.choice((1, 4_096)))
+    patch.setattr(change_feed, "CACHED_REQUEST_BYTES_MAX", rng.choice((0, 1_000)))
     patch.setattr(change_feed, "IDLE_FEED_SECONDS", REST_SECONDS / 2)
     patch.setattr(watches, "WAIT_SECONDS", rng.choice((3.0, 15.0)))
-    patch.setattr(watches, "HELD_CHANGES_MAX", rng.choice((1, 3, 10_000)))
-    patch.setattr(watches, "HELD_BYTES_MAX", rng.choice((1, 4_000_000)))
+    patch.setattr(watches, "BUFFER_CHANGES_MAX", rng.choice((1, 3, 10_000)))
+    patch.setattr(watches, "BUFFER_BYTES_MAX", rng.choice((1, 4_000_000)))
     patch.setattr(watches, "READS_MAX", rng.choice((1, 2, 64)))
 
 
@@ -82,10 +82,10 @@ class Store:
         loop = asyncio.get_running_loop()
         until = loop.time() + seconds
         for follower in self.followers:
-            while follower.told != (expected := follower.expected(self.there)):
+            while follower.versions != (expected := follower.expected(self.there)):
                 for task in self.tasks:
                     assert not task.done(), task
-                assert loop.time() < until, (follower.key, follower.told, expected)
+                assert loop.time() < until, (follower.key, follower.versions, expected)
                 await asyncio.sleep(0.05)
 
 
@@ -110,13 +110,13 @@ async def happen(cluster: SimCluster, rng: Random, controller: object, away: lis
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(8), 4))
-def test_all_that_changes_is_told_soon(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_changes_arrive_despite_tiny_limits(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = Random(f"bounds/{seed}")
     draw(rng, monkeypatch)
 
     async def main() -> None:
         cluster = SimCluster(Chance(f"watch bounds/{seed}"), nodes=3, groups=2, nshards=6)
-        kv, controller = await cluster.begin()
+        kv, controller = await cluster.bootstrap()
         other, others = cluster.client()
         store, away = Store(kv, rng), []
         await store.write(KEYS[::2])

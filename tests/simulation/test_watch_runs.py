@@ -9,10 +9,10 @@ from shardctrler.types import ShardId
 from shardkv.client.watch_state import WatchState
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import ChangeFeedReply, ChangeFeedRequest, WatchPosition
-from shardkv.server.change_feed import Changed, ChangeFeed, RecentChanges
+from shardkv.server.change_feed import ChangedKey, ChangeFeed, RecentChanges
 from simulator.nemesis import COSTLY_FAULTS, RARE_FAULTS
 from simulator.observer import InvariantBroken
-from simulator.scenario import ScenarioConfig, drawn_faults
+from simulator.scenario import ScenarioConfig, draw_faults
 from simulator.watch_runs import play_watched
 from tests.support.seeds import some
 
@@ -20,13 +20,13 @@ from tests.support.seeds import some
 def config(seed: int) -> ScenarioConfig:
     """The usual faults. Where acknowledged writes may be lost, keys may go back."""
     left_out = {*RARE_FAULTS, *COSTLY_FAULTS}
-    faults = tuple(fault for fault in drawn_faults(seed) if fault not in left_out)
+    faults = tuple(fault for fault in draw_faults(seed) if fault not in left_out)
     return ScenarioConfig(seconds=6.0, faults=faults or ("crash",))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(1, 13), 2))
-def test_at_rest_a_watch_has_told_what_the_store_holds(seed: int) -> None:
+def test_watch_converges_to_store_contents(seed: int) -> None:
     _, changes = play_watched(seed, config(seed))
 
     assert changes > 50, "a run in which nothing is told shows nothing"
@@ -42,44 +42,44 @@ def lists_before_it_asks(patch: pytest.MonkeyPatch) -> None:
     def end_list(self: WatchState, shards: Sequence[ShardId]) -> object:
         found = end(self, shards)
         for shard in shards:
-            self._shards[shard].place.mark = None
+            self._shards[shard].position.mark = None
         return found
 
     patch.setattr(WatchState, "end_list", end_list)
 
 
 def answers_from_a_memory_that_was_trimmed(patch: pytest.MonkeyPatch) -> None:
-    note = RecentChanges.note
+    note = RecentChanges.record
 
-    def forgetful(self: RecentChanges, index: Index, changed: Iterable[Changed]) -> None:
+    def forgetful(self: RecentChanges, index: Index, changed: Iterable[ChangedKey]) -> None:
         self._keys_max, since = 2, self.since
         note(self, index, changed)
         self.since = since
 
-    patch.setattr(RecentChanges, "note", forgetful)
+    patch.setattr(RecentChanges, "record", forgetful)
 
 
 def compares_no_epochs(patch: pytest.MonkeyPatch) -> None:
-    look = ChangeFeed._look
+    look = ChangeFeed._build_reply
 
     def careless(self: ChangeFeed, question: ChangeFeedRequest) -> ChangeFeedReply:
         places = [
             place
             if place.mark is None
             else WatchPosition((shard,), Mark(self.server.machine.epoch(shard), place.mark.index))
-            for place in question.places
+            for place in question.positions
             for shard in place.shards
         ]
-        return look(self, question._replace(places=tuple(places)))
+        return look(self, question._replace(positions=tuple(places)))
 
-    patch.setattr(ChangeFeed, "_look", careless)
+    patch.setattr(ChangeFeed, "_build_reply", careless)
 
 
 @pytest.mark.release
 @pytest.mark.parametrize(
     "bug", [lists_before_it_asks, answers_from_a_memory_that_was_trimmed, compares_no_epochs]
 )
-def test_k6_notices(
+def test_injected_watch_bugs_break_k6(
     bug: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In one of a few runs; in others nothing happens at the wrong moment, or a bound breaks."""

@@ -37,7 +37,7 @@ def on_a_cluster(
 ) -> None:
     async def main() -> None:
         cluster = SimCluster(Chance(f"watches/{seed}"), nodes=3, groups=groups)
-        clerk, controller = await cluster.begin()
+        clerk, controller = await cluster.bootstrap()
         await story(cluster, clerk)
         await clerk.close()
         await controller.close()
@@ -59,7 +59,7 @@ def tasks_of_watches() -> int:
     return sum(" coro=<Feed." in repr(task) for task in asyncio.all_tasks())
 
 
-def test_a_watch_tells_what_changes_below_its_prefix() -> None:
+def test_watch_reports_changes_under_its_prefix() -> None:
     async def story(_: SimCluster, kv: Clerk) -> None:
         await kv.put("config/old", "1")
         watch = await kv.watch("config/")
@@ -74,7 +74,7 @@ def test_a_watch_tells_what_changes_below_its_prefix() -> None:
     on_a_cluster(story)
 
 
-def test_with_existing_it_begins_with_what_is_there() -> None:
+def test_watch_with_existing_starts_with_current_keys() -> None:
     async def story(_: SimCluster, kv: Clerk) -> None:
         for number in range(30):
             await kv.put(f"a{number}", "x")
@@ -87,7 +87,7 @@ def test_with_existing_it_begins_with_what_is_there() -> None:
     on_a_cluster(story)
 
 
-def test_a_single_key_is_watched_alone() -> None:
+def test_single_key_watch_ignores_other_keys() -> None:
     async def story(_: SimCluster, kv: Clerk) -> None:
         watch = await kv.watch("", key="boss")
         await kv.put("boss 2", "x")
@@ -98,7 +98,7 @@ def test_a_single_key_is_watched_alone() -> None:
     on_a_cluster(story)
 
 
-def test_a_change_is_told_at_once() -> None:
+def test_change_is_delivered_immediately() -> None:
     """And not when the question's time is over."""
 
     async def story(_: SimCluster, kv: Clerk) -> None:
@@ -115,7 +115,7 @@ def test_a_change_is_told_at_once() -> None:
 
 
 @pytest.mark.slow
-def test_a_watch_goes_on_behind_the_next_leader() -> None:
+def test_watch_continues_across_failovers() -> None:
     async def story(cluster: SimCluster, kv: Clerk) -> None:
         watch = await kv.watch("a")
         expected: dict[bytes, bytes | None] = {}
@@ -140,11 +140,11 @@ def test_a_watch_goes_on_behind_the_next_leader() -> None:
 
 
 @pytest.mark.patches
-def test_what_is_being_read_is_told_though_shards_come_to_its_group(
+def test_changes_being_read_are_delivered_when_shards_arrive(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """They are asked about together with those that are there: by another question."""
-    read = Feed._row
+    read = Feed._read_with_retry
 
     async def slowly(feed: Feed, key: bytes) -> Row:
         await asyncio.sleep(20)
@@ -152,11 +152,11 @@ def test_what_is_being_read_is_told_though_shards_come_to_its_group(
 
     async def main() -> None:
         cluster = SimCluster(Chance("watches/read"), nodes=3, groups=2)
-        kv, controller = await cluster.begin()
+        kv, controller = await cluster.bootstrap()
         watch = await kv.watch("a")
         await asyncio.sleep(5)
         monkeypatch.setattr(change_feed, "VALUES_BYTES_MAX", 0)
-        monkeypatch.setattr(Feed, "_row", slowly)
+        monkeypatch.setattr(Feed, "_read_with_retry", slowly)
         leaves, stays = cluster.gids
         keys = [b"a%d" % number for number in range(20)]
         config, shards = kv.config, await kv.shards_of(keys)
@@ -176,7 +176,7 @@ def test_what_is_being_read_is_told_though_shards_come_to_its_group(
 
 
 @pytest.mark.slow
-def test_many_watches_of_the_same_keys_ask_as_one() -> None:
+def test_identical_watches_share_one_poll() -> None:
     """And each hears of every key. One that is left takes no answer from the others."""
 
     async def story(cluster: SimCluster, kv: Clerk) -> None:
@@ -197,9 +197,9 @@ def test_many_watches_of_the_same_keys_ask_as_one() -> None:
 
 
 @pytest.mark.slow
-def test_watches_that_have_ended_cost_a_leader_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closed_watches_use_bounded_leader_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also where nothing is written: it is the next write that clears what is known of them."""
-    monkeypatch.setattr(change_feed, "ANSWERS_MAX", 10)
+    monkeypatch.setattr(change_feed, "CACHED_REPLIES_MAX", 10)
 
     async def story(cluster: SimCluster, kv: Clerk) -> None:
         last = await kv.watch(key="last")
@@ -207,7 +207,7 @@ def test_watches_that_have_ended_cost_a_leader_no_memory(monkeypatch: pytest.Mon
             async with kv.watch(key=f"a{number}"):
                 await asyncio.sleep(1)
         services = [node.assembly.change_feed for node in cluster.nodes.values() if node.assembly]
-        assert max(len(each._answers) for s in services for each in s._feeds.values()) <= 10
+        assert max(len(each._replies) for s in services for each in s._feeds.values()) <= 10
         await kv.put("last", "1")
         assert await told(last, 1, seconds=1) == {b"last": b"1"}
 
@@ -217,13 +217,13 @@ def test_watches_that_have_ended_cost_a_leader_no_memory(monkeypatch: pytest.Mon
 @pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize("seed", some(range(4)))
-def test_watches_that_go_on_together_hear_all_though_some_are_slow_or_left(
+def test_shared_watches_converge_despite_slow_or_closed_peers(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A slow program's watch falls behind the others and comes back to them; who asks for all of
     them may be left, and leaders fail. Whoever stays hears each key's last state, and none goes
     back to an older one."""
-    monkeypatch.setattr(watches, "HELD_CHANGES_MAX", 4)
+    monkeypatch.setattr(watches, "BUFFER_CHANGES_MAX", 4)
     rng = Random(f"together/{seed}")
 
     async def listen(watch: Watch, rest: float, found: dict[bytes, Change]) -> None:
@@ -265,7 +265,7 @@ def test_watches_that_go_on_together_hear_all_though_some_are_slow_or_left(
     on_a_cluster(story, seed=seed)
 
 
-def test_what_must_hold_all_that_was_acknowledged_is_asked_by_each() -> None:
+def test_only_long_polls_are_coalesced() -> None:
     """A question that does not wait. Whose answer is on its way may lack what came since."""
 
     class Leader:
@@ -286,14 +286,14 @@ def test_what_must_hold_all_that_was_acknowledged_is_asked_by_each() -> None:
             if wait_ms:
                 asked = [questions.follow(to, question, 2.0, lambda _: False) for _ in range(3)]
             else:
-                asked = [questions.ask(to, question, 2.0) for _ in range(3)]
+                asked = [questions.request(to, question, 2.0) for _ in range(3)]
             heard = await asyncio.gather(*asked)
             assert [each and each.reply.applied for each in heard] == applied
 
     run(main(), seed=1)
 
 
-def test_a_store_that_is_closed_ends_its_watches() -> None:
+def test_closing_the_store_ends_its_watches() -> None:
     async def story(_: SimCluster, kv: Clerk) -> None:
         watch = await kv.watch("a")
         waiting = asyncio.get_running_loop().create_task(told(watch, 1))
@@ -311,7 +311,7 @@ def test_a_store_that_is_closed_ends_its_watches() -> None:
 
 
 @pytest.mark.slow
-def test_a_watch_that_is_left_asks_no_more() -> None:
+def test_abandoned_watch_stops_polling() -> None:
     """By `aclose`, by `async with`, by cancellation of who waits, and when nobody has it."""
 
     async def story(cluster: SimCluster, kv: Clerk) -> None:
@@ -334,12 +334,12 @@ def test_a_watch_that_is_left_asks_no_more() -> None:
 
         assert tasks_of_watches() == 0
         assemblies = [node.assembly for node in cluster.nodes.values()]
-        assert [each.change_feed.questions for each in assemblies if each is not None] == [0] * 3
+        assert [each.change_feed.pending for each in assemblies if each is not None] == [0] * 3
 
     on_a_cluster(story)
 
 
-def test_what_cannot_be_watched_is_refused() -> None:
+def test_invalid_or_unavailable_watch_is_rejected() -> None:
     async def story(cluster: SimCluster, kv: Clerk) -> None:
         with pytest.raises(InvalidArgument):
             kv.watch("a", key="b")
@@ -367,7 +367,7 @@ async def led_by(cluster: SimCluster, gid: GroupId, node: SimNode) -> None:
         await asyncio.sleep(1)
 
 
-def test_who_leads_again_after_a_snapshot_remembers_nothing_of_before() -> None:
+def test_reelected_leader_resets_change_history_after_snapshot() -> None:
     """The snapshot brought it changes without their entries; and the watch was cut off meanwhile,
     so it asks for what changed behind an entry that this leader once told it about."""
 
@@ -406,13 +406,13 @@ def test_who_leads_again_after_a_snapshot_remembers_nothing_of_before() -> None:
 
 
 @pytest.mark.slow
-def test_who_waits_hears_at_once_that_its_shard_has_left() -> None:
+def test_watch_follows_shard_move_immediately() -> None:
     """Nothing below the prefix is there, so no row that goes with the shard wakes it; and its next
     question would begin many seconds later."""
 
     async def main() -> None:
         cluster = SimCluster(Chance("left"), nodes=3, groups=2)
-        kv, controller = await cluster.begin()
+        kv, controller = await cluster.bootstrap()
         other, others = cluster.client()
         keys = [b"%d" % number for number in range(6)]
         followed = [await kv.watch(key=key) for key in keys]
@@ -432,7 +432,7 @@ def test_who_waits_hears_at_once_that_its_shard_has_left() -> None:
     run(main(), seed=1)
 
 
-def test_a_shard_that_is_on_its_way_is_watched_where_it_is() -> None:
+def test_migrating_shard_is_watched_at_its_source() -> None:
     """Its next owner is down, so it may be on its way for hours."""
 
     async def main() -> None:
@@ -449,7 +449,7 @@ def test_a_shard_that_is_on_its_way_is_watched_where_it_is() -> None:
             cluster.nodes[name].kill()
         keys = {b"a%d" % number: b"%d" % number for number in range(40)}
         await asyncio.gather(*[kv.put(key, value, timeout=30) for key, value in keys.items()])
-        assert cluster.machines(one)[0].unsettled
+        assert cluster.machines(one)[0].migrating
 
         assert await told(watch, len(keys), seconds=1) == keys
         for name in placement[two]:
@@ -459,8 +459,8 @@ def test_a_shard_that_is_on_its_way_is_watched_where_it_is() -> None:
     run(main(), seed=1)
 
 
-def test_what_a_slow_program_never_saw_takes_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watches, "HELD_BYTES_MAX", 100)
+def test_coalesced_changes_use_no_buffer_space(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watches, "BUFFER_BYTES_MAX", 100)
 
     async def story(_: SimCluster, kv: Clerk) -> None:
         watch = await kv.watch("a")

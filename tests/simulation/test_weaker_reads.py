@@ -69,7 +69,7 @@ class World:
 def told(story: Story[T], *, nodes: int = 3, groups: int = 1) -> T:
     async def main() -> T:
         cluster = SimCluster(Chance("reads"), nodes=nodes, groups=groups)
-        clerk, admin = await cluster.begin()
+        clerk, admin = await cluster.bootstrap()
         await clerk.put(b"warm", b"")
         result = await story(World(cluster, clerk, admin))
         cluster.observer.finish()
@@ -81,7 +81,7 @@ def told(story: Story[T], *, nodes: int = 3, groups: int = 1) -> T:
 # Linearizable reads on followers
 
 
-def test_spread_reads_show_what_was_just_written_and_followers_answer_them() -> None:
+def test_spread_reads_are_fresh_and_served_by_followers() -> None:
     async def story(world: World) -> int:
         for number in range(30):
             await world.clerk.put(KEY, b"%d" % number)
@@ -92,7 +92,7 @@ def test_spread_reads_show_what_was_just_written_and_followers_answer_them() -> 
 
 
 def test_a_spread_read_after_a_write_does_not_wait_for_the_next_heartbeat() -> None:
-    """The answer of the leader says what is committed (`ForwardedReads.answered`)."""
+    """The answer of the leader says what is committed (`ForwardedReads.handle_reply`)."""
 
     async def story(world: World) -> float:
         loop, longest = asyncio.get_running_loop(), 0.0
@@ -125,14 +125,14 @@ def test_a_follower_without_its_leader_answers_no_linearizable_read() -> None:
     told(story)
 
 
-def test_hundreds_of_reads_share_one_question_to_the_leader() -> None:
+def test_concurrent_follower_reads_share_one_read_index() -> None:
     async def story(world: World) -> int:
         follower = world.node(ONE, leads=False)
         assert follower.host is not None
         replica = follower.host.replicas[ONE]
-        before = replica.reads._number
+        before = replica.reads._context_counter
         await asyncio.gather(*[replica.read_barrier() for _ in range(300)])
-        return replica.reads._number - before
+        return replica.reads._context_counter - before
 
     assert told(story) <= 2, "its own now-and-then question may fall in between"
 
@@ -141,7 +141,7 @@ def test_hundreds_of_reads_share_one_question_to_the_leader() -> None:
 
 
 @pytest.mark.slow
-def test_no_age_at_all_is_as_good_as_linearizable() -> None:
+def test_max_age_zero_is_linearizable_on_just_confirmed_replica() -> None:
     """Also where the replica was confirmed within this very millisecond."""
 
     async def main() -> None:
@@ -177,7 +177,7 @@ async def leaderless(world: World) -> SimNode:
     return last
 
 
-def test_without_a_leader_a_stale_read_is_served_within_its_bound_and_refused_beyond_it() -> None:
+def test_leaderless_stale_read_is_served_only_within_max_age() -> None:
     """The bound counts from the last moment that a leader had a quorum."""
 
     async def story(world: World) -> None:
@@ -194,7 +194,7 @@ def test_without_a_leader_a_stale_read_is_served_within_its_bound_and_refused_be
     told(story)
 
 
-def test_a_client_that_begins_without_a_controller_is_told_where_by_whoever_is_left() -> None:
+def test_new_client_serves_stale_reads_without_controller() -> None:
     """Nobody can say which configuration is the newest; for a stale read any will do."""
 
     async def story(world: World) -> None:
@@ -224,12 +224,12 @@ def test_a_replica_that_was_restarted_does_not_know_its_age() -> None:
     told(story)
 
 
-def test_a_stale_read_is_answered_without_the_leader_while_the_replica_is_young() -> None:
+def test_fresh_replica_serves_stale_read_without_leader_contact() -> None:
     async def story(world: World) -> list[int]:
         await world.clerk.put(KEY, b"value")
         await asyncio.sleep(2 * REFRESH_SECONDS)
         replicas = [node.host.replicas[ONE] for node in world.cluster.nodes.values() if node.host]
-        followers = [replica for replica in replicas if not replica.leads]
+        followers = [replica for replica in replicas if not replica.is_leader]
         before = [replica.reads.in_flight for replica in followers]
         rounds = world.cluster.observer.probes["read confirmed on a follower"]
         for _ in range(30):
@@ -240,7 +240,7 @@ def test_a_stale_read_is_answered_without_the_leader_while_the_replica_is_young(
     assert told(story) == [0]
 
 
-def test_a_bound_of_zero_is_as_good_as_linearizable() -> None:
+def test_max_age_zero_is_linearizable() -> None:
     async def story(world: World) -> None:
         for number in range(20):
             await world.clerk.put(KEY, b"%d" % number)
@@ -262,7 +262,7 @@ async def lagging(world: World) -> SimNode:
     return follower
 
 
-def test_without_a_session_a_stale_read_may_miss_the_own_write_and_with_one_it_does_not() -> None:
+def test_stale_read_sees_own_write_only_with_a_session() -> None:
     async def story(world: World) -> tuple[set[bytes | None], set[bytes | None]]:
         await lagging(world)
         session = world.clerk.session()
@@ -294,7 +294,7 @@ def test_a_token_carries_a_session_to_another_process() -> None:
     told(story)
 
 
-def test_reads_of_a_session_never_go_back() -> None:
+def test_session_reads_are_monotonic() -> None:
     async def story(world: World) -> None:
         await lagging(world)
         await world.clerk.put(KEY, b"new")  # by somebody else
@@ -319,8 +319,8 @@ def test_a_token_survives_the_shards_moves() -> None:
             await clerk.put(b"elsewhere %d" % number, b"")
         session = clerk.session()
         await clerk.put(KEY, b"value", session=session)
-        assert clerk._operations._known.routing is not None and clerk.config is not None
-        shard = clerk._operations._known.routing(KEY)
+        assert clerk._operations._cluster_view.routing is not None and clerk.config is not None
+        shard = clerk._operations._cluster_view.routing(KEY)
         home = clerk.config.shards[shard]
         for gid in (ONE if home == TWO else TWO, home):
             await world.admin.move(ShardId(shard), gid)
@@ -362,7 +362,7 @@ def test_a_list_is_in_order_over_all_shards(consistency: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_list_goes_on_while_its_shards_move() -> None:
+def test_listing_continues_while_shards_move() -> None:
     async def story(world: World) -> None:
         keys = await fill(world.clerk, 2000)
         listed: list[bytes] = []
@@ -376,7 +376,7 @@ def test_a_list_goes_on_while_its_shards_move() -> None:
     told(story, nodes=6, groups=3)
 
 
-def test_a_page_token_goes_on_after_a_move_and_knows_its_list() -> None:
+def test_page_token_survives_move_and_is_bound_to_its_listing() -> None:
     async def story(world: World) -> None:
         clerk = world.clerk
         keys = await fill(clerk, 50)
@@ -410,7 +410,7 @@ def test_a_page_token_goes_on_after_a_move_and_knows_its_list() -> None:
 
 
 @pytest.mark.slow
-def test_a_page_is_a_thousand_rows_or_a_mebibyte() -> None:
+def test_page_is_limited_to_1000_rows_or_1_mib() -> None:
     async def story(world: World) -> None:
         clerk = world.clerk
         await fill(clerk, 1100)
@@ -425,7 +425,7 @@ def test_a_page_is_a_thousand_rows_or_a_mebibyte() -> None:
     told(story)
 
 
-def test_a_prefix_with_a_whole_tag_asks_one_shard_alone() -> None:
+def test_prefix_with_hash_tag_queries_one_shard() -> None:
     async def story(world: World) -> list[int]:
         clerk = world.clerk
         await asyncio.gather(*[clerk.put(b"{tag}%d" % number, b"") for number in range(5)])
@@ -453,7 +453,7 @@ def test_a_prefix_with_a_whole_tag_asks_one_shard_alone() -> None:
     [(b"zzz", None), (b"key", b"z"), (b"key", b"key 00099"), (b"\xff\xff", None)],
     ids=["no such key", "after the prefix", "after the last", "above all"],
 )
-def test_a_list_of_nothing_is_empty(prefix: bytes, after: bytes | None) -> None:
+def test_listing_without_matches_is_empty(prefix: bytes, after: bytes | None) -> None:
     async def story(world: World) -> list[bytes]:
         await fill(world.clerk, 100)
         return [row.key async for row in world.clerk.list(prefix, after=after)]
@@ -476,13 +476,13 @@ def test_keys_of_any_bytes_are_listed_exactly() -> None:
 # Safeguard H11
 
 
-def test_an_answer_about_one_group_confirms_no_other() -> None:
+def test_heartbeat_reply_for_one_group_confirms_no_other() -> None:
     """Two groups on the same three nodes. One is cut in two, by group and not by node, and its old
     leader hears its peers answer for the other group all the time (R14)."""
 
     async def story(world: World) -> None:
         cluster, clerk = world.cluster, world.clerk
-        assert clerk.config is not None and clerk._operations._known.routing is not None
+        assert clerk.config is not None and clerk._operations._cluster_view.routing is not None
         old = world.node(TWO, leads=True)
         assert old.host is not None
         if cluster.leader(ONE) is not old:
@@ -490,16 +490,16 @@ def test_an_answer_about_one_group_confirms_no_other() -> None:
             assert leader.host is not None
             membership = leader.host.replicas[ONE].core.membership
             here = next(m.id for m in membership.voters if m.node == old.name)
-            leader.host.replicas[ONE].transfer(here)
+            leader.host.replicas[ONE].transfer_leadership(here)
             await world.until(lambda: cluster.leader(ONE) is old)
         for node in cluster.nodes.values():
             assert node.host is not None
             _drop(node, TWO, old)
         new = world.others(TWO, old)
         await world.until(
-            lambda: any(node.host is not None and node.host.replicas[TWO].leads for node in new)
+            lambda: any(node.host is not None and node.host.replicas[TWO].is_leader for node in new)
         )
-        leading = next(node for node in new if node.host and node.host.replicas[TWO].leads)
+        leading = next(node for node in new if node.host and node.host.replicas[TWO].is_leader)
         assert leading.assembly is not None
         await leading.assembly.groups[TWO].server.rsm.read()
 
@@ -527,7 +527,7 @@ def _drop(node: SimNode, gid: GroupId, other: SimNode) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(1, 5), 2))
-def test_weaker_reads_keep_their_promises_under_faults(seed: int) -> None:
+def test_weaker_reads_keep_their_guarantees_under_faults(seed: int) -> None:
     workload = WorkloadConfig(clients=3, readers=5)
     outcome, _ = play(f"weaker {seed}", ScenarioConfig(seconds=8.0, workload=workload))
 
@@ -545,7 +545,7 @@ def test_an_absent_key_is_absent_everywhere() -> None:
     assert told(story) == {ABSENT}
 
 
-def test_a_refused_write_has_shown_its_session_something() -> None:
+def test_rejected_write_advances_its_session() -> None:
     async def story(world: World) -> None:
         other, _ = world.cluster.client()
         version = await world.clerk.put(KEY, b"old")
@@ -563,7 +563,7 @@ def test_a_refused_write_has_shown_its_session_something() -> None:
     told(story)
 
 
-def test_a_session_s_lists_go_on_while_a_shard_moves_and_after(
+def test_session_listing_works_during_and_after_shard_move(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def story(world: World) -> None:

@@ -277,13 +277,13 @@ def _die(error: BaseException | None) -> None:
 
 def _count_hand_offs() -> None:
     """Count the locks on which callers wait for the event loop, as `thread_handoffs.py` does."""
-    taken = loop_thread._taken
+    taken = loop_thread._acquired_lock
 
     def counting() -> Any:
         _hand_offs.count += 1
         return taken()
 
-    loop_thread._taken = counting
+    loop_thread._acquired_lock = counting
 
 
 def main(directory: str, role: str, endpoints: str) -> None:

@@ -139,7 +139,7 @@ def effects(replica: Raft, now: float = NOW) -> Ready:
     reads, send_snapshot = [], []
     hard_state, installed = None, None
     while ready := replica.ready():
-        early += ready.early
+        early += ready.early_messages
         hard_state = ready.hard_state or hard_state
         installed = ready.snapshot or installed
         entries_ += ready.entries
@@ -147,9 +147,9 @@ def effects(replica: Raft, now: float = NOW) -> Ready:
         reads += ready.reads
         send_snapshot += ready.send_snapshot
         if ready.snapshot is not None:
-            replica.persisted(*ready.snapshot.last)
+            replica.on_persisted(*ready.snapshot.last)
         if ready.entries:
-            replica.persisted(*ready.entries[-1].id)
+            replica.on_persisted(*ready.entries[-1].id)
         for message in ready.messages:
             if message.target == replica.id:
                 replica.step(message, now)
@@ -158,7 +158,7 @@ def effects(replica: Raft, now: float = NOW) -> Ready:
         if ready.committed:
             replica.applied_to(ready.committed[-1].index)
     return Ready(
-        early=tuple(early),
+        early_messages=tuple(early),
         hard_state=hard_state,
         snapshot=installed,
         entries=tuple(entries_),
@@ -172,12 +172,12 @@ def effects(replica: Raft, now: float = NOW) -> Ready:
 def said(replica: Raft, now: float = NOW) -> list[AnyMessage]:
     """What it sends, once its disk has done its work."""
     done = effects(replica, now)
-    return [*done.early, *done.messages]
+    return [*done.early_messages, *done.messages]
 
 
 def campaign(replica: Raft, now: float = NOW + 10) -> None:
     """Let it win the right to campaign and send its requests, its own vote counted."""
-    replica.timeout(max(now, replica.deadline))
+    replica.tick(max(now, replica.deadline))
     effects(replica, now)
     if replica.role is Role.PRE_CANDIDATE:
         for voter in _others(replica):

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from labrpc.grpc.tls import Admits, Tls
+from labrpc.grpc.tls import NameCheck, Tls
 from shardkv.settings.tls import CertificateReloader, TlsFiles
 
 _DAY_SECONDS = 24 * 60 * 60
@@ -78,7 +78,7 @@ class Authority:
             )  # fmt: skip
 
 
-def tls(files: TlsFiles, *, ask: bool = True, admits: Admits | None = None) -> Tls:
+def tls(files: TlsFiles, *, ask: bool = True, admits: NameCheck | None = None) -> Tls:
     """As a node of these files has it."""
     watched = CertificateReloader(files, time.monotonic)
     return Tls(

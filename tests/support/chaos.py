@@ -251,7 +251,7 @@ class ChaosWorld(World):
         return list(self.nodes.values())
 
     def leading(self) -> ChaosNode | None:
-        leaders = [n for n in self.all if n.has_replica and n.replica.leads]
+        leaders = [n for n in self.all if n.has_replica and n.replica.is_leader]
         return max(leaders, key=lambda n: n.replica.core.term) if leaders else None
 
     async def grow(self) -> None:
@@ -461,7 +461,7 @@ class ChaosWorld(World):
         if leader is not None:
             voters = leader.replica.core.membership.voters
             try:
-                leader.replica.transfer(self.rng.choice(voters).id)
+                leader.replica.transfer_leadership(self.rng.choice(voters).id)
             except (TransferRefused, NotLeader):
                 return
             self.oracle.probes["transfers"] += 1
@@ -556,7 +556,7 @@ class ChaosWorld(World):
     def look_for_silent(self) -> None:
         for node in self.all:
             if node.has_replica:
-                because = node.replica.stopped_because
+                because = node.replica.stop_reason
                 self.oracle.must(because is None, "silent", f"{node.name}: {because}")
             if node.host is not None and node.host._housekeeper.done():
                 self.oracle.must(False, "silent", f"{node.name}: the housekeeper is gone")
@@ -587,7 +587,7 @@ class ChaosWorld(World):
                     f"applied {node.replica.applied} commit {core.commit} "
                     f"log {core.log.start.last}..{core.log.last} "
                     f"installing {core._state.installing} progress "
-                    f"{[(p.id, p.match, p.next, p.sending.value) for p in core.progress.values()]}"
+                    f"{[(p.id, p.match, p.next, p.state.value) for p in core.progress.values()]}"
                 )
             else:
                 lines.append(f"{node.name}: up={node.up}, no replica")

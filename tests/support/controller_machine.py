@@ -5,10 +5,10 @@ from collections.abc import Callable, Sequence
 from raft.disk.overlay import Overlay
 from raft.types import GroupId, Index
 from shardctrler.commands import (
-    Answer,
     Change,
     Code,
     Command,
+    CommandResult,
     Join,
     Leave,
     Move,
@@ -38,10 +38,10 @@ class Controller:
         self.machine = self.make()
         self.machine.reload(self.rows)
         self.index = 0
-        self.session = self.tell(OpenSession()).facts[0]
+        self.session = self.tell(OpenSession()).details[0]
         self.seq = 0
 
-    def tell(self, *commands: Command) -> Answer:
+    def tell(self, *commands: Command) -> CommandResult:
         """Apply one entry of these commands; returns the last one's answer."""
         self.index += 1
         overlay = Overlay(self.rows)
@@ -50,18 +50,18 @@ class Controller:
         self.rows.write(overlay.writes())
         return answer
 
-    def ask(self, change: Change, expect: int | None = None) -> Answer:
+    def ask(self, change: Change, expect: int | None = None) -> CommandResult:
         self.seq += 1
         number = None if expect is None else ConfigNumber(expect)
         return self.tell(Request(self.session, self.seq, self.seq, change, number))
 
-    def join(self, *numbers: int) -> Answer:
+    def join(self, *numbers: int) -> CommandResult:
         return self.ask(Join(tuple(group(number) for number in numbers)))
 
-    def leave(self, *numbers: int) -> Answer:
+    def leave(self, *numbers: int) -> CommandResult:
         return self.ask(Leave(tuple(GroupId(number) for number in numbers)))
 
-    def move(self, shard: int, gid: int) -> Answer:
+    def move(self, shard: int, gid: int) -> CommandResult:
         return self.ask(Move(ShardId(shard), GroupId(gid)))
 
     @property
@@ -74,5 +74,5 @@ class Controller:
         return machine
 
 
-def ok(number: int) -> Answer:
-    return Answer(Code.OK, (number,))
+def ok(number: int) -> CommandResult:
+    return CommandResult(Code.OK, (number,))

@@ -36,7 +36,7 @@ def install(directory: Path) -> None:
 
     def fatal(self: StoreMachine, index: Index, command: bytes | Command, rows: Any) -> Any:
         answer = apply(self, index, command, rows)
-        if leaders[self.gid].leads:
+        if leaders[self.gid].is_leader:
             decoded = decode(command) if isinstance(command, bytes) else command
             doom = directory / f"{type(decoded).__name__.lower()}-{self.gid}"
             try:

@@ -12,7 +12,7 @@ from enum import Enum
 
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.transport import Address
-from raft.ports import LateRow, Write
+from raft.ports import LazyRow, Write
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.codec import encode_config
 from shardctrler.errors import Unavailable as ControllerUnavailable
@@ -24,7 +24,7 @@ from shardctrler.types import (
     ShardConfig,
     ShardId,
     View,
-    successor,
+    next_config,
 )
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Configure, Drop, Freeze, Install
@@ -71,7 +71,7 @@ class MemoryRows:
             insort(self.keys, key)
         self.values[key] = value
 
-    def put_late(self, key: bytes, row: LateRow) -> None:
+    def put_lazy(self, key: bytes, row: LazyRow) -> None:
         self.put(key, row.encode())
 
     def delete(self, key: bytes) -> None:
@@ -135,7 +135,7 @@ class FakeStore:
     def configure(self, owners: Sequence[int], *, hand_over: bool = True) -> None:
         """The next configuration, taken by every group; `hand_over`: its copies too."""
         infos = {gid: group.info for gid, group in self.groups.items()}
-        config = successor(self.config, [GroupId(gid) for gid in owners], infos, infos)
+        config = next_config(self.config, [GroupId(gid) for gid in owners], infos, infos)
         self.config = config
         for group in self.groups.values():
             assert group.apply(encode(Configure(encode_config(config)))).code == 0
@@ -144,11 +144,11 @@ class FakeStore:
 
     def hand_over(self) -> None:
         for group in self.groups.values():
-            for shard, record in group.machine.unsettled:
+            for shard, record in group.machine.migrating:
                 if record.phase is Phase.ARRIVING:
                     self.copy(group, shard, self.groups[record.peer])
         for group in self.groups.values():
-            for shard, record in group.machine.unsettled:
+            for shard, record in group.machine.migrating:
                 assert group.apply(encode(Drop(shard, record.number))).code == 0
 
     def freeze(self, shard: ShardId) -> None:
@@ -229,7 +229,7 @@ class FakeStore:
 
     def serve(self, to: str, frame: Frame, fate: Fate | None) -> Reply:
         group = self.groups[frame.gid]
-        number = group.machine.number
+        number = group.machine.config_number
         if to not in group.members:
             return Reply(Status.NO_SUCH_GROUP, number)
         leader = Leader(NodeId(f"n-{group.leader}"), group.leader) if group.leader else None

@@ -21,7 +21,7 @@ from simulator.workload import Workload, WorkloadConfig
 GRACE = 5.0
 POLICY = HealPolicy(
     grace_seconds=GRACE, dead_seconds=3.0, uneven_seconds=3.0, transfer_pause_seconds=1.0,
-    by_hand_seconds=5.0,
+    manual_transfer_seconds=5.0,
 )  # fmt: skip
 
 Story = Callable[[SimCluster, Clerk, ControllerClient], Coroutine[Any, Any, None]]
@@ -36,7 +36,7 @@ def play(story: Story, seed: object, **shape: Any) -> None:
         await cluster.start()
         clerk, admin = cluster.client()
         number = await admin.join([cluster.joining(gid) for gid in cluster.gids])
-        await until(lambda: cluster.quiet(number), 30, "the cluster serves")
+        await until(lambda: cluster.is_stable_at(number), 30, "the cluster serves")
         await until(lambda: all_known(cluster), 10, "every node has registered")
         await story(cluster, clerk, admin)
         cluster.observer.finish()
@@ -128,18 +128,18 @@ class Clients:
     async def learn_of_new_nodes(self) -> None:
         """Fetch the directory again. A client does so by itself only after a failure."""
         for clerk in self._clerks:
-            await clerk.engine.shared.view.current(refresh=True, stale=False)
+            await clerk.engine.shared.view.get_view(refresh=True, stale=False)
 
     async def judged(self) -> None:
         """Stop asking; nothing that was acknowledged is missing, and nothing is out of order."""
         self._workload.stop()
         await self._asking
         for key in self._workload.keys:
-            last = await self._workload.ask(0, Kind.GET, key, None, 10.0)
+            last = await self._workload.execute(0, Kind.GET, key, None, 10.0)
             assert last.happened, f"{key!r} is not served"
             if key in self._workload.lists:
-                check_list(self._history.of(key), last.value)
+                check_list(self._history.for_key(key), last.value)
             else:
-                check_register(self._history.of(key))
+                check_register(self._history.for_key(key))
         for clerk in self._clerks:
             await clerk.close()

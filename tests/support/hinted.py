@@ -8,7 +8,7 @@ from labrpc.sim.loop import run
 from raft.host.host import CompactionConfig
 from shardctrler.client import ControllerClient
 from shardkv.client.clerk import Clerk
-from shardkv.client.siblings import siblings
+from shardkv.client.siblings import read_siblings
 from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.protocol.hinted_handoff import HintedWriteResult
 from shardkv.types import Version
@@ -33,8 +33,8 @@ class Sides:
 
     @property
     def keeper(self) -> HintedWriteQueue:
-        assert self.n1.keeper is not None
-        return self.n1.keeper
+        assert self.n1.hint_queue is not None
+        return self.n1.hint_queue
 
     async def part(self, seconds: float = 3.0) -> None:
         others = [self.cluster.nodes[name].address for name in ("n2", "n3")]
@@ -45,10 +45,10 @@ class Sides:
     async def heal(self) -> None:
         self.cluster.network.heal()
         await asyncio.sleep(8)
-        assert self.keeper.about().keys == 0
+        assert self.keeper.status().keys == 0
 
     async def values(self, key: bytes) -> tuple[bytes | None, list[bytes | None]]:
-        found = await siblings(self.there, key)
+        found = await read_siblings(self.there, key)
         return found.row.value, sorted(copy.value or b"" for copy in found.copies)
 
 
@@ -64,7 +64,12 @@ def told(
 
     async def main() -> None:
         cluster = SimCluster(
-            Chance("kept"), nodes=3, groups=groups, nshards=2, keeps=keeps, compaction=compaction
+            Chance("kept"),
+            nodes=3,
+            groups=groups,
+            nshards=2,
+            keeps=keeps,
+            compaction=compaction,
         )
         await cluster.start()
         if older:
@@ -90,6 +95,6 @@ async def done_and_not_heard_of(sides: Sides) -> None:
     async with asyncio.timeout(20):
         while b"cart/8" not in sides.cluster.oracle.histories:  # noqa: ASYNC110  (nothing tells)
             await asyncio.sleep(0.0001)
-    assert sides.keeper.about().keys == 1
+    assert sides.keeper.status().keys == 1
     sides.n1.crash()
     await sides.there.delete("cart/8")

@@ -37,7 +37,7 @@ class Ledger:
     def reload(self, rows: Reader) -> None:
         self.count = sum(1 for _ in rows.range(b"", b"\xff" * 9))
 
-    def garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
+    def find_garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
         return ()
 
 
@@ -97,7 +97,7 @@ class Node:
             compaction=world.compaction,
         )
         transport.listen(self.host.receive)
-        transport.on_peer_down(self.host.peer_down)
+        transport.on_peer_down(self.host.on_peer_down)
         for record in self.host.records():
             await self.start_replica(record.gid)
         return self.host
@@ -153,7 +153,7 @@ class World:
     async def found(self, name: str) -> Node:
         node = await self.add_node(name)
         assert node.host is not None
-        await node.host.found_group(GID, UUID, incarnation=1)
+        await node.host.bootstrap_group(GID, UUID, incarnation=1)
         await node.start_replica(GID)
         await self.leader()
         return node
@@ -171,7 +171,9 @@ class World:
         return node
 
     def _is_voter(self, name: str) -> bool:
-        memberships = [node.replica.core.membership for node in self._up() if node.replica.leads]
+        memberships = [
+            node.replica.core.membership for node in self._up() if node.replica.is_leader
+        ]
         return any(
             not m.outgoing and any(member.node == name for member in m.voters) for m in memberships
         )
@@ -181,8 +183,8 @@ class World:
 
     async def leader(self) -> Node:
         """The leader of the highest term, once there is one."""
-        await self.until(lambda: any(node.replica.leads for node in self._up()))
-        leaders = [node for node in self._up() if node.replica.leads]
+        await self.until(lambda: any(node.replica.is_leader for node in self._up()))
+        leaders = [node for node in self._up() if node.replica.is_leader]
         return max(leaders, key=lambda node: node.replica.core.term)
 
     async def until(self, true: Callable[[], bool], seconds: float = 60) -> None:

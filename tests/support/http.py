@@ -15,7 +15,7 @@ from shardctrler.types import View
 from shardkv.access.table import OPEN, UserIndex, UserTable
 from shardkv.client.clerk import Clerk
 from shardkv.http.authentication import RequestAuthenticator
-from shardkv.http.login import PageLogins
+from shardkv.http.login import UiSessions
 from shardkv.http.message import Application, ClientGone, Header, Headers, Peer, Request
 from shardkv.http.node_view import RunningNode, StartingNode
 from shardkv.http.setup import HttpConfig, NodeHttp
@@ -79,7 +79,7 @@ def logins(table: UserTable = OPEN, clock: Callable[[], float] = lambda: 0.0) ->
 def visitors() -> RequestAuthenticator:
     """Of an application without a node."""
     shown = logins()
-    return RequestAuthenticator(shown, PageLogins(shown, 7402, is_secure=False))
+    return RequestAuthenticator(shown, UiSessions(shown, 7402, is_secure=False))
 
 
 class RecordingConnection:
@@ -109,7 +109,7 @@ class RecordingConnection:
     def want_input(self, request: Request) -> None:
         self.wants_input.set()
 
-    def authenticated(self) -> None:
+    def mark_authenticated(self) -> None:
         """There is no port that could be full."""
 
     def _record(self, status: int, headers: Sequence[Header], body: bytes) -> None:
@@ -297,10 +297,10 @@ class SimFront:
         if self.node.assembly is None or self.node.host is None:  # crashed, and this door with it
             return node_load(0, None, 0, (0, 0))
         service = self.node.assembly.service
-        measures = self.front.measures
+        measures = self.front.metrics
         return node_load(
             self.node.host._boot,
-            service.meter,
+            service.metrics,
             service.operations,
             (measures.total, measures.errors),
         )
@@ -352,7 +352,7 @@ def with_world(
         clerk, client = cluster.client()
         number = await client.join([cluster.joining(gid) for gid in cluster.gids[:joined]])
         async with asyncio.timeout(20):
-            while not cluster.quiet(number):  # noqa: ASYNC110 - nothing announces it
+            while not cluster.is_stable_at(number):  # noqa: ASYNC110 - nothing announces it
                 await asyncio.sleep(0.01)
         nodes = list(cluster.nodes.values())[:fronts]
         doors = [SimFront(node, directory, **settings) for node in nodes]

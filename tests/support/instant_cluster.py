@@ -52,7 +52,11 @@ class InstantCluster:
         if name in self.dead:
             return NodeView(name, 700.0, running=False, state=state)
         replicas = tuple((gid, 1) for gid, nodes in self.groups.items() if name in nodes)
-        facts = {"place": self.place(name), "machine": name, "filled": self.filled.get(name, 0.0)}
+        facts = {
+            "place": self.place(name),
+            "machine": name,
+            "disk_usage": self.filled.get(name, 0.0),
+        }
         self._used |= {name} if replicas else set()
         return NodeView(name, 0.0, replicas, state=state, is_new=name not in self._used, **facts)
 
@@ -69,8 +73,8 @@ class InstantCluster:
         return replace(
             cluster(*map(self._node, self.names), *groups, uneven=0.0),
             growth=growth if self.grows else None,
-            close_seconds=100.0,
-            new_seconds=100.0,
+            colocated_seconds=100.0,
+            stable_seconds=100.0,
             owners=tuple(self.owners),
             measurements=self.measurements,
         )
@@ -99,7 +103,7 @@ class InstantCluster:
     def settle(self) -> tuple[str, ...]:
         """Take all steps, and return what the planner reports in the end."""
         list(self.steps())
-        return plan(self.view(), HealPolicy()).why
+        return plan(self.view(), HealPolicy()).reasons
 
     @property
     def zones(self) -> set[str]:

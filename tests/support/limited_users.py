@@ -40,7 +40,7 @@ class Connections:
     def __init__(self, judged: "Judged", name: str, user: User, version: int) -> None:
         self._judged, self._name = judged, name
         self._own = judged.cluster.network.transport(Address(name))
-        shown = b"" if user.name == ANYBODY else secret(user.name).shown
+        shown = b"" if user.name == ANYBODY else secret(user.name).wire_form
         self._partner = PeerInfo(name, "", version, shown, (), "ipv4:127.0.0.1:9")
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
@@ -53,14 +53,14 @@ class Connections:
 
     async def _answer(self, port: Any, assembly: Any, method: str, body: bytes) -> bytes:
         keeper = self._judged.keeper
-        judge = RpcAuthorizer(keeper, CLUSTER, b"", None, keys=lambda: assembly.limited)
-        users, caller = keeper.users, judge.caller(self._partner)
+        judge = RpcAuthorizer(keeper, CLUSTER, b"", None, keys=lambda: assembly.authorizing)
+        users, caller = keeper.users, judge.policy_for(self._partner)
         handler = port._handlers.get(f"stands for {method}") or port._handlers[method]
         if caller is not None:
-            handler = caller.handler(method, body, handler)
+            handler = caller.authorize_call(method, body, handler)
         answer: bytes = await handler(body)
-        if keeper.users is not users and (caller := judge.caller(self._partner)) is not None:
-            return caller.still(method, body, answer)
+        if keeper.users is not users and (caller := judge.policy_for(self._partner)) is not None:
+            return caller.reauthorize_response(method, body, answer)
         return answer
 
 
@@ -128,7 +128,7 @@ def with_users(
         judged = Judged(cluster, Authenticator(UserIndex(1, table), silent))
         async with judged.closing:
             number = await judged.controller.join([cluster.joining(gid) for gid in cluster.gids])
-            while not cluster.quiet(number):  # noqa: ASYNC110 - nothing announces it
+            while not cluster.is_stable_at(number):  # noqa: ASYNC110 - nothing announces it
                 await asyncio.sleep(0.01)
             return await story(judged)
 

@@ -1,9 +1,10 @@
-"""In-memory row storage for state machine tests."""
+"""In-memory row storage for state machine tests, which also run it under older releases."""
 
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Sequence
+from typing import Any
 
-from raft.ports import LateRow, Write
+from raft.ports import Write
 
 
 class MemoryRows:
@@ -27,7 +28,7 @@ class MemoryRows:
             insort(self._keys, key)
         self.map[key] = value
 
-    def put_late(self, key: bytes, row: LateRow) -> None:
+    def put_lazy(self, key: bytes, row: Any) -> None:
         self.put(key, row.encode())
 
     def delete(self, key: bytes) -> None:

@@ -57,7 +57,7 @@ class OneNode:
         """Move a shard to a group, and wait until the migration has finished."""
         number = await self.controller.move(ShardId(shard), GroupId(gid))
         async with asyncio.timeout(30):
-            while not self.cluster.quiet(number):  # noqa: ASYNC110 - polling in virtual time
+            while not self.cluster.is_stable_at(number):  # noqa: ASYNC110 - polling in virtual time
                 await asyncio.sleep(0.05)
 
 
@@ -67,7 +67,7 @@ async def one_node(*owners: int) -> AsyncIterator[OneNode]:
     cluster = SimCluster(
         Chance("one node"), nodes=1, replicas=1, groups=max(owners), nshards=len(owners)
     )
-    node = OneNode(cluster, *await cluster.begin())
+    node = OneNode(cluster, *await cluster.bootstrap())
     try:
         for shard, gid in enumerate(owners):
             await node.move(shard, gid)

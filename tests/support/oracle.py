@@ -51,9 +51,9 @@ from raft.disk.records import (
     decode_replica,
     decode_start,
     decode_tail,
-    entry_link,
     group_key,
     index_of,
+    peek_entry,
 )
 from raft.disk.state_rows import PROGRESS, decode_progress
 from raft.errors import Compacted
@@ -139,7 +139,7 @@ class Durable:
         gid, oracle = self._gid, self._oracle
         if key.startswith(self._entry_prefix):
             index = index_of(key)
-            self.terms[index] = entry_link(gid, index, value)[0]
+            self.terms[index] = peek_entry(gid, index, value)[0]
         elif key == self._keys[REPLICA]:
             self._forget()
             record = decode_replica(key, value)
@@ -387,7 +387,7 @@ class Oracle:
     def turned(self, name: str, replica: Replica, now: float) -> None:
         """A turn of a replica ended. Runs at every step: a story is told only when it is needed."""
         life = self.lives.get(name)
-        if life is None or life.replica is not replica or replica.stopped_because is not None:
+        if life is None or life.replica is not replica or replica.stop_reason is not None:
             return
         core, log = replica.core, replica.core.log
         if core.commit < life.commit or core.applied < life.applied:

@@ -24,7 +24,7 @@ from ruamel.yaml import YAML
 
 from labrpc.grpc.transport import GrpcTransport
 from shardkv.admin.operator import Operator
-from shardkv.client.credentials import read_file
+from shardkv.client.credentials import read_token_file
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 from tests.support.ports import free_base_port
 from tests.support.timeouts import Patience, Stopwatch
@@ -522,7 +522,7 @@ class Cluster:
     @asynccontextmanager
     async def eyes(self) -> AsyncIterator["Eyes"]:
         """To look at the cluster through the status of its nodes."""
-        shown = read_file(self.token).shown if self.token is not None else b""
+        shown = read_token_file(self.token).wire_form if self.token is not None else b""
         transport = GrpcTransport(self.cluster, "test", credential=lambda _: shown)
         try:
             yield Eyes(Operator(transport, {n.name: n.client for n in self.nodes.values()}))

@@ -222,7 +222,7 @@ class Cluster:
 
     def timer(self, node: Node, life: int) -> None:
         if node.core is not None and node.life == life and node.core.deadline <= self.now:
-            node.core.timeout(self.now)
+            node.core.tick(self.now)
             self.turn(node)
 
     def turn(self, node: Node) -> None:
@@ -251,7 +251,7 @@ class Cluster:
             self.at(max(core.deadline, self.now), partial(self.timer, node, node.life))
 
     def carry_out(self, node: Node, core: Raft, ready: Ready) -> None:
-        for message in ready.early:
+        for message in ready.early_messages:
             self.send(message)
         for entry_ in ready.entries:
             self.check_entry(core, entry_)
@@ -304,11 +304,11 @@ class Cluster:
             self.check_snapshot(ready.snapshot, image.state)
             node.installing = False
             self.snapshots_installed += 1
-            node.core.persisted(*ready.snapshot.last)
+            node.core.on_persisted(*ready.snapshot.last)
         if ready.entries:
             del image.entries[ready.entries[0].index - image.start.last.index - 1 :]
             image.entries += ready.entries
-            node.core.persisted(*ready.entries[-1].id)
+            node.core.on_persisted(*ready.entries[-1].id)
         for message in save.messages:
             self.send(message)
         if node.saves:
@@ -454,7 +454,7 @@ class Cluster:
         choice = self.rng.random()
         if choice < 0.1 and core.role is Role.LEADER:
             with suppress(TransferRefused):
-                core.transfer(self.rng.choice(list(self.nodes)))
+                core.transfer_leadership(self.rng.choice(list(self.nodes)))
         elif choice < 0.4 and self.faults.members_change:
             self.change_members(core)
         elif choice < 0.6:
@@ -562,7 +562,7 @@ class Cluster:
             node.led_term = core.term
             self.elections += 1
             for entry_ in self.canonical[core.log.start.last.index :]:
-                assert core.log.holds(entry_.id), "R5: a committed entry is missing"
+                assert core.log.matches(entry_.id), "R5: a committed entry is missing"
             return
         if core.commit > node.commit_seen:
             self.check_commit(core)
@@ -580,7 +580,7 @@ class Cluster:
 
         now = VoterConfig.of(core.membership)
         before = VoterConfig.of(core.log.membership_at(Index(core.log.membership_index - 1)))
-        assert now.agrees(durable) or before.agrees(durable), "R10: no majority holds it"
+        assert now.has_quorum(durable) or before.has_quorum(durable), "R10: no majority holds it"
 
     def check_promise(self, message: AnyMessage) -> None:
         """R9: what a message promises is on its sender's disk; R17: only a leader appends."""
@@ -602,7 +602,7 @@ class Cluster:
         seen = self.entries.setdefault(entry_.id, (before, entry_.data))
         assert seen == (before, entry_.data), "R3: logs that share an entry differ before it"
         if core.role is Role.LEADER and entry_.term == core.term:
-            assert core.log.holds(entry_.id), "R4: a leader cut its own log"
+            assert core.log.matches(entry_.id), "R4: a leader cut its own log"
 
     def check_hard_state(self, node: Node, state: HardState) -> None:
         assert state.term >= node.image.hard_state.term, "R12: the durable term fell"

@@ -20,8 +20,8 @@ from shardkv.healing.cluster_view import HealPolicy
 from shardkv.recovery.abandon_group import AbandonProcedure
 from shardkv.recovery.lost_shards import ShardOutcomes
 from shardkv.recovery.recover_group import Recoverer
-from shardkv.statemachine.epochs import SPAN
-from shardkv.statemachine.phases import SETTLED, Phase
+from shardkv.statemachine.epochs import CONFIG_SPAN
+from shardkv.statemachine.phases import SETTLED_PHASES, Phase
 from shardkv.statemachine.store_machine import StoreMachine
 from simulator.cluster import SimCluster
 from simulator.history import History, Kind, Operation
@@ -61,7 +61,7 @@ class Plain(SimCluster):
     def new_machine(self, gid: GroupId, nshards: int) -> StoreMachine:  # type: ignore[override]
         return StoreMachine(gid, nshards)
 
-    def reborn(self, gid: GroupId, uuid: GroupUuid, log: Log) -> None:
+    def on_group_recovered(self, gid: GroupId, uuid: GroupUuid, log: Log) -> None:
         """Nobody watches."""
 
 
@@ -97,7 +97,9 @@ class World:
         self.admin: ControllerClient = self._pairs[0][1]
         await self.admin.join([cluster.joining(gid) for gid in gids])
         self.transport: SimTransport = cluster.network.transport(Address("operator"))
-        config = WorkloadConfig(apart=0, lists=8, registers=6, timeout=2.0, pause_max=0.03)
+        config = WorkloadConfig(
+            cross_shard_pairs=0, lists=8, registers=6, timeout=2.0, pause_max=0.03
+        )
         self.workload = Workload(
             [clerk for clerk, _ in self._pairs], self._rng, config, self.history
         )
@@ -150,11 +152,11 @@ class World:
             if node is None or node.assembly is None:
                 return False
             machine = node.assembly.groups[gid].server.machine
-            if machine.number < number or not machine.is_named:
+            if machine.config_number < number or not machine.is_named:
                 return False
             for shard in range(NSHARDS):
                 phase = machine.record(ShardId(shard)).phase
-                if phase not in SETTLED:
+                if phase not in SETTLED_PHASES:
                     return False
                 served[shard] += phase is Phase.SERVING
         return served == [1] * NSHARDS
@@ -163,7 +165,7 @@ class World:
         """What the plan says of the shards of a group that lost its majority."""
         view = await self.admin.newest()
         plan = await self.recoverer.plan(gid, view.directory.groups[gid])
-        found = await self.recoverer.forgotten(self.admin, view, plan)
+        found = await self.recoverer.predict_lost_shards(self.admin, view, plan)
         assert found is not None
         return found
 
@@ -178,7 +180,8 @@ class World:
             found += [
                 shard.id
                 for shard in server.machine._shards
-                if shard.record.phase is Phase.SERVING and shard.sessions._counter(rows)[0] >= SPAN
+                if shard.record.phase is Phase.SERVING
+                and shard.sessions._read_counter(rows)[0] >= CONFIG_SPAN
             ]
         return sorted(found)
 
@@ -188,7 +191,7 @@ class World:
         await self._asking
         last = {}
         for key in self.workload.keys:
-            last[key] = await self.workload.ask(0, Kind.GET, key, None, 10.0)
+            last[key] = await self.workload.execute(0, Kind.GET, key, None, 10.0)
             assert last[key].happened, last[key]
         for clerk, controller in self._pairs:
             await clerk.close()

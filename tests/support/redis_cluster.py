@@ -119,7 +119,7 @@ class World:
         rng = Random(len(self.gateways))
         gateway = Gateway(NoAuthStore(clerk), lambda: 1_700_000_000 + time(), rng)
         gateway.timer = time
-        await gateway.accounts.look()
+        await gateway.accounts.check_cluster()
         self.gateways.append(gateway)
 
     def client(self, gateway: int = 0) -> Client:
@@ -127,7 +127,7 @@ class World:
         return self._clients[-1]
 
     def account(self, gateway: int = 0) -> Account:
-        found = self.gateways[gateway].accounts.anybody
+        found = self.gateways[gateway].accounts.anonymous
         assert found is not None
         return found
 
@@ -152,7 +152,7 @@ class World:
 def played(story: Callable[[World], Awaitable[T]], *, gateways: int = 2, seed: int = 1) -> T:
     async def main() -> T:
         cluster = SimCluster(Chance(f"redis/{seed}"), nodes=3, groups=2)
-        kv, controller = await cluster.begin()
+        kv, controller = await cluster.bootstrap()
         # Groups take newer commands once all nodes have said that they know them: before any dies.
         await kv.txn([], [Put(b"%d" % at, b"", ttl=0.001) for at in range(16)])
         await asyncio.gather(*[kv.get_living(b"%d" % at) for at in range(16)])

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from shardkv.protocol.redis_segments import is_segment_key, parse_segment_key, segment_key
-from shardkv.redis.commands.table import Call, call
+from shardkv.redis.commands.table import Call, parse_call
 from shardkv.redis.data import tree, tree_flush, values
 from shardkv.redis.data.pubsub_messages import MESSAGES
 from shardkv.redis.data.replies import encode
@@ -71,7 +71,7 @@ class Keys:
 
     def ask(self, *words: bytes) -> Any:
         """The answer to one command."""
-        asked = call(words, 0)
+        asked = parse_call(words, 0)
         assert asked is not None, words
         return self.run(asked)[0]
 
@@ -86,7 +86,7 @@ class Keys:
                 data = self.stored.get(name)
                 seen[name] = ReadRow(data, 0 if data is None else 1, None)
             rows = Rows(seen, self.now, nonce=self.rounds)
-            ran = rows.ran(execute_calls(calls, rows), {})
+            ran = rows.run_result(execute_calls(calls, rows), {})
             if not (wanted := ran.missing):
                 break
         homes = []

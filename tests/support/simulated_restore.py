@@ -57,7 +57,9 @@ async def restore_backup(
         new: A cluster with the same groups and number of shards that has never been started.
         after_backup: Runs while `old` still serves requests.
     """
-    assert not any(node.lives for node in new.nodes.values()), "the new cluster was already started"
+    assert not any(node.starts for node in new.nodes.values()), (
+        "the new cluster was already started"
+    )
     assert new.nshards == old.nshards, "the clusters have different numbers of shards"
     sink = _MemorySink()
     cut = await _take_backup(old, sink)
@@ -73,7 +75,7 @@ async def restore_backup(
         for node in new.nodes.values():
             await node.start()
         await asyncio.gather(*[new.add_members(gid) for gid in new.placement])
-        while not (new.quiet(config.number) and _is_registered(new)):  # noqa: ASYNC110 - no event
+        while not (new.is_stable_at(config.number) and _is_registered(new)):  # noqa: ASYNC110 - no event
             await asyncio.sleep(0.02)
 
 
@@ -87,7 +89,7 @@ async def _take_backup(cluster: SimCluster, sink: _MemorySink) -> ConsistentCut:
     clerk, controller = cluster.client()
     try:
         creator = BackupCreator(transport, controller, RateLimit(1e9), lambda _: None)
-        return await creator.take(sink, settle_seconds=TIMEOUT_SECONDS)
+        return await creator.read_cut(sink, settle_seconds=TIMEOUT_SECONDS)
     finally:
         await clerk.close()
         await controller.close()
@@ -127,10 +129,10 @@ async def _create_first_replicas(
             else:
                 assert config is not None
                 rewrite_group(rows, config)
-                cluster.oracle.restored(gid, index, config, rows)
+                cluster.oracle.on_restored(gid, index, config, rows)
 
-        cluster.watchers[gid].restored(last)
-        node.made[gid] = None
+        cluster.watchers[gid].on_restored(last)
+        node.hosted_groups[gid] = None
         async with node.open_databases() as (log_store, data_disk):
             await create_first_replica(
                 log_store, data_disk, bootstrap, last, term, chunks[gid], rewrite

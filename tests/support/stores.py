@@ -11,16 +11,16 @@ from shardctrler.types import (
     ShardConfig,
     ShardId,
     first_config,
-    successor,
+    next_config,
 )
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Chunk, Command, Configure, Mutation, Op, OpenSession
 from shardkv.protocol.migration import PullRequest
-from shardkv.statemachine.chunks import Pulled
+from shardkv.statemachine.chunks import PullResult
 from shardkv.statemachine.ownership import OwnershipStatus
-from shardkv.statemachine.phases import SERVES
-from shardkv.statemachine.rows import CHANGES, COPIES, prefix_of
-from shardkv.statemachine.shard import prefixes
+from shardkv.statemachine.phases import SERVING_PHASES
+from shardkv.statemachine.rows import CHANGES, COPIES, copy_prefix
+from shardkv.statemachine.shard import live_prefixes
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import DONE, Answer, Code, Generation, Row, SessionId, Version
 from tests.support.memory_rows import MemoryRows
@@ -41,7 +41,7 @@ class History:
         listed = {gid: group_info(gid) for gid in gids}
         known = {gid: group_info(gid) for gid in (A, B, C)}
         shards = [GroupId(gid) for gid in owners]
-        self.configs.append(successor(self.configs[-1], shards, listed, known))
+        self.configs.append(next_config(self.configs[-1], shards, listed, known))
         return self.configs[-1]
 
 
@@ -72,15 +72,21 @@ def mirrors(machine: StoreMachine) -> Mirrors:
     """All that a machine keeps in memory, bar its list of garbage."""
     shards = machine._shards
     return (
-        machine.facts,
-        machine.unsettled,
-        tuple((s.highest, s.highest_deleted, s.epoch_begins, int(s.epoch_number)) for s in shards),
-        tuple((shard.prefix, shard.serves, machine.changes(shard.id)) for shard in shards),
+        machine.status,
+        machine.migrating,
+        tuple((s.highest, s.highest_deleted, s.epoch_start, int(s.epoch_number)) for s in shards),
+        tuple((shard.prefix, shard.serves, machine.change_count(shard.id)) for shard in shards),
         tuple(
-            (shard.plain, left.parts, left.outcomes, left.written, left._checked)
+            (
+                shard.can_fast_write,
+                left.parts,
+                left.commit_records,
+                left.write_locks,
+                left._read_locks,
+            )
             for shard in shards
-            if shard.record.phase in SERVES
-            for left in (shard.unfinished,)
+            if shard.record.phase in SERVING_PHASES
+            for left in (shard.txns,)
         ),
     )
 
@@ -127,21 +133,21 @@ class Group:
         assert chunk is not None, (shard, number, cursor)
         return chunk
 
-    def pulled(self, shard: ShardId, number: int, cursor: bytes = b"", **limits: int) -> Pulled:
+    def pulled(self, shard: ShardId, number: int, cursor: bytes = b"", **limits: int) -> PullResult:
         pulled = self.asked(shard, number, cursor, **limits)
-        assert isinstance(pulled, Pulled), pulled
+        assert isinstance(pulled, PullResult), pulled
         return pulled
 
     def asked(
         self, shard: ShardId, number: int, cursor: bytes = b"", **more: int
-    ) -> Pulled | Answer:
+    ) -> PullResult | Answer:
         """What another group hears that asks for the shard."""
         request = PullRequest(self.machine.gid, shard, ConfigNumber(number), cursor=cursor)
         return self.machine.pull(self.rows, request._replace(**more))
 
     def copy(self, shard: ShardId) -> dict[bytes, bytes]:
         """The rows of the shard's copy here, staged or live, by their keys below its prefix."""
-        prefix = prefix_of(shard, self.machine.record(shard).generation)
+        prefix = copy_prefix(shard, self.machine.record(shard).generation)
         return {key[len(prefix) :]: row for key, row in self.rows.range(prefix, prefix + b"\xff")}
 
     def copies(self) -> list[tuple[ShardId, Generation]]:
@@ -160,13 +166,13 @@ class Group:
         assert mirrors(self.machine) == mirrors(before)
         named = [
             prefix
-            for shard, record in enumerate(before.facts.records)
-            for prefix in prefixes(ShardId(shard), record)
+            for shard, record in enumerate(before.status.records)
+            for prefix in live_prefixes(ShardId(shard), record)
         ]
         there = dict.fromkeys(key[:11] for key, _ in self.rows.range(CHANGES[0], COPIES[1]))
         dead = [prefix for prefix in there if prefix[:1] in b"ms" and prefix not in named]
-        assert list(self.machine._dead) == dead
-        assert [prefix for prefix in sorted(before._dead) if prefix in dead] == dead
+        assert list(self.machine._garbage_cursors) == dead
+        assert [prefix for prefix in sorted(before._garbage_cursors) if prefix in dead] == dead
 
 
 def put(

@@ -10,13 +10,13 @@ from shardkv.client import loop_thread
 def hand_offs(call: Callable[[], object]) -> int:
     """Return how often a call hands work to the event loop's thread."""
     waiters: list[object] = []
-    real = loop_thread._taken
+    real = loop_thread._acquired_lock
 
     def counting() -> object:
         waiters.append(real())
         return waiters[-1]
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(loop_thread, "_taken", counting)
+        patch.setattr(loop_thread, "_acquired_lock", counting)
         call()
     return len(waiters)

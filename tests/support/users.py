@@ -17,10 +17,14 @@ def secret(name: str) -> Credential:
 
 
 def user(
-    name: str, *, operates: bool = False, reads: Iterable[bytes] = (), writes: Iterable[bytes] = ()
+    name: str,
+    *,
+    is_operator: bool = False,
+    reads: Iterable[bytes] = (),
+    writes: Iterable[bytes] = (),
 ) -> User:
     stored = (StoredSecret(SecretKind.TOKEN, digest_of(secret(name).secret)),)
-    return User(name, operates, tuple(reads), tuple(writes), secrets=stored)
+    return User(name, is_operator, tuple(reads), tuple(writes), secrets=stored)
 
 
 @cache  # scrypt takes 0.2 s
@@ -38,7 +42,7 @@ WATCHER: Final = user("watcher")
 OTHER: Final = user("other", writes=[b"other/"])
 READER: Final = user("reader", reads=[b"web/"])
 WRITER: Final = user("writer", writes=[b"web/"])
-OPS: Final = user("ops", operates=True)
+OPS: Final = user("ops", is_operator=True)
 TABLE: Final = UserTable(SALT, (NOBODY, WATCHER, OTHER, READER, WRITER, OPS))
 
 

@@ -21,8 +21,8 @@ from shardkv.limits import (
     VALUE_BYTES_MAX,
 )
 from shardkv.protocol.commands import (
-    KEEP_MS,
-    NAME_BYTES_MAX,
+    KEEP_TTL_MS,
+    ONCE_BYTES_MAX,
     BatchWrite,
     IdempotencyKey,
     Op,
@@ -39,19 +39,19 @@ T = TypeVar("T")
 _STRINGS: Final = (str, bytes, bytearray, memoryview)
 
 
-def write(
+def build_write(
     future: "asyncio.Future[Any]",
     op: Op,
     key: object,
     value: object,
     if_version: object,
     once: object,
-    marks: ReadSession | None,
+    session: ReadSession | None,
 ) -> Pending:
     """Build a pending write. Raise `InvalidArgument` if an argument is invalid."""
-    expected = None if if_version is None else version(if_version)
-    key_bytes = octets(key, "key")
-    value_bytes = value if type(value) is bytes else octets(value, "value")
+    expected = None if if_version is None else check_version(if_version)
+    key_bytes = to_bytes(key, "key")
+    value_bytes = value if type(value) is bytes else to_bytes(value, "value")
     if not KEY_BYTES_MIN <= len(key_bytes) <= KEY_BYTES_MAX or len(value_bytes) > VALUE_BYTES_MAX:
         check_key(key_bytes)
         check_value(value_bytes)
@@ -60,21 +60,21 @@ def write(
     request = None if once is None else idempotency_digest(once)
     name = None if request is None else request.for_key(key_bytes)
     pending = Pending(future, key_bytes, op, value_bytes, expected, name)
-    pending.marks = marks
+    pending.read_session = session
     return pending
 
 
-def write_with_ttl(
+def build_write_with_ttl(
     op: Op, key: object, value: object, ttl: object, if_version: object, once: object
 ) -> tuple[BatchWrite, IdempotencyKey | None]:
     """Return a write with a TTL and its idempotency key, or raise `InvalidArgument`."""
-    name, content = octets(key, "key"), octets(value, "value")
+    name, content = to_bytes(key, "key"), to_bytes(value, "value")
     # A file's chunks may contain any bytes.
     if content.startswith(HEAD) and not name.startswith(HIDDEN):
         raise file_head_error()
-    one = BatchWrite(op, name, content, version(if_version), ttl_ms(ttl))
+    batch_write = BatchWrite(op, name, content, check_version(if_version), to_ttl_ms(ttl))
     request = idempotency_digest(once)
-    return one, None if request is None else request.for_key(name)
+    return batch_write, None if request is None else request.for_key(name)
 
 
 def file_head_error() -> ShardKVError:
@@ -89,7 +89,7 @@ def file_head_error() -> ShardKVError:
     )
 
 
-def seconds_of(timeout: object, what: str = "timeout") -> float:
+def check_seconds(timeout: object, what: str = "timeout") -> float:
     """Check that a timeout is a number. The caller checks its range (`invalid_timeout_error`).
 
     Args:
@@ -109,7 +109,7 @@ def invalid_timeout_error(seconds: float) -> ShardKVError:
 
 def positive_seconds(timeout: object) -> float:
     """Check that a timeout is a positive number."""
-    seconds = seconds_of(timeout)
+    seconds = check_seconds(timeout)
     if not seconds > 0:
         raise invalid_timeout_error(seconds)
     return seconds
@@ -136,9 +136,9 @@ def check_session(session: object, cluster: bytes) -> ReadSession | None:
     )
 
 
-def key_of(key: object) -> bytes:
+def encode_key(key: object) -> bytes:
     """Convert a key to bytes and check its length."""
-    data = octets(key, "key")
+    data = to_bytes(key, "key")
     if not KEY_BYTES_MIN <= len(data) <= KEY_BYTES_MAX:
         check_key(data)
     return data
@@ -164,11 +164,11 @@ def collection_items(
     return tuple(items)
 
 
-def mapping(given: Mapping[Key, T], what: str, example: str) -> dict[Key, T]:
+def to_dict(value: Mapping[Key, T], what: str, example: str) -> dict[Key, T]:
     """Convert a mapping or an iterable of pairs to a dict. See `collection_items` for arguments."""
-    if hasattr(given, "keys"):
-        return dict(given)
-    items: Iterable[Any] = given  # Untyped, or compiled code would check that the items are keys.
+    if hasattr(value, "keys"):
+        return dict(value)
+    items: Iterable[Any] = value  # Untyped, or compiled code would check that the items are keys.
     pairs: list[Any] = [
         collection_items(pair, f"each item of {what}", "(key, value)")
         for pair in collection_items(items, what, example)
@@ -178,11 +178,11 @@ def mapping(given: Mapping[Key, T], what: str, example: str) -> dict[Key, T]:
     return dict(pairs)
 
 
-def _is_iterable(given: object) -> bool:
-    return isinstance(given, Iterable) or hasattr(given, "__getitem__")
+def _is_iterable(value: object) -> bool:
+    return isinstance(value, Iterable) or hasattr(value, "__getitem__")
 
 
-def idempotency_key_of(idempotency_key: object, once: object) -> IdempotencyKey | None:
+def check_idempotency_key(idempotency_key: object, once: object) -> IdempotencyKey | None:
     """Validate a call's `idempotency_key`. `once`, its older name, must be None."""
     if once is not None:
         raise InvalidArgument(
@@ -195,13 +195,13 @@ def idempotency_digest(once: object, what: str = "once") -> IdempotencyKey | Non
     """Validate an idempotency key, and return the digest that is sent in its place."""
     if once is None or isinstance(once, IdempotencyKey):
         return once
-    name = octets(once, what)
-    if not 1 <= len(name) <= NAME_BYTES_MAX:
-        raise InvalidArgument(f"{what} must be 1 to {NAME_BYTES_MAX} bytes, not {len(name)}")
+    name = to_bytes(once, what)
+    if not 1 <= len(name) <= ONCE_BYTES_MAX:
+        raise InvalidArgument(f"{what} must be 1 to {ONCE_BYTES_MAX} bytes, not {len(name)}")
     return IdempotencyKey.named(name)
 
 
-def octets(value: object, what: str) -> bytes:
+def to_bytes(value: object, what: str) -> bytes:
     """Convert a bytes-like object or a string (as UTF-8) to bytes."""
     if type(value) is bytes:
         return value
@@ -217,23 +217,23 @@ def octets(value: object, what: str) -> bytes:
     raise InvalidArgument(f"{what} must be bytes or str, not {type(value).__name__}")
 
 
-def version(given: object) -> Version | None:
+def check_version(value: object) -> Version | None:
     """Validate an `if_version` argument."""
-    if given is None:
+    if value is None:
         return None
-    if type(given) is int:
-        check_if_version(given)
-        return Version(given)
+    if type(value) is int:
+        check_if_version(value)
+        return Version(value)
     raise InvalidArgument(
-        f"if_version must be an integer from 0 to {INTEGER_MAX}, not {type(given).__name__}"
+        f"if_version must be an integer from 0 to {INTEGER_MAX}, not {type(value).__name__}"
     )
 
 
-def ttl_ms(seconds: object) -> int | None:
+def to_ttl_ms(seconds: object) -> int | None:
     """Convert a write's `ttl` argument to its wire value, or raise `InvalidArgument`."""
     if seconds is None:
         return None
-    return KEEP_MS if seconds is KEEP else new_ttl_ms(seconds)
+    return KEEP_TTL_MS if seconds is KEEP else new_ttl_ms(seconds)
 
 
 def new_ttl_ms(ttl: object) -> int:

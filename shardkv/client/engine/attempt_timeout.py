@@ -13,14 +13,14 @@ SLOW_LINK_BYTES: Final = 64 * KIB
 """The throughput of the slowest link that timeouts allow for, in bytes per second."""
 TRANSFER_SECONDS_MAX: Final = FRAME_BYTES_MAX / SLOW_LINK_BYTES
 """The time that the largest response takes on such a link."""
-_EXPIRED: Final = 0.9
+_TIMED_OUT_FRACTION: Final = 0.9
 """An attempt that failed after this fraction of its timeout has timed out. Timers fire early."""
 
 
 def next_timeout(timeout: float, elapsed: float, initial: float) -> float:
     """Return the timeout for the retry of an attempt that failed after `elapsed` seconds."""
     limit = initial + TRANSFER_SECONDS_MAX
-    return min(2 * timeout, limit) if elapsed >= _EXPIRED * timeout else timeout
+    return min(2 * timeout, limit) if elapsed >= _TIMED_OUT_FRACTION * timeout else timeout
 
 
 class AttemptTimeout:
@@ -33,10 +33,10 @@ class AttemptTimeout:
     def __init__(self, initial: float) -> None:
         self.seconds = self._initial = initial
 
-    def answered(self, elapsed: float) -> None:
+    def record_response(self, elapsed: float) -> None:
         """Record a response, and allow twice as long for the next one."""
         self.seconds = min(max(self._initial, 2 * elapsed), self._initial + TRANSFER_SECONDS_MAX)
 
-    def failed(self, elapsed: float) -> None:
+    def record_failure(self, elapsed: float) -> None:
         """Record an attempt without a response."""
         self.seconds = next_timeout(self.seconds, elapsed, self._initial)

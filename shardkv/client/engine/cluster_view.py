@@ -44,11 +44,11 @@ class Controller(Protocol):
 class Subscriber(NamedTuple):
     """A request engine that routes by a `ClusterView`."""
 
-    waiting: Sized
+    in_flight: Sized
     """The engine's operations in flight. Refreshing stops while no subscriber has any."""
-    changed: Callable[[View, bool], None]
+    on_view: Callable[[View, bool], None]
     """Called with each accepted view, and with whether its configuration is new."""
-    denied: Callable[[ShardKVError], None]
+    on_denied: Callable[[ShardKVError], None]
     """Called with the reason when the cluster rejects this client permanently."""
 
 
@@ -80,9 +80,11 @@ class ClusterView:
         self._rng = rng
         self._subscribers: list[Subscriber] = []
         self._loop = asyncio.get_running_loop()
-        self._diagnosis = Diagnosis(transport, nodes, self._is_lost) if nodes is not None else None
-        self._refreshing: asyncio.Task[None] | None = None
-        self._looking_around: asyncio.Task[None] | None = None
+        self._diagnosis = (
+            Diagnosis(transport, nodes, self._needs_first_view) if nodes is not None else None
+        )
+        self._refresh_task: asyncio.Task[None] | None = None
+        self._node_poll_task: asyncio.Task[None] | None = None
         self._lists_waiting = 0  # Listings that are waiting for a configuration.
         self._closed = False
 
@@ -91,13 +93,13 @@ class ClusterView:
         self._subscribers.append(subscriber)
 
     @property
-    def _waiting(self) -> bool:
-        return any(len(subscriber.waiting) for subscriber in self._subscribers)
+    def _has_waiters(self) -> bool:
+        return any(len(subscriber.in_flight) for subscriber in self._subscribers)
 
     def close(self) -> "list[asyncio.Task[None]]":
         """Stop refreshing, and return the cancelled tasks for the caller to await."""
         self._closed = True
-        tasks = [task for task in (self._refreshing, self._looking_around) if task is not None]
+        tasks = [task for task in (self._refresh_task, self._node_poll_task) if task is not None]
         for task in tasks:
             task.cancel()
         return tasks if self._diagnosis is None else tasks + self._diagnosis.close()
@@ -107,7 +109,7 @@ class ClusterView:
         """The current configuration, or None until the first one arrives."""
         return None if self.view is None else self.view.config
 
-    def adopt(self, view: View) -> None:
+    def apply_view(self, view: View) -> None:
         """Make all engines route by `view`, unless a newer view has overtaken it."""
         before = self.view
         if before is not None and (
@@ -121,7 +123,7 @@ class ClusterView:
         self.failure = ""
         is_new = before is None or view.config.number != before.config.number
         for subscriber in list(self._subscribers):  # Rerouting may create another engine.
-            subscriber.changed(view, is_new)
+            subscriber.on_view(view, is_new)
 
     def members(self, gid: GroupId) -> tuple[Address, ...]:
         """Return the client addresses of a group's members in the current view."""
@@ -135,12 +137,12 @@ class ClusterView:
         if self._closed:
             return
         if self._diagnosis is not None:
-            self._diagnosis.suspect()
-        if self._refreshing is None:
-            self._refreshing = self._loop.create_task(self._learn())
-            self._refreshing.add_done_callback(self._learnt)
+            self._diagnosis.suspect_outage()
+        if self._refresh_task is None:
+            self._refresh_task = self._loop.create_task(self._fetch_view())
+            self._refresh_task.add_done_callback(self._on_refresh_done)
 
-    async def _learn(self) -> None:
+    async def _fetch_view(self) -> None:
         backoff = Backoff(self._rng)
         while True:
             try:
@@ -148,17 +150,17 @@ class ClusterView:
             except ShardCtrlerError as error:  # The operations' deadlines limit the retries.
                 self.failure = f"controller: {error}"
                 log.debug("failed to fetch the configuration from the controller: %s", error)
-                if denied := self._denial(error):
+                if denied := self._permanent_error(error):
                     for subscriber in list(self._subscribers):
-                        subscriber.denied(denied)
+                        subscriber.on_denied(denied)
             else:
-                self.adopt(view)
+                self.apply_view(view)
                 return
-            if not self._waiting:
+            if not self._has_waiters:
                 return  # No operation is waiting any longer.
             await asyncio.sleep(backoff.next())
 
-    def _denial(self, error: ShardCtrlerError) -> ShardKVError | None:
+    def _permanent_error(self, error: ShardCtrlerError) -> ShardKVError | None:
         """Return the error to raise if retrying cannot help, and None otherwise."""
         if isinstance(error, Rejected):
             return IncompatibleCluster(str(error))
@@ -166,27 +168,27 @@ class ClusterView:
         is_final = isinstance(error, ControllerRefused) and self.view is None
         return parse_denial(str(error)) if is_final else None
 
-    def _learnt(self, task: "asyncio.Task[None]") -> None:
-        self._refreshing = None
+    def _on_refresh_done(self, task: "asyncio.Task[None]") -> None:
+        self._refresh_task = None
         if not task.cancelled() and (error := task.exception()) is not None:
             raise error  # This is a bug, so let the loop's exception handler report it.
-        if self.view is None and self._waiting:
+        if self.view is None and self._has_waiters:
             self.refresh()  # An operation arrived after the task's last check.
 
-    def look_around(self) -> None:
+    def refresh_from_nodes(self) -> None:
         """Ask the nodes for a configuration for a stale read, in case the controller is down."""
-        if self._looking_around is None and self.nodes is not None and not self._closed:
-            self._looking_around = self._loop.create_task(self._ask_around(self.nodes))
+        if self._node_poll_task is None and self.nodes is not None and not self._closed:
+            self._node_poll_task = self._loop.create_task(self._poll_nodes(self.nodes))
 
-    async def _ask_around(self, nodes: Callable[[], Sequence[Address]]) -> None:
-        while self.view is None and self._waiting:
+    async def _poll_nodes(self, nodes: Callable[[], Sequence[Address]]) -> None:
+        while self.view is None and self._has_waiters:
             await asyncio.sleep(GRACE_SECONDS)
             view = await fetch_newest_view(self._transport, nodes())
             if view is not None:
-                self.adopt(view)
-        self._looking_around = None
+                self.apply_view(view)
+        self._node_poll_task = None
 
-    async def current(self, refresh: bool, stale: bool) -> View | None:
+    async def get_view(self, refresh: bool, stale: bool) -> View | None:
         """Return the view for routing a listing, fetching it if there is none or `refresh` is set.
 
         If `stale` is set, the initial view may come from any node.
@@ -201,25 +203,25 @@ class ClusterView:
         if stale and self.view is None and self.nodes is not None:
             view = await fetch_newest_view(self._transport, self.nodes())
             if view is not None:
-                self.adopt(view)
+                self.apply_view(view)
         if refresh or self.view is None:
             if self.view is None and self._diagnosis is not None:
-                self._diagnosis.suspect()
+                self._diagnosis.suspect_outage()
             self._lists_waiting += 1
             try:
                 async with asyncio.timeout(None if self.view is None else REFRESH_SECONDS):
-                    self.adopt(await self.controller.newest())
+                    self.apply_view(await self.controller.newest())
             except TimeoutError:
                 self.failure = "controller: request timed out"
             except ShardCtrlerError as error:  # The caller retries until its deadline.
                 self.failure = f"controller: {error}"
-                if denied := self._denial(error):
+                if denied := self._permanent_error(error):
                     raise denied from None
             finally:
                 self._lists_waiting -= 1
         return self.view
 
-    async def known_routing(self, seconds: float) -> Routing:
+    async def get_routing(self, seconds: float) -> Routing:
         """Return the key-to-shard routing, fetching the configuration first if necessary.
 
         Raises:
@@ -229,10 +231,10 @@ class ClusterView:
         try:
             async with asyncio.timeout(seconds):
                 while self.routing is None:
-                    if await self.current(refresh=False, stale=False) is None:
+                    if await self.get_view(refresh=False, stale=False) is None:
                         await asyncio.sleep(backoff.next())
         except TimeoutError:
-            if outage := self.outage(CONTROLLER):
+            if outage := self.describe_outage(CONTROLLER):
                 raise unavailable(outage) from None
             failure = f" ({self.failure})" if self.failure else ""
             raise Unavailable(
@@ -245,23 +247,23 @@ class ClusterView:
     @property
     def last_failure(self) -> str:
         """The reason why there is no configuration yet."""
-        turned_away: str = getattr(self.controller, "turned_away", "")
-        return self.failure or turned_away or "no configuration yet"
+        last_overload: str = getattr(self.controller, "last_overload", "")
+        return self.failure or last_overload or "no configuration yet"
 
-    def outage(self, gid: GroupId) -> str:
+    def describe_outage(self, gid: GroupId) -> str:
         """Describe a group's unavailable nodes and what to do, or return "" if none are known."""
-        return "" if self._diagnosis is None else self._diagnosis.why(gid)
+        return "" if self._diagnosis is None else self._diagnosis.outage_reason(gid)
 
-    def outage_of_any(self) -> str:
+    def describe_any_outage(self) -> str:
         """Return `outage` for all groups, and schedule a new diagnosis. Used by listings."""
         if self._diagnosis is None:
             return ""
-        self._diagnosis.suspect()
-        return self._diagnosis.why()
+        self._diagnosis.suspect_outage()
+        return self._diagnosis.outage_reason()
 
-    def _is_lost(self) -> bool:
+    def _needs_first_view(self) -> bool:
         """Return whether any operation is waiting for the first configuration."""
-        return self.view is None and bool(self._waiting or self._lists_waiting)
+        return self.view is None and bool(self._has_waiters or self._lists_waiting)
 
 
 def members_of(view: View, gid: GroupId) -> tuple[Address, ...]:

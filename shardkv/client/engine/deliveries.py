@@ -1,8 +1,8 @@
 """Retries hinted writes until the group responds, across process restarts if necessary.
 
 An ordinary write gives up at its timeout and discards its sequence number. A delivery has no
-deadline, and its `note` callback lets the owner persist the deduplication ID before the first send.
-After a crash the owner resends with the same ID, and the group returns the original result.
+deadline, and its `persist_id` callback lets the owner persist the deduplication ID before the first
+send. After a crash the owner resends with the same ID, and the group returns the original result.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from shardkv.protocol.hinted_handoff import Conflict
 from shardkv.protocol.kv import Get, Result
 from shardkv.types import Answer, Code, SessionId, Version
 
-Note = Callable[[SessionId, int], "asyncio.Future[None]"]
+PersistId = Callable[[SessionId, int], "asyncio.Future[None]"]
 """Persists a write's session ID and sequence number. The future resolves when they are durable."""
 
 
@@ -42,10 +42,10 @@ class Delivery(Pending):
     Attributes:
         base: The state that the write may replace, or None for any state.
         is_plain: Whether it is sent as an ordinary conditional write, which every group accepts.
-        note: Persists its deduplication ID, or None while the owner does not need that.
+        persist_id: Persists its deduplication ID, or None while the owner does not need that.
     """
 
-    __slots__ = ("_noted", "base", "is_plain", "note", "stamp")
+    __slots__ = ("_persisted_id", "base", "is_plain", "persist_id", "stamp")
 
     def __init__(
         self,
@@ -59,43 +59,43 @@ class Delivery(Pending):
         op = Op.DELETE if value is None else Op.PUT
         super().__init__(future, key, op, value or b"", None if base is None else base.version)
         self.base, self.stamp, self.is_plain = base, stamp, is_plain
-        self.note: Note | None = None
-        self._noted = (SessionId(0), 0)
+        self.persist_id: PersistId | None = None
+        self._persisted_id = (SessionId(0), 0)
 
-    def wire(self) -> Get | bytes:
+    def to_wire(self) -> Get | bytes:
         if self.is_plain:
-            return super().wire()
+            return super().to_wire()
         session, key = self.session, self.key
         assert session is not None and key is not None, "a write must have a sequence number"
         value = None if self.op is Op.DELETE else self.value
         number = (self.shard, session.number, self.seq, session.floor)
         return encode(HintedWrite(*number, key, value, self.base, self.stamp))
 
-    def outcome(self, answer: Answer) -> Base:
-        state = _state_in(answer)
+    def parse_result(self, answer: Answer) -> Base:
+        state = _parse_base(answer)
         if state.position or self.base is None:
             return state
         return Base(Version(0), self.base.position)  # A plain delete removed the base's version.
 
     @property
-    def number(self) -> tuple[SessionId, int]:
+    def dedup_id(self) -> tuple[SessionId, int]:
         """The deduplication ID: the session ID and sequence number."""
         assert self.session is not None, "the delivery has no sequence number yet"
         return self.session.number, self.seq
 
     @property
-    def has_to_be_noted(self) -> bool:
+    def has_unsaved_id(self) -> bool:
         session = self.session
         return (
-            self.note is not None
+            self.persist_id is not None
             and session is not None
-            and self._noted != (session.number, self.seq)
+            and self._persisted_id != (session.number, self.seq)
         )
 
-    def noted(self) -> None:
+    def mark_id_saved(self) -> None:
         """Record that the owner has persisted the current deduplication ID."""
         assert self.session is not None, "the delivery has no sequence number yet"
-        self._noted = (self.session.number, self.seq)
+        self._persisted_id = (self.session.number, self.seq)
 
     def resume(self, session: SessionId, seq: int, now: float) -> None:
         """Reuse the deduplication ID under which an earlier process may have sent this write.
@@ -103,25 +103,25 @@ class Delivery(Pending):
         The write is sent with the lowest possible floor, so it does not let the group discard any
         result. The group's own floor, which never decreases, applies instead.
         """
-        self._go_on(Session(session, now, SESSION_WINDOW), seq)
+        self._reuse_id(Session(session, now, SESSION_WINDOW), seq)
 
-    def follow(self, before: "Delivery") -> None:
+    def reuse_id_of(self, before: "Delivery") -> None:
         """Reuse the deduplication ID of an earlier delivery of the same write in this process."""
         assert before.session is not None, "the earlier delivery must have been sent"
-        self._go_on(before.session, before.seq)
+        self._reuse_id(before.session, before.seq)
 
-    def _go_on(self, session: Session, seq: int) -> None:
+    def _reuse_id(self, session: Session, seq: int) -> None:
         self.session, self.seq = session, seq
-        self.doubtful = True
-        self.noted()
+        self.maybe_sent = True
+        self.mark_id_saved()
 
 
 class Deliveries(Operations):
     """The request engine for deliveries."""
 
-    def begin(self, delivery: Delivery) -> None:
+    def deliver(self, delivery: Delivery) -> None:
         """Send a delivery, and retry it until its future is resolved."""
-        self.expect_open()
+        self.check_open()
         self._track(delivery)
         # The owner may never read the result, because it can resume with the ID after a restart.
         delivery.future.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
@@ -131,7 +131,7 @@ class Deliveries(Operations):
         """Stop retrying a delivery, and fail its future with `Withdrawn`."""
         self._fail(delivery, Withdrawn())
 
-    def settle(self, delivery: Delivery) -> None:
+    def acknowledge(self, delivery: Delivery) -> None:
         """Let the group discard a delivery's result, once the owner has persisted its outcome.
 
         If the result were discarded earlier, a process that crashed in between could not recover
@@ -141,52 +141,56 @@ class Deliveries(Operations):
             delivery.session.release(delivery.seq)
             sessions = self._sessions[delivery.shard]
             if sessions.waiting and not self._closed:
-                self._sessions_changed(delivery.shard, sessions)
+                self._drain_session_waiters(delivery.shard, sessions)
 
-    def _forget(self, pending: Pending) -> None:
-        if not isinstance(pending, Delivery) or pending.note is None or pending.session is None:
-            super()._forget(pending)
+    def _release(self, pending: Pending) -> None:
+        if (
+            not isinstance(pending, Delivery)
+            or pending.persist_id is None
+            or pending.session is None
+        ):
+            super()._release(pending)
         elif pending in self._pending:
             self._untrack(pending)
 
     def _route(self, pending: Pending) -> None:
-        if isinstance(pending, Delivery) and self._known.routing is not None:
+        if isinstance(pending, Delivery) and self._cluster_view.routing is not None:
             assert pending.key is not None, "a write must have a key"
-            pending.shard = self._known.routing(pending.key)
+            pending.shard = self._cluster_view.routing(pending.key)
             self._sessions.setdefault(pending.shard, ShardSessions())
-            if pending.has_to_be_noted:
-                self._note(pending)
+            if pending.has_unsaved_id:
+                self._persist_id(pending)
                 return
         super()._route(pending)
 
-    def _number(self, write: Pending) -> bool:
-        if not super()._number(write):
+    def _assign_seq(self, write: Pending) -> bool:
+        if not super()._assign_seq(write):
             return False
-        if isinstance(write, Delivery) and write.has_to_be_noted:
-            self._note(write)
+        if isinstance(write, Delivery) and write.has_unsaved_id:
+            self._persist_id(write)
             return False
         return True
 
-    def _note(self, delivery: Delivery) -> None:
+    def _persist_id(self, delivery: Delivery) -> None:
         """Persist the deduplication ID, and then send the delivery."""
         session = delivery.session
-        assert delivery.note is not None and session is not None, (
+        assert delivery.persist_id is not None and session is not None, (
             "the delivery needs a callback and a sequence number"
         )
 
-        def go_on(saved: "asyncio.Future[None]") -> None:
+        def on_saved(saved: "asyncio.Future[None]") -> None:
             if saved.cancelled() or saved.exception() is not None or delivery.future.done():
                 return  # The disk failed and the process is exiting, or the engine was closed.
-            delivery.noted()
+            delivery.mark_id_saved()
             self._route(delivery)
 
-        delivery.note(session.number, delivery.seq).add_done_callback(go_on)
+        delivery.persist_id(session.number, delivery.seq).add_done_callback(on_saved)
 
-    def _not_done(self, gid: GroupId, pending: Pending, result: Result) -> None:
+    def _on_rejected(self, gid: GroupId, pending: Pending, result: Result) -> None:
         if not isinstance(pending, Delivery) or not isinstance(result, Answer):
-            super()._not_done(gid, pending, result)
+            super()._on_rejected(gid, pending, result)
         elif result.code is Code.VERSION_MISMATCH:
-            self._fail(pending, Conflict(_state_in(result)))
+            self._fail(pending, Conflict(_parse_base(result)))
         elif result.code is Code.SUPERSEDED:
             self._fail(pending, Superseded())
         elif result.code in (Code.SEQUENCE_REUSED, Code.SEQUENCE_STALE):
@@ -195,30 +199,28 @@ class Deliveries(Operations):
         elif result.code is Code.TOO_EARLY and not pending.is_plain:
             self._send_plain(pending)
         else:
-            super()._not_done(gid, pending, result)
+            super()._on_rejected(gid, pending, result)
 
-    def _refused(self, pending: Pending, message: str) -> None:
+    def _on_invalid(self, pending: Pending, message: str) -> None:
         if isinstance(pending, Delivery) and not pending.is_plain:
             self._send_plain(pending)  # A 0.3.0 node cannot decode the command.
         else:
-            super()._refused(pending, message)
+            super()._on_invalid(pending, message)
 
     def _send_plain(self, delivery: Delivery) -> None:
-        """Fall back for a group below feature level 5. The same ID lets only one form be
-        applied.
-        """
+        """Fall back for a group below feature level 5. The shared ID lets only one form apply."""
         delivery.is_plain = True
-        self._ask_again(delivery)
+        self._resend(delivery)
 
-    def _session_expired(self, write: Pending) -> None:
-        if isinstance(write, Delivery) and write.doubtful and write.session is not None:
-            self._sessions[write.shard].forget(write.session)
+    def _on_session_expired(self, write: Pending) -> None:
+        if isinstance(write, Delivery) and write.maybe_sent and write.session is not None:
+            self._sessions[write.shard].remove_session(write.session)
             self._fail(write, Forgotten())
             return
-        super()._session_expired(write)
+        super()._on_session_expired(write)
 
 
-def _state_in(answer: Answer) -> Base:
+def _parse_base(answer: Answer) -> Base:
     """Return the key's state from a response. That of a plain write may lack the horizon."""
     facts = answer.facts
     return Base(Version(facts[0]), facts[1] if len(facts) > 1 else 0)

@@ -19,7 +19,7 @@ from shardkv.types import Answer, Code
 
 
 def _ignore_leader(gid: GroupId, leader: Address) -> None:
-    """Do nothing. This is the default for `Network.led_by`."""
+    """Do nothing. This is the default for `Network.set_leader`."""
 
 
 def raise_if_final(error: Exception) -> None:
@@ -45,7 +45,7 @@ class Network(NamedTuple):
     leader: Callable[[GroupId], Address | None]
     outage: Callable[[], str] = str
     """Describes the unavailable nodes, or returns "". Called whenever no replica responded."""
-    led_by: Callable[[GroupId, Address], None] = _ignore_leader
+    set_leader: Callable[[GroupId, Address], None] = _ignore_leader
     """Tells the client which node leads a group, so that its next request avoids a hung node."""
 
 
@@ -53,7 +53,7 @@ class Route:
     """The routing state of one listing or watch: which group and member to ask about a shard.
 
     Args:
-        asks_leaders: Whether to prefer leaders. If false, any replica may respond.
+        prefer_leader: Whether to prefer leaders. If false, any replica may respond.
 
     Attributes:
         number: The number of the configuration used for routing.
@@ -61,27 +61,27 @@ class Route:
         failure: A description of the latest failure.
     """
 
-    def __init__(self, network: Network, *, asks_leaders: bool) -> None:
-        self.number = 0
+    def __init__(self, network: Network, *, prefer_leader: bool) -> None:
+        self.config_number = 0
         self.redirects = Redirects()
         self.failure = ""
         self._network = network
-        self._asks_leaders = asks_leaders
+        self._prefer_leader = prefer_leader
         self._leaders: dict[GroupId, Address] = {}  # Leaders learned through this route.
-        self._turns: dict[GroupId, int] = {}  # Round-robin position in each group.
+        self._round_robin: dict[GroupId, int] = {}  # Round-robin position in each group.
 
-    def adopt(self, view: View) -> None:
+    def apply_view(self, view: View) -> None:
         """Route by this view. A new configuration clears the redirects."""
-        if view.config.number != self.number:
-            self.number = view.config.number
+        if view.config.number != self.config_number:
+            self.config_number = view.config.number
             self.redirects.clear()
 
     def by_group(self, view: View, shards: Iterable[ShardId]) -> dict[GroupId, list[ShardId]]:
         """Adopt the view, and return the shards to ask each group about."""
-        self.adopt(view)
+        self.apply_view(view)
         groups: dict[GroupId, list[ShardId]] = {}
         for shard in shards:
-            groups.setdefault(self.redirects.group(view.config, shard), []).append(shard)
+            groups.setdefault(self.redirects.target_group(view.config, shard), []).append(shard)
         return groups
 
     def members(self, view: View, gid: GroupId, shards: Sequence[ShardId]) -> Sequence[Address]:
@@ -94,48 +94,50 @@ class Route:
         if not members:
             self.failure = f"no group serves shard {shards[0]}"
             for shard in shards:
-                self.redirects.forget(shard)
+                self.redirects.remove(shard)
         return members
 
-    def member(self, gid: GroupId, members: Sequence[Address]) -> Address:
+    def pick_member(self, gid: GroupId, members: Sequence[Address]) -> Address:
         """Return the leader if it is known and responsive, or else the next member in turn."""
         leader = self._leaders.get(gid)
-        if leader is None and self._asks_leaders and gid not in self._turns:
+        if leader is None and self._prefer_leader and gid not in self._round_robin:
             leader = self._network.leader(gid)
         if leader is not None and leader in members:
             return leader
-        if gid not in self._turns:
-            self._turns[gid] = self._network.rng.randrange(len(members))
-        return members[self._turns[gid] % len(members)]
+        if gid not in self._round_robin:
+            self._round_robin[gid] = self._network.rng.randrange(len(members))
+        return members[self._round_robin[gid] % len(members)]
 
-    def led_by(self, gid: GroupId, leader: Address) -> None:
+    def set_leader(self, gid: GroupId, leader: Address) -> None:
         """Record the leader of a group."""
         self._leaders[gid] = leader
 
-    def turn(self, gid: GroupId) -> None:
+    def rotate_member(self, gid: GroupId) -> None:
         """Advance to the group's next replica."""
-        self._turns[gid] = self._turns.get(gid, 0) + 1
+        self._round_robin[gid] = self._round_robin.get(gid, 0) + 1
 
-    def member_failed(self, gid: GroupId, to: Address, members: Sequence[Address]) -> bool:
+    def on_member_failed(self, gid: GroupId, to: Address, members: Sequence[Address]) -> bool:
         """Advance past a member that failed, and return whether all members have been tried."""
         self._leaders.pop(gid, None)
-        if gid not in self._turns and to in members:
-            self._turns[gid] = members.index(to)
-        self.turn(gid)
-        return self._turns[gid] % len(members) == 0
+        if gid not in self._round_robin and to in members:
+            self._round_robin[gid] = members.index(to)
+        self.rotate_member(gid)
+        return self._round_robin[gid] % len(members) == 0
 
-    def group_unresponsive(self, view: View, gid: GroupId, shards: Iterable[ShardId]) -> None:
+    def on_group_unresponsive(self, view: View, gid: GroupId, shards: Iterable[ShardId]) -> None:
         """Switch these shards between owner and previous owner because `gid` is unresponsive."""
         for shard in shards:
             if self._network.members(view, view.config.previous[shard]):
-                self.redirects.group_unresponsive(view.config, shard, gid)
+                self.redirects.on_group_unresponsive(view.config, shard, gid)
 
-    def elsewhere(self, view: View, gid: GroupId, shard: ShardId, answer: Answer) -> RetryAction:
+    def follow_redirect(
+        self, view: View, gid: GroupId, shard: ShardId, answer: Answer
+    ) -> RetryAction:
         """Follow a response that says the group does not serve the shard (see `redirects.py`)."""
         self.failure = f"group {gid} returned {answer.code.name} for shard {shard}"
         if answer.code is Code.NOT_READY:
             number, source = answer.facts
-            return self.redirects.not_ready(view.config, shard, gid, number, GroupId(source))
+            return self.redirects.on_not_ready(view.config, shard, gid, number, GroupId(source))
         if answer.code is Code.WRONG_GROUP:
-            return self.redirects.wrong_group(view.config, shard, gid, answer.facts)
-        return RetryAction.PAUSE
+            return self.redirects.on_wrong_group(view.config, shard, gid, answer.facts)
+        return RetryAction.BACK_OFF

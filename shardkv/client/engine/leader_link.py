@@ -18,7 +18,7 @@ from shardkv.client.engine.attempt_timeout import (
     SLOW_LINK_BYTES,
     TRANSFER_SECONDS_MAX,
 )
-from shardkv.client.engine.link import EAGER_OPERATIONS, FRAME_HEAD_BYTES, Link, Router
+from shardkv.client.engine.link import EAGER_OPERATIONS, FRAME_HEAD_BYTES, Link, LinkCallbacks
 from shardkv.client.engine.operation import Pending
 from shardkv.errors import OF_A_TRANSACTION, OF_AN_OPERATION, InvalidArgument
 from shardkv.limits import FRAME_BYTES_MAX, KIB, RETRY_SECONDS
@@ -65,7 +65,7 @@ DISK_FULL_WAIT_SECONDS: Final = 3.0
 """How long a write waits for leadership to move off a full disk before it fails."""
 FRAMES_MAX: Final = 8
 """Maximum number of frames that one link has in flight."""
-CROWDED_FRAMES_MAX: Final = 2
+LARGE_REPLY_FRAMES_MAX: Final = 2
 """The limit on frames in flight when values are so large that a reply holds only a few.
 
 This keeps both ends busy while staying far below a connection's byte limit.
@@ -87,9 +87,9 @@ backoff from the start would cause most of the outage.
 """
 _ANSWERED: Final = Status.ANSWERED  # Enum lookups are slow.
 _REDIRECTS_MAX: Final = 3
-_DEFINITE: Final = frozenset({"RESOURCE_EXHAUSTED", "UNAVAILABLE", "FAILED_PRECONDITION"})
+_NOT_APPLIED: Final = frozenset({"RESOURCE_EXHAUSTED", "UNAVAILABLE", "FAILED_PRECONDITION"})
 """Status codes that guarantee that the request had no effect. INTERNAL does not."""
-_SHOWN: Final = frozenset({Code.OK, *OF_AN_OPERATION, *OF_A_TRANSACTION})
+_STATE_REVEALING: Final = frozenset({Code.OK, *OF_AN_OPERATION, *OF_A_TRANSACTION})
 """Response codes that reveal a key's state, even if only through the reason for a rejection."""
 
 
@@ -118,7 +118,7 @@ class LeaderLink(Link[Pending]):
         gid: GroupId,
         transport: Transport,
         rng: Random,
-        router: Router,
+        router: LinkCallbacks,
         contexts: Mapping[Pending, str],
         method: str = KV,
     ) -> None:
@@ -126,19 +126,20 @@ class LeaderLink(Link[Pending]):
         self.method = method
         self._contexts = contexts
         self._leader: Address | None = None
-        self._turn = 0  # Round-robin position while the leader is unknown.
+        self._round_robin = 0  # Round-robin position while the leader is unknown.
         self._redirects = 0
         self._rng = rng
         self._quick_retries = 0  # Counted since the leader last responded.
         self._attempt_timeout = CALL_SECONDS
         self._seconds_per_byte = 0.0  # Measured with the last large frame.
-        self._responded = False  # Whether any member has responded since the last timeout.
-        self._fit = FRAME_OPERATIONS  # Operations per frame whose values fit in one reply.
+        # Whether any member has responded since the last timeout.
+        self._responded_since_timeout = False
+        self._batch_limit = FRAME_OPERATIONS  # Operations per frame whose values fit in one reply.
         self._frames = 0
         self._gathered = 0  # The queue's length when `_is_gathering` last saw it grow.
         self._gather_iterations = 0
-        self._room = PAYLOAD_BYTES_MAX
-        self._held_back = 0  # The number of batches that wait for free disk space.
+        self._payload_limit = PAYLOAD_BYTES_MAX
+        self._disk_full_batches = 0  # The number of batches that wait for free disk space.
 
     @property
     def leader(self) -> Address | None:
@@ -152,34 +153,34 @@ class LeaderLink(Link[Pending]):
 
     def ready_leader(self) -> Address | None:
         """Return the leader, or None if it is unknown or the link is backing off."""
-        return self._leader if self._pause is None else None
+        return self._leader if self._backoff_timer is None else None
 
-    def led_by(self, leader: Address) -> None:
+    def set_leader(self, leader: Address) -> None:
         """Send the next frames to this node, which another request found to be the leader."""
         self._leader = leader
 
-    def members_are(self, members: Sequence[Address], config_number: int) -> None:
+    def set_members(self, members: Sequence[Address], config_number: int) -> None:
         """Update the client addresses of the group's members from the latest configuration."""
         self.config_number = config_number
         if tuple(members) != self._members:
             self._members = tuple(members)
-            self._turn = 0
+            self._round_robin = 0
             if self._leader not in self._members:
                 self._leader = None
-        self._kick()
+        self._schedule_flush()
 
     # Batching
 
     def _flush(self) -> None:
         self._flushing = False
-        if self._queue and self._queue[-1].gathers and self._is_gathering():
-            self._kick()
+        if self._queue and self._queue[-1].expects_more and self._is_gathering():
+            self._schedule_flush()
             return
         self._gathered = self._gather_iterations = 0
-        while self._queue and self._may_send():
+        while self._queue and self._can_send():
             if batch := self._next_batch():
                 self._frames += 1
-                to = self._leader or self._members[self._turn % len(self._members)]
+                to = self._leader or self._members[self._round_robin % len(self._members)]
                 self._send(to, self._exchange(to, batch))
 
     def _is_gathering(self) -> bool:
@@ -196,30 +197,30 @@ class LeaderLink(Link[Pending]):
         self._gather_iterations += 1
         return self._gather_iterations <= GATHER_ITERATIONS_MAX
 
-    def _may_send(self) -> bool:
-        crowded = self._fit < FRAME_OPERATIONS
-        frames_max = CROWDED_FRAMES_MAX if crowded else FRAMES_MAX
-        if self._pause is not None or not self._members or self._frames >= frames_max:
+    def _can_send(self) -> bool:
+        large_replies = self._batch_limit < FRAME_OPERATIONS
+        frames_max = LARGE_REPLY_FRAMES_MAX if large_replies else FRAMES_MAX
+        if self._backoff_timer is not None or not self._members or self._frames >= frames_max:
             return False
-        return self._frames == 0 or crowded or self._may_pipeline()
+        return self._frames == 0 or large_replies or self._can_pipeline()
 
     def _next_batch(self) -> list[Pending]:
         batch: list[Pending] = []
-        room = self._room
-        while self._queue and len(batch) < self._fit:
+        bytes_left = self._payload_limit
+        while self._queue and len(batch) < self._batch_limit:
             pending = self._queue[0]
             if not pending.future.done():  # Skip operations that were abandoned while queued.
-                if batch and pending.size > room:
+                if batch and pending.size > bytes_left:
                     break
-                room -= pending.size
+                bytes_left -= pending.size
                 batch.append(pending)
             self._queue.popleft()
         return batch
 
-    def _frame_ended(self, to: Address) -> None:
+    def _on_frame_done(self, to: Address) -> None:
         self._frames -= 1
 
-    def _send_apart(self, to: Address, batch: list[Pending]) -> None:
+    def _send_batch(self, to: Address, batch: list[Pending]) -> None:
         self._frames += 1
         # Subclasses extend `_exchange` only to account for batches that came from `_next_batch`.
         self._send(to, LeaderLink._exchange(self, to, batch))
@@ -234,16 +235,16 @@ class LeaderLink(Link[Pending]):
         if not batch:
             return
         try:
-            operations = [pending.wire() for pending in batch]
+            operations = [pending.to_wire() for pending in batch]
         except (InvalidArgument, OverflowError, TypeError, ValueError) as unencodable:
-            self._isolate(to, batch, f"the request cannot be encoded: {unencodable}")
+            self._bisect_invalid(to, batch, f"the request cannot be encoded: {unencodable}")
             return
         frame = self.encode(batch, operations)
-        self._away += len(batch)
+        self._in_flight += len(batch)
         for pending in batch:
-            pending.sent += 1
+            pending.send_count += 1
             pending.in_flight = True
-        begun = self._loop.time()
+        started = self._loop.time()
         outcome: Reply | RpcError | BadFrame
         try:
             body = await self._call(to, frame, batch, self.reply_timeout(batch, len(frame)))
@@ -252,17 +253,17 @@ class LeaderLink(Link[Pending]):
             # A reference cycle would keep the stack frame alive.
             outcome = error.with_traceback(None)
         finally:
-            self._away -= len(batch)
+            self._in_flight -= len(batch)
             for pending in batch:
                 pending.in_flight = False
-        self.conclude(batch, Attempt(to, len(frame), outcome, self._loop.time() - begun))
+        self.handle_attempt(batch, Attempt(to, len(frame), outcome, self._loop.time() - started))
 
     # Any thread may call the next four methods, which change nothing in the link.
 
     def encode(self, batch: Sequence[Pending], operations: Sequence[Get | bytes]) -> bytes:
-        """Return the frame for a batch, given the `Pending.wire` of each operation."""
-        traces = traced(batch, self._contexts) if self._contexts else ()
-        marks = _wants_marks(batch)
+        """Return the frame for a batch, given the `Pending.to_wire` of each operation."""
+        traces = trace_parents(batch, self._contexts) if self._contexts else ()
+        marks = _has_read_session(batch)
         return encode_frame(self.gid, self.config_number, operations, marks=marks, traces=traces)
 
     def reply_timeout(self, batch: Sequence[Pending], frame_bytes: int) -> float:
@@ -277,72 +278,72 @@ class LeaderLink(Link[Pending]):
 
     def decode(self, batch: Sequence[Pending], body: bytes) -> Reply:
         """Decode the reply to a batch, or raise `BadFrame`."""
-        reply = decode_reply(body, self._marked(batch) if _wants_marks(batch) else None)
+        reply = decode_reply(body, self._epoch_count(batch) if _has_read_session(batch) else None)
         expected = len(batch) if reply.status is _ANSWERED else 0
         if len(reply.results) != expected:
             raise BadFrame(f"{len(reply.results)} results for {expected} operations")
         return reply
 
-    def note_marks(self, batch: Sequence[Pending], reply: Reply) -> None:
+    def update_read_sessions(self, batch: Sequence[Pending], reply: Reply) -> None:
         """Update the read sessions with the states that their operations read or wrote."""
         if reply.epochs:
-            self._note(batch, reply)
+            self._record_epochs(batch, reply)
 
-    def conclude(self, batch: list[Pending], attempt: Attempt) -> None:
+    def handle_attempt(self, batch: list[Pending], attempt: Attempt) -> None:
         """Act on the outcome of a frame, whether this link or a calling thread sent it."""
         to, outcome = attempt.to, attempt.outcome
         if isinstance(outcome, Reply):
-            self._heard = self._responded = True
+            self._any_responded = self._responded_since_timeout = True
             if attempt.frame_bytes >= LARGE_FRAME_BYTES:
                 self._seconds_per_byte = attempt.seconds / attempt.frame_bytes
             self._on_reply(to, batch, outcome, attempt.seconds)
         elif isinstance(outcome, Refused):
-            self._heard = True
+            self._any_responded = True
             self._on_refused(to, batch, outcome)
         else:
             self.failure = with_address(to, outcome)
             if not isinstance(outcome, Unreachable):
-                self._on_silence(batch, attempt.frame_bytes, attempt.seconds)
+                self._on_no_reply(batch, attempt.frame_bytes, attempt.seconds)
                 if attempt.seconds > CALL_SECONDS / 2:  # A slow node, not a dead process.
                     self._quick_retries = QUICK_RETRIES
-            self._again(batch)
-            self._next_member(to)
+            self._requeue(batch)
+            self._rotate_member(to)
 
     def resume(self, pending: Pending, attempt: Attempt) -> None:
         """Continue with an operation after a calling thread's attempt."""
-        self.conclude([pending], attempt)
-        self._kick()
+        self.handle_attempt([pending], attempt)
+        self._schedule_flush()
 
-    def _on_silence(self, batch: Sequence[Pending], frame_bytes: int, elapsed: float) -> None:
+    def _on_no_reply(self, batch: Sequence[Pending], frame_bytes: int, elapsed: float) -> None:
         """Handle a frame that may have been delivered and got no usable reply."""
         # Operations remember their own timeout, because any quick reply resets that of the link.
-        if self._responded or len(self._members) == 1:
+        if self._responded_since_timeout or len(self._members) == 1:
             limit = self._slow_link_timeout(batch, frame_bytes)
         else:
             limit = self._attempt_timeout_max(batch, frame_bytes)
-        self._responded = False
+        self._responded_since_timeout = False
         for pending in batch:
-            pending.doubtful = True
+            pending.maybe_sent = True
             if elapsed > CALL_SECONDS / 2:
                 pending.attempt_timeout = max(pending.attempt_timeout, min(2 * elapsed, limit))
         # Not the first consecutive timeout.
-        if self._reads(batch) and self._attempt_timeout > CALL_SECONDS:
-            self._fit = max(1, len(batch) // 2)
+        if self._has_reads(batch) and self._attempt_timeout > CALL_SECONDS:
+            self._batch_limit = max(1, len(batch) // 2)
         self._attempt_timeout = min(
             self._attempt_timeout * 2, self._attempt_timeout_max(batch, frame_bytes)
         )
-        self._room = max(PAYLOAD_BYTES_MIN, min(self._room, frame_bytes) // 2)
+        self._payload_limit = max(PAYLOAD_BYTES_MIN, min(self._payload_limit, frame_bytes) // 2)
 
     def _attempt_timeout_max(self, batch: Sequence[Pending], frame_bytes: int) -> float:
-        seconds = READ_SECONDS_MAX if self._reads(batch) else CALL_SECONDS_MAX
+        seconds = READ_SECONDS_MAX if self._has_reads(batch) else CALL_SECONDS_MAX
         return seconds + frame_bytes / SLOW_LINK_BYTES
 
     def _slow_link_timeout(self, batch: Sequence[Pending], frame_bytes: int) -> float:
         """Return the time that a frame and its reply may take on the slowest supported link."""
         seconds = self._attempt_timeout_max(batch, frame_bytes)
-        return seconds + TRANSFER_SECONDS_MAX if self._reads(batch) else seconds
+        return seconds + TRANSFER_SECONDS_MAX if self._has_reads(batch) else seconds
 
-    def _reads(self, batch: Sequence[Pending]) -> bool:
+    def _has_reads(self, batch: Sequence[Pending]) -> bool:
         """Return whether the batch contains reads, whose response may be large."""
         return any(pending.op is None for pending in batch)
 
@@ -351,156 +352,159 @@ class LeaderLink(Link[Pending]):
     ) -> bytes:
         return await self._transport.call(to, self.method, frame, timeout=timeout)
 
-    def _on_reply(self, to: Address, batch: list[Pending], reply: Reply, took: float) -> None:
+    def _on_reply(self, to: Address, batch: list[Pending], reply: Reply, latency: float) -> None:
         match reply.status:
             case Status.ANSWERED:
-                self._attempt_timeout = max(CALL_SECONDS, 2 * took)
-                self._answer_took(took)
-                self._room = min(2 * self._room, PAYLOAD_BYTES_MAX)
+                self._attempt_timeout = max(CALL_SECONDS, 2 * latency)
+                self._record_latency(latency)
+                self._payload_limit = min(2 * self._payload_limit, PAYLOAD_BYTES_MAX)
                 self._on_results(to, batch, reply)
             case Status.NOT_LEADER:
                 self.failure = f"{to}: not the leader of group {self.gid}"
-                self._again(batch)
-                self._redirect(to, reply.leader)
+                self._requeue(batch)
+                self._follow_leader_hint(to, reply.leader)
             case Status.NO_SUCH_GROUP:
                 self.failure = f"{to}: hosts no replica of group {self.gid}"
-                self._again(batch)
-                self._next_member(to)
+                self._requeue(batch)
+                self._rotate_member(to)
             case Status.BUSY:
                 self.failure = f"{to}: too many operations in flight"
-                self._again(batch)
-                self._wait(RETRY_SECONDS)
+                self._requeue(batch)
+                self._back_off(RETRY_SECONDS)
 
     def _on_results(self, to: Address, batch: list[Pending], reply: Reply) -> None:
-        again: list[Pending] = []
+        retry: list[Pending] = []
         # Retried separately, so that full disks do not delay other operations.
-        later: list[Pending] = []
+        disk_full: list[Pending] = []
         lost = busy = False
-        crowded = 0
-        self.note_marks(batch, reply)
+        overflow = 0
+        self.update_read_sessions(batch, reply)
         for pending, result in zip(batch, reply.results, strict=True):
             if not isinstance(result, FailureReason):
-                self._answered(self.gid, pending, result)
+                self._on_result(self.gid, pending, result)
                 continue
             if result is FailureReason.NO_ROOM:
-                pending.no_room_since = pending.no_room_since or self._loop.time()
-                if self._loop.time() - pending.no_room_since > DISK_FULL_WAIT_SECONDS:
-                    self._answered(self.gid, pending, result)
+                pending.disk_full_since = pending.disk_full_since or self._loop.time()
+                if self._loop.time() - pending.disk_full_since > DISK_FULL_WAIT_SECONDS:
+                    self._on_result(self.gid, pending, result)
                 else:
-                    later.append(pending)
+                    disk_full.append(pending)
                 continue
-            again.append(pending)
+            retry.append(pending)
             if result is FailureReason.UNKNOWN:
-                pending.doubtful = True
-            crowded += result is FailureReason.REPLY_FULL
+                pending.maybe_sent = True
+            overflow += result is FailureReason.REPLY_FULL
             lost = lost or result in (FailureReason.NOT_LEADER, FailureReason.UNKNOWN)
             busy = busy or result is FailureReason.BUSY
-        if later:
+        if disk_full:
             self.failure = f"{to}: the disks of group {self.gid} are full"
-            self._held_back += 1
-            self._loop.call_later(RETRY_SECONDS, self._put_back, later)
-        self._again(again)
-        self._note_room(len(batch), crowded)
+            self._disk_full_batches += 1
+            self._loop.call_later(RETRY_SECONDS, self._retry_disk_full, disk_full)
+        self._requeue(retry)
+        self._adapt_batch_limit(len(batch), overflow)
         if lost:
             self.failure = f"{to}: lost leadership of group {self.gid}"
-            self._redirect(to, reply.leader)
+            self._follow_leader_hint(to, reply.leader)
             return
         self._leader = to
         self._redirects = self._quick_retries = 0
         if busy:
             self.failure = f"{to}: group {self.gid} has too many uncommitted writes"
-            self._wait(RETRY_SECONDS)
+            self._back_off(RETRY_SECONDS)
         else:
             self._backoff.reset()
-            if not self._held_back:
+            if not self._disk_full_batches:
                 self._failure = ""
 
-    def _marked(self, batch: Sequence[Pending]) -> int:
+    def _epoch_count(self, batch: Sequence[Pending]) -> int:
         """Return the number of shard epochs that the reply to this batch contains."""
         return len(batch)
 
-    def _note(self, batch: Sequence[Pending], reply: Reply) -> None:
+    def _record_epochs(self, batch: Sequence[Pending], reply: Reply) -> None:
         for pending, result, epoch in zip(batch, reply.results, reply.epochs, strict=True):
-            if pending.marks is not None and reveals_state(result):
-                pending.marks.note(pending.shard, epoch, reply.applied)
+            if pending.read_session is not None and reveals_state(result):
+                pending.read_session.note(pending.shard, epoch, reply.applied)
 
-    def _put_back(self, batch: list[Pending]) -> None:
-        self._held_back -= 1
-        self._again(batch)
-        self._kick()
+    def _retry_disk_full(self, batch: list[Pending]) -> None:
+        self._disk_full_batches -= 1
+        self._requeue(batch)
+        self._schedule_flush()
 
-    def _note_room(self, operations: int, crowded: int) -> None:
-        """Adapt the batch size after `crowded` of a frame's operations did not fit in its reply.
+    def _adapt_batch_limit(self, operations: int, overflow: int) -> None:
+        """Adapt the batch size after `overflow` of a frame's operations did not fit in its reply.
 
         The link then requests only as many operations per frame as did fit, in a few concurrent
         frames, and grows the size again as replies fit.
         """
-        if crowded:
-            self._fit = max(1, operations - crowded)
-        elif operations >= self._fit:
-            self._fit = min(self._fit + self._fit // 4 + 1, FRAME_OPERATIONS)
+        if overflow:
+            self._batch_limit = max(1, operations - overflow)
+        elif operations >= self._batch_limit:
+            grown = self._batch_limit + self._batch_limit // 4 + 1
+            self._batch_limit = min(grown, FRAME_OPERATIONS)
 
     def _on_refused(self, to: Address, batch: list[Pending], refusal: Refused) -> None:
         if refusal.code == "INVALID_ARGUMENT":
-            self._isolate(to, batch, refusal.message)
+            self._bisect_invalid(to, batch, refusal.message)
             return
         if refusal.code == "UNIMPLEMENTED":
             for pending in batch:
-                self._router.refused(pending, refusal.message)
+                self._callbacks.on_invalid(pending, refusal.message)
             return
         if error := from_rpc_refusal(refusal):
             for pending in batch:
-                self._router.denied(pending, error)
+                self._callbacks.on_denied(pending, error)
             return
         self.failure = f"{to}: {refusal}"
-        if refusal.code not in _DEFINITE:
+        if refusal.code not in _NOT_APPLIED:
             for pending in batch:  # The handler failed, possibly after proposing the writes.
-                pending.doubtful = True
-        self._again(batch)
+                pending.maybe_sent = True
+        self._requeue(batch)
         if refusal.code == "RESOURCE_EXHAUSTED":
-            self._wait(RETRY_SECONDS)
+            self._back_off(RETRY_SECONDS)
         else:
-            self._next_member(to)
+            self._rotate_member(to)
 
     # Leader discovery and backoff
 
-    def _redirect(self, to: Address, leader: Leader | None) -> None:
+    def _follow_leader_hint(self, to: Address, leader: Leader | None) -> None:
         hint = Address(leader.address) if leader is not None and leader.address else None
         if hint is None or hint == to:
-            self._next_member(to)
+            self._rotate_member(to)
             return
         if self._leader in (None, to):
             self._leader = hint
         self._redirects += 1
         if self._redirects > _REDIRECTS_MAX:  # Two members may each name the other as leader.
             self._redirects = 0
-            self._wait()
+            self._back_off()
 
-    def _next_member(self, failed: Address) -> None:
+    def _rotate_member(self, failed: Address) -> None:
         members = self._members
         if self._leader == failed or (
-            self._leader is None and members and members[self._turn % len(members)] == failed
+            self._leader is None and members and members[self._round_robin % len(members)] == failed
         ):
             self._leader = None
             # Advance even if the leader failed: the member that named it may be stale.
-            self._turn += 1
-            if members and self._turn % len(members) == 0:
+            self._round_robin += 1
+            if members and self._round_robin % len(members) == 0:
                 self._report_failed_round()
         if self._quick_retries == QUICK_RETRIES:
-            self._wait()
-        elif self._pause is None:
+            self._back_off()
+        elif self._backoff_timer is None:
             self._quick_retries += 1
-            self._pause_for(self._rng.uniform(0, QUICK_RETRY_SECONDS))
+            self._start_backoff(self._rng.uniform(0, QUICK_RETRY_SECONDS))
 
 
-def _wants_marks(batch: Sequence[Pending]) -> bool:
+def _has_read_session(batch: Sequence[Pending]) -> bool:
     for pending in batch:  # noqa: SIM110 - `any` would cost a generator step for each operation
-        if pending.marks is not None:
+        if pending.read_session is not None:
             return True
     return False
 
 
-def traced(batch: Sequence[Pending], contexts: Mapping[Pending, str]) -> Sequence[tuple[int, str]]:
+def trace_parents(
+    batch: Sequence[Pending], contexts: Mapping[Pending, str]
+) -> Sequence[tuple[int, str]]:
     """Return the index and traceparent of each traced operation in a batch."""
     found = [(at, parent) for at, each in enumerate(batch) if (parent := contexts.get(each))]
     return found[:TRACES_MAX]
@@ -508,4 +512,6 @@ def traced(batch: Sequence[Pending], contexts: Mapping[Pending, str]) -> Sequenc
 
 def reveals_state(result: Result) -> bool:
     """Return whether a result reveals anything about the state that produced it."""
-    return isinstance(result, Row) or (isinstance(result, Answer) and result.code in _SHOWN)
+    return isinstance(result, Row) or (
+        isinstance(result, Answer) and result.code in _STATE_REVEALING
+    )

@@ -51,7 +51,7 @@ class LeaderMoved(Unknown):
         self.leader = leader
 
 
-class Target(NamedTuple):
+class PollTarget(NamedTuple):
     """The group that a poll waits for, and a key or prefix there that the client may watch."""
 
     gid: GroupId
@@ -60,7 +60,7 @@ class Target(NamedTuple):
     key: bytes
     whole: bool
 
-    def probe(self) -> bytes:
+    def encode_probe(self) -> bytes:
         # A request without a position returns immediately. Waiting 0 ms would add a read barrier.
         places = (WatchPosition((self.shard,), None),)
         return encode_feed_request(ChangeFeedRequest(self.gid, 0, 1, self.key, self.whole, places))
@@ -69,7 +69,7 @@ class Target(NamedTuple):
 class _Poll:
     __slots__ = ("moved", "target", "timeout")
 
-    def __init__(self, target: Target, timeout: asyncio.Timeout) -> None:
+    def __init__(self, target: PollTarget, timeout: asyncio.Timeout) -> None:
         self.target = target
         self.timeout = timeout
         self.moved: LeaderMoved | None = None
@@ -78,13 +78,13 @@ class _Poll:
 class _Node:
     """A node with open polls."""
 
-    __slots__ = ("address", "heard_at", "polls", "tasks", "timer")
+    __slots__ = ("address", "last_response_at", "polls", "tasks", "timer")
 
     timer: asyncio.TimerHandle
 
     def __init__(self, address: Address, now: float) -> None:
         self.address = address
-        self.heard_at = now
+        self.last_response_at = now
         self.polls: dict[_Poll, None] = {}
         self.tasks: dict[GroupId | None, asyncio.Task[None]] = {}
         """The running probe of each group, and the running ping under the key None."""
@@ -99,7 +99,7 @@ class LeaderMonitor:
         self._nodes: dict[Address, _Node] = {}
 
     async def poll(
-        self, to: Address, method: str, body: bytes, timeout: float, target: Target
+        self, to: Address, method: str, body: bytes, timeout: float, target: PollTarget
     ) -> bytes:
         """Call a group's leader.
 
@@ -112,7 +112,7 @@ class LeaderMonitor:
         node = self._nodes.get(to)
         if node is None:
             node = self._nodes[to] = _Node(to, self._loop.time())
-            node.timer = self._loop.call_later(IDLE_SECONDS, self._check, node)
+            node.timer = self._loop.call_later(IDLE_SECONDS, self._check_node, node)
         poll = _Poll(target, asyncio.timeout(None))
         try:
             async with poll.timeout:
@@ -124,14 +124,14 @@ class LeaderMonitor:
             raise poll.moved from None
         finally:
             node.polls.pop(poll, None)
-        node.heard_at = self._loop.time()
+        node.last_response_at = self._loop.time()
         return response
 
     def close(self) -> list[asyncio.Task[None]]:
         """Stop monitoring, and return the cancelled tasks for the caller to await."""
-        return [task for node in list(self._nodes.values()) for task in self._forget(node)]
+        return [task for node in list(self._nodes.values()) for task in self._remove_node(node)]
 
-    def _forget(self, node: _Node) -> list[asyncio.Task[None]]:
+    def _remove_node(self, node: _Node) -> list[asyncio.Task[None]]:
         del self._nodes[node.address]
         node.timer.cancel()
         tasks = list(node.tasks.values())
@@ -139,47 +139,49 @@ class LeaderMonitor:
             task.cancel()
         return tasks
 
-    def _check(self, node: _Node) -> None:
+    def _check_node(self, node: _Node) -> None:
         if not node.polls:
-            self._forget(node)
+            self._remove_node(node)
             return
-        delay = node.heard_at + IDLE_SECONDS - self._loop.time()
+        delay = node.last_response_at + IDLE_SECONDS - self._loop.time()
         if delay < _TIMER_SLACK_SECONDS:
             delay = PROBE_INTERVAL_SECONDS
             if None not in node.tasks:
-                self._start(node, None, self._ping(node, next(reversed(node.polls)).target))
+                self._start_task(node, None, self._ping(node, next(reversed(node.polls)).target))
             else:
                 for gid, target in {poll.target.gid: poll.target for poll in node.polls}.items():
                     if gid not in node.tasks:
-                        self._start(node, gid, self._find_leader(node, target))
-        node.timer = self._loop.call_later(delay, self._check, node)
+                        self._start_task(node, gid, self._find_leader(node, target))
+        node.timer = self._loop.call_later(delay, self._check_node, node)
 
-    def _start(self, node: _Node, gid: GroupId | None, work: Coroutine[Any, Any, None]) -> None:
+    def _start_task(
+        self, node: _Node, gid: GroupId | None, work: Coroutine[Any, Any, None]
+    ) -> None:
         task = node.tasks[gid] = start_background_task(
             work, "leader monitoring failed; an unresponsive leader may be detected late"
         )
         task.add_done_callback(lambda _: node.tasks.pop(gid))
 
-    async def _ping(self, node: _Node, target: Target) -> None:
+    async def _ping(self, node: _Node, target: PollTarget) -> None:
         try:
             await self._transport.call(
-                node.address, CHANGE_FEED, target.probe(), timeout=PING_TIMEOUT_SECONDS
+                node.address, CHANGE_FEED, target.encode_probe(), timeout=PING_TIMEOUT_SECONDS
             )
         except RpcError as error:
             if not isinstance(error, Refused):  # A refusal shows that the node is alive.
                 return
-        node.heard_at = self._loop.time()
+        node.last_response_at = self._loop.time()
 
-    async def _find_leader(self, node: _Node, target: Target) -> None:
+    async def _find_leader(self, node: _Node, target: PollTarget) -> None:
         others = [member for member in target.members if member != node.address]
         if not any(await asyncio.gather(*[self._probe(node, target, each) for each in others])):
             self._interrupt(node, target.gid, None)
 
-    async def _probe(self, node: _Node, target: Target, member: Address) -> bool:
+    async def _probe(self, node: _Node, target: PollTarget, member: Address) -> bool:
         """Ask a member for the group's leader. Return False if it is evidently not a member."""
         try:
             body = await self._transport.call(
-                member, CHANGE_FEED, target.probe(), timeout=PROBE_TIMEOUT_SECONDS
+                member, CHANGE_FEED, target.encode_probe(), timeout=PROBE_TIMEOUT_SECONDS
             )
             reply = decode_feed_reply(body)
         except (RpcError, BadFrame) as error:

@@ -45,20 +45,20 @@ FAILURE_MEMORY_SECONDS: Final = 10.0
 P = TypeVar("P", bound=Pending)
 
 
-class Router(NamedTuple):
+class LinkCallbacks(NamedTuple):
     """The callbacks through which links return operations to their `Operations` engine."""
 
-    answered: Callable[[GroupId, Pending, Result], None]
+    on_result: Callable[[GroupId, Pending, Result], None]
     """Called with the group's result."""
-    failed: Callable[[Pending, ShardKVError], None]
+    on_error: Callable[[Pending, ShardKVError], None]
     """Called when the operation cannot succeed."""
-    refused: Callable[[Pending, str], None]
+    on_invalid: Callable[[Pending, str], None]
     """Called with the reason when a server rejected the operation's frame as invalid."""
-    rerouted: Callable[[GroupId, Pending], bool]
+    try_reroute: Callable[[GroupId, Pending], bool]
     """Reroutes the operation if it now belongs to another group, and returns whether it did."""
-    denied: Callable[[Pending, NotAllowed], None]
+    on_denied: Callable[[Pending, NotAllowed], None]
     """Called when the client lacks permission for the operation, which no replica would grant."""
-    member_failed: Callable[[GroupId, bool], None]
+    on_round_failed: Callable[[GroupId, bool], None]
     """Called after every member has failed, because the membership may have changed.
 
     The second argument is whether any member responded.
@@ -73,28 +73,28 @@ class Link(Generic[P]):
         gid: GroupId,
         transport: Transport,
         rng: Random,
-        router: Router,
+        callbacks: LinkCallbacks,
     ) -> None:
         self.gid = gid
         self.config_number = 0  # The configuration that the client routes by.
         self._failure = ""
         self._failure_at = 0.0
         self._transport = transport
-        self._router = router
-        self._answered = router.answered  # Cached, because every operation calls it.
+        self._callbacks = callbacks
+        self._on_result = callbacks.on_result  # Cached, because every operation calls it.
         self._loop = asyncio.get_running_loop()
         self._backoff = Backoff(rng)
         self._members: tuple[Address, ...] = ()
-        self._heard = False  # Whether any member has responded since the last failed round.
+        self._any_responded = False  # Whether any member has responded since the last failed round.
         self._queue: deque[P] = deque()
         self._queued_max = QUEUED_MIN  # Queue length at which finished operations are purged.
         self._flushing = False
         self._last_sent = 0.0
-        self._away = 0  # Number of operations in flight.
+        self._in_flight = 0  # Number of operations in flight.
         # Delay after which a response no longer blocks the queue.
         self._late_seconds = LINGER_SECONDS
-        self._linger: asyncio.TimerHandle | None = None
-        self._pause: asyncio.TimerHandle | None = None
+        self._linger_timer: asyncio.TimerHandle | None = None
+        self._backoff_timer: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
 
     @property
@@ -109,7 +109,7 @@ class Link(Generic[P]):
         self._failure = text
         self._failure_at = self._loop.time()
 
-    def put(self, pending: P) -> None:
+    def enqueue(self, pending: P) -> None:
         """Queue an operation for sending."""
         self._queue.append(pending)
         if len(self._queue) > self._queued_max:
@@ -118,9 +118,9 @@ class Link(Generic[P]):
             self._queue = deque([each for each in self._queue if not each.future.done()])
             self._queued_max = 2 * len(self._queue) + QUEUED_MIN
         if not self._flushing:
-            self._kick()
+            self._schedule_flush()
 
-    def take_back(self) -> list[P]:
+    def drain_queue(self) -> list[P]:
         """Remove and return all queued operations that are not in flight, in order."""
         waiting = list(self._queue)
         self._queue.clear()
@@ -129,10 +129,10 @@ class Link(Generic[P]):
     def close(self) -> list["asyncio.Task[None]"]:
         """Stop sending, and return the cancelled tasks for the caller to await."""
         self._members = ()
-        for timer in (self._linger, self._pause):
+        for timer in (self._linger_timer, self._backoff_timer):
             if timer is not None:
                 timer.cancel()
-        self._linger = self._pause = None
+        self._linger_timer = self._backoff_timer = None
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -144,22 +144,22 @@ class Link(Generic[P]):
         """Send the frames that are due. Implementations must first set `_flushing` to False."""
         raise NotImplementedError
 
-    def _frame_ended(self, to: Address) -> None:
+    def _on_frame_done(self, to: Address) -> None:
         """Account for the end of a frame to this member, whatever its outcome."""
         raise NotImplementedError
 
-    def _kick(self) -> None:
+    def _schedule_flush(self) -> None:
         """Schedule one flush after this event loop iteration, to batch all of its operations."""
         if not self._flushing and self._queue:
             self._flushing = True
             self._loop.call_soon(self._flush)
 
-    def _may_pipeline(self) -> bool:
+    def _can_pipeline(self) -> bool:
         """Return whether a frame may be pipelined now. If not, schedule another check."""
-        many = max(EAGER_OPERATIONS, self._away)
+        many = max(EAGER_OPERATIONS, self._in_flight)
         return len(self._queue) >= many or self._is_due(self._late_seconds)
 
-    def _answer_took(self, seconds: float) -> None:
+    def _record_latency(self, seconds: float) -> None:
         self._late_seconds = min(max(LINGER_SECONDS, 2 * seconds), LATE_SECONDS_MAX)
 
     def _is_due(self, seconds: float) -> bool:
@@ -167,23 +167,23 @@ class Link(Generic[P]):
         due = self._last_sent + seconds
         if self._loop.time() > due - ROUNDING_SECONDS:
             return True
-        if self._linger is None:
-            self._linger = self._loop.call_at(due, self._on_linger)
+        if self._linger_timer is None:
+            self._linger_timer = self._loop.call_at(due, self._on_linger)
         return False
 
     def _on_linger(self) -> None:
-        self._linger = None
-        self._kick()
+        self._linger_timer = None
+        self._schedule_flush()
 
     def _send(self, to: Address, exchange: Coroutine[Any, Any, None]) -> None:
         self._last_sent = self._loop.time()
         task = self._loop.create_task(exchange)
         self._tasks[task] = None
-        task.add_done_callback(partial(self._ended, to))
+        task.add_done_callback(partial(self._on_task_done, to))
 
-    def _ended(self, to: Address, task: "asyncio.Task[None]") -> None:
+    def _on_task_done(self, to: Address, task: "asyncio.Task[None]") -> None:
         del self._tasks[task]
-        self._frame_ended(to)
+        self._on_frame_done(to)
         if task.cancelled():
             return  # The link or the event loop is closing, so a new task would never run.
         if (error := task.exception()) is not None:
@@ -193,20 +193,22 @@ class Link(Generic[P]):
             # clients do. One more loop iteration lets those that are already back join the next
             # frame. Otherwise they would settle into two groups that take turns, at twice the
             # number of replication rounds.
-            self._loop.call_soon(self._kick)
+            self._loop.call_soon(self._schedule_flush)
 
     # Retries
 
-    def _again(self, batch: Sequence[P]) -> None:
+    def _requeue(self, batch: Sequence[P]) -> None:
         """Requeue operations at the front, to be sent after this frame or the backoff ends."""
-        stay = [p for p in batch if not p.future.done() and not self._router.rerouted(self.gid, p)]
+        stay = [
+            p for p in batch if not p.future.done() and not self._callbacks.try_reroute(self.gid, p)
+        ]
         self._queue.extendleft(reversed(stay))
 
-    def _send_apart(self, to: Address, batch: list[P]) -> None:
+    def _send_batch(self, to: Address, batch: list[P]) -> None:
         """Send these operations now, in a frame of their own."""
         raise NotImplementedError
 
-    def _isolate(self, to: Address, batch: list[P], reason: str) -> None:
+    def _bisect_invalid(self, to: Address, batch: list[P], reason: str) -> None:
         """Handle a frame that was rejected as invalid, so that only the invalid operations fail.
 
         The rejection does not say which operation caused it, so the halves are sent separately
@@ -214,25 +216,25 @@ class Link(Generic[P]):
         write keeps its sequence number.
         """
         if len(batch) == 1:
-            self._router.refused(batch[0], reason)
+            self._callbacks.on_invalid(batch[0], reason)
             return
         middle = len(batch) // 2
-        self._send_apart(to, batch[:middle])
-        self._send_apart(to, batch[middle:])
+        self._send_batch(to, batch[:middle])
+        self._send_batch(to, batch[middle:])
 
     def _report_failed_round(self) -> None:
         """Notify the engine that every member has been tried without success."""
-        heard, self._heard = self._heard, False
-        self._router.member_failed(self.gid, heard)
+        responded, self._any_responded = self._any_responded, False
+        self._callbacks.on_round_failed(self.gid, responded)
 
-    def _wait(self, least: float = 0.0) -> None:
-        """Back off for `least` seconds plus the next backoff delay."""
-        self._pause_for(least + self._backoff.next())
+    def _back_off(self, minimum: float = 0.0) -> None:
+        """Back off for `minimum` seconds plus the next backoff delay."""
+        self._start_backoff(minimum + self._backoff.next())
 
-    def _pause_for(self, seconds: float) -> None:
-        if self._pause is None:
-            self._pause = self._loop.call_later(seconds, self._on_pause)
+    def _start_backoff(self, seconds: float) -> None:
+        if self._backoff_timer is None:
+            self._backoff_timer = self._loop.call_later(seconds, self._on_backoff_done)
 
-    def _on_pause(self) -> None:
-        self._pause = None
-        self._kick()
+    def _on_backoff_done(self) -> None:
+        self._backoff_timer = None
+        self._schedule_flush()

@@ -6,7 +6,7 @@ certain. This is what makes retries safe (RIFL, SOSP'15).
 
 The shard accepts a sequence number only within a window above the session's *floor*, the lowest
 number that the client still waits for. More concurrent writes need more sessions, and beyond
-`SESSIONS_A_SHARD_MAX` sessions they are queued.
+`SESSIONS_PER_SHARD_MAX` sessions they are queued.
 """
 
 import asyncio
@@ -35,18 +35,18 @@ class Pending:
 
     __slots__ = (
         "attempt_timeout",
-        "doubtful",
+        "disk_full_since",
+        "expects_more",
         "future",
-        "gathers",
         "if_version",
         "in_flight",
         "key",
-        "locks_met",
-        "marks",
-        "no_room_since",
+        "lock_conflicts",
+        "maybe_sent",
         "once",
         "op",
-        "sent",
+        "read_session",
+        "send_count",
         "seq",
         "session",
         "shard",
@@ -75,33 +75,33 @@ class Pending:
         # A write keeps these two across all retries, so it is applied at most once.
         self.session: Session | None = None
         self.seq = 0
-        self.marks: ReadSession | None = None  # The read session to update with the result.
+        self.read_session: ReadSession | None = None  # The read session to update with the result.
         # Whether it came from one of many sockets, so that others are likely to follow at once.
-        self.gathers = False
-        self.sent = 0  # Number of frames that have carried it.
+        self.expects_more = False
+        self.send_count = 0  # Number of frames that have carried it.
         self.in_flight = False  # Whether one of those frames is in flight.
         # Whether an attempt may have reached a log without the client learning its outcome.
-        self.doubtful = False
+        self.maybe_sent = False
         self.attempt_timeout = 0.0  # The least timeout of its next frame. Grows on a slow link.
-        self.no_room_since = 0.0  # When a full disk first rejected it, or 0.
-        self.locks_met = 0  # How often it found its key locked by a transaction.
+        self.disk_full_since = 0.0  # When a full disk first rejected it, or 0.
+        self.lock_conflicts = 0  # How often it found its key locked by a transaction.
         self.tick = 0  # The `Deadlines` tick at which it times out.
 
     @property
-    def unknown(self) -> bool:
+    def maybe_applied(self) -> bool:
         """Whether this is a write that may have been applied, or may still be."""
-        return self.op is not None and (self.doubtful or self.in_flight)
+        return self.op is not None and (self.maybe_sent or self.in_flight)
 
-    def place(self, routing: Routing) -> ShardId:
+    def locate_shard(self, routing: Routing) -> ShardId:
         """Return the shard of the operation's keys. Raise `NotOneShard` if they span several."""
         assert self.key is not None, "an operation without a key must already have a shard"
         return routing(self.key)
 
-    def outcome(self, answer: Answer) -> Any:
+    def parse_result(self, answer: Answer) -> Any:
         """Return the key's new version or, for a delete, that of its tombstone if it left one."""
         return Version(answer.facts[-1] if answer.facts else 0)
 
-    def wire(self) -> Get | bytes:
+    def to_wire(self) -> Get | bytes:
         """Return the wire form of the operation. A write carries its session's current floor."""
         if self.op is not None:
             assert self.session is not None and self.key is not None, (
@@ -142,17 +142,17 @@ class BatchPending(Pending):
             OPERATION_OVERHEAD_BYTES + len(write.key) + len(write.value) for write in writes
         )
 
-    def place(self, routing: Routing) -> ShardId:
+    def locate_shard(self, routing: Routing) -> ShardId:
         shard = routing(self.writes[0].key)
         for at, write in enumerate(self.writes):
             if (other := routing(write.key)) != shard:
                 raise NotOneShard(at, other, shard, ONE_SHARD_RULE)
         return shard
 
-    def outcome(self, answer: Answer) -> list[Version]:
+    def parse_result(self, answer: Answer) -> list[Version]:
         return [Version(fact) for fact in answer.facts]
 
-    def wire(self) -> bytes:
+    def to_wire(self) -> bytes:
         session = self.session
         assert session is not None, "a write must have a sequence number"
         return encode(
@@ -170,7 +170,7 @@ class Deadlines:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, expired: Callable[[Pending], None]) -> None:
         self._loop = loop
-        self._expired = expired
+        self._on_expired = expired
         self._ticks: dict[int, dict[Pending, None]] = {}  # Each bucket is in call order.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_tick = 0
@@ -208,7 +208,7 @@ class Deadlines:
         self._timer = None
         due = self._ticks.pop(self._timer_tick, {})
         for pending in list(due):
-            self._expired(pending)
+            self._on_expired(pending)
         if self._ticks:
             self._arm(min(self._ticks))
 
@@ -219,14 +219,14 @@ class Session:
     Attributes:
         floor: The lowest sequence number that the client still waits for, or the next number if
             there is none.
-        used: When the last number was allocated, in loop time.
+        last_used: When the last number was allocated, in loop time.
     """
 
-    __slots__ = ("_next", "_outstanding", "_window", "floor", "number", "used")
+    __slots__ = ("_next", "_outstanding", "_window", "floor", "last_used", "number")
 
     def __init__(self, number: SessionId, now: float, window: int) -> None:
         self.number = number
-        self.used = now
+        self.last_used = now
         self.floor = 1
         # Ascending, because numbers are allocated in order.
         self._outstanding: dict[int, None] = {}
@@ -234,18 +234,18 @@ class Session:
         self._window = window
 
     @property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether no sequence number is outstanding."""
         return not self._outstanding
 
-    def take(self, now: float) -> int | None:
+    def allocate_seq(self, now: float) -> int | None:
         """Allocate a sequence number, or return None if it would be outside the shard's window."""
         seq = self._next
         if seq >= self.floor + self._window:
             return None
         self._next = seq + 1
         self._outstanding[seq] = None
-        self.used = now
+        self.last_used = now
         return seq
 
     def release(self, seq: int) -> None:
@@ -255,13 +255,13 @@ class Session:
             self.floor = next(iter(self._outstanding), self._next)
 
 
-SESSIONS_A_SHARD_MAX: Final = 16
+SESSIONS_PER_SHARD_MAX: Final = 16
 """Maximum number of sessions per client and shard, which allows 1,024 writes in flight."""
 IDLE_SECONDS_MAX: Final = 600.0
 """A session that has been idle for this long is replaced, because the shard may have dropped it.
 
 A shard waits three times as long unless it is short of sessions. In that case a write may find its
-session expired, and is resent with a new ID (`Operations._session_expired`).
+session expired, and is resent with a new ID (`Operations._on_session_expired`).
 """
 LOAN_SECONDS_MAX: Final = 30.0
 """A session that a thread has not returned after this long counts as lost to an interrupt."""
@@ -276,7 +276,7 @@ class ShardSessions:
     """
 
     __slots__ = (
-        "_ended",
+        "_finished_waiters",
         "_lent",
         "_sessions",
         "_spare",
@@ -292,33 +292,33 @@ class ShardSessions:
         self._lent: Session | None = None  # Either spare or held by a thread.
         self._window = window
         self.waiting: deque[Pending] = deque()
-        self._ended = 0  # Waiting writes that have finished since the last purge.
+        self._finished_waiters = 0  # Waiting writes that have finished since the last purge.
         self.opening: Pending | None = None  # The OpenSession request in flight, if any.
         self.failure = ""  # Why the shard cannot open a session, for timeout errors.
 
-    def number(self, write: Pending, now: float) -> bool:
+    def assign_seq(self, write: Pending, now: float) -> bool:
         """Assign a session and sequence number to a write. Return False if all are full."""
         for session in self._sessions:
-            if now - session.used > IDLE_SECONDS_MAX and session.idle:
+            if now - session.last_used > IDLE_SECONDS_MAX and session.is_idle:
                 self._sessions.remove(session)
-                return self.number(write, now)
-            seq = session.take(now)
+                return self.assign_seq(write, now)
+            seq = session.allocate_seq(now)
             if seq is not None:
                 write.session, write.seq = session, seq
                 return True
         if (spare := self._pop_spare()) is None:
             return False
-        self.take_back(spare)
-        return self.number(write, now)
+        self.reclaim(spare)
+        return self.assign_seq(write, now)
 
     def lend(self, now: float) -> None:
         """Make an idle session available to `borrow`, unless one is lent already."""
         if self._spare or self.waiting:
             return
-        if self._lent is not None and now - self._lent.used < LOAN_SECONDS_MAX:
+        if self._lent is not None and now - self._lent.last_used < LOAN_SECONDS_MAX:
             return
         for session in self._sessions:
-            if session.idle:
+            if session.is_idle:
                 self._sessions.remove(session)
                 self._lent = session
                 self._spare.append(session)
@@ -332,9 +332,9 @@ class ShardSessions:
         """
         if self.waiting or (session := self._pop_spare()) is None:
             return False
-        if now - session.used > IDLE_SECONDS_MAX:
+        if now - session.last_used > IDLE_SECONDS_MAX:
             return False  # The shard may have dropped it.
-        seq = session.take(now)
+        seq = session.allocate_seq(now)
         assert seq is not None, "a spare session is idle"
         write.session, write.seq = session, seq
         return True
@@ -344,7 +344,7 @@ class ShardSessions:
         session.release(seq)
         self._spare.append(session)
 
-    def take_back(self, session: Session) -> None:
+    def reclaim(self, session: Session) -> None:
         """End the loan of a session that the caller holds, and return it to the event loop."""
         if session is self._lent:
             self._lent = None
@@ -360,37 +360,37 @@ class ShardSessions:
     def needs_session(self) -> bool:
         """Whether to open another session for the waiting writes."""
         return bool(
-            self.waiting and self.opening is None and len(self._sessions) < SESSIONS_A_SHARD_MAX
+            self.waiting and self.opening is None and len(self._sessions) < SESSIONS_PER_SHARD_MAX
         )
 
-    def given_up(self) -> None:
+    def on_waiter_finished(self) -> None:
         """Handle the end of a write that was waiting for a sequence number.
 
         The client stops requesting a session that no write waits for. Each request costs the group
         a log entry and a row, so retrying after the callers have left would keep a briefly
         overloaded group from recovering.
         """
-        self._ended += 1
-        if self._ended > len(self.waiting) // 2:  # This keeps the amortized cost constant.
+        self._finished_waiters += 1
+        if self._finished_waiters > len(self.waiting) // 2:  # Keeps the amortized cost constant.
             self.waiting = deque(write for write in self.waiting if not write.future.done())
-            self._ended = 0
-        self.stop_opening()
+            self._finished_waiters = 0
+        self.cancel_unneeded_open()
 
-    def stop_opening(self) -> None:
+    def cancel_unneeded_open(self) -> None:
         """Cancel the request for another session if no write waits for it."""
         if not self.waiting and self.opening is not None:
             self.opening.future.cancel()
             self.opening = None
 
-    def opened(self, number: SessionId, now: float) -> None:
+    def add_session(self, number: SessionId, now: float) -> None:
         self.failure = ""
         self._sessions.append(Session(number, now, self._window))
 
-    def forget(self, session: Session) -> None:
+    def remove_session(self, session: Session) -> None:
         """Remove a session that the shard has dropped."""
         if session in self._sessions:
             self._sessions.remove(session)
 
-    def forget_number(self, number: SessionId) -> None:
+    def remove_session_id(self, number: SessionId) -> None:
         """Remove the session with this ID, which the shard has dropped."""
         self._sessions = [session for session in self._sessions if session.number != number]

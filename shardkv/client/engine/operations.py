@@ -9,7 +9,7 @@ in flight.
 Concurrent operations are not ordered. An operation that starts after another has returned is
 ordered after it.
 
-**Request path.** `put()` creates a future and a `Pending`. The shard's session, which the first
+**Request path.** `Clerk.put` creates a future and a `Pending`. The shard's session, which the first
 write opens, assigns a sequence number. The group's link batches the operation into a frame, and the
 result resolves the future. There is one task per frame, not per operation.
 
@@ -42,11 +42,11 @@ from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId, View
 from shardkv.access.rules import parse_denial
-from shardkv.client.engine.arguments import invalid_timeout_error, seconds_of
+from shardkv.client.engine.arguments import check_seconds, invalid_timeout_error
 from shardkv.client.engine.cluster_view import ClusterView, Controller, Subscriber, members_of
 from shardkv.client.engine.group_calls import Network
 from shardkv.client.engine.leader_link import Attempt, LeaderLink
-from shardkv.client.engine.link import Router
+from shardkv.client.engine.link import LinkCallbacks
 from shardkv.client.engine.operation import NO_SHARD, Deadlines, Pending, ShardSessions
 from shardkv.client.engine.redirects import Redirects, RetryAction
 from shardkv.client.engine.replica_link import ReadPending, ReplicaLink, ReplicaLinks
@@ -139,48 +139,49 @@ class Operations:
         link: type[LeaderLink] = LeaderLink,
     ) -> None:
         self.method = method
-        self._link_kind = link
+        self._link_class = link
         self._transport = transport
         self._cluster = cluster
         self._rng = rng
         self._timeout = timeout
         self._loop = asyncio.get_running_loop()
         self._forks = forks.count()
-        self._deadlines = Deadlines(self._loop, self._expired)
+        self._deadlines = Deadlines(self._loop, self._on_deadline)
         self._pending: dict[Pending, None] = {}
         self._owns_view = shared is None
         if shared is None:
             shared = SharedState(ClusterView(transport, controller, nodes, rng, routing), tracer)
         self.shared = shared
-        self._known = shared.view
+        self._cluster_view = shared.view
         self._budget = shared.budget
         self._tracer = shared.tracer
         self._contexts = shared.contexts
-        self._known.subscribe(Subscriber(self._pending, self._view_changed, self._deny_all))
-        self._router = Router(
-            self._answered,
+        subscriber = Subscriber(self._pending, self._on_view_changed, self._deny_all)
+        self._cluster_view.subscribe(subscriber)
+        self._callbacks = LinkCallbacks(
+            self._on_result,
             self._fail,
-            self._refused,
-            self._rerouted,
-            self._denied,
-            self._all_members_failed,
+            self._on_invalid,
+            self._try_reroute,
+            self._on_denied,
+            self._on_round_failed,
         )
         self._links: dict[GroupId, LeaderLink] = {}
-        self._reads = ReplicaLinks(self._new_read_link, self._members)
+        self._replica_links = ReplicaLinks(self._new_read_link, self._members)
         self.network = Network(
             transport,
             rng,
-            self._current,
+            self._get_view,
             members_of,
             self._leader,
-            self._known.outage_of_any,
-            self._led_by,
+            self._cluster_view.describe_any_outage,
+            self._set_leader,
         )
         self._sessions: dict[ShardId, ShardSessions] = {}
         self._parked: dict[ShardId, _Parked] = {}
         self._redirects = Redirects()
         self._closed = False
-        self._ending: list[asyncio.Task[None]] = []  # Tasks that are still running after `stop`.
+        self._closing_tasks: list[asyncio.Task[None]] = []  # Still running after `stop`.
 
     def sibling_engine(
         self,
@@ -196,7 +197,7 @@ class Operations:
         """
         return kind(
             self._transport if transport is None else transport,
-            self._known.controller,
+            self._cluster_view.controller,
             rng=self._rng,
             timeout=self._timeout,
             cluster=self._cluster,
@@ -214,10 +215,10 @@ class Operations:
             self._give_up(pending, "the client was closed")
         self._deadlines.close()
         for link in self._links.values():
-            self._ending += link.close()
-        self._ending += self._reads.close()
+            self._closing_tasks += link.close()
+        self._closing_tasks += self._replica_links.close()
         if self._owns_view:
-            self._ending += self._known.close()
+            self._closing_tasks += self._cluster_view.close()
         for parked in self._parked.values():
             if parked.timer is not None:
                 parked.timer.cancel()
@@ -225,32 +226,32 @@ class Operations:
     async def close(self) -> None:
         """Stop, and wait for all tasks to finish."""
         self.stop()
-        await asyncio.gather(*self._ending, return_exceptions=True)
+        await asyncio.gather(*self._closing_tasks, return_exceptions=True)
 
     @property
     def config(self) -> ShardConfig | None:
         """The configuration used for routing, or None before the first operation."""
-        return self._known.config
+        return self._cluster_view.config
 
     def discover_nodes(self) -> None:
         """Start fetching the first configuration, which lists the nodes, unless it has arrived."""
-        if self._known.view is None:
-            self._known.refresh()
+        if self._cluster_view.view is None:
+            self._cluster_view.refresh()
 
-    def expect_open(self) -> None:
+    def check_open(self) -> None:
         """Raise `Closed` if the engine is closed, or `InvalidArgument` on the wrong event loop."""
         if self._closed:
-            raise self._over()
+            raise self._closed_error()
         if asyncio.get_running_loop() is not self._loop:
             raise self._wrong_loop_error()
 
-    def seconds(self, timeout: object) -> float:
+    def resolve_timeout(self, timeout: object) -> float:
         """Return the effective timeout for a call's `timeout` argument. Thread-safe.
 
         Raises:
             InvalidArgument: The timeout is not a number.
         """
-        seconds = self._timeout if timeout is None else seconds_of(timeout)
+        seconds = self._timeout if timeout is None else check_seconds(timeout)
         return min(seconds, TIMEOUT_SECONDS_MAX)
 
     # Operation lifecycle
@@ -260,30 +261,30 @@ class Operations:
         if self._tracer is not None and pending not in self._contexts:
             with self._tracer.span(pending, self._contexts):
                 return await self.run(pending, timeout)
-        future = self.ask(pending, timeout)
+        future = self.submit(pending, timeout)
         try:
             return await future
         except asyncio.CancelledError:
-            self._forget(pending)  # An abandoned write counts as acknowledged.
+            self._release(pending)  # An abandoned write counts as acknowledged.
             raise
 
-    def ask(self, pending: Pending, timeout: object) -> "asyncio.Future[Any]":
+    def submit(self, pending: Pending, timeout: object) -> "asyncio.Future[Any]":
         """Start an operation and return its future, which must not be cancelled.
 
         This serves callers that run many operations without a task for each. Errors that prevent
         sending are raised immediately.
         """
         if self._closed:
-            raise self._over()
+            raise self._closed_error()
         if asyncio.get_running_loop() is not self._loop:
             raise self._wrong_loop_error()
-        seconds = self._timeout if timeout is None else seconds_of(timeout)
+        seconds = self._timeout if timeout is None else check_seconds(timeout)
         if not seconds > 0:
             raise invalid_timeout_error(seconds)
         if seconds > TIMEOUT_SECONDS_MAX:
             seconds = TIMEOUT_SECONDS_MAX
-        if not self._budget.has_room(pending.size):
-            raise self._budget.overloaded()
+        if not self._budget.has_capacity(pending.size):
+            raise self._budget.overloaded_error()
         self._track(pending)
         self._deadlines.add(pending, self._loop.time() + seconds)
         self._route(pending)
@@ -302,39 +303,39 @@ class Operations:
 
     def _route(self, pending: Pending) -> None:
         """Pass the operation to the link of the group that should serve it, or park it."""
-        known = self._known
-        view = known.view
+        cluster = self._cluster_view
+        view = cluster.view
         if view is None:
-            self._park(pending, at_once=False)
-            known.refresh()
+            self._park(pending, with_timer=False)
+            cluster.refresh()
             if isinstance(pending, ReadPending) and pending.reading.is_stale:
-                known.look_around()
+                cluster.refresh_from_nodes()
             return
         if pending.shard == NO_SHARD:
-            assert known.routing is not None and pending.key is not None, (
+            assert cluster.routing is not None and pending.key is not None, (
                 "the routing is set with the first configuration"
             )
             try:
-                pending.shard = pending.place(known.routing)
+                pending.shard = pending.locate_shard(cluster.routing)
             except NotOneShard as error:
                 self._fail(pending, error)
                 return
-        if pending.op is not None and pending.session is None and not self._number(pending):
+        if pending.op is not None and pending.session is None and not self._assign_seq(pending):
             return
-        gid = self._redirects.group(view.config, pending.shard)
+        gid = self._redirects.target_group(view.config, pending.shard)
         if gid == NO_GROUP:
             self._park(pending)
         elif isinstance(pending, ReadPending):
-            self._reads.put(gid, pending)
+            self._replica_links.enqueue(gid, pending)
         else:
-            (self._links.get(gid) or self._new_link(gid)).put(pending)
+            (self._links.get(gid) or self._new_link(gid)).enqueue(pending)
 
-    def _number(self, write: Pending) -> bool:
+    def _assign_seq(self, write: Pending) -> bool:
         """Assign a sequence number to a write. Return False if it must wait for a session."""
         sessions = self._sessions.get(write.shard)
         if sessions is None:
             sessions = self._sessions[write.shard] = ShardSessions()
-        if not sessions.waiting and sessions.number(write, self._loop.time()):
+        if not sessions.waiting and sessions.assign_seq(write, self._loop.time()):
             return True
         sessions.waiting.append(write)
         self._open_session(write.shard, sessions)
@@ -348,13 +349,13 @@ class Operations:
         sessions.failure = ""
         self._route(opening)
 
-    def _sessions_changed(self, shard: ShardId, sessions: ShardSessions) -> None:
+    def _drain_session_waiters(self, shard: ShardId, sessions: ShardSessions) -> None:
         """Send waiting writes after a session was opened or a sequence number was released."""
         now = self._loop.time()
         while sessions.waiting:
             write = sessions.waiting[0]
             if not write.future.done():  # Skip writes that were abandoned while waiting.
-                if not sessions.number(write, now):
+                if not sessions.assign_seq(write, now):
                     self._open_session(shard, sessions)
                     return
                 self._route(write)
@@ -364,14 +365,14 @@ class Operations:
         future = pending.future
         if not future.done():
             future.set_result(value)
-            self._forget(pending)
+            self._release(pending)
 
     def _fail(self, pending: Pending, error: ShardKVError) -> None:
         if not pending.future.done():
             pending.future.set_exception(error)
-            self._forget(pending)
+            self._release(pending)
 
-    def _forget(self, pending: Pending) -> None:
+    def _release(self, pending: Pending) -> None:
         """Release a finished operation. Its sequence number now counts as acknowledged."""
         if pending not in self._pending:
             return
@@ -382,20 +383,20 @@ class Operations:
             session.release(pending.seq)
             sessions = self._sessions[pending.shard]
             if sessions.waiting and not self._closed:
-                self._sessions_changed(pending.shard, sessions)
+                self._drain_session_waiters(pending.shard, sessions)
         elif pending.op is not None and pending.shard in self._sessions:
-            self._sessions[pending.shard].given_up()
+            self._sessions[pending.shard].on_waiter_finished()
 
-    def _expired(self, pending: Pending) -> None:
+    def _on_deadline(self, pending: Pending) -> None:
         self._give_up(pending, "request timed out")
 
-    def _give_up(self, pending: Pending, why: str) -> None:
-        failure = self._failure(pending)
-        message = f"{why} ({failure})" if failure else why
-        outage = self.outage(pending)
-        if isinstance(pending, ReadPending) and pending.failure is not None:
-            self._fail(pending, pending.failure)
-        elif pending.unknown:
+    def _give_up(self, pending: Pending, reason: str) -> None:
+        failure = self._describe_failure(pending)
+        message = f"{reason} ({failure})" if failure else reason
+        outage = self.describe_outage(pending)
+        if isinstance(pending, ReadPending) and pending.stale_error is not None:
+            self._fail(pending, pending.stale_error)
+        elif pending.maybe_applied:
             text = f"the write may have been applied: {outage}" if outage else ""
             self._fail(
                 pending, OutcomeUnknown(text or f"{message}: the write may have been applied")
@@ -405,21 +406,22 @@ class Operations:
         else:
             self._fail(pending, Unavailable(f"{message}: nothing was done"))
 
-    def outage(self, pending: Pending) -> str:
+    def describe_outage(self, pending: Pending) -> str:
         """Describe the unavailable nodes of the operation's group, or return "" if unknown."""
         config = self.config
         if config is None or pending.shard == NO_SHARD:
-            return self._known.outage(CONTROLLER)
-        return self._known.outage(self._redirects.group(config, pending.shard))
+            return self._cluster_view.describe_outage(CONTROLLER)
+        gid = self._redirects.target_group(config, pending.shard)
+        return self._cluster_view.describe_outage(gid)
 
-    def _failure(self, pending: Pending) -> str:
+    def _describe_failure(self, pending: Pending) -> str:
         """Describe the latest known obstacle to the operation, for its timeout error."""
-        if pending.locks_met:
+        if pending.lock_conflicts:
             return "a transaction has locked the key"
         config = self.config
         if config is None or pending.shard == NO_SHARD:
-            return self._known.last_failure
-        gid = self._redirects.group(config, pending.shard)
+            return self._cluster_view.last_failure
+        gid = self._redirects.target_group(config, pending.shard)
         if gid == NO_GROUP:
             return f"no group serves shard {pending.shard} in config {config.number}"
         sessions = self._sessions.get(pending.shard)
@@ -427,8 +429,8 @@ class Operations:
         if waits and sessions is not None and sessions.failure:
             return sessions.failure
         if isinstance(pending, ReadPending):
-            return self._reads.failure(gid) or self._known.failure
-        return self._links[gid].failure if gid in self._links else self._known.failure
+            return self._replica_links.failure(gid) or self._cluster_view.failure
+        return self._links[gid].failure if gid in self._links else self._cluster_view.failure
 
     # Lending to threads that make blocking calls (`calling_thread.py`)
 
@@ -441,13 +443,13 @@ class Operations:
         Returns:
             None if the engine is closed or overloaded, or knows no leader.
         """
-        view, routing = self._known.view, self._known.routing
+        view, routing = self._cluster_view.view, self._cluster_view.routing
         if view is None or routing is None or self._closed:
             return None
-        if self._budget.operations and not self._budget.has_room(pending.size):
+        if self._budget.operations and not self._budget.has_capacity(pending.size):
             return None
-        pending.shard = pending.place(routing)
-        link = self._links.get(self._redirects.group(view.config, pending.shard))
+        pending.shard = pending.locate_shard(routing)
+        link = self._links.get(self._redirects.target_group(view.config, pending.shard))
         if link is None or (leader := link.ready_leader()) is None:
             return None
         return link, leader
@@ -468,7 +470,7 @@ class Operations:
     def resume(
         self, pending: Pending, link: LeaderLink, attempt: Attempt, seconds: float
     ) -> "asyncio.Future[Any]":
-        """Take over an operation and its session after a calling thread's attempt. See `ask`.
+        """Take over an operation and its session after a calling thread's attempt. See `submit`.
 
         The budget is not checked, because a write that may have been sent must not fail with
         `Overloaded`, which guarantees that it had no effect.
@@ -478,70 +480,70 @@ class Operations:
         """
         self._track(pending)
         if pending.session is not None:
-            self._sessions[pending.shard].take_back(pending.session)
+            self._sessions[pending.shard].reclaim(pending.session)
         if self._closed:
-            pending.doubtful = not isinstance(attempt.outcome, Unreachable)
+            pending.maybe_sent = not isinstance(attempt.outcome, Unreachable)
             self._give_up(pending, "the client was closed")
         elif seconds <= 0 and isinstance(attempt.outcome, Unknown):
             # The caller's timeout ended the wait, so do not treat the leader as failed.
-            pending.doubtful = True
-            self._expired(pending)
+            pending.maybe_sent = True
+            self._on_deadline(pending)
         else:
             self._deadlines.add(pending, self._loop.time() + seconds)
             link.resume(pending, attempt)
         return pending.future
 
     def abandon(self, pending: Pending) -> None:
-        """Abandon an operation of `ask` or `resume` whose caller was interrupted."""
+        """Abandon an operation of `submit` or `resume` whose caller was interrupted."""
         pending.future.cancel()
-        self._forget(pending)
+        self._release(pending)
 
-    def lend(self, ended: Pending) -> Address | None:
+    def lend_session(self, finished: Pending) -> Address | None:
         """Lend the session of a finished blocking call, and return its shard's leader."""
         config = self.config
-        if config is None or ended.shard == NO_SHARD or self._closed:
+        if config is None or finished.shard == NO_SHARD or self._closed:
             return None
-        if ended.op is not None and (sessions := self._sessions.get(ended.shard)) is not None:
+        if finished.op is not None and (sessions := self._sessions.get(finished.shard)) is not None:
             sessions.lend(self._loop.time())
-        return self._leader(self._redirects.group(config, ended.shard))
+        return self._leader(self._redirects.target_group(config, finished.shard))
 
     def _use_lent_session(self, shard: ShardId) -> None:
         """Give the lent session to the waiting writes, because the shard cannot open another."""
         sessions = self._sessions[shard]
-        self._sessions_changed(shard, sessions)
-        sessions.stop_opening()
+        self._drain_session_waiters(shard, sessions)
+        sessions.cancel_unneeded_open()
 
     # Handling responses
 
-    def _answered(self, gid: GroupId, pending: Pending, result: Result) -> None:
+    def _on_result(self, gid: GroupId, pending: Pending, result: Result) -> None:
         if isinstance(result, Answer) and result.code is _OK:
             if pending.key is None:
-                self._opened(pending, SessionId(result.facts[0]))
+                self._on_session_opened(pending, SessionId(result.facts[0]))
                 return
-            self._finish(pending, pending.outcome(result))
+            self._finish(pending, pending.parse_result(result))
         elif isinstance(result, Row):
             self._finish(pending, result)
         else:
-            self._not_done(gid, pending, result)
+            self._on_rejected(gid, pending, result)
             return
         if self._parked or self._redirects:
             self._unpark(pending.shard)
 
-    def _not_done(self, gid: GroupId, pending: Pending, result: Result) -> None:
+    def _on_rejected(self, gid: GroupId, pending: Pending, result: Result) -> None:
         """Handle a rejection by retrying, rerouting or failing the operation."""
         if result == LOCKED:
-            self._met_lock(pending)
+            self._on_key_locked(pending)
             return
         if result is FailureReason.NO_ROOM:
-            self._no_room(gid, pending)
+            self._on_disk_full(gid, pending)
             return
         if isinstance(result, Denied):
-            self._denied(pending, parse_denial(result.why))
+            self._on_denied(pending, parse_denial(result.reason))
             return
         assert isinstance(result, Answer), "the link retries all other failures itself"
         match result.code:
             case Code.WRONG_GROUP | Code.NOT_READY:
-                self._elsewhere(gid, pending, result)
+                self._follow_redirect(gid, pending, result)
             case Code.SESSIONS_FULL:
                 self._sessions[pending.shard].failure = str(
                     error_of(result, shard=pending.shard, group=gid)
@@ -551,7 +553,7 @@ class Operations:
             case Code.SEQUENCE_OVER_WINDOW:
                 self._park(pending)
             case Code.SESSION_EXPIRED:
-                self._session_expired(pending)
+                self._on_session_expired(pending)
             case Code.SEQUENCE_STALE:
                 # Only an abandoned write can fall below the floor, so no caller should be waiting.
                 self._fail(
@@ -560,11 +562,11 @@ class Operations:
                         "the write's sequence number was acknowledged before its result arrived"
                     ),
                 )
-            case Code.NAMES_FULL if pending.unknown:
+            case Code.NAMES_FULL if pending.maybe_applied:
                 self._fail(
                     pending, OutcomeUnknown("the shard has reached its limit of idempotency keys")
                 )
-            case Code.BAD_COMMAND if pending.unknown:
+            case Code.BAD_COMMAND if pending.maybe_applied:
                 self._fail(pending, OutcomeUnknown("the group does not recognize the command"))
             case _:
                 error = error_of(result, shard=pending.shard, group=gid)
@@ -573,56 +575,59 @@ class Operations:
                     log.error("shard %d: %s", pending.shard, error)
                 self._fail(pending, error)
 
-    def _met_lock(self, pending: Pending) -> None:
+    def _on_key_locked(self, pending: Pending) -> None:
         """Schedule a retry for an operation whose key a transaction has locked."""
-        pending.locks_met += 1
-        pause = min(LOCKED_SECONDS_MAX, LOCKED_SECONDS_MIN * 2 ** min(pending.locks_met - 2, 16))
-        self._loop.call_later(pause if pending.locks_met > 1 else 0, self._ask_again, pending)
+        pending.lock_conflicts += 1
+        doublings = min(pending.lock_conflicts - 2, 16)
+        pause = min(LOCKED_SECONDS_MAX, LOCKED_SECONDS_MIN * 2**doublings)
+        self._loop.call_later(pause if pending.lock_conflicts > 1 else 0, self._resend, pending)
 
-    def _ask_again(self, pending: Pending) -> None:
+    def _resend(self, pending: Pending) -> None:
         if not pending.future.done():
             self._route(pending)
 
-    def _elsewhere(self, gid: GroupId, pending: Pending, answer: Answer) -> None:
+    def _follow_redirect(self, gid: GroupId, pending: Pending, answer: Answer) -> None:
         """Handle a response that says the group does not currently serve the shard."""
         config = self.config
         assert config is not None, "routing requires a configuration"
         if answer.code is Code.NOT_READY:
             number, source = answer.facts
-            turn = self._redirects.not_ready(config, pending.shard, gid, number, GroupId(source))
+            action = self._redirects.on_not_ready(
+                config, pending.shard, gid, number, GroupId(source)
+            )
         else:
-            turn = self._redirects.wrong_group(config, pending.shard, gid, answer.facts)
-        if not self._is_there(self._redirects.group(config, pending.shard)):
+            action = self._redirects.on_wrong_group(config, pending.shard, gid, answer.facts)
+        if not self._has_members(self._redirects.target_group(config, pending.shard)):
             # The named group was abandoned, and the group that named it is lagging. A request to it
             # would never be answered, now or after a backoff.
-            self._redirects.forget(pending.shard)
-            turn = RetryAction.PAUSE if turn is RetryAction.GO else turn
-        if turn is RetryAction.GO:
+            self._redirects.remove(pending.shard)
+            action = RetryAction.BACK_OFF if action is RetryAction.RETRY_NOW else action
+        if action is RetryAction.RETRY_NOW:
             if not pending.future.done():
                 self._route(pending)
             return
         self._park(pending)
-        if turn is RetryAction.REFRESH:
-            self._known.refresh()
+        if action is RetryAction.REFRESH:
+            self._cluster_view.refresh()
 
-    def _no_room(self, gid: GroupId, pending: Pending) -> None:
+    def _on_disk_full(self, gid: GroupId, pending: Pending) -> None:
         """Fail a write after the leader's disk has been full for longer than a failover takes."""
-        if pending.unknown:
+        if pending.maybe_applied:
             self._fail(pending, OutcomeUnknown(f"the disk of group {gid}'s leader is full"))
         else:
-            is_embedded = self._known.nodes is None  # Only an embedded store has no other nodes.
+            is_embedded = self._cluster_view.nodes is None  # Any other store has nodes.
             self._fail(pending, DiskFull(pending.shard, gid, is_embedded=is_embedded))
 
-    def _opened(self, pending: Pending, session: SessionId) -> None:
+    def _on_session_opened(self, pending: Pending, session: SessionId) -> None:
         sessions = self._sessions[pending.shard]
         if sessions.opening is pending:
             sessions.opening = None
-        sessions.opened(session, self._loop.time())
+        sessions.add_session(session, self._loop.time())
         if not pending.future.done():  # If it was cancelled, the next write uses the session.
             pending.future.set_result(None)
-        self._sessions_changed(pending.shard, sessions)
+        self._drain_session_waiters(pending.shard, sessions)
 
-    def _session_expired(self, write: Pending) -> None:
+    def _on_session_expired(self, write: Pending) -> None:
         """Handle a write whose session the shard has permanently dropped.
 
         If every attempt was answered, the write was not applied, or one of the responses would have
@@ -631,25 +636,25 @@ class Operations:
         session = write.session
         if session is None:
             return  # The write is already being renumbered.
-        self._sessions[write.shard].forget(session)
-        if write.doubtful:
+        self._sessions[write.shard].remove_session(session)
+        if write.maybe_sent:
             self._fail(write, OutcomeUnknown("the session expired before a response arrived"))
             return
         session.release(write.seq)
-        write.session, write.seq, write.sent = None, 0, 0
+        write.session, write.seq, write.send_count = None, 0, 0
         if not write.future.done():
             self._route(write)
 
-    def _refused(self, pending: Pending, message: str) -> None:
+    def _on_invalid(self, pending: Pending, message: str) -> None:
         """Handle an operation whose frame a server rejected as invalid."""
         if pending.key is None:
             self._park(pending)
-        elif pending.unknown:
+        elif pending.maybe_applied:
             self._fail(pending, OutcomeUnknown(message))
         else:
             self._fail(pending, InvalidArgument(message))
 
-    def _denied(self, pending: Pending, error: NotAllowed) -> None:
+    def _on_denied(self, pending: Pending, error: NotAllowed) -> None:
         """Handle an authentication or permission error."""
         # Opening a session failed, so the writes that wait for it fail too.
         if pending.key is None:
@@ -660,7 +665,7 @@ class Operations:
             sessions.waiting.clear()
             for write in waiting:
                 self._fail(write, error)
-        elif pending.unknown:  # The user may have had permission for an earlier attempt.
+        elif pending.maybe_applied:  # The user may have had permission for an earlier attempt.
             self._fail(
                 pending,
                 OutcomeUnknown(f"an earlier attempt of the write may have been applied: {error}"),
@@ -671,14 +676,14 @@ class Operations:
     def _deny_all(self, error: ShardKVError) -> None:
         """Fail all operations, because the cluster rejects this client."""
         for pending in list(self._pending):
-            if pending.unknown:
+            if pending.maybe_applied:
                 self._fail(pending, OutcomeUnknown(f"the write may have been applied: {error}"))
             else:
                 self._fail(pending, error)
 
     # Shards that are temporarily not served
 
-    def _park(self, pending: Pending, *, at_once: bool = True) -> None:
+    def _park(self, pending: Pending, *, with_timer: bool = True) -> None:
         """Retry the operation after its shard's backoff, or when a new configuration arrives."""
         parked = self._parked.get(pending.shard)
         if parked is None:
@@ -688,24 +693,24 @@ class Operations:
             # Nothing retries them until a configuration arrives, so purge the finished ones.
             alive = [each for each in parked.operations if not each.future.done()]
             parked.operations = deque(alive)
-        if parked.timer is None and at_once:
+        if parked.timer is None and with_timer:
             pause = parked.backoff.next()
-            parked.timer = self._loop.call_later(pause, self._retry, pending.shard)
+            parked.timer = self._loop.call_later(pause, self._retry_parked, pending.shard)
 
-    def _retry(self, shard: ShardId) -> None:
+    def _retry_parked(self, shard: ShardId) -> None:
         parked = self._parked[shard]
         parked.timer = None
         operations, parked.operations = parked.operations, deque()
         config = self.config
         if config is not None and config.shards[shard] == NO_GROUP:
-            self._known.refresh()
+            self._cluster_view.refresh()
         for pending in operations:
             if not pending.future.done():
                 self._route(pending)
 
     def _unpark(self, shard: ShardId) -> None:
         """Reset a shard's backoff after a successful response."""
-        self._redirects.answered(shard)
+        self._redirects.reset_hops(shard)
         parked = self._parked.get(shard)
         if parked is not None and not parked.operations:
             if parked.timer is not None:
@@ -715,13 +720,13 @@ class Operations:
     # Configurations
 
     def _new_link(self, gid: GroupId) -> LeaderLink:
-        link = self._links[gid] = self._link_kind(
-            gid, self._transport, self._rng, self._router, self._contexts, self.method
+        link = self._links[gid] = self._link_class(
+            gid, self._transport, self._rng, self._callbacks, self._contexts, self.method
         )
-        link.members_are(*self._members(gid))
+        link.set_members(*self._members(gid))
         return link
 
-    def _over(self) -> ShardKVError:
+    def _closed_error(self) -> ShardKVError:
         if asyncio.get_running_loop() is self._loop:
             return Closed()
         return Closed(
@@ -732,71 +737,71 @@ class Operations:
     def _wrong_loop_error(self) -> ShardKVError:
         """Return the error for a call from another event loop, which could not await the result."""
         if self._forks != forks.count():
-            return Forked(forks.STAYS)
+            return Forked(forks.FORKED_MESSAGE)
         return InvalidArgument(
             "this store was opened on another event loop; use it on that loop or open one "
             "store per loop. The blocking clients from shardkv.connect and shardkv.open can "
             "be shared between threads"
         )
 
-    async def _current(self, refresh: bool, stale: bool) -> View | None:
+    async def _get_view(self, refresh: bool, stale: bool) -> View | None:
         """Return the view for routing a listing."""
         if asyncio.get_running_loop() is not self._loop:
             raise self._wrong_loop_error()
-        return await self._known.current(refresh, stale)
+        return await self._cluster_view.get_view(refresh, stale)
 
     async def routing(self, timeout: float | None) -> Routing:
         """Return the key-to-shard routing, fetching the configuration first if necessary."""
-        if self._known.routing is None and asyncio.get_running_loop() is not self._loop:
+        if self._cluster_view.routing is None and asyncio.get_running_loop() is not self._loop:
             raise self._wrong_loop_error()
-        return await self._known.known_routing(self.seconds(timeout))
+        return await self._cluster_view.get_routing(self.resolve_timeout(timeout))
 
     def _leader(self, gid: GroupId) -> Address | None:
         return self._links[gid].leader if gid in self._links else None
 
-    def _led_by(self, gid: GroupId, leader: Address) -> None:
+    def _set_leader(self, gid: GroupId, leader: Address) -> None:
         if not self._closed:
-            (self._links.get(gid) or self._new_link(gid)).led_by(leader)
+            (self._links.get(gid) or self._new_link(gid)).set_leader(leader)
 
     def _new_read_link(self, gid: GroupId) -> ReplicaLink:
-        return ReplicaLink(gid, self._transport, self._rng, self._router)
+        return ReplicaLink(gid, self._transport, self._rng, self._callbacks)
 
     def _members(self, gid: GroupId) -> tuple[tuple[Address, ...], int]:
         """Return a group's members and the number of the configuration that lists them."""
-        view = self._known.view
+        view = self._cluster_view.view
         assert view is not None, "routing requires a configuration"
         return members_of(view, gid), view.config.number
 
-    def _is_there(self, gid: GroupId) -> bool:
+    def _has_members(self, gid: GroupId) -> bool:
         """Return whether the group has any known members."""
-        return bool(self._known.members(gid))
+        return bool(self._cluster_view.members(gid))
 
-    def _all_members_failed(self, gid: GroupId, heard: bool) -> None:
+    def _on_round_failed(self, gid: GroupId, responded: bool) -> None:
         """Refresh the view after all members of a group failed, since they may have changed.
 
         If none of them responded at all, the group's shards may still be at their previous owners.
         """
-        self._known.refresh()
-        if heard:
+        self._cluster_view.refresh()
+        if responded:
             return  # The group is electing a leader or is busy, and still has its shards.
         config = self.config
         assert config is not None, "routing requires a configuration"
         for number, previous in enumerate(config.previous):
-            if self._is_there(previous):
-                self._redirects.group_unresponsive(config, ShardId(number), gid)
+            if self._has_members(previous):
+                self._redirects.on_group_unresponsive(config, ShardId(number), gid)
 
-    def _view_changed(self, view: View, is_new_config: bool) -> None:
+    def _on_view_changed(self, view: View, is_new_config: bool) -> None:
         """Update the links' members from a new view, and reroute if the configuration changed."""
         if self._closed:
             return
         for gid, link in self._links.items():
-            link.members_are(members_of(view, gid), view.config.number)
-        self._reads.adopt()
+            link.set_members(members_of(view, gid), view.config.number)
+        self._replica_links.update_members()
         if not is_new_config:
             return  # Parked operations keep their backoff.
         self._redirects.clear()
-        moved = [pending for link in self._links.values() for pending in link.take_back()]
-        moved += self._reads.take_back()
+        moved = [pending for link in self._links.values() for pending in link.drain_queue()]
+        moved += self._replica_links.drain_queues()
         for parked in self._parked.values():
             if parked.timer is not None:
                 parked.timer.cancel()
@@ -804,16 +809,16 @@ class Operations:
         self._parked.clear()
         for pending in moved:
             if not pending.future.done():
-                pending.no_room_since = 0.0  # A new owner has different disks.
+                pending.disk_full_since = 0.0  # A new owner has different disks.
                 self._route(pending)
 
-    def _rerouted(self, gid: GroupId, pending: Pending) -> bool:
+    def _try_reroute(self, gid: GroupId, pending: Pending) -> bool:
         """Reroute a retried operation if it no longer belongs to `gid`, and return whether so."""
         config = self.config
         assert config is not None, "a link requires a configuration"
-        if self._closed or self._redirects.group(config, pending.shard) == gid:
+        if self._closed or self._redirects.target_group(config, pending.shard) == gid:
             return False
         if not pending.future.done():
-            pending.no_room_since = 0.0
+            pending.disk_full_since = 0.0
             self._route(pending)
         return True

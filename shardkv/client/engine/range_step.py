@@ -15,7 +15,7 @@ from shardkv.types import Answer
 class StepPending(Pending):
     """One `DeleteRange` command. Its future resolves to a `StepResult`."""
 
-    __slots__ = ("end", "held_up", "keys_max", "prefix", "start", "target")
+    __slots__ = ("end", "is_too_early", "keys_max", "prefix", "start", "target")
 
     def __init__(
         self,
@@ -29,16 +29,16 @@ class StepPending(Pending):
         super().__init__(future, prefix, Op.DELETE)
         self.target, self.keys_max = shard, keys_max
         self.prefix, self.start, self.end = prefix, start, end
-        self.held_up = False  # Whether the group's feature level was too low for the last attempt.
+        self.is_too_early = False  # Whether the last attempt found the feature level too low.
         self.size += len(start) + len(end or b"")
 
-    def place(self, routing: Routing) -> ShardId:
+    def locate_shard(self, routing: Routing) -> ShardId:
         return self.target
 
-    def outcome(self, answer: Answer) -> StepResult:
+    def parse_result(self, answer: Answer) -> StepResult:
         return decode_step(answer.facts)
 
-    def wire(self) -> bytes:
+    def to_wire(self) -> bytes:
         session = self.session
         assert session is not None, "a write must have a sequence number"
         number = (self.shard, session.number, self.seq, session.floor)

@@ -14,7 +14,7 @@ import msgpack
 from shardctrler.types import ShardId
 from shardkv.errors import InvalidArgument
 from shardkv.limits import INTEGER_MAX, SLOTS
-from shardkv.protocol.causal_tokens import NOTHING, Mark
+from shardkv.protocol.causal_tokens import NO_MARK, Mark
 
 TOKEN_CHARACTERS_MAX: Final = 1024 * 1024
 """Large enough for a causal token for every shard that a cluster can have."""
@@ -60,7 +60,7 @@ class ReadSession:
     def mark(self, shard: ShardId) -> Mark:
         """Return the latest state of this shard that the session has seen."""
         marks = self._marks.get(shard)
-        return NOTHING if marks is None else marks[-1]
+        return NO_MARK if marks is None else marks[-1]
 
     def note(self, shard: ShardId, epoch: int, index: int) -> None:
         """Record that the session read or wrote this state of a shard. Marks never decrease."""
@@ -75,14 +75,14 @@ class ReadSession:
         """The session's state as a string of letters, digits, `-` and `_`."""
         marks = [(shard, self.mark(shard)) for shard in sorted(self._marks)]
         body = msgpack.packb((_FORMAT, self.cluster, [(s, *mark) for s, mark in marks]))
-        return seal(body)
+        return seal_token(body)
 
     def __str__(self) -> str:
         return self.token
 
 
 def _decode(token: str, cluster: bytes) -> dict[ShardId, Mark]:
-    fields = unseal(token, "session token")
+    fields = unseal_token(token, "session token")
     if len(fields) != 3 or fields[0] != _FORMAT or type(fields[2]) is not list:
         raise InvalidArgument("this session token has an unsupported format version")
     if fields[1] != cluster:
@@ -107,12 +107,12 @@ def _is_mark(row: Any) -> bool:
 # Opaque tokens
 
 
-def seal(body: bytes) -> str:
-    """Encode bytes as URL-safe text with a checksum, which `unseal` verifies."""
+def seal_token(body: bytes) -> str:
+    """Encode bytes as URL-safe text with a checksum, which `unseal_token` verifies."""
     return urlsafe_b64encode(_digest(body) + body).rstrip(b"=").decode("ascii")
 
 
-def unseal(text: object, what: str) -> list[Any]:
+def unseal_token(text: object, what: str) -> list[Any]:
     """Return the fields of a sealed msgpack array.
 
     Raises:
@@ -125,7 +125,7 @@ def unseal(text: object, what: str) -> list[Any]:
     except (NotBase64, ValueError):
         data = b""
     digest, body = data[:_DIGEST_BYTES], data[_DIGEST_BYTES:]
-    if not body or digest != _digest(body) or seal(body) != text:
+    if not body or digest != _digest(body) or seal_token(body) != text:
         raise InvalidArgument(f"this {what} was truncated or modified; start again without one")
     try:
         fields = msgpack.unpackb(body, use_list=True, strict_map_key=True)

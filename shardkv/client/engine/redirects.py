@@ -35,8 +35,8 @@ HOPS_MAX: Final = 2
 class RetryAction(Enum):
     """How to retry an operation that was redirected."""
 
-    GO = auto()  # Retry immediately at the group that `Redirects.group` now returns.
-    PAUSE = auto()
+    RETRY_NOW = auto()  # Retry immediately at the group that `Redirects.target_group` now returns.
+    BACK_OFF = auto()
     REFRESH = auto()  # Fetch the newer configuration first.
 
 
@@ -57,7 +57,7 @@ class Redirects:
     def __bool__(self) -> bool:
         return bool(self._redirects)
 
-    def group(self, config: ShardConfig, shard: ShardId) -> GroupId:
+    def target_group(self, config: ShardConfig, shard: ShardId) -> GroupId:
         """Return the group to ask about a shard, or 0 if there is none."""
         owner = config.shards[shard]
         if not self._redirects:
@@ -69,27 +69,27 @@ class Redirects:
         """Remove all redirects, because in a new configuration the owners are asked first."""
         self._redirects.clear()
 
-    def forget(self, shard: ShardId) -> None:
+    def remove(self, shard: ShardId) -> None:
         """Remove a shard's redirect, because its target group no longer exists."""
         self._redirects.pop(shard, None)
 
-    def answered(self, shard: ShardId) -> None:
+    def reset_hops(self, shard: ShardId) -> None:
         """Reset the hop count after the shard was served."""
         redirect = self._redirects.get(shard)
         if redirect is not None:
             redirect.hops = 0
 
-    def not_ready(
+    def on_not_ready(
         self, config: ShardConfig, shard: ShardId, gid: GroupId, number: int, source: GroupId
     ) -> RetryAction:
         """Handle NOT_READY: in configuration `number`, `gid` awaits the shard from `source`."""
         if number > config.number:
             return RetryAction.REFRESH
         if source in (gid, NO_GROUP):
-            return RetryAction.PAUSE
-        return self._turn(shard, source)
+            return RetryAction.BACK_OFF
+        return self._redirect_to(shard, source)
 
-    def wrong_group(
+    def on_wrong_group(
         self, config: ShardConfig, shard: ShardId, gid: GroupId, facts: Sequence[int]
     ) -> RetryAction:
         """Handle WRONG_GROUP from group `gid`.
@@ -100,26 +100,26 @@ class Redirects:
         number, holder = facts[0], GroupId(facts[1]) if len(facts) > 1 else NO_GROUP
         if number > config.number:
             return RetryAction.REFRESH
-        queried = self.group(config, shard)
+        queried = self.target_group(config, shard)
         if gid != queried:
-            return RetryAction.GO  # The request was sent before the latest redirect.
+            return RetryAction.RETRY_NOW  # The request was sent before the latest redirect.
         if number < config.number and holder not in (gid, NO_GROUP):
-            return self._turn(shard, None if holder == config.shards[shard] else holder)
+            return self._redirect_to(shard, None if holder == config.shards[shard] else holder)
         owner, previous = config.shards[shard], config.previous[shard]
         redirect = self._redirects.get(shard)
         if redirect is not None and redirect.gid is not None:
-            return self._turn(shard, None)
+            return self._redirect_to(shard, None)
         if number < config.number and previous not in (owner, NO_GROUP):
-            return self._turn(shard, previous)
-        return RetryAction.PAUSE
+            return self._redirect_to(shard, previous)
+        return RetryAction.BACK_OFF
 
-    def group_unresponsive(self, config: ShardConfig, shard: ShardId, gid: GroupId) -> None:
+    def on_group_unresponsive(self, config: ShardConfig, shard: ShardId, gid: GroupId) -> None:
         """Switch between owner and previous owner if the current target `gid` is unresponsive."""
         owner, previous = config.shards[shard], config.previous[shard]
-        if gid == self.group(config, shard) and previous not in (owner, NO_GROUP):
-            self._turn(shard, previous if gid == owner else None)
+        if gid == self.target_group(config, shard) and previous not in (owner, NO_GROUP):
+            self._redirect_to(shard, previous if gid == owner else None)
 
-    def _turn(self, shard: ShardId, gid: GroupId | None) -> RetryAction:
+    def _redirect_to(self, shard: ShardId, gid: GroupId | None) -> RetryAction:
         redirect = self._redirects.get(shard)
         if redirect is None:
             redirect = self._redirects[shard] = _Redirect()
@@ -128,5 +128,5 @@ class Redirects:
             redirect.hops += 1
         if redirect.hops > HOPS_MAX:
             redirect.hops = 0
-            return RetryAction.PAUSE
-        return RetryAction.GO
+            return RetryAction.BACK_OFF
+        return RetryAction.RETRY_NOW

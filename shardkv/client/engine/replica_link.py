@@ -18,13 +18,13 @@ from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardkv.access.rules import from_rpc_refusal
 from shardkv.client.engine.attempt_timeout import AttemptTimeout, next_timeout
-from shardkv.client.engine.link import EAGER_OPERATIONS, FRAME_HEAD_BYTES, Link, Router
+from shardkv.client.engine.link import EAGER_OPERATIONS, FRAME_HEAD_BYTES, Link, LinkCallbacks
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.consistency import Reading
 from shardkv.errors import TooStale
 from shardkv.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX, RETRY_SECONDS
-from shardkv.protocol.causal_tokens import NOTHING
+from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.protocol.kv import BadFrame, Denied, Status
 from shardkv.protocol.reads import (
     READ,
@@ -42,7 +42,7 @@ from shardkv.types import Answer, Code
 
 CALL_SECONDS: Final = 2.0
 """The initial timeout of a frame, which is longer than a replica waits for its leader."""
-PASSED_OVER_SECONDS: Final = 2.0
+SKIP_SECONDS: Final = 2.0
 """How long a failed member is used only as a last resort."""
 _ROUNDS_MAX: Final = 2
 """Number of times that every member is tried before a stale read fails with `TooStale`."""
@@ -51,24 +51,35 @@ _ROUNDS_MAX: Final = 2
 class ReadPending(Pending):
     """A read that any replica may serve."""
 
-    __slots__ = ("age_ms", "reading", "target_gid", "too_old", "tried", "tried_before")
+    __slots__ = (
+        "age_ms",
+        "attempts",
+        "attempts_before_stale",
+        "reading",
+        "target_gid",
+        "too_stale",
+    )
 
     def __init__(
-        self, future: "asyncio.Future[Any]", key: bytes, reading: Reading, marks: ReadSession | None
+        self,
+        future: "asyncio.Future[Any]",
+        key: bytes,
+        reading: Reading,
+        session: ReadSession | None,
     ) -> None:
         super().__init__(future, key)
         self.reading = reading
-        self.marks = marks
-        self.tried = 0  # Number of failed attempts.
+        self.read_session = session
+        self.attempts = 0  # Number of failed attempts.
         self.target_gid: GroupId | None = None  # The group to which the next three fields refer.
-        self.too_old = False  # Whether any member was too stale.
-        self.tried_before = 0  # Attempts before that, in which no member reported an age.
+        self.too_stale = False  # Whether any member was too stale.
+        self.attempts_before_stale = 0  # Attempts before that, in which no member reported an age.
         self.age_ms = UNKNOWN_AGE_MS  # The lowest age that a member reported.
 
     @property
-    def failure(self) -> TooStale | None:
+    def stale_error(self) -> TooStale | None:
         """The `TooStale` error if a member was too stale for this read, and None otherwise."""
-        if not self.too_old:
+        if not self.too_stale:
             return None
         known = self.age_ms < UNKNOWN_AGE_MS
         return TooStale(self.reading.age_ms_max / 1000, self.age_ms / 1000 if known else None)
@@ -82,94 +93,92 @@ class ReplicaLink(Link[ReadPending]):
         gid: GroupId,
         transport: Transport,
         rng: Random,
-        router: Router,
+        callbacks: LinkCallbacks,
     ) -> None:
-        super().__init__(gid, transport, rng, router)
-        self._turn = rng.randrange(1 << 16)  # Spread clients over the members.
+        super().__init__(gid, transport, rng, callbacks)
+        self._round_robin = rng.randrange(1 << 16)  # Spread clients over the members.
         self._frames: dict[Address, int] = {}
         self._timeout = AttemptTimeout(CALL_SECONDS)
-        self._passed_over: dict[Address, float] = {}  # Until when each member is skipped.
+        self._skipped_until: dict[Address, float] = {}  # Until when each member is skipped.
 
-    def put(self, pending: ReadPending) -> None:
+    def enqueue(self, pending: ReadPending) -> None:
         if pending.target_gid != self.gid:  # The ages of another group's members are irrelevant.
-            pending.target_gid, pending.too_old, pending.age_ms = self.gid, False, UNKNOWN_AGE_MS
-        super().put(pending)
+            pending.target_gid, pending.too_stale, pending.age_ms = self.gid, False, UNKNOWN_AGE_MS
+        super().enqueue(pending)
 
-    def members_are(self, members: Sequence[Address], config_number: int) -> None:
+    def set_members(self, members: Sequence[Address], config_number: int) -> None:
         """Update the client addresses of the group's members from the latest configuration."""
         self.config_number = config_number
         if tuple(members) != self._members:
             self._members = tuple(members)
-            self._passed_over.clear()
-        self._kick()
+            self._skipped_until.clear()
+        self._schedule_flush()
 
     # Batching and member selection
 
     def _flush(self) -> None:
         self._flushing = False
-        while self._queue and self._may_send():
-            to = self._next_member()
+        while self._queue and self._can_send():
+            to = self._pick_member()
             if to is None:
                 return
             if batch := self._next_batch():
-                self._send_apart(to, batch)
+                self._send_batch(to, batch)
 
-    def _send_apart(self, to: Address, batch: list[ReadPending]) -> None:
+    def _send_batch(self, to: Address, batch: list[ReadPending]) -> None:
         self._frames[to] = self._frames.get(to, 0) + 1
         self._send(to, self._exchange(to, batch))
 
-    def _may_send(self) -> bool:
+    def _can_send(self) -> bool:
         """Return whether to send a frame now. It is pipelined only under load or high latency.
 
         A frame has a fixed cost regardless of its size, and each one makes a follower query its
         leader.
         """
-        return self._pause is None and (not self._frames or self._may_pipeline())
+        return self._backoff_timer is None and (not self._frames or self._can_pipeline())
 
-    def _next_member(self) -> Address | None:
+    def _pick_member(self) -> Address | None:
         """Return the next member with capacity for a frame, using failed members last."""
         count, now = len(self._members), self._loop.time()
-        most = 2 if len(self._queue) >= EAGER_OPERATIONS else 1
+        frames_max = 2 if len(self._queue) >= EAGER_OPERATIONS else 1
         second_choice: tuple[int, Address] | None = None
         for step in range(count):
-            member = self._members[(self._turn + step) % count]
-            if self._frames.get(member, 0) >= most:
+            member = self._members[(self._round_robin + step) % count]
+            if self._frames.get(member, 0) >= frames_max:
                 continue
-            if self._passed_over.get(member, 0.0) > now:
+            if self._skipped_until.get(member, 0.0) > now:
                 second_choice = second_choice or (step, member)
                 continue
-            self._turn += step + 1
+            self._round_robin += step + 1
             return member
         if second_choice is None or self._frames_in_flight():
             return None
-        self._turn += second_choice[0] + 1
+        self._round_robin += second_choice[0] + 1
         return second_choice[1]
 
     def _frames_in_flight(self) -> int:
         return sum(self._frames.values())
 
     def _next_batch(self) -> list[ReadPending]:
-        """Dequeue reads with the same consistency and staleness bound, leaving the others
-        queued.
-        """
+        """Dequeue only reads that have the same consistency and staleness bound."""
         batch: list[ReadPending] = []
         others: list[ReadPending] = []
-        room = FRAME_BYTES_MAX - FRAME_HEAD_BYTES
+        bytes_left = FRAME_BYTES_MAX - FRAME_HEAD_BYTES
         while self._queue and len(batch) < FRAME_OPERATIONS_MAX:
             pending = self._queue[0]
             if not pending.future.done():  # Skip operations that were abandoned while queued.
                 if batch and pending.reading != batch[0].reading:
                     others.append(pending)
-                elif batch and pending.size > room:
+                elif batch and pending.size > bytes_left:
                     break
                 else:
-                    room -= pending.size
+                    bytes_left -= pending.size
                     batch.append(pending)
             self._queue.popleft()
         self._queue.extendleft(reversed(others))
         return batch
 
-    def _frame_ended(self, to: Address) -> None:
+    def _on_frame_done(self, to: Address) -> None:
         self._frames[to] -= 1
         if not self._frames[to]:
             del self._frames[to]
@@ -178,81 +187,83 @@ class ReplicaLink(Link[ReadPending]):
 
     async def _exchange(self, to: Address, batch: list[ReadPending]) -> None:
         reading = batch[0].reading
-        questions = [
-            KeyRead(p.key or b"", NOTHING if p.marks is None else p.marks.mark(p.shard))
+        reads = [
+            KeyRead(
+                p.key or b"", NO_MARK if p.read_session is None else p.read_session.mark(p.shard)
+            )
             for p in batch
         ]
         frame = ReadFrame(
-            self.gid, self.config_number, reading.is_stale, reading.age_ms_max, tuple(questions)
+            self.gid, self.config_number, reading.is_stale, reading.age_ms_max, tuple(reads)
         )
         # Reads remember their own timeout, because any quick reply resets that of the link.
         timeout = max(self._timeout.seconds, *[pending.attempt_timeout for pending in batch])
-        begun = self._loop.time()
+        started = self._loop.time()
         try:
             body = await self._transport.call(to, READ, encode_read(frame), timeout=timeout)
             reply = decode_read_reply(body)
             if reply.status is Status.ANSWERED and len(reply.results) != len(batch):
                 raise BadFrame(f"{len(reply.results)} results for {len(batch)} operations")
         except Refused as refusal:
-            self._heard = True
+            self._any_responded = True
             if refusal.code == "INVALID_ARGUMENT":
-                self._isolate(to, batch, refusal.message)
+                self._bisect_invalid(to, batch, refusal.message)
                 return
             if error := from_rpc_refusal(refusal):
                 for pending in batch:
-                    self._router.denied(pending, error)
+                    self._callbacks.on_denied(pending, error)
                 return
             # For example, an older node without this method.
             self._retry_elsewhere(to, batch, str(refusal))
         except (Unreachable, Unknown, BadFrame) as error:
-            timeout = next_timeout(timeout, self._loop.time() - begun, CALL_SECONDS)
+            timeout = next_timeout(timeout, self._loop.time() - started, CALL_SECONDS)
             for pending in batch:
                 pending.attempt_timeout = timeout
             self._retry_elsewhere(to, batch, str(error) or "request timed out")
         else:
-            self._timeout.answered(self._loop.time() - begun)
+            self._timeout.record_response(self._loop.time() - started)
             self._on_reply(to, batch, reply)
 
     def _on_reply(self, to: Address, batch: list[ReadPending], reply: ReadReply) -> None:
-        self._heard = True
+        self._any_responded = True
         if reply.status is Status.BUSY:
             self.failure = f"{to}: too many operations in flight"
-            self._again(batch)
-            self._wait(RETRY_SECONDS)
+            self._requeue(batch)
+            self._back_off(RETRY_SECONDS)
             return
         if reply.status is not Status.ANSWERED:
             self._retry_elsewhere(to, batch, f"hosts no replica of group {self.gid}")
             return
-        again: list[ReadPending] = []
+        retry: list[ReadPending] = []
         member_failed: list[ReadPending] = []
         for pending, result in zip(batch, reply.results, strict=True):
             if isinstance(result, ServedRow):
-                if pending.marks is not None:
-                    pending.marks.note(pending.shard, result.epoch, reply.applied)
-                self._answered(self.gid, pending, result.row)
+                if pending.read_session is not None:
+                    pending.read_session.note(pending.shard, result.epoch, reply.applied)
+                self._on_result(self.gid, pending, result.row)
             elif isinstance(result, Refusal):
                 if result.failure is ReadFailureReason.REPLY_FULL:
-                    again.append(pending)
+                    retry.append(pending)
                     continue
                 pending.age_ms = min(pending.age_ms, result.age_ms)
-                if result.failure is ReadFailureReason.TOO_OLD and not pending.too_old:
-                    pending.too_old, pending.tried_before = True, pending.tried
+                if result.failure is ReadFailureReason.TOO_OLD and not pending.too_stale:
+                    pending.too_stale, pending.attempts_before_stale = True, pending.attempts
                 member_failed.append(pending)
-            elif not isinstance(result, Denied) and self._is_behind(pending, result):
+            elif not isinstance(result, Denied) and self._is_lagging(pending, result):
                 member_failed.append(pending)
             else:
-                self._answered(self.gid, pending, result)
-        self._again(again)
+                self._on_result(self.gid, pending, result)
+        self._requeue(retry)
         if member_failed:
             self._retry_elsewhere(
                 to, member_failed, f"this replica of group {self.gid} is behind its leader"
             )
         else:
-            self._passed_over.pop(to, None)
+            self._skipped_until.pop(to, None)
             self._backoff.reset()
             self._failure = ""
 
-    def _is_behind(self, pending: ReadPending, answer: Answer) -> bool:
+    def _is_lagging(self, pending: ReadPending, answer: Answer) -> bool:
         """Return whether WRONG_GROUP may only mean that this replica is lagging.
 
         A replica does not query its leader for a stale read, so it may not know yet that its group
@@ -263,28 +274,29 @@ class ReplicaLink(Link[ReadPending]):
             answer.code is Code.WRONG_GROUP
             and answer.facts[0] < self.config_number
             and pending.reading.is_stale
-            and pending.tried < len(self._members)
+            and pending.attempts < len(self._members)
         )
 
     def _retry_elsewhere(self, to: Address, batch: Sequence[ReadPending], failure: str) -> None:
         """Retry reads on the other members after this member has failed them."""
         self.failure = with_address(to, failure)
-        self._passed_over[to] = self._loop.time() + PASSED_OVER_SECONDS
-        most = max(len(self._members), 1)
-        went_round = False
-        again: list[ReadPending] = []
+        self._skipped_until[to] = self._loop.time() + SKIP_SECONDS
+        member_count = max(len(self._members), 1)
+        tried_all = False
+        retry: list[ReadPending] = []
         for pending in batch:
-            pending.tried += 1
-            went_round = went_round or pending.tried % most == 0
-            error = pending.failure
-            if error is not None and pending.tried - pending.tried_before >= _ROUNDS_MAX * most:
-                self._router.failed(pending, error)
+            pending.attempts += 1
+            tried_all = tried_all or pending.attempts % member_count == 0
+            error = pending.stale_error
+            stale_attempts = pending.attempts - pending.attempts_before_stale
+            if error is not None and stale_attempts >= _ROUNDS_MAX * member_count:
+                self._callbacks.on_error(pending, error)
             else:
-                again.append(pending)
-        self._again(again)
-        if went_round:
+                retry.append(pending)
+        self._requeue(retry)
+        if tried_all:
             self._report_failed_round()
-            self._wait()
+            self._back_off()
 
 
 class ReplicaLinks:
@@ -305,25 +317,25 @@ class ReplicaLinks:
         self._members = members
         self._links: dict[GroupId, ReplicaLink] = {}
 
-    def put(self, gid: GroupId, pending: ReadPending) -> None:
+    def enqueue(self, gid: GroupId, pending: ReadPending) -> None:
         link = self._links.get(gid)
         if link is None:
             link = self._links[gid] = self._new_link(gid)
-            link.members_are(*self._members(gid))
-        link.put(pending)
+            link.set_members(*self._members(gid))
+        link.enqueue(pending)
 
     def failure(self, gid: GroupId) -> str:
         """Return the latest failure of a group's link, or ""."""
         return self._links[gid].failure if gid in self._links else ""
 
-    def adopt(self) -> None:
+    def update_members(self) -> None:
         """Update the members of every link from a new view."""
         for gid, link in self._links.items():
-            link.members_are(*self._members(gid))
+            link.set_members(*self._members(gid))
 
-    def take_back(self) -> list[ReadPending]:
+    def drain_queues(self) -> list[ReadPending]:
         """Remove and return all queued reads that are not in flight."""
-        return [pending for link in self._links.values() for pending in link.take_back()]
+        return [pending for link in self._links.values() for pending in link.drain_queue()]
 
     def close(self) -> list["asyncio.Task[None]"]:
         return [task for link in self._links.values() for task in link.close()]

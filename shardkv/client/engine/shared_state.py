@@ -28,11 +28,11 @@ class Budget:
         self.operations = 0
         self.size = 0
 
-    def has_room(self, size: int) -> bool:
+    def has_capacity(self, size: int) -> bool:
         """Return whether one more operation of this size is within the limits."""
         return self.operations < OPERATIONS_MAX and self.size + size <= OPERATIONS_BYTES_MAX
 
-    def overloaded(self) -> Overloaded:
+    def overloaded_error(self) -> Overloaded:
         """Return the error for an operation that does not fit."""
         return Overloaded(
             f"this client has {self.operations} operations ({self.size} bytes) in flight; the "

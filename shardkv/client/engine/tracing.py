@@ -36,7 +36,7 @@ class SpanTracer:
     def span(self, pending: Pending, contexts: dict[Pending, str]) -> Iterator[None]:
         """See `Tracer.span`. Thread-safe."""
         with self._spans.start_as_current_span(
-            f"clerk.{_name_of(pending)}",
+            f"clerk.{_operation_name(pending)}",
             kind=SpanKind.CLIENT,
             record_exception=False,  # An error message may contain user data.
             set_status_on_exception=False,
@@ -51,10 +51,10 @@ class SpanTracer:
             finally:
                 contexts.pop(pending, None)
                 span.set_attribute("shardkv.shard", pending.shard)
-                span.set_attribute("shardkv.frames", pending.sent)
+                span.set_attribute("shardkv.frames", pending.send_count)
 
 
-def _name_of(pending: Pending) -> str:
+def _operation_name(pending: Pending) -> str:
     if isinstance(pending, TransactionPending):
         if pending.checks or len(pending.writes) != 1:
             return "txn"

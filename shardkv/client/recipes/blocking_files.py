@@ -11,7 +11,7 @@ import warnings
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, overload
 
-from shardkv.client.blocking import BlockingWrapper, LoopCaller, blocking, iterating
+from shardkv.client.blocking import BlockingWrapper, LoopCaller, blocking, blocking_iterator
 from shardkv.client.recipes import files
 from shardkv.client.recipes.files import FileReader, FileWriter
 from shardkv.protocol.files import CHUNK_BYTES
@@ -19,8 +19,8 @@ from shardkv.protocol.files import CHUNK_BYTES
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
 
-GATHERED_BYTES: Final = CHUNK_BYTES
-LEAVING: Final = dis.opmap["WITH_EXCEPT_START"]
+BUFFER_BYTES: Final = CHUNK_BYTES
+WITH_EXCEPT_OPCODE: Final = dis.opmap["WITH_EXCEPT_START"]
 """The bytecode instruction that calls `__exit__` when an exception leaves a `with` block."""
 
 
@@ -35,16 +35,16 @@ class Files:
     Files share the key space with plain values, and each file is written and replaced atomically.
     """
 
-    def __init__(self, whose: BlockingWrapper[HasFiles]) -> None:
-        self._whose = whose
+    def __init__(self, owner: BlockingWrapper[HasFiles]) -> None:
+        self._owner = owner
 
     @property
-    def _own(self) -> files.Files:
-        return self._whose._own.files
+    def _wrapped(self) -> files.Files:
+        return self._owner._wrapped.files
 
     @property
-    def _ask(self) -> LoopCaller:
-        return self._whose._ask
+    def _on_loop(self) -> LoopCaller:
+        return self._owner._on_loop
 
     @overload
     def open(
@@ -95,22 +95,22 @@ class Files:
             InvalidArgument: The key or the mode is invalid.
         """
         if if_version is None:
-            opening: Any = self._own.open(key, mode, timeout=timeout)
+            opening: Any = self._wrapped.open(key, mode, timeout=timeout)
         else:
-            opening = self._own.open(key, mode, if_version=if_version, timeout=timeout)
+            opening = self._wrapped.open(key, mode, if_version=if_version, timeout=timeout)
 
         async def begin() -> FileReader | FileWriter:
             file: FileReader | FileWriter = await opening
             return file
 
-        file = self._ask(begin)
+        file = self._on_loop(begin)
         if isinstance(file, FileWriter):
-            return Writer(file, self._ask)
-        return Reader(file, self._ask)
+            return Writer(file, self._on_loop)
+        return Reader(file, self._on_loop)
 
     stat = blocking(files.Files.stat)
     delete = blocking(files.Files.delete)
-    list = iterating(files.Files.list)
+    list = blocking_iterator(files.Files.list)
 
 
 class Reader(io.BufferedReader):
@@ -126,8 +126,8 @@ class Reader(io.BufferedReader):
         size: The file's size in bytes.
     """
 
-    def __init__(self, file: FileReader, ask: LoopCaller) -> None:
-        super().__init__(_Source(file, ask), GATHERED_BYTES)
+    def __init__(self, file: FileReader, on_loop: LoopCaller) -> None:
+        super().__init__(_Source(file, on_loop), BUFFER_BYTES)
         self.info = file.info
         self.size = file.size
 
@@ -135,10 +135,10 @@ class Reader(io.BufferedReader):
 class _Source(io.RawIOBase):
     """The raw stream that fills a `Reader`'s buffer."""
 
-    def __init__(self, file: FileReader, ask: LoopCaller) -> None:
+    def __init__(self, file: FileReader, on_loop: LoopCaller) -> None:
         super().__init__()
         self._file = file
-        self._ask = ask
+        self._on_loop = on_loop
 
     def readable(self) -> bool:
         return True
@@ -147,13 +147,13 @@ class _Source(io.RawIOBase):
         return True
 
     def readinto(self, buffer: "WriteableBuffer") -> int:
-        room = memoryview(buffer).cast("B")
-        data = self._ask(self._file.read_some, len(room))
-        room[: len(data)] = data
+        target = memoryview(buffer).cast("B")
+        data = self._on_loop(self._file.read_some, len(target))
+        target[: len(data)] = data
         return len(data)
 
     def readall(self) -> bytes:
-        data: bytes = self._ask(self._file.read)
+        data: bytes = self._on_loop(self._file.read)
         return data
 
     def seek(self, offset: int, whence: int = 0) -> int:
@@ -175,13 +175,13 @@ class Writer(io.BufferedIOBase):
     previous content of the key.
     """
 
-    def __init__(self, file: FileWriter, ask: LoopCaller) -> None:
+    def __init__(self, file: FileWriter, on_loop: LoopCaller) -> None:
         super().__init__()
         self._file = file
-        self._ask = ask
-        self._gathered = bytearray()
+        self._on_loop = on_loop
+        self._buffer = bytearray()
         self._size = 0
-        self._known = sys.exception()
+        self._prior_error = sys.exception()
         self.version = 0
         """The new version of the key after the file is closed, and 0 before that."""
 
@@ -200,16 +200,16 @@ class Writer(io.BufferedIOBase):
         if self.closed:
             raise ValueError("write to a closed file")
         part = memoryview(data).cast("B")
-        self._gathered += part
+        self._buffer += part
         self._size += len(part)
-        if len(self._gathered) >= GATHERED_BYTES:
-            self._hand_on()
+        if len(self._buffer) >= BUFFER_BYTES:
+            self._send_buffer()
         return len(part)
 
-    def _hand_on(self) -> None:
+    def _send_buffer(self) -> None:
         try:
-            gathered, self._gathered = self._gathered, bytearray()
-            self._ask(self._file.write, gathered)
+            gathered, self._buffer = self._buffer, bytearray()
+            self._on_loop(self._file.write, gathered)
         # For example Ctrl-C before the loop got the data, so bytes may be missing.
         except BaseException:
             self._file.cut_off()
@@ -225,11 +225,11 @@ class Writer(io.BufferedIOBase):
         complete. They do not pass the exception on, so this method inspects the call stack.
         """
         error = sys.exception()
-        if error is None or error is self._known:
+        if error is None or error is self._prior_error:
             return False
         frame: FrameType | None = sys._getframe()
         while frame is not None:
-            if frame.f_code.co_code[frame.f_lasti] == LEAVING:
+            if frame.f_code.co_code[frame.f_lasti] == WITH_EXCEPT_OPCODE:
                 return True
             frame = frame.f_back
         return False
@@ -254,9 +254,9 @@ class Writer(io.BufferedIOBase):
             self.discard()
             return
         try:
-            if self._gathered:
-                self._hand_on()
-            self.version = self._ask(self._file.close)
+            if self._buffer:
+                self._send_buffer()
+            self.version = self._on_loop(self._file.close)
         except BaseException:
             self._file.drop()
             raise
@@ -266,7 +266,7 @@ class Writer(io.BufferedIOBase):
     def discard(self) -> None:
         """Close the file without publishing any of its content."""
         if not self.closed:
-            self._gathered.clear()
+            self._buffer.clear()
             super().close()
             self._file.drop()
 

@@ -25,8 +25,8 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from shardkv.client.blocking import BlockingWrapper, LoopCaller, blocking
-from shardkv.client.engine.arguments import key_of, octets, seconds_of
-from shardkv.client.watches import CHANGES_AT_ONCE, Watch
+from shardkv.client.engine.arguments import check_seconds, encode_key, to_bytes
+from shardkv.client.watches import CHANGES_PER_FETCH, Watch
 from shardkv.errors import Closed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.limits import MIB
 from shardkv.types import Keep, Row, Version
@@ -56,7 +56,7 @@ class _Read:
     """A read in flight. Once it is spoiled, its result is neither cached nor shared further."""
 
     until: float
-    ended: asyncio.Event
+    done: asyncio.Event
     row: Row | None = None
     is_invalidated: bool = False
 
@@ -77,18 +77,18 @@ class Cache:
     ) -> None:
         if isinstance(mib, bool) or not isinstance(mib, int | float) or not mib > 0:
             raise InvalidArgument(f"mib must be a positive number, not {mib!r:.40}")
-        self._max_age = seconds_of(max_age, "max_age")
+        self._max_age = check_seconds(max_age, "max_age")
         if not self._max_age > 0:
             raise InvalidArgument(f"max_age must be greater than 0 seconds, not {max_age!r:.40}")
         self._clerk = clerk
-        self._prefix = octets(prefix, "prefix")
+        self._prefix = to_bytes(prefix, "prefix")
         self._watch: Watch = clerk.watch(self._prefix)
-        self._room = mib * MIB
+        self._free_bytes = mib * MIB
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
         self._reads: dict[bytes, _Read] = {}
-        self._following: asyncio.Task[None] | None = None
-        self._starting = asyncio.Lock()
-        self._is_live = False  # Whether the watch has started and has not ended.
+        self._watch_task: asyncio.Task[None] | None = None
+        self._start_lock = asyncio.Lock()
+        self._is_watching = False  # Whether the watch has started and has not ended.
         self._is_closed = False
         self.hits = self.misses = 0
 
@@ -127,7 +127,7 @@ class Cache:
         try:
             return await self._clerk.put(name, value, ttl=ttl, timeout=timeout)
         finally:
-            self._written(name)
+            self._invalidate(name)
 
     async def delete(self, key: bytes | str, *, timeout: float | None = None) -> None:
         """Delete a key as `Store.delete` does. The next `get` on this cache reflects the delete."""
@@ -135,7 +135,7 @@ class Cache:
         try:
             await self._clerk.delete(name, timeout=timeout)
         finally:
-            self._written(name)
+            self._invalidate(name)
 
     def __await__(self) -> Generator[Any, Any, "Cache"]:
         return self.__aenter__().__await__()
@@ -146,16 +146,16 @@ class Cache:
 
     async def _start(self) -> None:
         """Start the watch unless it is running."""
-        async with self._starting:
+        async with self._start_lock:
             if self._is_closed:
                 raise Closed()
-            if self._is_live:
+            if self._is_watching:
                 return
-            if self._following is not None:  # The previous watch has failed.
-                self._watch, self._following = self._clerk.watch(self._prefix), None
+            if self._watch_task is not None:  # The previous watch has failed.
+                self._watch, self._watch_task = self._clerk.watch(self._prefix), None
             await self._watch
-            self._is_live = True
-            self._following = asyncio.create_task(self._follow(self._watch))
+            self._is_watching = True
+            self._watch_task = asyncio.create_task(self._apply_changes(self._watch))
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
@@ -164,13 +164,13 @@ class Cache:
         """Stop the watch and drop all cached values. Further calls have no effect."""
         self._is_closed = True
         await self._watch.aclose()
-        if self._following is not None:
-            await self._following
+        if self._watch_task is not None:
+            await self._watch_task
 
     # Internal methods for `BlockingCache`
 
     def name_of(self, key: bytes | str) -> bytes:
-        name = key_of(key)
+        name = encode_key(key)
         if not name.startswith(self._prefix):
             raise InvalidArgument(
                 f"key '{shown(name)}' is outside this cache's prefix '{shown(self._prefix)}'"
@@ -190,67 +190,67 @@ class Cache:
         """Read a key from the store. Concurrent callers for the same key share one read."""
         self.misses += 1
         retry_policy, called = self._clerk.retry_policy(timeout), self._clerk.clock()
-        while retry_policy.left > 0:
-            if not self._is_live:
+        while retry_policy.remaining > 0:
+            if not self._is_watching:
                 try:
-                    async with asyncio.timeout(retry_policy.left):
+                    async with asyncio.timeout(retry_policy.remaining):
                         await self._start()
                 except TimeoutError:
                     break
             read = self._reads.get(name)
             if read is None:
-                return await self._reload(name, retry_policy.left)
+                return await self._reload(name, retry_policy.remaining)
             is_good = not read.is_invalidated and called <= read.until
             with suppress(TimeoutError):
-                async with asyncio.timeout(retry_policy.left):
-                    await read.ended.wait()
+                async with asyncio.timeout(retry_policy.remaining):
+                    await read.done.wait()
             if is_good and read.row is not None:  # Otherwise this caller does its own read.
                 return read.row
         raise Unavailable("request timed out")
 
     async def _reload(self, name: bytes, seconds: float) -> Row:
-        self._drop(name)
+        self._evict(name)
         until = self._clerk.clock() + self._max_age
         read = self._reads[name] = _Read(until, asyncio.Event())
         try:
             row = read.row = await self._clerk.get_row(name, timeout=seconds)
         finally:
             del self._reads[name]
-            read.ended.set()
-        if not read.is_invalidated and self._is_live and self._watch.knows(name, row.version):
-            self._keep(name, _Entry(row, until, ENTRY_BYTES + len(name) + len(row.value or b"")))
+            read.done.set()
+        if not read.is_invalidated and self._is_watching and self._watch.knows(name, row.version):
+            self._insert(name, _Entry(row, until, ENTRY_BYTES + len(name) + len(row.value or b"")))
         return row
 
-    def _keep(self, name: bytes, entry: _Entry) -> None:
+    def _insert(self, name: bytes, entry: _Entry) -> None:
         """Cache an entry, evicting others with the second-chance algorithm if necessary."""
         self._entries[name] = entry
-        self._room -= entry.size
+        self._free_bytes -= entry.size
         chances = len(self._entries)  # Bounded, because other threads keep marking entries as used.
-        while self._room < 0 and self._entries:
+        while self._free_bytes < 0 and self._entries:
             key, oldest = next(iter(self._entries.items()))
             if oldest.is_used and chances:
                 oldest.is_used, chances = False, chances - 1
                 self._entries.move_to_end(key)
             else:
-                self._drop(key)
+                self._evict(key)
 
-    def _drop(self, name: bytes) -> None:
+    def _evict(self, name: bytes) -> None:
         entry = self._entries.pop(name, None)
         if entry is not None:
-            self._room += entry.size
+            self._free_bytes += entry.size
 
-    def _written(self, name: bytes) -> None:
-        self._drop(name)
+    def _invalidate(self, name: bytes) -> None:
+        self._evict(name)
         if name in self._reads:
             self._reads[name].is_invalidated = True
 
-    async def _follow(self, watch: Watch) -> None:
+    async def _apply_changes(self, watch: Watch) -> None:
         try:
-            while changes := await watch.some(CHANGES_AT_ONCE):
+            while changes := await watch.some(CHANGES_PER_FETCH):
                 for key, _, version in changes:
                     entry = self._entries.get(key)
                     if entry is not None and entry.row.version != version:
-                        self._drop(key)
+                        self._evict(key)
         except ShardKVError as error:
             log.warning(
                 "cleared the cache of prefix '%s' because its watch failed: %s",
@@ -260,9 +260,9 @@ class Cache:
         else:
             self._is_closed = True
         finally:
-            self._is_live = False
+            self._is_watching = False
             for name in list(self._entries):
-                self._drop(name)
+                self._evict(name)
         await watch.aclose()
 
 
@@ -280,7 +280,7 @@ class BlockingCache:
         self._arguments = prefix, mib, max_age
         # A parent process's cache is never closed here, because its event loop is gone.
         self._caches: dict[RecipeStore, Cache] = {}
-        self._ask(self._own.__aenter__)
+        self._on_loop(self._wrapped.__aenter__)
 
     def get(
         self,
@@ -289,9 +289,9 @@ class BlockingCache:
         *,
         timeout: float | None = None,
     ) -> bytes | Default:
-        cache = self._own
+        cache = self._wrapped
         name = cache.name_of(key)
-        value = (cache.kept(name) or self._ask(cache.read, name, timeout)).value
+        value = (cache.kept(name) or self._on_loop(cache.read, name, timeout)).value
         return default if value is None else value
 
     get.__doc__ = Cache.get.__doc__
@@ -301,17 +301,17 @@ class BlockingCache:
     @property
     def hits(self) -> int:
         """The number of reads that were served from memory."""
-        return self._own.hits
+        return self._wrapped.hits
 
     @property
     def misses(self) -> int:
         """The number of reads that were not served from memory."""
-        return self._own.misses
+        return self._wrapped.misses
 
     def close(self) -> None:
         """Stop the watch and drop all cached values. Further calls have no effect."""
         with suppress(Closed):  # Closing the store has already closed the cache.
-            self._ask(self._own.aclose)
+            self._on_loop(self._wrapped.aclose)
 
     def __enter__(self) -> "BlockingCache":
         return self
@@ -320,15 +320,15 @@ class BlockingCache:
         self.close()
 
     @property
-    def _ask(self) -> LoopCaller:
-        return self._store._ask
+    def _on_loop(self) -> LoopCaller:
+        return self._store._on_loop
 
     @property
-    def _own(self) -> Cache:
-        clerk = self._store._own
-        return self._caches.get(clerk) or self._ask(self._make, clerk)
+    def _wrapped(self) -> Cache:
+        clerk = self._store._wrapped
+        return self._caches.get(clerk) or self._on_loop(self._create_cache, clerk)
 
-    async def _make(self, clerk: "RecipeStore") -> Cache:
+    async def _create_cache(self, clerk: "RecipeStore") -> Cache:
         if clerk not in self._caches:  # Two threads may have requested it.
             self._caches[clerk] = Cache(clerk, *self._arguments)
         return self._caches[clerk]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from shardkv.client.recipes.files import Files, PutHead
 from shardkv.client.txn.optimistic import Transaction, transact
-from shardkv.client.txn.transaction import listed
+from shardkv.client.txn.transaction import to_operations
 from shardkv.errors import CheckFailed, LockLost, ShardKVError
 from shardkv.transactions import Add, Checked, Done, Version, Written
 from shardkv.types import Append, BatchOperation, Delete, Keep, Put
@@ -55,10 +55,10 @@ class Fenced:
             LockLost: The lock is no longer held. Nothing was written.
         """
         self.check()
-        all_checks = (Version(self.claim, self.token), *listed(checks, "checks"))
+        all_checks = (Version(self.claim, self.token), *to_operations(checks, "checks"))
         try:
             return await self._clerk.txn_at(
-                self.claim, all_checks, listed(writes, "writes"), timeout
+                self.claim, all_checks, to_operations(writes, "writes"), timeout
             )
         except CheckFailed as error:
             if error.check == 0:
@@ -76,7 +76,7 @@ class Fenced:
         timeout: float | None = None,
     ) -> Token:
         """Write a key as `Store.put` does, or raise `LockLost` if the lock is no longer held."""
-        return await self._one(Put(key, value, if_version, ttl), timeout)
+        return await self._write_version(Put(key, value, if_version, ttl), timeout)
 
     async def append(
         self,
@@ -87,15 +87,13 @@ class Fenced:
         timeout: float | None = None,
     ) -> Token:
         """Append as `Store.append` does, or raise `LockLost` if the lock is no longer held."""
-        return await self._one(Append(key, value, None, ttl), timeout)
+        return await self._write_version(Append(key, value, None, ttl), timeout)
 
     async def delete(
         self, key: bytes | str, *, if_version: int | None = None, timeout: float | None = None
     ) -> None:
-        """Delete a key as `Store.delete` does, or raise `LockLost` if the lock is no longer
-        held.
-        """
-        await self._one(Delete(key, if_version), timeout)
+        """Delete as `Store.delete` does, or raise `LockLost` if the lock is no longer held."""
+        await self._write_version(Delete(key, if_version), timeout)
 
     async def add(
         self,
@@ -106,16 +104,14 @@ class Fenced:
         timeout: float | None = None,
     ) -> int:
         """Add to a key as `Store.add` does, or raise `LockLost` if the lock is no longer held."""
-        (total,) = (await self._single(Add(key, number, None, ttl), timeout)).numbers
+        (total,) = (await self._write_one(Add(key, number, None, ttl), timeout)).numbers
         assert total is not None, "the result of an addition includes the sum"
         return total
 
     async def batch(
         self, operations: Iterable[BatchOperation], *, timeout: float | None = None
     ) -> Sequence[Token]:
-        """Apply a batch as `Store.batch` does, or raise `LockLost` if the lock is no longer
-        held.
-        """
+        """Write as `Store.batch` does, or raise `LockLost` if the lock is no longer held."""
         done = await self.txn((), operations, timeout=timeout)
         return [Token(version) for version in done.versions]
 
@@ -145,11 +141,11 @@ class Fenced:
         """A view of the client whose transaction and file writes are fenced by this lock."""
         return cast("RecipeStore", _FencedClerk(self._clerk, self))
 
-    async def _one(self, write: Written, timeout: float | None) -> Token:
-        (version,) = (await self._single(write, timeout)).versions
+    async def _write_version(self, write: Written, timeout: float | None) -> Token:
+        (version,) = (await self._write_one(write, timeout)).versions
         return Token(version)
 
-    async def _single(self, write: Written, timeout: float | None) -> Done:
+    async def _write_one(self, write: Written, timeout: float | None) -> Done:
         try:
             return await self.txn((), (write,), timeout=timeout)
         except ShardKVError as error:

@@ -60,8 +60,8 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeVar, overload
 
 from raft.host.background import start_background_task
-from shardkv.client.engine.arguments import key_of, octets
-from shardkv.client.engine.arguments import version as version_of
+from shardkv.client.engine.arguments import check_version as version_of
+from shardkv.client.engine.arguments import encode_key, to_bytes
 from shardkv.errors import (
     CheckFailed,
     InvalidArgument,
@@ -89,15 +89,15 @@ from shardkv.protocol.files import (
     IdempotencyRecord,
     Record,
     chunk_key,
+    decode_chunk,
     decode_head,
-    decode_note,
+    decode_idempotency_record,
     decode_record,
     digest_of,
+    encode_chunk,
+    idempotency_record_key,
     is_head,
-    note_key,
     record_key,
-    seal,
-    unseal,
 )
 from shardkv.transactions import Version
 from shardkv.types import Put, Row
@@ -110,7 +110,7 @@ log = logging.getLogger("shardkv.files")
 
 STEP_SECONDS: Final = 60.0
 """The default timeout for one chunk, long enough for a group to elect a leader."""
-WRITING_SECONDS: Final = 600.0
+CHUNK_TTL_SECONDS: Final = 600.0
 """The initial TTL of chunks.
 
 It doubles as the upload continues. Each chunk is therefore renewed only a few times, and the chunks
@@ -118,19 +118,19 @@ of a crashed writer remain for about as long as it had been writing.
 """
 TOUCH_SECONDS: Final = 15.0
 """Interval at which a writer touches its record during w3. The collector waits for a minute."""
-LOOK_SECONDS: Final = 240.0
+REPLACED_CHECK_SECONDS: Final = 240.0
 """Interval at which a reader checks whether its file was replaced."""
 IN_FLIGHT_MIN: Final = 2
 IN_FLIGHT_MAX: Final = 12
 """Bounds on the number of chunks that a writer has in flight or a reader reads ahead."""
-ROUND: Final = 8
+ROUND_CHUNKS: Final = 8
 """Number of chunks over which a writer measures its throughput."""
-WORTH: Final = 0.5
+GAIN_MIN: Final = 0.5
 """Fraction of the ideal throughput gain that one more chunk in flight must achieve."""
-STAY: Final = 8
+COOLDOWN_ROUNDS: Final = 8
 """Number of rounds before a writer tries a larger window again after an unsuccessful increase."""
-STAY_AT_ONCE: Final = 2_048
-NOTE_SECONDS: Final = 24 * 3600.0
+TTL_BATCH_KEYS: Final = 2_048
+IDEMPOTENCY_SECONDS: Final = 24 * 3600.0
 
 
 class PutHead(Put):
@@ -219,23 +219,25 @@ class Files:
             FileExists: The mode is `"xb"` and the key exists.
             InvalidArgument: The key or the mode is invalid.
         """
-        name, seconds = key_of(key), STEP_SECONDS if timeout is None else timeout
+        name, seconds = encode_key(key), STEP_SECONDS if timeout is None else timeout
         match mode.replace("b", "", 1) if isinstance(mode, str) else mode:
             case "r" if if_version is None:
-                return Opening(lambda: self._reader(name, seconds))
+                return Opening(lambda: self._open_reader(name, seconds))
             case "w" | "x" as how:
                 wanted = RowVersion(0) if how == "x" else version_of(if_version)
-                return Opening(lambda: self._writer(name, wanted, seconds))
+                return Opening(lambda: self._open_writer(name, wanted, seconds))
         raise InvalidArgument(
             f"mode must be 'rb', 'wb' or 'xb', not {mode!r:.20}; files are binary and are "
             "written as a whole"
         )
 
-    async def _reader(self, key: bytes, seconds: float) -> "FileReader":
-        info, head = await self._look(key, seconds)
+    async def _open_reader(self, key: bytes, seconds: float) -> "FileReader":
+        info, head = await self._read_head(key, seconds)
         return FileReader(self, info, head, seconds)
 
-    async def _writer(self, key: bytes, wanted: RowVersion | None, seconds: float) -> "FileWriter":
+    async def _open_writer(
+        self, key: bytes, wanted: RowVersion | None, seconds: float
+    ) -> "FileWriter":
         if wanted == 0 and (await self._store.row_of(key, seconds)).version:
             raise FileIsThere(key)  # Fail now rather than after the whole upload.
         return FileWriter(self, key, wanted, seconds)
@@ -247,7 +249,7 @@ class Files:
             NoSuchFile: The key does not exist.
             NotAFile: The key holds a plain value.
         """
-        return (await self._look(key_of(key), timeout))[0]
+        return (await self._read_head(encode_key(key), timeout))[0]
 
     async def list(
         self,
@@ -266,7 +268,7 @@ class Files:
         rows = self._store.list(prefix, after=after, values=True, timeout=timeout)
         async for row in rows:
             if row.value is not None and is_head(row.value):
-                yield _info(row.key, decode_head(row.value), row.version)
+                yield _file_info(row.key, decode_head(row.value), row.version)
                 count += 1
                 if count == limit:
                     return
@@ -278,9 +280,9 @@ class Files:
             NoSuchFile: The key does not exist.
             NotAFile: The key holds a plain value.
         """
-        name = key_of(key)
+        name = encode_key(key)
         while True:
-            info, _ = await self._look(name, timeout)
+            info, _ = await self._read_head(name, timeout)
             try:
                 await self._store.delete(name, if_version=RowVersion(info.version), timeout=timeout)
             except VersionMismatch:
@@ -296,35 +298,35 @@ class Files:
             The record that `FileWriter.named` requested, or None if there was no such request in
             the last 24 hours.
         """
-        row = await self._store.row_of(_note_key(key, once), timeout)
-        return None if row.value is None else decode_note(row.value)
+        row = await self._store.row_of(_idempotency_record_key(key, once), timeout)
+        return None if row.value is None else decode_idempotency_record(row.value)
 
     # Internal methods for readers, writers and the garbage collector
 
-    async def _look(self, key: bytes, seconds: float | None) -> tuple[FileInfo, Head]:
+    async def _read_head(self, key: bytes, seconds: float | None) -> tuple[FileInfo, Head]:
         row = await self._store.row_of(key, seconds)
         if row.value is None:
             raise NoSuchFile(key)
         if not is_head(row.value):
             raise NotAFile(key)
         head = decode_head(row.value)
-        return _info(key, head, row.version), head
+        return _file_info(key, head, row.version), head
 
     async def names(self, key: bytes, file: str, seconds: float | None) -> bool:
         """Return whether the head at `key` references this file ID."""
-        return names(await self._store.row_of(key, seconds), file)
+        return references_file(await self._store.row_of(key, seconds), file)
 
 
-def _note_key(key: bytes, once: IdempotencyKey) -> bytes:
-    return note_key(once.for_key(key).token)
+def _idempotency_record_key(key: bytes, once: IdempotencyKey) -> bytes:
+    return idempotency_record_key(once.for_key(key).token)
 
 
-def names(row: Row, file: str) -> bool:
+def references_file(row: Row, file: str) -> bool:
     """Return whether a row is a head that references this file ID."""
     return row.value is not None and is_head(row.value) and decode_head(row.value).id == file
 
 
-def _info(key: bytes, head: Head, version: int) -> FileInfo:
+def _file_info(key: bytes, head: Head, version: int) -> FileInfo:
     return FileInfo(key, head.size, head.modified_ms / 1000, head.digest.hex(), version)
 
 
@@ -371,33 +373,33 @@ class UploadWindow:
     mostly waits in a queue and delays other clients.
     """
 
-    def __init__(self, most: int) -> None:
-        self.most = most
-        self._room = IN_FLIGHT_MIN
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
+        self._size = IN_FLIGHT_MIN
         self._times: list[float] = []  # Chunk latencies in the current round.
         self._rates: dict[int, float] = {}  # Chunks per second for each window size.
         self._rounds = 0  # Rounds left until a larger window is tried again.
 
     @property
-    def room(self) -> int:
-        return min(self._room, self.most)
+    def size(self) -> int:
+        return min(self._size, self.limit)
 
-    def took(self, seconds: float) -> None:
+    def record_latency(self, seconds: float) -> None:
         """Record the latency of an acknowledged chunk, and adjust the window after each round."""
         self._times.append(seconds)
-        room = self.room
-        if len(self._times) < ROUND + room:
+        size = self.size
+        if len(self._times) < ROUND_CHUNKS + size:
             return
-        took = median(self._times[room:])  # The first ones were sent before this round.
+        latency = median(self._times[size:])  # The first ones were sent before this round.
         self._times.clear()
-        rate = self._rates[room] = room / max(took, 1e-6)
-        fewer = self._rates.get(room - 1)
-        if fewer is not None and rate < fewer * (1 + WORTH / (room - 1)):
-            self._room, self._rounds = room - 1, STAY
+        rate = self._rates[size] = size / max(latency, 1e-6)
+        fewer = self._rates.get(size - 1)
+        if fewer is not None and rate < fewer * (1 + GAIN_MIN / (size - 1)):
+            self._size, self._rounds = size - 1, COOLDOWN_ROUNDS
         elif self._rounds:
             self._rounds -= 1
         else:
-            self._room = min(room + 1, self.most)
+            self._size = min(size + 1, self.limit)
 
 
 class FileWriter:
@@ -422,19 +424,19 @@ class FileWriter:
         """
         self.expect: Callable[[], Awaitable[None]] | None = None
         """Called just before the file is published. It raises to prevent publication."""
-        self._note: bytes | None = None
+        self._idempotency_key: bytes | None = None
         self._files = files
         self._store = files._store
         self._loop = asyncio.get_running_loop()
-        self._wanted = wanted
+        self._if_version = wanted
         self._seconds = seconds
         self._id = f"{files._rng.getrandbits(128):032x}"
         self._buffer = bytearray()
         self._digest = Digest()
         self._versions = array("Q")  # Version of each chunk, or 0 if it is not written yet.
-        self._under_way: dict[int, asyncio.Task[None]] = {}
+        self._in_flight: dict[int, asyncio.Task[None]] = {}
         self._failure: BaseException | None = None
-        self._ttl = WRITING_SECONDS
+        self._ttl = CHUNK_TTL_SECONDS
         self._renewing: asyncio.Task[None] | None = None
         self._ttl_lock = asyncio.Lock()  # Held while the TTLs of the chunks are being changed.
         self._closed = False
@@ -445,7 +447,7 @@ class FileWriter:
         The file is not written if a request with that idempotency key has written the same key in
         the last 24 hours.
         """
-        self._note = _note_key(self.key, once)
+        self._idempotency_key = _idempotency_record_key(self.key, once)
 
     async def write(self, data: bytes | bytearray | memoryview | str) -> int:
         """Append data to the file, and return the number of bytes written.
@@ -453,19 +455,19 @@ class FileWriter:
         This waits while too many chunks are in flight. The errors are the same as for `Store.put`;
         after an error, the file will not be published.
         """
-        self._expect_open()
-        part = memoryview(octets(data, "data"))
+        self._check_open()
+        part = memoryview(to_bytes(data, "data"))
         length = len(part)
         while part:
-            room = CHUNK_BYTES - len(self._buffer)
-            piece, part = part[:room], part[room:]
+            free = CHUNK_BYTES - len(self._buffer)
+            piece, part = part[:free], part[free:]
             self.size += len(piece)
             whole = len(piece) == CHUNK_BYTES  # A whole chunk is sent without copying.
             if not whole:
                 self._buffer += piece
             if whole or len(self._buffer) == CHUNK_BYTES:
                 try:
-                    await self._send(piece if whole else None)
+                    await self._send_chunk(piece if whole else None)
                 except asyncio.CancelledError:
                     self.cut_off()
                     raise
@@ -497,16 +499,16 @@ class FileWriter:
         if self._closed:
             return 0
         try:
-            self._expect_open()
+            self._check_open()
             if not self._versions and len(self._buffer) <= INLINE_BYTES_MAX:
                 data = bytes(self._buffer)
                 self._digest.add(digest_of(data))
                 return await self._put_inline(self._head(data))
             if self._buffer:
-                await self._send()
-            while self._under_way:
-                await self._one_done()
-            return await self._appear()
+                await self._send_chunk()
+            while self._in_flight:
+                await self._await_oldest_chunk()
+            return await self._publish()
         finally:
             await self.discard()
 
@@ -514,7 +516,7 @@ class FileWriter:
         """Abandon the file unless it is already closed. Chunks that were uploaded expire."""
         self._closed = True
         self._buffer.clear()
-        tasks = [*self._under_way.values()]
+        tasks = [*self._in_flight.values()]
         if self._renewing is not None:
             tasks.append(self._renewing)
         for task in tasks:
@@ -528,7 +530,7 @@ class FileWriter:
 
     def _drop(self) -> None:
         self._closed = True
-        for task in (*self._under_way.values(), self._renewing):
+        for task in (*self._in_flight.values(), self._renewing):
             if task is not None:
                 task.cancel()
 
@@ -537,7 +539,7 @@ class FileWriter:
         """A hash of the content, which is valid after the file is closed."""
         return self._digest.value.hex()
 
-    def _expect_open(self) -> None:
+    def _check_open(self) -> None:
         if self._closed:
             raise FileNotWritten("the file is closed")
         if self._failure is not None:
@@ -549,30 +551,30 @@ class FileWriter:
 
     # Step w1
 
-    async def _send(self, data: memoryview | None = None) -> None:
+    async def _send_chunk(self, data: memoryview | None = None) -> None:
         """Upload `data`, or the buffer if it is None, as the next chunk."""
-        while len(self._under_way) >= self.pace.room:
-            await self._one_done()
-        self._expect_open()
+        while len(self._in_flight) >= self.pace.size:
+            await self._await_oldest_chunk()
+        self._check_open()
         number = len(self._versions)
         self._versions.append(0)
         digest = digest_of(self._buffer if data is None else data)
         self._digest.add(digest)
         key = chunk_key(self._id, number)
-        value = seal(key, self._buffer if data is None else data, digest)
+        value = encode_chunk(key, self._buffer if data is None else data, digest)
         if data is None:
             self._buffer.clear()
         work = self._put_chunk(number, key, value)
-        self._under_way[number] = self._loop.create_task(work)
+        self._in_flight[number] = self._loop.create_task(work)
         if self._renewing is None:
             self._renewing = start_background_task(
                 self._renew(), "chunk renewal failed; the chunks of a slow upload may expire"
             )
 
-    async def _one_done(self) -> None:
+    async def _await_oldest_chunk(self) -> None:
         """Wait for the oldest chunk in flight, and raise its error if it failed."""
-        number = next(iter(self._under_way))
-        task = self._under_way[number]
+        number = next(iter(self._in_flight))
+        task = self._in_flight[number]
         try:
             await asyncio.shield(task)
         except ShardKVError as error:
@@ -580,25 +582,25 @@ class FileWriter:
             raise
         finally:
             if task.done():
-                self._under_way.pop(number, None)
+                self._in_flight.pop(number, None)
 
     async def _put_chunk(self, number: int, key: bytes, value: bytes) -> None:
-        begun = self._loop.time()
+        started = self._loop.time()
         try:
-            version = await self._put_once(key, value)
-            self.pace.took(self._loop.time() - begun)
+            version = await self._put_if_absent(key, value)
+            self.pace.record_latency(self._loop.time() - started)
         except OutcomeUnknown:
-            version = await self._put_again(key, value)
+            version = await self._retry_put(key, value)
         self._versions[number] = version
 
-    async def _put_again(self, key: bytes, value: bytes) -> int:
+    async def _retry_put(self, key: bytes, value: bytes) -> int:
         try:
-            return await self._put_once(key, value)
+            return await self._put_if_absent(key, value)
         # The first put succeeded, because no other client knows the ID.
         except VersionMismatch as error:
             return error.version
 
-    async def _put_once(self, key: bytes, value: bytes) -> int:
+    async def _put_if_absent(self, key: bytes, value: bytes) -> int:
         """Create a chunk only if it is absent, so that a restricted user cannot overwrite one."""
         return await self._store.put(
             key, value, if_version=RowVersion(0), ttl=self._ttl, timeout=self._seconds
@@ -610,25 +612,25 @@ class FileWriter:
             await asyncio.sleep(self._ttl / 4)
             async with self._ttl_lock:
                 with contextlib.suppress(ShardKVError):  # Step w3 detects expired chunks.
-                    doubles = doubles and await self._live_longer()
+                    doubles = doubles and await self._double_ttl()
                     if not doubles:
-                        await self._live(None)
+                        await self._set_chunk_ttls(None)
 
-    async def _live_longer(self) -> bool:
+    async def _double_ttl(self) -> bool:
         """Double the TTL of all chunks, and return whether the user was permitted to."""
         self._ttl *= 2
         try:
-            await self._live(int(self._ttl * 1000))
+            await self._set_chunk_ttls(int(self._ttl * 1000))
         except NotAllowed:
             self._ttl /= 2
             return False
         return True
 
-    async def _live(self, ms: int | None) -> int:
+    async def _set_chunk_ttls(self, ms: int | None) -> int:
         """Set the TTL of all uploaded chunks (see `set_ttls`), and return how many are gone."""
         gone = 0
-        for begin in range(0, len(self._versions), STAY_AT_ONCE):
-            some = self._versions[begin : begin + STAY_AT_ONCE]
+        for begin in range(0, len(self._versions), TTL_BATCH_KEYS):
+            some = self._versions[begin : begin + TTL_BATCH_KEYS]
             keys = {
                 chunk_key(self._id, begin + at): RowVersion(version)
                 for at, version in enumerate(some)
@@ -637,7 +639,7 @@ class FileWriter:
             if keys:
                 gone += len(await self._store.set_ttls(keys, ms, timeout=self._seconds))
             if ms == 0:
-                await self._touch()
+                await self._touch_record()
         return gone
 
     # Steps w2 to w4
@@ -645,14 +647,14 @@ class FileWriter:
     # The record's version, and when it was last touched.
     _record: "tuple[RowVersion, float] | None" = None
 
-    async def _touch(self, now: bool = False) -> None:
+    async def _touch_record(self, now: bool = False) -> None:
         """Rewrite the record to show the garbage collector that this writer is alive."""
         loop, before = self._loop, self._record
         if before is not None and not now and loop.time() - before[1] < TOUCH_SECONDS:
             return
         value = Record(self.key, len(self._versions)).encode()
         expected = RowVersion(0) if before is None else before[0]
-        begun = loop.time()
+        started = loop.time()
         try:
             version = await self._store.put(
                 record_key(self._id), value, if_version=expected, timeout=self._seconds
@@ -662,17 +664,17 @@ class FileWriter:
                 "the file was not written: the writer stalled for so long that the upload was "
                 "abandoned"
             ) from None
-        self._record = (version, begun)
+        self._record = (version, started)
 
-    async def _appear(self) -> int:
+    async def _publish(self) -> int:
         if self._renewing is not None:
             # From here on, chunks must only become permanent. Wait for any renewal in flight,
             # because one that is applied after w3 would give them a TTL again.
             async with self._ttl_lock:
                 self._renewing.cancel()
             await asyncio.gather(self._renewing, return_exceptions=True)
-        await self._touch()
-        if gone := await self._live(0):
+        await self._touch_record()
+        if gone := await self._set_chunk_ttls(0):
             raise FileNotWritten(
                 f"the file was not written: {gone} of its {len(self._versions)} chunks expired "
                 "because the writer could not renew them"
@@ -680,18 +682,18 @@ class FileWriter:
         assert self._record is not None, "the record must have been written"
         while True:
             checks = [Version(record_key(self._id), self._record[0])]
-            checks += [Version(key) for key in await self._one_a_group()]
+            checks += [Version(key) for key in await self._one_chunk_per_group()]
             try:
                 return await self._put_head(self._head(), checks)
             except VersionMismatch as error:
-                self._wanted = await self._want_instead(error.version)
-                await self._touch()
+                self._if_version = await self._on_version_conflict(error.version)
+                await self._touch_record()
             except CheckFailed:
                 raise FileNotWritten(
                     "the file was not written: the upload was abandoned before it could commit"
                 ) from None
             except OutcomeUnknown:
-                return await self._settle()
+                return await self._resolve_outcome()
 
     async def _put_head(self, head: Head, checks: Sequence[Version]) -> int:
         """Publish the file by writing its head, if all conditions hold.
@@ -705,24 +707,24 @@ class FileWriter:
             await self.expect()
         all_checks: list[Version] = [*checks]
         writes: list[Put] = [PutHead(self.key, head.encode())]
-        if self._note is not None:
-            all_checks.append(Version(self._note, 0))
-            said = IdempotencyRecord(head.digest, head.size).encode()
-            writes.append(Put(self._note, said, ttl=NOTE_SECONDS))
-        if self._wanted is not None:
-            all_checks.append(Version(self.key, self._wanted))
+        if self._idempotency_key is not None:
+            all_checks.append(Version(self._idempotency_key, 0))
+            record = IdempotencyRecord(head.digest, head.size).encode()
+            writes.append(Put(self._idempotency_key, record, ttl=IDEMPOTENCY_SECONDS))
+        if self._if_version is not None:
+            all_checks.append(Version(self.key, self._if_version))
         try:
             done = await self._store.txn(all_checks, writes, timeout=self._seconds)
         except CheckFailed as error:
             failed = all_checks[error.check].key
-            if failed == self._note:
+            if failed == self._idempotency_key:
                 raise RequestNameReused from None
             if failed == self.key:
                 raise VersionMismatch(RowVersion(error.version or 0)) from None
             raise
         return done.versions[0]
 
-    async def _one_a_group(self) -> list[bytes]:
+    async def _one_chunk_per_group(self) -> list[bytes]:
         """Return one chunk key per group that has chunks. See backups in the module docstring."""
         keys = [chunk_key(self._id, number) for number in range(min(len(self._versions), 1_024))]
         config = self._store.config
@@ -732,43 +734,43 @@ class FileWriter:
             *{config.owner(shard): key for shard, key in zip(shards, keys, strict=True)}.values()
         ]
 
-    async def _settle(self) -> int:
-        """Resolve an unknown outcome of w4. After the record is touched, w4 can no longer
-        commit.
-        """
+    async def _resolve_outcome(self) -> int:
+        """Resolve an unknown outcome of w4. Once the record is touched, w4 cannot commit."""
         try:
             # The collector touched it, which has the same effect.
             with contextlib.suppress(FileNotWritten):
-                await self._touch(now=True)
+                await self._touch_record(now=True)
             row = await self._store.row_of(self.key, self._seconds)
         # This error describes the lookup, not the outcome of the upload.
         except ShardKVError as error:
             raise OutcomeUnknown(
                 f"could not determine whether the file was written: {error}"
             ) from None
-        if names(row, self._id):
+        if references_file(row, self._id):
             return row.version
         raise OutcomeUnknown("the file was either not written, or written and immediately replaced")
 
-    async def _want_instead(self, version: RowVersion) -> RowVersion:
+    async def _on_version_conflict(self, version: RowVersion) -> RowVersion:
         """Handle a version conflict: return the version to expect instead, or raise."""
         if self.otherwise is not None:
             return await self.otherwise()
-        raise (FileIsThere(self.key) if self._wanted == 0 else VersionMismatch(version)) from None
+        if self._if_version == 0:
+            raise FileIsThere(self.key) from None
+        raise VersionMismatch(version) from None
 
     async def _put_inline(self, head: Head) -> int:
         value = head.encode()
         while True:
             try:
-                if self._note is not None:
+                if self._idempotency_key is not None:
                     return await self._put_head(head, ())
                 if self.expect is not None:
                     await self.expect()
                 return await self._store.put_with_ttl_format(
-                    self.key, value, self._wanted, self._seconds
+                    self.key, value, self._if_version, self._seconds
                 )
             except VersionMismatch as error:
-                self._wanted = await self._want_instead(error.version)
+                self._if_version = await self._on_version_conflict(error.version)
 
 
 class FileReader:
@@ -790,11 +792,11 @@ class FileReader:
         self._loop = asyncio.get_running_loop()
         self._head = head
         self._seconds = seconds
-        self._place = 0
+        self._position = 0
         self._chunks: dict[int, asyncio.Task[bytes]] = {}  # Fetched or in flight.
         self._next = 0  # The chunk after the one requested last.
         self._ahead = 0  # Read-ahead window, which grows while reads are sequential.
-        self._looked = self._loop.time()
+        self._checked_at = self._loop.time()
         self._renewing: asyncio.Task[None] | None = None
         self._closed = False
 
@@ -810,7 +812,7 @@ class FileReader:
 
     def tell(self) -> int:
         """Return the current read position in bytes."""
-        return self._place
+        return self._position
 
     def seek(self, offset: int, whence: int = 0) -> int:
         """Change the read position, and return the new absolute position.
@@ -819,13 +821,13 @@ class FileReader:
             offset: The offset in bytes.
             whence: 0 to count from the start, 1 from the current position, or 2 from the end.
         """
-        base = {0: 0, 1: self._place, 2: self.size}.get(whence)
+        base = {0: 0, 1: self._position, 2: self.size}.get(whence)
         if base is None:
             raise InvalidArgument(f"whence must be 0, 1 or 2, not {whence!r:.20}")
         if base + offset < 0:
             raise InvalidArgument("cannot seek to a negative position")
-        self._place = base + offset
-        return self._place
+        self._position = base + offset
+        return self._position
 
     async def read(self, size: int = -1) -> bytes:
         """Read up to `size` bytes, or the rest of the file if `size` is negative.
@@ -838,10 +840,10 @@ class FileReader:
             FileReplaced: The file was replaced or deleted, and its old content has expired. This
                 happens only if the reader was idle for many minutes.
         """
-        end = self.size if size < 0 else min(self.size, self._place + size)
+        end = self.size if size < 0 else min(self.size, self._position + size)
         parts: list[bytes | memoryview] = []
-        while self._place < end:
-            part = await self.read_some(end - self._place, whole=True)
+        while self._position < end:
+            part = await self.read_some(end - self._position, whole=True)
             parts.append(part)
         if len(parts) == 1 and isinstance(parts[0], bytes):
             return parts[0]
@@ -855,16 +857,16 @@ class FileReader:
         """
         if self._closed:
             raise InvalidArgument("the file is closed")
-        begin, end = self._place, min(self.size, self._place + size)
+        begin, end = self._position, min(self.size, self._position + size)
         if begin >= end:
             return b""
         if self._head.inline is not None:
-            self._place = end
+            self._position = end
             return self._head.inline[begin:end]
         number, offset = divmod(begin, self._head.chunk_bytes)
         data = await self._chunk(number, -(-end // self._head.chunk_bytes) if whole else 0)
         part = memoryview(data)[offset : offset + end - begin]
-        self._place = begin + len(part)
+        self._position = begin + len(part)
         return data if len(part) == len(data) else part
 
     async def close(self) -> None:
@@ -893,9 +895,7 @@ class FileReader:
         self._chunks.clear()
 
     async def _chunk(self, number: int, wanted: int) -> bytes:
-        """Return chunk `number`, and prefetch the following ones, which are needed up to
-        `wanted`.
-        """
+        """Return chunk `number` and prefetch later ones. The caller needs those below `wanted`."""
         if number == self._next:
             self._ahead = min(2 * self._ahead + 1, self.ahead_max)
         elif number != self._next - 1:
@@ -911,9 +911,9 @@ class FileReader:
         for each in range(number, last):
             if each not in self._chunks:
                 task = self._chunks[each] = loop.create_task(self._fetch(each))
-                task.add_done_callback(_look_at)
-        if loop.time() - self._looked > LOOK_SECONDS:
-            self._looked = loop.time()
+                task.add_done_callback(_consume_exception)
+        if loop.time() - self._checked_at > REPLACED_CHECK_SECONDS:
+            self._checked_at = loop.time()
             self._renewing = start_background_task(
                 self._renew(), "chunk renewal failed; the old content of an open file may expire"
             )
@@ -933,7 +933,7 @@ class FileReader:
         if value is None:
             value = (await store.row_of(key, self._seconds)).value
         if value is not None:
-            return unseal(key, value, self._head.length(number))
+            return decode_chunk(key, value, self._head.length(number))
         if await self._files.names(self.info.key, self._head.id, self._seconds):
             raise FileDamaged(f"chunk {number} of {self._head.chunks} is missing")
         raise FileReplaced(self.info.key)
@@ -944,15 +944,15 @@ class FileReader:
         try:
             if await self._files.names(self.info.key, self._head.id, self._seconds):
                 return
-            for begin in range(0, self._head.chunks, STAY_AT_ONCE):
-                numbers = range(begin, min(begin + STAY_AT_ONCE, self._head.chunks))
+            for begin in range(0, self._head.chunks, TTL_BATCH_KEYS):
+                numbers = range(begin, min(begin + TTL_BATCH_KEYS, self._head.chunks))
                 keys = {chunk_key(self._head.id, number): RowVersion(0) for number in numbers}
                 await store.set_ttls(keys, None, timeout=self._seconds)
         except ShardKVError as error:
             log.debug("failed to renew the old content of an open file, will retry: %s", error)
 
 
-def _look_at(task: "asyncio.Task[bytes]") -> None:
+def _consume_exception(task: "asyncio.Task[bytes]") -> None:
     """Retrieve a prefetch task's exception, because the task may never be awaited."""
     if not task.cancelled():
         task.exception()

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 from raft.host.background import cancel_and_wait, start_background_task
 from shardctrler.types import ShardId
 from shardkv.client.blocking import LoopCaller, blocking
-from shardkv.client.engine.arguments import ttl_ms
+from shardkv.client.engine.arguments import to_ttl_ms
 from shardkv.errors import (
     Closed,
     Forked,
@@ -41,15 +41,15 @@ LEASE_SECONDS_MIN: Final = 5.0
 LEASE_SECONDS_MAX: Final = 24 * 3600.0
 RENEWALS: Final = 4
 """Number of renewals per TTL."""
-LEAVE_SECONDS: Final = 15.0
+RELEASE_SECONDS: Final = 15.0
 """Maximum time to wait for a delete on release if the cluster is unresponsive, whatever the TTL."""
-LEAVING_MAX: Final = 256
+CONCURRENT_DELETES_MAX: Final = 256
 """Maximum number of concurrent deletes, because a client limits its operations in flight."""
 
 
 def lease_seconds(ttl: object) -> float:
     """Validate the TTL of a lock or lease and return it in seconds, or raise `InvalidArgument`."""
-    seconds = (ttl_ms(ttl) or 0) / 1000
+    seconds = (to_ttl_ms(ttl) or 0) / 1000
     if not LEASE_SECONDS_MIN <= seconds <= LEASE_SECONDS_MAX:
         raise InvalidArgument(
             f"ttl for a lock or lease must be {LEASE_SECONDS_MIN:g} to {LEASE_SECONDS_MAX:g} "
@@ -65,20 +65,20 @@ class HeldKeys:
         self.versions: dict[bytes, Version] = {}
         self._writing: dict[bytes, int] = {}  # Number of writes in flight for each key.
 
-    def begin(self, key: bytes) -> None:
+    def begin_write(self, key: bytes) -> None:
         """Record that the lease is about to write or delete the key."""
         self._writing[key] = self._writing.get(key, 0) + 1
 
-    def end(self, key: bytes) -> None:
+    def end_write(self, key: bytes) -> None:
         self._writing[key] -= 1
         if not self._writing[key]:
             del self._writing[key]
 
-    def wrote(self, key: bytes, version: Version) -> None:
+    def record_write(self, key: bytes, version: Version) -> None:
         """Record a write, keeping the higher version if two writes ran concurrently."""
         self.versions[key] = max(version, self.versions.get(key, version))
 
-    def lost(self, renewed: Mapping[bytes, Version], gone: Iterable[bytes]) -> list[bytes]:
+    def remove_lost(self, renewed: Mapping[bytes, Version], gone: Iterable[bytes]) -> list[bytes]:
         """Remove and return the lost keys among those that a renewal reported as `gone`.
 
         A key is not lost if the lease itself is writing it, or has written it since the renewal was
@@ -124,7 +124,7 @@ class Lease:
         self._ttl = ttl
         self._held = HeldKeys()
         self._renewing: asyncio.Task[None] | None = None
-        self._under_way: dict[tuple[ShardId, int], asyncio.Task[None]] = {}
+        self._renewals: dict[tuple[ShardId, int], asyncio.Task[None]] = {}
         self._closed = False
 
     async def __aenter__(self) -> "Lease":
@@ -150,28 +150,28 @@ class Lease:
 
         The errors are the same as for `Store.put`.
         """
-        self._check()
+        self._check_open()
         name = key.encode() if isinstance(key, str) else bytes(key)
-        self._held.begin(name)
+        self._held.begin_write(name)
         try:
             version = await self._clerk.put(key, value, ttl=self._ttl, timeout=timeout)
-            self._held.wrote(name, version)
+            self._held.record_write(name, version)
         finally:
-            self._held.end(name)
+            self._held.end_write(name)
         return version
 
     async def delete(self, key: bytes | str, *, timeout: float | None = None) -> None:
         """Delete a key before the lease ends. The errors are the same as for `Store.delete`."""
-        self._check()
+        self._check_open()
         name = key.encode() if isinstance(key, str) else bytes(key)
-        self._held.begin(name)
+        self._held.begin_write(name)
         try:
             await self._clerk.delete(key, if_version=None, timeout=timeout)
             self._held.versions.pop(name, None)
         finally:
-            self._held.end(name)
+            self._held.end_write(name)
 
-    def _check(self) -> None:
+    def _check_open(self) -> None:
         if self._renewing is None or self._closed:
             raise Closed("a lease can be used only inside its `with` block")
 
@@ -180,22 +180,23 @@ class Lease:
         if self._closed:
             return
         self._closed = True
-        await cancel_and_wait(self._renewing, *self._under_way.values())
+        await cancel_and_wait(self._renewing, *self._renewals.values())
         left = iter(list(self._held.versions.items()))
-        silent: set[ShardId] = set()
+        unresponsive: set[ShardId] = set()
 
-        async def leave() -> None:
+        async def delete_keys() -> None:
             for key, version in left:
                 shard = self._clerk.shard_of(key)
-                if shard not in silent and not await self._end(key, version):
-                    silent.add(shard)  # Skip its other keys, which would each time out too.
+                if shard not in unresponsive and not await self._delete_key(key, version):
+                    unresponsive.add(shard)  # Skip its other keys, which would each time out too.
 
-        await asyncio.gather(*[leave() for _ in range(min(LEAVING_MAX, len(self._held.versions)))])
+        workers = min(CONCURRENT_DELETES_MAX, len(self._held.versions))
+        await asyncio.gather(*[delete_keys() for _ in range(workers)])
 
-    async def _end(self, key: bytes, version: Version) -> bool:
+    async def _delete_key(self, key: bytes, version: Version) -> bool:
         """Delete a key, and return whether the cluster responded."""
         try:
-            seconds = min(self._ttl, LEAVE_SECONDS)
+            seconds = min(self._ttl, RELEASE_SECONDS)
             await self._clerk.delete(key, if_version=version, timeout=seconds)
         except VersionMismatch:
             pass  # The key has expired or was overwritten by another client.
@@ -208,13 +209,13 @@ class Lease:
         while True:
             await asyncio.sleep(self._ttl / RENEWALS)
             for place, keys in self._held.renewals(self._clerk.shard_of).items():
-                under_way = self._under_way.get(place)
-                if under_way is None or under_way.done():  # A slow shard does not delay the others.
+                renewal = self._renewals.get(place)
+                if renewal is None or renewal.done():  # A slow shard does not delay the others.
                     work = start_background_task(
                         self._renew_ttls(keys),
                         "lease renewal failed; some keys of the lease may expire",
                     )
-                    self._under_way[place] = work
+                    self._renewals[place] = work
 
     async def _renew_ttls(self, keys: dict[bytes, Version]) -> None:
         try:
@@ -227,7 +228,7 @@ class Lease:
         except ShardKVError as error:
             log.debug("%d keys of a lease were not renewed: %s", len(keys), error)
             return
-        if self._held.lost(keys, gone):
+        if self._held.remove_lost(keys, gone):
             self.lost.set()
 
 
@@ -243,19 +244,19 @@ class BlockingLease:
             replaced.
     """
 
-    def __init__(self, make: Callable[[], Lease], asking: Callable[[], LoopCaller]) -> None:
+    def __init__(self, make: Callable[[], Lease], get_caller: Callable[[], LoopCaller]) -> None:
         self.lost = threading.Event()
-        self._make = make
-        self._asking = asking
-        self._ask = asking()
+        self._new_lease = make
+        self._get_caller = get_caller
+        self._on_loop = get_caller()
         self._lease: Lease | None = None
-        self._telling: asyncio.Task[None] | None = None
+        self._monitor: asyncio.Task[None] | None = None
 
     def __enter__(self) -> "BlockingLease":
         if self._lease is not None:
             raise InvalidArgument("a lease can be entered only once; create a new one with lease()")
-        self._ask = self._asking()  # This differs if the process has forked since.
-        self._ask(self._begin)
+        self._on_loop = self._get_caller()  # This differs if the process has forked since.
+        self._on_loop(self._open)
         return self
 
     def __exit__(
@@ -265,38 +266,40 @@ class BlockingLease:
         trace: TracebackType | None,
     ) -> None:
         try:
-            self._ask(self._end)
+            self._on_loop(self._close)
         except Forked:
             return  # The parent process still holds the lease.
         except BaseException:
             with suppress(Closed):
-                self._ask(self._end)  # A signal may have arrived before the loop started the call.
+                # A signal may have arrived before the loop started the call.
+                self._on_loop(self._close)
             raise
 
     put = blocking(Lease.put)
     delete = blocking(Lease.delete)
 
     @property
-    def _own(self) -> Lease:
+    def _wrapped(self) -> Lease:
         if self._lease is None:
             raise Closed("a lease can be used only inside its `with` block")
         return self._lease
 
-    async def _begin(self) -> None:
-        self._lease = self._make()
+    async def _open(self) -> None:
+        self._lease = self._new_lease()
         await self._lease.__aenter__()
-        self._telling = start_background_task(
-            self._tell(self._lease), "lease monitoring failed; lost keys will not be reported"
+        self._monitor = start_background_task(
+            self._forward_lost(self._lease),
+            "lease monitoring failed; lost keys will not be reported",
         )
 
-    async def _tell(self, lease: Lease) -> None:
+    async def _forward_lost(self, lease: Lease) -> None:
         # A program may clear the event and rewrite its key, so report later losses too.
         while True:
             await lease.lost.wait()
             lease.lost.clear()
             self.lost.set()
 
-    async def _end(self) -> None:
-        if self._telling is not None:
-            self._telling.cancel()
-        await self._own.close()
+    async def _close(self) -> None:
+        if self._monitor is not None:
+            self._monitor.cancel()
+        await self._wrapped.close()

@@ -49,7 +49,7 @@ def claim_prefix(name: bytes) -> bytes:
     return (name if has_tag else b"{" + name + b"}") + b"/lock/"
 
 
-def queue(claims: Iterable[Listed]) -> list[Listed]:
+def sort_claims(claims: Iterable[Listed]) -> list[Listed]:
     """Return the claims in queue order. The first one holds the lock."""
     return sorted(claims, key=_version)
 
@@ -84,19 +84,19 @@ class ClaimValidity:
 
     def is_lost(self, now: float) -> bool:
         """Return whether the claim counts as lost. Once lost, it stays lost."""
-        if self.left(now) <= 0:
+        if self.remaining(now) <= 0:
             self.sent = -inf
         return self.sent == -inf
 
-    def left(self, now: float) -> float:
+    def remaining(self, now: float) -> float:
         """Return the seconds until the claim counts as lost unless a renewal is acknowledged."""
         return self.sent + _LOST * self._ttl - now
 
-    def renewed(self, sent: float, now: float) -> None:
+    def record_renewal(self, sent: float, now: float) -> None:
         """Record the acknowledgment of a renewal that was sent at time `sent`."""
         if not self.is_lost(now):
             self.sent = max(self.sent, sent)
 
-    def lose(self) -> None:
+    def mark_lost(self) -> None:
         """Mark the claim as lost."""
         self.sent = -inf

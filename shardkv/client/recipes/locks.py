@@ -28,12 +28,23 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from raft.host.background import Work, start_background_task
-from shardkv.client.blocking import LoopCaller, Transaction, blocking, blocking_on_several, transact
-from shardkv.client.engine.arguments import octets, seconds_of
+from shardkv.client.blocking import (
+    LoopCaller,
+    Transaction,
+    blocking,
+    blocking_with_iterables,
+    transact,
+)
+from shardkv.client.engine.arguments import check_seconds, to_bytes
 from shardkv.client.recipes.fenced import Fenced
-from shardkv.client.recipes.leases import LEAVE_SECONDS, lease_seconds
-from shardkv.client.recipes.lock_queue import VALUE_BYTES_MAX, ClaimValidity, claim_prefix, queue
-from shardkv.client.recipes.self_deadlock import Block
+from shardkv.client.recipes.leases import RELEASE_SECONDS, lease_seconds
+from shardkv.client.recipes.lock_queue import (
+    VALUE_BYTES_MAX,
+    ClaimValidity,
+    claim_prefix,
+    sort_claims,
+)
+from shardkv.client.recipes.self_deadlock import LockBlock
 from shardkv.coordination import Holder
 from shardkv.errors import (
     Closed,
@@ -61,7 +72,7 @@ log = logging.getLogger("shardkv.locks")
 
 RENEWALS: Final = 4
 """Minimum number of renewals per TTL."""
-TRIES: Final = 3
+ATTEMPTS_PER_RENEWAL: Final = 3
 """Number of attempts per renewal period while renewals go unanswered.
 
 Validity counts from when a renewal was sent, so a fresh one must follow soon after an outage.
@@ -72,12 +83,12 @@ RENEW_SECONDS_MAX: Final = 60.0
 A renewal tells the holder if its lock was taken away, and tells a restarted leader that the lock
 exists (`server/locks.py`).
 """
-LOOK_SECONDS: Final = 5.0
+QUERY_SECONDS: Final = 5.0
 """Timeout for one query of the queue, after which it is retried."""
 
-LOST_SECONDS: Final = 1.0
+CLOCK_CHECK_SECONDS: Final = 1.0
 """Interval at which a holder checks the clock."""
-AGAIN_SECONDS: Final = 0.05
+RETRY_SECONDS: Final = 0.05
 WITHDRAW_SECONDS: Final = 1.0
 """Maximum time that a client which gives up waits for its claim to be deleted."""
 _UNKNOWN: Final = (OutcomeUnknown, SessionError)
@@ -86,8 +97,8 @@ _UNKNOWN: Final = (OutcomeUnknown, SessionError)
 
 async def holder(clerk: "RecipeStore", name: object, timeout: float | None) -> Holder | None:
     """Return the holder of a lock, or None if it is free."""
-    rows = clerk.list(claim_prefix(octets(name, "name")), values=True, timeout=timeout)
-    claims = queue([row async for row in rows])
+    rows = clerk.list(claim_prefix(to_bytes(name, "name")), values=True, timeout=timeout)
+    claims = sort_claims([row async for row in rows])
     return Holder(claims[0].value or b"", claims[0].version) if claims else None
 
 
@@ -105,23 +116,23 @@ class Lock:
         self, clerk: "RecipeStore", name: object, wait: object, ttl: object, value: object
     ) -> None:
         self._clerk = clerk
-        self._place = claim_prefix(octets(name, "name"))
-        self._wait = inf if wait is None else seconds_of(wait, "wait")
+        self._prefix = claim_prefix(to_bytes(name, "name"))
+        self._wait = inf if wait is None else check_seconds(wait, "wait")
         if not self._wait >= 0:
             raise InvalidArgument(
                 f"wait must be at least 0 seconds, not {self._wait:g}; use 0 to try once, or None "
                 "to wait forever"
             )
         self._ttl = lease_seconds(ttl)
-        self._value = octets(value, "value")
+        self._value = to_bytes(value, "value")
         if len(self._value) > VALUE_BYTES_MAX:
             raise InvalidArgument(f"lock value must be at most {VALUE_BYTES_MAX} bytes")
         self._held: Held | None = None
         self._busy = False
-        self._block: Block | None = None
+        self._block: LockBlock | None = None
 
     async def __aenter__(self) -> "Held":
-        block = Block(asyncio.current_task(), sys._getframe(1))
+        block = LockBlock(asyncio.current_task(), sys._getframe(1))
         held = await self.acquire_in(block, self.own(block))
         held.interrupts(asyncio.current_task())
         return held
@@ -139,11 +150,12 @@ class Lock:
         if was_interrupted:
             raise LockLost from error
 
-    def own(self, block: Block) -> Block | None:
-        """Return `Block.own` for this lock. Must be called in the waiting thread."""
-        return block.own(self._clerk, self._place) if self._wait > 0 and not self._busy else None
+    def own(self, block: LockBlock) -> LockBlock | None:
+        """Return the block that already holds this lock. Must be called in the waiting thread."""
+        would_wait = self._wait > 0 and not self._busy
+        return block.find_holding_block(self._clerk, self._prefix) if would_wait else None
 
-    async def acquire_in(self, block: Block, own: Block | None) -> "Held":
+    async def acquire_in(self, block: LockBlock, own: LockBlock | None) -> "Held":
         """Acquire the lock for a `with` block.
 
         Args:
@@ -155,10 +167,10 @@ class Lock:
         if own is None:
             held = await self.acquire()
         else:
-            async with own.is_waited_for():
+            async with own.guard_wait():
                 held = await self.acquire()
         self._block = block
-        block.keep(self._clerk, held)
+        block.record_held(self._clerk, held)
         return held
 
     async def acquire(self) -> "Held":
@@ -175,7 +187,7 @@ class Lock:
         self._busy = True
         self._loop = asyncio.get_running_loop()
         try:
-            self._held = await self._acquired()
+            self._held = await self._acquire()
         finally:
             self._busy = self._held is not None
         return self._held
@@ -192,19 +204,19 @@ class Lock:
         if block is not None:
             block.leave()
         if held is not None:
-            was_there = await held.release()
-            if not was_there and not is_failing:
+            existed = await held.release()
+            if not existed and not is_failing:
                 raise LockLost
 
-    async def _acquired(self) -> "Held":
+    async def _acquire(self) -> "Held":
         until = self._loop.time() + self._wait
         if self._wait == 0:
-            await self._expect_nobody()
+            await self._check_free()
         backoff, has_warned = Backoff(self._clerk.rng), False
         while True:
             failure = None
             try:
-                claim, queue_status = await self._claim(until)
+                claim, queue_status = await self._put_claim(until)
             except ShardKVError as error:
                 if not error.retriable and not isinstance(error, _UNKNOWN):
                     raise
@@ -221,7 +233,7 @@ class Lock:
                     has_warned = True
                 await asyncio.sleep(backoff.next())
                 continue
-            found = await self._waited(claim, queue_status, until)
+            found = await self._wait_in_queue(claim, queue_status, until)
             if found is True:
                 return Held(self._clerk, claim)
             await claim.give_up()
@@ -230,22 +242,22 @@ class Lock:
             # The claim expired because this process was suspended or the cluster was unavailable
             # for a whole TTL. Queue again.
 
-    async def _waited(
+    async def _wait_in_queue(
         self, claim: "Claim", queue_status: Awaitable[QueueStatus], until: float
     ) -> bool | BaseException:
         """Return True when the claim is first, False if it is gone, or the exception raised."""
         try:
             async with asyncio.timeout(None) as wait_timeout:
-                claim.ends_with(wait_timeout)
-                if await self._wait_until_first(claim, queue_status, until):
+                claim.expire_on_loss(wait_timeout)
+                if await self._poll_until_first(claim, queue_status, until):
                     return True
-                return await self._comes_first(claim, until)
+                return await self._watch_until_first(claim, until)
         except (Exception, asyncio.CancelledError) as error:
             return False if isinstance(error, TimeoutError) and wait_timeout.expired() else error
         finally:
-            claim.ends_with(None)
+            claim.expire_on_loss(None)
 
-    async def _wait_until_first(
+    async def _poll_until_first(
         self, claim: "Claim", queue_status: Awaitable[QueueStatus], until: float
     ) -> bool:
         """Long-poll the leader until the claim is first.
@@ -253,33 +265,33 @@ class Lock:
         Returns:
             False if the leader cannot confirm this, or if the time is up.
         """
-        is_first_question = True
+        is_first_poll = True
         while True:
             found = await queue_status
             if found is QueueStatus.FIRST:
-                return await claim.is_surely_there()
-            if found is not QueueStatus.BEHIND and is_first_question:
+                return await claim.confirm()
+            if found is not QueueStatus.BEHIND and is_first_poll:
                 pass  # The poll was sent before the leader was known, or long before the put.
             elif (
                 found is not QueueStatus.BEHIND or claim.lost.is_set() or self._loop.time() >= until
             ):
                 return False
-            is_first_question = False
+            is_first_poll = False
             queue_status = self._clerk.queue_status(
-                self._place, claim.key, until - self._loop.time()
+                self._prefix, claim.key, until - self._loop.time()
             )
 
-    async def _claim(self, until: float) -> tuple["Claim", Awaitable[QueueStatus]]:
+    async def _put_claim(self, until: float) -> tuple["Claim", Awaitable[QueueStatus]]:
         """Put a claim, and query its position in the queue in parallel."""
-        key = self._place + self._clerk.rng.randbytes(16).hex().encode()
+        key = self._prefix + self._clerk.rng.randbytes(16).hex().encode()
         sent = self._clerk.clock()
-        seconds = min(self._ttl, max(until - self._loop.time(), LOOK_SECONDS))
+        seconds = min(self._ttl, max(until - self._loop.time(), QUERY_SECONDS))
         putting = asyncio.ensure_future(
             self._clerk.put(key, self._value, ttl=self._ttl, timeout=seconds)
         )
         # This query does not wait for other claims, because if the leader is unresponsive, the put
         # will soon find the next one.
-        queue_status = asyncio.ensure_future(self._clerk.queue_status(self._place, key, 0.0))
+        queue_status = asyncio.ensure_future(self._clerk.queue_status(self._prefix, key, 0.0))
         failure: ShardKVError | asyncio.CancelledError
         token: Token | None = None
         try:
@@ -291,7 +303,7 @@ class Lock:
         finally:
             if token is None:
                 queue_status.cancel()
-        await _begun(self._withdraw(putting, key))
+        await _start_cleanup(self._withdraw(putting, key))
         raise failure
 
     async def _withdraw(self, putting: "asyncio.Future[Token]", key: bytes) -> None:
@@ -299,23 +311,23 @@ class Lock:
         (found,) = await asyncio.gather(putting, return_exceptions=True)
         if isinstance(found, Unavailable):
             return  # The put was definitely not applied.
-        await _delete(self._clerk, key, None, self._ttl)
+        await _discard_claim(self._clerk, key, None, self._ttl)
 
-    async def _comes_first(self, claim: "Claim", until: float) -> bool:
+    async def _watch_until_first(self, claim: "Claim", until: float) -> bool:
         """List and watch the queue until the claim is first. Return False if it is gone."""
         backoff = Backoff(self._clerk.rng)
         while True:
             if claim.lost.is_set():
                 return False
             try:
-                claims = await self._queue(values=False)
+                claims = await self._list_claims(values=False)
                 at = next((at for at, row in enumerate(claims) if row.key == claim.key), None)
                 if at is None or claims[at].version != claim.token:
                     return False
                 if at == 0:
-                    return await claim.is_surely_there()
-                if not await self._has_gone(claims[at - 1], until):
-                    raise await self._late(claims[0])
+                    return await claim.confirm()
+                if not await self._wait_until_gone(claims[at - 1], until):
+                    raise await self._timeout_error(claims[0])
             except ShardKVError as error:  # The claim is still being renewed, or is marked as lost.
                 if not error.retriable:
                     raise
@@ -323,11 +335,11 @@ class Lock:
                     raise LockTimeout(f"could not determine the lock's holder: {error}") from None
                 await asyncio.sleep(backoff.next())
 
-    async def _has_gone(self, claim: Listed, until: float) -> bool:
+    async def _wait_until_gone(self, claim: Listed, until: float) -> bool:
         """Wait until the preceding claim is gone. Return False on timeout."""
         try:
             async with asyncio.timeout_at(None if until == inf else until):
-                watching = self._clerk.watch(key=claim.key, existing=True, timeout=LOOK_SECONDS)
+                watching = self._clerk.watch(key=claim.key, existing=True, timeout=QUERY_SECONDS)
                 async with watching as watch:
                     changes = await watch.some(1, until_listed=True)
                     while changes and changes[0].version == claim.version:
@@ -336,21 +348,21 @@ class Lock:
         except TimeoutError:
             return False
 
-    async def _queue(self, *, values: bool) -> list[Listed]:
-        rows = self._clerk.list(self._place, values=values, timeout=LOOK_SECONDS)
-        return queue([row async for row in rows])
+    async def _list_claims(self, *, values: bool) -> list[Listed]:
+        rows = self._clerk.list(self._prefix, values=values, timeout=QUERY_SECONDS)
+        return sort_claims([row async for row in rows])
 
-    async def _expect_nobody(self) -> None:
-        claims = await self._queue(values=True)
+    async def _check_free(self) -> None:
+        claims = await self._list_claims(values=True)
         if claims:
-            raise _taken(claims[0].key, claims[0].value)
+            raise _held_error(claims[0].key, claims[0].value)
 
-    async def _late(self, first: Listed) -> LockTimeout:
-        row = await self._clerk.get_row(first.key, timeout=LOOK_SECONDS)
-        return _taken(first.key, row.value)
+    async def _timeout_error(self, first: Listed) -> LockTimeout:
+        row = await self._clerk.get_row(first.key, timeout=QUERY_SECONDS)
+        return _held_error(first.key, row.value)
 
 
-def _taken(key: bytes, value: bytes | None) -> LockTimeout:
+def _held_error(key: bytes, value: bytes | None) -> LockTimeout:
     about = f" with value {value!r:.200}" if value else ""
     name = key.decode(errors="backslashreplace")
     return LockTimeout(f"the lock is held by the key {name}{about}", key)
@@ -376,7 +388,7 @@ class Claim:
         self._renewing = start_background_task(
             self._renew(), "lock renewal failed; the lock will be lost"
         )
-        self._asking: set[asyncio.Task[None]] = set()
+        self._renewals: set[asyncio.Task[None]] = set()
 
     @property
     def is_sure(self) -> bool:
@@ -389,19 +401,19 @@ class Claim:
     def check(self) -> None:
         """Raise `LockLost` if the claim is lost."""
         if self._validity.is_lost(self._clerk.clock()):
-            self.lose()
+            self.mark_lost()
         if self.lost.is_set():
             raise LockLost
 
-    def lose(self) -> None:
+    def mark_lost(self) -> None:
         """Mark the claim as lost, and interrupt the wait for the lock."""
-        self._validity.lose()
+        self._validity.mark_lost()
         self.lost.set()
         if self._wait_timeout is not None:
             self._wait_timeout.reschedule(asyncio.get_running_loop().time())
             self._wait_timeout = None
 
-    def ends_with(self, wait_timeout: asyncio.Timeout | None) -> None:
+    def expire_on_loss(self, wait_timeout: asyncio.Timeout | None) -> None:
         """Expire this timeout when the claim is lost.
 
         Otherwise the client would keep waiting for a turn that never comes, while other clients
@@ -409,7 +421,7 @@ class Claim:
         """
         self._wait_timeout = wait_timeout
 
-    async def is_surely_there(self) -> bool:
+    async def confirm(self) -> bool:
         """Renew the claim until it is certainly valid, and return False if it is lost.
 
         A lock is handed to the caller only when its holder is sure of it.
@@ -418,7 +430,7 @@ class Claim:
             await self._renew_claim(self._ttl / RENEWALS)
             if not self.is_sure:
                 # The renewal may have been rejected immediately.
-                await asyncio.sleep(AGAIN_SECONDS)
+                await asyncio.sleep(RETRY_SECONDS)
         return not self.lost.is_set()
 
     async def _renew(self) -> None:
@@ -427,20 +439,20 @@ class Claim:
         sent_at = self._validity.sent
         while not self.lost.is_set():
             is_answered = self._validity.sent >= sent_at
-            due = sent_at + (period if is_answered else period / TRIES)
+            due = sent_at + (period if is_answered else period / ATTEMPTS_PER_RENEWAL)
             # Wake up every second, because timers stop while the machine is suspended.
-            pause = min(due - clock(), self._validity.left(clock()), LOST_SECONDS)
+            pause = min(due - clock(), self._validity.remaining(clock()), CLOCK_CHECK_SECONDS)
             if pause > 0:
                 await asyncio.sleep(pause)
             if self._validity.is_lost(clock()):
-                self.lose()
+                self.mark_lost()
             elif clock() >= due:
                 sent_at = clock()
-                asking = start_background_task(
+                renewal = start_background_task(
                     self._renew_claim(2 * period), "failed to renew a lock"
                 )
-                self._asking.add(asking)
-                asking.add_done_callback(self._asking.discard)
+                self._renewals.add(renewal)
+                renewal.add_done_callback(self._renewals.discard)
 
     async def _renew_claim(self, seconds: float) -> None:
         """Renew the claim, retrying for up to `seconds`."""
@@ -448,38 +460,38 @@ class Claim:
         try:
             gone = await self._clerk.renew_ttls({self.key: self.token}, seconds)
         except Closed:
-            self.lose()
+            self.mark_lost()
         except IncompatibleCluster as error:
             log.warning("lost a lock: %s", error)
-            self.lose()
+            self.mark_lost()
         except ShardKVError as error:
             log.debug("failed to renew a lock: %s", error)
         else:
             if gone:
-                self.lose()
-            self._validity.renewed(sent, clock())
+                self.mark_lost()
+            self._validity.record_renewal(sent, clock())
 
     async def give_up(self) -> None:
         """Leave the queue. If the delete fails, the claim expires."""
-        self._renew_no_more()
-        await _begun(_delete(self._clerk, self.key, self.token, self._ttl))
+        self._stop_renewing()
+        await _start_cleanup(_discard_claim(self._clerk, self.key, self.token, self._ttl))
 
     async def release(self) -> bool:
         """Leave the queue, and return whether the claim still existed."""
-        self._renew_no_more()
-        leaving = asyncio.ensure_future(_deleted(self._clerk, self.key, self.token, self._ttl))
+        self._stop_renewing()
+        leaving = asyncio.ensure_future(_delete_claim(self._clerk, self.key, self.token, self._ttl))
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(LEAVE_SECONDS):
+            async with asyncio.timeout(RELEASE_SECONDS):
                 return await asyncio.shield(leaving)
         return True  # As far as is known. The delete continues while the store is open.
 
-    def _renew_no_more(self) -> None:
+    def _stop_renewing(self) -> None:
         """Cancel renewals, which would otherwise find the claim deleted and report it as lost."""
-        for task in (self._renewing, *self._asking):
+        for task in (self._renewing, *self._renewals):
             task.cancel()
 
 
-async def _begun(work: Work) -> None:
+async def _start_cleanup(work: Work) -> None:
     """Run `work` in the background, but wait up to `WITHDRAW_SECONDS` for it first.
 
     A caller that gives up often closes the store next, after which nothing could be sent.
@@ -490,11 +502,15 @@ async def _begun(work: Work) -> None:
             await asyncio.shield(task)
 
 
-async def _delete(clerk: "RecipeStore", key: bytes, token: Token | None, seconds: float) -> None:
-    await _deleted(clerk, key, token, seconds)
+async def _discard_claim(
+    clerk: "RecipeStore", key: bytes, token: Token | None, seconds: float
+) -> None:
+    await _delete_claim(clerk, key, token, seconds)
 
 
-async def _deleted(clerk: "RecipeStore", key: bytes, token: Token | None, seconds: float) -> bool:
+async def _delete_claim(
+    clerk: "RecipeStore", key: bytes, token: Token | None, seconds: float
+) -> bool:
     """Delete a claim. Return False only if it is known to have been gone already."""
     try:
         await clerk.delete(key, if_version=token, timeout=seconds)
@@ -518,7 +534,7 @@ class Held(Fenced):
             block is then cancelled.
     """
 
-    _inside: "_GuardedTask | None" = None
+    _guard: "_GuardedTask | None" = None
 
     def __init__(self, clerk: "RecipeStore", claim: Claim) -> None:
         super().__init__(clerk, claim.key, claim.token)
@@ -538,7 +554,7 @@ class Held(Fenced):
 
     def lose(self) -> None:
         """Mark the lock as lost."""
-        self._claim.lose()
+        self._claim.mark_lost()
 
     def interrupts(self, task: "asyncio.Task[Any] | None") -> None:
         """Choose the task to cancel when the lock is lost.
@@ -549,14 +565,14 @@ class Held(Fenced):
         Args:
             task: The task to cancel, or None to cancel no task.
         """
-        if self._inside is not None:
-            self._inside.leave()
-        self._inside = None if task is None else _GuardedTask(self, task)
+        if self._guard is not None:
+            self._guard.detach()
+        self._guard = None if task is None else _GuardedTask(self, task)
 
     def ends(self, kind: type[BaseException] | None) -> bool:
         """End the block, and return whether it was cancelled because the lock was lost."""
-        inside, self._inside = self._inside, None
-        return inside is not None and inside.end(kind)
+        inside, self._guard = self._guard, None
+        return inside is not None and inside.finish(kind)
 
     def check(self) -> None:
         """Raise `LockLost` if the lock is known to be lost, without contacting the cluster."""
@@ -564,7 +580,7 @@ class Held(Fenced):
             raise LockLost
         self._claim.check()
         # For example, the task that ran the setup half of a fixture.
-        if self._inside is not None and self._inside.is_over:
+        if self._guard is not None and self._guard.is_done:
             self.interrupts(asyncio.current_task())
 
     async def release(self) -> bool:
@@ -583,22 +599,22 @@ class _GuardedTask:
         self._cancelling = task.cancelling()
         self._did_cancel = False
         self._waiting = start_background_task(
-            self._wait(held), "lock monitoring failed; a lost lock will not be reported"
+            self._cancel_on_loss(held), "lock monitoring failed; a lost lock will not be reported"
         )
 
-    async def _wait(self, held: Held) -> None:
+    async def _cancel_on_loss(self, held: Held) -> None:
         await held.lost.wait()
         self._did_cancel = self._task.cancel()
 
     @property
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         return self._task.done()
 
-    def leave(self) -> None:
+    def detach(self) -> None:
         """Stop guarding the task."""
         self._waiting.cancel()
 
-    def end(self, kind: type[BaseException] | None) -> bool:
+    def finish(self, kind: type[BaseException] | None) -> bool:
         """End the block in the current task, and return whether this guard cancelled it."""
         self._waiting.cancel()
         if not self._did_cancel or self._task is not asyncio.current_task():
@@ -622,31 +638,31 @@ class BlockingHeld:
             the end of the `with` block, then raise `LockLost`.
     """
 
-    def __init__(self, held: Held, ask: LoopCaller) -> None:
+    def __init__(self, held: Held, on_loop: LoopCaller) -> None:
         self.token = held.token
         self.lost = threading.Event()
-        self._own = held
-        self._ask = ask
+        self._wrapped = held
+        self._on_loop = on_loop
 
     @property
     def sure(self) -> bool:
         """Whether, by this process's clock, it is certain that no other client holds the lock."""
-        return self._own.sure
+        return self._wrapped.sure
 
     def check(self) -> None:
         """Raise `LockLost` if the lock is known to be lost, without contacting the cluster."""
-        self._ask(self._check)
+        self._on_loop(self._check)
 
     async def _check(self) -> None:
-        self._own.check()
+        self._wrapped.check()
 
     release = blocking(Held.release)
-    txn = blocking_on_several(Held.txn)
+    txn = blocking_with_iterables(Held.txn)
     put = blocking(Held.put)
     append = blocking(Held.append)
     delete = blocking(Held.delete)
     add = blocking(Held.add)
-    batch = blocking_on_several(Held.batch)
+    batch = blocking_with_iterables(Held.batch)
 
     def transact(self, function: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
         """Run a function as `Store.transact` does, committing only if the lock is still held.
@@ -654,7 +670,7 @@ class BlockingHeld:
         Raises:
             LockLost: The lock is no longer held. Nothing was written.
         """
-        return transact(self._ask, self._own.fenced, function, timeout)
+        return transact(self._on_loop, self._wrapped.fenced, function, timeout)
 
     @property
     def files(self) -> "Files":
@@ -676,24 +692,24 @@ class BlockingLock:
     it raises `LockLost` if the lock was lost.
     """
 
-    def __init__(self, make: Callable[[], Lock], asking: Callable[[], LoopCaller]) -> None:
+    def __init__(self, make: Callable[[], Lock], get_caller: Callable[[], LoopCaller]) -> None:
         """Create the lock without acquiring it.
 
         Args:
             make: Creates the asyncio lock.
-            asking: Returns the store's `LoopCaller`, which changes after a fork.
+            get_caller: Returns the store's `LoopCaller`, which changes after a fork.
         """
-        self._make, self._asking = make, asking
-        self._ask = self._bound_ask = asking()
+        self._new_lock, self._get_caller = make, get_caller
+        self._on_loop = self._bound_caller = get_caller()
         self._lock = make()
-        self._telling: asyncio.Task[None] | None = None
+        self._monitor: asyncio.Task[None] | None = None
 
     def __enter__(self) -> BlockingHeld:
         found: list[BlockingHeld] = []
-        if (ask := self._asking()) != self._bound_ask:  # The process has forked since.
-            self._ask = self._bound_ask = ask
-            self._lock = self._make()
-        block = Block(threading.current_thread(), sys._getframe(1))
+        if (on_loop := self._get_caller()) != self._bound_caller:  # The process has forked since.
+            self._on_loop = self._bound_caller = on_loop
+            self._lock = self._new_lock()
+        block = LockBlock(threading.current_thread(), sys._getframe(1))
         own = self._lock.own(block)
 
         async def acquire() -> None:
@@ -701,14 +717,14 @@ class BlockingLock:
 
         async def leave() -> None:
             if found:
-                await self._end(True)
+                await self._release(True)
 
         try:
-            self._ask(acquire)
+            self._on_loop(acquire)
         except BaseException:  # Ctrl-C, or an exception from a signal handler, such as a timeout.
             with suppress(Closed):
                 # The lock may just have been acquired, and would be renewed forever.
-                self._ask(leave)
+                self._on_loop(leave)
             raise
         return found[0]
 
@@ -719,13 +735,13 @@ class BlockingLock:
         trace: TracebackType | None,
     ) -> None:
         try:
-            self._ask(self._end, kind is not None)
+            self._on_loop(self._release, kind is not None)
         except Forked:
             return  # The parent process still holds the lock.
         except BaseException:
             with suppress(Closed):
                 # A signal may have arrived before the loop started the call.
-                self._ask(self._end, True)
+                self._on_loop(self._release, True)
             raise
 
     if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
@@ -738,20 +754,20 @@ class BlockingLock:
                 obj=self,
             )
 
-    async def _acquire(self, block: Block, own: Block | None) -> BlockingHeld:
+    async def _acquire(self, block: LockBlock, own: LockBlock | None) -> BlockingHeld:
         held = await self._lock.acquire_in(block, own)
-        found = BlockingHeld(held, self._ask)
+        found = BlockingHeld(held, self._on_loop)
 
-        async def tell() -> None:
+        async def forward_lost() -> None:
             await held.lost.wait()
             found.lost.set()
 
-        self._telling = start_background_task(
-            tell(), "lock monitoring failed; a lost lock will not be reported"
+        self._monitor = start_background_task(
+            forward_lost(), "lock monitoring failed; a lost lock will not be reported"
         )
         return found
 
-    async def _end(self, is_failing: bool) -> None:
-        if self._telling is not None:
-            self._telling.cancel()
+    async def _release(self, is_failing: bool) -> None:
+        if self._monitor is not None:
+            self._monitor.cancel()
         await self._lock.end(is_failing=is_failing)

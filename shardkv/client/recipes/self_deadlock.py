@@ -39,58 +39,58 @@ class HeldLockLike(Protocol):
     def sure(self) -> bool: ...
 
 
-class Block:
+class LockBlock:
     """A `with` block that is about to acquire a lock.
 
     Args:
-        who: The task or thread that enters the block.
+        owner: The task or thread that enters the block.
         frame: The stack frame that contains the `with` statement.
     """
 
-    def __init__(self, who: object, frame: FrameType | None) -> None:
-        self._who = who
+    def __init__(self, owner: object, frame: FrameType | None) -> None:
+        self._owner = owner
         self._frame = frame
         self._clerk: object = None
         self.held: HeldLockLike | None = None
 
-    def keep(self, clerk: object, held: HeldLockLike) -> None:
+    def record_held(self, clerk: object, held: HeldLockLike) -> None:
         """Record that the block now holds the lock."""
         self._clerk, self.held = clerk, held
-        _kept.setdefault(self._who, []).append(self)
+        _blocks_by_owner.setdefault(self._owner, []).append(self)
 
     def leave(self) -> None:
         """Forget the block, whichever thread leaves it, so that its frames can be freed."""
         if self.held is not None:
             self.held = self._frame = None
-            _kept[self._who].remove(self)
+            _blocks_by_owner[self._owner].remove(self)
 
-    def own(self, clerk: object, place: bytes) -> "Block | None":
+    def find_holding_block(self, clerk: object, prefix: bytes) -> "LockBlock | None":
         """Return the block in which the same task or thread already holds this lock, if any.
 
         Args:
-            place: The key prefix of the lock's claims.
+            prefix: The key prefix of the lock's claims.
 
         Raises:
             LockTimeout: The caller is still inside that block.
         """
-        for block in tuple(_kept.get(self._who, ())):
-            if block._is_held and block._holds(clerk, place):
-                if block._is_around(self._frame):
-                    raise _refusal(block, "would")
+        for block in tuple(_blocks_by_owner.get(self._owner, ())):
+            if block._is_held and block._holds(clerk, prefix):
+                if block._encloses(self._frame):
+                    raise _deadlock_error(block, "would")
                 return block
         return None
 
-    def _holds(self, clerk: object, place: bytes) -> bool:
+    def _holds(self, clerk: object, prefix: bytes) -> bool:
         held = self.held
-        return self._clerk is clerk and held is not None and held.claim.startswith(place)
+        return self._clerk is clerk and held is not None and held.claim.startswith(prefix)
 
-    def _is_around(self, frame: FrameType | None) -> bool:
+    def _encloses(self, frame: FrameType | None) -> bool:
         while frame is not None and frame is not self._frame:
             frame = frame.f_back
         return frame is not None
 
     @asynccontextmanager
-    async def is_waited_for(self) -> AsyncIterator[None]:
+    async def guard_wait(self) -> AsyncIterator[None]:
         """Guard a wait for the lock that this block holds.
 
         Raises:
@@ -110,12 +110,12 @@ class Block:
         except TimeoutError:
             if not wait_timeout.expired():
                 raise
-            raise _refusal(self, "may") from None
+            raise _deadlock_error(self, "may") from None
 
     async def _watch(self, wait_timeout: asyncio.Timeout) -> None:
         await asyncio.sleep(WARN_SECONDS)
         if self._is_held:
-            log.warning("%s", _refusal(self, "may"))
+            log.warning("%s", _deadlock_error(self, "may"))
         await asyncio.sleep(REFUSE_SECONDS - WARN_SECONDS)
         if self._is_held:
             wait_timeout.reschedule(asyncio.get_running_loop().time())
@@ -125,7 +125,7 @@ class Block:
         return self.held is not None and self.held.sure
 
 
-def _refusal(block: Block, would: str) -> LockTimeout:
+def _deadlock_error(block: LockBlock, would: str) -> LockTimeout:
     held = block.held
     return LockTimeout(
         "this thread or task already holds the lock in a `with` block that it has not left, "
@@ -134,5 +134,5 @@ def _refusal(block: Block, would: str) -> LockTimeout:
     )
 
 
-_kept: Final[WeakKeyDictionary[object, list[Block]]] = WeakKeyDictionary()
+_blocks_by_owner: Final[WeakKeyDictionary[object, list[LockBlock]]] = WeakKeyDictionary()
 """The blocks in which each task or thread holds locks."""

@@ -34,7 +34,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardId
 from shardkv.client.engine.attempt_timeout import SLOW_LINK_BYTES
-from shardkv.client.txn.transaction import ShardPart, Tally, Write, refusal
+from shardkv.client.txn.transaction import ShardPart, Write, WriteResults, translate_rejection
 from shardkv.errors import (
     NotAllowed,
     NotOneShard,
@@ -79,8 +79,10 @@ _DECIDED: Final = frozenset(
 
 The home shard has either recorded them, or accepts nothing more from this session.
 """
-_TAKEN: Final = frozenset({Code.TAKEN, Code.SETTLED})
-_NOT_NOW: Final = frozenset({Code.ELSEWHERE, Code.SESSION_EXPIRED, Code.SEQUENCE_STALE, Code.GONE})
+_CONFLICT: Final = frozenset({Code.TAKEN, Code.SETTLED})
+_TRANSIENT: Final = frozenset(
+    {Code.ELSEWHERE, Code.SESSION_EXPIRED, Code.SEQUENCE_STALE, Code.GONE}
+)
 """Rejections that are unrelated to the keys' state, so another attempt may succeed."""
 
 
@@ -125,7 +127,7 @@ class PrepareAll(NamedTuple):
     `seconds`.
     """
 
-    number: AllocatedId
+    allocated: AllocatedId
     parts: tuple[Part, ...]
     seconds: float
     are_pieces: bool = False
@@ -137,7 +139,7 @@ class KeepAlive(NamedTuple):
     This replaces any earlier such step. The result is None, immediately.
     """
 
-    number: AllocatedId
+    allocated: AllocatedId
     parts: tuple[Part, ...]
     seconds: float
     are_pieces: bool
@@ -149,7 +151,7 @@ class Decide(NamedTuple):
     The result is a `Reply`, or None if `seconds` have passed. The retries then continue.
     """
 
-    number: AllocatedId
+    allocated: AllocatedId
     parts: tuple[Part, ...]
     others: tuple[ShardId, ...]
     seconds: float
@@ -158,14 +160,14 @@ class Decide(NamedTuple):
 class QueryOutcome(NamedTuple):
     """Send a `Settle` to resolve the outcome, with retries. The result is as for `Decide`."""
 
-    number: AllocatedId
+    allocated: AllocatedId
     seconds: float
 
 
 class Release(NamedTuple):
     """Release the transaction ID. The result is None."""
 
-    number: AllocatedId
+    allocated: AllocatedId
 
 
 class FinishAll(NamedTuple):
@@ -176,11 +178,11 @@ class FinishAll(NamedTuple):
 
     id: TransactionId
     shards: tuple[ShardId, ...]
-    done: bool
+    committed: bool
     seconds: float
 
 
-class Forgettable(NamedTuple):
+class ScheduleForget(NamedTuple):
     """Schedule a message that lets the home shard discard the outcome. The result is None."""
 
     id: TransactionId
@@ -221,7 +223,7 @@ Step: TypeAlias = (
     | QueryOutcome
     | Release
     | FinishAll
-    | Forgettable
+    | ScheduleForget
     | RunInBackground
     | ReportResult
     | Await
@@ -257,12 +259,12 @@ class Coordinator:
         size: int = 0,
     ) -> None:
         self.deadline = deadline
-        self._shares = tuple(shares)
+        self._parts = tuple(shares)
         self._writes = writes
         self._clock = clock
         self._rng = rng
         self._home = shares[0].part.shard
-        self._alone = False  # Whether the `Commit` may contain only the home shard's own part.
+        self._home_part_only = False  # Whether the `Commit` may contain only the home shard's part.
         self._in_pieces = False  # Whether it may contain no part at all (`large.py`).
         self._attempts = 0
         self._failure = "no node responded"
@@ -270,19 +272,15 @@ class Coordinator:
         self._unsupported: ShardKVError | None = None  # Set while the feature level is too low.
 
     @property
-    def wanted(self) -> tuple[bytes, ...]:
+    def queue_keys(self) -> tuple[bytes, ...]:
         """The keys for which this transaction may queue in its client (`key_queues.py`).
 
         This is empty if it checks versions or values, which would be outdated after the wait.
         """
-        if any(_grows_old(check) for share in self._shares for check in share.part.checks):
+        if any(_is_version_sensitive(c) for share in self._parts for c in share.part.checks):
             return ()
         return tuple(
-            [
-                each.key
-                for share in self._shares
-                for each in (*share.part.checks, *share.part.writes)
-            ]
+            [each.key for share in self._parts for each in (*share.part.checks, *share.part.writes)]
         )
 
     def run(self) -> "Generator[Step, Any, None]":
@@ -293,227 +291,227 @@ class Coordinator:
                 yield ReportResult(outcome)
                 return
             if self._clock() < self.deadline:
-                yield Pause(self._pause())
+                yield Pause(self._next_backoff())
             if self._clock() >= self.deadline:
                 timed_out = Unavailable(f"{self._failure}: nothing was done")
                 yield ReportResult(self._unsupported or timed_out)
                 return
 
-    def _pause(self) -> float:
+    def _next_backoff(self) -> float:
         """Return the next backoff, with jitter so that conflicting transactions do not collide."""
         bound = min(PAUSE_SECONDS_MAX, PAUSE_SECONDS_MIN * 2 ** min(self._attempts, 16))
         self._attempts += 1
         return min(self._rng.uniform(0, bound), max(0.0, self.deadline - self._clock()))
 
     @property
-    def _left(self) -> float:
+    def _remaining(self) -> float:
         return max(0.0, self.deadline - self._clock())
 
     # One attempt. It returns the outcome, or None if it was aborted and may be retried.
 
     def _attempt(self) -> "Generator[Step, Any, Done | ShardKVError | None]":
-        groups = yield Locate(tuple([share.part.shard for share in self._shares]))
-        here = [share for share in self._shares if self._goes_with_home(share, groups)]
-        away = [share for share in self._shares if share not in here]
-        why = yield ProbeHome(self._home)  # W4
-        if isinstance(why, ShardKVError):
-            return self._refused(here, why)
-        if why:  # The feature level may be about to rise, so retry until the deadline.
-            self._failure, self._unsupported = why, self._too_early(why, groups)
+        groups = yield Locate(tuple([share.part.shard for share in self._parts]))
+        local = [share for share in self._parts if self._is_in_commit(share, groups)]
+        remote = [share for share in self._parts if share not in local]
+        reason = yield ProbeHome(self._home)  # W4
+        if isinstance(reason, ShardKVError):
+            return self._abort_error(local, reason)
+        if reason:  # The feature level may be about to rise, so retry until the deadline.
+            self._failure, self._unsupported = reason, self._unsupported_error(reason, groups)
             return None
         self._unsupported = None
-        number = yield AllocateId(self._home)
-        if isinstance(number, ShardKVError):
-            return self._refused(here, number)
-        tally = Tally(self._writes)
+        allocated = yield AllocateId(self._home)
+        if isinstance(allocated, ShardKVError):
+            return self._abort_error(local, allocated)
+        tally = WriteResults(self._writes)
         is_ready, error = True, None
-        if away:
-            is_ready, error = yield from self._prepare(number, away, tally)
+        if remote:
+            is_ready, error = yield from self._prepare(allocated, remote, tally)
         if is_ready and self._clock() < self.deadline:
-            if away and self._transfer_seconds:
-                yield self._keep_alive(number, away, PREPARE_SECONDS + self._transfer_seconds)
-            found = yield from self._look(here)
+            if remote and self._transfer_seconds:
+                yield self._keep_alive(allocated, remote, PREPARE_SECONDS + self._transfer_seconds)
+            found = yield from self._commit_parts(local)
             if not isinstance(found, ShardKVError):
-                return (yield from self._decide(number, found, away, tally))
-            error = self._refused(here, found)
-        yield Release(number)  # W1: no `Commit` was sent with this ID, and none will be.
-        yield RunInBackground(self._announce(number.id, away, done=False))
+                return (yield from self._decide(allocated, found, remote, tally))
+            error = self._abort_error(local, found)
+        yield Release(allocated)  # W1: no `Commit` was sent with this ID, and none will be.
+        yield RunInBackground(self._send_outcome(allocated.id, remote, committed=False))
         return error
 
-    def _announce(
-        self, transaction: TransactionId, away: Sequence[ShardPart], *, done: bool
+    def _send_outcome(
+        self, transaction: TransactionId, remote: Sequence[ShardPart], *, committed: bool
     ) -> "Generator[Step, Any, None]":
         """Return the steps that send the outcome to the participants."""
-        return _finish(transaction, away, done=done)
+        return _finish_participants(transaction, remote, committed=committed)
 
     def _prepare(
-        self, number: AllocatedId, away: Sequence[ShardPart], tally: Tally
+        self, allocated: AllocatedId, remote: Sequence[ShardPart], tally: WriteResults
     ) -> "Generator[Step, Any, tuple[bool, ShardKVError | None]]":
         """Prepare the participants in other groups. The result is as for `_check_prepared`."""
-        seconds = min(PREPARE_SECONDS + self._transfer_seconds, self._left)
+        seconds = min(PREPARE_SECONDS + self._transfer_seconds, self._remaining)
         if self._transfer_seconds:
-            yield self._keep_alive(number, away, seconds)
-        replies = yield PrepareAll(number, tuple([share.part for share in away]), seconds)
-        return self._check_prepared(away, replies, tally)
+            yield self._keep_alive(allocated, remote, seconds)
+        replies = yield PrepareAll(allocated, tuple([share.part for share in remote]), seconds)
+        return self._check_prepared(remote, replies, tally)
 
     def _keep_alive(
-        self, number: AllocatedId, shares: Sequence[ShardPart], seconds: float
+        self, allocated: AllocatedId, shares: Sequence[ShardPart], seconds: float
     ) -> KeepAlive:
         parts = tuple([share.part for share in shares])
-        return KeepAlive(number, parts, min(seconds, self._left), self._in_pieces)
+        return KeepAlive(allocated, parts, min(seconds, self._remaining), self._in_pieces)
 
-    def _look(
-        self, here: Sequence[ShardPart]
+    def _commit_parts(
+        self, local: Sequence[ShardPart]
     ) -> "Generator[Step, Any, Sequence[ShardPart] | ShardKVError]":
         """Return the parts to include in the `Commit`, once all participants are prepared."""
         yield from ()
-        return here
+        return local
 
-    def _goes_with_home(self, share: ShardPart, groups: Mapping[ShardId, GroupId]) -> bool:
+    def _is_in_commit(self, share: ShardPart, groups: Mapping[ShardId, GroupId]) -> bool:
         """Return whether a part goes in the `Commit` because the home's group serves its shard."""
         shard = share.part.shard
         if shard == self._home:
             return not self._in_pieces
-        return not self._alone and groups[shard] == groups[self._home] != NO_GROUP
+        return not self._home_part_only and groups[shard] == groups[self._home] != NO_GROUP
 
-    def _too_early(self, why: str, groups: Mapping[ShardId, GroupId]) -> ShardKVError | None:
+    def _unsupported_error(
+        self, reason: str, groups: Mapping[ShardId, GroupId]
+    ) -> ShardKVError | None:
         """Return the error to report if two-phase commit is still unsupported at the deadline.
 
         None stands for `Unavailable`.
         """
-        first, *others = sorted(self._shares, key=_given)
+        first, *others = sorted(self._parts, key=_caller_order)
         for share in others:
-            here, there = groups[first.part.shard], groups[share.part.shard]
-            if here != there:
+            local, there = groups[first.part.shard], groups[share.part.shard]
+            if local != there:
                 return NotOneShard(
                     share.writes[0] if share.writes else None,
                     share.part.shard,
                     first.part.shard,
                     "a transaction or batch must currently stay within one group, but these "
-                    f"shards belong to groups {here} and {there} (cross-group transactions are "
-                    f"not available yet: {why})",
+                    f"shards belong to groups {local} and {there} (cross-group transactions are "
+                    f"not available yet: {reason})",
                 )
         return None  # The shards are now in one group, which the next attempt will find.
 
     def _check_prepared(
-        self, away: Sequence[ShardPart], replies: Sequence[Reply], tally: Tally
+        self, remote: Sequence[ShardPart], replies: Sequence[Reply], tally: WriteResults
     ) -> tuple[bool, ShardKVError | None]:
         """Return whether all participants are prepared, and any error that rules out a retry."""
         is_ready, error = True, None
-        for share, reply in zip(away, replies, strict=True):
+        for share, reply in zip(remote, replies, strict=True):
             if isinstance(reply, Answer) and reply.code is Code.OK:
-                tally.note((share,), reply.facts)
+                tally.record((share,), reply.facts)
                 continue
             is_ready = False
-            error = error or self._refused((share,), reply)
+            error = error or self._abort_error((share,), reply)
         return is_ready, error
 
-    def _refused(self, shares: Sequence[ShardPart], reply: Reply | None) -> ShardKVError | None:
+    def _abort_error(self, shares: Sequence[ShardPart], reply: Reply | None) -> ShardKVError | None:
         """Return the caller's error for an aborted attempt, or None if it may be retried."""
         if reply is None:
             return None  # The caller has already been given an error.
         if isinstance(reply, Unavailable | OutcomeUnknown):
-            self._failure = _text(reply)
+            self._failure = _error_cause(reply)
             return None
         if isinstance(reply, ShardKVError):
             return reply
-        if reply.code in _NOT_NOW:
+        if reply.code in _TRANSIENT:
             self._failure = "the transaction's shards moved during the attempt"
             return None
-        if reply.code in _TAKEN:
+        if reply.code in _CONFLICT:
             keys = [
                 each.key
-                for share in shares or self._shares
+                for share in shares or self._parts
                 for each in (*share.part.checks, *share.part.writes)
             ]
             shown = ", ".join([repr(key)[1:] for key in keys[:3]])
             self._failure = f"another transaction held {shown}{' ...' * (len(keys) > 3)}"
             return None
         shard = shares[0].part.shard if shares else self._home
-        return error_of(refusal(shares, reply), shard=shard, group=NO_GROUP)
+        return error_of(translate_rejection(shares, reply), shard=shard, group=NO_GROUP)
 
     def _decide(
         self,
-        number: AllocatedId,
-        here: Sequence[ShardPart],
-        away: Sequence[ShardPart],
-        tally: Tally,
+        allocated: AllocatedId,
+        local: Sequence[ShardPart],
+        remote: Sequence[ShardPart],
+        tally: WriteResults,
     ) -> "Generator[Step, Any, Done | ShardKVError | None]":
         """Send the `Commit`, and finish the transaction according to the home shard's response."""
-        parts = tuple([share.part for share in here])
-        others = tuple(sorted({share.part.shard for share in away}))
-        commit = Decide(number, parts, others, self._left)
+        parts = tuple([share.part for share in local])
+        others = tuple(sorted({share.part.shard for share in remote}))
+        commit = Decide(allocated, parts, others, self._remaining)
         reply = yield from self._await_home(commit)
-        done = isinstance(reply, Answer) and reply.code is Code.OK
+        committed = isinstance(reply, Answer) and reply.code is Code.OK
         if not isinstance(reply, Answer) or reply.code not in _DECIDED:  # W1, W3
-            self._alone = True
-            settled = yield from self._await_home(QueryOutcome(number, self._left))
+            self._home_part_only = True
+            settled = yield from self._await_home(QueryOutcome(allocated, self._remaining))
             if not isinstance(settled, Answer) or settled.code is not Code.OK:
-                yield Release(number)
+                yield Release(allocated)
                 if isinstance(settled, Answer) and settled.code is Code.GONE:
                     # A participant that is still prepared implies an abort. After a commit, the
                     # home shard would still have the outcome (W5).
-                    yield RunInBackground(self._announce(number.id, away, done=False))
+                    yield RunInBackground(self._send_outcome(allocated.id, remote, committed=False))
                 if isinstance(reply, NotAllowed):  # Every attempt of the `Commit` was denied.
                     return reply
                 return OutcomeUnknown(
                     "the home shard no longer knows whether the transaction committed"
                 )
-            done = settled.facts == (1,)
-        yield RunInBackground(self._announce(number.id, away, done=done))
-        if done and (not isinstance(reply, Answer) or reply.code is not Code.OK):
+            committed = settled.facts == (1,)
+        yield RunInBackground(self._send_outcome(allocated.id, remote, committed=committed))
+        if committed and (not isinstance(reply, Answer) or reply.code is not Code.OK):
             # Resend it to get the recorded result.
-            reply = yield commit._replace(seconds=self._left)
-        yield Release(number)
-        if not done:
-            return self._refused(here, reply)
+            reply = yield commit._replace(seconds=self._remaining)
+        yield Release(allocated)
+        if not committed:
+            return self._abort_error(local, reply)
         if not isinstance(reply, Answer) or reply.code is not Code.OK:
             return OutcomeUnknown(
                 "the transaction committed, but its home shard did not return the new versions"
             )
-        tally.note(here, reply.facts)
-        return tally.done
+        tally.record(local, reply.facts)
+        return tally.result
 
-    def _await_home(self, question: Decide | QueryOutcome) -> "Generator[Step, Any, Reply | None]":
+    def _await_home(self, step: Decide | QueryOutcome) -> "Generator[Step, Any, Reply | None]":
         """Wait for the home shard's response, continuing after the caller's deadline (W2)."""
-        reply: Reply | None = yield question
+        reply: Reply | None = yield step
         if reply is None:
             yield ReportResult(
                 OutcomeUnknown(
                     f"request timed out: shard {self._home} may still commit the transaction"
                 )
             )
-            reply = yield question._replace(seconds=LINGER_SECONDS)
+            reply = yield step._replace(seconds=LINGER_SECONDS)
         return reply
 
 
-def _finish(
-    transaction: TransactionId, away: Sequence[ShardPart], *, done: bool
+def _finish_participants(
+    transaction: TransactionId, remote: Sequence[ShardPart], *, committed: bool
 ) -> "Generator[Step, Any, None]":
     """Send the outcome to the shards that were asked to prepare."""
-    shards = tuple([share.part.shard for share in away])
+    shards = tuple([share.part.shard for share in remote])
     if not shards:
         return
-    all_heard = yield FinishAll(transaction, shards, done, FINISH_SECONDS)
-    if all_heard and done:  # W5
-        yield Forgettable(transaction)
+    all_acked = yield FinishAll(transaction, shards, committed, FINISH_SECONDS)
+    if all_acked and committed:  # W5
+        yield ScheduleForget(transaction)
 
 
-def _given(share: ShardPart) -> tuple[bool, tuple[int, ...], tuple[int, ...]]:
-    """Sort key for the caller's order: parts by their first write, then read-only parts by
-    check.
-    """
+def _caller_order(share: ShardPart) -> tuple[bool, tuple[int, ...], tuple[int, ...]]:
+    """Sort key for the caller's order: parts by first write, then read-only parts by check."""
     return not share.writes, share.writes, share.checks
 
 
-def _grows_old(check: Check) -> bool:
+def _is_version_sensitive(check: Check) -> bool:
     """Return whether any write to the key would invalidate the check."""
     return check.kind is CheckKind.VALUE or (
         check.kind is CheckKind.VERSION and bool(check.operand)
     )
 
 
-def _text(error: ShardKVError) -> str:
+def _error_cause(error: ShardKVError) -> str:
     """Return the cause in a step's error message, without that step's outcome.
 
     The outcome of a single step says nothing about the transaction as a whole.

@@ -11,79 +11,79 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final
 
-PASSED_MAX: Final = 16
+OVERTAKEN_MAX: Final = 16
 """Number of times that a waiter may be overtaken before its keys are reserved for it."""
 
 
-class _Waiting:
-    __slots__ = ("keys", "passed", "turn")
+class _Waiter:
+    __slots__ = ("keys", "overtaken", "turn")
 
     def __init__(self, keys: Sequence[bytes], turn: "asyncio.Future[None]") -> None:
         self.keys, self.turn = keys, turn
-        self.passed = 0
+        self.overtaken = 0
 
 
 class KeyQueues:
     """Grants turns on sets of keys, to the longest waiter first."""
 
     def __init__(self) -> None:
-        self._taken: dict[bytes, Sequence[bytes]] = {}  # Maps each key to the turn that holds it.
-        self._waiting: list[_Waiting] = []
+        self._held: dict[bytes, Sequence[bytes]] = {}  # Maps each key to the turn that holds it.
+        self._waiting: list[_Waiter] = []
 
     @property
-    def are_taken(self) -> bool:
+    def has_holders(self) -> bool:
         """Whether any turn is currently held."""
-        return bool(self._taken)
+        return bool(self._held)
 
-    def is_wanted(self, keys: Sequence[bytes]) -> bool:
+    def is_contended(self, keys: Sequence[bytes]) -> bool:
         """Return whether a turn is held on any of these keys."""
-        return any(key in self._taken for key in keys)
+        return any(key in self._held for key in keys)
 
-    async def enter(self, keys: Sequence[bytes]) -> Sequence[bytes]:
-        """Wait for a turn on all keys, and return the handle to pass to `leave`.
+    async def acquire(self, keys: Sequence[bytes]) -> Sequence[bytes]:
+        """Wait for a turn on all keys, and return the handle to pass to `release`.
 
         If the caller is cancelled, the turn is released, even if it was granted at that moment.
         """
-        one = _Waiting(tuple(dict.fromkeys(keys)), asyncio.get_running_loop().create_future())
-        self._waiting.append(one)
-        self._go_on()
+        waiter = _Waiter(tuple(dict.fromkeys(keys)), asyncio.get_running_loop().create_future())
+        self._waiting.append(waiter)
+        self._grant_turns()
         try:
-            await one.turn
+            await waiter.turn
         except asyncio.CancelledError:
-            self.leave(one.keys)  # Even without a turn, it may have reserved the keys.
+            self.release(waiter.keys)  # Even without a turn, it may have reserved the keys.
             raise
-        return one.keys
+        return waiter.keys
 
-    def leave(self, keys: Sequence[bytes]) -> None:
+    def release(self, keys: Sequence[bytes]) -> None:
         """Release a turn.
 
-        `keys` must be the object that `enter` returned. It is compared by identity, so releasing
+        `keys` must be the object that `acquire` returned. It is compared by identity, so releasing
         twice after a failure cannot release another caller's turn.
         """
         for key in keys:
-            if self._taken.get(key) is keys:
-                del self._taken[key]
+            if self._held.get(key) is keys:
+                del self._held[key]
         if keys:
-            self._go_on()
+            self._grant_turns()
 
-    def _go_on(self) -> None:
+    def _grant_turns(self) -> None:
         """Grant a turn to each waiter whose keys are free, and reserve keys for starved waiters.
 
         A cancelled waiter stays in the list until its task wakes up. It must not be granted a turn,
         because that turn would never be released.
         """
-        kept: dict[bytes, None] = {}
-        still: list[_Waiting] = []
-        for one in self._waiting:
-            if one.turn.done():
+        reserved: dict[bytes, None] = {}
+        blocked: list[_Waiter] = []
+        for waiter in self._waiting:
+            if waiter.turn.done():
                 continue
-            if not any(key in self._taken or key in kept for key in one.keys):
-                self._taken.update(dict.fromkeys(one.keys, one.keys))
-                one.turn.set_result(None)
-                for earlier in still:
-                    earlier.passed += 1
+            if not any(key in self._held or key in reserved for key in waiter.keys):
+                self._held.update(dict.fromkeys(waiter.keys, waiter.keys))
+                waiter.turn.set_result(None)
+                for earlier in blocked:
+                    earlier.overtaken += 1
                 continue
-            if one.passed >= PASSED_MAX:
-                kept.update(dict.fromkeys(one.keys))
-            still.append(one)
-        self._waiting = still
+            if waiter.overtaken >= OVERTAKEN_MAX:
+                reserved.update(dict.fromkeys(waiter.keys))
+            blocked.append(waiter)
+        self._waiting = blocked

@@ -26,12 +26,12 @@ from shardkv.client.txn.coordinator import (
     AllocatedId,
     Await,
     FinishAll,
-    Forgettable,
+    ScheduleForget,
     Step,
     transfer_seconds,
 )
 from shardkv.client.txn.snapshots import WaitingCoordinator
-from shardkv.client.txn.transaction import ShardPart, Tally, Write
+from shardkv.client.txn.transaction import ShardPart, Write, WriteResults
 from shardkv.errors import ShardKVError, TransactionCount, TransactionTooLong, Unavailable
 from shardkv.limits import (
     LARGE_TRANSACTION_BYTES_MAX,
@@ -54,7 +54,7 @@ It is generous, because a timeout discards all waves.
 _ONE_KEY: Final = "for one key"
 
 
-def _length(operation: Check | Write) -> int:
+def _operation_bytes(operation: Check | Write) -> int:
     """Return the number of bytes that a check or write counts toward the limits."""
     if isinstance(operation, BatchWrite):
         return len(operation.key) + len(operation.value)
@@ -63,35 +63,35 @@ def _length(operation: Check | Write) -> int:
     return len(operation.key)
 
 
-def _weight(part: Part) -> tuple[int, int]:
+def _part_weight(part: Part) -> tuple[int, int]:
     """Return the number of a part's checks and writes, and their total length."""
-    length = sum([_length(check) for check in part.checks])
-    length += sum([_length(write) for write in part.writes])
+    length = sum([_operation_bytes(check) for check in part.checks])
+    length += sum([_operation_bytes(write) for write in part.writes])
     return len(part.checks) + len(part.writes), length
 
 
-def cut(share: ShardPart) -> list[ShardPart]:
+def split_into_pieces(share: ShardPart) -> list[ShardPart]:
     """Cut one shard's checks and writes into pieces that each fit in a command (W6).
 
     Raises:
         TransactionCount, TransactionTooLong: The operations on one key do not fit in a command.
     """
     shard, checks, writes = share.part
-    count, length = _weight(share.part)
+    count, length = _part_weight(share.part)
     if count <= PIECE_OPERATIONS and length <= TRANSACTION_BYTES_MAX:
         return [share]
     weights: dict[bytes, tuple[int, int]] = {}
     operations: list[Check | Write] = [*checks, *writes]
     for operation in operations:
         count, length = weights.get(operation.key, (0, 0))
-        weights[operation.key] = count + 1, length + _length(operation)
+        weights[operation.key] = count + 1, length + _operation_bytes(operation)
     for count, length in weights.values():
         if count > TRANSACTION_OPERATIONS_MAX:
             raise TransactionCount(count, scope=_ONE_KEY)
         if length > TRANSACTION_BYTES_MAX:
             raise TransactionTooLong(length, scope=_ONE_KEY)
     keys = list(weights)
-    runs = _runs(weights.values(), PIECE_OPERATIONS, TRANSACTION_BYTES_MAX)
+    runs = _partition(weights.values(), PIECE_OPERATIONS, TRANSACTION_BYTES_MAX)
     piece_of = {key: at for at, (start, end) in enumerate(runs) for key in keys[start:end]}
     checked: list[list[int]] = [[] for _ in runs]
     written: list[list[int]] = [[] for _ in runs]
@@ -101,15 +101,17 @@ def cut(share: ShardPart) -> list[ShardPart]:
         written[piece_of[write.key]].append(at)
     return [
         ShardPart(
-            Part(shard, tuple([checks[at] for at in some]), tuple([writes[at] for at in more])),
-            tuple([share.checks[at] for at in some]),
-            tuple([share.writes[at] for at in more]),
+            Part(
+                shard, tuple([checks[i] for i in check_ids]), tuple([writes[i] for i in write_ids])
+            ),
+            tuple([share.checks[at] for at in check_ids]),
+            tuple([share.writes[at] for at in write_ids]),
         )
-        for some, more in zip(checked, written, strict=True)
+        for check_ids, write_ids in zip(checked, written, strict=True)
     ]
 
 
-def _runs(
+def _partition(
     weights: Iterable[tuple[int, int]], count_max: int, length_max: int
 ) -> list[tuple[int, int]]:
     """Divide items into consecutive runs within the limits, and return each run's index range."""
@@ -131,45 +133,48 @@ class LargeCoordinator(WaitingCoordinator):
     Args:
         pieces: The pieces. The shard of the first one is the home shard.
         writes: All writes, in the caller's order.
-        more: Further arguments for `Coordinator`.
+        kwargs: Further arguments for `Coordinator`.
     """
 
-    def __init__(self, pieces: Sequence[ShardPart], writes: Sequence[Write], **more: Any) -> None:
-        super().__init__(pieces, writes, **more)
+    def __init__(self, pieces: Sequence[ShardPart], writes: Sequence[Write], **kwargs: Any) -> None:
+        super().__init__(pieces, writes, **kwargs)
         self._in_pieces = True
-        self._weights = [_weight(piece.part) for piece in pieces]
+        self._weights = [_part_weight(piece.part) for piece in pieces]
 
     def _prepare(
-        self, number: AllocatedId, away: Sequence[ShardPart], tally: Tally
+        self, allocated: AllocatedId, remote: Sequence[ShardPart], tally: WriteResults
     ) -> "Generator[Step, Any, tuple[bool, ShardKVError | None]]":
-        for start, end in _runs(self._weights, WAVE_OPERATIONS, WAVE_BYTES):  # W8
+        for start, end in _partition(self._weights, WAVE_OPERATIONS, WAVE_BYTES):  # W8
             size = sum([length for _, length in self._weights[start:end]])
             self._prepare_seconds = WAVE_SECONDS + transfer_seconds(size)
-            yield self._keep_alive(number, away[:end], self._prepare_seconds)
-            is_ready, error = yield from self._prepare_waiting(number, away[start:end], tally)
+            yield self._keep_alive(allocated, remote[:end], self._prepare_seconds)
+            wave = remote[start:end]
+            is_ready, error = yield from self._prepare_with_retry(allocated, wave, tally)
             if not is_ready:  # W7
                 return False, error
         return True, None
 
-    def _announce(
-        self, transaction: TransactionId, away: Sequence[ShardPart], *, done: bool
+    def _send_outcome(
+        self, transaction: TransactionId, remote: Sequence[ShardPart], *, committed: bool
     ) -> "Generator[Step, Any, None]":
         # A `Finish` applies one piece at a time, so a shard weighs as much as its largest piece.
         largest: dict[ShardId, tuple[int, int]] = {}
-        for piece, (count, length) in zip(away, self._weights, strict=True):
+        for piece, (count, length) in zip(remote, self._weights, strict=True):
             before = largest.get(piece.part.shard, (0, 0))
             largest[piece.part.shard] = max(count, before[0]), max(length, before[1])
-        shards, all_heard = tuple(largest), True
-        for start, end in _runs(largest.values(), WAVE_OPERATIONS, WAVE_BYTES):  # W8
-            heard = yield FinishAll(transaction, shards[start:end], done, FINISH_SECONDS)
-            all_heard = all_heard and heard
-        if all_heard and done:  # W5
-            yield Forgettable(transaction)
+        shards, all_acked = tuple(largest), True
+        for start, end in _partition(largest.values(), WAVE_OPERATIONS, WAVE_BYTES):  # W8
+            acked = yield FinishAll(transaction, shards[start:end], committed, FINISH_SECONDS)
+            all_acked = all_acked and acked
+        if all_acked and committed:  # W5
+            yield ScheduleForget(transaction)
 
-    def _too_early(self, why: str, groups: Mapping[ShardId, GroupId]) -> ShardKVError | None:
+    def _unsupported_error(
+        self, reason: str, groups: Mapping[ShardId, GroupId]
+    ) -> ShardKVError | None:
         return Unavailable(
             f"a transaction above {TRANSACTION_OPERATIONS_MAX} checks and writes or "
-            f"{TRANSACTION_BYTES_MAX} bytes must wait until every node is upgraded ({why}): "
+            f"{TRANSACTION_BYTES_MAX} bytes must wait until every node is upgraded ({reason}): "
             "nothing was done"
         )
 
@@ -182,13 +187,13 @@ class LockedRead(LargeCoordinator):
     """
 
     def __init__(
-        self, pieces: Sequence[ShardPart], read: Callable[[], Awaitable[object]], **more: Any
+        self, pieces: Sequence[ShardPart], read: Callable[[], Awaitable[object]], **kwargs: Any
     ) -> None:
-        super().__init__(pieces, (), size=LARGE_TRANSACTION_BYTES_MAX, **more)
+        super().__init__(pieces, (), size=LARGE_TRANSACTION_BYTES_MAX, **kwargs)
         self._read = read
 
-    def _look(
-        self, here: Sequence[ShardPart]
+    def _commit_parts(
+        self, local: Sequence[ShardPart]
     ) -> "Generator[Step, Any, Sequence[ShardPart] | ShardKVError]":
         outcome = yield Await(self._read)
-        return outcome if isinstance(outcome, ShardKVError) else here
+        return outcome if isinstance(outcome, ShardKVError) else local

@@ -19,7 +19,7 @@ from datetime import timedelta
 from random import Random
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
-from shardkv.client.engine.arguments import key_of, octets, ttl_ms
+from shardkv.client.engine.arguments import encode_key, to_bytes, to_ttl_ms
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.errors import CheckFailed, InvalidArgument, ShardKVError, Unavailable
@@ -28,7 +28,7 @@ from shardkv.transactions import Checked, Done, Version, Written
 from shardkv.types import Delete, Keep, Put, Row
 
 T = TypeVar("T")
-Question: TypeAlias = tuple[tuple[Checked, ...], tuple[Written, ...]]
+CommitRequest: TypeAlias = tuple[tuple[Checked, ...], tuple[Written, ...]]
 """The checks and writes that commit an attempt."""
 
 PAUSE_SECONDS_MIN: Final = 0.002
@@ -46,31 +46,31 @@ class ReadWriteSet:
         self.rows: dict[bytes, Row] = {}
         """The rows as they were read from the store."""
         self._written: dict[bytes, Put | Delete] = {}
-        self._is_over = False
+        self._is_finished = False
 
-    def end(self) -> None:
+    def finish(self) -> None:
         """Mark the attempt as finished, so that a retained `t` can no longer be used."""
-        self._is_over = True
+        self._is_finished = True
 
-    def expect_open(self) -> None:
+    def check_open(self) -> None:
         """Raise `InvalidArgument` if the attempt has finished."""
-        if self._is_over:
+        if self._is_finished:
             raise InvalidArgument(
                 "this transaction has finished; use `t` only inside the transaction function"
             )
 
-    def written(self, key: bytes) -> Put | Delete | None:
+    def own_write(self, key: bytes) -> Put | Delete | None:
         """Return the attempt's own write to a key, or None."""
         return self._written.get(key)
 
     def put(self, key: object, value: object, ttl: float | timedelta | Keep | None = None) -> None:
-        name, data = key_of(key), octets(value, "value")
+        name, data = encode_key(key), to_bytes(value, "value")
         check_value(data)
-        ttl_ms(ttl)  # Validate it now rather than at commit.
+        to_ttl_ms(ttl)  # Validate it now rather than at commit.
         self._written[name] = Put(name, data, ttl=ttl)
 
     def delete(self, key: object) -> None:
-        name = key_of(key)
+        name = encode_key(key)
         self._written[name] = Delete(name)
 
     @property
@@ -88,7 +88,7 @@ class ReadWriteSet:
         return tuple({**dict.fromkeys(self.rows), **dict.fromkeys(self._written)})
 
     @property
-    def is_one_row(self) -> bool:
+    def is_single_read(self) -> bool:
         """Whether the attempt read at most one key and wrote none, and so needs no validation."""
         return len(self.rows) <= 1 and not self._written
 
@@ -105,22 +105,20 @@ class RetryPolicy:
         self._clock = clock
         self._deadline = deadline
         self._rng = rng
-        self._lost = 0
+        self._conflicts = 0
         self._allowed = 0.0
         self.extension = 0.0
         """How far the deadline has been moved, in seconds."""
         self.turn: Sequence[bytes] = ()
-        """The turn that is currently held, for `KeyQueues.leave`.
+        """The turn that is currently held, for `KeyQueues.release`.
 
         It is set on the loop, because a caller in another thread may be interrupted before it
         receives the turn.
         """
 
     @property
-    def left(self) -> float:
-        """The seconds until the deadline, but at least 0.05 so that a started attempt can
-        finish.
-        """
+    def remaining(self) -> float:
+        """The seconds until the deadline, but at least 0.05 so that an attempt can finish."""
         return max(0.05, self._deadline - self._clock())
 
     @contextmanager
@@ -131,10 +129,10 @@ class RetryPolicy:
         """
         started = self._clock()
         yield
-        if not self._lost:
+        if not self._conflicts:
             self._extend(self._clock() - started)
 
-    def allow(self, seconds: float) -> None:
+    def allow_extra(self, seconds: float) -> None:
         """Move the deadline for a large operation. Only the largest allowance counts."""
         if seconds > self._allowed:
             self._extend(seconds - self._allowed)
@@ -144,18 +142,18 @@ class RetryPolicy:
         self._deadline += seconds
         self.extension += seconds
 
-    def pause(self) -> float:
+    def next_backoff(self) -> float:
         """Return the backoff before the next attempt.
 
         Raises:
             Unavailable: The deadline would pass first.
         """
-        bound = min(PAUSE_SECONDS_MAX, PAUSE_SECONDS_MIN * 2 ** min(self._lost, 16))
-        self._lost += 1
+        bound = min(PAUSE_SECONDS_MAX, PAUSE_SECONDS_MIN * 2 ** min(self._conflicts, 16))
+        self._conflicts += 1
         seconds = self._rng.uniform(0, bound)
         if self._clock() + seconds >= self._deadline:
             raise Unavailable(
-                f"timed out after {self._lost} attempts that conflicted with other writes: "
+                f"timed out after {self._conflicts} attempts that conflicted with other writes: "
                 "nothing was done"
             )
         return seconds
@@ -180,15 +178,15 @@ class BufferedWrites:
     __iter__ = None
     notes: ReadWriteSet
 
-    def _open(self) -> ReadWriteSet:
-        self.notes.expect_open()
+    def _checked_set(self) -> ReadWriteSet:
+        self.notes.check_open()
         return self.notes
 
     def __setitem__(self, key: bytes | str, value: bytes | str) -> None:
-        self._open().put(key, value)
+        self._checked_set().put(key, value)
 
     def __delitem__(self, key: bytes | str) -> None:
-        self._open().delete(key)
+        self._checked_set().delete(key)
 
     def put(
         self, key: bytes | str, value: bytes | str, *, ttl: float | timedelta | Keep | None = None
@@ -201,7 +199,7 @@ class BufferedWrites:
             ttl: The key's new TTL, in seconds or as a `timedelta`. None removes the TTL, and `KEEP`
                 leaves it unchanged.
         """
-        self._open().put(key, value, ttl)
+        self._checked_set().put(key, value, ttl)
 
 
 class Transaction(BufferedWrites):
@@ -220,16 +218,16 @@ class Transaction(BufferedWrites):
 
         The result reflects the transaction's own earlier writes.
         """
-        notes = self._open()
-        name = key_of(key)
-        own = notes.written(name)
+        rw_set = self._checked_set()
+        name = encode_key(key)
+        own = rw_set.own_write(name)
         if own is not None:
             return own.value if isinstance(own, Put) else default
-        if name not in notes.rows:
+        if name not in rw_set.rows:
             row = await self._read(name)
-            notes.expect_open()
-            notes.rows.setdefault(name, row)  # The first of concurrent reads wins.
-        value = notes.rows[name].value
+            rw_set.check_open()
+            rw_set.rows.setdefault(name, row)  # The first of concurrent reads wins.
+        value = rw_set.rows[name].value
         return default if value is None else value
 
     def __getitem__(self, key: bytes | str) -> Awaitable[bytes | None]:
@@ -243,27 +241,29 @@ async def transact(
     retry_policy = clerk.retry_policy(timeout)
     try:
         while True:
-            transaction = Transaction(lambda key: clerk.get_row(key, timeout=retry_policy.left))
-            notes, failure = transaction.notes, None
+            transaction = Transaction(
+                lambda key: clerk.get_row(key, timeout=retry_policy.remaining)
+            )
+            rw_set, failure = transaction.notes, None
             try:
-                result = await _running(function(transaction))
+                result = await _check_awaitable(function(transaction))
             except ShardKVError:
                 raise  # Store errors are not caused by inconsistent reads, so do not validate them.
             except Exception as error:
                 failure = error
             finally:
-                notes.end()
-            question = build_commit(notes, failure)
-            if question is None or await try_commit(clerk, question, retry_policy):
+                rw_set.finish()
+            request = build_commit(rw_set, failure)
+            if request is None or await try_commit(clerk, request, retry_policy):
                 if failure is not None:
                     raise failure
                 return result
-            await next_turn(clerk.turns, notes.keys, retry_policy)
+            await wait_for_turn(clerk.turns, rw_set.keys, retry_policy)
     finally:
-        clerk.turns.leave(retry_policy.turn)
+        clerk.turns.release(retry_policy.turn)
 
 
-def _running(given: Awaitable[T]) -> Awaitable[T]:
+def _check_awaitable(given: Awaitable[T]) -> Awaitable[T]:
     """Return the function's result, or raise `InvalidArgument` if it is not awaitable."""
     found: object = given
     if not isinstance(found, Awaitable):
@@ -273,64 +273,64 @@ def _running(given: Awaitable[T]) -> Awaitable[T]:
     return given
 
 
-def build_commit(notes: ReadWriteSet, failure: Exception | None) -> Question | None:
+def build_commit(rw_set: ReadWriteSet, failure: Exception | None) -> CommitRequest | None:
     """Return the checks and writes that commit an attempt, or None if no commit is needed.
 
     The writes of a function that raised are dropped.
     """
-    writes = notes.writes if failure is None else ()
-    if notes.is_one_row or not (notes.rows or writes):
+    writes = rw_set.writes if failure is None else ()
+    if rw_set.is_single_read or not (rw_set.rows or writes):
         return None
-    return notes.checks, writes
+    return rw_set.checks, writes
 
 
 async def try_commit(
-    clerk: TransactionStore, question: Question, retry_policy: RetryPolicy
+    clerk: TransactionStore, request: CommitRequest, retry_policy: RetryPolicy
 ) -> bool:
     """Try to commit an attempt, and return whether it succeeded.
 
     An attempt without a turn yields to local transactions that have queued for its keys.
     """
-    checks, writes = question
-    if not retry_policy.turn and clerk.turns.is_wanted(
-        [_name(each.key) for each in (*checks, *writes)]
+    checks, writes = request
+    if not retry_policy.turn and clerk.turns.is_contended(
+        [_key_bytes(each.key) for each in (*checks, *writes)]
     ):
         return False
     try:
-        await clerk.txn(checks, writes, timeout=retry_policy.left)
+        await clerk.txn(checks, writes, timeout=retry_policy.remaining)
     except CheckFailed:
         return False
     return True
 
 
-async def next_turn(turns: KeyQueues, keys: Sequence[bytes], retry_policy: RetryPolicy) -> None:
+async def wait_for_turn(turns: KeyQueues, keys: Sequence[bytes], retry_policy: RetryPolicy) -> None:
     """After a conflict, wait until the function may run again with a turn on its keys.
 
     Raises:
         Unavailable: The deadline has passed.
     """
-    seconds = retry_policy.pause()
+    seconds = retry_policy.next_backoff()
     if retry_policy.turn and set(keys) <= set(
         retry_policy.turn
     ):  # The conflict was with another client.
         await asyncio.sleep(seconds)
         return
-    turns.leave(retry_policy.turn)
+    turns.release(retry_policy.turn)
     retry_policy.turn = ()
     try:
-        async with asyncio.timeout(retry_policy.left):
-            retry_policy.turn = await turns.enter(keys)
+        async with asyncio.timeout(retry_policy.remaining):
+            retry_policy.turn = await turns.acquire(keys)
     except TimeoutError:
         raise Unavailable(
             "timed out waiting behind other transactions on the same keys: nothing was done"
         ) from None
 
 
-async def leave_turn(clerk: TransactionStore, retry_policy: RetryPolicy) -> None:
+async def release_turn(clerk: TransactionStore, retry_policy: RetryPolicy) -> None:
     """Release the turn of a function that runs in another thread."""
-    clerk.turns.leave(retry_policy.turn)
+    clerk.turns.release(retry_policy.turn)
 
 
-def _name(key: bytes | str) -> bytes:
+def _key_bytes(key: bytes | str) -> bytes:
     assert isinstance(key, bytes), "recorded keys must be bytes"
     return key

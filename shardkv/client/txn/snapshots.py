@@ -18,7 +18,7 @@ early, a check fails and the snapshot restarts.
 These coordinators wait while holding locks, namely for shards that other transactions are about to
 write. This cannot deadlock, because a transaction that meets a snapshot's lock releases all of its
 own, and snapshot locks do not exclude each other. A large transaction (`large.py`) waits too, but
-every wait ends after `TURNS` attempts.
+every wait ends after `PREPARE_ATTEMPTS_MAX` attempts.
 """
 
 import asyncio
@@ -47,7 +47,7 @@ from shardkv.client.txn.coordinator import (
     Step,
 )
 from shardkv.client.txn.optimistic import RetryPolicy, TransactionStore
-from shardkv.client.txn.transaction import ShardPart, Tally, Write, split_by_shard
+from shardkv.client.txn.transaction import ShardPart, Write, WriteResults, split_by_shard
 from shardkv.errors import CheckFailed, InvalidArgument, OutcomeUnknown, SessionError, ShardKVError
 from shardkv.file_errors import IsAFile
 from shardkv.limits import SNAPSHOT_BYTES_MAX
@@ -67,8 +67,8 @@ from shardkv.transactions import Done, Version
 from shardkv.types import LOCKED, Answer, Code, Row
 
 CALL_SECONDS: Final = 1.0
-READS_AT_ONCE: Final = 32
-LOST_MAX: Final = 2
+CONCURRENT_READS: Final = 32
+CONFLICTS_MAX: Final = 2
 """Number of failed validations after which a snapshot locks its keys first."""
 _RETRIABLE_ERRORS: Final = (CheckFailed, OutcomeUnknown, SessionError)
 """Errors after which a snapshot is retried. It writes nothing, so unknown outcomes are harmless."""
@@ -84,27 +84,28 @@ async def snapshot(
     timeout: float | None,
 ) -> Sequence[Row]:
     """Implement `Clerk.snapshot`. `read_locked` is `Transactions.snapshot`."""
-    retry_policy, lost = clerk.retry_policy(timeout), 0
-    network, routing = operations.network, await operations.routing(retry_policy.left)
+    retry_policy, conflicts = clerk.retry_policy(timeout), 0
+    network, routing = operations.network, await operations.routing(retry_policy.remaining)
     loop = asyncio.get_running_loop()
     while True:
-        together = await read_together(network, routing, keys, loop.time() + retry_policy.left)
-        if isinstance(together, list):
-            _expect_no_file(keys, together)
-            return together
+        deadline = loop.time() + retry_policy.remaining
+        result = await read_in_one_frame(network, routing, keys, deadline)
+        if isinstance(result, list):
+            _reject_file_heads(keys, result)
+            return result
         rows = await _read_all(clerk, keys, retry_policy)
         if len(keys) == 1:
             return rows
         with suppress(*_RETRIABLE_ERRORS):
-            if together is IncompleteReason.APART and lost >= LOST_MAX:
+            if result is IncompleteReason.NEEDS_SPLIT and conflicts >= CONFLICTS_MAX:
                 read = partial(_read_all, clerk, keys, retry_policy)
-                return await read_locked(keys, rows, read, loop.time() + retry_policy.left)
-            if together is IncompleteReason.APART:
-                lost += 1
+                return await read_locked(keys, rows, read, loop.time() + retry_policy.remaining)
+            if result is IncompleteReason.NEEDS_SPLIT:
+                conflicts += 1
                 checks = [Version(key, row.version) for key, row in zip(keys, rows, strict=True)]
-                await clerk.txn(checks, timeout=retry_policy.left)
+                await clerk.txn(checks, timeout=retry_policy.remaining)
                 return rows
-        await asyncio.sleep(retry_policy.pause())
+        await asyncio.sleep(retry_policy.next_backoff())
 
 
 async def _read_all(
@@ -112,10 +113,10 @@ async def _read_all(
 ) -> list[Row]:
     """Read the keys a few at a time, so that memory use stays within the snapshot size limit."""
     found: list[Row] = []
-    for at in range(0, len(keys), READS_AT_ONCE):
-        some = keys[at : at + READS_AT_ONCE]
+    for at in range(0, len(keys), CONCURRENT_READS):
+        some = keys[at : at + CONCURRENT_READS]
         found += await asyncio.gather(
-            *[clerk.get_row(key, timeout=retry_policy.left) for key in some]
+            *[clerk.get_row(key, timeout=retry_policy.remaining) for key in some]
         )
         size = sum(len(row.value or b"") for row in found)
         if size > SNAPSHOT_BYTES_MAX:
@@ -125,7 +126,7 @@ async def _read_all(
     return found
 
 
-def _expect_no_file(keys: Sequence[bytes], rows: Sequence[Row]) -> None:
+def _reject_file_heads(keys: Sequence[bytes], rows: Sequence[Row]) -> None:
     """Raise `IsAFile` if any row is the head of a file."""
     for key, row in zip(keys, rows, strict=True):
         if is_head(row.value):
@@ -135,11 +136,11 @@ def _expect_no_file(keys: Sequence[bytes], rows: Sequence[Row]) -> None:
 class IncompleteReason(Enum):
     """The reason why a single frame did not return all rows."""
 
-    APART = auto()  # The keys span groups, or their values are too large for a frame or a link.
-    LATER = auto()  # A transient failure.
+    NEEDS_SPLIT = auto()  # The keys span groups, or the values are too large for a frame or link.
+    TRANSIENT = auto()  # A transient failure.
 
 
-async def read_together(
+async def read_in_one_frame(
     network: Network, routing: Routing, keys: Sequence[bytes], until: float
 ) -> list[Row] | IncompleteReason:
     """Read the keys at a single point in time with one frame, or return why that failed.
@@ -150,14 +151,14 @@ async def read_together(
     loop = asyncio.get_running_loop()
     view = await network.view(False, False)
     if view is None:
-        return IncompleteReason.LATER
+        return IncompleteReason.TRANSIENT
     (gid, *others) = {view.config.owner(routing(key)): None for key in keys}
     if others:
-        return IncompleteReason.APART
+        return IncompleteReason.NEEDS_SPLIT
     members = network.members(view, gid) if gid != NO_GROUP else ()
     to = network.leader(gid) or (members[0] if members else None)
     if to is None:
-        return IncompleteReason.LATER
+        return IncompleteReason.TRANSIENT
     frame = encode_frame(gid, view.config.number, [Get(key) for key in keys])
     pause = LOCKED_SECONDS_MIN
     while loop.time() < until:
@@ -168,30 +169,30 @@ async def read_together(
         except (
             Unknown
         ):  # The response may be too large to arrive in time, however often it is sent.
-            return IncompleteReason.APART
+            return IncompleteReason.NEEDS_SPLIT
         except (RpcError, BadFrame):
-            return IncompleteReason.LATER
+            return IncompleteReason.TRANSIENT
         if reply.status is Status.NOT_LEADER and reply.leader is not None and reply.leader.address:
             if reply.leader.address == to:
-                return IncompleteReason.LATER
+                return IncompleteReason.TRANSIENT
             to = Address(reply.leader.address)
             continue
         rows = [result for result in reply.results if isinstance(result, Row)]
         if len(rows) == len(keys):
             return rows
         if FailureReason.REPLY_FULL in reply.results:
-            return IncompleteReason.APART
+            return IncompleteReason.NEEDS_SPLIT
         if LOCKED not in reply.results:
-            return IncompleteReason.LATER
+            return IncompleteReason.TRANSIENT
         await asyncio.sleep(pause)  # Then read all keys again, so that they are from one instant.
         pause = min(2 * pause, LOCKED_SECONDS_MAX)
-    return IncompleteReason.LATER
+    return IncompleteReason.TRANSIENT
 
 
-TURNS: Final = 40
+PREPARE_ATTEMPTS_MAX: Final = 40
 """Number of attempts to prepare a shard that others have locked, usually for milliseconds."""
-TURN_SECONDS: Final = 0.004
-STILL_SECONDS: Final = 1.0
+PREPARE_RETRY_SECONDS: Final = 0.004
+HOME_LOCK_SECONDS: Final = 1.0
 """How long the home shard's keys stay locked. After 2 seconds, their leader would resolve it."""
 
 
@@ -199,31 +200,31 @@ class WaitingCoordinator(Coordinator):
     """A coordinator that waits briefly for locked keys instead of aborting."""
 
     def __init__(
-        self, shares: Sequence[ShardPart], writes: Sequence[Write] = (), **more: Any
+        self, shares: Sequence[ShardPart], writes: Sequence[Write] = (), **kwargs: Any
     ) -> None:
-        super().__init__(shares, writes, **more)
-        self._alone = True
+        super().__init__(shares, writes, **kwargs)
+        self._home_part_only = True
         self._prepare_seconds = PREPARE_SECONDS
 
     @property
-    def wanted(self) -> tuple[bytes, ...]:
+    def queue_keys(self) -> tuple[bytes, ...]:
         return ()  # It already waits for writers, and queuing for so many keys would take long.
 
     def _prepare(
-        self, number: AllocatedId, away: Sequence[ShardPart], tally: Tally
+        self, allocated: AllocatedId, remote: Sequence[ShardPart], tally: WriteResults
     ) -> "Generator[Step, Any, tuple[bool, ShardKVError | None]]":
-        return self._prepare_waiting(number, away, tally)
+        return self._prepare_with_retry(allocated, remote, tally)
 
-    def _prepare_waiting(
-        self, number: AllocatedId, away: Sequence[ShardPart], tally: Tally
+    def _prepare_with_retry(
+        self, allocated: AllocatedId, remote: Sequence[ShardPart], tally: WriteResults
     ) -> "Generator[Step, Any, tuple[bool, ShardKVError | None]]":
         """Prepare these parts concurrently, and retry those whose keys are locked."""
-        left = list(away)
-        for turn in range(TURNS):
-            seconds = min(self._prepare_seconds, self._left)
+        left = list(remote)
+        for attempt in range(PREPARE_ATTEMPTS_MAX):
+            seconds = min(self._prepare_seconds, self._remaining)
             parts = tuple([share.part for share in left])
-            replies = yield PrepareAll(number, parts, seconds, self._in_pieces)
-            taken = [
+            replies = yield PrepareAll(allocated, parts, seconds, self._in_pieces)
+            locked = [
                 share
                 for share, reply in zip(left, replies, strict=True)
                 if isinstance(reply, Answer) and reply.code is Code.TAKEN
@@ -231,18 +232,18 @@ class WaitingCoordinator(Coordinator):
             others = [
                 (share, reply)
                 for share, reply in zip(left, replies, strict=True)
-                if share not in taken
+                if share not in locked
             ]
             is_ready, error = self._check_prepared(
                 [share for share, _ in others], [reply for _, reply in others], tally
             )
-            if not is_ready or not taken:
+            if not is_ready or not locked:
                 return is_ready, error
-            left = taken
-            if self._left <= 0:
+            left = locked
+            if self._remaining <= 0:
                 break
-            yield Pause(self._rng.uniform(0, TURN_SECONDS * min(turn + 1, 4)))
-        return False, self._refused(left, Answer(Code.TAKEN))
+            yield Pause(self._rng.uniform(0, PREPARE_RETRY_SECONDS * min(attempt + 1, 4)))
+        return False, self._abort_error(left, Answer(Code.TAKEN))
 
 
 class LockedSnapshot(WaitingCoordinator):
@@ -252,35 +253,40 @@ class LockedSnapshot(WaitingCoordinator):
         keys: The keys, without duplicates.
         seen: The rows from the last read, which determine whether each key exists.
         read: Reads all keys, in this order.
-        more: Further arguments for `Coordinator`.
+        kwargs: Further arguments for `Coordinator`.
     """
 
     def __init__(
-        self, keys: Sequence[bytes], seen: Sequence[Row], read: Read, routing: Routing, **more: Any
+        self,
+        keys: Sequence[bytes],
+        seen: Sequence[Row],
+        read: Read,
+        routing: Routing,
+        **kwargs: Any,
     ) -> None:
-        there = [
+        checks = [
             Check(CheckKind.VERSION, key, None if row.version else 0)
             for key, row in zip(keys, seen, strict=True)
         ]
         size = sum([len(row.value or b"") for row in seen])
-        super().__init__(split_by_shard(there, (), routing), size=size, **more)
+        super().__init__(split_by_shard(checks, (), routing), size=size, **kwargs)
         self._keys = keys
         self._read = read
         self.rows: Sequence[Row] = ()
         """The rows from the last read."""
 
-    def still(
-        self, nshards: int, meanwhile: Callable[[], Awaitable[object]], **more: Any
+    def home_lock(
+        self, nshards: int, callback: Callable[[], Awaitable[object]], **kwargs: Any
     ) -> "HomeShardLock":
-        """Return a coordinator that locks the home shard's keys while `meanwhile` retries."""
-        home = self._shares[0]
-        other = self._shares[1].part.shard if len(self._shares) > 1 else None
+        """Return a coordinator that locks the home shard's keys while `callback` retries."""
+        home = self._parts[0]
+        other = self._parts[1].part.shard if len(self._parts) > 1 else None
         if other is None:
             other = ShardId((home.part.shard + 1) % nshards)
-        return HomeShardLock(home, other, meanwhile, **more)
+        return HomeShardLock(home, other, callback, **kwargs)
 
-    def _look(
-        self, here: Sequence[ShardPart]
+    def _commit_parts(
+        self, local: Sequence[ShardPart]
     ) -> "Generator[Step, Any, Sequence[ShardPart] | ShardKVError]":
         rows = yield Await(self._read)
         if isinstance(rows, ShardKVError):
@@ -298,7 +304,7 @@ class LockedSnapshot(WaitingCoordinator):
                     )
                 )
             )
-            for share in here
+            for share in local
         ]
 
 
@@ -308,32 +314,34 @@ class HomeShardLock(WaitingCoordinator):
     Args:
         home: The keys to lock.
         other: This transaction's nominal home shard, which only provides its ID.
-        meanwhile: The callback.
-        more: Further arguments for `Coordinator`.
+        callback: The callback.
+        kwargs: Further arguments for `Coordinator`.
     """
 
     def __init__(
         self,
         home: ShardPart,
         other: ShardId,
-        meanwhile: Callable[[], Awaitable[object]],
-        **more: Any,
+        callback: Callable[[], Awaitable[object]],
+        **kwargs: Any,
     ) -> None:
-        super().__init__((ShardPart(Part(other, (), ()), (), ()), home), **more)
-        self._meanwhile = meanwhile
+        super().__init__((ShardPart(Part(other, (), ()), (), ()), home), **kwargs)
+        self._callback = callback
 
     def _decide(
         self,
-        number: AllocatedId,
-        here: Sequence[ShardPart],
-        away: Sequence[ShardPart],
-        tally: Tally,
+        allocated: AllocatedId,
+        local: Sequence[ShardPart],
+        remote: Sequence[ShardPart],
+        tally: WriteResults,
     ) -> "Generator[Step, Any, Done | ShardKVError | None]":
-        outcome = yield Await(self._meanwhile)
-        yield Release(number)  # W1: no `Commit` was sent with this ID, and none will be.
-        yield RunInBackground(_let_go(number.id, home=away[0].part.shard))
-        return self._refused(away, outcome) if isinstance(outcome, ShardKVError) else tally.done
+        outcome = yield Await(self._callback)
+        yield Release(allocated)  # W1: no `Commit` was sent with this ID, and none will be.
+        yield RunInBackground(_release_home_lock(allocated.id, home=remote[0].part.shard))
+        if isinstance(outcome, ShardKVError):
+            return self._abort_error(remote, outcome)
+        return tally.result
 
 
-def _let_go(held: TransactionId, home: ShardId) -> "Generator[Step, Any, None]":
+def _release_home_lock(held: TransactionId, home: ShardId) -> "Generator[Step, Any, None]":
     yield FinishAll(held, (home,), False, FINISH_SECONDS)

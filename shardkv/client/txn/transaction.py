@@ -1,8 +1,8 @@
 """Transaction validation, partitioning by shard, and the pending operations of two-phase commit.
 
 A caller lists checks and writes over any keys in a single order. Groups receive them by shard, and
-respond only about those they received. `split_by_shard` partitions them, and `Tally` restores the
-caller's order.
+respond only about those they received. `split_by_shard` partitions them, and `WriteResults`
+restores the caller's order.
 
 The caller's arguments are validated at run time. Their fields are read as `Any`, because in
 compiled code a typed read of a mistyped field would raise `TypeError` instead of `InvalidArgument`.
@@ -15,11 +15,11 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 from raft.types import GroupId
 from shardctrler.types import ShardConfig, ShardId
 from shardkv.client.engine.arguments import (
+    check_version,
     collection_items,
     file_head_error,
-    octets,
-    ttl_ms,
-    version,
+    to_bytes,
+    to_ttl_ms,
 )
 from shardkv.client.engine.operation import NO_SHARD, Pending
 from shardkv.client.engine.read_session import ReadSession
@@ -96,7 +96,7 @@ def split_by_shard(
     return tuple(shares)
 
 
-class Tally:
+class WriteResults:
     """Collects the groups' results for the writes of one transaction."""
 
     def __init__(self, writes: Sequence[Write]) -> None:
@@ -104,7 +104,7 @@ class Tally:
         self._versions = [0] * len(writes)
         self._numbers: list[int | None] = [None] * len(writes)
 
-    def note(self, shares: Iterable[ShardPart], facts: Sequence[int]) -> None:
+    def record(self, shares: Iterable[ShardPart], facts: Sequence[int]) -> None:
         """Record the facts of an OK response that covers these parts, in this order."""
         at = 0
         for share in shares:
@@ -118,12 +118,12 @@ class Tally:
                     at += 1
 
     @property
-    def done(self) -> Done:
+    def result(self) -> Done:
         """The result for the caller."""
         return Done(tuple(self._versions), tuple(self._numbers))
 
 
-def refusal(shares: Iterable[ShardPart], answer: Answer) -> Answer:
+def translate_rejection(shares: Iterable[ShardPart], answer: Answer) -> Answer:
     """Translate the check or write index in a rejection to its index in the caller's list."""
     code, facts = answer
     if code is Code.CHECK_FAILED:
@@ -141,7 +141,15 @@ Unnumbered: TypeAlias = Commit | Finish | Settle | Forget
 class TransactionPending(Pending):
     """A transaction that one group may be able to commit alone. `shard` is its home shard."""
 
-    __slots__ = ("checks", "held_up", "is_done", "is_large", "shares", "together_in", "writes")
+    __slots__ = (
+        "blocked_reason",
+        "checks",
+        "colocated_in",
+        "is_committed",
+        "is_large",
+        "parts",
+        "writes",
+    )
 
     def __init__(
         self,
@@ -160,38 +168,38 @@ class TransactionPending(Pending):
         super().__init__(future, (writes[0] if writes else checks[0]).key, _PUT)
         self.checks = checks
         self.writes = writes
-        self.shares: tuple[ShardPart, ...] = ()
-        self.held_up = ""  # Why the group rejected the last attempt.
+        self.parts: tuple[ShardPart, ...] = ()
+        self.blocked_reason = ""  # Why the group rejected the last attempt.
         # A configuration in which one group has all keys.
-        self.together_in: ShardConfig | None = None
-        self.is_done = False  # Known to have committed, but the versions are not known yet.
+        self.colocated_in: ShardConfig | None = None
+        self.is_committed = False  # Known to have committed, but the versions are not known yet.
         count = len(checks) + len(writes)
         self.size = OPERATION_OVERHEAD_BYTES * count + length
         self.is_large = count > TRANSACTION_OPERATIONS_MAX or length > TRANSACTION_BYTES_MAX
 
-    def place(self, routing: Routing) -> ShardId:
-        self.shares = split_by_shard(self.checks, self.writes, routing)
-        return self.shares[0].part.shard
+    def locate_shard(self, routing: Routing) -> ShardId:
+        self.parts = split_by_shard(self.checks, self.writes, routing)
+        return self.parts[0].part.shard
 
-    def arranged(self, owner: Callable[[ShardId], GroupId]) -> Sequence[ShardPart]:
+    def home_first_parts(self, owner: Callable[[ShardId], GroupId]) -> Sequence[ShardPart]:
         """Return the parts for two-phase commit, with the home shard first.
 
         Any shard could be the home. But if all of a client's transactions over two groups choose
         the same home group, they all prepare in one group and commit in the other. Concurrent
         transactions then stay in step and share frames, log entries and fsyncs.
         """
-        home = max(self.shares, key=lambda share: (owner(share.part.shard), share.part.shard))
-        return (home, *[share for share in self.shares if share is not home])
+        home = max(self.parts, key=lambda share: (owner(share.part.shard), share.part.shard))
+        return (home, *[share for share in self.parts if share is not home])
 
-    def outcome(self, answer: Answer) -> Done:
-        tally = Tally(self.writes)
-        tally.note(self.shares, answer.facts)
-        return tally.done
+    def parse_result(self, answer: Answer) -> Done:
+        tally = WriteResults(self.writes)
+        tally.record(self.parts, answer.facts)
+        return tally.result
 
-    def wire(self) -> bytes:
+    def to_wire(self) -> bytes:
         session = self.session
         assert session is not None, "a write must have a sequence number"
-        parts = tuple([share.part for share in self.shares])
+        parts = tuple([share.part for share in self.parts])
         return encode(
             Commit(self.shard, session.number, self.seq, session.floor, parts, once=self.once)
         )
@@ -213,13 +221,13 @@ class ControlPending(Pending):
         self.size += len(self.body)
 
     @property
-    def unknown(self) -> bool:
-        return self.doubtful or self.in_flight
+    def maybe_applied(self) -> bool:
+        return self.maybe_sent or self.in_flight
 
-    def outcome(self, answer: Answer) -> Answer:
+    def parse_result(self, answer: Answer) -> Answer:
         return answer
 
-    def wire(self) -> bytes:
+    def to_wire(self) -> bytes:
         return self.body
 
 
@@ -250,22 +258,22 @@ class PreparePending(Pending):
         transaction: TransactionId,
         home_floor: int,
         part: Part,
-        marks: ReadSession | None = None,
+        session: ReadSession | None = None,
         is_piece: bool = False,
     ) -> None:
         super().__init__(future, b"", _PUT)
-        self.marks = marks
+        self.read_session = session
         self.id = transaction
         self.home_floor = home_floor
         self.part = part
         self.is_piece = is_piece
         self.shard = part.shard
-        self.size += _size_of(part)
+        self.size += _part_bytes(part)
 
-    def outcome(self, answer: Answer) -> Answer:
+    def parse_result(self, answer: Answer) -> Answer:
         return answer
 
-    def wire(self) -> bytes:
+    def to_wire(self) -> bytes:
         session = self.session
         assert session is not None, "a write must have a sequence number"
         shard, checks, writes = self.part
@@ -284,7 +292,7 @@ class PreparePending(Pending):
         )
 
 
-class NumberPending(Pending):
+class TransactionIdPending(Pending):
     """A sequence number in the home shard's session, which serves as the transaction ID.
 
     It is never sent itself, but `Commit` and `Settle` use it. It stays outstanding until it is
@@ -298,7 +306,7 @@ class NumberPending(Pending):
         self.shard = home
 
 
-def _size_of(part: Part) -> int:
+def _part_bytes(part: Part) -> int:
     """Return the number of bytes that a part adds to a frame."""
     _, checks, writes = part
     size = OPERATION_OVERHEAD_BYTES * (len(checks) + len(writes))
@@ -312,13 +320,13 @@ def _size_of(part: Part) -> int:
 def shards_of(pending: Pending) -> Sequence[ShardId]:
     """Return the shards whose epochs the reply to this operation contains."""
     if isinstance(pending, TransactionPending):
-        return [share.part.shard for share in pending.shares]
+        return [share.part.shard for share in pending.parts]
     if isinstance(pending, ControlPending) and isinstance(pending.command, Commit):
         return [part.shard for part in pending.command.parts]
     return (pending.shard,)
 
 
-class HomedPending(TransactionPending):
+class AnchoredPending(TransactionPending):
     """A transaction whose home shard is that of the key `anchor`.
 
     Keys that are only checked in the home shard are never locked. A contended key, such as a lock's
@@ -337,15 +345,15 @@ class HomedPending(TransactionPending):
         super().__init__(future, checks, writes)
         self.anchor = anchor
 
-    def place(self, routing: Routing) -> ShardId:
-        super().place(routing)
+    def locate_shard(self, routing: Routing) -> ShardId:
+        super().locate_shard(routing)
         home = routing(self.anchor)
-        self.shares = tuple(sorted(self.shares, key=lambda share: share.part.shard != home))
-        assert self.shares[0].part.shard == home, "the anchor must be one of the transaction's keys"
+        self.parts = tuple(sorted(self.parts, key=lambda share: share.part.shard != home))
+        assert self.parts[0].part.shard == home, "the anchor must be one of the transaction's keys"
         return home
 
-    def arranged(self, owner: Callable[[ShardId], GroupId]) -> Sequence[ShardPart]:
-        return self.shares
+    def home_first_parts(self, owner: Callable[[ShardId], GroupId]) -> Sequence[ShardPart]:
+        return self.parts
 
 
 # Argument validation
@@ -353,7 +361,7 @@ class HomedPending(TransactionPending):
 _SINGLE: Final = (Version, Value, AtLeast, Put, Append, Delete, Add)
 
 
-def listed(given: Iterable[T], what: str) -> tuple[T, ...]:
+def to_operations(given: Iterable[T], what: str) -> tuple[T, ...]:
     """Return the checks or writes in a collection.
 
     Raises:
@@ -367,40 +375,40 @@ def listed(given: Iterable[T], what: str) -> tuple[T, ...]:
     return collection_items(given, what, "[Version(...)]" if what == "checks" else "[Put(...)]")
 
 
-def checked(at: int, check: Checked) -> Check:
+def to_wire_check(at: int, check: Checked) -> Check:
     """Convert the check at index `at` to its wire form, or raise `InvalidArgument`."""
     fields: Any = check
     match check:
         case Version():
             key, expected = fields
-            return Check(CheckKind.VERSION, octets(key, "key"), version(expected))
+            return Check(CheckKind.VERSION, to_bytes(key, "key"), check_version(expected))
         case Value():
             key, value = fields
-            return Check(CheckKind.VALUE, octets(key, "key"), octets(value, "value"))
+            return Check(CheckKind.VALUE, to_bytes(key, "key"), to_bytes(value, "value"))
         case AtLeast():
             key, number = fields
-            return Check(CheckKind.AT_LEAST, octets(key, "key"), whole(number))
+            return Check(CheckKind.AT_LEAST, to_bytes(key, "key"), check_integer(number))
         case _:
             raise InvalidArgument(
                 f"check {at} must be a Version, a Value or an AtLeast, not {type(check).__name__}"
             )
 
 
-def written(at: int, write: Written) -> Write:
+def to_wire_write(at: int, write: Written) -> Write:
     """Convert the write at index `at` to its wire form, or raise `InvalidArgument`."""
     fields: Any = write
     try:
         if type(write) is Put:  # Fast path for the common case.
             key, value, if_version, ttl = fields
-            content = octets(value, "value")
+            content = to_bytes(value, "value")
             if content.startswith(HEAD):
                 raise file_head_error()
             return BatchWrite(
                 _PUT,
-                octets(key, "key"),
+                to_bytes(key, "key"),
                 content,
-                None if if_version is None else version(if_version),
-                None if ttl is None else ttl_ms(ttl),
+                None if if_version is None else check_version(if_version),
+                None if ttl is None else to_ttl_ms(ttl),
             )
         match write:
             case Put() | Append():
@@ -408,17 +416,22 @@ def written(at: int, write: Written) -> Write:
                 return BatchWrite(
                     # Test `fields`, because mypyc assumes that `write` cannot be a `Put` here.
                     Op.APPEND if isinstance(fields, Append) else Op.PUT,
-                    octets(key, "key"),
-                    octets(value, "value"),
-                    version(if_version),
-                    ttl_ms(ttl),
+                    to_bytes(key, "key"),
+                    to_bytes(value, "value"),
+                    check_version(if_version),
+                    to_ttl_ms(ttl),
                 )
             case Delete():
                 key, if_version = fields
-                return BatchWrite(Op.DELETE, octets(key, "key"), b"", version(if_version))
+                return BatchWrite(Op.DELETE, to_bytes(key, "key"), b"", check_version(if_version))
             case Add():
                 key, number, if_version, ttl = fields
-                return Addition(octets(key, "key"), whole(number), version(if_version), ttl_ms(ttl))
+                return Addition(
+                    to_bytes(key, "key"),
+                    check_integer(number),
+                    check_version(if_version),
+                    to_ttl_ms(ttl),
+                )
             case _:
                 raise InvalidArgument(
                     f"must be a Put, an Append, a Delete or an Add, not {type(write).__name__}"
@@ -428,7 +441,7 @@ def written(at: int, write: Written) -> Write:
         raise
 
 
-def whole(number: object) -> int:
+def check_integer(number: object) -> int:
     """Return an integer whose magnitude fits in 63 bits, or raise `InvalidArgument`."""
     if type(number) is int and -INTEGER_MAX <= number <= INTEGER_MAX:
         return number
@@ -438,7 +451,7 @@ def whole(number: object) -> int:
     )
 
 
-def transaction(
+def build_transaction(
     future: "asyncio.Future[Any]", checks: Sequence[Check], writes: Sequence[Write]
 ) -> TransactionPending:
     """Build a pending transaction. Raise `InvalidArgument` if it exceeds a limit."""

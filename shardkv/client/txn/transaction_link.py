@@ -5,7 +5,7 @@ arrives alone or with a hundred others. The link therefore keeps concurrent call
 
 - One frame is in flight at a time, and operations that arrive meanwhile go in the next one.
 - All transactions over the same two groups prepare in one and commit in the other
-  (`TransactionPending.arranged`), so they never wait behind each other's other steps.
+  (`TransactionPending.home_first_parts`), so they never wait behind each other's other steps.
 - A `Finish`, which unlocks keys, is delayed for a few event loop iterations, because its caller
   already has its result. If the caller immediately starts another transaction, that `Prepare`
   shares the frame. Otherwise the `Finish` is sent alone and delays nothing.
@@ -27,44 +27,45 @@ from shardkv.client.engine.link import FAILURE_MEMORY_SECONDS
 from shardkv.client.engine.operation import Pending
 from shardkv.client.txn.transaction import CommitPending, FinishPending, shards_of
 from shardkv.limits import RETRY_SECONDS
-from shardkv.protocol.kv import KV_2, TOO_EARLY, Reply
+from shardkv.protocol.kv import KV_2, LEVEL_TOO_LOW, Reply
 
-AT_ONCE: Final = 3
+EAGER_FRAMES: Final = 3
 """Number of frames sent concurrently if others may be waiting on them, as for a lock release."""
 
 
 class TransactionLink(LeaderLink):
     """A leader link for commands that need a newer RPC method."""
 
-    def __init__(self, *args: Any, **more: Any) -> None:
-        super().__init__(*args, **more)
-        self.held_up = ""
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.blocked_reason = ""
         """Why the group rejects all such frames. Unlike `failure`, redirects do not change it."""
-        self.takes = False
+        self.is_supported = False
         """Whether the group has accepted such a frame."""
-        self._held_up_at = 0.0
+        self._blocked_at = 0.0
 
     @property
-    def recently_held_up(self) -> str:
-        """`held_up` if it is recent enough to explain a timeout, and "" otherwise."""
-        return self.held_up if self._loop.time() - self._held_up_at < FAILURE_MEMORY_SECONDS else ""
+    def recent_blocked_reason(self) -> str:
+        """`blocked_reason` if it is recent enough to explain a timeout, and "" otherwise."""
+        is_recent = self._loop.time() - self._blocked_at < FAILURE_MEMORY_SECONDS
+        return self.blocked_reason if is_recent else ""
 
-    def _may_pipeline(self) -> bool:
+    def _can_pipeline(self) -> bool:
         """Pipeline eagerly, so that operations which others wait for are not queued."""
-        if self.method != KV_2 and self._frames < AT_ONCE:
+        if self.method != KV_2 and self._frames < EAGER_FRAMES:
             return True
-        return super()._may_pipeline()
+        return super()._can_pipeline()
 
     def _on_results(self, to: Address, batch: list[Pending], reply: Reply) -> None:
         if any(map(reveals_state, reply.results)):
             # Otherwise the results may only be redirects, which a group sends at any feature level.
-            self.held_up = ""
-            self.takes = True
+            self.blocked_reason = ""
+            self.is_supported = True
         super()._on_results(to, batch, reply)
 
     def _on_refused(self, to: Address, batch: list[Pending], refusal: Refused) -> None:
         # A rejected handshake has the same code, but calls for another member.
-        if refusal.code == TOO_EARLY and not is_rejection(refusal):
+        if refusal.code == LEVEL_TOO_LOW and not is_rejection(refusal):
             self.failure = refusal.message
         elif refusal.code == "UNIMPLEMENTED":
             self.failure = (
@@ -73,24 +74,24 @@ class TransactionLink(LeaderLink):
         else:
             super()._on_refused(to, batch, refusal)
             return
-        self.held_up = self.failure
-        self._held_up_at = self._loop.time()
-        self._again(batch)
+        self.blocked_reason = self.failure
+        self._blocked_at = self._loop.time()
+        self._requeue(batch)
         # The leader sent this, so no other member would respond differently.
-        if refusal.code == TOO_EARLY:
-            self._wait(RETRY_SECONDS)
+        if refusal.code == LEVEL_TOO_LOW:
+            self._back_off(RETRY_SECONDS)
         else:
-            self._next_member(to)
+            self._rotate_member(to)
 
-    def _marked(self, batch: Sequence[Pending]) -> int:
+    def _epoch_count(self, batch: Sequence[Pending]) -> int:
         return sum([len(shards_of(pending)) for pending in batch])
 
-    def _note(self, batch: Sequence[Pending], reply: Reply) -> None:
+    def _record_epochs(self, batch: Sequence[Pending], reply: Reply) -> None:
         at = 0
         for pending, result in zip(batch, reply.results, strict=True):
             for shard in shards_of(pending):
-                if pending.marks is not None and reveals_state(result):
-                    pending.marks.note(shard, reply.epochs[at], reply.applied)
+                if pending.read_session is not None and reveals_state(result):
+                    pending.read_session.note(shard, reply.epochs[at], reply.applied)
                 at += 1
 
 
@@ -101,56 +102,54 @@ A caller that continues immediately has submitted its next operation by then.
 """
 
 ROUND_SECONDS_MAX: Final = 0.05
-FEW: Final = 4
+SMALL_BATCH_RATIO: Final = 4
 """A batch is small if the previous one was more than this many times as large."""
-ROUND: Final = 2.5
+ROUND_TRIPS_PER_CYCLE: Final = 2.5
 """Round trips from one `Prepare` of a caller to its next, with some margin."""
 
 
 class ControlLink(TransactionLink):
     """The link for two-phase commit steps. It takes the same arguments as `TransactionLink`."""
 
-    def __init__(self, *args: Any, **more: Any) -> None:
-        super().__init__(*args, **more)
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         self._deferred: list[Pending] = []  # `Finish` commands that wait for the next frame.
         self._background_frames = 0  # Frames in flight that contain only those.
-        self._crowd = 0  # Number of operations in the last frame.
+        self._last_batch_size = 0  # Number of operations in the last frame.
         self._round_seconds = 0.0  # Expected time between two large batches.
 
-    def put(self, pending: Pending) -> None:
-        if type(pending) is not FinishPending or pending.sent:
-            super().put(pending)
+    def enqueue(self, pending: Pending) -> None:
+        if type(pending) is not FinishPending or pending.send_count:
+            super().enqueue(pending)
             return
         if not self._deferred:
             self._loop.call_soon(self._flush_within, DEFER_ITERATIONS)
         self._deferred.append(pending)
 
-    def _flush_within(self, turns: int) -> None:
-        """Send the waiting `Finish` commands if no frame takes them within `turns` iterations."""
+    def _flush_within(self, iterations: int) -> None:
+        """Send the waiting `Finish` commands if no frame takes them in this many iterations."""
         if self._deferred:
-            if turns:
-                self._loop.call_soon(self._flush_within, turns - 1)
+            if iterations:
+                self._loop.call_soon(self._flush_within, iterations - 1)
             else:
-                self._gather()
-                self._kick()
+                self._enqueue_deferred()
+                self._schedule_flush()
 
-    def _gather(self) -> None:
-        """Move the `Finish` commands to the front, because queued operations may need their
-        keys.
-        """
+    def _enqueue_deferred(self) -> None:
+        """Move the `Finish` commands to the front, since queued operations may need their keys."""
         self._queue.extendleft(reversed(self._deferred))
         self._deferred.clear()
 
-    def take_back(self) -> list[Pending]:
-        self._gather()
-        return super().take_back()
+    def drain_queue(self) -> list[Pending]:
+        self._enqueue_deferred()
+        return super().drain_queue()
 
     def _next_batch(self) -> list[Pending]:
         if self._deferred:
-            self._gather()
+            self._enqueue_deferred()
         batch = super()._next_batch()
         self._background_frames += _is_background(batch)
-        self._crowd = len(batch)
+        self._last_batch_size = len(batch)
         return batch
 
     async def _exchange(self, to: Address, batch: list[Pending]) -> None:
@@ -159,24 +158,24 @@ class ControlLink(TransactionLink):
         finally:
             self._background_frames -= _is_background(batch)
 
-    def _may_send(self) -> bool:
+    def _can_send(self) -> bool:
         """Delay a small batch until the next large one is due, unless it contains a `Commit`.
 
         A `Commit` is never delayed, because its transaction holds locks.
         """
-        few = len(self._queue) < self._crowd // FEW
-        if few and not [one for one in self._queue if type(one) is CommitPending]:
-            return self._is_due(self._round_seconds) and super()._may_send()
-        return super()._may_send()
+        is_small = len(self._queue) < self._last_batch_size // SMALL_BATCH_RATIO
+        if is_small and not [one for one in self._queue if type(one) is CommitPending]:
+            return self._is_due(self._round_seconds) and super()._can_send()
+        return super()._can_send()
 
-    def _may_pipeline(self) -> bool:
+    def _can_pipeline(self) -> bool:
         if self._frames == self._background_frames or len(self._queue) >= FRAME_OPERATIONS:
             return True
         return self._is_due(self._late_seconds)
 
-    def _on_reply(self, to: Address, batch: list[Pending], reply: Reply, took: float) -> None:
-        self._round_seconds = min(ROUND * took, ROUND_SECONDS_MAX)
-        super()._on_reply(to, batch, reply, took)
+    def _on_reply(self, to: Address, batch: list[Pending], reply: Reply, latency: float) -> None:
+        self._round_seconds = min(ROUND_TRIPS_PER_CYCLE * latency, ROUND_SECONDS_MAX)
+        super()._on_reply(to, batch, reply, latency)
 
 
 def _is_background(batch: Sequence[Pending]) -> bool:

@@ -28,7 +28,6 @@ from shardkv.client.txn.coordinator import (
     Coordinator,
     Decide,
     FinishAll,
-    Forgettable,
     KeepAlive,
     Locate,
     Pause,
@@ -38,6 +37,7 @@ from shardkv.client.txn.coordinator import (
     Release,
     ReportResult,
     RunInBackground,
+    ScheduleForget,
     Step,
 )
 from shardkv.client.txn.keepalive import KeepAliveTimer
@@ -46,8 +46,8 @@ from shardkv.client.txn.transaction import (
     CommitPending,
     ControlPending,
     FinishPending,
-    NumberPending,
     PreparePending,
+    TransactionIdPending,
 )
 from shardkv.client.txn.transaction_link import ControlLink, TransactionLink
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
@@ -56,14 +56,14 @@ from shardkv.protocol.kv import KV_3, Result
 from shardkv.transactions import Done
 from shardkv.types import LOCKED, Answer, Code
 
-OLD_SECONDS: Final = 1.0
+PROBE_SECONDS: Final = 1.0
 """How long a group may take to find that all nodes now support two-phase commit.
 
 It is also the delay before a group that could not confirm this is probed again.
 """
 COMMIT_SECONDS_MAX: Final = 3600.0
 """Upper bound on the retries of a `Commit`. Its coordinator gives up long before."""
-_ASK_AGAIN: Final = frozenset(
+_RETRIABLE: Final = frozenset(
     {Code.WRONG_GROUP, Code.NOT_READY, Code.SESSIONS_FULL, Code.SEQUENCE_OVER_WINDOW}
 )
 """Non-final responses, after which the command is retried at the same or another group."""
@@ -72,9 +72,9 @@ _ASK_AGAIN: Final = frozenset(
 class ControlOperations(Operations):
     """The engine for two-phase commit. It retries commands over `ControlLink`s until answered."""
 
-    def __init__(self, *args: Any, **more: Any) -> None:
-        super().__init__(*args, **{"method": KV_3, "link": ControlLink, **more})
-        self._too_early: dict[GroupId, float] = {}  # When each such group may be probed again.
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **{"method": KV_3, "link": ControlLink, **kwargs})
+        self._next_probe_at: dict[GroupId, float] = {}  # When each such group may be probed again.
         # Steps are exempt from the client's budget, where `TransactionRunner` has counted their
         # transaction: a full budget must never keep a transaction from committing or unlocking its
         # keys.
@@ -84,14 +84,14 @@ class ControlOperations(Operations):
         self,
         pending: Pending,
         seconds: float,
-        heard: "Callable[[asyncio.Future[Any]], None] | None" = None,
+        on_done: "Callable[[asyncio.Future[Any]], None] | None" = None,
     ) -> None:
         """Send an operation, and retry it until it completes or `seconds` have passed.
 
         Args:
-            heard: Called with the future when it is done.
+            on_done: Called with the future when it is done.
         """
-        pending.future.add_done_callback(heard or consume_exception)
+        pending.future.add_done_callback(on_done or consume_exception)
         if self._closed:
             pending.future.set_exception(Unavailable("the client was closed"))
             return
@@ -100,26 +100,28 @@ class ControlOperations(Operations):
         self._deadlines.add(pending, self._loop.time() + seconds)
         self._route(pending)
 
-    def wait_for(self, commit: CommitPending, seconds: float, over: Callable[[], None]) -> None:
-        """Call `over` if the commit is not answered within `seconds`. The retries continue."""
+    def set_step_timeout(
+        self, commit: CommitPending, seconds: float, on_timeout: Callable[[], None]
+    ) -> None:
+        """Call `on_timeout` if the commit is not answered within `seconds`. Retries continue."""
         self._deadlines.discard(commit)
-        commit.on_timeout = over
+        commit.on_timeout = on_timeout
         self._deadlines.add(commit, self._loop.time() + seconds)
 
-    def _expired(self, pending: Pending) -> None:
+    def _on_deadline(self, pending: Pending) -> None:
         if isinstance(pending, CommitPending) and pending.on_timeout is not None:
-            over, pending.on_timeout = pending.on_timeout, None
+            on_timeout, pending.on_timeout = pending.on_timeout, None
             self._deadlines.add(pending, self._loop.time() + COMMIT_SECONDS_MAX)
-            over()
+            on_timeout()
         else:
-            super()._expired(pending)
+            super()._on_deadline(pending)
 
-    def take(self, pending: NumberPending) -> bool:
+    def try_allocate_id(self, pending: TransactionIdPending) -> bool:
         """Allocate the ID now. Return False if the caller must wait for one through `start`."""
         sessions = self._sessions.get(pending.shard)
         if self._closed or sessions is None or sessions.waiting:
             return False
-        if not sessions.number(pending, self._loop.time()):
+        if not sessions.assign_seq(pending, self._loop.time()):
             return False
         self._track(pending)
         pending.future.set_result(None)
@@ -129,91 +131,91 @@ class ControlOperations(Operations):
         """Stop waiting for an operation, and acknowledge its sequence number if it has one."""
         if not pending.future.done():
             pending.future.cancel()
-        self._forget(pending)
+        self._release(pending)
 
     def locate(self, shards: Sequence[ShardId]) -> Mapping[ShardId, GroupId]:
         """Return the group that is currently believed to serve each shard."""
         config = self.config
         if config is None:
             return dict.fromkeys(shards, NO_GROUP)
-        return {shard: self._redirects.group(config, shard) for shard in shards}
+        return {shard: self._redirects.target_group(config, shard) for shard in shards}
 
-    def takes(self, home: ShardId) -> bool:
+    def is_supported(self, home: ShardId) -> bool:
         """Return whether the home shard's group is known to support two-phase commit."""
-        link = self._link(home)
-        return link is not None and link.takes
+        link = self._link_for(home)
+        return link is not None and link.is_supported
 
-    async def reach(self, home: ShardId, seconds: float) -> str | ShardKVError:
+    async def probe_home(self, home: ShardId, seconds: float) -> str | ShardKVError:
         """Probe the home shard's group. The result is as for `ProbeHome`."""
-        link = self._link(home)
-        if link is not None and link.takes:
+        link = self._link_for(home)
+        if link is not None and link.is_supported:
             return ""
-        if link is not None and self._loop.time() < self._too_early.get(link.gid, 0.0):
-            return link.held_up
-        question = ControlPending(self._loop.create_future(), Forget(home))
-        self.start(question, min(seconds, OLD_SECONDS))
+        if link is not None and self._loop.time() < self._next_probe_at.get(link.gid, 0.0):
+            return link.blocked_reason
+        probe = ControlPending(self._loop.create_future(), Forget(home))
+        self.start(probe, min(seconds, PROBE_SECONDS))
         try:
-            await question.future
+            await probe.future
         except ShardKVError as error:
-            link = self._link(home)
-            if link is None or not link.recently_held_up:
+            link = self._link_for(home)
+            if link is None or not link.recent_blocked_reason:
                 return error
-            self._too_early[link.gid] = self._loop.time() + OLD_SECONDS
-            return link.held_up
+            self._next_probe_at[link.gid] = self._loop.time() + PROBE_SECONDS
+            return link.blocked_reason
         return ""
 
-    def _link(self, shard: ShardId) -> TransactionLink | None:
+    def _link_for(self, shard: ShardId) -> TransactionLink | None:
         config = self.config
         if config is None:
             return None
-        link = self._links.get(self._redirects.group(config, shard))
+        link = self._links.get(self._redirects.target_group(config, shard))
         assert link is None or isinstance(link, TransactionLink)
         return link
 
-    def _held_up(self, shard: ShardId) -> str:
-        link = self._link(shard)
-        return "" if link is None else link.recently_held_up
+    def _blocked_reason(self, shard: ShardId) -> str:
+        link = self._link_for(shard)
+        return "" if link is None else link.recent_blocked_reason
 
     # Overrides of `Operations`
 
     def _route(self, pending: Pending) -> None:
-        if not isinstance(pending, NumberPending):
+        if not isinstance(pending, TransactionIdPending):
             super()._route(pending)
-        elif pending.session is not None or self._number(pending):
+        elif pending.session is not None or self._assign_seq(pending):
             # It stays outstanding until it is released.
             pending.future.set_result(None)
 
-    def _not_done(self, gid: GroupId, pending: Pending, result: Result) -> None:
+    def _on_rejected(self, gid: GroupId, pending: Pending, result: Result) -> None:
         if not isinstance(pending, ControlPending | PreparePending) or not isinstance(
             result, Answer
         ):
-            super()._not_done(gid, pending, result)
+            super()._on_rejected(gid, pending, result)
         elif result == LOCKED and isinstance(pending, ControlPending):
             if isinstance(pending.command, Finish):
-                pending.locks_met = 0  # The shard finished a piece, so the next needs no backoff.
-            self._met_lock(pending)
+                pending.lock_conflicts = 0  # A piece has finished, so the next needs no backoff.
+            self._on_key_locked(pending)
         elif result.code is Code.TOO_EARLY:
             self._park(pending)
         elif result.code is Code.SESSION_EXPIRED and isinstance(pending, ControlPending):
             # Participants know the transaction by this ID, so only the next one gets a new session.
             if isinstance(pending.command, Commit):
-                self._sessions[pending.shard].forget_number(pending.command.session)
-            if pending.doubtful:
+                self._sessions[pending.shard].remove_session_id(pending.command.session)
+            if pending.maybe_sent:
                 self._fail(pending, OutcomeUnknown("the session expired before a response arrived"))
             else:
                 self._finish(pending, result)
         elif result.code is Code.GONE and isinstance(pending, PreparePending):
             # The home shard's session belongs to another user. The next attempt opens a new one.
             if pending.id.home in self._sessions:  # The engine for keepalives may have none.
-                self._sessions[pending.id.home].forget_number(pending.id.session)
+                self._sessions[pending.id.home].remove_session_id(pending.id.session)
             self._finish(pending, result)
-        elif result.code in _ASK_AGAIN or result.code is Code.SESSION_EXPIRED:
-            super()._not_done(gid, pending, result)
+        elif result.code in _RETRIABLE or result.code is Code.SESSION_EXPIRED:
+            super()._on_rejected(gid, pending, result)
         else:
             self._finish(pending, result)
 
-    def _failure(self, pending: Pending) -> str:
-        return self._held_up(pending.shard) or super()._failure(pending)
+    def _describe_failure(self, pending: Pending) -> str:
+        return self._blocked_reason(pending.shard) or super()._describe_failure(pending)
 
 
 def consume_exception(future: "asyncio.Future[object]") -> None:
@@ -235,10 +237,10 @@ FULL_FORGET_SECONDS: Final = 0.02
 """The shorter interval for a home shard that is at its limit of outcomes and rejects commits."""
 FULL_SECONDS: Final = 10.0
 """How long the shorter interval applies after a rejection. It is harmless if a lock caused it."""
-ASK_SECONDS: Final = 10.0
+FORGET_TIMEOUT_SECONDS: Final = 10.0
 """How long a `Forget` is retried. After that, the home shard's leader cleans up."""
 
-_LATER: Final = object()
+_SUSPENDED: Final = object()
 """Returned in place of a step's result if the result will arrive asynchronously."""
 
 
@@ -251,38 +253,38 @@ class TransactionRunner:
 
     def __init__(
         self,
-        edge: ControlOperations,
+        engine: ControlOperations,
         keepalive_engine: Callable[[], ControlOperations],
         loop: asyncio.AbstractEventLoop,
         budget: Budget,
     ) -> None:
-        self.edge = edge
+        self.engine = engine
         self.keepalive_engine = keepalive_engine
         self.loop = loop
-        self.turns = KeyQueues()
+        self.key_queues = KeyQueues()
         self.runs: dict[_Run, None] = {}
         """The runs that have not finished."""
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._budget = budget
         self._forgettable: dict[ShardId, list[TransactionId]] = {}
-        self._forgetting: asyncio.TimerHandle | None = None
-        self._full: dict[ShardId, float] = {}  # Until when each home shard may be at its limit.
+        self._forget_timer: asyncio.TimerHandle | None = None
+        self._full_until: dict[ShardId, float] = {}  # Until when a home shard may be at its limit.
 
     async def transact(
-        self, coordinator: Coordinator, marks: ReadSession | None, size: int = 0
+        self, coordinator: Coordinator, session: ReadSession | None, size: int = 0
     ) -> Done:
         """Run a transaction, and return its result or raise its error.
 
         Args:
             size: The total size of its keys and values in bytes.
         """
-        if not self._budget.has_room(size):
-            raise self._budget.overloaded()
+        if not self._budget.has_capacity(size):
+            raise self._budget.overloaded_error()
         self._budget.operations += 1
         self._budget.size += size
         result: asyncio.Future[Done] = self.loop.create_future()
         try:
-            _Run(self, coordinator, coordinator.run(), result, marks).begin()
+            _Run(self, coordinator, coordinator.run(), result, session).start()
             return await result
         except asyncio.CancelledError:
             coordinator.deadline = self.loop.time()
@@ -291,31 +293,31 @@ class TransactionRunner:
             self._budget.operations -= 1
             self._budget.size -= size
 
-    def begin(self, work: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background."""
         task = self.loop.create_task(work)
         self._tasks[task] = None
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: "asyncio.Task[None]") -> None:
+    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
         del self._tasks[task]
         if not task.cancelled() and (error := task.exception()) is not None:
             raise error  # This is a bug, so let the loop's exception handler report it.
 
     async def close(self) -> None:
         """Wait briefly for outcomes to be delivered, and leave the rest to the leaders."""
-        self._forget_all()
+        self._send_all_forgets()
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_SECONDS):
                 while self._tasks or self.runs:
-                    ends: list[asyncio.Future[None]] = [run.end() for run in self.runs]
+                    ends: list[asyncio.Future[None]] = [run.finished() for run in self.runs]
                     ends += [asyncio.shield(task) for task in self._tasks]
                     # A callback removes each finished task from `_tasks`. Since Python 3.12,
                     # `gather` does not yield to the event loop if all of its futures are done.
                     if all(end.done() for end in ends):
                         await asyncio.sleep(0)
                     await asyncio.gather(*ends, return_exceptions=True)
-                    self._forget_all()
+                    self._send_all_forgets()
         for run in list(self.runs):
             run.abandon()
         tasks = list(self._tasks)
@@ -325,47 +327,48 @@ class TransactionRunner:
 
     # Garbage collection of outcomes in home shards
 
-    def forgettable(self, transaction: TransactionId) -> None:
+    def schedule_forget(self, transaction: TransactionId) -> None:
         ids = self._forgettable.setdefault(transaction.home, [])
         ids.append(transaction)
         if len(ids) >= FORGET_IDS:
-            self._forget(transaction.home)
-        elif self.loop.time() < self._full.get(transaction.home, 0.0):
+            self._send_forget(transaction.home)
+        elif self.loop.time() < self._full_until.get(transaction.home, 0.0):
             if len(ids) == 1:
-                self.loop.call_later(FULL_FORGET_SECONDS, self._forget, transaction.home)
-        elif self._forgetting is None:
-            self._forgetting = self.loop.call_later(FORGET_SECONDS, self._forget_all)
+                self.loop.call_later(FULL_FORGET_SECONDS, self._send_forget, transaction.home)
+        elif self._forget_timer is None:
+            self._forget_timer = self.loop.call_later(FORGET_SECONDS, self._send_all_forgets)
 
-    def refused(self, home: ShardId) -> None:
+    def on_commit_rejected(self, home: ShardId) -> None:
         """Speed up `Forget` for a home shard that rejected a commit and may be at its limit."""
         now = self.loop.time()
-        if now >= self._full.get(home, 0.0):  # Otherwise one is sent soon anyway.
-            self._forget(home)
-        self._full[home] = now + FULL_SECONDS
+        if now >= self._full_until.get(home, 0.0):  # Otherwise one is sent soon anyway.
+            self._send_forget(home)
+        self._full_until[home] = now + FULL_SECONDS
 
-    def _forget_all(self) -> None:
-        if self._forgetting is not None:
-            self._forgetting.cancel()
-            self._forgetting = None
+    def _send_all_forgets(self) -> None:
+        if self._forget_timer is not None:
+            self._forget_timer.cancel()
+            self._forget_timer = None
         for home in list(self._forgettable):
-            self._forget(home)
+            self._send_forget(home)
 
-    def _forget(self, home: ShardId) -> None:
+    def _send_forget(self, home: ShardId) -> None:
         if ids := self._forgettable.pop(home, None):
-            self.begin(self._notify_home(Forget(home, tuple(ids))))
+            self.spawn(self._notify_home(Forget(home, tuple(ids))))
 
     async def _notify_home(self, forget: Forget) -> None:
-        await self.ask([ControlPending(self.loop.create_future(), forget)], ASK_SECONDS)
+        pending = ControlPending(self.loop.create_future(), forget)
+        await self.run_all([pending], FORGET_TIMEOUT_SECONDS)
 
-    async def ask(self, pendings: Sequence[Pending], seconds: float) -> list[Any]:
+    async def run_all(self, pendings: Sequence[Pending], seconds: float) -> list[Any]:
         """Run operations concurrently for up to `seconds`, and return each result or error."""
         for pending in pendings:
-            self.edge.start(pending, seconds)
+            self.engine.start(pending, seconds)
         for pending in pendings:  # All are already in flight.
             if not pending.future.done():
                 with suppress(ShardKVError):
                     await pending.future
-        return [_reply(pending) for pending in pendings]
+        return [_outcome_of(pending) for pending in pendings]
 
 
 class _Run:
@@ -373,25 +376,25 @@ class _Run:
 
     Args:
         result: The future that the caller awaits.
-        is_beside: Whether these are background steps, which report only unexpected exceptions to
-            the caller.
+        is_background: Whether these are background steps, which report only unexpected exceptions
+            to the caller.
     """
 
     __slots__ = (
+        "_awaits_commit",
         "_commit",
         "_coordinator",
-        "_decides",
-        "_end",
-        "_is_beside",
+        "_finished",
+        "_id_pending",
+        "_is_background",
         "_keepalive",
         "_marks",
-        "_missing",
-        "_number",
         "_result",
         "_runner",
         "_step",
         "_steps",
         "_turn",
+        "_unanswered",
     )
 
     def __init__(
@@ -400,45 +403,49 @@ class _Run:
         coordinator: Coordinator,
         steps: "Generator[Step, Any, None]",
         result: "asyncio.Future[Done]",
-        marks: ReadSession | None,
+        session: ReadSession | None,
         *,
-        is_beside: bool = False,
+        is_background: bool = False,
     ) -> None:
         self._runner = runner
         self._coordinator = coordinator
         self._steps = steps
         self._result = result
-        self._marks = marks
-        self._is_beside = is_beside
+        self._marks = session
+        self._is_background = is_background
         self._step: Sequence[Pending] = ()  # The operations of the current step.
-        self._missing = 0  # How many of them are unanswered.
-        self._number: NumberPending | None = None
+        self._unanswered = 0  # How many of them are unanswered.
+        self._id_pending: TransactionIdPending | None = None
         self._commit: CommitPending | None = None
         self._keepalive: KeepAliveTimer | None = None
-        self._decides = False  # Whether the current step waits for the commit.
+        self._awaits_commit = False  # Whether the current step waits for the commit.
         self._turn: Sequence[bytes] = ()
-        self._end: asyncio.Future[None] | None = None
+        self._finished: asyncio.Future[None] | None = None
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start the steps, first waiting for a turn if the keys are contended in this client."""
         self._runner.runs[self] = None
-        turns = self._runner.turns
-        if turns.are_taken and not self._is_beside and turns.is_wanted(self._coordinator.wanted):
-            self._later(self._wait_for_turn())
+        turns = self._runner.key_queues
+        if (
+            turns.has_holders
+            and not self._is_background
+            and turns.is_contended(self._coordinator.queue_keys)
+        ):
+            self._suspend(self._wait_for_turn())
         else:
-            self._go_on(None)
+            self._advance(None)
 
-    def end(self) -> "asyncio.Future[None]":
+    def finished(self) -> "asyncio.Future[None]":
         """Return a future that resolves after the last step."""
-        if self._end is None:
-            self._end = self._runner.loop.create_future()
-        return self._end
+        if self._finished is None:
+            self._finished = self._runner.loop.create_future()
+        return self._finished
 
     def abandon(self) -> None:
         """Stop because the client is closing, and report what is known to the caller."""
-        if not self._is_beside:
+        if not self._is_background:
             if self._commit is not None:
-                self._tell(
+                self._report_result(
                     ReportResult(
                         OutcomeUnknown(
                             "the client was closed: the home shard may still commit the transaction"
@@ -446,21 +453,22 @@ class _Run:
                     )
                 )
             else:
-                self._tell(ReportResult(Unavailable("the client was closed: nothing was done")))
-        self._step, self._decides = (), False
+                closed = Unavailable("the client was closed: nothing was done")
+                self._report_result(ReportResult(closed))
+        self._step, self._awaits_commit = (), False
         self._steps.close()
-        self._ended()
+        self._clean_up()
 
-    def _go_on(self, reply: Any) -> None:
+    def _advance(self, reply: Any) -> None:
         """Execute steps until one has to wait or the generator is exhausted."""
         if self not in self._runner.runs:
             return  # The run was abandoned.
         try:
-            while reply is not _LATER:
+            while reply is not _SUSPENDED:
                 step = self._steps.send(reply)
-                reply = _DO[type(step)](self, step)
+                reply = _STEP_HANDLERS[type(step)](self, step)
         except StopIteration:
-            self._ended()
+            self._clean_up()
         except Exception as error:
             self._fail(error)
             raise
@@ -469,41 +477,43 @@ class _Run:
         """Pass an unexpected exception to the transaction's caller, and end the run."""
         if not self._result.done():
             self._result.set_exception(error)
-        self._ended()
+        self._clean_up()
 
-    def _ended(self) -> None:
+    def _clean_up(self) -> None:
         self._runner.runs.pop(self, None)
         self._release()
         if self._turn:
-            self._runner.turns.leave(self._turn)
-        if self._end is not None and not self._end.done():
-            self._end.set_result(None)
+            self._runner.key_queues.release(self._turn)
+        if self._finished is not None and not self._finished.done():
+            self._finished.set_result(None)
 
-    # Step handlers. Each returns the step's result or `_LATER`.
+    # Step handlers. Each returns the step's result or `_SUSPENDED`.
 
     def _locate(self, step: Locate) -> Any:
-        return self._runner.edge.locate(step.shards)
+        return self._runner.engine.locate(step.shards)
 
-    def _reach(self, step: ProbeHome) -> Any:
-        edge = self._runner.edge
-        return "" if edge.takes(step.home) else self._later(edge.reach(step.home, self._left))
+    def _probe_home(self, step: ProbeHome) -> Any:
+        engine = self._runner.engine
+        if engine.is_supported(step.home):
+            return ""
+        return self._suspend(engine.probe_home(step.home, self._remaining))
 
-    def _take(self, step: AllocateId) -> Any:
+    def _allocate_id(self, step: AllocateId) -> Any:
         self._release()
-        edge, loop = self._runner.edge, self._runner.loop
-        pending = self._number = NumberPending(loop.create_future(), step.home)
-        if edge.take(pending):
-            return self._numbered([None])
-        return self._ask((pending,), self._left, self._numbered)
+        engine, loop = self._runner.engine, self._runner.loop
+        pending = self._id_pending = TransactionIdPending(loop.create_future(), step.home)
+        if engine.try_allocate_id(pending):
+            return self._on_id_allocated([None])
+        return self._send_all((pending,), self._remaining, self._on_id_allocated)
 
     def _prepare_all(self, step: PrepareAll) -> Any:
         number, parts, seconds, are_pieces = step
-        loop, marks = self._runner.loop, self._marks
+        loop, session = self._runner.loop, self._marks
         prepares = [
-            PreparePending(loop.create_future(), number.id, number.floor, part, marks, are_pieces)
+            PreparePending(loop.create_future(), number.id, number.floor, part, session, are_pieces)
             for part in parts
         ]
-        return self._ask(prepares, seconds)
+        return self._send_all(prepares, seconds)
 
     def _keep_alive(self, step: KeepAlive) -> None:
         if self._keepalive is None:
@@ -511,12 +521,12 @@ class _Run:
         else:
             self._keepalive.extend(step)
 
-    def _ask_home(self, step: QueryOutcome) -> Any:
+    def _query_outcome(self, step: QueryOutcome) -> Any:
         number, seconds = step
         home, session, seq = number.id
         settle = Settle(home, session, seq, number.floor)
-        return self._ask(
-            (ControlPending(self._runner.loop.create_future(), settle),), seconds, _settled
+        return self._send_all(
+            (ControlPending(self._runner.loop.create_future(), settle),), seconds, _settle_answer
         )
 
     def _finish_all(self, step: FinishAll) -> Any:
@@ -526,21 +536,21 @@ class _Run:
             FinishPending(loop.create_future(), Finish(shard, transaction, done))
             for shard in shards
         ]
-        return self._ask(finishes, seconds, _have_heard)
+        return self._send_all(finishes, seconds, _all_acknowledged)
 
-    def _forgettable(self, step: Forgettable) -> None:
-        self._runner.forgettable(step.id)
+    def _schedule_forget(self, step: ScheduleForget) -> None:
+        self._runner.schedule_forget(step.id)
 
-    def _beside(self, step: RunInBackground) -> None:
+    def _run_in_background(self, step: RunInBackground) -> None:
         runner, coordinator = self._runner, self._coordinator
-        _Run(runner, coordinator, step.steps, self._result, None, is_beside=True).begin()
+        _Run(runner, coordinator, step.steps, self._result, None, is_background=True).start()
 
-    def _tell(self, step: ReportResult) -> None:
+    def _report_result(self, step: ReportResult) -> None:
         if self._result.done():
             return
         outcome = step.outcome
         if isinstance(outcome, OutcomeUnknown) and self._commit is not None:
-            outage = self._runner.edge.outage(self._commit)
+            outage = self._runner.engine.describe_outage(self._commit)
             outcome = OutcomeUnknown(f"{outcome}: {outage}") if outage else outcome
         if isinstance(outcome, ShardKVError):
             self._result.set_exception(outcome)
@@ -548,78 +558,78 @@ class _Run:
             self._result.set_result(outcome)
 
     def _await(self, step: Await) -> Any:
-        return self._later(_answer(step.call))
+        return self._suspend(_result_or_error(step.call))
 
     def _pause(self, step: Pause) -> Any:
-        return self._later(self._rest(step.seconds))
+        return self._suspend(self._back_off(step.seconds))
 
     @property
-    def _left(self) -> float:
+    def _remaining(self) -> float:
         return max(0.0, self._coordinator.deadline - self._runner.loop.time())
 
     # Asynchronous steps
 
-    def _ask(
+    def _send_all(
         self,
         pendings: Sequence[Pending],
         seconds: float,
-        answer: "Callable[[list[Any]], Any] | None" = None,
+        combine: "Callable[[list[Any]], Any] | None" = None,
     ) -> Any:
         """Send operations, and complete the step once each has a result or an error."""
-        self._step, self._missing = pendings, len(pendings)
-        heard = partial(self._heard, pendings, answer)
+        self._step, self._unanswered = pendings, len(pendings)
+        on_done = partial(self._on_reply, pendings, combine)
         for pending in pendings:
-            self._runner.edge.start(pending, seconds, heard)
-        return _LATER
+            self._runner.engine.start(pending, seconds, on_done)
+        return _SUSPENDED
 
-    def _heard(
+    def _on_reply(
         self,
         pendings: Sequence[Pending],
-        answer: "Callable[[list[Any]], Any] | None",
+        combine: "Callable[[list[Any]], Any] | None",
         future: "asyncio.Future[Any]",
     ) -> None:
         consume_exception(future)
         if pendings is not self._step:
             return  # The run was abandoned.
-        self._missing -= 1
-        if self._missing:
+        self._unanswered -= 1
+        if self._unanswered:
             return
         self._step = ()
         try:
-            replies = [_reply(pending) for pending in pendings]
+            replies = [_outcome_of(pending) for pending in pendings]
         except Exception as error:
             self._fail(error)
             raise
-        self._go_on(replies if answer is None else answer(replies))
+        self._advance(replies if combine is None else combine(replies))
 
-    def _later(self, work: Coroutine[Any, Any, Any]) -> Any:
-        async def then() -> None:
+    def _suspend(self, work: Coroutine[Any, Any, Any]) -> Any:
+        async def resume() -> None:
             try:
                 reply = await work
             except Exception as error:
                 self._fail(error)
                 raise
-            self._go_on(reply)
+            self._advance(reply)
 
-        self._runner.begin(then())
-        return _LATER
+        self._runner.spawn(resume())
+        return _SUSPENDED
 
     async def _wait_for_turn(self) -> None:
         with suppress(TimeoutError):  # The coordinator detects the timeout itself.
-            async with asyncio.timeout(self._left):
-                self._turn = await self._runner.turns.enter(self._coordinator.wanted)
+            async with asyncio.timeout(self._remaining):
+                self._turn = await self._runner.key_queues.acquire(self._coordinator.queue_keys)
 
-    async def _rest(self, seconds: float) -> None:
+    async def _back_off(self, seconds: float) -> None:
         if not self._turn:
             await self._wait_for_turn()
         await asyncio.sleep(seconds)
 
     # The transaction ID and its `Commit`
 
-    def _numbered(self, replies: list[Any]) -> AllocatedId | ShardKVError:
-        (reply,), pending = replies, self._number
+    def _on_id_allocated(self, replies: list[Any]) -> AllocatedId | ShardKVError:
+        (reply,), pending = replies, self._id_pending
         if isinstance(reply, ShardKVError):
-            self._number = None
+            self._id_pending = None
             return reply
         assert pending is not None and pending.session is not None, (
             "the transaction must have a sequence number"
@@ -629,84 +639,82 @@ class _Run:
 
     def _decide(self, step: Decide) -> Any:
         """Send the `Commit`, or keep waiting for it. It stays in flight if this step times out."""
-        edge, loop = self._runner.edge, self._runner.loop
+        engine, loop = self._runner.engine, self._runner.loop
         commit = self._commit
         if commit is None or commit.future.done():
-            home, session, seq = step.number.id
-            command = Commit(home, session, seq, step.number.floor, step.parts, step.others)
+            home, session, seq = step.allocated.id
+            command = Commit(home, session, seq, step.allocated.floor, step.parts, step.others)
             commit = self._commit = CommitPending(loop.create_future(), command)
-            commit.marks, commit.on_timeout = self._marks, self._decided
-            edge.start(commit, step.seconds, self._decided)
+            commit.read_session, commit.on_timeout = self._marks, self._on_commit_done
+            engine.start(commit, step.seconds, self._on_commit_done)
         else:
-            edge.wait_for(commit, step.seconds, self._decided)
-        self._decides = True
-        return _LATER
+            engine.set_step_timeout(commit, step.seconds, self._on_commit_done)
+        self._awaits_commit = True
+        return _SUSPENDED
 
-    def _decided(self, answered: "asyncio.Future[Any] | None" = None) -> None:
+    def _on_commit_done(self, answered: "asyncio.Future[Any] | None" = None) -> None:
         """Resume after the `Commit` was answered or the step timed out."""
         if answered is not None:
             consume_exception(answered)
         commit = self._commit
-        if commit is not None and self._decides and answered in (None, commit.future):
-            self._decides = False
-            reply = _reply(commit) if commit.future.done() else None
+        if commit is not None and self._awaits_commit and answered in (None, commit.future):
+            self._awaits_commit = False
+            reply = _outcome_of(commit) if commit.future.done() else None
             if isinstance(reply, Answer) and reply.code is Code.TAKEN:
-                self._runner.refused(commit.shard)
-            self._go_on(reply)
+                self._runner.on_commit_rejected(commit.shard)
+            self._advance(reply)
 
     def _release(self, _: Release | None = None) -> None:
-        edge = self._runner.edge
+        engine = self._runner.engine
         if self._keepalive is not None:
             self._keepalive.cancel()
             self._keepalive = None
         if self._commit is not None:
-            edge.release(self._commit)
+            engine.release(self._commit)
             self._commit = None
-        if self._number is not None:
-            edge.release(self._number)
-            self._number = None
+        if self._id_pending is not None:
+            engine.release(self._id_pending)
+            self._id_pending = None
 
 
-_DO: Final[Mapping[type, Callable[[_Run, Any], Any]]] = {
+_STEP_HANDLERS: Final[Mapping[type, Callable[[_Run, Any], Any]]] = {
     Locate: _Run._locate,
-    ProbeHome: _Run._reach,
-    AllocateId: _Run._take,
+    ProbeHome: _Run._probe_home,
+    AllocateId: _Run._allocate_id,
     PrepareAll: _Run._prepare_all,
     KeepAlive: _Run._keep_alive,
     Decide: _Run._decide,
-    QueryOutcome: _Run._ask_home,
+    QueryOutcome: _Run._query_outcome,
     Release: _Run._release,
     FinishAll: _Run._finish_all,
-    Forgettable: _Run._forgettable,
-    RunInBackground: _Run._beside,
-    ReportResult: _Run._tell,
+    ScheduleForget: _Run._schedule_forget,
+    RunInBackground: _Run._run_in_background,
+    ReportResult: _Run._report_result,
     Await: _Run._await,
     Pause: _Run._pause,
 }
 """The handler for each step type. A `match` statement would take 10 times as long."""
 
 
-async def _answer(call: Callable[[], Any]) -> Any:
+async def _result_or_error(call: Callable[[], Any]) -> Any:
     try:
         return await call()
     except ShardKVError as error:
         return error
 
 
-def _have_heard(replies: list[Any]) -> bool:
+def _all_acknowledged(replies: list[Any]) -> bool:
     """Return whether all participants have acknowledged the outcome."""
     return all(isinstance(reply, Answer) and reply.code is Code.OK for reply in replies)
 
 
-def _settled(replies: list[Any]) -> Answer | None:
+def _settle_answer(replies: list[Any]) -> Answer | None:
     (reply,) = replies
     return reply if isinstance(reply, Answer) else None
 
 
-def _reply(pending: Pending) -> Any:
-    """Return an operation's result or `ShardKVError`. Any other exception is a bug and is
-    raised.
-    """
+def _outcome_of(pending: Pending) -> Any:
+    """Return an operation's result or `ShardKVError`. Raise any other exception, which is a bug."""
     error = pending.future.exception()
     if error is None:
         return pending.future.result()

@@ -24,8 +24,8 @@ from shardctrler.types import NO_GROUP
 from shardkv.client.engine.operation import NO_SHARD, Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.txn.coordinator import LINGER_SECONDS, Coordinator
-from shardkv.client.txn.snapshots import STILL_SECONDS, LockedSnapshot, Read
-from shardkv.client.txn.transaction import ControlPending, TransactionPending, refusal
+from shardkv.client.txn.snapshots import HOME_LOCK_SECONDS, LockedSnapshot, Read
+from shardkv.client.txn.transaction import ControlPending, TransactionPending, translate_rejection
 from shardkv.client.txn.transaction_link import ControlLink, TransactionLink
 from shardkv.client.txn.transaction_runner import ControlOperations, TransactionRunner
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable
@@ -54,9 +54,9 @@ class Transactions(Operations):
                 return await self.transact(pending, timeout)
         if pending.is_large:
             return await self.transact_large(pending, timeout, None)
-        begun = self._loop.time()
-        seconds = self.seconds(timeout)
-        if not self._is_known_apart(pending) or not seconds > 0:
+        started = self._loop.time()
+        seconds = self.resolve_timeout(timeout)
+        if not self._is_known_cross_group(pending) or not seconds > 0:
             try:
                 done: Done = await self.run(pending, timeout)
             except _Replan:
@@ -66,14 +66,14 @@ class Transactions(Operations):
         config = self.config
         assert config is not None, "routing requires a configuration"
         coordinator = Coordinator(
-            pending.arranged(config.owner),
+            pending.home_first_parts(config.owner),
             pending.writes,
             clock=self._loop.time,
-            deadline=begun + seconds,
+            deadline=started + seconds,
             rng=self._rng,
             size=pending.size,
         )
-        return await self._coordination().transact(coordinator, pending.marks, pending.size)
+        return await self._get_runner().transact(coordinator, pending.read_session, pending.size)
 
     async def transact_large(
         self,
@@ -82,21 +82,22 @@ class Transactions(Operations):
         read: Callable[[], Awaitable[object]] | None,
     ) -> Done:
         """Run a transaction in pieces. If `read` is given, call it while the keys are locked."""
-        from shardkv.client.txn.large import LargeCoordinator, LockedRead, cut  # On first use.
+        # Imported on first use.
+        from shardkv.client.txn.large import LargeCoordinator, LockedRead, split_into_pieces
 
-        seconds = self.seconds(timeout)
+        seconds = self.resolve_timeout(timeout)
         deadline = self._loop.time() + seconds
-        pending.shard = pending.place(await self.routing(seconds))
+        pending.shard = pending.locate_shard(await self.routing(seconds))
         if self._closed:
             raise Unavailable("the client was closed: nothing was done")
-        pieces = [piece for share in pending.shares for piece in cut(share)]
+        pieces = [piece for share in pending.parts for piece in split_into_pieces(share)]
         more: dict[str, Any] = {"clock": self._loop.time, "deadline": deadline, "rng": self._rng}
         coordinator = (
             LargeCoordinator(pieces, pending.writes, **more)
             if read is None
             else LockedRead(pieces, read, **more)
         )
-        return await self._coordination().transact(coordinator, pending.marks, pending.size)
+        return await self._get_runner().transact(coordinator, pending.read_session, pending.size)
 
     async def snapshot(
         self, keys: Sequence[bytes], seen: Sequence[Row], read: Read, deadline: float
@@ -108,8 +109,8 @@ class Transactions(Operations):
             read: Reads the keys again.
             deadline: The deadline in loop time.
         """
-        snapshot = self._locked(keys, seen, read, deadline)
-        runner, config = self._coordination(), self.config
+        snapshot = self._new_locked_snapshot(keys, seen, read, deadline)
+        runner, config = self._get_runner(), self.config
         assert config is not None, "routing requires a configuration"
         nshards = len(config.shards)
         try:
@@ -120,14 +121,14 @@ class Transactions(Operations):
         else:
             return snapshot.rows
         found: list[Sequence[Row]] = []
-        again = partial(self._snapshot_again, keys, snapshot.rows, read, deadline, found)
-        still = snapshot.still(
-            nshards, again, clock=self._loop.time, deadline=deadline, rng=self._rng
+        retry = partial(self._retry_snapshot, keys, snapshot.rows, read, deadline, found)
+        home_lock = snapshot.home_lock(
+            nshards, retry, clock=self._loop.time, deadline=deadline, rng=self._rng
         )
-        await runner.transact(still, None)
+        await runner.transact(home_lock, None)
         return found[-1]
 
-    async def _snapshot_again(
+    async def _retry_snapshot(
         self,
         keys: Sequence[bytes],
         seen: Sequence[Row],
@@ -136,15 +137,15 @@ class Transactions(Operations):
         found: list[Sequence[Row]],
     ) -> None:
         """Retry the snapshot while the home shard's keys are locked."""
-        until = min(deadline, self._loop.time() + STILL_SECONDS)
-        snapshot = self._locked(keys, seen, read, until)
-        await self._coordination().transact(snapshot, None)
+        until = min(deadline, self._loop.time() + HOME_LOCK_SECONDS)
+        snapshot = self._new_locked_snapshot(keys, seen, read, until)
+        await self._get_runner().transact(snapshot, None)
         found.append(snapshot.rows)
 
-    def _locked(
+    def _new_locked_snapshot(
         self, keys: Sequence[bytes], seen: Sequence[Row], read: Read, deadline: float
     ) -> LockedSnapshot:
-        routing = self._known.routing
+        routing = self._cluster_view.routing
         assert routing is not None, "an earlier attempt must have set the routing"
         return LockedSnapshot(
             keys, seen, read, routing, clock=self._loop.time, deadline=deadline, rng=self._rng
@@ -154,14 +155,14 @@ class Transactions(Operations):
         """Close the engine, after briefly trying to send the outcomes that unlock keys."""
         if self._runner is not None:
             await self._runner.close()
-            await self._runner.edge.close()
+            await self._runner.engine.close()
         if self._keepalives is not None:
             await self._keepalives.close()
         for transport in self._owned_transports:
             await transport.close()
         await super().close()
 
-    def _coordination(self) -> TransactionRunner:
+    def _get_runner(self) -> TransactionRunner:
         if self._runner is None:
             method = max(KV_3, self.method, key=LEVELS.__getitem__)
             control = self.sibling_engine(ControlOperations, method, ControlLink)
@@ -175,17 +176,17 @@ class Transactions(Operations):
         if self._keepalives is None:
             if self.shared.new_transport is not None:
                 self._owned_transports = (self.shared.new_transport(),)
-            method, owned = self._coordination().edge.method, self._owned_transports
+            method, owned = self._get_runner().engine.method, self._owned_transports
             self._keepalives = self.sibling_engine(ControlOperations, method, ControlLink, *owned)
         return self._keepalives
 
     def _route(self, pending: Pending) -> None:
-        if isinstance(pending, TransactionPending) and self._known.routing is not None:
+        if isinstance(pending, TransactionPending) and self._cluster_view.routing is not None:
             if pending.shard == NO_SHARD:
-                pending.shard = pending.place(self._known.routing)
-            if self._is_apart(pending):
-                if pending.unknown:
-                    self._coordination().begin(self._settle(pending))
+                pending.shard = pending.locate_shard(self._cluster_view.routing)
+            if self._is_cross_group(pending):
+                if pending.maybe_applied:
+                    self._get_runner().spawn(self._resolve_outcome(pending))
                 else:
                     # Defer the failure. This may be called while draining the writes that wait for
                     # a session, and failing now would reenter that loop.
@@ -193,28 +194,28 @@ class Transactions(Operations):
                 return
         super()._route(pending)
 
-    def _is_known_apart(self, pending: TransactionPending) -> bool:
+    def _is_known_cross_group(self, pending: TransactionPending) -> bool:
         """Return whether the keys are known to span groups, so that a single command is useless."""
-        if self._closed or self._known.routing is None or self.config is None:
+        if self._closed or self._cluster_view.routing is None or self.config is None:
             return False
-        pending.shard = pending.place(self._known.routing)
-        return self._is_apart(pending)
+        pending.shard = pending.locate_shard(self._cluster_view.routing)
+        return self._is_cross_group(pending)
 
-    def _is_apart(self, pending: TransactionPending) -> bool:
+    def _is_cross_group(self, pending: TransactionPending) -> bool:
         """Return whether the configuration assigns the keys to several groups."""
         config = self.config
-        if config is None or config is pending.together_in or pending.is_done:
+        if config is None or config is pending.colocated_in or pending.is_committed:
             return False
         owners = config.shards
         home = owners[pending.shard]
-        for share in pending.shares:
+        for share in pending.parts:
             owner = owners[share.part.shard]
             if owner != home and NO_GROUP not in (owner, home):
                 return True
-        pending.together_in = config
+        pending.colocated_in = config
         return False
 
-    async def _settle(self, pending: TransactionPending) -> None:
+    async def _resolve_outcome(self, pending: TransactionPending) -> None:
         """Resolve a command whose keys were split across groups while its outcome was unknown.
 
         The client queries the home shard, which reports a commit or else rules one out permanently
@@ -224,37 +225,39 @@ class Transactions(Operations):
         assert session is not None, "the transaction must have been sent"
         settle = Settle(pending.shard, session.number, pending.seq, session.floor)
         operation = ControlPending(self._loop.create_future(), settle)
-        (answer,) = await self._coordination().ask([operation], LINGER_SECONDS)
+        (answer,) = await self._get_runner().run_all([operation], LINGER_SECONDS)
         if not isinstance(answer, Answer) or answer.code is not Code.OK:
             text = "the transaction's keys moved to different groups before a response arrived"
             self._fail(pending, OutcomeUnknown(text))
         elif answer.facts == (0,):
             self._fail(pending, _Replan())
         elif not pending.future.done():
-            pending.is_done = True
+            pending.is_committed = True
             self._route(pending)  # Resend it to get the result that the home shard recorded.
 
-    def _not_done(self, gid: GroupId, pending: Pending, result: Result) -> None:
+    def _on_rejected(self, gid: GroupId, pending: Pending, result: Result) -> None:
         if not isinstance(pending, TransactionPending) or not isinstance(result, Answer):
-            super()._not_done(gid, pending, result)
+            super()._on_rejected(gid, pending, result)
             return
         match result.code:
             case Code.ELSEWHERE:
-                pending.held_up = f"group {gid} does not currently serve shard {result.facts[0]}"
+                pending.blocked_reason = (
+                    f"group {gid} does not currently serve shard {result.facts[0]}"
+                )
                 self._park(pending)
-                self._known.refresh()
+                self._cluster_view.refresh()
             case Code.TOO_EARLY:
-                pending.held_up = f"group {gid} does not accept transactions yet"
+                pending.blocked_reason = f"group {gid} does not accept transactions yet"
                 self._park(pending)
             case _:
-                super()._not_done(gid, pending, refusal(pending.shares, result))
+                super()._on_rejected(gid, pending, translate_rejection(pending.parts, result))
 
-    def _failure(self, pending: Pending) -> str:
-        if isinstance(pending, TransactionPending) and pending.held_up:
-            return pending.held_up
+    def _describe_failure(self, pending: Pending) -> str:
+        if isinstance(pending, TransactionPending) and pending.blocked_reason:
+            return pending.blocked_reason
         config = self.config
         if config is not None and pending.shard != NO_SHARD:
-            link = self._links.get(self._redirects.group(config, pending.shard))
-            if isinstance(link, TransactionLink) and link.recently_held_up:
-                return link.held_up
-        return super()._failure(pending)
+            link = self._links.get(self._redirects.target_group(config, pending.shard))
+            if isinstance(link, TransactionLink) and link.recent_blocked_reason:
+                return link.blocked_reason
+        return super()._describe_failure(pending)

@@ -16,7 +16,7 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client.engine.leader_link import LeaderLink
-from shardkv.client.engine.leader_monitor import LeaderMonitor, LeaderMoved, Target
+from shardkv.client.engine.leader_monitor import LeaderMonitor, LeaderMoved, PollTarget
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.txn.transaction import TransactionPending
@@ -26,7 +26,7 @@ from shardkv.errors import ONE_SHARD_RULE, NotOneShard
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, IdempotencyKey, Op, RenewTtls
 from shardkv.protocol.kv import (
-    TOO_EARLY,
+    LEVEL_TOO_LOW,
     BadFrame,
     GetTtl,
     GetWithTtl,
@@ -38,7 +38,7 @@ from shardkv.protocol.kv import (
 )
 from shardkv.protocol.locks import (
     QUEUE,
-    QueueQuestion,
+    QueueRequest,
     QueueStatus,
     decode_queue_status,
     encode_queue,
@@ -49,17 +49,17 @@ from shardkv.types import Answer, Code, Version
 
 QUEUE_SECONDS: Final = 5.0
 """How long a leader holds a long poll for a position in a lock queue."""
-ANSWER_SECONDS: Final = 2.0
+RESPONSE_SECONDS: Final = 2.0
 """Time allowed for the response in addition to that wait."""
 LATE_SECONDS: Final = 15.0
 """How long a late response to a renewal is still accepted."""
-QUEUEING_MAX: Final = 256
+LOCK_POLLS_MAX: Final = 256
 """Maximum number of concurrent long polls for locks.
 
 They share a connection with all other requests, and it allows only a limited number of concurrent
 calls.
 """
-NO_TTL: Final = TtlResult(Version(0), None, any_ends=False)
+NO_TTL: Final = TtlResult(Version(0), None, shard_has_ttls=False)
 """The result for a key whose group does not support TTLs. Its existence is not checked."""
 
 
@@ -77,9 +77,9 @@ class TtlPending(TransactionPending):
         super().__init__(future, (), writes)
         self.once = once
 
-    def place(self, routing: Routing) -> ShardId:
-        home = super().place(routing)
-        if self.once is not None and len(self.shares) > 1:
+    def locate_shard(self, routing: Routing) -> ShardId:
+        home = super().locate_shard(routing)
+        if self.once is not None and len(self.parts) > 1:
             first = routing(self.writes[0].key)
             for at, write in enumerate(self.writes):
                 if (other := routing(write.key)) != first:
@@ -92,7 +92,7 @@ class GetTtlPending(Pending):
 
     __slots__ = ()
 
-    def wire(self) -> Any:
+    def to_wire(self) -> Any:
         assert self.key is not None
         return GetTtl(self.key)
 
@@ -102,7 +102,7 @@ class GetWithTtlPending(Pending):
 
     __slots__ = ()
 
-    def wire(self) -> Any:
+    def to_wire(self) -> Any:
         assert self.key is not None
         # This has half the cost of the constructor.
         return tuple.__new__(GetWithTtl, (self.key, True, True))
@@ -118,10 +118,10 @@ class RenewalPending(Pending):
         self.keys = tuple(keys.items())
         self.size += sum([len(key) + 16 for key in keys])
 
-    def wire(self) -> bytes:
+    def to_wire(self) -> bytes:
         return encode(RenewTtls(self.shard, self.keys))
 
-    def outcome(self, answer: Answer) -> Sequence[bytes]:
+    def parse_result(self, answer: Answer) -> Sequence[bytes]:
         return [self.keys[at][0] for at in answer.facts]
 
 
@@ -140,7 +140,7 @@ class SetTtlPending(RenewalPending):
         self.op = Op.PUT
         self.ttl_ms = ttl_ms
 
-    def wire(self) -> bytes:
+    def to_wire(self) -> bytes:
         session = self.session
         assert session is not None, "a write must have a sequence number"
         ttls = (self.ttl_ms,) * len(self.keys)
@@ -157,19 +157,19 @@ class TtlLink(TransactionLink):
     longer than a lock's TTL.
     """
 
-    def __init__(self, *args: Any, **more: Any) -> None:
-        super().__init__(*args, **more)
-        self._late: set[asyncio.Task[bytes]] = set()
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._renewal_calls: set[asyncio.Task[bytes]] = set()
         self._value_reads = 0  # Frames in flight that only read values.
 
-    def _may_pipeline(self) -> bool:
+    def _can_pipeline(self) -> bool:
         """Batch reads of values as a plain link does, unless anything else is queued or in flight.
 
         They release no lock, so sending them eagerly would only make the frames smaller.
         """
         if self._frames == self._value_reads and _only_reads_values(self._queue):
-            return LeaderLink._may_pipeline(self)
-        return super()._may_pipeline()
+            return LeaderLink._can_pipeline(self)
+        return super()._can_pipeline()
 
     async def _exchange(self, to: Address, batch: list[Pending]) -> None:
         only_reads = _only_reads_values(batch)
@@ -179,7 +179,7 @@ class TtlLink(TransactionLink):
         finally:
             self._value_reads -= only_reads
 
-    def _reads(self, batch: Sequence[Pending]) -> bool:
+    def _has_reads(self, batch: Sequence[Pending]) -> bool:
         return any(type(pending) is GetWithTtlPending for pending in batch)
 
     async def _call(
@@ -188,26 +188,26 @@ class TtlLink(TransactionLink):
         renewals = [at for at, each in enumerate(batch) if type(each) is RenewalPending]
         if not renewals:
             return await super()._call(to, frame, batch, wait_seconds)
-        calling = asyncio.ensure_future(super()._call(to, frame, batch, LATE_SECONDS))
-        self._late.add(calling)
-        calling.add_done_callback(self._late.discard)
+        call = asyncio.ensure_future(super()._call(to, frame, batch, LATE_SECONDS))
+        self._renewal_calls.add(call)
+        call.add_done_callback(self._renewal_calls.discard)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_seconds):
-                return await asyncio.shield(calling)
-        calling.add_done_callback(partial(self._came_late, to, batch, renewals))
+                return await asyncio.shield(call)
+        call.add_done_callback(partial(self._on_late_reply, to, batch, renewals))
         raise Unknown(f"no response from {to} within {wait_seconds:.1f} s")
 
-    def _came_late(
+    def _on_late_reply(
         self,
         to: Address,
         batch: Sequence[Pending],
         renewals: Sequence[int],
-        calling: "asyncio.Task[bytes]",
+        call: "asyncio.Task[bytes]",
     ) -> None:
-        if calling.cancelled() or calling.exception() is not None:
+        if call.cancelled() or call.exception() is not None:
             return
         try:
-            reply = decode_reply(calling.result(), None)
+            reply = decode_reply(call.result(), None)
         except BadFrame:
             return  # The renewal has already been retried.
         if reply.status is not Status.ANSWERED or len(reply.results) != len(batch):
@@ -215,12 +215,12 @@ class TtlLink(TransactionLink):
         for at in renewals:
             result = reply.results[at]
             if isinstance(result, Answer) and result.code is Code.OK:
-                self._answered(self.gid, batch[at], result)
+                self._on_result(self.gid, batch[at], result)
                 self._leader = to
 
     def close(self) -> list["asyncio.Task[None]"]:
-        for calling in self._late:
-            calling.cancel()
+        for call in self._renewal_calls:
+            call.cancel()
         return super().close()
 
     def _on_refused(self, to: Address, batch: list[Pending], refusal: Refused) -> None:
@@ -232,13 +232,13 @@ class TtlLink(TransactionLink):
         if refusal.code == "UNIMPLEMENTED":
             for pending in batch:
                 if isinstance(pending, GetTtlPending):
-                    self._answered(self.gid, pending, NO_TTL)
+                    self._on_result(self.gid, pending, NO_TTL)
             batch = [pending for pending in batch if not pending.future.done()]
-        elif refusal.code == TOO_EARLY:
+        elif refusal.code == LEVEL_TOO_LOW:
             # Only writes need the feature level. Reads must not wait because they shared the frame.
             reads = [each for each in batch if isinstance(each, GetTtlPending | GetWithTtlPending)]
             if 0 < len(reads) < len(batch):
-                self._send_apart(to, list(reads))
+                self._send_batch(to, list(reads))
                 batch = [each for each in batch if each not in reads]
         super()._on_refused(to, batch, refusal)
 
@@ -253,29 +253,29 @@ class TtlClient(Transactions):
     `KEEP`, sub-second TTLs and reading a value with its TTL need the method `KV_4`.
     """
 
-    _queueing = 0  # Number of long polls in flight.
+    _lock_polls = 0  # Number of long polls in flight.
     _monitor: LeaderMonitor | None = None
 
     def stop(self) -> None:
         super().stop()
         if self._monitor is not None:
-            self._ending += self._monitor.close()
+            self._closing_tasks += self._monitor.close()
 
     def shard_of(self, key: bytes) -> ShardId:
         """Return the shard of a key that this client has written."""
-        assert self._known.routing is not None, "an earlier write must have set the routing"
-        return self._known.routing(key)
+        assert self._cluster_view.routing is not None, "an earlier write must have set the routing"
+        return self._cluster_view.routing(key)
 
     async def write(
         self,
         writes: tuple[BatchWrite, ...],
         once: IdempotencyKey | None,
-        marks: ReadSession | None,
+        session: ReadSession | None,
         timeout: object,
     ) -> Done:
         """Atomically apply writes, some of which set a TTL."""
         pending = TtlPending(self._loop.create_future(), writes, once)
-        pending.marks = marks
+        pending.read_session = session
         return await self.transact(pending, timeout)
 
     async def get_ttl(self, key: bytes, timeout: object) -> TtlResult:
@@ -286,8 +286,8 @@ class TtlClient(Transactions):
         return ttl_result
 
     def submit_get_ttl(self, key: bytes) -> "asyncio.Future[TtlResult]":
-        """Start a `get_ttl` and return its future. See `ask`."""
-        return self.ask(GetTtlPending(self._loop.create_future(), key), None)
+        """Start a `get_ttl` and return its future. See `submit`."""
+        return self.submit(GetTtlPending(self._loop.create_future(), key), None)
 
     async def get_with_ttl(self, key: bytes, timeout: object) -> RowWithTtl:
         """Return the key's value, version and remaining TTL in milliseconds."""
@@ -297,10 +297,10 @@ class TtlClient(Transactions):
         return row
 
     def submit_get_with_ttl(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
-        """Start a `get_with_ttl` and return its future. See `ask`."""
+        """Start a `get_with_ttl` and return its future. See `submit`."""
         pending = GetWithTtlPending(self._loop.create_future(), key)
-        pending.gathers = True
-        return self.ask(pending, None)
+        pending.expects_more = True
+        return self.submit(pending, None)
 
     async def renew_ttls(self, keys: Mapping[bytes, Version], timeout: object) -> Sequence[bytes]:
         """Restart the TTLs of keys in one shard, and return those whose version did not match."""
@@ -326,34 +326,34 @@ class TtlClient(Transactions):
             The key's status. `UNKNOWN` means that the leader did not report it, so the caller must
             list the queue.
         """
-        view, routing = self._known.view, self._known.routing
-        if view is None or routing is None or self._queueing >= QUEUEING_MAX:
+        view, routing = self._cluster_view.view, self._cluster_view.routing
+        if view is None or routing is None or self._lock_polls >= LOCK_POLLS_MAX:
             return QueueStatus.UNKNOWN
         shard = routing(key)
-        gid = self._redirects.group(view.config, shard)
+        gid = self._redirects.target_group(view.config, shard)
         leader = self._leader(gid)
         if self._monitor is None:
             self._monitor = LeaderMonitor(self._transport)
-        target = Target(gid, self._known.members(gid), shard, prefix, False)
+        target = PollTarget(gid, self._cluster_view.members(gid), shard, prefix, False)
         until = self._loop.time() + seconds
-        self._queueing += 1
+        self._lock_polls += 1
         try:
             while leader is not None:
                 wait_ms = int(min(max(until - self._loop.time(), 0.0), QUEUE_SECONDS) * 1000)
-                body = encode_queue(QueueQuestion(gid, view.config.number, wait_ms, prefix, key))
-                timeout = wait_ms / 1000 + ANSWER_SECONDS
+                body = encode_queue(QueueRequest(gid, view.config.number, wait_ms, prefix, key))
+                timeout = wait_ms / 1000 + RESPONSE_SECONDS
                 try:
                     reply = await self._monitor.poll(leader, QUEUE, body, timeout, target)
                     return decode_queue_status(reply)
                 except LeaderMoved as moved:
                     leader = moved.leader if self._loop.time() < until else None
                     if leader is not None:
-                        self._led_by(gid, leader)
+                        self._set_leader(gid, leader)
                 except (RpcError, BadFrame):
                     break
             return QueueStatus.UNKNOWN
         finally:
-            self._queueing -= 1
+            self._lock_polls -= 1
 
     def _route(self, pending: Pending) -> None:
         try:
@@ -361,8 +361,8 @@ class TtlClient(Transactions):
         except NotOneShard as error:  # Nothing was sent.
             self._loop.call_soon(self._fail, pending, error)
 
-    def _answered(self, gid: GroupId, pending: Pending, result: Result) -> None:
+    def _on_result(self, gid: GroupId, pending: Pending, result: Result) -> None:
         if isinstance(result, (RowWithTtl, TtlResult)):
             self._finish(pending, result)
         else:
-            super()._answered(gid, pending, result)
+            super()._on_result(gid, pending, result)

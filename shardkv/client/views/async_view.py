@@ -266,7 +266,7 @@ class View(Generic[V]):
         timeout: float | None = None,
     ) -> "ViewWatch[V]":
         """Watch the view's keys for changes, with the same arguments as the blocking view."""
-        start, whole = self._schema.watched(prefix, key)
+        start, whole = self._schema.watch_arguments(prefix, key)
         watch = self._clerk.watch(start, key=whole, existing=existing, timeout=timeout)
         return ViewWatch(watch, self._schema)
 

@@ -186,7 +186,7 @@ class View(MutableMapping[str, V]):
         Raises:
             KeyError: The view is empty.
         """
-        while (key := self._first()) is not None:
+        while (key := self._first_key()) is not None:
             with suppress(KeyError):  # Another client took it first.
                 return key, self.pop(key)
         raise KeyError("popitem(): the view is empty")
@@ -282,7 +282,7 @@ class View(MutableMapping[str, V]):
         return self._store.count(self._schema.prefix)
 
     def __bool__(self) -> bool:
-        return self._first() is not None
+        return self._first_key() is not None
 
     def __iter__(self) -> Iterator[str]:
         return (self._schema.name(row.key) for row in self._store.list(self._schema.prefix))
@@ -376,11 +376,11 @@ class View(MutableMapping[str, V]):
             existing: Report the keys that already exist first.
             timeout: The time allowed for establishing the watch, in seconds.
         """
-        start, whole = self._schema.watched(prefix, key)
+        start, whole = self._schema.watch_arguments(prefix, key)
         changes = self._store.watch(start, key=whole, existing=existing, timeout=timeout)
         return ViewWatch(changes, self._schema)
 
-    def _first(self) -> str | None:
+    def _first_key(self) -> str | None:
         row = next(self._store.list(self._schema.prefix, limit=1), None)
         return None if row is None else self._schema.name(row.key)
 

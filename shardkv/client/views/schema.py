@@ -6,7 +6,13 @@ from datetime import timedelta
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar
 
-from shardkv.client.engine.arguments import collection_items, key_of, mapping, octets, ttl_ms
+from shardkv.client.engine.arguments import (
+    collection_items,
+    encode_key,
+    to_bytes,
+    to_dict,
+    to_ttl_ms,
+)
 from shardkv.client.interrupts import is_interrupt
 from shardkv.client.listing import ListPage
 from shardkv.client.views.codecs import Codec, codec_of
@@ -48,11 +54,11 @@ class Schema(Generic[V]):
     """
 
     def __init__(self, prefix: object, codec: object, ttl: Ttl) -> None:
-        self.prefix = octets(prefix, "prefix")
+        self.prefix = to_bytes(prefix, "prefix")
         self._codec: Codec[V] = codec_of(codec)
         name = getattr(codec, "__name__", type(codec).__name__)
         self._codec_name = codec if isinstance(codec, str) else name
-        ttl_ms(ttl)  # Report an invalid TTL now rather than at the first write.
+        to_ttl_ms(ttl)  # Report an invalid TTL now rather than at the first write.
         self._ttl = ttl
 
     def __str__(self) -> str:
@@ -76,7 +82,7 @@ class Schema(Generic[V]):
         low, high, last = (None if key is None else self.bound(key) for key in (start, end, after))
         return {"start": low, "end": high, "reverse": reverse, "after": last, "values": True}
 
-    def watched(self, prefix: str, key: str | None) -> tuple[bytes, bytes | None]:
+    def watch_arguments(self, prefix: str, key: str | None) -> tuple[bytes, bytes | None]:
         """Return the `prefix` and `key` arguments of the store's `watch`."""
         if key is None:
             return self.bound(prefix), None
@@ -86,7 +92,7 @@ class Schema(Generic[V]):
 
     def key(self, key: object) -> bytes:
         """Return the stored key for a key of the view."""
-        return key_of(self.bound(key))
+        return encode_key(self.bound(key))
 
     def keys(self, keys: Iterable[str]) -> list[bytes]:
         return [self.key(key) for key in collection_items(keys)]
@@ -108,7 +114,7 @@ class Schema(Generic[V]):
 
     def encode(self, stored: bytes, value: V) -> bytes:
         try:
-            data = octets(self._codec.dumps(value), "the result of dumps()")
+            data = to_bytes(self._codec.dumps(value), "the result of dumps()")
             if len(data) > VALUE_BYTES_MAX:
                 raise ValueTooLong(len(data))
         except Exception as error:
@@ -118,7 +124,7 @@ class Schema(Generic[V]):
         return data
 
     def encode_all(self, values: Mapping[str, V]) -> dict[bytes, bytes]:
-        given = mapping(values, "values", "{key: value}")
+        given = to_dict(values, "values", "{key: value}")
         return {(stored := self.key(key)): self.encode(stored, given[key]) for key in given}
 
     def decode(self, stored: bytes, data: bytes) -> V:

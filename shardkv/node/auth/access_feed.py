@@ -27,7 +27,7 @@ from raft.host.background import cancel_and_wait, start_supervised_task
 from shardctrler.client import ControllerClient
 from shardctrler.errors import NotAllowed, ShardCtrlerError
 from shardctrler.types import NO_ACCESS, Access
-from shardkv.admin.auth_setup import NO_NODE
+from shardkv.admin.auth_setup import NODE_AUTH_REQUIRED
 from shardkv.datadir import access_file, location_check, node_directory
 from shardkv.errors import InvalidArgument
 from shardkv.node.auth.authenticator import Authenticator, no_clock
@@ -36,15 +36,15 @@ from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.access")
 
-ANSWER_SECONDS: Final = 2.0
-ASK_SECONDS: Final = 1.0
+RPC_SECONDS: Final = 2.0
+REFRESH_SECONDS: Final = 1.0
 """Minimum interval between controller queries that are triggered by unknown credentials."""
-LOOK_SECONDS: Final = 0.25
+STALENESS_CHECK_SECONDS: Final = 0.25
 """Interval between checks of whether the table is too old."""
 CONFIRM_SECONDS: Final = 10.0
 """Interval at which the file's modification time is updated while the table is current."""
 
-Aside = Callable[[Callable[[], None]], Awaitable[None]]
+RunInThread = Callable[[Callable[[], None]], Awaitable[None]]
 
 
 class AccessFeed:
@@ -54,62 +54,65 @@ class AccessFeed:
 
     Args:
         directory: The node's directory.
-        aside: Runs blocking disk I/O in a thread.
+        run_in_thread: Runs blocking disk I/O in a thread.
         proves: Whether this node can authenticate as a node. One that cannot is never in a cluster
             with users, so it does not wait for the table.
         age_max: Seconds without contact with the controller after which only nodes are admitted. 0
             means no limit.
-        born_protected: Whether a new cluster gets its user table before its first configuration.
+        starts_protected: Whether a new cluster gets its user table before its first configuration.
         wall_clock: Returns seconds since the epoch.
     """
 
     def __init__(
         self,
         directory: Path,
-        aside: Aside,
+        run_in_thread: RunInThread,
         *,
         proves: bool,
         age_max: float = 0.0,
-        born_protected: bool = False,
+        starts_protected: bool = False,
         wall_clock: Callable[[], float] = no_clock,
     ) -> None:
-        self._directory, self._aside, self._age_max = directory, aside, age_max
-        self._kept = access_file.read(directory)
-        self._access = NO_ACCESS if self._kept is None and not proves else self._kept
-        users = None if self._access is None else access_file.users_of(self._access)
+        self._directory, self._run_in_thread, self._age_max = directory, run_in_thread, age_max
+        self._saved = access_file.read(directory)
+        self._access = NO_ACCESS if self._saved is None and not proves else self._saved
+        users = None if self._access is None else access_file.decode_users(self._access)
         new = location_check.is_present(directory / node_directory.NEW_FILE)
         self.authenticator = Authenticator(
-            users, self._ask, bootstrapping=new and not born_protected, wall_clock=wall_clock
+            users,
+            self._request_refresh,
+            bootstrapping=new and not starts_protected,
+            wall_clock=wall_clock,
         )
-        self._born_protected = born_protected
+        self._born_protected = starts_protected
         self.is_refused = False
         """Whether the controller's last response rejected this node's credentials."""
         self._loop = asyncio.get_running_loop()
-        self._heard_at = self._loop.time() - (access_file.age(directory) if age_max else 0.0)
+        self._synced_at = self._loop.time() - (access_file.age(directory) if age_max else 0.0)
         self._requested_at = self._confirmed_at = float("-inf")
         self._changed = asyncio.Event()
         self._is_behind = True  # whether the directory changed since the table was fetched
-        self._one_at_a_time = asyncio.Lock()
-        self._next: asyncio.Task[None] | None = None
-        self._following: asyncio.Task[None] | None = None
+        self._fetch_lock = asyncio.Lock()
+        self._refresh_task: asyncio.Task[None] | None = None
+        self._follow_task: asyncio.Task[None] | None = None
         self._client: ControllerClient | None = None
         self._feed: ConfigFeed | None = None
-        self._sign: Callable[[], Awaitable[None]] = _no_sign
+        self._write_marker: Callable[[], Awaitable[None]] = _no_marker
 
     @property
     def age(self) -> float:
         """The number of seconds for which this node may have missed a change."""
         # the directory was unchanged at that time
         if self._feed is not None and not self._is_behind:
-            self._heard_at = max(self._heard_at, self._feed.heard_at)
-        return max(0.0, self._loop.time() - self._heard_at)
+            self._synced_at = max(self._synced_at, self._feed.last_response_at)
+        return max(0.0, self._loop.time() - self._synced_at)
 
     @property
-    def held(self) -> Access:
+    def latest(self) -> Access:
         """The latest table received here, even if it is too old to admit clients."""
         return self._access or NO_ACCESS
 
-    def is_signed(self) -> None:
+    def expect_user_table(self) -> None:
         """Treat a missing table as lost, because the directory is marked as having users."""
         if self._access is not None and not self._access.version:
             log.error(
@@ -117,7 +120,7 @@ class AccessFeed:
                 "from the controller",
                 access_file.FILE,
             )
-            self._access = self._kept = None
+            self._access = self._saved = None
             self.authenticator.close()
 
     def start(
@@ -125,25 +128,26 @@ class AccessFeed:
         client: ControllerClient,
         feed: ConfigFeed,
         rng: Random,
-        sign: Callable[[], Awaitable[None]],
+        write_marker: Callable[[], Awaitable[None]],
     ) -> None:
         """Start following the controller.
 
         Args:
-            sign: Marks the directory so that versions without authentication do not open it.
+            write_marker: Marks the directory so that versions without authentication do not open
+                it.
         """
-        self._client, self._feed, self._sign = client, feed, sign
+        self._client, self._feed, self._write_marker = client, feed, write_marker
         self._backoff = Backoff(rng)
         feed.listen(self._on_access_change)
         self._check_staleness()
         # Earlier changes may have been missed, and a rejected node should log the reason.
         self._on_access_change()
-        self._following = start_supervised_task(
+        self._follow_task = start_supervised_task(
             self._follow, "the watch for permission changes failed"
         )
 
     async def close(self) -> None:
-        await cancel_and_wait(self._following, self._next)
+        await cancel_and_wait(self._follow_task, self._refresh_task)
 
     def _on_access_change(self) -> None:
         assert self._feed is not None
@@ -158,7 +162,7 @@ class AccessFeed:
         while True:
             if self._changed.is_set():
                 self._changed.clear()
-                if await self._look():
+                if await self._fetch_table():
                     self._backoff.reset()
                     self._is_behind = self._changed.is_set()
                 else:
@@ -166,54 +170,54 @@ class AccessFeed:
                     await asyncio.sleep(self._backoff.next())
             self._check_staleness()
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_SECONDS if self._age_max else None):
+                async with asyncio.timeout(STALENESS_CHECK_SECONDS if self._age_max else None):
                     await self._changed.wait()
 
     def _check_staleness(self) -> None:
         if not self._age_max or self._access is None or not self._access.version:
             return
         if self.age > self._age_max:
-            if self.authenticator.is_heard:
+            if self.authenticator.has_table:
                 log.error(
                     "the controller has been unreachable for longer than "
                     "rights_age_max_seconds; rejecting all clients"
                 )
                 self.authenticator.close()
             return
-        if not self.authenticator.is_heard:
-            self.authenticator.replace(access_file.users_of(self._access))
+        if not self.authenticator.has_table:
+            self.authenticator.replace(access_file.decode_users(self._access))
         if self._loop.time() - self._confirmed_at > CONFIRM_SECONDS:
             self._confirmed_at = self._loop.time()
             access_file.confirm(self._directory)
 
-    async def _ask(self) -> None:
+    async def _request_refresh(self) -> None:
         """Refresh the table because of unknown credentials.
 
         A caller never joins a query that was already sent, because its user may have been created
         since. It waits for the next query instead.
         """
-        if self._next is None:
-            self._next = self._loop.create_task(self._ask_in_turn())
-        await asyncio.shield(self._next)
+        if self._refresh_task is None:
+            self._refresh_task = self._loop.create_task(self._throttled_refresh())
+        await asyncio.shield(self._refresh_task)
 
-    async def _ask_in_turn(self) -> None:
-        await asyncio.sleep(self._requested_at + ASK_SECONDS - self._loop.time())
-        self._next, self._requested_at = None, self._loop.time()
-        await self._look()
+    async def _throttled_refresh(self) -> None:
+        await asyncio.sleep(self._requested_at + REFRESH_SECONDS - self._loop.time())
+        self._refresh_task, self._requested_at = None, self._loop.time()
+        await self._fetch_table()
 
-    async def _look(self) -> bool:
+    async def _fetch_table(self) -> bool:
         """Fetch the latest table, and return whether the controller responded."""
         if self._client is None:
             return False
-        async with self._one_at_a_time:
+        async with self._fetch_lock:
             known, requested_at = self._access or NO_ACCESS, self._loop.time()
             # This must be read before the query.
             is_bootstrapped = self._feed is not None and self._feed.number > 0
             try:
-                newest = await self._client.access(known, timeout=ANSWER_SECONDS)
+                newest = await self._client.access(known, timeout=RPC_SECONDS)
             except NotAllowed:
                 if not self.is_refused:
-                    log.error("the controller rejected this node: %s", NO_NODE)
+                    log.error("the controller rejected this node: %s", NODE_AUTH_REQUIRED)
                 self.is_refused = True
                 return False
             except ShardCtrlerError as error:
@@ -230,26 +234,26 @@ class AccessFeed:
                 log.warning(
                     "the controller's user table is older than this node's; see `ctl recover`"
                 )
-            elif newest is not self._kept:
-                await self._adopt(newest)
-            self._heard_at = max(self._heard_at, requested_at)
+            elif newest is not self._saved:
+                await self._apply_table(newest)
+            self._synced_at = max(self._synced_at, requested_at)
             return True
 
-    async def _adopt(self, newest: Access) -> None:
+    async def _apply_table(self, newest: Access) -> None:
         try:
-            users = access_file.users_of(newest)
+            users = access_file.decode_users(newest)
         except InvalidArgument as error:
             log.error("cannot decode the user table; rejecting all clients: %s", error)
             self._access = None  # otherwise `_check_staleness` would restore the old users
             self.authenticator.close()
             return
         if newest.version:
-            await self._sign()
-        await self._aside(lambda: access_file.write(self._directory, newest))
-        self._access = self._kept = newest
+            await self._write_marker()
+        await self._run_in_thread(lambda: access_file.write(self._directory, newest))
+        self._access = self._saved = newest
         self.authenticator.replace(users)
         log.info("loaded user table version %d", newest.version)
 
 
-async def _no_sign() -> None:
+async def _no_marker() -> None:
     """Do nothing. This is the value of `sign` until `start` provides one."""

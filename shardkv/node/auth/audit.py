@@ -21,7 +21,7 @@ from typing import Final, Literal, NamedTuple
 from shardkv.errors import ShardKVError, TooManyLogins, WrongLogin
 from shardkv.util.text import one_line
 
-FOLD_SECONDS: Final = 60.0
+AGGREGATION_SECONDS: Final = 60.0
 KINDS_MAX: Final = 1024
 """Maximum number of events aggregated separately. Others are grouped by type and endpoint."""
 TEXT_CHARACTERS_MAX: Final = 2048
@@ -29,9 +29,9 @@ OK: Final = "ok"
 MANY: Final = "*"
 
 Event = Literal["login", "refusal", "change", "backup"]
-Door = Literal["clients", "peers", "grpc", "http"]
+AuditEndpoint = Literal["clients", "peers", "grpc", "http"]
 """An endpoint: the native protocol on the client or peer port, typed gRPC, or HTTP."""
-DOORS: Final[tuple[Door, ...]] = ("clients", "peers", "grpc", "http")
+AUDIT_ENDPOINTS: Final[tuple[AuditEndpoint, ...]] = ("clients", "peers", "grpc", "http")
 
 
 class AuditEvent(NamedTuple):
@@ -41,7 +41,7 @@ class AuditEvent(NamedTuple):
     """The user name, or "" if no user has the name that was presented."""
     address: str
     """The caller's address without the port, which differs for each connection."""
-    door: Door
+    door: AuditEndpoint
     what: str
 
 
@@ -65,62 +65,66 @@ class AuditLog:
     def __init__(
         self, write: Callable[[bytes], None] | None = None, when: Callable[[], str] = str
     ) -> None:
-        self._write, self._when = write, when
-        self._folded: dict[tuple[Event, AuditEvent], _SuppressedEvents] = {}
-        self.refusals: Counter[Door] = Counter()
+        self._write, self._timestamp = write, when
+        self._suppressed: dict[tuple[Event, AuditEvent], _SuppressedEvents] = {}
+        self.refusals: Counter[AuditEndpoint] = Counter()
 
-    def login(self, audit_event: AuditEvent) -> None:
-        self._fold("login", audit_event, OK)
+    def record_login(self, audit_event: AuditEvent) -> None:
+        self._aggregate("login", audit_event, OK)
 
-    def refusal(self, audit_event: AuditEvent, why: str) -> None:
+    def record_rejection(self, audit_event: AuditEvent, why: str) -> None:
         self.refusals[audit_event.door] += 1
-        self._fold("refusal", audit_event, why)
+        self._aggregate("refusal", audit_event, why)
 
-    def refused(self, audit_event: AuditEvent, error: ShardKVError) -> None:
+    def record_error(self, audit_event: AuditEvent, error: ShardKVError) -> None:
         """Record a rejection caused by `error`."""
         if isinstance(error, WrongLogin | TooManyLogins):
             audit_event = audit_event._replace(user=error.known_name, what="login")
         # The message of `TooManyLogins` contains the name as it was typed.
         why = "too many wrong passwords" if isinstance(error, TooManyLogins) else str(error)
-        self.refusal(audit_event, why)
+        self.record_rejection(audit_event, why)
 
     def done(self, event: Event, audit_event: AuditEvent, outcome: str) -> None:
         """Record an operator action. These are never aggregated."""
-        self._line(event, audit_event, outcome, 1)
+        self._write_line(event, audit_event, outcome, 1)
 
     def close(self) -> None:
         """Write out the pending aggregated events."""
-        for kind, folded in self._folded.items():
-            folded.timer.cancel()
-            if folded.count:
-                self._line(*kind, folded.outcome, folded.count)
-        self._folded.clear()
+        for kind, suppressed in self._suppressed.items():
+            suppressed.timer.cancel()
+            if suppressed.count:
+                self._write_line(*kind, suppressed.outcome, suppressed.count)
+        self._suppressed.clear()
 
-    def _fold(self, event: Event, audit_event: AuditEvent, outcome: str) -> None:
+    def _aggregate(self, event: Event, audit_event: AuditEvent, outcome: str) -> None:
         if self._write is None:
             return
-        folded = self._folded.get((event, audit_event))
-        if folded is None and len(self._folded) >= KINDS_MAX:
+        suppressed = self._suppressed.get((event, audit_event))
+        if suppressed is None and len(self._suppressed) >= KINDS_MAX:
             audit_event = AuditEvent(MANY, MANY, audit_event.door, MANY)
-            folded = self._folded.get((event, audit_event))
-        if folded is None:
-            self._begin(event, audit_event, outcome, 1)
+            suppressed = self._suppressed.get((event, audit_event))
+        if suppressed is None:
+            self._start_window(event, audit_event, outcome, 1)
         else:
-            folded.count, folded.outcome = folded.count + 1, outcome
+            suppressed.count, suppressed.outcome = suppressed.count + 1, outcome
 
-    def _begin(self, event: Event, audit_event: AuditEvent, outcome: str, count: int) -> None:
-        self._line(event, audit_event, outcome, count)
-        timer = asyncio.get_running_loop().call_later(FOLD_SECONDS, self._end, event, audit_event)
-        self._folded[event, audit_event] = _SuppressedEvents(timer)
+    def _start_window(
+        self, event: Event, audit_event: AuditEvent, outcome: str, count: int
+    ) -> None:
+        self._write_line(event, audit_event, outcome, count)
+        timer = asyncio.get_running_loop().call_later(
+            AGGREGATION_SECONDS, self._end_window, event, audit_event
+        )
+        self._suppressed[event, audit_event] = _SuppressedEvents(timer)
 
-    def _end(self, event: Event, audit_event: AuditEvent) -> None:
-        folded = self._folded.pop((event, audit_event))
-        if folded.count:
-            self._begin(event, audit_event, folded.outcome, folded.count)
+    def _end_window(self, event: Event, audit_event: AuditEvent) -> None:
+        suppressed = self._suppressed.pop((event, audit_event))
+        if suppressed.count:
+            self._start_window(event, audit_event, suppressed.outcome, suppressed.count)
 
-    def _line(self, event: Event, audit_event: AuditEvent, outcome: str, count: int) -> None:
+    def _write_line(self, event: Event, audit_event: AuditEvent, outcome: str, count: int) -> None:
         if self._write is not None:
-            self._write(format_audit_line(self._when(), event, audit_event, outcome, count))
+            self._write(format_audit_line(self._timestamp(), event, audit_event, outcome, count))
 
 
 def format_audit_line(

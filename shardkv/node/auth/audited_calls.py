@@ -10,87 +10,89 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from labrpc.errors import Refused
-from labrpc.grpc.authorization import Caller, Connected, PeerInfo
+from labrpc.grpc.authorization import CallPolicy, ConnectedPeers, PeerInfo
 from labrpc.transport import CallHandler
 from raft.errors import StopReplica
 from shardctrler import commands
 from shardctrler import protocol as ctrl
 from shardctrler.codec import BadConfig
 from shardctrler.errors import error_of
-from shardctrler.last_backup import records_backup
+from shardctrler.last_backup import is_backup_record_command
 from shardctrler.node_states import states_set_by
 from shardkv.access.rpc_table import AUDITED, RPCS
 from shardkv.access.table import ANYBODY, OPEN, User, UserTable, decode_table
-from shardkv.access.tokens import TOKEN_SCHEME, read_token
+from shardkv.access.tokens import TOKEN_SCHEME, parse_token
 from shardkv.errors import InvalidArgument, NotAllowed
-from shardkv.node.auth.audit import OK, AuditEvent, Door
+from shardkv.node.auth.audit import OK, AuditEndpoint, AuditEvent
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.rpc_authorizer import RpcAuthorizer
 from shardkv.protocol import admin
 from shardkv.protocol import backup as backups
 from shardkv.util.text import quoted, shown
 
-NODE: Final = "node "
+NODE_PREFIX: Final = "node "
 """Prefix of the name of a caller that authenticated as a node. User names contain no spaces."""
-_FIELDS_LEFT_OUT: Final = ("boot", "uuid")
+_OMITTED_FIELDS: Final = ("boot", "uuid")
 
 
 class AuditedCalls:
     """A `labrpc.grpc.authorization.Authorizer` that audits the decisions of `callers`."""
 
-    def __init__(self, callers: RpcAuthorizer, authenticator: Authenticator, door: Door) -> None:
-        self._callers, self._authenticator, self._door = callers, authenticator, door
-        self.listen = callers.listen
-        callers.denied = self._denied
+    def __init__(
+        self, authorizer: RpcAuthorizer, authenticator: Authenticator, endpoint: AuditEndpoint
+    ) -> None:
+        self._authorizer, self._authenticator, self._endpoint = authorizer, authenticator, endpoint
+        self.subscribe = authorizer.subscribe
+        authorizer.on_denied = self._on_denied
 
-    def own(self, peer: PeerInfo, connected: Connected) -> Mapping[str, CallHandler]:
-        return self._callers.own(peer, connected)
+    def peer_handlers(self, peer: PeerInfo, connected: ConnectedPeers) -> Mapping[str, CallHandler]:
+        return self._authorizer.peer_handlers(peer, connected)
 
-    async def meet(self, peer: PeerInfo) -> None:
+    async def authenticate(self, peer: PeerInfo) -> None:
         try:
-            await self._callers.meet(peer)
-            self._callers.caller(peer)
+            await self._authorizer.authenticate(peer)
+            self._authorizer.policy_for(peer)
         except Refused as refused:
-            _note_refusal(self._authenticator, self._audit_event(peer, "login"), refused)
+            _audit_refusal(self._authenticator, self._audit_event(peer, "login"), refused)
             raise
         audit_event = self._audit_event(peer, "login")
-        if audit_event.user not in ("", ANYBODY) and not audit_event.user.startswith(NODE):
-            self._authenticator.audit.login(audit_event)
+        if audit_event.user not in ("", ANYBODY) and not audit_event.user.startswith(NODE_PREFIX):
+            self._authenticator.audit.record_login(audit_event)
 
-    def caller(self, peer: PeerInfo) -> Caller | None:
+    def policy_for(self, peer: PeerInfo) -> CallPolicy | None:
         audit_event = self._audit_event(peer, "stay connected")
         try:
-            return _AuditedPeer(self._callers.caller(peer), self._authenticator, audit_event)
+            return _AuditedPeer(self._authorizer.policy_for(peer), self._authenticator, audit_event)
         except Refused as refused:
-            _note_refusal(self._authenticator, audit_event, refused)
+            _audit_refusal(self._authenticator, audit_event, refused)
             raise
 
-    def _denied(self, peer: PeerInfo, error: NotAllowed) -> None:
-        self._authenticator.audit.refusal(self._audit_event(peer, "kv"), str(error))
+    def _on_denied(self, peer: PeerInfo, error: NotAllowed) -> None:
+        self._authenticator.audit.record_rejection(self._audit_event(peer, "kv"), str(error))
 
     def _audit_event(self, peer: PeerInfo, what: str) -> AuditEvent:
         # gRPC formats the address as `ipv4:10.0.0.7:51234` or `ipv6:%5B::1%5D:51234`.
         host = unquote(peer.address).partition(":")[2].rpartition(":")[0].strip("[]")
-        return AuditEvent(self._name(peer), host, self._door, what)
+        return AuditEvent(self._claimed_name(peer), host, self._endpoint, what)
 
-    def _name(self, peer: PeerInfo) -> str:
+    def _claimed_name(self, peer: PeerInfo) -> str:
         """Return the name that the caller claims, provided that such a user exists."""
-        if self._callers.is_node(peer):
-            return NODE + shown(peer.sender)
-        if not self._authenticator.is_heard:
+        if self._authorizer.is_node(peer):
+            return NODE_PREFIX + shown(peer.sender)
+        if not self._authenticator.has_table:
             return ANYBODY
         users = self._authenticator.users
         if not peer.credential.startswith(TOKEN_SCHEME):
-            return (users.named(peer.names) or users.table.anybody).name
-        token = read_token(peer.credential[1:].decode(errors="replace"))
+            return (users.by_certificate(peer.names) or users.table.anybody).name
+        token = parse_token(peer.credential[1:].decode(errors="replace"))
         if users.is_open:  # a wrong secret is admitted, but not under the name that it claims
-            return ((token and users.shown(token)) or users.table.anybody).name
+            return ((token and users.by_credential(token)) or users.table.anybody).name
         return self._authenticator.known_name(token.name) if token is not None else ""
 
 
-def _note_refusal(authenticator: Authenticator, audit_event: AuditEvent, refused: Refused) -> None:
+def _audit_refusal(authenticator: Authenticator, audit_event: AuditEvent, refused: Refused) -> None:
     if refused.code in ("PERMISSION_DENIED", "UNAUTHENTICATED"):  # other codes are transient
-        authenticator.audit.refusal(audit_event, refused.message)
+        authenticator.audit.record_rejection(audit_event, refused.message)
 
 
 class _AuditedPeer:
@@ -101,32 +103,36 @@ class _AuditedPeer:
     """
 
     def __init__(
-        self, caller: Caller | None, authenticator: Authenticator, audit_event: AuditEvent
+        self, caller: CallPolicy | None, authenticator: Authenticator, audit_event: AuditEvent
     ) -> None:
         self._caller, self._authenticator, self._audit_event = caller, authenticator, audit_event
 
-    def handler(self, method: str, body: bytes, usual: CallHandler) -> CallHandler:
+    def authorize_call(self, method: str, body: bytes, default: CallHandler) -> CallHandler:
         if self._caller is not None:
             try:
-                usual = self._caller.handler(method, body, usual)
+                default = self._caller.authorize_call(method, body, default)
             except Refused as refused:
-                _note_refusal(self._authenticator, self._audit_event._replace(what=method), refused)
+                _audit_refusal(
+                    self._authenticator, self._audit_event._replace(what=method), refused
+                )
                 raise
-        return partial(self._noted, method, usual) if method in AUDITED else usual
+        return partial(self._call_audited, method, default) if method in AUDITED else default
 
-    def still(self, method: str, body: bytes, answer: bytes) -> bytes:
+    def reauthorize_response(self, method: str, body: bytes, response: bytes) -> bytes:
+        if self._caller is None:
+            return response
         try:
-            return answer if self._caller is None else self._caller.still(method, body, answer)
+            return self._caller.reauthorize_response(method, body, response)
         except Refused as refused:
-            _note_refusal(self._authenticator, self._audit_event._replace(what=method), refused)
+            _audit_refusal(self._authenticator, self._audit_event._replace(what=method), refused)
             raise
 
-    async def _noted(self, method: str, usual: CallHandler, body: bytes) -> bytes:
-        before = self._authenticator.users.table if self._authenticator.is_heard else OPEN
+    async def _call_audited(self, method: str, usual: CallHandler, body: bytes) -> bytes:
+        before = self._authenticator.users.table if self._authenticator.has_table else OPEN
         outcome: str | None = "unknown"  # in case the node stops during the call
         try:
             answer = await usual(body)
-            outcome = _outcome(answer) if method == ctrl.CHANGE else OK
+            outcome = _command_outcome(answer) if method == ctrl.CHANGE else OK
         except Refused as refused:
             outcome = None if refused.code == "UNAVAILABLE" else refused.message
             raise
@@ -141,11 +147,11 @@ class _AuditedPeer:
         return answer
 
 
-def _outcome(answer: bytes) -> str | None:
+def _command_outcome(answer: bytes) -> str | None:
     """Return a controller command's outcome, or None if it must be retried on another node."""
     reply = ctrl.decode_reply(answer)
     if reply.status is ctrl.Status.OK:
-        return str(error_of(commands.decode_answer(reply.payload)) or OK)
+        return str(error_of(commands.decode_result(reply.payload)) or OK)
     return "unknown" if reply.status is ctrl.Status.UNKNOWN else None
 
 
@@ -157,14 +163,16 @@ def describe_call(method: str, body: bytes, before: UserTable) -> str:
     """
     try:
         if (request := RPCS[method].request) is not None:
-            return f"{method} {_fields(admin.decode(request, body))}".rstrip()
+            return f"{method} {_describe_fields(admin.decode(request, body))}".rstrip()
         command = commands.decode_command(body)
-        return _change(command.change, before) if isinstance(command, commands.Request) else ""
+        if isinstance(command, commands.Request):
+            return _describe_change(command.change, before)
+        return ""
     except (admin.BadAdmin, BadConfig, StopReplica):
         return ""  # the call was rejected as malformed
 
 
-def _change(change: commands.Change, before: UserTable) -> str:
+def _describe_change(change: commands.Change, before: UserTable) -> str:
     match change:
         case commands.RegisterNode(node, addresses):
             return f"register node {node} at {addresses.client}"
@@ -175,14 +183,14 @@ def _change(change: commands.Change, before: UserTable) -> str:
                 after = decode_table(table)
             except InvalidArgument:  # the controller does not validate the table
                 return "users: unreadable table"
-            return "users: " + ("; ".join(_differences(before, after)) or "no change")
+            return "users: " + ("; ".join(_describe_table_diff(before, after)) or "no change")
         case commands.Join(groups):
             each = (f"{one.gid}={','.join(m.node for m in one.members)}" for one in groups)
             return f"join {' '.join(each)}"
         case commands.Adopt() if (states := states_set_by(change)) is not None:
             each = (f"{node} {state.name.lower()}" for node, state in states.items())
             return f"node states: {', '.join(each) or 'no registered node is affected'}"
-        case commands.Adopt() if records_backup(change):
+        case commands.Adopt() if is_backup_record_command(change):
             return ""  # a consequence of `backup.done`
         case commands.Adopt(view):
             return (
@@ -201,33 +209,33 @@ def _change(change: commands.Change, before: UserTable) -> str:
             return f"move shard {shard} to group {gid}"
 
 
-def _fields(question: Any) -> str:
-    named = ((name, v) for name, v in question._asdict().items() if name not in _FIELDS_LEFT_OUT)
+def _describe_fields(request: Any) -> str:
+    named = ((name, v) for name, v in request._asdict().items() if name not in _OMITTED_FIELDS)
     return " ".join(f"{name}={v.hex() if isinstance(v, bytes) else v}" for name, v in named)
 
 
-def _differences(before: UserTable, after: UserTable) -> Iterator[str]:
+def _describe_table_diff(before: UserTable, after: UserTable) -> Iterator[str]:
     """Describe the differences between two user tables, without including any digest."""
     former = {user.name: user for user in before.users}
     for user in after.users:
         old = former.pop(user.name, None)
         if old is None:
-            yield f"add {user.name} ({_permissions(user)})"
+            yield f"add {user.name} ({_describe_permissions(user)})"
             continue
-        if _permissions(old) != _permissions(user):
-            yield f"set {user.name} ({_permissions(user)})"
+        if _describe_permissions(old) != _describe_permissions(user):
+            yield f"set {user.name} ({_describe_permissions(user)})"
         if old.secrets != user.secrets:
             yield f"change credentials of {user.name}"
     yield from (f"remove {name}" for name in former)
 
 
-def _permissions(user: User) -> str:
+def _describe_permissions(user: User) -> str:
     def keys(right: str, prefixes: tuple[bytes, ...]) -> list[str]:
         return [f"{right} {quoted(prefix) if prefix else 'all'}" for prefix in prefixes]
 
     permissions = (
-        ["operate"] if user.operates else keys("write", user.writes) + keys("read", user.reads)
+        ["operate"] if user.is_operator else keys("write", user.writes) + keys("read", user.reads)
     )
-    permissions += ["backup"] if user.backs_up else []
+    permissions += ["backup"] if user.can_back_up else []
     names = [f"certificate {name}" for name in user.certificates]
     return ", ".join((permissions or ["no permissions"]) + names)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from shardkv.access.table import ANYBODY, TIME_MAX, SecretKind, User, UserIndex
 from shardkv.access.tokens import NOBODY, Credential
 from shardkv.errors import TokenExpired, Unavailable, WrongLogin
-from shardkv.node.auth.audit import AuditEvent, AuditLog, Door
+from shardkv.node.auth.audit import AuditEndpoint, AuditEvent, AuditLog
 from shardkv.protocol.access import CALLERS_MAX, REMEMBERED_SECONDS, ConnectedClient
 
 
@@ -30,22 +30,22 @@ class AnonymousCallers:
     """
 
     def __init__(self) -> None:
-        self._visits: dict[tuple[str, Door], _CallerActivity] = {}  # most recent last
+        self._activity: dict[tuple[str, AuditEndpoint], _CallerActivity] = {}  # most recent last
 
-    def note(self, audit_event: AuditEvent, now: float) -> None:
-        before = self._visits.pop((audit_event.address, audit_event.door), None)
+    def record(self, audit_event: AuditEvent, now: float) -> None:
+        before = self._activity.pop((audit_event.address, audit_event.door), None)
         first = before.first if before and now - before.last < REMEMBERED_SECONDS else now
-        self._visits[audit_event.address, audit_event.door] = _CallerActivity(
+        self._activity[audit_event.address, audit_event.door] = _CallerActivity(
             first, now, audit_event.what
         )
-        if len(self._visits) > CALLERS_MAX:
-            del self._visits[next(iter(self._visits))]
+        if len(self._activity) > CALLERS_MAX:
+            del self._activity[next(iter(self._activity))]
 
-    def lately(self, now: float) -> list[ConnectedClient]:
+    def recent(self, now: float) -> list[ConnectedClient]:
         """Return one entry per address and endpoint, with its most recent request."""
         return [
             ConnectedClient(ANYBODY, address, f"{door}: {visits.what}", int(now - visits.first), 0)
-            for (address, door), visits in self._visits.items()
+            for (address, door), visits in self._activity.items()
             if now - visits.last < REMEMBERED_SECONDS
         ]
 
@@ -55,7 +55,7 @@ class Authenticator:
 
     Args:
         users: The last known user table, or None if the node has not received one.
-        ask: Fetches the latest table from the controller and passes it to `replace`. It returns
+        refresh: Fetches the latest table from the controller and passes it to `replace`. It returns
             normally if the controller is unavailable.
         bootstrapping: See `is_bootstrapping`.
         wall_clock: Returns seconds since the epoch. Tokens expire by this clock.
@@ -64,7 +64,7 @@ class Authenticator:
     def __init__(
         self,
         users: UserIndex | None,
-        ask: Callable[[], Awaitable[None]],
+        refresh: Callable[[], Awaitable[None]],
         *,
         bootstrapping: bool = False,
         wall_clock: Callable[[], float] = no_clock,
@@ -74,12 +74,12 @@ class Authenticator:
         self.wall_clock = wall_clock
         self.last_used: dict[bytes, int] = {}
         """When each token was last accepted, by token ID (`token_monitor.py`)."""
-        self._ask = ask
+        self._refresh = refresh
         self._bootstrapping = bootstrapping
-        self._is_due = False  # the bootstrap just ended, and the table is being fetched
+        self._needs_refresh = False  # the bootstrap just ended, and the table is being fetched
         self.audit = AuditLog()
         """The audit log. Until the node sets its own, rejections are only counted."""
-        self.nameless = AnonymousCallers()
+        self.anonymous = AnonymousCallers()
         self._listeners: dict[object, Callable[[], None]] = {}
 
     @property
@@ -90,7 +90,7 @@ class Authenticator:
         return self.current
 
     @property
-    def is_heard(self) -> bool:
+    def has_table(self) -> bool:
         """Whether the user table is known."""
         return self.current is not None
 
@@ -109,19 +109,19 @@ class Authenticator:
 
     def known_name(self, name: str) -> str:
         """Return `name` if such a user exists, else "". An unknown name may be a secret."""
-        return name if self.current is not None and self.current.called(name) else ""
+        return name if self.current is not None and self.current.by_name(name) else ""
 
     def end_bootstrap(self) -> None:
         """Leave the bootstrap state, because a configuration now exists."""
         was_bootstrapping, self._bootstrapping = self.is_bootstrapping, False
         if was_bootstrapping:
-            self._is_due = True
-            self._tell()
+            self._needs_refresh = True
+            self._notify_listeners()
 
     def close(self) -> None:
         """Admit only nodes until the next `replace`."""
         self.current = None
-        self._tell()
+        self._notify_listeners()
 
     def replace(self, users: UserIndex) -> None:
         """Switch to a new user table, including for existing connections.
@@ -129,16 +129,16 @@ class Authenticator:
         All listeners run within this event loop iteration, so no two endpoints ever use different
         tables.
         """
-        self.current, self._is_due = users, False
-        self._tell()
+        self.current, self._needs_refresh = users, False
+        self._notify_listeners()
 
     def reauthenticate(self) -> None:
         """Make all endpoints discard cached logins and check their open connections again."""
         if self.current is not None:
             self.current = copy(self.current)
-            self._tell()
+            self._notify_listeners()
 
-    def _tell(self) -> None:
+    def _notify_listeners(self) -> None:
         for changed in tuple(self._listeners.values()):
             changed()
 
@@ -147,12 +147,14 @@ class Authenticator:
         place = object()
         self._listeners[place] = changed
 
-        def end() -> None:
+        def unsubscribe() -> None:
             self._listeners.pop(place, None)
 
-        return end
+        return unsubscribe
 
-    async def who(self, shown: Credential | None, certificate: Sequence[str] = ()) -> User:
+    async def authenticate(
+        self, credential: Credential | None, certificate: Sequence[str] = ()
+    ) -> User:
         """Return the user that a credential or certificate authenticates.
 
         A credential takes precedence, so a wrong one is rejected even with a valid certificate.
@@ -160,7 +162,7 @@ class Authenticator:
         given their tokens before these are required.
 
         Args:
-            shown: The credential sent with the request or connection, if any.
+            credential: The credential sent with the request or connection, if any.
             certificate: The names in the client's certificate.
 
         Raises:
@@ -168,30 +170,32 @@ class Authenticator:
             TokenExpired: The token is correct but has expired.
             Unavailable: The user table has not been received yet.
         """
-        if self._is_due:  # otherwise the first request to a new cluster might be rejected
-            await self._ask()
-            self._is_due = False
+        if self._needs_refresh:  # otherwise the first request to a new cluster might be rejected
+            await self._refresh()
+            self._needs_refresh = False
         try:
-            return self.known(shown, certificate)
+            return self.authenticate_locally(credential, certificate)
         except TokenExpired:  # an expiry time never changes, so the controller cannot help
             raise
         except WrongLogin:  # the user may be so new that only the controller knows it
-            await self._ask()
-            return self.known(shown, certificate)
+            await self._refresh()
+            return self.authenticate_locally(credential, certificate)
 
-    def known(self, shown: Credential | None, certificate: Sequence[str] = ()) -> User:
-        """Like `who`, but use only the local user table."""
+    def authenticate_locally(
+        self, credential: Credential | None, certificate: Sequence[str] = ()
+    ) -> User:
+        """Like `authenticate`, but use only the local user table."""
         users = self.users
-        if shown is None:
-            return users.named(certificate) or users.table.anybody
-        if found := users.match(shown):
+        if credential is None:
+            return users.by_certificate(certificate) or users.table.anybody
+        if found := users.match(credential):
             (user, secret), now = found, self.wall_clock()
             if not secret.is_expired(now):
                 if secret.kind is SecretKind.TOKEN:
                     self.last_used[secret.id] = int(now)
                 return user
-        if users.is_open or shown == NOBODY:
+        if users.is_open or credential == NOBODY:
             return users.table.anybody
         wrong = TokenExpired() if found else WrongLogin()
-        wrong.known_name = self.known_name(shown.name)
+        wrong.known_name = self.known_name(credential.name)
         raise wrong

@@ -13,16 +13,16 @@ from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 from shardkv.access.permissions import (
     ALL,
     DELETE_PREFIX,
-    KEEP,
+    HINTED_WRITE,
     LIST,
     READ,
     WRITE,
     KeyPermissions,
     RequiredPermission,
 )
-from shardkv.access.rules import denial_message, require_permission
+from shardkv.access.rules import denial_error, require_permission
 from shardkv.client.clerk import Clerk
-from shardkv.client.engine.arguments import octets
+from shardkv.client.engine.arguments import to_bytes
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.listing import ListPage
 from shardkv.client.range_delete import key_range, prefix_range
@@ -42,7 +42,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def _of_key(
+def _requires_permission(
     need: RequiredPermission,
 ) -> Callable[
     [Callable[Concatenate[Clerk, Key, P], T]], Callable[Concatenate["AuthorizedClerk", Key, P], T]
@@ -54,7 +54,7 @@ def _of_key(
     ) -> Callable[Concatenate["AuthorizedClerk", Key, P], T]:
         @wraps(method)
         def guarded(self: "AuthorizedClerk", key: Key, /, *args: P.args, **kwargs: P.kwargs) -> T:
-            self.expect(need, key)
+            self.require(need, key)
             answer: T = getattr(self.clerk, method.__name__)(key, *args, **kwargs)
             return answer
 
@@ -71,45 +71,45 @@ class AuthorizedClerk:
 
     Args:
         clerk: A clerk with full access.
-        reach: The user's current permissions. Call `still` after replacing them.
+        permissions: The user's current permissions. Call `reauthorize` after replacing them.
     """
 
-    def __init__(self, clerk: Clerk, reach: KeyPermissions) -> None:
+    def __init__(self, clerk: Clerk, permissions: KeyPermissions) -> None:
         self.clerk = clerk
-        self.reach = reach
-        self._lasting: dict[tuple[RequiredPermission, bytes], None] = {}
+        self.permissions = permissions
+        self._ongoing: dict[tuple[RequiredPermission, bytes], None] = {}
 
-    def expect(self, need: RequiredPermission, key: bytes | str, *, lasting: bool = False) -> None:
+    def require(self, need: RequiredPermission, key: bytes | str, *, ongoing: bool = False) -> None:
         """Raise `NotAllowed` if the user lacks permission `need` on `key`.
 
         Args:
-            lasting: Whether this is a long-running write, whose permission `still` must check
+            ongoing: Whether this is a long-running write, whose permission `reauthorize` must check
                 again. Read permissions are always checked again, because any read may wait.
         """
-        name = key if type(key) is bytes else octets(key, "key")
-        require_permission(self.reach, need, name)
-        if lasting or need is READ or need is LIST:
-            self._lasting[need, name] = None
+        name = key if type(key) is bytes else to_bytes(key, "key")
+        require_permission(self.permissions, need, name)
+        if ongoing or need is READ or need is LIST:
+            self._ongoing[need, name] = None
 
-    def still(self) -> None:
+    def reauthorize(self) -> None:
         """Raise `NotAllowed` if the user has lost a permission that an ongoing operation needs."""
-        for need, name in self._lasting:
-            require_permission(self.reach, need, name)
+        for need, name in self._ongoing:
+            require_permission(self.permissions, need, name)
 
-    get_row = _of_key(READ)(Clerk.get_row)
-    get_with_ttl = _of_key(READ)(Clerk.get_with_ttl)
+    get_row = _requires_permission(READ)(Clerk.get_row)
+    get_with_ttl = _requires_permission(READ)(Clerk.get_with_ttl)
     get_living = get_with_ttl
-    get_ttl = _of_key(READ)(Clerk.get_ttl)
-    row_of = _of_key(READ)(Clerk.row_of)
-    put = _of_key(WRITE)(Clerk.put)
-    append = _of_key(WRITE)(Clerk.append)
-    delete = _of_key(WRITE)(Clerk.delete)
-    expire = _of_key(WRITE)(Clerk.expire)
-    persist = _of_key(WRITE)(Clerk.persist)
-    write_or_keep = _of_key(KEEP)(Clerk.write_or_keep)
-    copies = _of_key(READ)(Clerk.copies)
-    with_copies = _of_key(LIST)(Clerk.with_copies)
-    merge = _of_key(KEEP)(Clerk.merge)  # it accepts only siblings of this key
+    get_ttl = _requires_permission(READ)(Clerk.get_ttl)
+    row_of = _requires_permission(READ)(Clerk.row_of)
+    put = _requires_permission(WRITE)(Clerk.put)
+    append = _requires_permission(WRITE)(Clerk.append)
+    delete = _requires_permission(WRITE)(Clerk.delete)
+    expire = _requires_permission(WRITE)(Clerk.expire)
+    persist = _requires_permission(WRITE)(Clerk.persist)
+    write_or_keep = _requires_permission(HINTED_WRITE)(Clerk.write_or_keep)
+    copies = _requires_permission(READ)(Clerk.copies)
+    with_copies = _requires_permission(LIST)(Clerk.with_copies)
+    merge = _requires_permission(HINTED_WRITE)(Clerk.merge)  # it accepts only siblings of this key
 
     async def renew(
         self, keys: Mapping[bytes, Version], *, timeout: float | None = None
@@ -117,22 +117,22 @@ class AuthorizedClerk:
         self._authorize_all(WRITE, keys)
         return await self.clerk.renew(keys, timeout=timeout)
 
-    async def delete_many(self, keys: Iterable[Key], **how: Any) -> dict[Key, bool]:
+    async def delete_many(self, keys: Iterable[Key], **options: Any) -> dict[Key, bool]:
         names = list(keys)
         self._authorize_all(WRITE, names)
-        return await self.clerk.delete_many(names, **how)
+        return await self.clerk.delete_many(names, **options)
 
     async def delete_prefix(
-        self, prefix: bytes | str, *, all_keys: bool = False, **how: Any
+        self, prefix: bytes | str, *, all_keys: bool = False, **options: Any
     ) -> int:
-        self.expect(DELETE_PREFIX, prefix_range(prefix, all_keys).prefix, lasting=True)
-        return await self.clerk.delete_prefix(prefix, all_keys=all_keys, **how)
+        self.require(DELETE_PREFIX, prefix_range(prefix, all_keys).prefix, ongoing=True)
+        return await self.clerk.delete_prefix(prefix, all_keys=all_keys, **options)
 
     async def delete_range(
-        self, start: bytes | str, end: bytes | str | None, *, all_keys: bool = False, **how: Any
+        self, start: bytes | str, end: bytes | str | None, *, all_keys: bool = False, **options: Any
     ) -> int:
-        self.expect(DELETE_PREFIX, key_range(start, end, all_keys).prefix, lasting=True)
-        return await self.clerk.delete_range(start, end, all_keys=all_keys, **how)
+        self.require(DELETE_PREFIX, key_range(start, end, all_keys).prefix, ongoing=True)
+        return await self.clerk.delete_range(start, end, all_keys=all_keys, **options)
 
     async def snapshot(
         self, keys: Iterable[Key], *, timeout: float | None = None
@@ -173,37 +173,37 @@ class AuthorizedClerk:
         self._authorize_all(WRITE, [write.key for write in wanted])
         return await self.clerk.txn(all_checks, wanted, session=session, timeout=timeout)
 
-    async def list_page(self, prefix: bytes | str = b"", **how: Any) -> ListPage:
-        self._authorize_range(prefix, how)
-        return await self.clerk.list_page(prefix, **how)
+    async def list_page(self, prefix: bytes | str = b"", **options: Any) -> ListPage:
+        self._authorize_range(prefix, options)
+        return await self.clerk.list_page(prefix, **options)
 
-    def list(self, prefix: bytes | str = b"", **how: Any) -> AsyncIterator[Listed]:
-        self._authorize_range(prefix, how)
-        return self.clerk.list(prefix, **how)
+    def list(self, prefix: bytes | str = b"", **options: Any) -> AsyncIterator[Listed]:
+        self._authorize_range(prefix, options)
+        return self.clerk.list(prefix, **options)
 
-    async def count(self, prefix: bytes | str = b"", **how: Any) -> int:
-        self._authorize_range(prefix, how)
-        return await self.clerk.count(prefix, **how)
+    async def count(self, prefix: bytes | str = b"", **options: Any) -> int:
+        self._authorize_range(prefix, options)
+        return await self.clerk.count(prefix, **options)
 
-    async def usage(self, prefix: bytes | str = b"", **how: Any) -> UsageReport:
-        self.expect(LIST, prefix)
-        return await self.clerk.usage(prefix, **how)
+    async def usage(self, prefix: bytes | str = b"", **options: Any) -> UsageReport:
+        self.require(LIST, prefix)
+        return await self.clerk.usage(prefix, **options)
 
     async def hot(
         self, prefix: bytes | str = b"", *, limit: int = LIMIT_DEFAULT, timeout: float | None = None
     ) -> HotReport:
         if limit:  # Otherwise, the report names no keys.
-            self.expect(LIST, prefix)
+            self.require(LIST, prefix)
         return await self.clerk.hot(prefix, limit=limit, timeout=timeout)
 
     def watch(
-        self, prefix: bytes | str = b"", *, key: bytes | str | None = None, **how: Any
+        self, prefix: bytes | str = b"", *, key: bytes | str | None = None, **options: Any
     ) -> Watch:
         if key is None:
-            self.expect(LIST, prefix)
+            self.require(LIST, prefix)
         else:
-            self.expect(READ, key)
-        return self.clerk.watch(prefix, key=key, **how)
+            self.require(READ, key)
+        return self.clerk.watch(prefix, key=key, **options)
 
     @property
     def files(self) -> "AuthorizedFiles":
@@ -213,12 +213,12 @@ class AuthorizedClerk:
         """Return a read session. Its token reveals no keys, so it needs no permission."""
         return self.clerk.session(token)
 
-    def _authorize_range(self, prefix: bytes | str, how: Mapping[str, Any]) -> None:
-        self.expect(LIST, select(prefix, how.get("start"), how.get("end")).scope)
+    def _authorize_range(self, prefix: bytes | str, options: Mapping[str, Any]) -> None:
+        self.require(LIST, select(prefix, options.get("start"), options.get("end")).scope)
 
     def _authorize_all(self, need: RequiredPermission, keys: Iterable[bytes | str]) -> None:
         for key in keys:
-            self.expect(need, key)
+            self.require(need, key)
 
 
 Store = Clerk | AuthorizedClerk
@@ -248,30 +248,30 @@ class AuthorizedFiles:
         if_version: int | None = None,
         timeout: float | None = None,
     ) -> Opening[FileWriter]: ...
-    def open(self, key: bytes | str, mode: Any = "rb", **how: Any) -> Opening[Any]:
-        self._store.expect(READ if mode == "rb" else WRITE, key, lasting=True)
-        opening: Opening[Any] = self._files.open(key, mode, **how)
-        return Opening(lambda: self._readable(opening)) if mode == "rb" else opening
+    def open(self, key: bytes | str, mode: Any = "rb", **options: Any) -> Opening[Any]:
+        self._store.require(READ if mode == "rb" else WRITE, key, ongoing=True)
+        opening: Opening[Any] = self._files.open(key, mode, **options)
+        return Opening(lambda: self._open_authorized(opening)) if mode == "rb" else opening
 
-    async def _readable(self, opening: Opening[FileReader]) -> FileReader:
+    async def _open_authorized(self, opening: Opening[FileReader]) -> FileReader:
         """Open a file for reading, and authorize it by the name in its record.
 
         A user can write a file head that refers to the chunks of another user's file, so the head
         cannot be trusted. The native protocol does the same (`shardkv/server/chunk_owners.py`).
         """
         reader = await opening  # no chunk is read yet, so there is nothing to close
-        if ALL not in self._store.reach.reads:
+        if ALL not in self._store.permissions.reads:
             key = await reader.written_as()
-            if key is None or not self._store.reach.may_read(key):
-                raise denial_message(self._store.reach.name, "read this file")
+            if key is None or not self._store.permissions.may_read(key):
+                raise denial_error(self._store.permissions.name, "read this file")
         return reader
 
-    def list(self, prefix: bytes | str = b"", **how: Any) -> AsyncIterator[FileInfo]:
-        self._store.expect(LIST, prefix)
-        return self._files.list(prefix, **how)
+    def list(self, prefix: bytes | str = b"", **options: Any) -> AsyncIterator[FileInfo]:
+        self._store.require(LIST, prefix)
+        return self._files.list(prefix, **options)
 
     async def noted(
         self, key: bytes, once: IdempotencyKey, timeout: float | None = None
     ) -> IdempotencyRecord | None:
-        self._store.expect(WRITE, key)
+        self._store.require(WRITE, key)
         return await self._files.noted(key, once, timeout)

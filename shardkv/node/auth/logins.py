@@ -21,7 +21,7 @@ from hashlib import blake2s
 from typing import Final
 
 from shardkv.access import tokens
-from shardkv.access.passwords import Aside, PasswordChecker, Source
+from shardkv.access.passwords import GuessSource, PasswordChecker, RunInThread
 from shardkv.access.table import ANYBODY, User, UserIndex
 from shardkv.errors import InvalidArgument, NotLoggedIn, TooManyLogins, WrongLogin
 from shardkv.node.auth.authenticator import Authenticator
@@ -34,30 +34,30 @@ class CredentialVerifier:
     """Verifies `Authorization` headers. One instance is shared by all endpoints of a node.
 
     Args:
-        aside: Runs a slow function in a thread.
+        run_in_thread: Runs a slow function in a thread.
         now: Returns monotonic time in seconds.
-        draw: Returns the given number of random bytes.
+        random_bytes: Returns the given number of random bytes.
     """
 
     def __init__(
         self,
         authenticator: Authenticator,
-        aside: Aside,
+        run_in_thread: RunInThread,
         now: Callable[[], float],
-        draw: Callable[[int], bytes],
+        random_bytes: Callable[[int], bytes],
     ) -> None:
-        self.authenticator, self.now, self.draw = authenticator, now, draw
-        self._key = draw(32)
-        self._passwords = PasswordChecker(aside, now, self._key)
-        self._cache: dict[tuple[bytes, str], tuple[User, Source | None]] = {}
+        self.authenticator, self.now, self.random_bytes = authenticator, now, random_bytes
+        self._key = random_bytes(32)
+        self._passwords = PasswordChecker(run_in_thread, now, self._key)
+        self._cache: dict[tuple[bytes, str], tuple[User, GuessSource | None]] = {}
         self._cached_for: UserIndex | None = None
 
-    async def who(
+    async def authenticate(
         self, authorization: Sequence[bytes], address: str, certificate: Sequence[str] = ()
     ) -> User:
         """Return the user that the `Authorization` header values authenticate.
 
-        This also raises the errors of `password`.
+        This also raises the errors of `verify_login`.
 
         Args:
             address: The client's address.
@@ -68,7 +68,7 @@ class CredentialVerifier:
             NotLoggedIn: The authentication scheme is not supported.
         """
         if not authorization:
-            return await self.authenticator.who(None, certificate)
+            return await self.authenticator.authenticate(None, certificate)
         if len(authorization) > 1:
             raise InvalidArgument("a request must not have more than one Authorization header")
         users = self.authenticator.current
@@ -87,27 +87,27 @@ class CredentialVerifier:
             self._cache[tag] = user, source
         return user
 
-    async def _verify(self, authorization: bytes, address: str) -> tuple[User, Source | None]:
+    async def _verify(self, authorization: bytes, address: str) -> tuple[User, GuessSource | None]:
         """Return the user, and the source to throttle if the credential is a password."""
         kind, _, rest = authorization.strip().partition(b" ")
         match kind.lower():
             case b"bearer":
-                return await self.token(rest.decode(errors="replace")), None
+                return await self.verify_token(rest.decode(errors="replace")), None
             case b"basic":
-                name, secret = _basic(rest.strip())
-                user = await self.password(name, secret, address)
-                is_token = tokens.read_token(secret) is not None
+                name, secret = _decode_basic_auth(rest.strip())
+                user = await self.verify_login(name, secret, address)
+                is_token = tokens.parse_token(secret) is not None
                 return user, None if is_token else self._passwords.source(name, address)
         raise NotLoggedIn
 
-    async def token(self, text: str) -> User:
+    async def verify_token(self, text: str) -> User:
         """Return the user that a token belongs to, or raise `WrongLogin` or `Unavailable`."""
-        credential = tokens.read_token(text)
+        credential = tokens.parse_token(text)
         if credential is None:
             raise WrongLogin
-        return await self.authenticator.who(credential)
+        return await self.authenticator.authenticate(credential)
 
-    async def password(self, name: str, secret: str, address: str) -> User:
+    async def verify_login(self, name: str, secret: str, address: str) -> User:
         """Return the user with this name if `secret` is their token or password.
 
         Raises:
@@ -117,23 +117,24 @@ class CredentialVerifier:
             Unavailable: The user table has not been received yet.
         """
         try:
-            return await self._either(name, secret, address)
+            return await self._verify_secret(name, secret, address)
         except (WrongLogin, TooManyLogins) as error:
             error.known_name = self.authenticator.known_name(name)
             raise
 
-    async def _either(self, name: str, secret: str, address: str) -> User:
-        if (shown := tokens.read_token(secret)) is not None:
+    async def _verify_secret(self, name: str, secret: str, address: str) -> User:
+        if (shown := tokens.parse_token(secret)) is not None:
             if shown.name != name:
                 raise WrongLogin
-            return await self.authenticator.who(shown)
+            return await self.authenticator.authenticate(shown)
         salt = self.authenticator.users.table.salt
         if not salt:  # No user has a password.
-            return await self.authenticator.who(None)
-        return await self._passwords.check(name, secret, salt, address, self.authenticator.who)
+            return await self.authenticator.authenticate(None)
+        authenticate = self.authenticator.authenticate
+        return await self._passwords.check(name, secret, salt, address, authenticate)
 
 
-def _basic(encoded: bytes) -> tuple[str, str]:
+def _decode_basic_auth(encoded: bytes) -> tuple[str, str]:
     """Decode the name and secret of Basic authentication (RFC 7617), or raise `WrongLogin`."""
     try:
         name, colon, secret = b64decode(encoded, validate=True).decode().partition(":")

@@ -51,24 +51,24 @@ class NodeTls:
         clock: Callable[[], float],
         addresses: Sequence[tuple[str, str]] = (),
     ) -> None:
-        self._ask_clients, self._known, self._addresses = ask_clients, known, addresses
-        self._watched = watched = CertificateReloader(files, clock)
-        self._validated = watched.current()
+        self._request_client_certs, self._known, self._addresses = ask_clients, known, addresses
+        self._reloader = reloader = CertificateReloader(files, clock)
+        self._validated = reloader.current()
         self._not_after = 0.0
-        self._flaws: tuple[str, ...] = ()
+        self._problems: tuple[str, ...] = ()
         self._validate()
-        common = (watched.context, self._port_context, watched.flaw)
-        self.clients = Tls(watched.current, ask_clients, None, *common)
-        self.peers = Tls(watched.current, True, self._admits, *common)
+        common = (reloader.context, self._port_context, reloader.flaw)
+        self.clients = Tls(reloader.current, ask_clients, None, *common)
+        self.peers = Tls(reloader.current, True, self._peer_rejection_reason, *common)
 
     def _validate(self) -> None:
         """Validate the current certificates as a peer would, and log any problems."""
         used = self._validated
         self._not_after = tls_contexts.not_after(used)
         flaws = []
-        if flaw := tls_contexts.flaw(used):
+        if flaw := tls_contexts.verification_problem(used):
             flaws.append(f"peers and clients will reject this node: {flaw}")
-        named = tls_contexts.names(used)
+        named = tls_contexts.certificate_names(used)
         lacking = [
             f"{setting} {shown(address)}"
             for setting, address in self._addresses
@@ -84,23 +84,23 @@ class NodeTls:
         for flaw in flaws:
             log.warning("TLS: %s", flaw)
         # `warnings` reports expiry itself, based on the time of the call.
-        self._flaws = tuple(flaw for flaw in flaws if not flaw.endswith(EXPIRED))
+        self._problems = tuple(flaw for flaw in flaws if not flaw.endswith(EXPIRED))
 
-    def _look(self) -> None:
-        now = self._watched.current()
+    def _validate_if_changed(self) -> None:
+        now = self._reloader.current()
         if now is not self._validated:
             self._validated = now
             self._validate()
 
     def not_after(self) -> float:
         """Return when the current certificates expire, in seconds since the epoch."""
-        self._look()
+        self._validate_if_changed()
         return self._not_after
 
     def warnings(self, now: float) -> tuple[str, ...]:
         """Return the warnings for health reports. `now` is in seconds since the epoch."""
-        self._look()
-        found = list(self._flaws)
+        self._validate_if_changed()
+        found = list(self._problems)
         left = self._not_after - now
         if left <= EXPIRY_WARNING_SECONDS:
             when = f"expires in {left / DAY_SECONDS:.0f} days" if left > 0 else "has expired"
@@ -108,14 +108,14 @@ class NodeTls:
                 f"this node's certificate or its CA certificate {when}: nodes reject each "
                 "other once it is expired"
             )
-        if self._watched.not_used:
-            found.append(f"the new certificates were not loaded: {self._watched.not_used}")
+        if self._reloader.rejection_reason:
+            found.append(f"the new certificates were not loaded: {self._reloader.rejection_reason}")
         return tuple(found)
 
-    def http(self) -> ssl.SSLContext:
+    def http_context(self) -> ssl.SSLContext:
         """Return the TLS context for the HTTP port."""
         return reloading_context(
-            self._watched, ask=self._ask_clients, ssl_object_class=_LoggingSSLObject
+            self._reloader, ask=self._request_client_certs, ssl_object_class=_LoggingSSLObject
         )
 
     def _port_context(self) -> ssl.SSLContext:
@@ -124,34 +124,34 @@ class NodeTls:
         The dialer has already authenticated over gRPC, and presents a key that it received there.
         The dialer also reports failed handshakes.
         """
-        return reloading_context(self._watched, ask=False)
+        return reloading_context(self._reloader, ask=False)
 
-    def _admits(self, sender: str, names: Sequence[str]) -> str | None:
+    def _peer_rejection_reason(self, sender: str, names: Sequence[str]) -> str | None:
         if self._known is None:
             return "this node does not belong to a cluster yet"
         return rejection_reason(sender, names, self._known)
 
 
 def reloading_context(
-    watched: CertificateReloader,
+    reloader: CertificateReloader,
     *,
     ask: bool,
     ssl_object_class: type[ssl.SSLObject] = ssl.SSLObject,
 ) -> ssl.SSLContext:
     """Return a server context that uses the current certificates for each handshake."""
 
-    def made() -> ssl.SSLContext:
-        context = watched.port_context(ask=ask)
+    def new_context() -> ssl.SSLContext:
+        context = reloader.port_context(ask=ask)
         context.sslobject_class = ssl_object_class
         return context
 
-    newest, material = made(), watched.current()
+    newest, material = new_context(), reloader.current()
 
     def choose() -> ssl.SSLContext:
         nonlocal newest, material
-        now = watched.current()
+        now = reloader.current()
         if now is not material:
-            newest, material = made(), now
+            newest, material = new_context(), now
         return newest
 
     context = _ReloadingContext(ssl.PROTOCOL_TLS_SERVER)
@@ -159,7 +159,7 @@ def reloading_context(
     return context
 
 
-def files_of(settings: NodeConfig) -> TlsFiles | None:
+def tls_files_of(settings: NodeConfig) -> TlsFiles | None:
     """Return the paths of a node's certificate files, or None if TLS is disabled."""
     if not settings.tls:
         return None
@@ -167,7 +167,7 @@ def files_of(settings: NodeConfig) -> TlsFiles | None:
     return TlsFiles(settings.tls_ca, settings.tls_cert, settings.tls_key)
 
 
-def addresses_of(settings: NodeConfig) -> tuple[tuple[str, str], ...]:
+def advertised_addresses(settings: NodeConfig) -> tuple[tuple[str, str], ...]:
     """Return a node's advertised addresses, each with the name of its setting."""
     return (("client", settings.client), ("peer", settings.peer), ("http", settings.http))
 
@@ -194,11 +194,11 @@ class _LoggingSSLObject(ssl.SSLObject):
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise
         except ssl.SSLError as error:
-            log.warning("HTTP: rejected a connection: %s", _said(error))
+            log.warning("HTTP: rejected a connection: %s", _describe_ssl_error(error))
             raise
 
 
-def _said(error: ssl.SSLError) -> str:
+def _describe_ssl_error(error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"invalid client certificate: {error.verify_message}"
     if error.reason == "HTTP_REQUEST":

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from labrpc.errors import Refused
-from labrpc.grpc.authorization import Authorizer, Caller, Connected, PeerInfo
+from labrpc.grpc.authorization import Authorizer, CallPolicy, ConnectedPeers, PeerInfo
 from labrpc.transport import CallHandler
 from shardkv.node.auth.authenticator import Authenticator
 
@@ -34,22 +34,22 @@ class OldNodeFilter:
         self, inner: Authorizer | None, authenticator: Authenticator, *, only_nodes: bool
     ) -> None:
         self._inner, self._authenticator, self._only_nodes = inner, authenticator, only_nodes
-        self.listen = authenticator.listen if inner is None else inner.listen
+        self.subscribe = authenticator.listen if inner is None else inner.subscribe
 
-    async def meet(self, peer: PeerInfo) -> None:
+    async def authenticate(self, peer: PeerInfo) -> None:
         if self._inner is not None:
-            await self._inner.meet(peer)
+            await self._inner.authenticate(peer)
 
-    def caller(self, peer: PeerInfo) -> Caller | None:
+    def policy_for(self, peer: PeerInfo) -> CallPolicy | None:
         is_node = self._only_nodes or peer.sender not in OLDER_CLIENTS
-        has_users = self._authenticator.is_heard and self._authenticator.users.version > 0
+        has_users = self._authenticator.has_table and self._authenticator.users.version > 0
         if peer.version < USERS_SINCE and is_node and has_users:
             raise Refused(
                 "PERMISSION_DENIED",
                 f"{peer.sender!r:.64} runs an older version that does not support "
                 "authentication, and this cluster has users: upgrade it first",
             )
-        return None if self._inner is None else self._inner.caller(peer)
+        return None if self._inner is None else self._inner.policy_for(peer)
 
-    def own(self, peer: PeerInfo, connected: Connected) -> Mapping[str, CallHandler]:
-        return {} if self._inner is None else self._inner.own(peer, connected)
+    def peer_handlers(self, peer: PeerInfo, connected: ConnectedPeers) -> Mapping[str, CallHandler]:
+        return {} if self._inner is None else self._inner.peer_handlers(peer, connected)

@@ -8,7 +8,7 @@ of its known hosts. The peer may then act only as `n`, in every frame and messag
 The known nodes are:
 
 1. the nodes registered with the controller, as last reported to this node, even before a restart
-   (`KnownNodes.remember`);
+   (`KnownNodes.update_registered`);
 2. the members of the groups that have a replica here;
 3. the nodes that respond at this node's configured `seeds` (`rediscovery.py`) with a certificate
    for that host;
@@ -51,7 +51,7 @@ from pathlib import Path
 from typing import Final
 
 from labrpc.errors import Refused
-from labrpc.grpc.tls import NOT_YET
+from labrpc.grpc.tls import MEMBERS_UNKNOWN
 from labrpc.transport import CallHandler
 from raft.errors import StopReplica
 from shardctrler import protocol as ctrl
@@ -67,7 +67,7 @@ from shardkv.util.text import shown
 log = logging.getLogger("shardkv.admission")
 
 NAMES_SHOWN_MAX: Final = 8
-NEW_SECONDS: Final = 20.0
+STARTUP_GRACE_SECONDS: Final = 20.0
 REGISTERING_SECONDS: Final = 3.0
 
 
@@ -92,18 +92,18 @@ class KnownNodes:
     ) -> None:
         self._own = {node: tuple(addresses)}
         self._file, self._members = file, members
-        self._registered: Mapping[str, tuple[str, ...]] = _read(file)
-        self._met: dict[str, tuple[str, ...]] = {}
-        self.controller_answers: Callable[[], bool] = lambda: False
-        self.answers: Callable[[str], bool] = lambda _: False
+        self._registered: Mapping[str, tuple[str, ...]] = _read_nodes_file(file)
+        self._seed_addresses: dict[str, tuple[str, ...]] = {}
+        self.is_controller_reachable: Callable[[], bool] = lambda: False
+        self.is_responding: Callable[[str], bool] = lambda _: False
         """Returns whether a node was last seen responding at its registered address."""
-        self._clock, self._began = clock, clock()
-        self._heard_first: float | None = None  # time of the controller's first response
+        self._clock, self._started_at = clock, clock()
+        self._first_update_at: float | None = None  # time of the controller's first response
 
-    def remember(self, registered: Iterable[tuple[str, Iterable[str]]]) -> None:
+    def update_registered(self, registered: Iterable[tuple[str, Iterable[str]]]) -> None:
         """Adopt the controller's list of nodes, and persist it across restarts."""
-        if self._heard_first is None:
-            self._heard_first = self._clock()
+        if self._first_update_at is None:
+            self._first_update_at = self._clock()
         found = {node: tuple(filter(None, addresses)) for node, addresses in registered}
         if found == self._registered:
             return
@@ -114,28 +114,28 @@ class KnownNodes:
         except OSError as error:
             log.warning("failed to write %s: %s", self._file, error)
 
-    def is_new(self) -> bool:
+    def is_starting(self) -> bool:
         """Return whether this node started so recently that it may not know its peers yet.
 
         Its groups may not be loaded, or nodes may still be registering during a bootstrap.
         """
-        if self._heard_first is None:
-            return self._clock() - self._began < NEW_SECONDS
-        return self._clock() - self._heard_first < REGISTERING_SECONDS
+        if self._first_update_at is None:
+            return self._clock() - self._started_at < STARTUP_GRACE_SECONDS
+        return self._clock() - self._first_update_at < REGISTERING_SECONDS
 
-    def meet(self, node: str, seed: str) -> None:
+    def record_seed(self, node: str, seed: str) -> None:
         """Record that a node responded at one of the configured seeds."""
-        self._met[node] = (seed,)
+        self._seed_addresses[node] = (seed,)
 
     def hosts(self, node: str) -> list[str]:
         """Return the known hosts of a node, or [] if the node is unknown."""
-        sources = (self._own, self._registered, self._met)
+        sources = (self._own, self._registered, self._seed_addresses)
         addresses = [address for source in sources for address in source.get(node, ())]
         return _hosts((*addresses, *self._members(node)))
 
     def all_hosts(self) -> list[str]:
         """Return the hosts of all known nodes."""
-        sources = (self._own, self._registered, self._met)
+        sources = (self._own, self._registered, self._seed_addresses)
         return _hosts(address for source in sources for all in source.values() for address in all)
 
 
@@ -143,7 +143,7 @@ def _hosts(addresses: Iterable[str]) -> list[str]:
     return list(dict.fromkeys(host_of(address) for address in addresses if address))
 
 
-def _read(file: Path) -> dict[str, tuple[str, ...]]:
+def _read_nodes_file(file: Path) -> dict[str, tuple[str, ...]]:
     try:
         lines = file.read_text(encoding="utf-8").splitlines()
     except FileNotFoundError:
@@ -157,12 +157,12 @@ def _read(file: Path) -> dict[str, tuple[str, ...]]:
 def rejection_reason(sender: str, names: Sequence[str], known: KnownNodes) -> str | None:
     """Return why a certificate for `names` may not act as node `sender`, or None if it may."""
     hosts = known.hosts(sender)
-    if not hosts and not known.controller_answers():
+    if not hosts and not known.is_controller_reachable():
         places = known.all_hosts()
         if any(covers(name, host) for name in names for host in places):
             return None
-    if not hosts and known.is_new():
-        return NOT_YET
+    if not hosts and known.is_starting():
+        return MEMBERS_UNKNOWN
     return name_mismatch(sender, names, hosts)
 
 
@@ -204,23 +204,23 @@ class NodeGuard:
     def __init__(self, sender: str, names: Sequence[str], known: KnownNodes) -> None:
         self._sender, self._names, self._known = sender, names, known
 
-    def handler(self, method: str, body: bytes, usual: CallHandler) -> CallHandler:
-        """See `labrpc.grpc.authorization.Caller`."""
+    def authorize_call(self, method: str, body: bytes, default: CallHandler) -> CallHandler:
+        """See `labrpc.grpc.authorization.CallPolicy`."""
         if reason := self(method, body):
             raise Refused("PERMISSION_DENIED", reason)
-        return usual
+        return default
 
-    def still(self, method: str, body: bytes, answer: bytes) -> bytes:
-        """See `labrpc.grpc.authorization.Caller`."""
-        return answer
+    def reauthorize_response(self, method: str, body: bytes, response: bytes) -> bytes:
+        """See `labrpc.grpc.authorization.CallPolicy`."""
+        return response
 
     def __call__(self, method: str, body: bytes) -> str | None:
         """Return why the caller may not make this call, or None if it may."""
         if method in NODES_ONLY:
             return rejection_reason(self._sender, self._names, self._known)
-        return self._change(body) if method == ctrl.CHANGE else None
+        return self._check_change(body) if method == ctrl.CHANGE else None
 
-    def _change(self, body: bytes) -> str | None:
+    def _check_change(self, body: bytes) -> str | None:
         try:
             command = decode_command(body)
         except (BadConfig, StopReplica):
@@ -232,17 +232,17 @@ class NodeGuard:
                         f"{shown(self._sender)} cannot register {shown(node)}: a node can "
                         "register only itself"
                     )
-                return self._registration(node, _hosts(addresses))
+                return self._check_registration(node, _hosts(addresses))
             case Request(change=UpdateMembers()):
                 return rejection_reason(self._sender, self._names, self._known)
         return None
 
-    def _registration(self, node: str, hosts: Sequence[str]) -> str | None:
+    def _check_registration(self, node: str, hosts: Sequence[str]) -> str | None:
         """Return why the node may not register these hosts, or None if it may."""
         if reason := name_mismatch(node, self._names, hosts):
             return reason
         before = self._known.hosts(node)
-        if before and name_mismatch(node, self._names, before) and self._known.answers(node):
+        if before and name_mismatch(node, self._names, before) and self._known.is_responding(node):
             return (
                 f"node {shown(node)} is still responding at its registered address "
                 f"({', '.join(before)}), and the certificate covers neither that address nor "

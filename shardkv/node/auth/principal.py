@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Final
 
-from shardkv.access.rules import AccessRule, check
+from shardkv.access.rules import AccessRule, check_access
 from shardkv.access.table import ANYBODY, OPEN, User, UserIndex
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotAllowed, ShardKVError, TooManyLogins, Unavailable
@@ -13,7 +13,7 @@ from shardkv.node.auth.audit import AuditEvent, AuditLog
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.authorized_store import AuthorizedClerk, Store
 
-NOBODY: Final = User(ANYBODY)
+ANONYMOUS_USER: Final = User(ANYBODY)
 _OPEN: Final = AccessRule.OPEN  # Looking up an enum member is slow, and every request needs it.
 _BOOTSTRAP_USERS: Final = UserIndex(0, OPEN)
 
@@ -22,25 +22,25 @@ class Principal:
     """The caller of one request, and the client that serves it.
 
     A long-running request, such as a stream, calls `still` before each message and waits for the
-    next one inside `waiting`. A removed user therefore receives no more data and gets an error
-    immediately, while other users are unaffected.
+    next one inside `while_authorized`. A removed user therefore receives no more data and gets an
+    error immediately, while other users are unaffected.
 
     Args:
         rule: The access rule of the call.
-        who: Authenticates the request's credentials. It is called again when the user table
-            changes, and is not called while authentication is not enforced.
-        deed: Returns the audit record for a user name and an action. An empty action stands for the
-            request itself.
+        authenticate: Authenticates the request's credentials. It is called again when the user
+            table changes, and is not called while authentication is not enforced.
+        audit_event: Returns the audit record for a user name and an action. An empty action stands
+            for the request itself.
     """
 
     __slots__ = (
         "_audit_event",
+        "_authenticate",
         "_authenticator",
         "_checked_users",
         "_clerk",
         "_rule",
-        "_who",
-        "lasts",
+        "is_long_running",
         "user",
     )
 
@@ -48,35 +48,35 @@ class Principal:
         self,
         authenticator: Authenticator,
         rule: AccessRule | None,
-        who: Callable[[], Awaitable[User]],
+        authenticate: Callable[[], Awaitable[User]],
         audit_event: Callable[[str, str], AuditEvent],
     ) -> None:
-        self._authenticator, self._rule, self._who, self._audit_event = (
+        self._authenticator, self._rule, self._authenticate, self._audit_event = (
             authenticator,
             rule,
-            who,
+            authenticate,
             audit_event,
         )
         self._checked_users: UserIndex | None = None
         self._clerk: Store | None = None
-        self.lasts = False
+        self.is_long_running = False
         """Whether the request may be long-running. Set it before calling `store`.
 
         If so, its keys are tracked even for a user with full access, in case that access is
         revoked.
         """
-        self.user = NOBODY
+        self.user = ANONYMOUS_USER
         """The authenticated user, or the anonymous user if the call needs no authentication."""
 
     @property
     def users(self) -> UserIndex | None:
         """The current user table, or None if it has not been received yet."""
         try:
-            return self._present()
+            return self._current_users()
         except Unavailable:
             return None
 
-    def _present(self) -> UserIndex:
+    def _current_users(self) -> UserIndex:
         if self._authenticator.is_bootstrapping and self._rule in (
             AccessRule.OPEN,
             AccessRule.USER,
@@ -84,7 +84,7 @@ class Principal:
             return _BOOTSTRAP_USERS  # the node's status is public until the cluster exists
         return self._authenticator.users
 
-    async def still(self) -> None:
+    async def ensure_authorized(self) -> None:
         """Authorize the request, unless that was already done against the current user table.
 
         This also raises the errors of `who`.
@@ -97,38 +97,40 @@ class Principal:
             if self.users is not None:
                 self.user = self.users.table.anybody
             return
-        while (users := self._authenticator.current or self._present()) is not self._checked_users:
+        while (
+            users := self._authenticator.current or self._current_users()
+        ) is not self._checked_users:
             if users.is_open:
                 self.user = users.table.anybody
             else:
-                self.user = await self._who()
+                self.user = await self._authenticate()
                 if self._checked_users is None and self.user.name != ANYBODY:
-                    self.logged_in(self.user)
-                check(self._rule, self.user)
+                    self.audit_login(self.user)
+                check_access(self._rule, self.user)
                 if self.user.name == ANYBODY:
-                    self._authenticator.nameless.note(
+                    self._authenticator.anonymous.record(
                         self.audit_event, asyncio.get_running_loop().time()
                     )
             if type(self._clerk) is AuthorizedClerk:
-                self._clerk.reach = self.user.reach
-                self._clerk.still()
+                self._clerk.permissions = self.user.permissions
+                self._clerk.reauthorize()
             self._checked_users = users
 
     @asynccontextmanager
-    async def waiting(self) -> AsyncIterator[None]:
+    async def while_authorized(self) -> AsyncIterator[None]:
         """Run a block that is interrupted if the caller loses its permission.
 
         The request is authorized before and after the block, and whenever the user table changes in
         between. This raises the same errors as `still`. A generator must not yield inside the
         block.
         """
-        await self.still()
+        await self.ensure_authorized()
         loop = asyncio.get_running_loop()
         check: asyncio.Task[BaseException | None] | None = None
 
         async def authorize() -> BaseException | None:
             try:
-                await self.still()
+                await self.ensure_authorized()
             except NotAllowed as refusal:
                 allowed.reschedule(loop.time())
                 return refusal
@@ -153,7 +155,7 @@ class Principal:
             end()
             if check is not None:
                 check.cancel()
-        await self.still()
+        await self.ensure_authorized()
 
     @property
     def audit(self) -> AuditLog:
@@ -164,20 +166,20 @@ class Principal:
         """The audit record of this request."""
         return self._audit_event(self.user.name, "")
 
-    def logged_in(self, user: User) -> None:
+    def audit_login(self, user: User) -> None:
         """Record in the audit log that the caller authenticated as `user`."""
-        self._authenticator.audit.login(self._audit_event(user.name, "login"))
+        self._authenticator.audit.record_login(self._audit_event(user.name, "login"))
 
-    def failed(self, error: BaseException) -> None:
+    def audit_failure(self, error: BaseException) -> None:
         """Record the error that ended the call in the audit log, if it is an access rejection."""
         if isinstance(error, NotAllowed | TooManyLogins):
-            self.audit.refused(self.audit_event, error)
+            self.audit.record_error(self.audit_event, error)
 
     def store(self, clerk: Clerk) -> Store:
         """Return the client for this request. Only an operator gets the unrestricted clerk."""
         if self._clerk is None:
-            is_free = self.user.operates and not self.lasts
-            self._clerk = clerk if is_free else AuthorizedClerk(clerk, self.user.reach)
+            is_free = self.user.is_operator and not self.is_long_running
+            self._clerk = clerk if is_free else AuthorizedClerk(clerk, self.user.permissions)
         return self._clerk
 
 

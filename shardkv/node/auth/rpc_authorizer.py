@@ -17,20 +17,20 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from labrpc.grpc import authorization
-from labrpc.grpc.authorization import Caller, PeerInfo
+from labrpc.grpc.authorization import CallPolicy, PeerInfo
 from labrpc.transport import CallHandler
 from shardkv.access import tokens
 from shardkv.access.rpc_table import METHODS
-from shardkv.access.rules import AccessRule, check, to_rpc_refusal
+from shardkv.access.rules import AccessRule, check_access, to_rpc_refusal
 from shardkv.access.table import ALL, ANYBODY, User
-from shardkv.access.tokens import Credential, read_token
+from shardkv.access.tokens import Credential, parse_token
 from shardkv.errors import NotAllowed, Unavailable, WrongLogin
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.peer_admission import KnownNodes, NodeGuard, is_node
 from shardkv.protocol.access import (
     CALLERS,
     CALLERS_MAX,
-    WHO,
+    WHO_AM_I,
     ConnectedClient,
     ConnectedClients,
     Identity,
@@ -48,34 +48,36 @@ class RestrictedCalls:
 
     Args:
         version: The client's protocol version.
-        tell: Called for each denied operation within a call. Denying a whole call raises `Refused`
-            instead.
+        on_denied: Called for each denied operation within a call. Denying a whole call raises
+            `Refused` instead.
     """
 
     def __init__(
-        self, user: User, version: int, keys: Keys, tell: Callable[[NotAllowed], None]
+        self, user: User, version: int, keys: Keys, on_denied: Callable[[NotAllowed], None]
     ) -> None:
         self._user, self._version, self._keys = user, version, keys
-        self._caller = None if ALL in user.writes else RestrictedCaller(user.reach, version, tell)
+        self._caller = (
+            None if ALL in user.writes else RestrictedCaller(user.permissions, version, on_denied)
+        )
         """None if the user may write every key, so that no key needs to be checked."""
 
-    def handler(self, method: str, body: bytes, usual: CallHandler) -> CallHandler:
+    def authorize_call(self, method: str, body: bytes, default: CallHandler) -> CallHandler:
         rule = METHODS.get(method)
         try:
-            check(rule, self._user)
+            check_access(rule, self._user)
             if rule is not AccessRule.KEYS or self._caller is None:
-                return usual
+                return default
             if (keys := self._keys()) is None:
                 raise to_rpc_refusal(Unavailable("the node is starting"), self._version)
-            return keys.handler(self._caller, method, body, usual)
+            return keys.handler(self._caller, method, body, default)
         except NotAllowed as error:
             raise to_rpc_refusal(error, self._version) from None
 
-    def still(self, method: str, body: bytes, answer: bytes) -> bytes:
+    def reauthorize_response(self, method: str, body: bytes, response: bytes) -> bytes:
         if METHODS.get(method) is not AccessRule.KEYS or self._caller is None:
-            return answer
+            return response
         try:
-            return filter_reply(self._caller, method, body, answer)
+            return filter_reply(self._caller, method, body, response)
         except NotAllowed as error:
             raise to_rpc_refusal(error, self._version) from None
 
@@ -101,13 +103,15 @@ class RpcAuthorizer:
         keys: Keys = lambda: None,
     ) -> None:
         self._authenticator, self._cluster, self._secret = authenticator, cluster, secret
-        self._spellings = tokens.node_secret_spellings(secret)
+        self._spellings = tokens.node_secret_variants(secret)
         self._known, self._only_nodes, self._keys = known, only_nodes, keys
-        self.listen = authenticator.listen
-        self.denied: Callable[[PeerInfo, NotAllowed], None] = lambda *_: None
+        self.subscribe = authenticator.listen
+        self.on_denied: Callable[[PeerInfo, NotAllowed], None] = lambda *_: None
         """Called for each operation that is denied within a call."""
 
-    def own(self, peer: PeerInfo, connected: authorization.Connected) -> Mapping[str, CallHandler]:
+    def peer_handlers(
+        self, peer: PeerInfo, connected: authorization.ConnectedPeers
+    ) -> Mapping[str, CallHandler]:
         """Return the handlers for the connection-level RPCs in `shardkv/protocol/access.py`."""
 
         async def who(_: Nothing) -> tuple[object, ...]:
@@ -116,19 +120,19 @@ class RpcAuthorizer:
             except (NotAllowed, Unavailable) as error:
                 raise to_rpc_refusal(error, peer.version) from None
             return Identity(
-                user.name, int(user.operates), user.reads, user.writes, int(user.backs_up)
+                user.name, int(user.is_operator), user.reads, user.writes, int(user.can_back_up)
             ).compatible()
 
         async def all_(_: Nothing) -> ConnectedClients:
             now = asyncio.get_running_loop().time()
-            found = [self._seen(each, now - since) for each, since in connected]
-            found += self._authenticator.nameless.lately(now)
-            found.sort(key=lambda caller: caller.stays)
+            found = [self._connected_client(each, now - since) for each, since in connected]
+            found += self._authenticator.anonymous.recent(now)
+            found.sort(key=lambda caller: caller.stays_connected)
             return ConnectedClients(len(found), tuple(found[:CALLERS_MAX]))
 
-        return {WHO: rpc_handler(Nothing, who), CALLERS: rpc_handler(Nothing, all_)}
+        return {WHO_AM_I: rpc_handler(Nothing, who), CALLERS: rpc_handler(Nothing, all_)}
 
-    def _seen(self, peer: PeerInfo, seconds: float) -> ConnectedClient:
+    def _connected_client(self, peer: PeerInfo, seconds: float) -> ConnectedClient:
         is_node = self.is_node(peer)
         try:
             name = "" if is_node else self._user(peer).name
@@ -138,18 +142,18 @@ class RpcAuthorizer:
         return ConnectedClient(name, peer.address, shown(peer.sender), int(seconds), int(stays))
 
     def _user(self, peer: PeerInfo) -> User:
-        return self._authenticator.known(_shown(peer), peer.names)
+        return self._authenticator.authenticate_locally(_presented_token(peer), peer.names)
 
-    async def meet(self, peer: PeerInfo) -> None:
+    async def authenticate(self, peer: PeerInfo) -> None:
         shown = peer.credential.startswith(tokens.TOKEN_SCHEME)
         if self._only_nodes or not shown or self._authenticator.is_bootstrapping:
             return  # no need to query the controller
         try:
-            await self._authenticator.who(_shown(peer), peer.names)
+            await self._authenticator.authenticate(_presented_token(peer), peer.names)
         except (NotAllowed, Unavailable) as error:
             raise to_rpc_refusal(error, peer.version) from None
 
-    def caller(self, peer: PeerInfo) -> Caller | None:
+    def policy_for(self, peer: PeerInfo) -> CallPolicy | None:
         guard = None
         if self._known is not None and not self._only_nodes:
             guard = NodeGuard(peer.sender, peer.names, self._known)
@@ -162,12 +166,12 @@ class RpcAuthorizer:
             if self._secret and peer.credential.startswith(tokens.NODE_SCHEME):
                 self._reject_unauthenticated(peer)  # report that its node secret is wrong
             user = self._user(peer)
-            if user.operates or self._authenticator.users.is_open:
+            if user.is_operator or self._authenticator.users.is_open:
                 return guard
-            check(AccessRule.USER, user)
+            check_access(AccessRule.USER, user)
         except (NotAllowed, Unavailable) as error:
             raise to_rpc_refusal(error, peer.version) from None
-        return RestrictedCalls(user, peer.version, self._keys, partial(self.denied, peer))
+        return RestrictedCalls(user, peer.version, self._keys, partial(self.on_denied, peer))
 
     def _reject_unauthenticated(self, peer: PeerInfo) -> None:
         """Reject a caller that acts as a node without having authenticated as one.
@@ -193,11 +197,11 @@ class RpcAuthorizer:
         return self._known is not None and is_node(peer.sender, peer.names, self._known)
 
 
-def _shown(peer: PeerInfo) -> Credential | None:
+def _presented_token(peer: PeerInfo) -> Credential | None:
     """Return the peer's token, or None if it sent none. Raise `WrongLogin` if it is malformed."""
     if not peer.credential.startswith(tokens.TOKEN_SCHEME):
         return None
-    token = read_token(peer.credential[1:].decode(errors="replace"))
+    token = parse_token(peer.credential[1:].decode(errors="replace"))
     if token is None:
         raise WrongLogin
     return token

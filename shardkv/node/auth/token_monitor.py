@@ -22,7 +22,7 @@ from typing import Final
 from labrpc.transport import Transport
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardkv.datadir import token_usage_file
-from shardkv.node.auth.access_feed import Aside
+from shardkv.node.auth.access_feed import RunInThread
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.protocol.access import USAGE, TokenUsage
 from shardkv.protocol.admin import Nothing, rpc_handler
@@ -43,7 +43,7 @@ class TokenMonitor:
         aside: Runs blocking disk I/O in a thread.
     """
 
-    def __init__(self, authenticator: Authenticator, directory: Path, aside: Aside) -> None:
+    def __init__(self, authenticator: Authenticator, directory: Path, aside: RunInThread) -> None:
         self._authenticator, self._directory, self._aside = authenticator, directory, aside
         self._saved = token_usage_file.read(directory)
         authenticator.last_used.update(self._saved)

@@ -7,8 +7,8 @@ from typing import Final, TypeVar
 from shardkv.limits import INTEGER_MAX, MIB
 from shardkv.redis.commands.strings import SYNTAX as SYNTAX
 from shardkv.redis.commands.strings import Args as Args
-from shardkv.redis.commands.strings import integer as integer
-from shardkv.redis.data.matching import matcher
+from shardkv.redis.commands.strings import parse_integer as parse_integer
+from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import ErrorReply
 
@@ -28,7 +28,7 @@ This takes about 1 second, during which the gateway does nothing else.
 """
 
 
-def number(text: bytes, error: str = NOT_A_FLOAT) -> float:
+def parse_float(text: bytes, error: str = NOT_A_FLOAT) -> float:
     """Parse a score or a coordinate.
 
     Raises:
@@ -53,23 +53,23 @@ def check_steps(count: int) -> None:
         )
 
 
-def cursor_of(text: bytes) -> int:
+def parse_cursor(text: bytes) -> int:
     """Parse a scan cursor. Raise `ErrorReply` if it is invalid."""
     if not (text.removeprefix(b"-").isdigit() and len(text) <= 21 and abs(int(text)) < 2**64):
         raise ErrorReply("ERR invalid cursor")
     return int(text)
 
 
-def span(first: int, last: int, length: int) -> tuple[int, int]:
+def slice_bounds(first: int, last: int, length: int) -> tuple[int, int]:
     """Convert an inclusive index range to slice bounds. Negative indexes count from the end."""
     first = max(first + length, 0) if first < 0 else first
     last = last + length if last < 0 else last
     return min(first, length), max(min(last + 1, length), min(first, length))
 
 
-def number_of_keys(args: Args) -> tuple[Args, Args]:
+def split_numkeys(args: Args) -> tuple[Args, Args]:
     """Split arguments that start with `numkeys` into the keys and the remaining arguments."""
-    count = integer(args[0], "ERR numkeys should be greater than 0")
+    count = parse_integer(args[0], "ERR numkeys should be greater than 0")
     if count <= 0:
         raise ErrorReply("ERR numkeys should be greater than 0")
     if count > len(args) - 1:
@@ -108,7 +108,7 @@ def scan_members(members: Members[V], args: Args) -> tuple[bytes, list[tuple[byt
     Args:
         args: The key, the cursor and the command's options.
     """
-    cursor, words = cursor_of(args[1]), args[2:]
+    cursor, words = parse_cursor(args[1]), args[2:]
     if not members:
         return b"0", []
     if len(words) % 2:
@@ -117,10 +117,10 @@ def scan_members(members: Members[V], args: Args) -> tuple[bytes, list[tuple[byt
     for word, text in zip(words[::2], words[1::2], strict=True):
         if word.upper() == b"MATCH":
             pattern = text
-        elif word.upper() != b"COUNT" or (count := integer(text)) < 1:
+        elif word.upper() != b"COUNT" or (count := parse_integer(text)) < 1:
             raise ErrorReply(SYNTAX)
     cursor, found = members.scan(cursor, min(max(count, SCANNED_MIN), SCANNED_MAX))
     if pattern != b"*":
-        matches = matcher(pattern).fullmatch
+        matches = compile_glob(pattern).fullmatch
         found = [pair for pair in found if matches(pair[0])]
     return b"%d" % cursor, found

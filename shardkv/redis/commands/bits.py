@@ -6,7 +6,7 @@ from operator import and_, or_, xor
 from typing import Final
 
 from shardkv.redis.commands.arguments import check_steps
-from shardkv.redis.commands.strings import SYNTAX, Args, check_size, integer
+from shardkv.redis.commands.strings import SYNTAX, Args, check_size, parse_integer
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
 from shardkv.types import KEEP
@@ -21,65 +21,65 @@ FIELDS_MAX: Final = 4_096
 """Maximum number of fields in one `BITFIELD`, which takes a few milliseconds."""
 
 
-def offset_of(text: bytes, width: int = 1, *, may_count: bool = False) -> int:
+def parse_offset(text: bytes, width: int = 1, *, may_count: bool = False) -> int:
     """Parse a bit offset. With `may_count`, `#3` means the fourth field of this width."""
     if may_count and text[:1] == b"#":
-        offset = integer(text[1:], BAD_OFFSET) * width
+        offset = parse_integer(text[1:], BAD_OFFSET) * width
     else:
-        offset = integer(text, BAD_OFFSET)
+        offset = parse_integer(text, BAD_OFFSET)
     if not 0 <= offset < REDIS_BITS_MAX:
         raise ErrorReply(BAD_OFFSET)
     return offset
 
 
 def getbit(rows: Rows, args: Args) -> Reply:
-    offset = offset_of(args[1])
-    value = rows.text(args[0]) or b""
+    offset = parse_offset(args[1])
+    value = rows.get_string(args[0]) or b""
     return value[offset // 8] >> (7 - offset % 8) & 1 if offset // 8 < len(value) else 0
 
 
 def setbit(rows: Rows, args: Args) -> Reply:
-    offset = offset_of(args[1])
+    offset = parse_offset(args[1])
     if args[2] not in (b"0", b"1"):
         raise ErrorReply("ERR bit is not an integer or out of range")
-    bits = _Bits(rows.text(args[0]) or b"")
+    bits = _Bits(rows.get_string(args[0]) or b"")
     old = bits.set(offset, 1, int(args[2]))
     rows.put(args[0], bits.value, KEEP)
     return old
 
 
 def bitcount(rows: Rows, args: Args) -> Reply:
-    value = rows.text(args[0])
+    value = rows.get_string(args[0])
     if value is None or len(args) == 1:
         return int.from_bytes(value or b"").bit_count()
     if len(args) not in (3, 4):
         raise ErrorReply(SYNTAX)
-    first, last = integer(args[1]), integer(args[2])
-    by_bit = _by_bit(args[3:])
-    first, end = _range(first, last, len(value) * (8 if by_bit else 1))
-    return _between(value, first, end, by_bit).bit_count()
+    first, last = parse_integer(args[1]), parse_integer(args[2])
+    by_bit = _is_bit_unit(args[3:])
+    first, end = _clamp_range(first, last, len(value) * (8 if by_bit else 1))
+    return _extract_bits(value, first, end, by_bit).bit_count()
 
 
 def bitpos(rows: Rows, args: Args) -> Reply:
     if args[1] not in (b"0", b"1"):
-        integer(args[1])
+        parse_integer(args[1])
         raise ErrorReply("ERR The bit argument must be 1 or 0.")
     wanted = int(args[1])
-    value = rows.text(args[0])
+    value = rows.get_string(args[0])
     if value is None:
         return -1 if wanted else 0
     if len(args) > 5:
         raise ErrorReply(SYNTAX)
-    bounds = [integer(text) for text in args[2:4]]
-    by_bit = _by_bit(args[4:])
+    bounds = [parse_integer(text) for text in args[2:4]]
+    by_bit = _is_bit_unit(args[4:])
     unit = 1 if by_bit else 8
     size = len(value) * 8 // unit
     from_, to = (*bounds, *(0, -1)[len(bounds) :])
-    first, end = _range(from_, to, size)
+    first, end = _clamp_range(from_, to, size)
     if first >= end:
         return -1
     width = (end - first) * unit
-    found = _between(value, first, end, by_bit)
+    found = _extract_bits(value, first, end, by_bit)
     if not wanted:
         found ^= (1 << width) - 1
     if found:
@@ -88,7 +88,7 @@ def bitpos(rows: Rows, args: Args) -> Reply:
     return -1 if wanted or len(bounds) == 2 else len(value) * 8
 
 
-def _by_bit(words: Args) -> bool:
+def _is_bit_unit(words: Args) -> bool:
     if not words:
         return False
     if words[0].upper() not in (b"BIT", b"BYTE"):
@@ -96,7 +96,7 @@ def _by_bit(words: Args) -> bool:
     return words[0].upper() == b"BIT"
 
 
-def _range(first: int, last: int, size: int) -> tuple[int, int]:
+def _clamp_range(first: int, last: int, size: int) -> tuple[int, int]:
     """Convert an inclusive Redis range to `[first, end)`. Negative indexes count from the end."""
     if first < 0 and last < 0 and first > last:
         return 0, 0
@@ -105,7 +105,7 @@ def _range(first: int, last: int, size: int) -> tuple[int, int]:
     return first, max(min(last + 1, size), first)
 
 
-def _between(value: bytes, first: int, end: int, by_bit: bool) -> int:
+def _extract_bits(value: bytes, first: int, end: int, by_bit: bool) -> int:
     """Return the bits (or, unless `by_bit`, the bytes) in `[first, end)` as an integer."""
     if first >= end:
         return 0
@@ -123,7 +123,7 @@ def bitop(rows: Rows, args: Args) -> Reply:
         raise ErrorReply(SYNTAX)
     if is_not and len(keys) != 1:
         raise ErrorReply("ERR BITOP NOT must be called with a single source key.")
-    values = [rows.text(key) or b"" for key in keys]
+    values = [rows.get_string(key) or b"" for key in keys]
     size = max(map(len, values))
     check_steps(size * len(values) // 64)
     numbers = (int.from_bytes(value.ljust(size, b"\0")) for value in values)
@@ -140,24 +140,24 @@ def bitop(rows: Rows, args: Args) -> Reply:
 
 
 def bitfield(rows: Rows, args: Args) -> Reply:
-    steps = _fields(args[1:])
-    bits = _Bits(rows.text(args[0]) or b"")
+    steps = _parse_subcommands(args[1:])
+    bits = _Bits(rows.get_string(args[0]) or b"")
     for word, _, width, offset, _, _ in steps:
         if word != b"GET":  # Extend the value even if the operation overflows.
             bits.set(offset, width, bits.get(offset, width))
-    answers = [_step(bits, *step) for step in steps]
+    answers = [_apply_subcommand(bits, *step) for step in steps]
     if bits.is_changed:
         rows.put(args[0], bits.value, KEEP)
     return answers
 
 
 def bitfield_ro(rows: Rows, args: Args) -> Reply:
-    if any(word != b"GET" for word, *_ in _fields(args[1:])):
+    if any(word != b"GET" for word, *_ in _parse_subcommands(args[1:])):
         raise ErrorReply("ERR BITFIELD_RO only supports the GET subcommand")
     return bitfield(rows, args)
 
 
-def _fields(words: Args) -> list[tuple[bytes, bool, int, int, int, bytes]]:
+def _parse_subcommands(words: Args) -> list[tuple[bytes, bool, int, int, int, bytes]]:
     """Parse subcommands into `(operation, signed, width, offset, operand, overflow mode)`."""
     steps, at, overflow = [], 0, b"WRAP"
     while at < len(words):
@@ -171,9 +171,9 @@ def _fields(words: Args) -> list[tuple[bytes, bool, int, int, int, bytes]]:
         count = {b"GET": 3, b"SET": 4, b"INCRBY": 4}.get(word, 0)
         if not count or at + count > len(words):
             raise ErrorReply(SYNTAX)
-        signed, width = _type(words[at + 1])
-        offset = offset_of(words[at + 2], width, may_count=True)
-        number = integer(words[at + 3]) if count == 4 else 0
+        signed, width = _parse_field_type(words[at + 1])
+        offset = parse_offset(words[at + 2], width, may_count=True)
+        number = parse_integer(words[at + 3]) if count == 4 else 0
         steps.append((word, signed, width, offset, number, overflow))
         at += count
     if len(steps) > FIELDS_MAX:
@@ -181,7 +181,7 @@ def _fields(words: Args) -> list[tuple[bytes, bool, int, int, int, bytes]]:
     return steps
 
 
-def _type(text: bytes) -> tuple[bool, int]:
+def _parse_field_type(text: bytes) -> tuple[bool, int]:
     sign, digits = text[:1], text[1:]
     width = int(digits) if digits.isdigit() and len(digits) < 3 else 0
     if sign not in (b"i", b"u") or not 1 <= width <= (64 if sign == b"i" else 63):
@@ -189,7 +189,7 @@ def _type(text: bytes) -> tuple[bool, int]:
     return sign == b"i", width
 
 
-def _step(
+def _apply_subcommand(
     bits: "_Bits", word: bytes, signed: bool, width: int, offset: int, number: int, overflow: bytes
 ) -> int | None:
     old = bits.get(offset, width)

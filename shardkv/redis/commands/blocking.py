@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from shardkv.redis.commands import lists, sorted_sets, streams
-from shardkv.redis.commands.arguments import Args, number, number_of_keys
+from shardkv.redis.commands.arguments import Args, parse_float, split_numkeys
 from shardkv.redis.data.lists import List
 from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, NullArray, Reply
 from shardkv.redis.data.rows import BlockingAttempt, Rows
@@ -31,21 +31,21 @@ class WouldBlock(Exception):
         keys: The keys whose changes should trigger another attempt.
         seconds: The timeout, or None to wait indefinitely.
         empty: The reply on timeout, and in transactions and scripts, which never block.
-        again: The command's arguments for later attempts.
+        retry_args: The command's arguments for later attempts.
     """
 
-    def __init__(self, keys: Args, seconds: float | None, empty: Reply, again: Args) -> None:
+    def __init__(self, keys: Args, seconds: float | None, empty: Reply, retry_args: Args) -> None:
         super().__init__()
-        self.keys, self.seconds, self.empty, self.again = keys, seconds, empty, again
+        self.keys, self.seconds, self.empty, self.retry_args = keys, seconds, empty, retry_args
 
 
-def may_wait(name: str, args: Args) -> bool:
+def can_block(name: str, args: Args) -> bool:
     """Return whether this command can block."""
     kind = KINDS.get(name)
     return kind is not None and (kind is not Stream or b"BLOCK" in map(bytes.upper, args))
 
 
-def keys_of(name: str, args: Args) -> Args:
+def stream_keys(name: str, args: Args) -> Args:
     """Return the keys of `XREAD` or `XREADGROUP`, whose positions vary. Empty for the rest."""
     return streams.parse_read_options(args, name.upper()).keys if KINDS.get(name) is Stream else ()
 
@@ -68,8 +68,8 @@ def undo_command(name: str, args: Args, reply: Reply) -> list[bytes]:
     return [b"lpush" if name == "blpop" else b"rpush", key, *taken]
 
 
-def _seconds(text: bytes) -> float | None:
-    seconds = number(text, "ERR timeout is not a float or out of range")
+def _parse_timeout(text: bytes) -> float | None:
+    seconds = parse_float(text, "ERR timeout is not a float or out of range")
     if seconds < 0:
         raise ErrorReply("ERR timeout is negative")
     if seconds > 1e15 or math.isinf(seconds):
@@ -77,63 +77,63 @@ def _seconds(text: bytes) -> float | None:
     return seconds or None
 
 
-def _usable(rows: Rows, keys: Args, kind: type[Value]) -> Args:
+def _keys_to_try(rows: Rows, keys: Args, kind: type[Value]) -> Args:
     """Return the keys to try.
 
     Only the first attempt fails on a key of the wrong type. A client that is already blocked skips
     such a key and keeps waiting.
     """
-    rows.expect(keys)
-    if rows.look is not BlockingAttempt.AGAIN:
+    rows.prefetch(keys)
+    if rows.look is not BlockingAttempt.RETRY:
         return keys
-    return [key for key in keys if rows.holds(key, kind)]
+    return [key for key in keys if rows.has_type(key, kind)]
 
 
-def _first(
-    rows: Rows, args: Args, kind: type[Value], take: Callable[[bytes], list[Reply] | None]
+def _pop_first(
+    rows: Rows, args: Args, kind: type[Value], pop: Callable[[bytes], list[Reply] | None]
 ) -> Reply:
     """Pop from the first non-empty key, or raise `WouldBlock`."""
     *keys, text = args
-    seconds = _seconds(text)
-    for key in _usable(rows, keys, kind):
-        if found := take(key):
+    seconds = _parse_timeout(text)
+    for key in _keys_to_try(rows, keys, kind):
+        if found := pop(key):
             return [key, *found]
     raise WouldBlock(keys, seconds, NULL_ARRAY, args)
 
 
 def blpop(rows: Rows, args: Args) -> Reply:
-    return _first(rows, args, List, lambda key: lists.pop_items(rows, key, is_first=True))
+    return _pop_first(rows, args, List, lambda key: lists.pop_items(rows, key, is_first=True))
 
 
 def brpop(rows: Rows, args: Args) -> Reply:
-    return _first(rows, args, List, lambda key: lists.pop_items(rows, key, is_first=False))
+    return _pop_first(rows, args, List, lambda key: lists.pop_items(rows, key, is_first=False))
 
 
 def bzpopmin(rows: Rows, args: Args) -> Reply:
-    return _first(rows, args, SortedSet, lambda key: _member(rows, key, is_lowest=True))
+    return _pop_first(rows, args, SortedSet, lambda key: _pop_member(rows, key, is_lowest=True))
 
 
 def bzpopmax(rows: Rows, args: Args) -> Reply:
-    return _first(rows, args, SortedSet, lambda key: _member(rows, key, is_lowest=False))
+    return _pop_first(rows, args, SortedSet, lambda key: _pop_member(rows, key, is_lowest=False))
 
 
-def _member(rows: Rows, key: bytes, is_lowest: bool) -> list[Reply] | None:
+def _pop_member(rows: Rows, key: bytes, is_lowest: bool) -> list[Reply] | None:
     found = sorted_sets.pop_members(rows, key, is_lowest)
     return None if found is None else [*found[0]]
 
 
 def blmove(rows: Rows, args: Args) -> Reply:
-    return _moved(rows, args, lists.lmove)
+    return _move_or_block(rows, args, lists.lmove)
 
 
 def brpoplpush(rows: Rows, args: Args) -> Reply:
-    return _moved(rows, args, lists.rpoplpush)
+    return _move_or_block(rows, args, lists.rpoplpush)
 
 
-def _moved(rows: Rows, args: Args, move: Callable[[Rows, Args], Reply]) -> Reply:
+def _move_or_block(rows: Rows, args: Args, move: Callable[[Rows, Args], Reply]) -> Reply:
     *words, text = args
-    seconds = _seconds(text)
-    found = move(rows, words) if _usable(rows, words[:1], List) else None
+    seconds = _parse_timeout(text)
+    found = move(rows, words) if _keys_to_try(rows, words[:1], List) else None
     if found is None:
         raise WouldBlock(
             words[:1], seconds, None if rows.look is BlockingAttempt.ONLY else NULL_ARRAY, args
@@ -142,20 +142,20 @@ def _moved(rows: Rows, args: Args, move: Callable[[Rows, Args], Reply]) -> Reply
 
 
 def blmpop(rows: Rows, args: Args) -> Reply:
-    return _several(rows, args, List, lists.lmpop)
+    return _mpop_or_block(rows, args, List, lists.lmpop)
 
 
 def bzmpop(rows: Rows, args: Args) -> Reply:
-    return _several(rows, args, SortedSet, sorted_sets.zmpop)
+    return _mpop_or_block(rows, args, SortedSet, sorted_sets.zmpop)
 
 
-def _several(
+def _mpop_or_block(
     rows: Rows, args: Args, kind: type[Value], pop: Callable[[Rows, Args], Reply]
 ) -> Reply:
     text, *words = args
-    keys, options = number_of_keys(words)
-    seconds = _seconds(text)
-    usable = _usable(rows, keys, kind)
+    keys, options = split_numkeys(words)
+    seconds = _parse_timeout(text)
+    usable = _keys_to_try(rows, keys, kind)
     found = pop(rows, [b"%d" % len(usable), *usable, *options]) if usable else NULL_ARRAY
     if isinstance(found, NullArray):
         raise WouldBlock(keys, seconds, found, args)
@@ -164,7 +164,7 @@ def _several(
 
 def xread(rows: Rows, args: Args) -> Reply:
     wanted = streams.parse_read_options(args, "XREAD")
-    usable = _usable(rows, wanted.keys, Stream)
+    usable = _keys_to_try(rows, wanted.keys, Stream)
     arguments = args
     if len(usable) < len(wanted.keys):
         ids = [id for key, id in zip(wanted.keys, wanted.ids, strict=True) if key in usable]
@@ -179,7 +179,7 @@ def xread(rows: Rows, args: Args) -> Reply:
 
 def xreadgroup(rows: Rows, args: Args) -> Reply:
     wanted = streams.parse_read_options(args, "XREADGROUP")
-    if len(_usable(rows, wanted.keys, Stream)) < len(wanted.keys):
+    if len(_keys_to_try(rows, wanted.keys, Stream)) < len(wanted.keys):
         raise ErrorReply("UNBLOCKED the stream key no longer exists")
     found = streams.xreadgroup(rows, args)
     if wanted.block is None or not isinstance(found, NullArray):

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from shardkv.redis.commands.arguments import SYNTAX, Args, integer, number
+from shardkv.redis.commands.arguments import SYNTAX, Args, parse_float, parse_integer
 from shardkv.redis.commands.sorted_sets import scores_of, split_options, zadd
 from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, Reply
@@ -37,13 +37,13 @@ def encode_score(place: Coordinates, latitude_max: float = LATITUDE_MAX) -> int:
     """Interleave the bits of both coordinates, most significant first."""
     x = int((place.longitude + LONGITUDE_MAX) / (2 * LONGITUDE_MAX) * (1 << BITS))
     y = int((place.latitude + latitude_max) / (2 * latitude_max) * (1 << BITS))
-    return _spread(x) << 1 | _spread(y)
+    return _spread_bits(x) << 1 | _spread_bits(y)
 
 
 def decode_score(score: float) -> Coordinates:
     """Return the center of the cell that a score identifies."""
     bits = int(score) if 0 <= score < 1 << (2 * BITS) else 0
-    x, y = _gathered(bits >> 1), _gathered(bits)
+    x, y = _gather_bits(bits >> 1), _gather_bits(bits)
     return Coordinates(
         (x + 0.5) / (1 << BITS) * 2 * LONGITUDE_MAX - LONGITUDE_MAX,
         (y + 0.5) / (1 << BITS) * 2 * LATITUDE_MAX - LATITUDE_MAX,
@@ -59,15 +59,15 @@ _STEPS: Final = (
 )
 
 
-def _spread(bits: int) -> int:
+def _spread_bits(bits: int) -> int:
     """Insert a zero before each bit."""
     for shift, mask in _STEPS:
         bits = (bits | bits << shift) & mask
     return bits
 
 
-def _gathered(bits: int) -> int:
-    """Extract every other bit; the inverse of `_spread`."""
+def _gather_bits(bits: int) -> int:
+    """Extract every other bit; the inverse of `_spread_bits`."""
     bits &= _STEPS[-1][1]
     for shift, mask in ((1, _STEPS[3][1]), (2, _STEPS[2][1]), (4, _STEPS[1][1]), (8, _STEPS[0][1])):
         bits = (bits | bits >> shift) & mask
@@ -90,7 +90,9 @@ NEAR: Final = ((0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1
 """Offsets of a cell and its neighbors, in the order in which Redis searches them."""
 
 
-def fields(middle: Coordinates, width: float, height: float, reach: float) -> list[tuple[int, int]]:
+def score_ranges(
+    middle: Coordinates, width: float, height: float, reach: float
+) -> list[tuple[int, int]]:
     """Return the score ranges that contain every location in an area.
 
     The map is divided into cells that are large enough for the center cell and its neighbors to
@@ -104,7 +106,7 @@ def fields(middle: Coordinates, width: float, height: float, reach: float) -> li
     up = math.degrees(height / EARTH_METERS)
     narrowest = math.cos(math.radians(min(abs(middle.latitude) + up, 90)))
     across = math.degrees(width / EARTH_METERS / max(narrowest, 1e-9))
-    bits = _bits(reach, abs(middle.latitude))
+    bits = _grid_bits(reach, abs(middle.latitude))
     while True:
         x = _Axis(middle.longitude, across, LONGITUDE_MAX, bits)
         y = _Axis(middle.latitude, up, LATITUDE_MAX, bits)
@@ -114,12 +116,12 @@ def fields(middle: Coordinates, width: float, height: float, reach: float) -> li
     found: dict[tuple[int, int], None] = {}
     for right, above in NEAR:
         if x.reaches(right) and y.reaches(above):
-            field = _spread(x.field(right)) << 1 | _spread(y.field(above))
+            field = _spread_bits(x.cell(right)) << 1 | _spread_bits(y.cell(above))
             found[field << 2 * (BITS - bits), field + 1 << 2 * (BITS - bits)] = None
     return [*found]
 
 
-def _bits(reach: float, latitude: float) -> int:
+def _grid_bits(reach: float, latitude: float) -> int:
     """Return the grid resolution in bits. It is coarser near the poles, where cells narrow."""
     reach = min(max(reach, 0.01), MAP_METERS)
     bits = math.ceil(math.log2(MAP_METERS / reach)) - 1 - (latitude > 66) - (latitude > 80)
@@ -147,15 +149,15 @@ class _Axis:
         """Return whether the area extends into the cell at offset `step` (-1, 0 or 1)."""
         return not step or self._bits == 1 or (self._above if step > 0 else self._below) >= 0
 
-    def field(self, step: int) -> int:
+    def cell(self, step: int) -> int:
         return (self._here + step) % (1 << self._bits)
 
 
 # Members
 
 
-def _place(longitude: bytes, latitude: bytes) -> Coordinates:
-    place = Coordinates(number(longitude), number(latitude))
+def _parse_coordinates(longitude: bytes, latitude: bytes) -> Coordinates:
+    place = Coordinates(parse_float(longitude), parse_float(latitude))
     if abs(place.longitude) > LONGITUDE_MAX or abs(place.latitude) > LATITUDE_MAX:
         raise ErrorReply(
             f"ERR invalid longitude,latitude pair {place.longitude:.6f},{place.latitude:.6f}"
@@ -163,7 +165,7 @@ def _place(longitude: bytes, latitude: bytes) -> Coordinates:
     return place
 
 
-def _unit(text: bytes) -> float:
+def _parse_unit(text: bytes) -> float:
     if text.upper() not in UNITS:
         raise ErrorReply("ERR unsupported unit provided. please use M, KM, FT, MI")
     return UNITS[text.upper()]
@@ -176,7 +178,7 @@ def geoadd(rows: Rows, args: Args) -> Reply:
         raise ErrorReply(SYNTAX)
     given: list[bytes] = []
     for at in range(0, len(words), 3):
-        given += [b"%d" % encode_score(_place(words[at], words[at + 1])), words[at + 2]]
+        given += [b"%d" % encode_score(_parse_coordinates(words[at], words[at + 1])), words[at + 2]]
     return zadd(rows, (key, *options, *given))
 
 
@@ -190,10 +192,10 @@ def geopos(rows: Rows, args: Args) -> Reply:
 
 def geohash(rows: Rows, args: Args) -> Reply:
     scores = scores_of(rows, args[0]).find(args[1:])
-    return [_hash(scores[member]) if member in scores else None for member in args[1:]]
+    return [_geohash_text(scores[member]) if member in scores else None for member in args[1:]]
 
 
-def _hash(score: float) -> bytes:
+def _geohash_text(score: float) -> bytes:
     """Return the standard geohash string, whose latitude range extends to the poles."""
     bits = encode_score(decode_score(score), 90.0)
     places = [(bits >> (2 * BITS - 5 * at)) & 31 for at in range(1, 11)]
@@ -204,7 +206,7 @@ def geodist(rows: Rows, args: Args) -> Reply:
     key, one, other, *words = args
     if len(words) > 1:
         raise ErrorReply(SYNTAX)
-    unit = _unit(words[0]) if words else 1.0
+    unit = _parse_unit(words[0]) if words else 1.0
     scores = scores_of(rows, key)
     if one not in scores or other not in scores:
         return None
@@ -239,7 +241,7 @@ class GeoSearchOptions:
     target: bytes | None = None
     stores_distance: bool = False
 
-    def meters(self, place: Coordinates) -> float | None:
+    def distance_to(self, place: Coordinates) -> float | None:
         """Return a location's distance from the center, or None if it is outside the area."""
         assert self.middle is not None, "the caller has checked that the search has a center"
         meters = distance(self.middle, place)
@@ -251,16 +253,17 @@ class GeoSearchOptions:
         across = distance(place, Coordinates(self.middle.longitude, place.latitude))
         return meters if across <= width / 2 else None
 
-    def of(self, value: SortedSet) -> list[GeoMatch]:
+    def search(self, value: SortedSet) -> list[GeoMatch]:
         assert self.middle is not None, "the caller has checked that the search has a center"
         width, height = self.sides or (2 * (self.radius or 0.0),) * 2
         reach = math.hypot(width, height) / 2 if self.sides else width / 2
         found: list[GeoMatch] = []
-        for low, high in fields(self.middle, width / 2, height / 2, reach):
-            for member, score in value.slice(value.before(low, False), value.before(high, False)):
+        for low, high in score_ranges(self.middle, width / 2, height / 2, reach):
+            start, stop = value.count_below(low, False), value.count_below(high, False)
+            for member, score in value.slice(start, stop):
                 if self.takes_any and len(found) == self.count:
                     break
-                meters = self.meters(decode_score(score))
+                meters = self.distance_to(decode_score(score))
                 if meters is not None:
                     found.append(GeoMatch(meters, member, score))
         if self.order or (self.count and not self.takes_any):
@@ -270,9 +273,9 @@ class GeoSearchOptions:
     def as_reply(self, found: Sequence[GeoMatch]) -> Reply:
         if not self.tells:
             return [each.member for each in found]
-        return [self._about(each) for each in found]
+        return [self._describe_match(each) for each in found]
 
-    def _about(self, found: GeoMatch) -> list[Reply]:
+    def _describe_match(self, found: GeoMatch) -> list[Reply]:
         described: list[Reply] = [found.member]
         if b"WITHDIST" in self.tells:
             described.append(b"%.4f" % (found.meters / self.unit))
@@ -283,8 +286,8 @@ class GeoSearchOptions:
         return described
 
 
-def _size(text: bytes, name: str) -> float:
-    size = number(text, f"ERR need numeric {name}")
+def _parse_size(text: bytes, name: str) -> float:
+    size = parse_float(text, f"ERR need numeric {name}")
     if size < 0:
         raise ErrorReply(
             f"ERR {name if name == 'radius' else 'height or width'} cannot be negative"
@@ -292,13 +295,13 @@ def _size(text: bytes, name: str) -> float:
     return size
 
 
-def _member(scores: Members[float], member: bytes) -> Coordinates:
+def _member_position(scores: Members[float], member: bytes) -> Coordinates:
     if member not in scores:
         raise ErrorReply("ERR could not decode requested zset member")
     return decode_score(scores[member])
 
 
-def _options(
+def _parse_options(
     search: GeoSearchOptions, words: Sequence[bytes], scores: Members[float]
 ) -> GeoSearchOptions:
     """Apply the options in `words` to a search. Some commands support only a subset."""
@@ -314,7 +317,7 @@ def _options(
             search = replace(search, takes_any=True)
         elif word == b"COUNT" and more:
             at += 1
-            count = integer(words[at])
+            count = parse_integer(words[at])
             if count <= 0:
                 raise ErrorReply("ERR COUNT must be > 0")
             search = replace(search, count=count)
@@ -326,18 +329,19 @@ def _options(
         elif is_new and word == b"FROMMEMBER" and more and search.middle is None:
             at += 1
             # An empty set has no matches, so any center will do.
-            middle = _member(scores, words[at]) if scores else Coordinates(0.0, 0.0)
+            middle = _member_position(scores, words[at]) if scores else Coordinates(0.0, 0.0)
             search = replace(search, middle=middle)
         elif is_new and word == b"FROMLONLAT" and more >= 2 and search.middle is None:
-            search = replace(search, middle=_place(words[at + 1], words[at + 2]))
+            search = replace(search, middle=_parse_coordinates(words[at + 1], words[at + 2]))
             at += 2
         elif is_new and word == b"BYRADIUS" and more >= 2 and not _has_shape(search):
-            radius, unit = _size(words[at + 1], "radius"), _unit(words[at + 2])
+            radius, unit = _parse_size(words[at + 1], "radius"), _parse_unit(words[at + 2])
             search = replace(search, radius=radius * unit, unit=unit)
             at += 2
         elif is_new and word == b"BYBOX" and more >= 3 and not _has_shape(search):
-            width, height = _size(words[at + 1], "width"), _size(words[at + 2], "height")
-            unit = _unit(words[at + 3])
+            width = _parse_size(words[at + 1], "width")
+            height = _parse_size(words[at + 2], "height")
+            unit = _parse_unit(words[at + 3])
             search = replace(search, sides=(width * unit, height * unit), unit=unit)
             at += 3
         else:
@@ -350,23 +354,23 @@ def _has_shape(search: GeoSearchOptions) -> bool:
     return search.radius is not None or search.sides is not None
 
 
-def _answer(rows: Rows, search: GeoSearchOptions, key: bytes, command: str) -> Reply:
+def _run_search(rows: Rows, search: GeoSearchOptions, key: bytes, command: str) -> Reply:
     if search.takes_any and not search.count:
         raise ErrorReply("ERR the ANY argument requires COUNT argument")
-    value = rows.of(key, SortedSet) or SortedSet()
+    value = rows.get_as(key, SortedSet) or SortedSet()
     if search.target is None:
-        return search.as_reply(search.of(value))
+        return search.as_reply(search.search(value))
     if search.tells:
         raise ErrorReply(
             f"ERR {command} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
         )
-    found = search.of(value)
+    found = search.search(value)
     rows.delete(search.target)
     if found:
         stored = SortedSet()
         scores = [m.meters / search.unit if search.stores_distance else m.score for m in found]
         pairs = zip(scores, [each.member for each in found], strict=True)
-        stored.do("ZADD", *[each for pair in pairs for each in pair])
+        stored.apply("ZADD", *[each for pair in pairs for each in pair])
         rows.put(search.target, stored)
     return len(found)
 
@@ -376,28 +380,28 @@ def geosearch(rows: Rows, args: Args) -> Reply:
 
 
 def geosearchstore(rows: Rows, args: Args) -> Reply:
-    rows.expect(args[:2])
+    rows.prefetch(args[:2])
     return _search(rows, args[1], args[2:], args[0], "GEOSEARCHSTORE")
 
 
 def _search(rows: Rows, key: bytes, words: Args, target: bytes | None, command: str) -> Reply:
     scores = scores_of(rows, key)
-    search = _options(GeoSearchOptions(target=target), words, scores)
+    search = _parse_options(GeoSearchOptions(target=target), words, scores)
     name = command.lower()
     if search.middle is None:
         raise ErrorReply(f"ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
     if not _has_shape(search):
         raise ErrorReply(f"ERR exactly one of BYRADIUS and BYBOX can be specified for {name}")
-    return _answer(rows, search, key, command)
+    return _run_search(rows, search, key, command)
 
 
 def georadius(rows: Rows, args: Args) -> Reply:
     key, longitude, latitude, radius, unit, *words = args
-    return _around(rows, key, _place(longitude, latitude), radius, unit, words)
+    return _search_radius(rows, key, _parse_coordinates(longitude, latitude), radius, unit, words)
 
 
 def georadius_ro(rows: Rows, args: Args) -> Reply:
-    _only_read(args[5:])
+    _reject_store_options(args[5:])
     return georadius(rows, args)
 
 
@@ -405,24 +409,25 @@ def georadiusbymember(rows: Rows, args: Args) -> Reply:
     key, member, radius, unit, *words = args
     scores = scores_of(rows, key)
     if not scores:  # An empty set has no matches, so any center will do.
-        return _around(rows, key, Coordinates(0.0, 0.0), b"0", b"m", words)
-    return _around(rows, key, _member(scores, member), radius, unit, words)
+        return _search_radius(rows, key, Coordinates(0.0, 0.0), b"0", b"m", words)
+    return _search_radius(rows, key, _member_position(scores, member), radius, unit, words)
 
 
 def georadiusbymember_ro(rows: Rows, args: Args) -> Reply:
-    _only_read(args[4:])
+    _reject_store_options(args[4:])
     return georadiusbymember(rows, args)
 
 
-def _only_read(words: Args) -> None:
+def _reject_store_options(words: Args) -> None:
     if {word.upper() for word in words} & {b"STORE", b"STOREDIST"}:
         raise ErrorReply(SYNTAX)
 
 
-def _around(
+def _search_radius(
     rows: Rows, key: bytes, middle: Coordinates, radius: bytes, unit: bytes, words: Sequence[bytes]
 ) -> Reply:
     scores = scores_of(rows, key)
-    size, meters = _size(radius, "radius"), _unit(unit)
+    size, meters = _parse_size(radius, "radius"), _parse_unit(unit)
     search = GeoSearchOptions(middle=middle, radius=size * meters, unit=meters)
-    return _answer(rows, _options(search, words, scores), key, "STORE option in GEORADIUS")
+    search = _parse_options(search, words, scores)
+    return _run_search(rows, search, key, "STORE option in GEORADIUS")

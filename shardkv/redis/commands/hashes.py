@@ -3,8 +3,8 @@
 from decimal import Decimal
 
 from shardkv.limits import INTEGER_MAX
-from shardkv.redis.commands.arguments import Args, integer, random_members, scan_members
-from shardkv.redis.commands.strings import add_decimals, decimal
+from shardkv.redis.commands.arguments import Args, parse_integer, random_members, scan_members
+from shardkv.redis.commands.strings import add_decimals, parse_decimal
 from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import OK, ErrorReply, Pairs, Reply
 from shardkv.redis.data.rows import Rows
@@ -12,17 +12,17 @@ from shardkv.redis.data.structures import Hash
 
 
 def _fields(rows: Rows, key: bytes) -> Members[bytes]:
-    return (rows.of(key, Hash) or Hash()).members
+    return (rows.get_as(key, Hash) or Hash()).members
 
 
 def hset(rows: Rows, args: Args) -> Reply:
     key, *words = args
     if len(words) % 2:
         raise ErrorReply("ERR wrong number of arguments for 'hset' command")
-    value = rows.of(key, Hash) or Hash()
+    value = rows.get_as(key, Hash) or Hash()
     before = len(value)
-    value.do("HSET", *words)
-    rows.keep(key, value)
+    value.apply("HSET", *words)
+    rows.save(key, value)
     return len(value) - before
 
 
@@ -62,7 +62,7 @@ def hvals(rows: Rows, args: Args) -> Reply:
 
 
 def hlen(rows: Rows, args: Args) -> Reply:
-    return len(rows.of(args[0], Hash) or ())
+    return len(rows.get_as(args[0], Hash) or ())
 
 
 def hexists(rows: Rows, args: Args) -> Reply:
@@ -75,19 +75,19 @@ def hstrlen(rows: Rows, args: Args) -> Reply:
 
 def hdel(rows: Rows, args: Args) -> Reply:
     key, *fields = args
-    value = rows.of(key, Hash)
+    value = rows.get_as(key, Hash)
     there = {} if value is None else value.members.find(fields)
     if value is not None and there:
-        value.do("HDEL", *there)
-        rows.keep(key, value)
+        value.apply("HDEL", *there)
+        rows.save(key, value)
     return len(there)
 
 
 def hincrby(rows: Rows, args: Args) -> Reply:
     key, field, text = args
-    more = integer(text)
+    more = parse_integer(text)
     old = hget(rows, (key, field))
-    total = (0 if old is None else integer(old, "ERR hash value is not an integer")) + more
+    total = (0 if old is None else parse_integer(old, "ERR hash value is not an integer")) + more
     if not -INTEGER_MAX - 1 <= total <= INTEGER_MAX:
         raise ErrorReply("ERR increment or decrement would overflow")
     hset(rows, (key, field, b"%d" % total))
@@ -96,12 +96,12 @@ def hincrby(rows: Rows, args: Args) -> Reply:
 
 def hincrbyfloat(rows: Rows, args: Args) -> Reply:
     key, field, text = args
-    more = decimal(text)
+    more = parse_decimal(text)
     if not more.is_finite():
         raise ErrorReply("ERR value is NaN or Infinity")
     old = hget(rows, (key, field))
     total = add_decimals(
-        Decimal(0) if old is None else decimal(old, "ERR hash value is not a float"), more
+        Decimal(0) if old is None else parse_decimal(old, "ERR hash value is not a float"), more
     )
     hset(rows, (key, field, total))
     return total
@@ -110,7 +110,7 @@ def hincrbyfloat(rows: Rows, args: Args) -> Reply:
 def hrandfield(rows: Rows, args: Args) -> Reply:
     words = args[1:]
     with_values = len(words) == 2 and words[1].upper() == b"WITHVALUES"
-    count = integer(words[0]) if words else None
+    count = parse_integer(words[0]) if words else None
     if len(words) > 1 and not with_values:
         raise ErrorReply("ERR syntax error")
     picked = random_members(rows.rng, _fields(rows, args[0]), count)

@@ -28,49 +28,50 @@ SEED: Final = 0xADC83B19
 MULTIPLIER: Final = 0xC6A4A7935BD1E995
 MASK: Final = 2**64 - 1
 
-NOT_ONE: Final = "WRONGTYPE Key is not a valid HyperLogLog string value."
+NOT_A_HYPERLOGLOG: Final = "WRONGTYPE Key is not a valid HyperLogLog string value."
 CORRUPT: Final = "INVALIDOBJ Corrupted HLL object detected"
 
 
 def pfadd(rows: Rows, args: Args) -> Reply:
     key, *elements = args
     check_steps(sum(map(len, elements)) // 2)
-    old = _value(rows, key)
-    registers = bytearray(REGISTERS) if old is None else _decoded(old)
+    old = _read_hyperloglog(rows, key)
+    registers = bytearray(REGISTERS) if old is None else _decode_registers(old)
     changed = old is None
     for element in elements:
-        place, rank = _place(element)
+        place, rank = _register_and_rank(element)
         if rank > registers[place]:
             registers[place] = rank
             changed = True
     if changed:
-        rows.put(key, _encoded(registers, old is not None and _is_dense(old)), KEEP)
+        rows.put(key, _encode_registers(registers, old is not None and _is_dense(old)), KEEP)
     return int(changed)
 
 
 def pfcount(rows: Rows, args: Args) -> Reply:
-    return _count(_united(rows, args)[0])
+    return _estimate_count(_merge_registers(rows, args)[0])
 
 
 def pfmerge(rows: Rows, args: Args) -> Reply:
-    registers, is_dense = _united(rows, args)
-    rows.put(args[0], _encoded(registers, is_dense), KEEP)
+    registers, is_dense = _merge_registers(rows, args)
+    rows.put(args[0], _encode_registers(registers, is_dense), KEEP)
     return OK
 
 
-def _united(rows: Rows, keys: Sequence[bytes]) -> tuple[bytearray, bool]:
+def _merge_registers(rows: Rows, keys: Sequence[bytes]) -> tuple[bytearray, bool]:
     """Return the maximum of each register across the keys, and whether any value is dense."""
-    rows.expect(keys)
-    values = [value for key in dict.fromkeys(keys) if (value := _value(rows, key)) is not None]
+    rows.prefetch(keys)
+    found = [_read_hyperloglog(rows, key) for key in dict.fromkeys(keys)]
+    values = [value for value in found if value is not None]
     if not values:
         return bytearray(REGISTERS), False
     check_steps(len(values) * REGISTERS // 4)
-    all_of_them = [_decoded(value) for value in values]
+    all_of_them = [_decode_registers(value) for value in values]
     registers = all_of_them[0] if len(values) == 1 else bytearray(map(max, *all_of_them))
     return registers, any(map(_is_dense, values))
 
 
-def _value(rows: Rows, key: bytes) -> bytes | None:
+def _read_hyperloglog(rows: Rows, key: bytes) -> bytes | None:
     kept = rows.get(key)
     if kept is None:
         return None
@@ -83,7 +84,7 @@ def _value(rows: Rows, key: bytes) -> bytes | None:
         or value[4] > 1
         or (_is_dense(value) and len(value) != DENSE_BYTES)
     ):
-        raise ErrorReply(NOT_ONE)
+        raise ErrorReply(NOT_A_HYPERLOGLOG)
     return value
 
 
@@ -91,7 +92,7 @@ def _is_dense(value: bytes) -> bool:
     return value[4] == 0
 
 
-def _decoded(value: bytes) -> bytearray:
+def _decode_registers(value: bytes) -> bytearray:
     """Decode a value into one byte per register."""
     body = value[HEAD_BYTES:]
     registers = bytearray()
@@ -118,9 +119,9 @@ def _decoded(value: bytes) -> bytearray:
     return registers
 
 
-def _encoded(registers: bytearray, is_dense: bool) -> bytes:
+def _encode_registers(registers: bytearray, is_dense: bool) -> bytes:
     if not is_dense and max(registers) <= SPARSE_REGISTER_MAX:
-        runs = _runs(registers)
+        runs = _encode_sparse(registers)
         if HEAD_BYTES + len(runs) <= SPARSE_BYTES_MAX:
             return b"HYLL\1\0\0\0" + NOT_COUNTED + runs
     packed = bytearray()
@@ -130,7 +131,7 @@ def _encoded(registers: bytearray, is_dense: bool) -> bytes:
     return b"HYLL\0\0\0\0" + NOT_COUNTED + packed
 
 
-def _runs(registers: Iterable[int]) -> bytes:
+def _encode_sparse(registers: Iterable[int]) -> bytes:
     found = bytearray()
     for register, run in groupby(registers):
         left = len(list(run))
@@ -147,14 +148,14 @@ def _runs(registers: Iterable[int]) -> bytes:
     return bytes(found)
 
 
-def _place(element: bytes) -> tuple[int, int]:
+def _register_and_rank(element: bytes) -> tuple[int, int]:
     """Return an element's register index, and 1 plus the trailing zeros of the remaining hash."""
-    hashed = _hash(element)
+    hashed = _murmur_hash(element)
     rest = hashed >> 14 | 1 << RANK_BITS
     return hashed & (REGISTERS - 1), (rest & -rest).bit_length()
 
 
-def _hash(text: bytes) -> int:
+def _murmur_hash(text: bytes) -> int:
     """Return the MurmurHash64A hash of `text`."""
     value = SEED ^ (len(text) * MULTIPLIER & MASK)
     whole = len(text) & ~7
@@ -168,7 +169,7 @@ def _hash(text: bytes) -> int:
     return value ^ value >> 47
 
 
-def _count(registers: bytearray) -> int:
+def _estimate_count(registers: bytearray) -> int:
     """Estimate the number of distinct elements.
 
     This is algorithm 6 of O. Ertl, "New cardinality estimation algorithms for HyperLogLog

@@ -22,19 +22,19 @@ def all_keys(call: Call) -> list[bytes]:
     """Return the keys that a command reads or writes, in the order that Redis reports them."""
     name, args = call.name, call.args
     if name in ("zdiffstore", "zinterstore", "zunionstore"):
-        return [args[0], *Call("zunion", args[1:]).named()]
+        return [args[0], *Call("zunion", args[1:]).declared_keys()]
     if name in ("xread", "xreadgroup"):
-        at = _find(args, 0, (b"STREAMS",))
+        at = _position_after(args, 0, (b"STREAMS",))
         return [*args[at : at + (len(args) - at) // 2]]
     if name in _OPTIONS_AT:
         at, target = _OPTIONS_AT[name], []
-        while (at := _find(args, at, (b"STORE", b"STOREDIST"))) < len(args):
+        while (at := _position_after(args, at, (b"STORE", b"STOREDIST"))) < len(args):
             target, at = [args[at]], at + 1  # The last destination is the one that is used.
         return [args[0], *target]
-    return [*call.named()]
+    return [*call.declared_keys()]
 
 
-def _find(args: Sequence[bytes], at: int, options: Sequence[bytes]) -> int:
+def _position_after(args: Sequence[bytes], at: int, options: Sequence[bytes]) -> int:
     """Return the position after the next of these options, or the end if there is none."""
     while at < len(args):
         word = args[at].upper()

@@ -1,7 +1,7 @@
 """Generic commands for keys of any type, including expiration."""
 
 from shardkv.limits import MIB
-from shardkv.redis.commands.strings import SYNTAX, Args, expiry_time, integer
+from shardkv.redis.commands.strings import SYNTAX, Args, expiry_time, parse_integer
 from shardkv.redis.data.replies import OK, ErrorReply, Reply, SimpleString
 from shardkv.redis.data.rows import DATABASES, CachedRow, Rows
 from shardkv.redis.data.structures import Hash, Set, SortedSet, Value
@@ -14,7 +14,7 @@ SAME = "ERR source and destination objects are the same"
 
 
 def delete(rows: Rows, args: Args) -> Reply:
-    rows.expect(args)  # Load all keys together, or a script would rerun once per key.
+    rows.prefetch(args)  # Load all keys together, or a script would rerun once per key.
     return sum([rows.delete(key) for key in dict.fromkeys(args)])
 
 
@@ -46,11 +46,11 @@ def _rename(rows: Rows, args: Args) -> None:
         # Wire format: Redis clients match this text.
         raise ErrorReply("ERR no such key")
     if args[0] != args[1]:
-        rows.put(args[1], moved(kept.value), kept.ends)
+        rows.put(args[1], value_for_move(kept.value), kept.ends)
         rows.delete(args[0])
 
 
-def moved(value: bytes | Value) -> bytes | Value:
+def value_for_move(value: bytes | Value) -> bytes | Value:
     """Return the value to store at the new key of a rename or move.
 
     Permissions on a segment are those on the name embedded in its key, so a renamed collection gets
@@ -71,7 +71,7 @@ def copy(rows: Rows, args: Args) -> Reply:
             replaces = True
         elif word == b"DB" and at + 1 < len(words):
             at += 1
-            db = database(words[at])
+            db = parse_database(words[at])
         else:
             raise ErrorReply(SYNTAX)
         at += 1
@@ -86,24 +86,24 @@ def copy(rows: Rows, args: Args) -> Reply:
 
 
 def move(rows: Rows, args: Args) -> Reply:
-    db = database(args[1])
+    db = parse_database(args[1])
     if db == rows.db:
         raise ErrorReply(SAME)
     kept, there = rows.get(args[0]), rows.get(args[0], db)
     if kept is None or there is not None:
         return 0
-    rows.put(args[0], moved(kept.value), kept.ends, db)
+    rows.put(args[0], value_for_move(kept.value), kept.ends, db)
     rows.delete(args[0])
     return 1
 
 
-def database(text: bytes) -> int:
+def parse_database(text: bytes) -> int:
     """Parse a database index.
 
     Raises:
         ErrorReply: The index is invalid or out of range.
     """
-    number = integer(text)
+    number = parse_integer(text)
     if not 0 <= number < DATABASES:
         raise ErrorReply(BAD_DATABASE)
     return number
@@ -134,7 +134,7 @@ def _expire(rows: Rows, args: Args, unit: bytes, command: str) -> int:
         raise ErrorReply("ERR NX and XX, GT or LT options at the same time are not compatible")
     if {b"GT", b"LT"} <= options:
         raise ErrorReply("ERR GT and LT options at the same time are not compatible")
-    ends = expiry_time(unit, integer(text), rows.now, command)
+    ends = expiry_time(unit, parse_integer(text), rows.now, command)
     kept = rows.get(key)
     if kept is None or not _allows_expiry(options, kept, ends):
         return 0
@@ -227,11 +227,11 @@ def memory(rows: Rows, args: Args) -> Reply:
 def encoding_of(value: bytes | Value) -> bytes:
     """Return the encoding that Redis would use. Some applications' tests check it."""
     if not isinstance(value, bytes):
-        return _structure(value)
+        return _collection_encoding(value)
     return b"int" if _is_integer(value) else b"embstr" if len(value) <= 44 else b"raw"
 
 
-def _structure(value: Value) -> bytes:
+def _collection_encoding(value: Value) -> bytes:
     """Return the encoding of a collection, based on Redis's default size thresholds."""
     if isinstance(value, Set):
         is_small = len(value) <= 512 and all(map(_is_integer, value.members.all()))
@@ -249,7 +249,7 @@ def _structure(value: Value) -> bytes:
 
 def _is_integer(text: bytes) -> bool:
     try:
-        integer(text)
+        parse_integer(text)
     except ErrorReply:
         return False
     return True

@@ -3,7 +3,13 @@
 from collections.abc import Sequence
 from itertools import islice
 
-from shardkv.redis.commands.arguments import SYNTAX, Args, integer, number_of_keys, span
+from shardkv.redis.commands.arguments import (
+    SYNTAX,
+    Args,
+    parse_integer,
+    slice_bounds,
+    split_numkeys,
+)
 from shardkv.redis.data.lists import List
 from shardkv.redis.data.replies import NULL_ARRAY, OK, ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
@@ -21,20 +27,20 @@ def rpush(rows: Rows, args: Args) -> Reply:
 
 
 def lpushx(rows: Rows, args: Args) -> Reply:
-    return 0 if rows.of(args[0], List) is None else lpush(rows, args)
+    return 0 if rows.get_as(args[0], List) is None else lpush(rows, args)
 
 
 def rpushx(rows: Rows, args: Args) -> Reply:
-    return 0 if rows.of(args[0], List) is None else rpush(rows, args)
+    return 0 if rows.get_as(args[0], List) is None else rpush(rows, args)
 
 
 def _push(rows: Rows, key: bytes, items: Sequence[bytes], is_first: bool) -> int:
-    value = rows.of(key, List) or List()
+    value = rows.get_as(key, List) or List()
     if is_first:
         value.splice(0, 0, items[::-1])
     else:
         value.splice(len(value), 0, items)
-    rows.keep(key, value)
+    rows.save(key, value)
     return len(value)
 
 
@@ -51,7 +57,7 @@ def _pop(rows: Rows, args: Args, is_first: bool) -> Reply:
     if len(words) > 1:
         command = "lpop" if is_first else "rpop"
         raise ErrorReply(f"ERR wrong number of arguments for '{command}' command")
-    count = integer(words[0], POSITIVE) if words else 1
+    count = parse_integer(words[0], POSITIVE) if words else 1
     if count < 0:
         raise ErrorReply(POSITIVE)
     found = pop_items(rows, key, is_first, count)
@@ -62,30 +68,30 @@ def _pop(rows: Rows, args: Args, is_first: bool) -> Reply:
 
 def pop_items(rows: Rows, key: bytes, is_first: bool, count: int = 1) -> list[bytes] | None:
     """Pop up to `count` items from one end of a list. Return None if the list does not exist."""
-    value = rows.of(key, List)
+    value = rows.get_as(key, List)
     if value is None:
         return None
     count = min(count, len(value))
     at = 0 if is_first else len(value) - count
     found = value.read(at, at + count)
     value.splice(at, count)
-    rows.keep(key, value)
+    rows.save(key, value)
     return found if is_first else found[::-1]
 
 
 def llen(rows: Rows, args: Args) -> Reply:
-    return len(rows.of(args[0], List) or ())
+    return len(rows.get_as(args[0], List) or ())
 
 
 def lrange(rows: Rows, args: Args) -> Reply:
-    first, last = integer(args[1]), integer(args[2])
-    value = rows.of(args[0], List)
-    return [] if value is None else value.read(*span(first, last, len(value)))
+    first, last = parse_integer(args[1]), parse_integer(args[2])
+    value = rows.get_as(args[0], List)
+    return [] if value is None else value.read(*slice_bounds(first, last, len(value)))
 
 
 def lindex(rows: Rows, args: Args) -> Reply:
-    value = rows.of(args[0], List)
-    at = integer(args[1])
+    value = rows.get_as(args[0], List)
+    at = parse_integer(args[1])
     if value is None:
         return None
     at = at + len(value) if at < 0 else at
@@ -94,16 +100,16 @@ def lindex(rows: Rows, args: Args) -> Reply:
 
 def lset(rows: Rows, args: Args) -> Reply:
     key, text, item = args
-    value = rows.of(key, List)
+    value = rows.get_as(key, List)
     if value is None:
         # Wire format: Redis clients match this text.
         raise ErrorReply("ERR no such key")
-    at = integer(text)
+    at = parse_integer(text)
     at = at + len(value) if at < 0 else at
     if not 0 <= at < len(value):
         raise ErrorReply("ERR index out of range")
     value.splice(at, 1, [item])
-    rows.keep(key, value)
+    rows.save(key, value)
     return OK
 
 
@@ -111,24 +117,24 @@ def linsert(rows: Rows, args: Args) -> Reply:
     key, where, pivot, item = args
     if where.upper() not in (b"BEFORE", b"AFTER"):
         raise ErrorReply(SYNTAX)
-    value = rows.of(key, List)
+    value = rows.get_as(key, List)
     if value is None:
         return 0
-    at = next(value.places(pivot), None)
+    at = next(value.indexes_of(pivot), None)
     if at is None:
         return -1
     value.splice(at + (where.upper() == b"AFTER"), 0, [item])
-    rows.keep(key, value)
+    rows.save(key, value)
     return len(value)
 
 
 def lrem(rows: Rows, args: Args) -> Reply:
     key, text, item = args
-    count = integer(text)
-    value = rows.of(key, List)
+    count = parse_integer(text)
+    value = rows.get_as(key, List)
     if value is None:
         return 0
-    places = sorted(islice(value.places(item, count >= 0), min(abs(count), len(value)) or None))
+    places = sorted(islice(value.indexes_of(item, count >= 0), min(abs(count), len(value)) or None))
     stretches: list[list[int]] = []  # Rewrite only the ranges around the matches.
     for at in places:
         if stretches and at - stretches[-1][1] < NEAR:
@@ -138,21 +144,21 @@ def lrem(rows: Rows, args: Args) -> Reply:
     for start, stop in reversed(stretches):
         value.splice(start, stop - start, [one for one in value.read(start, stop) if one != item])
     if places:
-        rows.keep(key, value)
+        rows.save(key, value)
     return len(places)
 
 
 def ltrim(rows: Rows, args: Args) -> Reply:
-    first, last = integer(args[1]), integer(args[2])
-    value = rows.of(args[0], List)
+    first, last = parse_integer(args[1]), parse_integer(args[2])
+    value = rows.get_as(args[0], List)
     if value is not None:
-        start, stop = span(first, last, len(value))
+        start, stop = slice_bounds(first, last, len(value))
         if start >= stop:
             rows.delete(args[0])
         elif stop - start < len(value):
             value.splice(stop, len(value) - stop)
             value.splice(0, start)
-            rows.keep(args[0], value)
+            rows.save(args[0], value)
     return OK
 
 
@@ -163,26 +169,26 @@ def lpos(rows: Rows, args: Args) -> Reply:
         raise ErrorReply(SYNTAX)
     for word, text in zip(words[::2], words[1::2], strict=True):
         if word.upper() == b"RANK":
-            rank = integer(text)
+            rank = parse_integer(text)
             if rank == 0:
                 raise ErrorReply(
                     "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second"
                     " ... or use negative to start from the end of the list"
                 )
         elif word.upper() == b"COUNT":
-            count = integer(text)
+            count = parse_integer(text)
             if count < 0:
                 raise ErrorReply("ERR COUNT can't be negative")
         elif word.upper() == b"MAXLEN":
-            longest = integer(text)
+            longest = parse_integer(text)
             if longest < 0:
                 raise ErrorReply("ERR MAXLEN can't be negative")
         else:
             raise ErrorReply(SYNTAX)
-    value = rows.of(key, List)
+    value = rows.get_as(key, List)
     if value is None:
         return None if count is None else []
-    places = islice(value.places(item, rank > 0, longest), min(abs(rank) - 1, len(value)), None)
+    places = islice(value.indexes_of(item, rank > 0, longest), min(abs(rank) - 1, len(value)), None)
     if count is None:
         return next(places, None)
     return [*islice(places, min(count, len(value)) or None)]
@@ -203,7 +209,7 @@ def move_item(
     rows: Rows, source: bytes, target: bytes, from_first: bool, to_first: bool
 ) -> bytes | None:
     """Pop an item from one list and push it to another. Return None if there is no item."""
-    if (value := rows.of(source, List)) is None:
+    if (value := rows.get_as(source, List)) is None:
         return None
     at = 0 if from_first else len(value) - 1
     found = value.read(at, at + 1)
@@ -224,14 +230,14 @@ def lmpop(rows: Rows, args: Args) -> Reply:
 
 def parse_mpop_args(args: Args, ends: tuple[bytes, bytes]) -> tuple[Args, bool, int]:
     """Parse `LMPOP` or `ZMPOP` arguments into keys, whether to use `ends[0]`, and a count."""
-    keys, words = number_of_keys(args)
+    keys, words = split_numkeys(args)
     if not words or words[0].upper() not in ends:
         raise ErrorReply(SYNTAX)
     count = 1
     if len(words) > 1:
         if len(words) != 3 or words[1].upper() != b"COUNT":
             raise ErrorReply(SYNTAX)
-        count = integer(words[2], "ERR count should be greater than 0")
+        count = parse_integer(words[2], "ERR count should be greater than 0")
         if count <= 0:
             raise ErrorReply("ERR count should be greater than 0")
     return keys, words[0].upper() == ends[0], count

@@ -14,9 +14,9 @@ from lupa.lua51 import LuaError, LuaRuntime, lua_type
 from msgpack import UnpackException
 
 from shardkv.limits import KIB, MIB
-from shardkv.redis.commands.arguments import Args, integer
+from shardkv.redis.commands.arguments import Args, parse_integer
 from shardkv.redis.commands.blocking import WouldBlock
-from shardkv.redis.commands.keys import database
+from shardkv.redis.commands.keys import parse_database
 from shardkv.redis.commands.lua_arguments import Arguments, to_number, to_text
 from shardkv.redis.commands.lua_libraries import LIBRARIES, NULL, BooleanKey, Function
 from shardkv.redis.commands.sorting import sort_in_script
@@ -32,7 +32,7 @@ from shardkv.redis.data.replies import (
     SetReply,
     SimpleString,
     encode,
-    number,
+    format_float,
 )
 from shardkv.redis.data.rows import RowNotLoaded, Rows
 
@@ -213,20 +213,20 @@ end
 """
 
 
-Find: TypeAlias = Callable[[str, int], tuple[Callable[[Rows, Args], Reply], bool]]
+CommandLookup: TypeAlias = Callable[[str, int], tuple[Callable[[Rows, Args], Reply], bool]]
 """Maps a command's name and word count to its implementation and whether it writes.
 
 It raises `ErrorReply` if scripts cannot call the command.
 """
 
 
-def eval_script(rows: Rows, args: Args, find: Find, *, may_write: bool) -> Reply:
+def eval_script(rows: Rows, args: Args, find: CommandLookup, *, may_write: bool) -> Reply:
     """Run a script and return its reply.
 
     Args:
         args: The script's source, the number of keys, the keys and the script's arguments.
     """
-    return _fresh().run(rows, args, find, may_write)
+    return _new_interpreter().run(rows, args, find, may_write)
 
 
 _ready: Final[list["Interpreter"]] = []
@@ -234,13 +234,13 @@ _bytecode: Final[dict[tuple[bytes, bytes], bytes]] = {}
 """The compiler's output by chunk name and source, oldest first. No client can supply bytecode."""
 
 
-def prepare() -> None:
+def prewarm_interpreter() -> None:
     """Create the next script's interpreter in advance, which takes longer than most scripts."""
     if not _ready:
         _ready.append(Interpreter())
 
 
-def _fresh() -> "Interpreter":
+def _new_interpreter() -> "Interpreter":
     return _ready.pop() if _ready else Interpreter()
 
 
@@ -249,13 +249,13 @@ class Interpreter:
 
     def __init__(self) -> None:
         self._rows: Rows | None = None
-        self._find: Find | None = None
+        self._find: CommandLookup | None = None
         self._may_write = False
         self._protocol = 2
         lua = self._lua = LuaRuntime(
             encoding=None,
             source_encoding=None,
-            attribute_filter=_no_attributes,
+            attribute_filter=_deny_attribute,
             register_eval=False,
             register_builtins=False,
             unpack_returned_tuples=True,
@@ -283,10 +283,10 @@ class Interpreter:
             lua.table_from(host), lua.table_from(libraries), self._null, VERSION.encode()
         )
 
-    def run(self, rows: Rows, args: Args, find: Find, may_write: bool) -> Reply:
+    def run(self, rows: Rows, args: Args, find: CommandLookup, may_write: bool) -> Reply:
         """See `eval_script`."""
         text, *words = args
-        count = integer(words[0])
+        count = parse_integer(words[0])
         if count < 0:
             raise ErrorReply("ERR Number of keys can't be negative")
         if count > len(words) - 1:
@@ -294,22 +294,23 @@ class Interpreter:
         keys, rest = words[1 : count + 1], words[count + 1 :]
         self._rows, self._find, self._may_write = rows, find, may_write
         tables = self._lua.table_from(keys), self._lua.table_from(rest)
-        is_done, found, line = self._run(self.compiled(text), *tables, rows.rng.getrandbits(31))
+        script = self.compile_script(text)
+        is_done, found, line = self._run(script, *tables, rows.rng.getrandbits(31))
         if rows.missing:  # The script may have caught the error.
             raise RowNotLoaded
         if is_done:
-            return self._reply(found)
-        raise self._failure(found, text, line)
+            return self._lua_to_reply(found)
+        raise self._error_reply(found, text, line)
 
-    def compiled(self, text: bytes) -> Any:
+    def compile_script(self, text: bytes) -> Any:
         """Compile a script. Raise `ErrorReply` if it is invalid."""
         if text[:2] == b"#!":
             head, _, rest = text.partition(b"\n")
             engine, *flags = head[2:].split() or [b""]
             if engine != b"lua":
-                raise ErrorReply(f"ERR Could not find scripting engine '{_shown(engine)}'")
+                raise ErrorReply(f"ERR Could not find scripting engine '{_to_text(engine)}'")
             for flag in flags:
-                self._flag(flag)
+                self._apply_shebang_flag(flag)
             text = b"\n" + rest
         if text[:1] == PRECOMPILED:
             raise ErrorReply("ERR Error compiling script: text expected")
@@ -317,7 +318,7 @@ class Interpreter:
             return self._load(text, b"@user_script")
         except LuaError as error:
             said = error.args[0] if error.args else b""
-            shown = _shown(said) if isinstance(said, bytes) else str(said)
+            shown = _to_text(said) if isinstance(said, bytes) else str(said)
             raise ErrorReply(f"ERR Error compiling script (new function): {shown}") from None
 
     def _load(self, text: bytes, name: bytes) -> Any:
@@ -332,12 +333,12 @@ class Interpreter:
             _bytecode[name, text] = self._dump(function)
         return function
 
-    def _flag(self, flag: bytes) -> None:
+    def _apply_shebang_flag(self, flag: bytes) -> None:
         name, _, flags = flag.partition(b"=")
         if name != b"flags":
-            raise ErrorReply(f"ERR Unknown lua shebang option: {_shown(flag)}")
+            raise ErrorReply(f"ERR Unknown lua shebang option: {_to_text(flag)}")
         if unknown := set(flags.split(b",")) - FLAGS:
-            raise ErrorReply(f"ERR Unexpected flag in script shebang: {_shown(min(unknown))}")
+            raise ErrorReply(f"ERR Unexpected flag in script shebang: {_to_text(min(unknown))}")
         if b"no-writes" in flags.split(b","):
             self._may_write = False
 
@@ -368,7 +369,7 @@ class Interpreter:
         """Wrap a library function so that it converts its arguments and results for Lua."""
 
         def act(*args: Any) -> Any:
-            found = function(Arguments(name, [self._plain(arg) for arg in args]))
+            found = function(Arguments(name, [self._lua_to_plain(arg) for arg in args]))
             if isinstance(found, tuple):
                 if len(found) > RESULTS_MAX:
                     raise ValueError("stack overflow (too many results)")
@@ -384,12 +385,12 @@ class Interpreter:
         assert rows is not None and find is not None, "a script must be running"
         if rows.missing:
             raise RowNotLoaded
-        name, *args = [_word(word) for word in words]
-        known = _shown(name).lower()
-        if known in OF_CONNECTIONS:
+        name, *args = [_to_argument(word) for word in words]
+        known = _to_text(name).lower()
+        if known in KEYLESS_COMMANDS:
             if len(args) != ARGUMENT_COUNTS.get(known, len(args)):
                 raise ErrorReply("ERR Wrong number of args calling Redis command from script")
-            return self._reply_to_lua(OF_CONNECTIONS[known](rows, args))
+            return self._reply_to_lua(KEYLESS_COMMANDS[known](rows, args))
         act, writes = find(known, len(words))
         if writes and not self._may_write:
             raise ErrorReply("ERR Write commands are not allowed from read-only scripts.")
@@ -418,7 +419,7 @@ class Interpreter:
             case float():
                 if self._protocol == 3:
                     return self._lua.table_from({b"double": reply})
-                return number(reply)
+                return format_float(reply)
             case SimpleString():
                 return self._lua.table_from({b"ok": reply.text})
             case ErrorReply():
@@ -426,19 +427,19 @@ class Interpreter:
             case dict() | NamedPairs() | Pairs() | SetReply() if self._protocol == 3:
                 return self._to_lua_resp3(reply)
             case dict():
-                return self._list([each for pair in reply.items() for each in pair])
+                return self._list_to_lua([each for pair in reply.items() for each in pair])
             case Pairs():
-                return self._list([each for pair in reply for each in pair])
+                return self._list_to_lua([each for pair in reply for each in pair])
             case list() | tuple():
-                return self._list(reply)
+                return self._list_to_lua(reply)
         return reply
 
-    def _list(self, items: Any) -> Any:
+    def _list_to_lua(self, items: Any) -> Any:
         return self._lua.table_from([self._reply_to_lua(each) for each in items])
 
     def _to_lua_resp3(self, reply: Any) -> Any:
         if isinstance(reply, Pairs):
-            return self._list([list(pair) for pair in reply])
+            return self._list_to_lua([list(pair) for pair in reply])
         if isinstance(reply, SetReply):
             name, found = b"set", dict.fromkeys(reply, True)
         else:
@@ -448,7 +449,7 @@ class Interpreter:
             )
         return self._lua.table_from({name: self._lua.table_from(found)})
 
-    def _plain(self, value: Any, depth: int = 0) -> Any:
+    def _lua_to_plain(self, value: Any, depth: int = 0) -> Any:
         """Convert a Lua value to a plain Python value for the libraries."""
         kind = lua_type(value)
         if kind is None:
@@ -460,7 +461,7 @@ class Interpreter:
         if depth == DEPTH_MAX:
             raise ValueError(f"Cannot serialise, excessive depth ({depth + 1})")
         return {
-            BooleanKey(key) if isinstance(key, bool) else key: self._plain(each, depth + 1)
+            BooleanKey(key) if isinstance(key, bool) else key: self._lua_to_plain(each, depth + 1)
             for key, each in value.items()
         }
 
@@ -473,7 +474,7 @@ class Interpreter:
             )
         return value
 
-    def _reply(self, value: Any, depth: int = 0) -> Reply:
+    def _lua_to_reply(self, value: Any, depth: int = 0) -> Reply:
         """Convert a script's return value to a reply."""
         if isinstance(value, bool) and self._protocol == 3:
             return value
@@ -490,14 +491,15 @@ class Interpreter:
         # Python would confuse the key `true` with 1.
         found = {key: each for key, each in value.items() if key is not True}
         if isinstance(found.get(b"err"), bytes):
-            return ErrorReply(_shown(found[b"err"]))
+            return ErrorReply(_to_text(found[b"err"]))
         if isinstance(found.get(b"ok"), bytes):
             return SimpleString(found[b"ok"].replace(b"\r", b" ").replace(b"\n", b" "))
         if isinstance(found.get(b"double"), int | float):
             return float(found[b"double"])
         if lua_type(found.get(b"map")) == "table":
             items = found[b"map"].items()
-            return Map([(self._reply(k, depth + 1), self._reply(v, depth + 1)) for k, v in items])
+            to_reply = self._lua_to_reply
+            return Map([(to_reply(k, depth + 1), to_reply(v, depth + 1)) for k, v in items])
         if isinstance(digits := found.get(b"big_number"), bytes):
             return Encoded(encode(digits), b"(%b\r\n" % b" ".join(digits.splitlines()))
         if lua_type(found.get(b"verbatim_string")) == "table":
@@ -506,13 +508,13 @@ class Interpreter:
             if isinstance(kind, bytes) and isinstance(text, bytes):
                 return Encoded(encode(text), b"=" + encode(b"%-3.3b:%b" % (kind, text))[1:])
         if lua_type(found.get(b"set")) == "table":
-            return SetReply([self._reply(key, depth + 1) for key in found[b"set"]])
+            return SetReply([self._lua_to_reply(key, depth + 1) for key in found[b"set"]])
         items = []
         while (each := found.get(len(items) + 1)) is not None:  # Stop at the first nil.
-            items.append(self._reply(each, depth + 1))
+            items.append(self._lua_to_reply(each, depth + 1))
         return items
 
-    def _failure(self, error: Any, script: bytes, line: int | None) -> ErrorReply:
+    def _error_reply(self, error: Any, script: bytes, line: int | None) -> ErrorReply:
         """Return the error reply for a script that failed."""
         sha, place = _sha1(script).decode(), f", on @user_script:{line}" if line else ""
         text: Any = error
@@ -522,7 +524,7 @@ class Interpreter:
                 text = b"ERR unknown error"
         else:
             text = b"ERR " + (text if isinstance(text, bytes) else self._text_of(text))
-        return ErrorReply(f"{_shown(text)} script: {sha}{place}.")
+        return ErrorReply(f"{_to_text(text)} script: {sha}{place}.")
 
 
 def _time(rows: Rows, args: Args) -> Reply:
@@ -532,7 +534,7 @@ def _time(rows: Rows, args: Args) -> Reply:
 
 def _select(rows: Rows, args: Args) -> Reply:
     """Select a database until the script ends. The next command uses its connection's again."""
-    rows.db = database(args[0])
+    rows.db = parse_database(args[0])
     return OK
 
 
@@ -543,30 +545,30 @@ def _ping(rows: Rows, args: Args) -> Reply:
 
 
 ARGUMENT_COUNTS: Final = {"dbsize": 0, "echo": 1, "randomkey": 0, "select": 1, "time": 0}
-OF_CONNECTIONS: Final[Mapping[str, Callable[[Rows, Args], Reply]]] = {
-    "dbsize": lambda rows, args: rows.listed("dbsize", args),
+KEYLESS_COMMANDS: Final[Mapping[str, Callable[[Rows, Args], Reply]]] = {
+    "dbsize": lambda rows, args: rows.query_keyspace("dbsize", args),
     "echo": lambda rows, args: args[0],
-    "keys": lambda rows, args: rows.listed("keys", args),
+    "keys": lambda rows, args: rows.query_keyspace("keys", args),
     "ping": _ping,
-    "randomkey": lambda rows, args: rows.listed("randomkey", args),
-    "scan": lambda rows, args: rows.listed("scan", args),
+    "randomkey": lambda rows, args: rows.query_keyspace("randomkey", args),
+    "scan": lambda rows, args: rows.query_keyspace("scan", args),
     "select": _select,
     "time": _time,
 }
 """Commands that scripts may call although they do not operate on specific keys."""
 
 
-def _no_attributes(of: object, name: object, is_setting: bool) -> object:
+def _deny_attribute(of: object, name: object, is_setting: bool) -> object:
     """Deny all attribute access, so that scripts cannot reach anything through Python objects."""
     raise AttributeError("not available")
 
 
-def _word(value: Any) -> bytes:
+def _to_argument(value: Any) -> bytes:
     """Convert a Lua value to a command argument."""
     if isinstance(value, bytes):
         return value
     if isinstance(value, int | float) and not isinstance(value, bool):
-        return number(value)
+        return format_float(value)
     raise ErrorReply("ERR Lua redis lib command arguments must be strings or integers")
 
 
@@ -574,7 +576,7 @@ def _sha1(text: bytes) -> bytes:
     return hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
 
 
-def _shown(text: bytes) -> str:
+def _to_text(text: bytes) -> str:
     return text.decode("utf-8", "surrogateescape")
 
 
@@ -583,7 +585,7 @@ def script(rows: Rows, args: Args) -> Reply:
     word, *words = args
     match word.upper(), len(words):
         case b"LOAD", 1:
-            _fresh().compiled(words[0])
+            _new_interpreter().compile_script(words[0])
             return _sha1(words[0])
         case b"EXISTS", count if count:
             return [int(text == KNOWN) for text in words]
@@ -594,6 +596,6 @@ def script(rows: Rows, args: Args) -> Reply:
         case b"HELP", 0:
             return [SimpleString(b"SCRIPT (EXISTS | FLUSH | KILL | LOAD) ...")]
     raise ErrorReply(
-        f"ERR unknown subcommand or wrong number of arguments for '{_shown(word)}'. "
+        f"ERR unknown subcommand or wrong number of arguments for '{_to_text(word)}'. "
         "Try SCRIPT HELP."
     )

@@ -58,7 +58,7 @@ class Arguments:
             raise self._wrong_type(position, "string")
         return text
 
-    def only(self) -> Any:
+    def single(self) -> Any:
         """Return the only argument. Raise `ValueError` if there is not exactly one."""
         if len(self.values) != 1:
             raise self.error(1, "expected 1 argument")

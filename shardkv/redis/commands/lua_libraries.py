@@ -40,14 +40,14 @@ SPARSE_RATIO: Final = 2
 """A longer array must have at least one item per this many positions."""
 
 
-def array(table: Table) -> list[Plain] | None:
+def as_array(table: Table) -> list[Plain] | None:
     """Return the table's items if it is an array without gaps, otherwise None."""
     if not all(key in table for key in range(1, len(table) + 1)):
         return None
     return [table[key] for key in range(1, len(table) + 1)]
 
 
-def table(items: Sequence[Plain]) -> Table:
+def as_table(items: Sequence[Plain]) -> Table:
     return dict(enumerate(items, 1))
 
 
@@ -177,7 +177,7 @@ def _unexpected(token: re.Match[bytes], expected: str) -> ValueError:
 
 
 def _cjson_decode(args: Arguments) -> Plain:
-    args.only()
+    args.single()
     return json_decode(args.text(1))
 
 
@@ -193,14 +193,14 @@ def msgpack_encode(args: Arguments) -> bytes:
 
 def _msgpack(value: Plain, packer: Any) -> bytes:
     if isinstance(value, dict):
-        items = array(value)
+        items = as_array(value)
         if items is None:
             head = packer.pack_map_header(len(value))
             items = [each for pair in value.items() for each in pair]
         else:
             head = packer.pack_array_header(len(items))
         return b"".join([head, *[_msgpack(each, packer) for each in items]])
-    if isinstance(value, float) and struct.unpack(">f", single := _single(value))[0] == value:
+    if isinstance(value, float) and struct.unpack(">f", single := _pack_float32(value))[0] == value:
         return b"\xca" + single
     if isinstance(value, bytes):
         value = value.decode("utf-8", "surrogateescape")
@@ -209,7 +209,7 @@ def _msgpack(value: Plain, packer: Any) -> bytes:
     return bytes(packer.pack(None if value is NULL else value))
 
 
-def _single(number: float) -> bytes:
+def _pack_float32(number: float) -> bytes:
     """Return a number as a big-endian C float, which is infinite if it is too large."""
     try:
         return struct.pack(">f", number)
@@ -234,7 +234,7 @@ def msgpack_decode(data: bytes, count: int = 0, start: int = 0) -> tuple[Plain, 
     found: list[Plain] = []
     try:
         while start + unpacker.tell() < len(data) and (wants_all or len(found) < count):
-            found.append(_unpacked(unpacker.unpack()))
+            found.append(_msgpack_to_plain(unpacker.unpack()))
     except msgpack.OutOfData:
         raise ValueError("Missing bytes in input.") from None
     except msgpack.FormatError:
@@ -243,13 +243,13 @@ def msgpack_decode(data: bytes, count: int = 0, start: int = 0) -> tuple[Plain, 
     return (*found,) if wants_all else (-1 if end == len(data) else end, *found)
 
 
-def _unpacked(value: Any) -> Plain:
+def _msgpack_to_plain(value: Any) -> Plain:
     if isinstance(value, list):
-        return table([_unpacked(each) for each in value])
+        return as_table([_msgpack_to_plain(each) for each in value])
     if isinstance(value, dict):
         if None in value:
             raise ValueError("table index is nil")
-        return {key: _unpacked(each) for key, each in value.items()}
+        return {key: _msgpack_to_plain(each) for key, each in value.items()}
     if not isinstance(value, bytes | int | float | None):  # An extension type.
         raise ValueError("Bad data format in input.")
     return value - 2**64 if isinstance(value, int) and value >= 2**63 else value
@@ -273,7 +273,7 @@ class _FormatItem:
     align: int
 
 
-def _parts(form: bytes) -> Iterator[_FormatItem]:
+def _parse_format(form: bytes) -> Iterator[_FormatItem]:
     order: Order = "little"
     align, at = 1, 0
     while at < len(form):
@@ -293,7 +293,7 @@ def _parts(form: bytes) -> Iterator[_FormatItem]:
             yield _FormatItem(letter, count, order, align)
 
 
-def _size(letter: str, count: int | None) -> int:
+def _item_size(letter: str, count: int | None) -> int:
     size = (count if letter in "iI" else None) or _SIZES[letter.lower()]
     if size > INTEGER_BYTES_MAX:
         raise ValueError(f"integral size {size} is larger than limit of {INTEGER_BYTES_MAX}")
@@ -307,7 +307,7 @@ def _padding(at: int, size: int, align: int) -> int:
 def struct_pack(args: Arguments) -> bytes:
     position = 1
     packed = bytearray()
-    for part in _parts(args.text(1)):
+    for part in _parse_format(args.text(1)):
         letter, count, order, align = part.letter, part.count, part.order, part.align
         if letter == "x":
             packed.append(0)
@@ -321,10 +321,10 @@ def struct_pack(args: Arguments) -> bytes:
                     raise args.error(position, "string too short")
             packed += text + (b"\0" if letter == "s" else b"")
             continue
-        size, number = _size(letter, count), args.number(position)
+        size, number = _item_size(letter, count), args.number(position)
         packed += bytes(_padding(len(packed), size, align))
         if letter in "fd":
-            raw = _single(number) if letter == "f" else struct.pack(">d", number)
+            raw = _pack_float32(number) if letter == "f" else struct.pack(">d", number)
             packed += raw if order == "big" else raw[::-1]
         else:
             packed += (int(number) & (1 << 8 * size) - 1).to_bytes(size, order)
@@ -345,7 +345,7 @@ def struct_unpack(args: Arguments) -> tuple[Plain, ...]:
         at += size
         return data[at - size : at]
 
-    for part in _parts(form):
+    for part in _parse_format(form):
         letter, count, order, align = part.letter, part.count, part.order, part.align
         if letter == "x":
             take(1)
@@ -361,7 +361,7 @@ def struct_unpack(args: Arguments) -> tuple[Plain, ...]:
                 raise ValueError("format 'c0' needs a previous size")
             found.append(take(int(length)))
         else:
-            size = _size(letter, count)
+            size = _item_size(letter, count)
             take(_padding(at, size, align))
             raw = take(size)
             if letter in "fd":
@@ -373,14 +373,14 @@ def struct_unpack(args: Arguments) -> tuple[Plain, ...]:
 
 def struct_size(form: bytes) -> int:
     at = 0
-    for part in _parts(form):
+    for part in _parse_format(form):
         letter, count, align = part.letter, part.count, part.align
         if letter == "s" or (letter == "c" and count == 0):
             raise ValueError("variable-length format")
         if letter in "xc":
             at += count or 1
         else:
-            size = _size(letter, count)
+            size = _item_size(letter, count)
             at += _padding(at, size, align) + size
     return at
 
@@ -392,40 +392,40 @@ def _signed(number: int) -> int:
     return (number + 2**31) % 2**32 - 2**31
 
 
-def _word(args: Arguments, position: int) -> int:
+def _uint32(args: Arguments, position: int) -> int:
     """Return an argument as an unsigned 32-bit integer."""
     number = args.number(position)
     return round(number) % 2**32 if math.isfinite(number) else 0
 
 
 def _unary(function: Callable[[int], int]) -> Function:
-    return lambda args: _signed(function(_word(args, 1)))
+    return lambda args: _signed(function(_uint32(args, 1)))
 
 
 def _shift(function: Callable[[int, int], int]) -> Function:
-    return lambda args: _signed(function(_word(args, 1), _word(args, 2) & 31))
+    return lambda args: _signed(function(_uint32(args, 1), _uint32(args, 2) & 31))
 
 
-def _folded(function: Callable[[int, int], int]) -> Function:
+def _variadic(function: Callable[[int, int], int]) -> Function:
     def over_all(args: Arguments) -> int:
-        others = [_word(args, position) for position in range(2, len(args.values) + 1)]
-        return _signed(reduce(function, others, _word(args, 1)))
+        others = [_uint32(args, position) for position in range(2, len(args.values) + 1)]
+        return _signed(reduce(function, others, _uint32(args, 1)))
 
     return over_all
 
 
 def _hex(args: Arguments) -> bytes:
-    digits = _signed(_word(args, 2)) if len(args.values) > 1 else 8
-    text = (b"%08x" % _word(args, 1))[max(8 - abs(digits), 0) :]
+    digits = _signed(_uint32(args, 2)) if len(args.values) > 1 else 8
+    text = (b"%08x" % _uint32(args, 1))[max(8 - abs(digits), 0) :]
     return text.upper() if digits < 0 else text
 
 
 _BIT: Final[Mapping[str, Function]] = {
     "tobit": _unary(lambda a: a),
     "bnot": _unary(operator.invert),
-    "band": _folded(operator.and_),
-    "bor": _folded(operator.or_),
-    "bxor": _folded(operator.xor),
+    "band": _variadic(operator.and_),
+    "bor": _variadic(operator.or_),
+    "bxor": _variadic(operator.xor),
     "lshift": _shift(operator.lshift),
     "rshift": _shift(operator.rshift),
     "arshift": _shift(lambda a, n: _signed(a) >> n),
@@ -448,7 +448,7 @@ _MSGPACK: Final[Mapping[str, Function]] = {
     "unpack_one": lambda args: msgpack_decode(args.text(1), 1, int(args.number(2, 0))),
 }
 LIBRARIES: Final[Mapping[str, Mapping[str, Function]]] = {
-    "cjson": {"encode": lambda args: json_encode(args.only()), "decode": _cjson_decode},
+    "cjson": {"encode": lambda args: json_encode(args.single()), "decode": _cjson_decode},
     "cmsgpack": _MSGPACK,
     "struct": _STRUCT,
     "bit": _BIT,

@@ -6,10 +6,10 @@ from typing import Any, TypeVar
 from shardkv.redis.commands.arguments import (
     SYNTAX,
     Args,
-    integer,
-    number_of_keys,
+    parse_integer,
     random_members,
     scan_members,
+    split_numkeys,
 )
 from shardkv.redis.commands.lists import POSITIVE
 from shardkv.redis.data.members import Members
@@ -22,30 +22,30 @@ V = TypeVar("V")
 
 def sadd(rows: Rows, args: Args) -> Reply:
     key, *words = args
-    value = rows.of(key, Set) or Set()
+    value = rows.get_as(key, Set) or Set()
     there = value.members.find(words)
     new = [each for each in dict.fromkeys(words) if each not in there]
     if new:
-        value.do("SADD", *new)
-        rows.keep(key, value)
+        value.apply("SADD", *new)
+        rows.save(key, value)
     return len(new)
 
 
 def srem(rows: Rows, args: Args) -> Reply:
     key, *words = args
-    value = rows.of(key, Set)
+    value = rows.get_as(key, Set)
     if value is None:
         return 0
     there = value.members.find(words)
     if there:
-        value.do("SREM", *there)
-        rows.keep(key, value)
+        value.apply("SREM", *there)
+        rows.save(key, value)
     return len(there)
 
 
 def members(rows: Rows, key: bytes) -> Members[int]:
     """Return a set's members, or none if the key does not exist. Do not modify the result."""
-    return (rows.of(key, Set) or Set()).members
+    return (rows.get_as(key, Set) or Set()).members
 
 
 def smembers(rows: Rows, args: Args) -> Reply:
@@ -67,10 +67,10 @@ def smismember(rows: Rows, args: Args) -> Reply:
 
 def smove(rows: Rows, args: Args) -> Reply:
     source, target, member = args
-    there = rows.of(source, Set)
+    there = rows.get_as(source, Set)
     if there is None:
         return 0
-    rows.of(target, Set)  # Check the target's type before changing anything.
+    rows.get_as(target, Set)  # Check the target's type before changing anything.
     if member not in there.members:
         return 0
     if source != target:
@@ -83,7 +83,7 @@ def spop(rows: Rows, args: Args) -> Reply:
     key, *words = args
     if len(words) > 1:
         raise ErrorReply(SYNTAX)
-    count = integer(words[0], POSITIVE) if words else None
+    count = parse_integer(words[0], POSITIVE) if words else None
     if count is not None and count < 0:
         raise ErrorReply(POSITIVE)
     picked = [member for member, _ in random_members(rows.rng, members(rows, key), count)]
@@ -98,7 +98,7 @@ def srandmember(rows: Rows, args: Args) -> Reply:
     key, *words = args
     if len(words) > 1:
         raise ErrorReply(SYNTAX)
-    count = integer(words[0]) if words else None
+    count = parse_integer(words[0]) if words else None
     picked = [member for member, _ in random_members(rows.rng, members(rows, key), count)]
     if count is None:
         return picked[0] if picked else None
@@ -106,7 +106,7 @@ def srandmember(rows: Rows, args: Args) -> Reply:
 
 
 def intersection(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
-    rows.expect(keys)
+    rows.prefetch(keys)
     first, *others = sorted([members(rows, key) for key in dict.fromkeys(keys)], key=len)
     found = list(first.all())
     for other in others:
@@ -116,7 +116,7 @@ def intersection(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
 
 
 def union(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
-    rows.expect(keys)
+    rows.prefetch(keys)
     found: dict[bytes, int] = {}
     for key in dict.fromkeys(keys):
         found.update(members(rows, key).all())
@@ -125,12 +125,12 @@ def union(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
 
 def difference(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
     """Return the members of the first set that are in none of the others."""
-    rows.expect(keys)
+    rows.prefetch(keys)
     first, *others = [members(rows, key) for key in (keys[0], *dict.fromkeys(keys[1:]))]
-    return list(without(first.all(), others))
+    return list(subtract(first.all(), others))
 
 
-def without(found: Mapping[bytes, V], others: Sequence[Members[Any]]) -> dict[bytes, V]:
+def subtract(found: Mapping[bytes, V], others: Sequence[Members[Any]]) -> dict[bytes, V]:
     """Return the members of `found` that are in none of the others, reading the smaller side."""
     left = dict(found)
     for other in others:
@@ -167,7 +167,7 @@ def _store(rows: Rows, key: bytes, found: Sequence[bytes]) -> int:
     rows.delete(key)
     if found:
         value = Set()
-        value.do("SADD", *found)
+        value.apply("SADD", *found)
         rows.put(key, value)
     return len(found)
 
@@ -176,14 +176,14 @@ def cardinality_limit(words: Args) -> int:
     """Parse the optional `LIMIT` of `SINTERCARD` and `ZINTERCARD`. 0 means no limit."""
     if words and (len(words) != 2 or words[0].upper() != b"LIMIT"):
         raise ErrorReply(SYNTAX)
-    limit = integer(words[1], "ERR LIMIT can't be negative") if words else 0
+    limit = parse_integer(words[1], "ERR LIMIT can't be negative") if words else 0
     if limit < 0:
         raise ErrorReply("ERR LIMIT can't be negative")
     return limit
 
 
 def sintercard(rows: Rows, args: Args) -> Reply:
-    keys, words = number_of_keys(args)
+    keys, words = split_numkeys(args)
     limit = cardinality_limit(words)
     count = len(intersection(rows, keys))
     return min(count, limit) if limit else count

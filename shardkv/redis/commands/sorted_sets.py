@@ -11,22 +11,22 @@ from shardkv.redis.commands.arguments import (
     SYNTAX,
     Args,
     check_steps,
-    integer,
-    number,
-    number_of_keys,
+    parse_float,
+    parse_integer,
     random_members,
     scan_members,
-    span,
+    slice_bounds,
+    split_numkeys,
 )
 from shardkv.redis.commands.lists import POSITIVE, parse_mpop_args
-from shardkv.redis.commands.sets import cardinality_limit, without
+from shardkv.redis.commands.sets import cardinality_limit, subtract
 from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, Pairs, Reply
-from shardkv.redis.data.replies import number as shown
+from shardkv.redis.data.replies import format_float as shown
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.structures import WRONG_TYPE, Set, SortedSet
 
-Found: TypeAlias = list[tuple[bytes, float]]
+ScoredMembers: TypeAlias = list[tuple[bytes, float]]
 """Members with their scores, in reply order."""
 
 NO_SCORE_RANGE: Final = "ERR min or max is not a float"
@@ -47,8 +47,9 @@ def zadd(rows: Rows, args: Args) -> Reply:
         raise ErrorReply("ERR GT, LT, and/or NX options at the same time are not compatible")
     if b"INCR" in options and len(words) > 2:
         raise ErrorReply("ERR INCR option supports a single increment-element pair")
-    given = [(member, number(text)) for text, member in zip(words[::2], words[1::2], strict=True)]
-    value = rows.of(key, SortedSet) or SortedSet()
+    pairs = zip(words[::2], words[1::2], strict=True)
+    given = [(member, parse_float(text)) for text, member in pairs]
+    value = rows.get_as(key, SortedSet) or SortedSet()
     new: dict[bytes, float] = {}
     scores = value.members.find(words[1::2])
     added = changed = 0
@@ -94,14 +95,14 @@ def add_scores(one: float, other: float) -> float:
 
 def _add(rows: Rows, key: bytes, value: SortedSet, new: dict[bytes, float]) -> None:
     if new:
-        value.do("ZADD", *[each for member, score in new.items() for each in (score, member)])
-        rows.keep(key, value)
+        value.apply("ZADD", *[each for member, score in new.items() for each in (score, member)])
+        rows.save(key, value)
 
 
 def zincrby(rows: Rows, args: Args) -> Reply:
     key, text, member = args
-    more = number(text)
-    value = rows.of(key, SortedSet) or SortedSet()
+    more = parse_float(text)
+    value = rows.get_as(key, SortedSet) or SortedSet()
     old = value.members.get(member)
     score = add_scores(old or 0.0, more)
     if score != old:
@@ -111,13 +112,13 @@ def zincrby(rows: Rows, args: Args) -> Reply:
 
 def zrem(rows: Rows, args: Args) -> Reply:
     key, *members = args
-    value = rows.of(key, SortedSet)
+    value = rows.get_as(key, SortedSet)
     if value is None:
         return 0
     there = value.members.find(members)
     if there:
-        value.do("ZREM", *there)
-        rows.keep(key, value)
+        value.apply("ZREM", *there)
+        rows.save(key, value)
     return len(there)
 
 
@@ -126,7 +127,7 @@ def _remove_ranks(rows: Rows, key: bytes, value: SortedSet, start: int, stop: in
         rows.delete(key)
     elif start < stop:
         value.remove_ranks(start, stop)
-        rows.keep(key, value)
+        rows.save(key, value)
     return max(stop - start, 0)
 
 
@@ -142,16 +143,16 @@ def _pop(rows: Rows, args: Args, is_lowest: bool) -> Reply:
     key, *words = args
     if len(words) > 1:
         raise ErrorReply(SYNTAX)
-    count = integer(words[0], POSITIVE) if words else 1
+    count = parse_integer(words[0], POSITIVE) if words else 1
     if count < 0:
         raise ErrorReply(POSITIVE)
     found = pop_members(rows, key, is_lowest, count) or []
     return Pairs(found) if words else [each for pair in found for each in pair]
 
 
-def pop_members(rows: Rows, key: bytes, is_lowest: bool, count: int = 1) -> Found | None:
+def pop_members(rows: Rows, key: bytes, is_lowest: bool, count: int = 1) -> ScoredMembers | None:
     """Pop up to `count` members from one end. Return None if the sorted set does not exist."""
-    value = rows.of(key, SortedSet)
+    value = rows.get_as(key, SortedSet)
     if value is None:
         return None
     count = min(count, len(value))
@@ -175,7 +176,7 @@ def zmpop(rows: Rows, args: Args) -> Reply:
 
 def scores_of(rows: Rows, key: bytes) -> Members[float]:
     """Return a sorted set's scores, or none if the key does not exist. Do not modify them."""
-    return (rows.of(key, SortedSet) or SortedSet()).members
+    return (rows.get_as(key, SortedSet) or SortedSet()).members
 
 
 def zscore(rows: Rows, args: Args) -> Reply:
@@ -188,7 +189,7 @@ def zmscore(rows: Rows, args: Args) -> Reply:
 
 
 def zcard(rows: Rows, args: Args) -> Reply:
-    return len(rows.of(args[0], SortedSet) or ())
+    return len(rows.get_as(args[0], SortedSet) or ())
 
 
 def zrank(rows: Rows, args: Args) -> Reply:
@@ -201,7 +202,7 @@ def zrevrank(rows: Rows, args: Args) -> Reply:
 
 def _rank(rows: Rows, args: Args, is_reverse: bool) -> int | None:
     key, member = args
-    value = rows.of(key, SortedSet)
+    value = rows.get_as(key, SortedSet)
     if value is None or (score := value.members.get(member)) is None:
         return None
     rank = value.rank(score, member)
@@ -211,7 +212,7 @@ def _rank(rows: Rows, args: Args, is_reverse: bool) -> int | None:
 def zrandmember(rows: Rows, args: Args) -> Reply:
     key, *words = args
     with_scores = len(words) == 2 and words[1].upper() == b"WITHSCORES"
-    count = integer(words[0]) if words else None
+    count = parse_integer(words[0]) if words else None
     if len(words) > 1 and not with_scores:
         raise ErrorReply(SYNTAX)
     picked = random_members(rows.rng, scores_of(rows, key), count)
@@ -228,34 +229,34 @@ def zscan(rows: Rows, args: Args) -> Reply:
 
 # Ranges
 
-Between: TypeAlias = Callable[[SortedSet], tuple[int, int]]
+RankRange: TypeAlias = Callable[[SortedSet], tuple[int, int]]
 """Returns the start and stop indexes of a range within a sorted set's order."""
 
 
-def _by_rank(low: bytes, high: bytes, is_reverse: bool = False) -> Between:
-    first, last = integer(low), integer(high)
+def _by_rank(low: bytes, high: bytes, is_reverse: bool = False) -> RankRange:
+    first, last = parse_integer(low), parse_integer(high)
 
     def places(value: SortedSet) -> tuple[int, int]:
-        start, stop = span(first, last, len(value))
+        start, stop = slice_bounds(first, last, len(value))
         return (len(value) - stop, len(value) - start) if is_reverse else (start, stop)
 
     return places
 
 
-def _by_score(low: bytes, high: bytes) -> Between:
+def _by_score(low: bytes, high: bytes) -> RankRange:
     def end(text: bytes) -> tuple[float, bool]:
         is_open = text[:1] == b"("
-        return number(text[is_open:], NO_SCORE_RANGE), is_open
+        return parse_float(text[is_open:], NO_SCORE_RANGE), is_open
 
     (least, is_above), (most, is_below) = end(low), end(high)
 
     def places(value: SortedSet) -> tuple[int, int]:
-        return value.before(least, is_above), value.before(most, not is_below)
+        return value.count_below(least, is_above), value.count_below(most, not is_below)
 
     return places
 
 
-def _by_text(low: bytes, high: bytes) -> Between:
+def _by_lex(low: bytes, high: bytes) -> RankRange:
     for text in (low, high):
         if text not in (b"-", b"+") and text[:1] not in (b"[", b"("):
             raise ErrorReply(NO_TEXT_RANGE)
@@ -265,7 +266,7 @@ def _by_text(low: bytes, high: bytes) -> Between:
             return 0 if text == b"-" else len(value)
         member = text[1:] if (text[:1] == b"[") is is_low else text[1:] + b"\0"
         ((_, score),) = value.slice(0, 1)
-        if value.before(score, inclusive=True) == len(value):
+        if value.count_below(score, inclusive=True) == len(value):
             return value.rank(score, member)
         # The scores differ, so the result is unspecified, as in Redis.
         return bisect_left(range(len(value)), member, key=lambda at: value.slice(at, at + 1)[0][0])
@@ -280,14 +281,14 @@ def _by_text(low: bytes, high: bytes) -> Between:
 class RangeOptions:
     """The parsed options of a range command."""
 
-    between: Between
+    between: RankRange
     is_reverse: bool = False
     offset: int = 0
     count: int = -1
     with_scores: bool = False
 
-    def of(self, rows: Rows, key: bytes) -> Found:
-        value = rows.of(key, SortedSet)
+    def select(self, rows: Rows, key: bytes) -> ScoredMembers:
+        value = rows.get_as(key, SortedSet)
         if value is None or self.offset < 0:
             return []
         start, stop = self.between(value)
@@ -303,7 +304,7 @@ class RangeOptions:
         return found[::-1] if self.is_reverse else found
 
 
-def _range(
+def _parse_range(
     low: bytes, high: bytes, words: Sequence[bytes], by: bytes | None = None
 ) -> RangeOptions:
     """Parse the bounds and options of a range command.
@@ -319,7 +320,7 @@ def _range(
         if word == b"WITHSCORES":
             with_scores = True
         elif word == b"LIMIT" and at + 2 < len(words):
-            offset, count = integer(words[at + 1]), integer(words[at + 2])
+            offset, count = parse_integer(words[at + 1]), parse_integer(words[at + 2])
             at += 2
         elif by is None and word == b"REV" and not is_reverse:
             is_reverse = True
@@ -338,26 +339,26 @@ def _range(
         return RangeOptions(_by_rank(low, high, is_reverse), is_reverse, with_scores=with_scores)
     if is_reverse:
         low, high = high, low
-    between = _by_score(low, high) if kind == b"BYSCORE" else _by_text(low, high)
+    between = _by_score(low, high) if kind == b"BYSCORE" else _by_lex(low, high)
     return RangeOptions(between, is_reverse, offset, count, with_scores)
 
 
 def _range_reply(rows: Rows, key: bytes, wanted: RangeOptions) -> Reply:
-    found = wanted.of(rows, key)
+    found = wanted.select(rows, key)
     return Pairs(found) if wanted.with_scores else [member for member, _ in found]
 
 
 def zrange(rows: Rows, args: Args) -> Reply:
     key, low, high, *words = args
-    return _range_reply(rows, key, _range(low, high, words))
+    return _range_reply(rows, key, _parse_range(low, high, words))
 
 
 def zrangestore(rows: Rows, args: Args) -> Reply:
     target, source, low, high, *words = args
     if b"WITHSCORES" in [word.upper() for word in words]:
         raise ErrorReply(SYNTAX)
-    rows.expect((source, target))
-    return _store(rows, target, dict(_range(low, high, words).of(rows, source)))
+    rows.prefetch((source, target))
+    return _store(rows, target, dict(_parse_range(low, high, words).select(rows, source)))
 
 
 def zrevrange(rows: Rows, args: Args) -> Reply:
@@ -371,22 +372,24 @@ def zrevrange(rows: Rows, args: Args) -> Reply:
 
 def zrangebyscore(rows: Rows, args: Args) -> Reply:
     key, low, high, *words = args
-    return _range_reply(rows, key, _range(low, high, words, b"BYSCORE"))
+    return _range_reply(rows, key, _parse_range(low, high, words, b"BYSCORE"))
 
 
 def zrevrangebyscore(rows: Rows, args: Args) -> Reply:
     key, high, low, *words = args
-    return _range_reply(rows, key, replace(_range(low, high, words, b"BYSCORE"), is_reverse=True))
+    wanted = _parse_range(low, high, words, b"BYSCORE")
+    return _range_reply(rows, key, replace(wanted, is_reverse=True))
 
 
 def zrangebylex(rows: Rows, args: Args) -> Reply:
     key, low, high, *words = args
-    return _range_reply(rows, key, _range(low, high, words, b"BYLEX"))
+    return _range_reply(rows, key, _parse_range(low, high, words, b"BYLEX"))
 
 
 def zrevrangebylex(rows: Rows, args: Args) -> Reply:
     key, high, low, *words = args
-    return _range_reply(rows, key, replace(_range(low, high, words, b"BYLEX"), is_reverse=True))
+    wanted = _parse_range(low, high, words, b"BYLEX")
+    return _range_reply(rows, key, replace(wanted, is_reverse=True))
 
 
 def zcount(rows: Rows, args: Args) -> Reply:
@@ -394,11 +397,11 @@ def zcount(rows: Rows, args: Args) -> Reply:
 
 
 def zlexcount(rows: Rows, args: Args) -> Reply:
-    return _count(rows, args[0], _by_text(args[1], args[2]))
+    return _count(rows, args[0], _by_lex(args[1], args[2]))
 
 
-def _count(rows: Rows, key: bytes, between: Between) -> int:
-    value = rows.of(key, SortedSet)
+def _count(rows: Rows, key: bytes, between: RankRange) -> int:
+    value = rows.get_as(key, SortedSet)
     start, stop = (0, 0) if value is None else between(value)
     return max(stop - start, 0)
 
@@ -412,11 +415,11 @@ def zremrangebyscore(rows: Rows, args: Args) -> Reply:
 
 
 def zremrangebylex(rows: Rows, args: Args) -> Reply:
-    return _remove_range(rows, args[0], _by_text(args[1], args[2]))
+    return _remove_range(rows, args[0], _by_lex(args[1], args[2]))
 
 
-def _remove_range(rows: Rows, key: bytes, between: Between) -> int:
-    value = rows.of(key, SortedSet)
+def _remove_range(rows: Rows, key: bytes, between: RankRange) -> int:
+    value = rows.get_as(key, SortedSet)
     return 0 if value is None else _remove_ranks(rows, key, value, *between(value))
 
 
@@ -444,23 +447,23 @@ AGGREGATES: Final[Mapping[bytes, Callable[[float, float], float]]] = {
 }
 
 
-def _combined(
+def _parse_combine_options(
     rows: Rows, args: Args, name: str, is_store: bool, has_weights: bool = True
 ) -> CombineOptions:
-    count = integer(args[0])
+    count = parse_integer(args[0])
     if count <= 0:
         raise ErrorReply(f"ERR at least 1 input key is needed for '{name}' command")
     if count > len(args) - 1:
         raise ErrorReply(SYNTAX)
     keys, words = args[1 : count + 1], args[count + 1 :]
-    _check_all(rows, keys, name)  # Report key errors before errors in the weights.
+    _check_inputs(rows, keys, name)  # Report key errors before errors in the weights.
     weights: Sequence[float] = [1.0] * count
     aggregate, with_scores, at = AGGREGATES[b"SUM"], False, 0
     while at < len(words):
         word = words[at].upper()
         if word == b"WEIGHTS" and has_weights and at + count < len(words):
             weights = [
-                number(text, "ERR weight value is not a float")
+                parse_float(text, "ERR weight value is not a float")
                 for text in words[at + 1 : at + 1 + count]
             ]
             at += count
@@ -477,9 +480,9 @@ def _combined(
     return CombineOptions(keys, weights, aggregate, with_scores)
 
 
-def _check_all(rows: Rows, keys: Args, command: str) -> None:
+def _check_inputs(rows: Rows, keys: Args, command: str) -> None:
     """Raise `ErrorReply` if a key has the wrong type or the command would read too many members."""
-    rows.expect(keys)
+    rows.prefetch(keys)
     by_key = {key: len(_scores(rows, key)) for key in dict.fromkeys(keys)}
     sizes = [by_key[key] for key in keys]
     # An intersection or a difference only looks up the members of one set in the others.
@@ -501,7 +504,7 @@ def _union(rows: Rows, wanted: CombineOptions) -> dict[bytes, float]:
     found: dict[bytes, float] = {}
     for key, weight in zip(wanted.keys, wanted.weights, strict=True):
         for member, score in _scores(rows, key).all().items():
-            score = _weighed(score, weight)
+            score = _apply_weight(score, weight)
             found[member] = wanted.aggregate(found[member], score) if member in found else score
     return found
 
@@ -509,10 +512,10 @@ def _union(rows: Rows, wanted: CombineOptions) -> dict[bytes, float]:
 def _intersection(rows: Rows, wanted: CombineOptions) -> dict[bytes, float]:
     given = [_scores(rows, key) for key in wanted.keys]
     first = given[0].find(min(given, key=len).all())
-    found = {member: _weighed(score, wanted.weights[0]) for member, score in first.items()}
+    found = {member: _apply_weight(score, wanted.weights[0]) for member, score in first.items()}
     for scores, weight in zip(given[1:], wanted.weights[1:], strict=True):
         found = {
-            member: wanted.aggregate(found[member], _weighed(score, weight))
+            member: wanted.aggregate(found[member], _apply_weight(score, weight))
             for member, score in scores.find(found).items()
         }
     return found
@@ -520,15 +523,15 @@ def _intersection(rows: Rows, wanted: CombineOptions) -> dict[bytes, float]:
 
 def _difference(rows: Rows, wanted: CombineOptions) -> dict[bytes, float]:
     first, *others = [_scores(rows, key) for key in wanted.keys]
-    return {member: float(score) for member, score in without(first.all(), others).items()}
+    return {member: float(score) for member, score in subtract(first.all(), others).items()}
 
 
-def _weighed(score: float, weight: float) -> float:
+def _apply_weight(score: float, weight: float) -> float:
     result = score * weight
     return 0.0 if math.isnan(result) else result
 
 
-def _ordered(found: dict[bytes, float], wanted: CombineOptions) -> Reply:
+def _sorted_reply(found: dict[bytes, float], wanted: CombineOptions) -> Reply:
     order = sorted([(score, member) for member, score in found.items()])
     if wanted.with_scores:
         return Pairs([(member, score) for score, member in order])
@@ -542,43 +545,42 @@ def _store(rows: Rows, key: bytes, found: dict[bytes, float]) -> int:
 
 
 def zunion(rows: Rows, args: Args) -> Reply:
-    wanted = _combined(rows, args, "zunion", is_store=False)
-    return _ordered(_union(rows, wanted), wanted)
+    wanted = _parse_combine_options(rows, args, "zunion", is_store=False)
+    return _sorted_reply(_union(rows, wanted), wanted)
 
 
 def zinter(rows: Rows, args: Args) -> Reply:
-    wanted = _combined(rows, args, "zinter", is_store=False)
-    return _ordered(_intersection(rows, wanted), wanted)
+    wanted = _parse_combine_options(rows, args, "zinter", is_store=False)
+    return _sorted_reply(_intersection(rows, wanted), wanted)
 
 
 def zdiff(rows: Rows, args: Args) -> Reply:
-    wanted = _combined(rows, args, "zdiff", is_store=False, has_weights=False)
-    return _ordered(_difference(rows, wanted), wanted)
+    wanted = _parse_combine_options(rows, args, "zdiff", is_store=False, has_weights=False)
+    return _sorted_reply(_difference(rows, wanted), wanted)
 
 
 def zunionstore(rows: Rows, args: Args) -> Reply:
-    return _store(
-        rows, args[0], _union(rows, _combined(rows, args[1:], "zunionstore", is_store=True))
-    )
+    options = _parse_combine_options(rows, args[1:], "zunionstore", is_store=True)
+    return _store(rows, args[0], _union(rows, options))
 
 
 def zinterstore(rows: Rows, args: Args) -> Reply:
-    wanted = _combined(rows, args[1:], "zinterstore", is_store=True)
+    wanted = _parse_combine_options(rows, args[1:], "zinterstore", is_store=True)
     return _store(rows, args[0], _intersection(rows, wanted))
 
 
 def zdiffstore(rows: Rows, args: Args) -> Reply:
-    wanted = _combined(rows, args[1:], "zdiffstore", is_store=True, has_weights=False)
+    wanted = _parse_combine_options(rows, args[1:], "zdiffstore", is_store=True, has_weights=False)
     return _store(rows, args[0], _difference(rows, wanted))
 
 
 def zintercard(rows: Rows, args: Args) -> Reply:
-    if integer(args[0]) <= 0:
+    if parse_integer(args[0]) <= 0:
         raise ErrorReply("ERR at least 1 input key is needed for 'zintercard' command")
-    if integer(args[0]) > len(args) - 1:
+    if parse_integer(args[0]) > len(args) - 1:
         raise ErrorReply(SYNTAX)
-    keys, words = number_of_keys(args)
+    keys, words = split_numkeys(args)
     limit = cardinality_limit(words)
-    _check_all(rows, keys, "zintercard")
+    _check_inputs(rows, keys, "zintercard")
     count = len(_intersection(rows, CombineOptions(keys, [1.0] * len(keys), max, False)))
     return min(count, limit) if limit else count

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from shardkv.redis.commands.arguments import SYNTAX, Args, check_steps, integer, number
+from shardkv.redis.commands.arguments import SYNTAX, Args, check_steps, parse_float, parse_integer
 from shardkv.redis.data.lists import List
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
@@ -29,18 +29,18 @@ class SortOptions:
 
 
 def sort(rows: Rows, args: Args) -> Reply:
-    return _sort(rows, args[0], _sorting(args[1:], may_store=True))
+    return _sort(rows, args[0], _parse_options(args[1:], may_store=True))
 
 
 def sort_ro(rows: Rows, args: Args) -> Reply:
-    return _sort(rows, args[0], _sorting(args[1:], may_store=False))
+    return _sort(rows, args[0], _parse_options(args[1:], may_store=False))
 
 
 def sort_in_script(rows: Rows, args: Args, *, may_store: bool) -> Reply:
-    return _sort(rows, args[0], replace(_sorting(args[1:], may_store), in_script=True))
+    return _sort(rows, args[0], replace(_parse_options(args[1:], may_store), in_script=True))
 
 
-def _sorting(words: Sequence[bytes], may_store: bool) -> SortOptions:
+def _parse_options(words: Sequence[bytes], may_store: bool) -> SortOptions:
     wanted, at = SortOptions(), 0
     gets: list[bytes] = []
     while at < len(words):
@@ -50,7 +50,7 @@ def _sorting(words: Sequence[bytes], may_store: bool) -> SortOptions:
         elif word == b"ALPHA":
             wanted = replace(wanted, by_text=True)
         elif word == b"LIMIT" and more >= 2:
-            offset, count = integer(words[at + 1]), integer(words[at + 2])
+            offset, count = parse_integer(words[at + 1]), parse_integer(words[at + 2])
             wanted = replace(wanted, offset=max(offset, 0), count=count)
             at += 2
         elif word == b"BY" and more:
@@ -78,7 +78,7 @@ def _sort(rows: Rows, key: bytes, wanted: SortOptions) -> Reply:
     if len(items) * (len(wanted.gets) + is_sorted) > LOOKUPS_MAX:
         raise ErrorReply(f"ERR SORT is limited to {LOOKUPS_MAX} value lookups")
     if is_sorted:
-        items = _ordered(rows, items, wanted)
+        items = _sort_items(rows, items, wanted)
     elif isinstance(value, Set) and (wanted.target is not None or wanted.in_script):
         items = sorted(items, reverse=wanted.is_reverse)  # Make the order deterministic.
     elif isinstance(value, List | SortedSet) and wanted.is_reverse:
@@ -87,7 +87,7 @@ def _sort(rows: Rows, key: bytes, wanted: SortOptions) -> Reply:
     items = items[wanted.offset : stop]
     found: list[bytes | None] = list(items)
     if wanted.gets:
-        columns = [_looked_up(rows, pattern, items) for pattern in wanted.gets]
+        columns = [_lookup_pattern(rows, pattern, items) for pattern in wanted.gets]
         found = [text for row in zip(*columns, strict=True) for text in row]
     if wanted.target is None:
         return found
@@ -111,22 +111,23 @@ def _items(value: List | Set | SortedSet | None) -> list[bytes]:
     return []
 
 
-def _ordered(rows: Rows, items: list[bytes], wanted: SortOptions) -> list[bytes]:
-    weights = items if wanted.by is None else _looked_up(rows, wanted.by, items)
-    weight: Callable[[bytes | None], Any] = _text if wanted.by_text else _score
+def _sort_items(rows: Rows, items: list[bytes], wanted: SortOptions) -> list[bytes]:
+    weights = items if wanted.by is None else _lookup_pattern(rows, wanted.by, items)
+    weight: Callable[[bytes | None], Any] = _text_weight if wanted.by_text else _numeric_weight
     order = sorted([(weight(text), item) for text, item in zip(weights, items, strict=True)])
     return [item for _, item in (order[::-1] if wanted.is_reverse else order)]
 
 
-def _text(text: bytes | None) -> tuple[bool, bytes]:
+def _text_weight(text: bytes | None) -> tuple[bool, bytes]:
     return text is not None, text or b""
 
 
-def _score(text: bytes | None) -> float:
-    return number(text, "ERR One or more scores can't be converted into double") if text else 0.0
+def _numeric_weight(text: bytes | None) -> float:
+    error = "ERR One or more scores can't be converted into double"
+    return parse_float(text, error) if text else 0.0
 
 
-def _looked_up(rows: Rows, pattern: bytes, items: Sequence[bytes]) -> Sequence[bytes | None]:
+def _lookup_pattern(rows: Rows, pattern: bytes, items: Sequence[bytes]) -> Sequence[bytes | None]:
     """Look up a pattern for each item. `*` stands for the item, and `->` selects a hash field."""
     if pattern == b"#":
         return items
@@ -138,11 +139,11 @@ def _looked_up(rows: Rows, pattern: bytes, items: Sequence[bytes]) -> Sequence[b
         rest, arrow = after, b""
     check_steps(len(pattern) * len(items) // 8)
     keys = [before + item + rest for item in items]
-    rows.expect(keys)
-    return [_value(rows, key, field if arrow else None) for key in keys]
+    rows.prefetch(keys)
+    return [_lookup_value(rows, key, field if arrow else None) for key in keys]
 
 
-def _value(rows: Rows, key: bytes, field: bytes | None) -> bytes | None:
+def _lookup_value(rows: Rows, key: bytes, field: bytes | None) -> bytes | None:
     kept = rows.get(key)
     if kept is None:
         return None

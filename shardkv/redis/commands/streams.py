@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from shardkv.redis.commands.arguments import SYNTAX, Args, check_steps, integer
+from shardkv.redis.commands.arguments import SYNTAX, Args, check_steps, parse_integer
 from shardkv.redis.data.replies import NULL_ARRAY, OK, ErrorReply, NamedPairs, Reply, SimpleString
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.stream import (
@@ -17,7 +17,7 @@ from shardkv.redis.data.stream import (
     Group,
     Id,
     Stream,
-    text_of,
+    format_id,
 )
 
 BAD_ID: Final = "ERR Invalid stream ID specified as stream command argument"
@@ -49,16 +49,16 @@ def parse_id(text: bytes, missing: int = 0) -> Id:
         ErrorReply: The ID is invalid.
     """
     ms, dash, number = text.partition(b"-")
-    return _part(ms), _part(number) if dash else missing
+    return _parse_id_part(ms), _parse_id_part(number) if dash else missing
 
 
-def _part(text: bytes) -> int:
+def _parse_id_part(text: bytes) -> int:
     if text.isdigit() and len(text) <= 20 and int(text) <= PART_MAX:
         return int(text)
     raise ErrorReply(BAD_ID)
 
 
-def bound(text: bytes, is_low: bool) -> Id:
+def parse_bound(text: bytes, is_low: bool) -> Id:
     """Parse a range bound: `-`, `+`, an ID, or `(` followed by an exclusive ID."""
     if text in (b"-", b"+"):
         return FIRST if text == b"-" else LAST
@@ -68,23 +68,23 @@ def bound(text: bytes, is_low: bool) -> Id:
         return id
     if id == (LAST if is_low else FIRST):
         raise ErrorReply(f"ERR invalid {'start' if is_low else 'end'} ID for the interval")
-    return next_id(id) if is_low else _preceding(id)
+    return next_id(id) if is_low else _previous_id(id)
 
 
 def next_id(id: Id) -> Id:
     return (id[0], id[1] + 1) if id[1] < PART_MAX else (id[0] + 1, 0)
 
 
-def _preceding(id: Id) -> Id:
+def _previous_id(id: Id) -> Id:
     return (id[0], id[1] - 1) if id[1] else (id[0] - 1, PART_MAX)
 
 
-def _ms(rows: Rows) -> int:
+def _now_ms(rows: Rows) -> int:
     return int(rows.now * 1000)
 
 
 def _entries_reply(entries: Sequence[Entry]) -> list[Reply]:
-    return [[text_of(id), list(fields)] for id, fields in entries]
+    return [[format_id(id), list(fields)] for id, fields in entries]
 
 
 # Entries
@@ -98,12 +98,12 @@ class TrimOptions(NamedTuple):
     is_rough: bool
     limit: int
 
-    def of(self, stream: Stream) -> int:
+    def count_to_trim(self, stream: Stream) -> int:
         """Return the number of entries to remove."""
         if self.length is not None:
             count = max(len(stream) - self.length, 0)
         else:
-            count = stream.between(self.least, LAST)[0]
+            count = stream.rank_range(self.least, LAST)[0]
         if self.is_rough:
             # The first entry's index among all entries ever added.
             first = stream.added - len(stream)
@@ -112,7 +112,7 @@ class TrimOptions(NamedTuple):
         return count
 
 
-def _trimming(words: Sequence[bytes]) -> tuple[TrimOptions | None, int]:
+def _parse_trim_options(words: Sequence[bytes]) -> tuple[TrimOptions | None, int]:
     """Parse the leading trim options. Return them and the number of words consumed."""
     length: int | None = None
     least = FIRST
@@ -123,7 +123,7 @@ def _trimming(words: Sequence[bytes]) -> tuple[TrimOptions | None, int]:
     while at + 1 < len(words) and (word := words[at].upper()) in (b"MAXLEN", b"MINID", b"LIMIT"):
         at += 1
         if word == b"LIMIT":
-            limit = integer(words[at])
+            limit = parse_integer(words[at])
             if limit < 0:
                 raise ErrorReply("ERR The LIMIT argument must be >= 0.")
         else:
@@ -138,7 +138,7 @@ def _trimming(words: Sequence[bytes]) -> tuple[TrimOptions | None, int]:
             if word == b"MINID":
                 least = parse_id(words[at])
             else:
-                length = integer(words[at])
+                length = parse_integer(words[at])
                 if length < 0:
                     raise ErrorReply("ERR The MAXLEN argument must be >= 0.")
         at += 1
@@ -154,9 +154,9 @@ def _trimming(words: Sequence[bytes]) -> tuple[TrimOptions | None, int]:
 
 
 def _trim(stream: Stream, trimming: TrimOptions) -> int:
-    count = trimming.of(stream)
+    count = trimming.count_to_trim(stream)
     if count:
-        stream.do("XTRIM", count)
+        stream.apply("XTRIM", count)
     return count
 
 
@@ -171,7 +171,7 @@ def xadd(rows: Rows, args: Args) -> Reply:
             makes = False
             del words[0]
             continue
-        found, count = _trimming(words)
+        found, count = _parse_trim_options(words)
         if not count:
             break
         if found and trimming:
@@ -182,26 +182,26 @@ def xadd(rows: Rows, args: Args) -> Reply:
         del words[:count]
     text = words[0] if words else b"*"
     ms, _dash, number = text.partition(b"-")
-    wanted = None if text == b"*" else (_part(ms), 0) if number == b"*" else parse_id(text)
+    wanted = None if text == b"*" else (_parse_id_part(ms), 0) if number == b"*" else parse_id(text)
     fields = words[1:]
     if not fields or len(fields) % 2:
         raise ErrorReply("ERR wrong number of arguments for 'xadd' command")
     if wanted == FIRST and number != b"*":
         raise ErrorReply("ERR The ID specified in XADD must be greater than 0-0")
-    stream = rows.of(key, Stream)
+    stream = rows.get_as(key, Stream)
     if stream is None:
         if not makes:
             return None
         stream = Stream()
-    id = _next_id(stream, wanted, number == b"*", _ms(rows))
-    stream.do("XADD", text_of(id), *fields)
+    id = _new_entry_id(stream, wanted, number == b"*", _now_ms(rows))
+    stream.apply("XADD", format_id(id), *fields)
     if trimming:
         _trim(stream, trimming)
-    rows.keep(key, stream)
-    return text_of(id)
+    rows.save(key, stream)
+    return format_id(id)
 
 
-def _next_id(stream: Stream, wanted: Id | None, is_open: bool, now: int) -> Id:
+def _new_entry_id(stream: Stream, wanted: Id | None, is_open: bool, now: int) -> Id:
     """Return the ID for a new entry.
 
     Args:
@@ -225,34 +225,34 @@ def _next_id(stream: Stream, wanted: Id | None, is_open: bool, now: int) -> Id:
 
 def xtrim(rows: Rows, args: Args) -> Reply:
     key, *words = args
-    trimming, count = _trimming(words)
+    trimming, count = _parse_trim_options(words)
     if count < len(words):
         raise ErrorReply(SYNTAX)
     if trimming is None:
         raise ErrorReply("ERR syntax error, XTRIM must be called with a trimming strategy")
-    stream = rows.of(key, Stream)
+    stream = rows.get_as(key, Stream)
     if stream is None:
         return 0
     gone = _trim(stream, trimming)
     if gone:
-        rows.keep(key, stream)
+        rows.save(key, stream)
     return gone
 
 
 def xlen(rows: Rows, args: Args) -> Reply:
-    return len(rows.of(args[0], Stream) or ())
+    return len(rows.get_as(args[0], Stream) or ())
 
 
 def xdel(rows: Rows, args: Args) -> Reply:
     key, *texts = args
-    stream = rows.of(key, Stream)
+    stream = rows.get_as(key, Stream)
     if stream is None:
         return 0
     ids = [parse_id(text) for text in texts]
-    there = [text_of(id) for id in stream.entries.find(ids)]
+    there = [format_id(id) for id in stream.entries.find(ids)]
     if there:
-        stream.do("XDEL", *there)
-        rows.keep(key, stream)
+        stream.apply("XDEL", *there)
+        rows.save(key, stream)
     return len(there)
 
 
@@ -265,18 +265,18 @@ def xrevrange(rows: Rows, args: Args) -> Reply:
 
 
 def _range(rows: Rows, key: bytes, low: bytes, high: bytes, words: Args, is_reverse: bool) -> Reply:
-    first, last = bound(low, True), bound(high, False)
+    first, last = parse_bound(low, True), parse_bound(high, False)
     count: int | None = None
     if len(words) % 2 or any(word.upper() != b"COUNT" for word in words[::2]):
         raise ErrorReply(SYNTAX)
     for text in words[1::2]:
-        count = max(integer(text), 0)
-    stream = rows.of(key, Stream)
+        count = max(parse_integer(text), 0)
+    stream = rows.get_as(key, Stream)
     if stream is None:
         return []
     if count == 0:
         return NULL_ARRAY
-    start, stop = stream.between(first, last)
+    start, stop = stream.rank_range(first, last)
     if count is not None and count < stop - start:
         start, stop = (stop - count, stop) if is_reverse else (start, start + count)
     entries = stream.entries.slice(start, stop)
@@ -292,7 +292,7 @@ def xsetid(rows: Rows, args: Args) -> Reply:
         raise ErrorReply(SYNTAX)
     for word, option in zip(words[::2], words[1::2], strict=True):
         if word.upper() == b"ENTRIESADDED":
-            added = integer(option)
+            added = parse_integer(option)
             if added < 0:
                 raise ErrorReply("ERR entries_added must be positive")
         elif word.upper() == b"MAXDELETEDID":
@@ -304,10 +304,10 @@ def xsetid(rows: Rows, args: Args) -> Reply:
                 )
         else:
             raise ErrorReply(SYNTAX)
-    stream = rows.of(key, Stream)
+    stream = rows.get_as(key, Stream)
     if stream is None:
         raise ErrorReply(NO_KEY)
-    if stream.after(last, 1):
+    if stream.entries_after(last, 1):
         raise ErrorReply(
             "ERR The ID specified in XSETID is smaller than the target stream top item"
         )
@@ -316,8 +316,8 @@ def xsetid(rows: Rows, args: Args) -> Reply:
             "ERR The entries_added specified in XSETID is smaller than the target stream length"
         )
     added = stream.added if added is None else added
-    stream.do("XSETID", text_of(last), added, text_of(deleted or stream.deleted))
-    rows.keep(key, stream)
+    stream.apply("XSETID", format_id(last), added, format_id(deleted or stream.deleted))
+    rows.save(key, stream)
     return OK
 
 
@@ -350,18 +350,18 @@ def parse_read_options(args: Args, command: str) -> ReadOptions:
         word, more = args[at].upper(), len(args) - at - 1
         if word == b"BLOCK" and more:
             at += 1
-            block = integer(args[at], "ERR timeout is not an integer or out of range")
+            block = parse_integer(args[at], "ERR timeout is not an integer or out of range")
             if block < 0:
                 raise ErrorReply("ERR timeout is negative")
         elif word == b"COUNT" and more:
             at += 1
-            count = integer(args[at])
+            count = parse_integer(args[at])
         elif word == b"GROUP" and more >= 2:
-            _only_groups(command, "GROUP")
+            _require_xreadgroup(command, "GROUP")
             names = args[at + 1 : at + 3]
             at += 2
         elif word == b"NOACK":
-            _only_groups(command, "NOACK")
+            _require_xreadgroup(command, "NOACK")
             takes = True
         elif word == b"STREAMS" and more:
             break
@@ -384,7 +384,7 @@ def parse_read_options(args: Args, command: str) -> ReadOptions:
     return ReadOptions(named[:half], named[half:], count, block, group, consumer, takes)
 
 
-def _only_groups(command: str, option: str) -> None:
+def _require_xreadgroup(command: str, option: str) -> None:
     if command != "XREADGROUP":
         raise ErrorReply(
             f"ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."
@@ -393,11 +393,11 @@ def _only_groups(command: str, option: str) -> None:
 
 def xread(rows: Rows, args: Args) -> Reply:
     wanted = parse_read_options(args, "XREAD")
-    rows.expect(wanted.keys)
+    rows.prefetch(wanted.keys)
     found = NamedPairs()
     requested: list[tuple[bytes, Stream | None, Id]] = []
     for key, text in zip(wanted.keys, wanted.ids, strict=True):
-        stream = rows.of(key, Stream)
+        stream = rows.get_as(key, Stream)
         if text == b">":
             raise ErrorReply(
                 "ERR The > ID can be specified only when calling XREADGROUP using the GROUP"
@@ -407,7 +407,7 @@ def xread(rows: Rows, args: Args) -> Reply:
         requested.append((key, stream, last if text == b"$" else parse_id(text)))
     steps = 0
     for key, stream, after in requested:
-        if stream is not None and (entries := stream.after(after, wanted.count)):
+        if stream is not None and (entries := stream.entries_after(after, wanted.count)):
             check_steps(steps := steps + ENTRY_STEPS * len(entries))
             found.append((key, _entries_reply(entries)))
     return found or NULL_ARRAY
@@ -418,22 +418,22 @@ def resolve_last_ids(rows: Rows, args: Args) -> Args:
     wanted = parse_read_options(args, "XREAD")
     ids = []
     for key, text in zip(wanted.keys, wanted.ids, strict=True):
-        stream = rows.of(key, Stream) if text == b"$" else None
-        ids.append((b"0-0" if stream is None else text_of(stream.last)) if text == b"$" else text)
+        stream = rows.get_as(key, Stream) if text == b"$" else None
+        ids.append((b"0-0" if stream is None else format_id(stream.last)) if text == b"$" else text)
     return [*args[: len(args) - len(ids)], *ids]
 
 
 def xreadgroup(rows: Rows, args: Args) -> Reply:
     wanted = parse_read_options(args, "XREADGROUP")
-    rows.expect(wanted.keys)
+    rows.prefetch(wanted.keys)
     requested: list[tuple[bytes, Stream, Group, Id | None]] = []
     for key, text in zip(wanted.keys, wanted.ids, strict=True):
-        stream = rows.of(key, Stream)
+        stream = rows.get_as(key, Stream)
         group = None if stream is None else stream.groups.get(wanted.group)
         if stream is None or group is None:
             raise ErrorReply(
-                f"NOGROUP No such key '{_shown(key)}' or consumer group '{_shown(wanted.group)}'"
-                " in XREADGROUP with GROUP option"
+                f"NOGROUP No such key '{_to_text(key)}' or consumer group "
+                f"'{_to_text(wanted.group)}' in XREADGROUP with GROUP option"
             )
         if text == b"$":
             raise ErrorReply(
@@ -444,27 +444,29 @@ def xreadgroup(rows: Rows, args: Args) -> Reply:
         requested.append((key, stream, group, None if text == b">" else parse_id(text)))
     found = NamedPairs()
     # This is checked in advance, because a command that fails must not have delivered anything.
-    counts = [_deliverable(stream, group, wanted, after) for _, stream, group, after in requested]
+    counts = [
+        _max_deliverable(stream, group, wanted, after) for _, stream, group, after in requested
+    ]
     check_steps(ENTRY_STEPS * sum(counts))
     for key, stream, group, after in requested:
         if after is not None:
             found.append((key, _redeliver(rows, stream, wanted, after)))
-        elif entries := stream.after(group.last, wanted.count):
+        elif entries := stream.entries_after(group.last, wanted.count):
             _deliver(rows, stream, group, wanted, [id for id, _ in entries])
             found.append((key, _entries_reply(entries)))
         else:
             continue
-        rows.keep(key, stream)
+        rows.save(key, stream)
     return found or NULL_ARRAY
 
 
-def _deliverable(stream: Stream, group: Group, wanted: ReadOptions, after: Id | None) -> int:
+def _max_deliverable(stream: Stream, group: Group, wanted: ReadOptions, after: Id | None) -> int:
     """Return an upper bound on the entries that `XREADGROUP` returns from one stream."""
     if wanted.count is not None:
         return min(wanted.count, stream.added)
     if after is not None:
         return stream.pending_count(wanted.group, wanted.consumer)
-    return 0 if group.last >= stream.last else len(stream) - stream.between(group.last, LAST)[0]
+    return 0 if group.last >= stream.last else len(stream) - stream.rank_range(group.last, LAST)[0]
 
 
 def _redeliver(rows: Rows, stream: Stream, wanted: ReadOptions, after: Id) -> list[Reply]:
@@ -477,12 +479,14 @@ def _redeliver(rows: Rows, stream: Stream, wanted: ReadOptions, after: Id) -> li
     by_count: dict[int, list[bytes]] = {}
     for id, each in pending:
         if id in entries:
-            by_count.setdefault(each.times + 1, []).append(text_of(id))
-    now = _ms(rows)
-    stream.do("XCONSUMER", wanted.group, wanted.consumer, now)
+            by_count.setdefault(each.times + 1, []).append(format_id(id))
+    now = _now_ms(rows)
+    stream.apply("XCONSUMER", wanted.group, wanted.consumer, now)
     for times, texts in by_count.items():
-        stream.do("XCLAIM", wanted.group, wanted.consumer, now, times, *texts)
-    return [[text_of(id), list(entries[id]) if id in entries else NULL_ARRAY] for id, _ in pending]
+        stream.apply("XCLAIM", wanted.group, wanted.consumer, now, times, *texts)
+    return [
+        [format_id(id), list(entries[id]) if id in entries else NULL_ARRAY] for id, _ in pending
+    ]
 
 
 def _deliver(rows: Rows, stream: Stream, group: Group, wanted: ReadOptions, ids: list[Id]) -> None:
@@ -492,18 +496,18 @@ def _deliver(rows: Rows, stream: Stream, group: Group, wanted: ReadOptions, ids:
         if read != UNKNOWN and not stream.has_gap_from(id):
             read += 1
         elif stream.added:
-            read = stream.read_until(id)
-    now = _ms(rows)
-    stream.do("XGROUP", wanted.group, text_of(ids[-1]), read)
-    stream.do("XCONSUMER", wanted.group, wanted.consumer, now)
+            read = stream.count_through(id)
+    now = _now_ms(rows)
+    stream.apply("XGROUP", wanted.group, format_id(ids[-1]), read)
+    stream.apply("XCONSUMER", wanted.group, wanted.consumer, now)
     if not wanted.takes:
-        stream.do("XCLAIM", wanted.group, wanted.consumer, now, 1, *map(text_of, ids))
+        stream.apply("XCLAIM", wanted.group, wanted.consumer, now, 1, *map(format_id, ids))
 
 
 # Consumer groups
 
 
-def _shown(name: bytes) -> str:
+def _to_text(name: bytes) -> str:
     return name.decode("utf-8", "replace")
 
 
@@ -515,25 +519,25 @@ def xgroup(rows: Rows, args: Args) -> Reply:
         ]
     command, least, most = _GROUP_COMMANDS.get(word, (None, 0, 0))
     if command is None and word != b"HELP":
-        raise ErrorReply(_unknown(args[0], "XGROUP"))
+        raise ErrorReply(_unknown_subcommand(args[0], "XGROUP"))
     if command is None or not least <= len(args) - 1 <= most:
         raise ErrorReply(_arity_error(args[0], "xgroup"))
     return command(rows, args[1], args[2], args[3:])
 
 
 def _arity_error(word: bytes, command: str) -> str:
-    return f"ERR wrong number of arguments for '{command}|{_shown(word).lower()}' command"
+    return f"ERR wrong number of arguments for '{command}|{_to_text(word).lower()}' command"
 
 
-def _unknown(word: bytes, command: str) -> str:
+def _unknown_subcommand(word: bytes, command: str) -> str:
     return (
-        f"ERR unknown subcommand or wrong number of arguments for '{_shown(word)}'. "
+        f"ERR unknown subcommand or wrong number of arguments for '{_to_text(word)}'. "
         f"Try {command} HELP."
     )
 
 
-def _stream(rows: Rows, key: bytes) -> Stream:
-    stream = rows.of(key, Stream)
+def _require_stream(rows: Rows, key: bytes) -> Stream:
+    stream = rows.get_as(key, Stream)
     if stream is None:
         raise ErrorReply(
             "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want"
@@ -542,17 +546,17 @@ def _stream(rows: Rows, key: bytes) -> Stream:
     return stream
 
 
-def _group(rows: Rows, key: bytes, name: bytes) -> tuple[Stream, Group]:
-    stream = _stream(rows, key)
+def _require_group(rows: Rows, key: bytes, name: bytes) -> tuple[Stream, Group]:
+    stream = _require_stream(rows, key)
     group = stream.groups.get(name)
     if group is None:
         raise ErrorReply(
-            f"NOGROUP No such consumer group '{_shown(name)}' for key name '{_shown(key)}'"
+            f"NOGROUP No such consumer group '{_to_text(name)}' for key name '{_to_text(key)}'"
         )
     return stream, group
 
 
-def _entries_read(words: Sequence[bytes]) -> tuple[int, bool]:
+def _parse_group_options(words: Sequence[bytes]) -> tuple[int, bool]:
     """Parse a group's options into the `ENTRIESREAD` count and the `MKSTREAM` flag."""
     read, makes, at = UNKNOWN, False, 0
     while at < len(words):
@@ -560,117 +564,119 @@ def _entries_read(words: Sequence[bytes]) -> tuple[int, bool]:
             makes = True
         elif words[at].upper() == b"ENTRIESREAD" and at + 1 < len(words):
             at += 1
-            read = integer(words[at])
+            read = parse_integer(words[at])
             if read < UNKNOWN:
                 raise ErrorReply("ERR value for ENTRIESREAD must be positive or -1")
         else:
-            raise ErrorReply(_unknown(b"CREATE", "XGROUP"))
+            raise ErrorReply(_unknown_subcommand(b"CREATE", "XGROUP"))
         at += 1
     return read, makes
 
 
-def _create(rows: Rows, key: bytes, name: bytes, words: Args) -> Reply:
+def _create_group(rows: Rows, key: bytes, name: bytes, words: Args) -> Reply:
     text, *options = words
-    read, makes = _entries_read(options)
-    stream = rows.of(key, Stream)
+    read, makes = _parse_group_options(options)
+    stream = rows.get_as(key, Stream)
     if stream is None:
-        stream = Stream() if makes else _stream(rows, key)
+        stream = Stream() if makes else _require_stream(rows, key)
     last = stream.last if text == b"$" else parse_id(text)
     if name in stream.groups:
         # Wire format: Redis clients match this text to ignore an existing group.
         raise ErrorReply("BUSYGROUP Consumer Group name already exists")
-    stream.do("XGROUP", name, text_of(last), read)
-    rows.keep(key, stream)
+    stream.apply("XGROUP", name, format_id(last), read)
+    rows.save(key, stream)
     return OK
 
 
-def _set_id(rows: Rows, key: bytes, name: bytes, words: Args) -> Reply:
+def _set_group_id(rows: Rows, key: bytes, name: bytes, words: Args) -> Reply:
     text, *options = words
-    read, makes = _entries_read(options)
+    read, makes = _parse_group_options(options)
     if makes:
-        raise ErrorReply(_unknown(b"SETID", "XGROUP"))
-    stream, _ = _group(rows, key, name)
-    last = stream.last if text == b"$" else bound(text, True)
-    stream.do("XGROUP", name, text_of(last), read)
-    rows.keep(key, stream)
+        raise ErrorReply(_unknown_subcommand(b"SETID", "XGROUP"))
+    stream, _ = _require_group(rows, key, name)
+    last = stream.last if text == b"$" else parse_bound(text, True)
+    stream.apply("XGROUP", name, format_id(last), read)
+    rows.save(key, stream)
     return OK
 
 
-def _destroy(rows: Rows, key: bytes, name: bytes, words: Args) -> Reply:
-    stream = _stream(rows, key)
+def _destroy_group(rows: Rows, key: bytes, name: bytes, words: Args) -> Reply:
+    stream = _require_stream(rows, key)
     if name not in stream.groups:
         return 0
-    stream.do("XDESTROY", name)
-    rows.keep(key, stream)
+    stream.apply("XDESTROY", name)
+    rows.save(key, stream)
     return 1
 
 
 def _create_consumer(rows: Rows, key: bytes, name: bytes, words: Args) -> Reply:
-    stream, group = _group(rows, key, name)
+    stream, group = _require_group(rows, key, name)
     if words[0] in group.consumers:
         return 0
-    stream.do("XCONSUMER", name, words[0], _ms(rows))
-    rows.keep(key, stream)
+    stream.apply("XCONSUMER", name, words[0], _now_ms(rows))
+    rows.save(key, stream)
     return 1
 
 
 def _delete_consumer(rows: Rows, key: bytes, name: bytes, words: Args) -> Reply:
-    stream, group = _group(rows, key, name)
+    stream, group = _require_group(rows, key, name)
     if words[0] not in group.consumers:
         return 0
     count = stream.pending_count(name, words[0])
-    stream.do("XDELCONSUMER", name, words[0])
-    rows.keep(key, stream)
+    stream.apply("XDELCONSUMER", name, words[0])
+    rows.save(key, stream)
     return count
 
 
 _GROUP_COMMANDS: Final[
     dict[bytes, tuple[Callable[[Rows, bytes, bytes, Args], Reply], int, int]]
 ] = {
-    b"CREATE": (_create, 3, 6),
-    b"SETID": (_set_id, 3, 5),
-    b"DESTROY": (_destroy, 2, 2),
+    b"CREATE": (_create_group, 3, 6),
+    b"SETID": (_set_group_id, 3, 5),
+    b"DESTROY": (_destroy_group, 2, 2),
     b"CREATECONSUMER": (_create_consumer, 3, 3),
     b"DELCONSUMER": (_delete_consumer, 3, 3),
 }
 
 
-def _existing(rows: Rows, key: bytes, name: bytes) -> tuple[Stream, Group]:
-    stream = rows.of(key, Stream)
+def _stream_and_group(rows: Rows, key: bytes, name: bytes) -> tuple[Stream, Group]:
+    stream = rows.get_as(key, Stream)
     group = None if stream is None else stream.groups.get(name)
     if stream is None or group is None:
-        raise ErrorReply(f"NOGROUP No such key '{_shown(key)}' or consumer group '{_shown(name)}'")
+        raise ErrorReply(
+            f"NOGROUP No such key '{_to_text(key)}' or consumer group '{_to_text(name)}'"
+        )
     return stream, group
 
 
 def xack(rows: Rows, args: Args) -> Reply:
     key, name, *texts = args
-    stream = rows.of(key, Stream)
+    stream = rows.get_as(key, Stream)
     group = None if stream is None else stream.groups.get(name)
     if stream is None or group is None:
         return 0
     ids = [parse_id(text) for text in texts]
-    there = [text_of(id) for id in stream.find_pending(name, ids)]
+    there = [format_id(id) for id in stream.find_pending(name, ids)]
     if there:
-        stream.do("XACK", name, *there)
-        rows.keep(key, stream)
+        stream.apply("XACK", name, *there)
+        rows.save(key, stream)
     return len(there)
 
 
 def xpending(rows: Rows, args: Args) -> Reply:
     key, name, *words = args
     if not words:
-        return _summary(_existing(rows, key, name)[0], name)
+        return _pending_summary(_stream_and_group(rows, key, name)[0], name)
     idle = 0
     if words[0].upper() == b"IDLE" and len(words) > 1:
-        idle = integer(words[1])
+        idle = parse_integer(words[1])
         words = words[2:]
     if not 3 <= len(words) <= 4:
         raise ErrorReply(SYNTAX)
-    count = max(integer(words[2]), 0)
-    first, last = bound(words[0], True), bound(words[1], False)
-    stream, _ = _existing(rows, key, name)
-    consumer, now = words[3] if len(words) == 4 else None, _ms(rows)
+    count = max(parse_integer(words[2]), 0)
+    first, last = parse_bound(words[0], True), parse_bound(words[1], False)
+    stream, _ = _stream_and_group(rows, key, name)
+    consumer, now = words[3] if len(words) == 4 else None, _now_ms(rows)
     found: list[Reply] = []
     batch = min(count, NODE_ENTRIES)
     while len(found) < count and first <= last:
@@ -678,28 +684,28 @@ def xpending(rows: Rows, args: Args) -> Reply:
         for id, pending in some:
             if id <= last and now - pending.since >= idle:
                 since = max(now - pending.since, 0)
-                found.append([text_of(id), pending.consumer, since, pending.times])
+                found.append([format_id(id), pending.consumer, since, pending.times])
         if len(some) < batch:
             break
         first, batch = next_id(some[-1][0]), 4 * batch
     return found[:count]
 
 
-def _summary(stream: Stream, name: bytes) -> list[Reply]:
+def _pending_summary(stream: Stream, name: bytes) -> list[Reply]:
     total = stream.pending_count(name)
     if not total:
         return [0, None, None, NULL_ARRAY]
     counts = {each: stream.pending_count(name, each) for each in stream.groups[name].consumers}
     shown = [[consumer, b"%d" % count] for consumer, count in sorted(counts.items()) if count]
     ((first, _),) = stream.pending(name, count=1)
-    return [total, text_of(first), text_of(stream.last_pending(name)), shown]
+    return [total, format_id(first), format_id(stream.last_pending(name)), shown]
 
 
 def xclaim(rows: Rows, args: Args) -> Reply:
     key, name, consumer, least = args[:4]
     words = deque(args[4:])
-    stream, group = _existing(rows, key, name)
-    idle = max(integer(least, "ERR Invalid min-idle-time argument for XCLAIM"), 0)
+    stream, group = _stream_and_group(rows, key, name)
+    idle = max(parse_integer(least, "ERR Invalid min-idle-time argument for XCLAIM"), 0)
     ids: list[Id] = []
     while words:
         try:
@@ -707,7 +713,7 @@ def xclaim(rows: Rows, args: Args) -> Reply:
         except ErrorReply:
             break
         del words[0]
-    now = _ms(rows)
+    now = _now_ms(rows)
     since, times, last = now, None, FIRST
     options: set[bytes] = set()
     while words:
@@ -717,7 +723,7 @@ def xclaim(rows: Rows, args: Args) -> Reply:
             options.add(option)
         elif option in (b"IDLE", b"TIME", b"RETRYCOUNT") and words:
             error = f"ERR Invalid {option.decode()} option argument for XCLAIM"
-            number = integer(words.popleft(), error)
+            number = parse_integer(words.popleft(), error)
             if option == b"RETRYCOUNT":
                 times = number if number >= 0 else None
             else:
@@ -725,10 +731,10 @@ def xclaim(rows: Rows, args: Args) -> Reply:
         elif option == b"LASTID" and words:
             last = parse_id(words.popleft())
         else:
-            raise ErrorReply(f"ERR Unrecognized XCLAIM option '{_shown(word)}'")
+            raise ErrorReply(f"ERR Unrecognized XCLAIM option '{_to_text(word)}'")
     since = since if 0 <= since <= now else now
     if last > group.last:
-        stream.do("XGROUP", name, text_of(last), group.read)
+        stream.apply("XGROUP", name, format_id(last), group.read)
     claimed: list[Id] = []
     entries = stream.entries.find(ids)
     stream.find_pending(name, ids)  # Load their segments together.
@@ -736,7 +742,7 @@ def xclaim(rows: Rows, args: Args) -> Reply:
         pending = stream.find_pending(name, [id]).get(id)
         if id not in entries:
             if pending:
-                stream.do("XACK", name, text_of(id))
+                stream.apply("XACK", name, format_id(id))
             continue
         if pending is None and b"FORCE" not in options:
             continue
@@ -745,35 +751,35 @@ def xclaim(rows: Rows, args: Args) -> Reply:
         had = pending.times if pending else 1  # As in Redis, FORCE itself counts as a delivery.
         count = had + (b"JUSTID" not in options) if times is None else times
         if not claimed:
-            stream.do("XCONSUMER", name, consumer, now)
-        stream.do("XCLAIM", name, consumer, since, count, text_of(id))
+            stream.apply("XCONSUMER", name, consumer, now)
+        stream.apply("XCLAIM", name, consumer, since, count, format_id(id))
         claimed.append(id)
     if stream.effects:
-        rows.keep(key, stream)
+        rows.save(key, stream)
     check_steps(sum([len(entries[id]) for id in claimed]))
     if b"JUSTID" in options:
-        return [text_of(id) for id in claimed]
+        return [format_id(id) for id in claimed]
     return _entries_reply([(id, entries[id]) for id in claimed])
 
 
 def xautoclaim(rows: Rows, args: Args) -> Reply:
     key, name, consumer, least, start = args[:5]
     words = deque(args[5:])
-    idle = max(integer(least, "ERR Invalid min-idle-time argument for XAUTOCLAIM"), 0)
-    first = bound(start, True)
+    idle = max(parse_integer(least, "ERR Invalid min-idle-time argument for XAUTOCLAIM"), 0)
+    first = parse_bound(start, True)
     count, only_ids = 100, False
     while words:
         word = words.popleft().upper()
         if word == b"COUNT" and words:
-            count = integer(words.popleft(), "ERR COUNT must be > 0")
+            count = parse_integer(words.popleft(), "ERR COUNT must be > 0")
             if not 1 <= count <= CLAIMED_MAX:
                 raise ErrorReply("ERR COUNT must be > 0")
         elif word == b"JUSTID":
             only_ids = True
         else:
             raise ErrorReply(SYNTAX)
-    stream, _ = _existing(rows, key, name)
-    now = _ms(rows)
+    stream, _ = _stream_and_group(rows, key, name)
+    now = _now_ms(rows)
     claimed: list[Id] = []
     gone: list[bytes] = []
     todo = stream.pending(name, None, first, count * ATTEMPTS + 1)
@@ -783,18 +789,19 @@ def xautoclaim(rows: Rows, args: Args) -> Reply:
         id, pending = todo[at]
         at += 1
         if id not in entries:
-            stream.do("XACK", name, text_of(id))
-            gone.append(text_of(id))
+            stream.apply("XACK", name, format_id(id))
+            gone.append(format_id(id))
         elif now - pending.since >= idle:
             if not claimed:
-                stream.do("XCONSUMER", name, consumer, now)
-            stream.do("XCLAIM", name, consumer, now, pending.times + (not only_ids), text_of(id))
+                stream.apply("XCONSUMER", name, consumer, now)
+            deliveries = pending.times + (not only_ids)
+            stream.apply("XCLAIM", name, consumer, now, deliveries, format_id(id))
             claimed.append(id)
     if claimed or gone:
-        rows.keep(key, stream)
-    cursor = text_of(todo[at][0] if at < len(todo) else FIRST)
+        rows.save(key, stream)
+    cursor = format_id(todo[at][0] if at < len(todo) else FIRST)
     if only_ids:
-        return [cursor, [text_of(id) for id in claimed], gone]
+        return [cursor, [format_id(id) for id in claimed], gone]
     return [cursor, _entries_reply([(id, entries[id]) for id in claimed]), gone]
 
 
@@ -809,12 +816,12 @@ def xinfo(rows: Rows, args: Args) -> Reply:
         ]
     if len(args) < 2 + (word == b"CONSUMERS") or word == b"HELP":
         raise ErrorReply(_arity_error(args[0], "xinfo"))
-    stream = rows.of(args[1], Stream)
+    stream = rows.get_as(args[1], Stream)
     if stream is None:
         raise ErrorReply(NO_KEY)
     if word == b"CONSUMERS" and len(args) == 3:
-        _, group = _group(rows, args[1], args[2])
-        now = _ms(rows)
+        _, group = _require_group(rows, args[1], args[2])
+        now = _now_ms(rows)
         return [
             {
                 b"name": consumer,
@@ -829,34 +836,34 @@ def xinfo(rows: Rows, args: Args) -> Reply:
                 b"name": name,
                 b"consumers": len(group.consumers),
                 b"pending": stream.pending_count(name),
-                b"last-delivered-id": text_of(group.last),
+                b"last-delivered-id": format_id(group.last),
                 b"entries-read": None if group.read == UNKNOWN else group.read,
                 b"lag": stream.lag(group),
             }
             for name, group in sorted(stream.groups.items())
         ]
     if word == b"STREAM":
-        return _about(stream, args[2:])
-    raise ErrorReply(_unknown(args[0], "XINFO"))
+        return _stream_info(stream, args[2:])
+    raise ErrorReply(_unknown_subcommand(args[0], "XINFO"))
 
 
-def _about(stream: Stream, words: Args) -> Reply:
+def _stream_info(stream: Stream, words: Args) -> Reply:
     count = 10
     if words:
         is_full = words[0].upper() == b"FULL"
         if not is_full or len(words) not in (1, 3) or (words[1:] and words[1].upper() != b"COUNT"):
-            raise ErrorReply(_unknown(b"STREAM", "XINFO"))
+            raise ErrorReply(_unknown_subcommand(b"STREAM", "XINFO"))
         if len(words) == 3:
-            count = integer(words[2])
+            count = parse_integer(words[2])
             count = 10 if count < 0 else count
     described: dict[bytes, Reply] = {
         b"length": len(stream),
         b"radix-tree-keys": -(-len(stream) // NODE_ENTRIES),
         b"radix-tree-nodes": -(-len(stream) // NODE_ENTRIES) + 1,
-        b"last-generated-id": text_of(stream.last),
-        b"max-deleted-entry-id": text_of(stream.deleted),
+        b"last-generated-id": format_id(stream.last),
+        b"max-deleted-entry-id": format_id(stream.deleted),
         b"entries-added": stream.added,
-        b"recorded-first-entry-id": text_of(stream.first),
+        b"recorded-first-entry-id": format_id(stream.first),
     }
     if not words:
         ends: Sequence[Reply] = (None, None)
@@ -870,23 +877,23 @@ def _about(stream: Stream, words: Args) -> Reply:
         }
     return {
         **described,
-        b"entries": _entries_reply(stream.after(FIRST, count or None)),
+        b"entries": _entries_reply(stream.entries_after(FIRST, count or None)),
         b"groups": [
-            _about_group(stream, name, group, count or None)
+            _group_info(stream, name, group, count or None)
             for name, group in sorted(stream.groups.items())
         ],
     }
 
 
-def _about_group(stream: Stream, name: bytes, group: Group, count: int | None) -> Reply:
+def _group_info(stream: Stream, name: bytes, group: Group, count: int | None) -> Reply:
     return {
         b"name": name,
-        b"last-delivered-id": text_of(group.last),
+        b"last-delivered-id": format_id(group.last),
         b"entries-read": None if group.read == UNKNOWN else group.read,
         b"lag": stream.lag(group),
         b"pel-count": stream.pending_count(name),
         b"pending": [
-            [text_of(id), each.consumer, each.since, each.times]
+            [format_id(id), each.consumer, each.since, each.times]
             for id, each in stream.pending(name, count=count)
         ],
         b"consumers": [
@@ -895,7 +902,7 @@ def _about_group(stream: Stream, name: bytes, group: Group, count: int | None) -
                 b"seen-time": seen,
                 b"pel-count": stream.pending_count(name, consumer),
                 b"pending": [
-                    [text_of(id), each.since, each.times]
+                    [format_id(id), each.since, each.times]
                     for id, each in stream.pending(name, consumer, count=count)
                 ],
             }

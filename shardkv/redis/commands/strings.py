@@ -29,7 +29,7 @@ LCS_STEPS_MAX: Final = 1_000_000
 Args = Sequence[bytes]
 
 
-def integer(text: bytes, error: str = NOT_AN_INTEGER) -> int:
+def parse_integer(text: bytes, error: str = NOT_AN_INTEGER) -> int:
     """Parse an integer as strictly as Redis: no `+`, `-0`, leading zeros or whitespace.
 
     Raises:
@@ -69,7 +69,7 @@ def parse_expiry(unit: bytes, text: bytes, now: float, command: str) -> float:
     Raises:
         ErrorReply: The argument is not a positive integer, or is too large.
     """
-    count = integer(text)
+    count = parse_integer(text)
     if count <= 0:
         raise ErrorReply(f"ERR invalid expire time in '{command}' command")
     return expiry_time(unit, count, now, command)
@@ -85,7 +85,7 @@ def expiry_time(unit: bytes, count: int, now: float, command: str) -> float:
 
 
 def get(rows: Rows, args: Args) -> Reply:
-    return rows.text(args[0])
+    return rows.get_string(args[0])
 
 
 def set_(rows: Rows, args: Args) -> Reply:
@@ -112,7 +112,7 @@ def set_(rows: Rows, args: Args) -> Reply:
     ends: float | Keep | None = KEEP if unit else None
     if unit in UNITS:
         ends = parse_expiry(unit, time, rows.now, "set")
-    old = rows.text(key) if wants_old else None
+    old = rows.get_string(key) if wants_old else None
     if only_new or only_old:
         is_there = rows.get(key) is not None
         if is_there is only_new:
@@ -163,13 +163,13 @@ def mget(rows: Rows, args: Args) -> Reply:
 
 
 def getset(rows: Rows, args: Args) -> Reply:
-    old = rows.text(args[0])
+    old = rows.get_string(args[0])
     rows.put(args[0], checked_value(args[1]))
     return old
 
 
 def getdel(rows: Rows, args: Args) -> Reply:
-    old = rows.text(args[0])
+    old = rows.get_string(args[0])
     rows.delete(args[0])
     return old
 
@@ -179,7 +179,7 @@ def getex(rows: Rows, args: Args) -> Reply:
     unit = words[0].upper() if words else b""
     if len(words) != (2 if unit in UNITS else unit == b"PERSIST"):
         raise ErrorReply(SYNTAX)
-    old = rows.text(key)
+    old = rows.get_string(key)
     if old is not None and unit:
         rows.put(
             key, old, parse_expiry(unit, words[1], rows.now, "getex") if unit in UNITS else None
@@ -188,18 +188,18 @@ def getex(rows: Rows, args: Args) -> Reply:
 
 
 def append(rows: Rows, args: Args) -> Reply:
-    value = checked_value((rows.text(args[0]) or b"") + args[1])
+    value = checked_value((rows.get_string(args[0]) or b"") + args[1])
     rows.put(args[0], value, KEEP)
     return len(value)
 
 
 def strlen(rows: Rows, args: Args) -> Reply:
-    return len(rows.text(args[0]) or b"")
+    return len(rows.get_string(args[0]) or b"")
 
 
 def getrange(rows: Rows, args: Args) -> Reply:
-    first, last = integer(args[1]), integer(args[2])
-    value = rows.text(args[0]) or b""
+    first, last = parse_integer(args[1]), parse_integer(args[2])
+    value = rows.get_string(args[0]) or b""
     if first < 0 and last < 0 and first > last:
         return b""
     first = max(first + len(value), 0) if first < 0 else first
@@ -209,10 +209,10 @@ def getrange(rows: Rows, args: Args) -> Reply:
 
 def setrange(rows: Rows, args: Args) -> Reply:
     key, part = args[0], args[2]
-    offset = integer(args[1])
+    offset = parse_integer(args[1])
     if offset < 0:
         raise ErrorReply("ERR offset is out of range")
-    value = rows.text(key) or b""
+    value = rows.get_string(key) or b""
     if not part:
         return len(value)
     check_size(offset + len(part))
@@ -230,19 +230,19 @@ def decr(rows: Rows, args: Args) -> Reply:
 
 
 def incrby(rows: Rows, args: Args) -> Reply:
-    return _add(rows, args[0], integer(args[1]))
+    return _add(rows, args[0], parse_integer(args[1]))
 
 
 def decrby(rows: Rows, args: Args) -> Reply:
-    number = integer(args[1])
+    number = parse_integer(args[1])
     if number == -INTEGER_MAX - 1:
         raise ErrorReply("ERR decrement would overflow")
     return _add(rows, args[0], -number)
 
 
 def _add(rows: Rows, key: bytes, number: int) -> int:
-    text = rows.text(key)
-    total = (0 if text is None else integer(text)) + number
+    text = rows.get_string(key)
+    total = (0 if text is None else parse_integer(text)) + number
     if not -INTEGER_MAX - 1 <= total <= INTEGER_MAX:
         raise ErrorReply("ERR increment or decrement would overflow")
     rows.put(key, b"%d" % total, KEEP)
@@ -250,15 +250,15 @@ def _add(rows: Rows, key: bytes, number: int) -> int:
 
 
 def incrbyfloat(rows: Rows, args: Args) -> Reply:
-    old = rows.text(args[0])
-    more = decimal(args[1])
+    old = rows.get_string(args[0])
+    more = parse_decimal(args[1])
     value = b"0" if old is None else old
-    text = add_decimals(decimal(value), more)
+    text = add_decimals(parse_decimal(value), more)
     rows.put(args[0], text, KEEP)
     return text
 
 
-def decimal(text: bytes, error: str = NOT_A_FLOAT) -> Decimal:
+def parse_decimal(text: bytes, error: str = NOT_A_FLOAT) -> Decimal:
     """Parse a decimal number.
 
     Raises:
@@ -300,7 +300,7 @@ def lcs(rows: Rows, args: Args) -> Reply:
             with_lengths = True
         elif word == b"MINMATCHLEN" and at + 1 < len(args):
             at += 1
-            least = max(integer(args[at]), 0)
+            least = max(parse_integer(args[at]), 0)
         else:
             raise ErrorReply(SYNTAX)
         at += 1
@@ -314,7 +314,7 @@ def lcs(rows: Rows, args: Args) -> Reply:
         raise ErrorReply(
             f"ERR the values are too long for LCS: {len(values[0])} and {len(values[1])} bytes"
         )
-    matches, common = _common(*values)
+    matches, common = _longest_common(*values)
     if wants_length:
         return len(common)
     if not wants_places:
@@ -327,7 +327,7 @@ def lcs(rows: Rows, args: Args) -> Reply:
     return {b"matches": shown, b"len": len(common)}
 
 
-def _common(one: bytes, other: bytes) -> tuple[list[tuple[int, int, int]], bytes]:
+def _longest_common(one: bytes, other: bytes) -> tuple[list[tuple[int, int, int]], bytes]:
     """Return the matching ranges, last first, and the longest common subsequence.
 
     Each range is `(offset in one, offset in other, length)`.

@@ -57,18 +57,18 @@ class Call(NamedTuple):
     def command(self) -> Command:
         return COMMANDS[self.name]
 
-    def named(self) -> Sequence[bytes]:
+    def declared_keys(self) -> Sequence[bytes]:
         """Return the keys whose positions are known from the command table."""
         command = self.command
         if command.counted:
-            return _counted(self.args, command.counted)
+            return _numkeys_keys(self.args, command.counted)
         if not command.first:
             return ()
         last = command.last + 1 if command.last > 0 else len(self.args) + 2 + command.last
         return self.args[command.first - 1 : last - 1 : command.step]
 
 
-def _counted(args: Sequence[bytes], at: int) -> Sequence[bytes]:
+def _numkeys_keys(args: Sequence[bytes], at: int) -> Sequence[bytes]:
     count = args[at - 1] if len(args) >= at else b""
     return args[at : at + int(count)] if count.isdigit() and len(count) < 7 else ()
 
@@ -79,13 +79,13 @@ def _counted(args: Sequence[bytes], at: int) -> Sequence[bytes]:
 def _eval(rows: Rows, args: Sequence[bytes]) -> Reply:
     from shardkv.redis.commands import lua
 
-    return lua.eval_script(rows, args, _in_script, may_write=True)
+    return lua.eval_script(rows, args, _lookup_for_script, may_write=True)
 
 
 def _eval_ro(rows: Rows, args: Sequence[bytes]) -> Reply:
     from shardkv.redis.commands import lua
 
-    return lua.eval_script(rows, args, _in_script, may_write=False)
+    return lua.eval_script(rows, args, _lookup_for_script, may_write=False)
 
 
 def _script(rows: Rows, args: Sequence[bytes]) -> Reply:
@@ -99,7 +99,9 @@ def _unknown_script(rows: Rows, args: Sequence[bytes]) -> Reply:
     raise ErrorReply("NOSCRIPT No matching script. Please use EVAL.")
 
 
-def _in_script(name: str, count: int) -> tuple[Callable[[Rows, Sequence[bytes]], Reply], bool]:
+def _lookup_for_script(
+    name: str, count: int
+) -> tuple[Callable[[Rows, Sequence[bytes]], Reply], bool]:
     """Return the implementation of a command that a script calls, and whether it writes."""
     command = COMMANDS.get(name)
     if command is None:
@@ -306,7 +308,7 @@ COMMANDS: Final[Mapping[str, Command]] = {
 }
 
 
-def call(words: Sequence[bytes], db: int) -> Call | None:
+def parse_call(words: Sequence[bytes], db: int) -> Call | None:
     """Return the `Call` for a request, or None if the command is not in the table.
 
     Raises:

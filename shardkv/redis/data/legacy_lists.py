@@ -10,7 +10,7 @@ from typing import Final
 from shardkv.limits import KIB
 from shardkv.protocol.redis_legacy_lists import Parts, SegmentRange, part_size
 from shardkv.redis.data.lists import List
-from shardkv.redis.data.structures import Effect, expect_texts
+from shardkv.redis.data.structures import Effect, check_bytes
 from shardkv.redis.data.tree import Branch, Child, Leaf, Span
 
 SEGMENT_BYTES: Final = 24 * KIB
@@ -23,8 +23,8 @@ def decode_list(effects: Sequence[Effect]) -> List:
     for verb, *args in effects:
         if verb == "LHOME":
             home, owner, _ = args
-            expect_texts((home, owner))
-            value.segment(home, owner)
+            check_bytes((home, owner))
+            value.move_to_segments(home, owner)
         else:
             parts.replay(verb, args)
     children, first = [], 0

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import count
 from typing import Any, ClassVar, Final, TypeAlias
 
-from shardkv.redis.data.structures import Effect, Value, Verb, expect_texts
+from shardkv.redis.data.structures import Effect, Value, Verb, check_bytes
 from shardkv.redis.data.tree import Tree
 
 Position: TypeAlias = tuple[int, ...]
@@ -43,7 +43,7 @@ class List(Value):
         """Return the items in `[start, stop)`."""
         return [item for _, item in self._items.slice(start, stop)]
 
-    def places(self, item: bytes, is_forward: bool = True, longest: int = 0) -> Iterator[int]:
+    def indexes_of(self, item: bytes, is_forward: bool = True, longest: int = 0) -> Iterator[int]:
         """Yield the indexes of `item` among the `longest` items (0 for all) at one end.
 
         Segments are read lazily, so a caller that stops early reads few of them.
@@ -61,17 +61,17 @@ class List(Value):
     def splice(self, at: int, gone: int, items: Sequence[bytes] = ()) -> None:
         """Replace the `gone` items starting at index `at` with `items`."""
         if gone and items:
-            self.do("LPUT", at, gone, *items)
+            self.apply("LPUT", at, gone, *items)
         elif gone and at == 0:
-            self.do("LPOP", gone)
+            self.apply("LPOP", gone)
         elif gone and at + gone == len(self):
-            self.do("RPOP", gone)
+            self.apply("RPOP", gone)
         elif items and at == len(self):
-            self.do("RPUSH", *items)
+            self.apply("RPUSH", *items)
         elif items and at == 0:
-            self.do("LPUSH", *reversed(items))
+            self.apply("LPUSH", *reversed(items))
         elif gone or items:
-            self.do("LPUT", at, gone, *items)
+            self.apply("LPUT", at, gone, *items)
 
     def _insert(self, at: int, items: Sequence[bytes]) -> None:
         keys = self._new_keys(at, at, len(items))
@@ -94,13 +94,13 @@ class List(Value):
             self._low -= number
             return [(n,) for n in range(self._low, self._low + number)]
         (left, _), (right, _) = self._items.slices([(start - 1, start), (stop, stop + 1)])
-        return _between(left, right, number)
+        return _keys_between(left, right, number)
 
     # Effect implementations
 
     def _put(self, args: Sequence[Any]) -> None:
         at, gone, *items = args
-        expect_texts(items)
+        check_bytes(items)
         if not (type(at) is type(gone) is int and 0 <= at <= at + gone <= len(self)):
             raise IndexError("list range out of bounds")
         if shared := min(gone, len(items)):
@@ -124,7 +124,7 @@ class List(Value):
     }
 
 
-def _between(left: Position, right: Position, number: int) -> list[Position]:
+def _keys_between(left: Position, right: Position, number: int) -> list[Position]:
     """Return the shortest ascending keys that all lie strictly between `left` and `right`."""
     for depth in count():
         prefix = left[:depth]

@@ -11,7 +11,7 @@ PATTERN_BYTES_MAX: Final = 1024
 
 
 @lru_cache(maxsize=256)
-def matcher(pattern: bytes) -> re.Pattern[bytes]:
+def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
     """Compile a glob pattern into a regular expression for `fullmatch`.
 
     Each run of characters after a `*` matches at the earliest position and never backtracks,
@@ -33,7 +33,7 @@ def matcher(pattern: bytes) -> re.Pattern[bytes]:
         elif char == b"?":
             stretches[-1] += b"."
         elif char == b"[":
-            part, at = _one_of(pattern, at)
+            part, at = _translate_class(pattern, at)
             stretches[-1] += part
         else:
             if char == b"\\" and at < len(pattern):
@@ -47,7 +47,7 @@ def matcher(pattern: bytes) -> re.Pattern[bytes]:
     return re.compile(first, re.DOTALL)
 
 
-def _one_of(pattern: bytes, at: int) -> tuple[bytes, int]:
+def _translate_class(pattern: bytes, at: int) -> tuple[bytes, int]:
     """Translate the character class at `at`. Return its expression and the index after it."""
     is_not = pattern[at : at + 1] == b"^"
     at += is_not

@@ -25,7 +25,8 @@ class Members(Generic[V]):
 
     def move_to_tree(self) -> None:
         if self._inline is not None:
-            self.tree.insert([(_key(member), value) for member, value in self._inline.items()])
+            items = [(_hashed_key(member), value) for member, value in self._inline.items()]
+            self.tree.insert(items)
             self._inline = None
 
     def __len__(self) -> int:
@@ -45,18 +46,19 @@ class Members(Generic[V]):
         inline = self._inline
         if inline is not None:
             return {member: inline[member] for member in members if member in inline}
-        return dict(_unhashed(self.tree.find([_key(member) for member in members]).items()))
+        found = self.tree.find([_hashed_key(member) for member in members])
+        return dict(_strip_hashes(found.items()))
 
     def all(self) -> Mapping[bytes, V]:
         """Return every member. This reads the whole collection."""
         if self._inline is not None:
             return self._inline
-        return dict(_unhashed(self.tree.slice(0, len(self))))
+        return dict(_strip_hashes(self.tree.slice(0, len(self))))
 
     def at(self, positions: Sequence[int]) -> list[tuple[bytes, V]]:
         """Return the members at these positions of `all()`."""
         if self._inline is None and len(positions) < len(self) // 16:
-            return _unhashed(self.tree.slices([(at, at + 1) for at in positions]))
+            return _strip_hashes(self.tree.slices([(at, at + 1) for at in positions]))
         items = list(self.all().items())
         return [items[at] for at in positions]
 
@@ -70,11 +72,11 @@ class Members(Generic[V]):
         start = self._position(cursor % HASHES)
         items = self.tree.slice(start, start + count)
         if start + count >= len(self):
-            return 0, _unhashed(items)
+            return 0, _strip_hashes(items)
         # A cursor cannot point between members that have the same hash.
         following = int.from_bytes(items[-1][0][:HASH_BYTES]) + 1
         items += self.tree.slice(start + count, self._position(following))
-        return following % HASHES, _unhashed(items)
+        return following % HASHES, _strip_hashes(items)
 
     def _position(self, hashed: int) -> int:
         return self.tree.rank(hashed.to_bytes(HASH_BYTES)) if hashed < HASHES else len(self)
@@ -82,8 +84,8 @@ class Members(Generic[V]):
     def update(self, new: Mapping[bytes, V]) -> dict[bytes, V]:
         """Add or replace members, and return the values that were replaced."""
         if self._inline is None:
-            old = self.tree.update({_key(member): value for member, value in new.items()})
-            return dict(_unhashed(old.items()))
+            old = self.tree.update({_hashed_key(member): value for member, value in new.items()})
+            return dict(_strip_hashes(old.items()))
         replaced = self.find(new) if self._inline else {}
         self._inline.update(new)
         return replaced
@@ -91,15 +93,15 @@ class Members(Generic[V]):
     def remove(self, members: Iterable[bytes]) -> None:
         """Remove members that the caller knows to exist."""
         if self._inline is None:
-            self.tree.delete(map(_key, members))
+            self.tree.delete(map(_hashed_key, members))
             return
         for member in members:
             del self._inline[member]
 
 
-def _key(member: bytes) -> bytes:
+def _hashed_key(member: bytes) -> bytes:
     return crc32(member).to_bytes(HASH_BYTES) + member
 
 
-def _unhashed(items: Iterable[Item]) -> list[Item]:
+def _strip_hashes(items: Iterable[Item]) -> list[Item]:
     return [(key[HASH_BYTES:], value) for key, value in items]

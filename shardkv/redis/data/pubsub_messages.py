@@ -34,13 +34,13 @@ def message_key_prefix(text: bytes) -> bytes:
     return MESSAGES + b"\0" * (text[:1] in (b"}", b"\0")) + text
 
 
-def prefix_of(channel: bytes) -> bytes:
+def channel_prefix(channel: bytes) -> bytes:
     """Return the key prefix of this channel's messages."""
     return (message_key_prefix(channel) if channel else MESSAGES + b"\0") + b"}"
 
 
 def channel_of(key: bytes) -> bytes:
-    """Return the channel of a message key, or of a prefix from `prefix_of`."""
+    """Return the channel of a message key, or of a prefix from `channel_prefix`."""
     return key[len(MESSAGES) : key.rfind(b"}")].removeprefix(b"\0")
 
 
@@ -50,11 +50,11 @@ def published_at(key: bytes) -> float | None:
     return None if stamp is None else int(stamp[1], 16) / 1_000_000
 
 
-def stored(text: bytes) -> bytes:
+def encode_message(text: bytes) -> bytes:
     return _FORMAT + text
 
 
-def text_of(value: bytes | None) -> bytes | None:
+def decode_message(value: bytes | None) -> bytes | None:
     """Return the published payload, or None if the key was deleted or is not a message."""
     return value[1:] if value is not None and value.startswith(_FORMAT) else None
 

@@ -16,7 +16,7 @@ byte, which authorization ignores, lets a gateway list the patterns without list
 
 from typing import Final, NamedTuple
 
-from shardkv.redis.data.pubsub_messages import MESSAGES, channel_of, prefix_of
+from shardkv.redis.data.pubsub_messages import MESSAGES, channel_of, channel_prefix
 
 PATTERNS: Final = MESSAGES + b"\0"
 _OF_CHANNEL: Final = b"~"
@@ -39,11 +39,11 @@ class Registration(NamedTuple):
     subscribers: int
 
 
-def registrations_of(topic: Topic) -> bytes:
+def registration_prefix(topic: Topic) -> bytes:
     """Return the key prefix of a topic's registrations, which the owner follows."""
     if topic.is_pattern:
         return PATTERNS + topic.name + b"}" + _OF_PATTERN
-    return prefix_of(topic.name) + _OF_CHANNEL
+    return channel_prefix(topic.name) + _OF_CHANNEL
 
 
 def encode_count(subscribers: int) -> bytes:

@@ -38,8 +38,8 @@ class ErrorReply(Exception):
 class Encoded(NamedTuple):
     """A reply that is already encoded for both protocol versions."""
 
-    two: bytes
-    three: bytes
+    resp2: bytes
+    resp3: bytes
 
 
 class NullArray:
@@ -71,7 +71,7 @@ QUEUED: Final = SimpleString(b"QUEUED")
 NULL_ARRAY: Final = NullArray()
 
 
-def number(value: float) -> bytes:
+def format_float(value: float) -> bytes:
     """Format a float with full precision."""
     return b"%.17g" % value
 
@@ -81,7 +81,7 @@ def encode(reply: Reply, protocol: int = 2) -> bytes:
     encoder = _ENCODERS.get(type(reply))
     if encoder is None:
         assert isinstance(reply, ErrorReply), f"unsupported reply type: {type(reply).__name__}"
-        encoder = _error
+        encoder = _encode_error
     return encoder(reply, protocol)
 
 
@@ -98,31 +98,31 @@ def estimate_size(reply: Reply, enough: int) -> int:
     return size
 
 
-def _bulk(reply: bytes, protocol: int) -> bytes:
+def _encode_bulk(reply: bytes, protocol: int) -> bytes:
     return b"$%d\r\n%b\r\n" % (len(reply), reply)
 
 
-def _error(reply: ErrorReply, protocol: int) -> bytes:
+def _encode_error(reply: ErrorReply, protocol: int) -> bytes:
     line = reply.text.encode("utf-8", "surrogateescape")
     return b"-%b\r\n" % line.replace(b"\r", b" ").replace(b"\n", b" ")
 
 
-def _float(reply: float, protocol: int) -> bytes:
-    text = number(reply)
-    return b",%b\r\n" % text if protocol == 3 else _bulk(text, 2)
+def _encode_float(reply: float, protocol: int) -> bytes:
+    text = format_float(reply)
+    return b",%b\r\n" % text if protocol == 3 else _encode_bulk(text, 2)
 
 
-def _bool(reply: bool, protocol: int) -> bytes:
+def _encode_bool(reply: bool, protocol: int) -> bytes:
     if protocol == 3:
         return b"#t\r\n" if reply else b"#f\r\n"
     return b":%d\r\n" % reply
 
 
-def _list(reply: list[Reply], protocol: int) -> bytes:
-    return _all(b"*%d\r\n" % len(reply), reply, protocol)
+def _encode_array(reply: list[Reply], protocol: int) -> bytes:
+    return _encode_items(b"*%d\r\n" % len(reply), reply, protocol)
 
 
-def _all(head: bytes, replies: Iterable[Reply], protocol: int) -> bytes:
+def _encode_items(head: bytes, replies: Iterable[Reply], protocol: int) -> bytes:
     parts, size = [head], 0
     for each in replies:
         part = encode(each, protocol)
@@ -136,46 +136,46 @@ def _all(head: bytes, replies: Iterable[Reply], protocol: int) -> bytes:
     return b"".join(parts)
 
 
-def _map(reply: Collection[tuple[Reply, Reply]], protocol: int) -> bytes:
+def _encode_map(reply: Collection[tuple[Reply, Reply]], protocol: int) -> bytes:
     head = b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply))
-    return _all(head, chain.from_iterable(reply), protocol)
+    return _encode_items(head, chain.from_iterable(reply), protocol)
 
 
-def _members(reply: SetReply, protocol: int) -> bytes:
-    return (b"~" if protocol == 3 else b"*") + _list(reply, protocol)[1:]
+def _encode_set(reply: SetReply, protocol: int) -> bytes:
+    return (b"~" if protocol == 3 else b"*") + _encode_array(reply, protocol)[1:]
 
 
-def _pairs(reply: Pairs, protocol: int) -> bytes:
+def _encode_pairs(reply: Pairs, protocol: int) -> bytes:
     if protocol == 3:
-        return _list([list(pair) for pair in reply], 3)
-    return _list([each for pair in reply for each in pair], 2)
+        return _encode_array([list(pair) for pair in reply], 3)
+    return _encode_array([each for pair in reply for each in pair], 2)
 
 
-def _named(reply: NamedPairs, protocol: int) -> bytes:
+def _encode_named_pairs(reply: NamedPairs, protocol: int) -> bytes:
     if protocol == 3:
-        return _map(reply, 3)
-    return _list([list(pair) for pair in reply], 2)
+        return _encode_map(reply, 3)
+    return _encode_array([list(pair) for pair in reply], 2)
 
 
-def _push(reply: Push, protocol: int) -> bytes:
-    return (b">" if protocol == 3 else b"*") + _list(reply, protocol)[1:]
+def _encode_push(reply: Push, protocol: int) -> bytes:
+    return (b">" if protocol == 3 else b"*") + _encode_array(reply, protocol)[1:]
 
 
 _ENCODERS: Final[Mapping[type, Callable[[Any, int], bytes]]] = {
     type(None): lambda reply, protocol: b"_\r\n" if protocol == 3 else b"$-1\r\n",
-    bytes: _bulk,
+    bytes: _encode_bulk,
     int: lambda reply, protocol: b":%d\r\n" % reply,
-    float: _float,
-    bool: _bool,
-    list: _list,
-    dict: lambda reply, protocol: _map(reply.items(), protocol),
+    float: _encode_float,
+    bool: _encode_bool,
+    list: _encode_array,
+    dict: lambda reply, protocol: _encode_map(reply.items(), protocol),
     SimpleString: lambda reply, protocol: b"+%b\r\n" % reply.text,
-    ErrorReply: _error,
+    ErrorReply: _encode_error,
     NullArray: lambda reply, protocol: b"_\r\n" if protocol == 3 else b"*-1\r\n",
-    Encoded: lambda reply, protocol: reply.three if protocol == 3 else reply.two,
-    SetReply: _members,
-    Pairs: _pairs,
-    NamedPairs: _named,
-    Map: _map,
-    Push: _push,
+    Encoded: lambda reply, protocol: reply.resp3 if protocol == 3 else reply.resp2,
+    SetReply: _encode_set,
+    Pairs: _encode_pairs,
+    NamedPairs: _encode_named_pairs,
+    Map: _encode_map,
+    Push: _encode_push,
 }

@@ -27,8 +27,13 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 import msgpack
 
 from shardkv.limits import TTL_SECONDS_MIN
-from shardkv.protocol.redis_segments import homes_of, is_segment_key, parse_segment_key, segment_key
-from shardkv.redis.data.pubsub_messages import MESSAGE_SECONDS, prefix_of, stored
+from shardkv.protocol.redis_segments import (
+    homes_prefix,
+    is_segment_key,
+    parse_segment_key,
+    segment_key,
+)
+from shardkv.redis.data.pubsub_messages import MESSAGE_SECONDS, channel_prefix, encode_message
 from shardkv.redis.data.read_ahead import leaves_ahead
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.segment_writes import SegmentWrites
@@ -79,7 +84,7 @@ class BlockingAttempt(Enum):
 
     ONLY = auto()  # Inside a transaction or script, which never blocks.
     FIRST = auto()
-    AGAIN = auto()
+    RETRY = auto()
 
 
 class ReadRow(NamedTuple):
@@ -139,7 +144,7 @@ class Rows:
     Args:
         seen: The rows that have been read, by store key.
         now: The current time in seconds since the epoch.
-        at_hand: Returns cached segments, which need not be read.
+        cached_row: Returns cached segments, which need not be read.
         load: Adds missing rows to `seen` during the run. Without it, a miss ends the run.
         nonce: A random number, from which the keys of new segments are derived.
         seed: The seed of `rng`, by default `now`. A rerun must have the same seed, or it would pick
@@ -155,7 +160,7 @@ class Rows:
         self,
         seen: Mapping[bytes, ReadRow],
         now: float,
-        at_hand: Callable[[bytes], ReadRow | None] = lambda name: None,
+        cached_row: Callable[[bytes], ReadRow | None] = lambda name: None,
         load: Loader | None = None,
         nonce: int = 0,
         seed: float | None = None,
@@ -166,7 +171,7 @@ class Rows:
         self.missing: dict[bytes, None] = {}
         self.is_whole = False
         self._seen = seen
-        self._cached_rows = at_hand
+        self._cached_rows = cached_row
         self._load = load
         self._nonce = nonce
         self._seed = now if seed is None else seed
@@ -174,7 +179,7 @@ class Rows:
         # The collections that had segments when they were read.
         self._segmented: dict[bytes, Value] = {}
         self._incomplete_home = b""  # The home of a segment that was needed but is missing.
-        self._kept: dict[bytes, CachedRow | None] = {}
+        self._cached: dict[bytes, CachedRow | None] = {}
         self._changed: dict[bytes, None] = {}
         self._touched: dict[bytes, None] = {}
         self._is_loose = False
@@ -188,9 +193,9 @@ class Rows:
     @property
     def used(self) -> Collection[bytes]:
         """The store keys that commands have read or written so far."""
-        return self._kept.keys()
+        return self._cached.keys()
 
-    def begin(
+    def begin_command(
         self, db: int, *, is_loose: bool = False, look: BlockingAttempt = BlockingAttempt.ONLY
     ) -> None:
         """Start a command in database `db`.
@@ -230,8 +235,8 @@ class Rows:
         self._touched[name] = None
         if len(self._touched) > 1 and not self._is_loose:
             self.is_whole = True
-        if name in self._kept:
-            return self._kept[name]
+        if name in self._cached:
+            return self._cached[name]
         seen = self._seen.get(name)
         if seen is None or seen.version is None:
             self.require((name,))
@@ -240,11 +245,11 @@ class Rows:
         if seen.data is not None:
             # The store reports 0 for a key whose expiry it has postponed, as after an election.
             ends = None if seen.ttl_ms is None else self.now + max(seen.ttl_ms, 1) / 1000
-            kept = CachedRow(self._value(name, seen), ends, keeps_ttl=True)
-        self._kept[name] = kept
+            kept = CachedRow(self._decode_row(name, seen), ends, keeps_ttl=True)
+        self._cached[name] = kept
         return kept
 
-    def _value(self, name: bytes, seen: ReadRow) -> Any:
+    def _decode_row(self, name: bytes, seen: ReadRow) -> Any:
         # An earlier run may have modified the value and then ended without committing.
         is_clean = seen.value is not None and not seen.value.effects
         value = seen.value if is_clean else decode_value(seen.data or b"")
@@ -256,13 +261,13 @@ class Rows:
             else:
                 self._segmented[name] = value
                 for tree in value.trees:
-                    tree.load = partial(self._nodes, value.home)
+                    tree.load = partial(self._load_nodes, value.home)
         return value
 
-    def _nodes(self, home: bytes, numbers: Sequence[int], height: int) -> list[Node]:
+    def _load_nodes(self, home: bytes, numbers: Sequence[int], height: int) -> list[Node]:
         """Return the nodes in these segments. See `Tree.load`."""
         names = [segment_key(home, number) for number in numbers]
-        unknown = [name for name in names if name not in self._kept]
+        unknown = [name for name in names if name not in self._cached]
         cached = {name: self._seen.get(name) or self._cached_rows(name) for name in unknown}
         if absent := [name for name, row in cached.items() if row is None]:
             self._misses.setdefault(home, Counter()).update(set(numbers))
@@ -270,15 +275,15 @@ class Rows:
         for name, known in cached.items():
             row = known or self._seen[name]
             segment = Segment(row.data) if row.value is None else row.value
-            self._kept[name] = CachedRow(segment, None)
-        nodes = [kept and kept.value.node for kept in map(self._kept.get, names)]
+            self._cached[name] = CachedRow(segment, None)
+        nodes = [kept and kept.value.node for kept in map(self._cached.get, names)]
         found = [node for node in nodes if node is not None and node.height == height]
         if len(found) < len(nodes):
             self._incomplete_home = home
             raise SegmentMissing(home)
         return found
 
-    def text(self, key: bytes) -> bytes | None:
+    def get_string(self, key: bytes) -> bytes | None:
         """Return a string key's value, or None if it does not exist.
 
         Raises:
@@ -291,8 +296,8 @@ class Rows:
             raise ErrorReply(WRONG_TYPE)
         return kept.value
 
-    def of(self, key: bytes, kind: type[V]) -> V | None:
-        """Return the value of a key of type `kind`, or None. Call `keep` after modifying it.
+    def get_as(self, key: bytes, kind: type[V]) -> V | None:
+        """Return the value of a key of type `kind`, or None. Call `save` after modifying it.
 
         Raises:
             ErrorReply: The key has another type.
@@ -304,10 +309,10 @@ class Rows:
             raise ErrorReply(CHANGED if isinstance(kept.value, CorruptValue) else WRONG_TYPE)
         return kept.value
 
-    def holds(self, key: bytes, kind: type[Value]) -> bool:
+    def has_type(self, key: bytes, kind: type[Value]) -> bool:
         """Return whether the key exists and has this type."""
         try:
-            return self.of(key, kind) is not None
+            return self.get_as(key, kind) is not None
         except ErrorReply:
             return False
 
@@ -317,12 +322,12 @@ class Rows:
         The count is loaded like a row, under the channel's key prefix. The message is written under
         the same prefix, to which `committer.py` appends a stamp.
         """
-        prefix = prefix_of(channel)
+        prefix = channel_prefix(channel)
         self.require((prefix,))
-        self._published.append(Put(prefix, stored(text), None, MESSAGE_SECONDS))
+        self._published.append(Put(prefix, encode_message(text), None, MESSAGE_SECONDS))
         return int(self._seen[prefix].data or 0)
 
-    def listed(self, command: str, args: Sequence[bytes]) -> Reply:
+    def query_keyspace(self, command: str, args: Sequence[bytes]) -> Reply:
         """Return the result of `KEYS` or a similar command.
 
         The result is loaded like a row, but the commit does not validate it.
@@ -338,21 +343,21 @@ class Rows:
             raise ErrorReply(answer)
         return answer
 
-    def keep(self, key: bytes, value: Value) -> None:
+    def save(self, key: bytes, value: Value) -> None:
         """Write a modified value and keep its TTL, or delete the key if the value is empty."""
         if value.is_empty:
             self.delete(key)
         else:
             self.put(key, value, KEEP)
 
-    def expect(self, keys: Iterable[bytes]) -> None:
+    def prefetch(self, keys: Iterable[bytes]) -> None:
         """Declare that all these keys are needed, so that they are read together.
 
         Raises:
             RowNotLoaded: Some keys have not been read.
         """
         names = [store_key(key, self.db) for key in keys]
-        self.require([name for name in names if name not in self._kept])
+        self.require([name for name in names if name not in self._cached])
 
     def put(
         self, key: bytes, value: Any, ends: float | Keep | None = None, db: int | None = None
@@ -368,12 +373,12 @@ class Rows:
         name = store_key(key, self.db if db is None else db)
         if isinstance(ends, Keep):
             before = self.get(key, db)
-            self._kept[name] = before._replace(value=value) if before else CachedRow(value, None)
+            self._cached[name] = before._replace(value=value) if before else CachedRow(value, None)
         else:
             is_past = ends is not None and ends <= self.now
             if isinstance(value, File) and not is_past:
                 raise ErrorReply(WRONG_TYPE)
-            self._kept[name] = None if is_past else CachedRow(value, ends)
+            self._cached[name] = None if is_past else CachedRow(value, ends)
         self._changed[name] = None
 
     def delete(self, key: bytes) -> bool:
@@ -381,11 +386,11 @@ class Rows:
         if self.get(key) is None:
             return False
         name = store_key(key, self.db)
-        self._kept[name] = None
+        self._cached[name] = None
         self._changed[name] = None
         return True
 
-    def ran(self, answers: list[Reply], watched: Mapping[bytes, int]) -> RunResult:
+    def run_result(self, answers: list[Reply], watched: Mapping[bytes, int]) -> RunResult:
         """Return the result of the run that produced these replies.
 
         Raises:
@@ -428,7 +433,7 @@ class Rows:
         writes: list[Written] = []
         owned, foreign_homes = self._changed_collections()
         for name in self._changed:
-            kept, version = self._kept[name], expected.get(name)
+            kept, version = self._cached[name], expected.get(name)
             seen = self._seen.get(name, UNREAD)
             if kept is None:
                 if version != 0:
@@ -467,16 +472,16 @@ class Rows:
         for name in self._changed:
             seen = self._seen.get(name, UNREAD)
             if name not in self._segmented and is_segmented(seen.data):
-                self._value(name, seen)  # It was overwritten without being decoded.
+                self._decode_row(name, seen)  # It was overwritten without being decoded.
             if name in self._segmented:
                 changed[name] = self._segmented[name]
-        moved = {n: v.home for n, v in changed.items() if not v.home.startswith(homes_of(n))}
+        moved = {n: v.home for n, v in changed.items() if not v.home.startswith(homes_prefix(n))}
         self.require(moved.values())
         foreign = {name: home for name, home in moved.items() if self._seen[home].data != name}
         return [v for name, v in changed.items() if name not in foreign], set(foreign.values())
 
     @property
-    def read(self) -> dict[bytes, ReadRow]:
+    def unchanged_rows(self) -> dict[bytes, ReadRow]:
         """The rows that were read but not written, with their decoded values.
 
         The order is unspecified, and strings are excluded. Accessing this property ends the run.
@@ -484,7 +489,7 @@ class Rows:
         self._release_trees()
         return {
             name: self._seen[name]._replace(value=kept.value)
-            for name, kept in self._kept.items()
+            for name, kept in self._cached.items()
             if kept is not None
             and isinstance(kept.value, Value)
             and kept.value.data is not None
@@ -492,9 +497,11 @@ class Rows:
             and name not in self._changed
         }
 
-    def left(self, writes: Sequence[Written], versions: Sequence[int]) -> dict[bytes, ReadRow]:
-        """Return the rows of `read`, plus the committed writes at their new versions."""
-        found = self.read
+    def rows_after_commit(
+        self, writes: Sequence[Written], versions: Sequence[int]
+    ) -> dict[bytes, ReadRow]:
+        """Return the rows of `unchanged_rows`, plus the committed writes at their new versions."""
+        found = self.unchanged_rows
         for write, version in zip(writes, versions, strict=True):
             name = write.key
             assert isinstance(name, bytes)
@@ -505,7 +512,7 @@ class Rows:
                 else:
                     found.pop(name, None)
                 continue
-            kept = self._kept.get(name)
+            kept = self._cached.get(name)
             if kept is None or not isinstance(kept.value, Value):
                 continue
             for tree in kept.value.trees:

@@ -51,7 +51,7 @@ class SegmentWrites:
             return Append(name, b"", version, ttl)  # Only the TTL or the version changes.
         value.effects.append(("FLUSH",))  # The value stops matching its stored bytes.
         if not value.home:
-            value.segment(new_home(name, self._rng), name)
+            value.move_to_segments(new_home(name, self._rng), name)
             self.writes.append(Put(value.home, name, 0))
         elif value.owner != name or any(tree.has_garbage for tree in value.trees):
             value.owner = name

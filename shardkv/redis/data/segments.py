@@ -30,7 +30,7 @@ def decode_segment(data: bytes | None) -> Node | None:
         verb, *fields = unpack(data)
         if verb == "RPUSH":  # A list segment of version 0.3.0. Its `Span` provides the keys.
             return Leaf((), fields)
-        return node_from(*fields) if verb == "NODE" else None
+        return node_from_fields(*fields) if verb == "NODE" else None
     except DECODE_ERRORS:
         return None
 
@@ -50,7 +50,7 @@ def node_fields(node: Node) -> tuple[Any, ...]:
     ]
 
 
-def node_from(fields: Any) -> Node:
+def node_from_fields(fields: Any) -> Node:
     """Invert `node_fields`. Raise one of `DECODE_ERRORS` if the fields are malformed."""
     height, *rest = fields
     if height == 0:

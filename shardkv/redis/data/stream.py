@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
-from shardkv.redis.data.structures import Effect, Value, Verb, expect_texts
+from shardkv.redis.data.structures import Effect, Value, Verb, check_bytes
 from shardkv.redis.data.tree import Tree
 
 Id: TypeAlias = tuple[int, int]
@@ -18,11 +18,11 @@ UNKNOWN: Final = -1
 """A group's entries-read count when deletions have made it unknown."""
 
 
-def text_of(entry: Id) -> bytes:
+def format_id(entry: Id) -> bytes:
     return b"%d-%d" % entry
 
 
-def id_of(text: bytes) -> Id:
+def parse_full_id(text: bytes) -> Id:
     """Parse a complete ID. Raise `ValueError` if it is invalid."""
     ms, _, number = text.partition(b"-")
     id = int(ms), int(number)
@@ -89,12 +89,12 @@ class Stream(Value):
     def first(self) -> Id:
         return next((id for id, _ in self.entries.slice(0, 1)), FIRST)
 
-    def between(self, low: Id, high: Id) -> tuple[int, int]:
+    def rank_range(self, low: Id, high: Id) -> tuple[int, int]:
         """Return the range of ranks of the entries from `low` to `high`, inclusive."""
         start = 0 if low == FIRST else self.entries.rank(low)
         return start, len(self) if high >= self.last else self.entries.rank((*high, 0))
 
-    def after(self, id: Id, count: int | None) -> list[Entry]:
+    def entries_after(self, id: Id, count: int | None) -> list[Entry]:
         """Return the first `count` entries (None for all) with a higher ID than this one."""
         if id >= self.last:
             return []
@@ -105,7 +105,7 @@ class Stream(Value):
         """Return whether an entry at or after this ID was deleted."""
         return FIRST < self.deleted >= entry and len(self) > 0 and self.first <= self.deleted
 
-    def read_until(self, entry: Id) -> int:
+    def count_through(self, entry: Id) -> int:
         """Return the number of entries ever added up to this one, or `UNKNOWN`."""
         if not self.added or entry == self.last or (not len(self) and entry < self.last):
             return self.added
@@ -120,7 +120,7 @@ class Stream(Value):
             return 0
         read = group.read
         if read == UNKNOWN or self.has_gap_from(group.last):
-            read = self.read_until(group.last)
+            read = self.count_through(group.last)
         return None if read == UNKNOWN else self.added - read
 
     # Pending entries
@@ -159,19 +159,19 @@ class Stream(Value):
 
     def as_effects(self) -> Iterator[Effect]:
         for id, fields in self.entries.slice(0, len(self)):
-            yield ("XADD", text_of(id), *fields)
+            yield ("XADD", format_id(id), *fields)
         yield from self.metadata()
         for name in self.groups:
             by_state: dict[Pending, list[bytes]] = {}
             for id, pending in self.pending(name):
-                by_state.setdefault(pending, []).append(text_of(id))
+                by_state.setdefault(pending, []).append(format_id(id))
             for pending, ids in by_state.items():
                 yield ("XCLAIM", name, *pending, *ids)
 
     def metadata(self) -> Iterator[Effect]:
-        yield ("XSETID", text_of(self.last), self.added, text_of(self.deleted))
+        yield ("XSETID", format_id(self.last), self.added, format_id(self.deleted))
         for name, group in self.groups.items():
-            yield ("XGROUP", name, text_of(group.last), group.read)
+            yield ("XGROUP", name, format_id(group.last), group.read)
             for consumer, seen in group.consumers.items():
                 yield ("XCONSUMER", name, consumer, seen)
 
@@ -179,14 +179,14 @@ class Stream(Value):
 
     def _add(self, args: Sequence[Any]) -> None:
         text, *fields = args
-        expect_texts(fields)
-        id = id_of(text)
+        check_bytes(fields)
+        id = parse_full_id(text)
         self.entries.insert([(id, tuple(fields))])
         self.last = max(id, self.last)
         self.added += 1
 
     def _delete(self, args: Sequence[Any]) -> None:
-        ids = [id_of(text) for text in args]
+        ids = [parse_full_id(text) for text in args]
         self.entries.delete(ids)
         self.deleted = max(self.deleted, *ids)
 
@@ -196,13 +196,17 @@ class Stream(Value):
 
     def _set_id(self, args: Sequence[Any]) -> None:
         last, added, deleted = args
-        self.last, self.added, self.deleted = id_of(last), int(added), id_of(deleted)
+        self.last, self.added, self.deleted = (
+            parse_full_id(last),
+            int(added),
+            parse_full_id(deleted),
+        )
 
     def _set_group(self, args: Sequence[Any]) -> None:
         name, last, read = args
-        expect_texts([name])
+        check_bytes([name])
         group = self.groups.setdefault(name, Group(FIRST, UNKNOWN))
-        group.last, group.read = id_of(last), int(read)
+        group.last, group.read = parse_full_id(last), int(read)
 
     def _destroy(self, args: Sequence[Any]) -> None:
         (name,) = args
@@ -212,7 +216,7 @@ class Stream(Value):
 
     def _set_consumer(self, args: Sequence[Any]) -> None:
         name, consumer, seen = args
-        expect_texts([consumer])
+        check_bytes([consumer])
         self.groups[name].consumers[consumer] = int(seen)
 
     def _delete_consumer(self, args: Sequence[Any]) -> None:
@@ -224,15 +228,15 @@ class Stream(Value):
 
     def _claim(self, args: Sequence[Any]) -> None:
         name, consumer, since, times, *texts = args
-        expect_texts([name, consumer])
-        ids = [id_of(text) for text in texts]
+        check_bytes([name, consumer])
+        ids = [parse_full_id(text) for text in texts]
         fields = (consumer, int(since), int(times))
         self._unassign(self._pending.update({(name, *id): fields for id in ids}))
         self._by_consumer.insert([((name, consumer, *id), 1) for id in ids])
 
     def _acknowledge(self, args: Sequence[Any]) -> None:
         name, *texts = args
-        found = self._pending.find([(name, *id_of(text)) for text in texts])
+        found = self._pending.find([(name, *parse_full_id(text)) for text in texts])
         self._pending.delete(found)
         self._unassign(found)
 

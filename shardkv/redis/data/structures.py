@@ -1,6 +1,6 @@
 """The hash, set and sorted set data structures, and the base class of all non-string values.
 
-Commands modify a value only through `Value.do`, which applies an *effect*: a verb and its
+Commands modify a value only through `Value.apply`, which applies an *effect*: a verb and its
 arguments. The store holds a small value as its effects, which are replayed when the value is read.
 It holds a large value as trees of segments (`tree.py`).
 """
@@ -20,7 +20,7 @@ Verb: TypeAlias = Callable[[Any, Sequence[Any]], None]
 # Wire format: Redis clients match this text.
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 CHANGED: Final = "ERR this value was changed by another program"
-ROOM_BYTES: Final = 1024
+COMPACT_BYTES_MIN: Final = 1024
 """A stored value may always grow to this size before compaction is considered."""
 
 
@@ -30,7 +30,7 @@ class Value:
     Attributes:
         effects: The effects applied since the value was read or created.
         data: The stored bytes that the value was decoded from.
-        room: Compaction is considered when the stored size exceeds this many bytes.
+        compact_at_bytes: Compaction is considered when the stored size exceeds this many bytes.
         few: Compaction is also considered when the member count drops below this number.
         trees: The trees that hold the value's elements once it is segmented.
         home: The prefix of the segments' keys (`redis_segments.py`), or empty for a small value.
@@ -45,12 +45,12 @@ class Value:
     def __init__(self, *trees: Tree) -> None:
         self.effects: list[Effect] = []
         self.data: bytes | None = None
-        self.room = ROOM_BYTES
+        self.compact_at_bytes = COMPACT_BYTES_MIN
         self.few = 0
         self.trees = trees
         self.home = self.owner = b""
 
-    def do(self, verb: str, *args: Any) -> None:
+    def apply(self, verb: str, *args: Any) -> None:
         """Record an effect and apply it.
 
         If a segment is missing, the effect may be applied only in part. Recording it first ensures
@@ -79,7 +79,7 @@ class Value:
             copy.verbs[verb](copy, args)
         return copy
 
-    def segment(self, home: bytes, owner: bytes) -> None:
+    def move_to_segments(self, home: bytes, owner: bytes) -> None:
         """Keep all elements in `trees` from now on, with their segments under `home`."""
         self.home, self.owner = home, owner
 
@@ -93,7 +93,7 @@ class Value:
         return iter(())
 
 
-def expect_texts(args: Iterable[Any]) -> None:
+def check_bytes(args: Iterable[Any]) -> None:
     """Check the types of arguments, because another program may have written the stored value.
 
     Raises:
@@ -113,8 +113,8 @@ class Keyed(Value, Generic[V]):
     def __len__(self) -> int:
         return len(self.members)
 
-    def segment(self, home: bytes, owner: bytes) -> None:
-        super().segment(home, owner)
+    def move_to_segments(self, home: bytes, owner: bytes) -> None:
+        super().move_to_segments(home, owner)
         self.members.move_to_tree()
 
     def _remove(self, args: Sequence[Any]) -> None:
@@ -128,7 +128,7 @@ class Hash(Keyed[bytes]):
         yield ("HSET", *[text for pair in self.members.all().items() for text in pair])
 
     def _set(self, args: Sequence[Any]) -> None:
-        expect_texts(args)
+        check_bytes(args)
         self.members.update(dict(zip(args[::2], args[1::2], strict=True)))
 
     verbs: ClassVar[Mapping[str, Verb]] = {"HSET": _set, "HDEL": Keyed._remove}
@@ -143,7 +143,7 @@ class Set(Keyed[int]):
         yield ("SADD", *self.members.all())
 
     def _add(self, args: Sequence[Any]) -> None:
-        expect_texts(args)
+        check_bytes(args)
         self.members.update(dict.fromkeys(args, 1))
 
     verbs: ClassVar[Mapping[str, Verb]] = {"SADD": _add, "SREM": Keyed._remove}
@@ -166,7 +166,7 @@ class SortedSet(Keyed[float]):
         """Return the number of members that would precede this one."""
         return self._order.rank((score, member))
 
-    def before(self, score: float, inclusive: bool) -> int:
+    def count_below(self, score: float, inclusive: bool) -> int:
         """Return the number of members with a score below `score` (or equal, if `inclusive`)."""
         if score == (math.inf if inclusive else -math.inf):
             return len(self) if inclusive else 0
@@ -177,7 +177,7 @@ class SortedSet(Keyed[float]):
         yield ("ZADD", *[each for member, score in pairs for each in (score, member)])
 
     def _add(self, args: Sequence[Any]) -> None:
-        expect_texts(args[1::2])
+        check_bytes(args[1::2])
         new = dict(zip(args[1::2], map(float, args[::2]), strict=True))
         if any(map(math.isnan, new.values())):
             raise ValueError("score must not be NaN")
@@ -198,8 +198,8 @@ class SortedSet(Keyed[float]):
     def remove_ranks(self, start: int, stop: int) -> None:
         """Remove the members with ranks in `[start, stop)`."""
         if self.home:  # This avoids looking up the members' scores.
-            self.do("ZCUT", start, stop)
+            self.apply("ZCUT", start, stop)
         else:  # Version 0.3.0 must be able to replay a small value's effects.
-            self.do("ZREM", *[member for member, _ in self.slice(start, stop)])
+            self.apply("ZREM", *[member for member, _ in self.slice(start, stop)])
 
     verbs: ClassVar[Mapping[str, Verb]] = {"ZADD": _add, "ZREM": _remove, "ZCUT": _remove_ranks}

@@ -194,7 +194,8 @@ class Tree:
                 for child, routed in node.route(some)
                 if (rest := _unresolved(child, routed, found))
             ]
-            stored = iter(self._stored([child for child, _ in below if child.node is None], height))
+            unloaded = [child for child, _ in below if child.node is None]
+            stored = iter(self._load_nodes(unloaded, height))
             level = [(next(stored) if c.node is None else c.node, rest) for c, rest in below]
         for leaf, some in level:
             assert isinstance(leaf, Leaf)
@@ -213,7 +214,7 @@ class Tree:
             child = node.children[at]
             if child.node is None:  # Counting the pending changes is cheaper than applying them.
                 before += sum([delta for each, (_, delta) in child.pending.items() if each < key])
-                (node,) = self._stored([child], node.height - 1)
+                (node,) = self._load_nodes([child], node.height - 1)
             else:
                 node = child.node
         return before + bisect_left(node.keys, key)
@@ -282,7 +283,7 @@ class Tree:
     def open(self, children: Sequence[Child], height: int) -> list[Node]:
         """Return the children's current nodes, which then follow every change to the tree."""
         closed = [child for child in children if child.node is None]
-        for child, stored in zip(closed, self._stored(closed, height), strict=True):
+        for child, stored in zip(closed, self._load_nodes(closed, height), strict=True):
             if child.node is None:  # A child may be listed twice.
                 child.node = stored.copy()
                 child.node.apply(child.pending)
@@ -301,7 +302,7 @@ class Tree:
             if child.number is not None:
                 child.node = None
 
-    def _stored(self, children: Sequence[Child], height: int) -> list[Node]:
+    def _load_nodes(self, children: Sequence[Child], height: int) -> list[Node]:
         if not children:
             return []
         assert self.load is not None, "a tree with segments is only used during a run"

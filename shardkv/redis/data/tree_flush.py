@@ -58,13 +58,17 @@ def flush(tree: Tree, store: Store) -> None:
     while isinstance(root, Branch) and len(live := [c for c in root.children if c.count]) <= 1:
         if not live:
             root = Leaf()
-        elif live[0].number is None and live[0].node is not None and _root_fill(live[0].node) < 0.5:
+        elif (
+            live[0].number is None
+            and live[0].node is not None
+            and _root_fill_ratio(live[0].node) < 0.5
+        ):
             root = live[0].node
         else:
             break
     writer = _Writer(store, tree.is_hashed)
     writer.write_children(root)
-    while _root_fill(root) > 1:
+    while _root_fill_ratio(root) > 1:
         root = Branch(root.height + 1, writer.split(root, None))
     if isinstance(root, Branch) and _bounds_bytes(root) > HEAD_BYTES_MAX:
         raise ErrorReply(PREFIX_TOO_LONG)
@@ -77,7 +81,7 @@ def _open_heaviest(tree: Tree) -> None:
     budget = ROOT_BYTES
     while level:
         height = level[0].height - 1
-        chosen = [child for branch in level for child in _heaviest(branch, budget)]
+        chosen = [child for branch in level for child in _children_to_rewrite(branch, budget)]
         # An empty leaf is dropped without being read.
         nodes = tree.open([child for child in chosen if child.count or height], height)
         for child in chosen:
@@ -91,7 +95,7 @@ def _open_heaviest(tree: Tree) -> None:
         level, budget = [node for node in nodes if isinstance(node, Branch)], BRANCH_PENDING_BYTES
 
 
-def _heaviest(branch: Branch, budget: int) -> Iterator[Child]:
+def _children_to_rewrite(branch: Branch, budget: int) -> Iterator[Child]:
     """Yield the children to rewrite, so that the others' pending changes fit into the budget."""
     weighed = []
     for child in branch.children:
@@ -110,11 +114,11 @@ def _merge_neighbors(branch: Branch) -> Iterator[Child]:
     """Yield a neighbor of each rewritten child that is less than a quarter full."""
     live = [child for child in branch.children if child.count]
     for at, child in enumerate(live if len(live) > 1 else ()):
-        if child.number is None and child.node is not None and _fill(child.node) < 0.25:
+        if child.number is None and child.node is not None and _fill_ratio(child.node) < 0.25:
             yield live[at - 1 if at else 1]
 
 
-def _fill(node: Node) -> float:
+def _fill_ratio(node: Node) -> float:
     """Return the node's size as a fraction of a full segment."""
     if isinstance(node, Branch):
         return len(node.children) / BRANCH_CHILDREN
@@ -123,14 +127,14 @@ def _fill(node: Node) -> float:
     return max(len(node) / LEAF_ITEMS, len(packb((node.keys, node.values))) / LEAF_BYTES)
 
 
-def _root_fill(node: Node) -> float:
+def _root_fill_ratio(node: Node) -> float:
     """Return the node's size as a fraction of a full root."""
     if isinstance(node, Branch):
         count = len(node.children)
         # Two separators of any length fit under the cap, so that splitting makes progress.
         fill = min(_bounds_bytes(node) / ROOT_SEPARATOR_BYTES, (count - 1) / 2)
         return max(count / ROOT_CHILDREN, fill)
-    return _fill(node) * LEAF_BYTES / ROOT_BYTES
+    return _fill_ratio(node) * LEAF_BYTES / ROOT_BYTES
 
 
 def _bounds_bytes(branch: Branch) -> int:
@@ -167,25 +171,25 @@ class _Writer:
                 for c in node.children
             ]
             return [
-                self._child(
+                self._write_node(
                     Branch(node.height, node.children[start:stop]),
                     node.children[start].low if start else low,
                 )
-                for start, stop in _even_parts(weights, 1 / BRANCH_CHILDREN)
+                for start, stop in _split_evenly(weights, 1 / BRANCH_CHILDREN)
             ]
-        if _fill(node) <= 1:
-            return [self._child(node, low)]
+        if _fill_ratio(node) <= 1:
+            return [self._write_node(node, low)]
         keys, values = node.keys, node.values
         weights = [len(pack(item)) / LEAF_BYTES for item in zip(keys, values, strict=True)]
         return [
-            self._child(
+            self._write_node(
                 Leaf(keys[start:stop], values[start:stop]),
                 _separator(keys[start - 1], keys[start]) if start else low,
             )
-            for start, stop in _even_parts(weights, 1 / LEAF_ITEMS)
+            for start, stop in _split_evenly(weights, 1 / LEAF_ITEMS)
         ]
 
-    def _child(self, node: Node, low: Key) -> Child:
+    def _write_node(self, node: Node, low: Key) -> Child:
         if isinstance(node, Branch) and _bounds_bytes(node) > VALUE_BYTES_MAX:
             raise ErrorReply(PREFIX_TOO_LONG)
         data = encode_segment(node)
@@ -212,7 +216,7 @@ def _join(run: Sequence[Child]) -> Node:
     return joined
 
 
-def _even_parts(weights: Sequence[float], least: float) -> Iterator[tuple[int, int]]:
+def _split_evenly(weights: Sequence[float], least: float) -> Iterator[tuple[int, int]]:
     """Split items into ranges of similar total weight, at most 1 unless one item weighs more.
 
     Args:

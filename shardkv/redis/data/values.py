@@ -27,11 +27,11 @@ from shardkv.protocol.redis_segments import (
 from shardkv.redis.data import legacy_lists
 from shardkv.redis.data.lists import List
 from shardkv.redis.data.replies import ErrorReply
-from shardkv.redis.data.segments import decode_segment, node_fields, node_from, unpack
+from shardkv.redis.data.segments import decode_segment, node_fields, node_from_fields, unpack
 from shardkv.redis.data.stream import Stream
 from shardkv.redis.data.structures import (
     CHANGED,
-    ROOM_BYTES,
+    COMPACT_BYTES_MIN,
     WRONG_TYPE,
     Effect,
     Hash,
@@ -39,7 +39,7 @@ from shardkv.redis.data.structures import (
     SortedSet,
     Value,
     Verb,
-    expect_texts,
+    check_bytes,
 )
 from shardkv.transactions import Written
 from shardkv.types import Append, Keep, Put
@@ -65,7 +65,7 @@ class CorruptValue(Value):
 
     def __init__(self) -> None:
         super().__init__()
-        self.room = VALUE_BYTES_MAX  # It is never compacted.
+        self.compact_at_bytes = VALUE_BYTES_MAX  # It is never compacted.
 
     def __len__(self) -> int:
         return 1
@@ -157,13 +157,13 @@ def _decode_collection(data: bytes) -> Value:
         return legacy_lists.decode_list(unpack_effects(data))
     if data.startswith(TREE_HEAD):
         _, kind, home, owner, roots, effects = unpack(data)
-        expect_texts((home, owner))
+        check_bytes((home, owner))
         if not home or any(verb not in ("LENDS", *Stream.metadata_verbs) for verb, *_ in effects):
             raise ValueError("invalid head")
         value = _KIND_OF_NAME[kind]()
-        value.segment(home, owner)
+        value.move_to_segments(home, owner)
         for tree, root in zip(value.trees, roots, strict=True):
-            tree.root = node_from(root)
+            tree.root = node_from_fields(root)
     else:
         effects = unpack_effects(data)
         value = _KIND_OF_VERB[effects[0][0]]()
@@ -203,17 +203,17 @@ def inline_write(
         return None
     more = None if before is None or value.data is not before else pack_effects(value.effects)
     length = len(before or b"") + len(more or b"")
-    if more is not None and length <= value.room and len(value) >= value.few:
+    if more is not None and length <= value.compact_at_bytes and len(value) >= value.few:
         return Append(name, more, version, ttl)
     whole = MARK + pack_effects(value.as_effects())
     if len(whole) > INLINE_BYTES_MAX:
         return None
-    worth = len(whole) + min(len(whole), INLINE_BYTES_MAX // 2) + ROOM_BYTES
+    worth = len(whole) + min(len(whole), INLINE_BYTES_MAX // 2) + COMPACT_BYTES_MIN
     value.few = len(value) // 2
     if more is None or length > worth:
-        value.room = min(worth, INLINE_BYTES_MAX)
+        value.compact_at_bytes = min(worth, INLINE_BYTES_MAX)
         return Put(name, whole, version, ttl)
-    value.room = min(worth, length + INLINE_BYTES_MAX - len(whole))
+    value.compact_at_bytes = min(worth, length + INLINE_BYTES_MAX - len(whole))
     return Append(name, more, version, ttl)
 
 
@@ -222,7 +222,7 @@ def type_of(value: Any) -> bytes:
     return value.kind if isinstance(value, Value) else b"string"
 
 
-def lines(data: bytes) -> list[str] | None:
+def describe_value(data: bytes) -> list[str] | None:
     """Describe a stored value, or return None for a string or a corrupt value.
 
     A small value is described by its effects, as command lines.
@@ -231,11 +231,13 @@ def lines(data: bytes) -> list[str] | None:
     if not isinstance(value, KINDS):
         return None
     if value.home:
-        return [f"({value.kind.decode()} of {len(value)} elements in {_word(value.home)}/)"]
-    return [" ".join(map(_word, effect)) for effect in unpack_effects(data)]
+        return [
+            f"({value.kind.decode()} of {len(value)} elements in {_format_argument(value.home)}/)"
+        ]
+    return [" ".join(map(_format_argument, effect)) for effect in unpack_effects(data)]
 
 
-def _word(arg: Any) -> str:
+def _format_argument(arg: Any) -> str:
     """Format an argument, quoting it if it would otherwise be read as several."""
     if isinstance(arg, float):
         return repr(arg).removesuffix(".0")

@@ -23,7 +23,7 @@ from labs.harness.kvsrv_cluster import KvsrvCluster
 from labs.harness.kvsrv_cluster import many_strings as many_on_one_server
 from labs.kv import Err
 from labs.server.compaction import NEVER
-from raft.disk.overlay import LateOverlay, Overlay
+from raft.disk.overlay import LazyOverlay, Overlay
 from raft.disk.state_snapshots import Capture
 from raft.errors import RaftError
 from raft.host.replica import Replica
@@ -86,7 +86,7 @@ def put_at_any_version(patch: Patch) -> None:
 
 
 def forget_what_the_entry_has_written(patch: Patch) -> None:
-    patch.setattr(LateOverlay, "get", lambda self, key: self._base.get(key))
+    patch.setattr(LazyOverlay, "get", lambda self, key: self._base.get(key))
 
 
 def never_cut_a_log(patch: Patch) -> None:
@@ -101,7 +101,7 @@ def answer_before_the_commit(patch: Patch) -> None:
         self: ReplicatedStateMachine, commands: Sequence[bytes]
     ) -> "asyncio.Future[list[object]]":
         replica: Any = self.replica
-        if not commands or self._placed:
+        if not commands or self._proposed:
             return submit(self, commands)
         rows = Overlay(replica.store.reader)
         outcomes = [self.machine.apply(replica.applied + 1, one, rows) for one in commands]

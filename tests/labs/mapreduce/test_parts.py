@@ -50,7 +50,7 @@ def test_a_task_is_handed_out_again_after_ten_seconds_and_not_before(phase: Phas
     assert schedule.assign(21.0) == Assignment(phase, 0, 2)
 
 
-def test_the_first_report_counts_and_later_ones_change_nothing() -> None:
+def test_duplicate_task_reports_are_ignored() -> None:
     """Nor is a task counted twice, which would begin the reduces too early."""
     schedule = Schedule(2, 1)
     for now in (0.0, 10.0):
@@ -70,7 +70,7 @@ def test_the_first_report_counts_and_later_ones_change_nothing() -> None:
 @pytest.mark.parametrize(
     "report", [Assignment(MAP, 0, 1), Assignment(MAP, 2, 0), Assignment(REDUCE, 0, 0)]
 )
-def test_what_was_never_handed_out_cannot_be_done(report: Assignment) -> None:
+def test_report_for_an_unassigned_task_is_rejected(report: Assignment) -> None:
     schedule = Schedule(2, 1)
     schedule.assign(0.0)
 
@@ -85,14 +85,14 @@ def test_a_job_without_tasks_is_over() -> None:
 # Files
 
 
-def test_ihash_is_the_course_s() -> None:
+def test_ihash_matches_the_course() -> None:
     expected = {"": 18652613, "a": 1678518572, "the": 873378332}
 
     assert {key: files.ihash(key) for key in expected} == expected
     assert [files.ihash(key) % 10 for key in "abcdA"] == [2, 9, 0, 5, 4]
 
 
-def test_pairs_survive_their_files(tmp_path: Path) -> None:
+def test_pairs_round_trip_through_intermediate_files(tmp_path: Path) -> None:
     """Whatever is in them: spaces, newlines, quotes, any alphabet, bytes that are no UTF-8."""
     pairs = [Pair("a b\n", '"'), Pair("中", "é"), Pair("\udcff", "\\"), Pair("", "")]
     files.write_pairs(tmp_path, 0, 0, pairs)
@@ -103,7 +103,7 @@ def test_pairs_survive_their_files(tmp_path: Path) -> None:
     assert Counter(read) == Counter(pairs + pairs)
 
 
-def test_a_result_is_there_whole_or_not_at_all(tmp_path: Path) -> None:
+def test_reduce_output_is_published_atomically(tmp_path: Path) -> None:
     """A reduce that dies on the way leaves no result, nor does one that nobody counted."""
 
     class Dying:
@@ -129,7 +129,7 @@ def test_a_result_is_there_whole_or_not_at_all(tmp_path: Path) -> None:
     assert (tmp_path / "mr-out-2").read_text() == "a 1\nk 1\n"
 
 
-def test_no_other_file_is_taken_for_a_result_or_an_app_s() -> None:
+def test_internal_file_names_do_not_clash_with_output_names() -> None:
     names = [files.pairs_name(1, 0, 2), files.reduced_name(1, 0), protocol.SOCKET]
 
     assert not [name for name in names if name.startswith(("mr-out", "mr-worker"))]
@@ -147,7 +147,7 @@ def test_no_other_file_is_taken_for_a_result_or_an_app_s() -> None:
         Exit(),
     ],
 )
-def test_work_survives_the_wire(work: Work) -> None:
+def test_work_round_trips_through_the_protocol(work: Work) -> None:
     assert protocol.decode_work(protocol.encode_work(work)) == work
 
 
@@ -167,7 +167,7 @@ def test_words_are_runs_of_letters_of_any_alphabet() -> None:
 
 
 @pytest.mark.slow
-def test_eight_texts_from_a_seed(tmp_path: Path) -> None:
+def test_eight_input_texts_are_generated_deterministically(tmp_path: Path) -> None:
     names = texts.write_texts(tmp_path)
     contents = [(tmp_path / name).read_bytes() for name in names]
 

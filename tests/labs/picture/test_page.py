@@ -12,7 +12,7 @@ from labs.harness.edition import Edition
 from labs.harness.foreign import maker_of
 from labs.harness.raft_cluster import MakeRaft, RaftCluster
 from labs.raft import Raft
-from simulator.page.page import page
+from simulator.page.page import render_page
 from simulator.page.record import RECORDER, Finding, Recorder, Role
 
 ABOUT = {"title": "</script><b>1 & 2", "seed": "1", "again": "python"}
@@ -57,7 +57,7 @@ def played(make: MakeRaft, recorder: Recorder | None, **given: Any) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("whose", ["ours", "somebody else's"])
-def test_a_run_with_a_picture_is_the_same_run(whose: str) -> None:
+def test_recording_does_not_change_the_run(whose: str) -> None:
     recorder = Recorder()
 
     plain = played(makers()[whose], None)
@@ -71,7 +71,7 @@ def test_a_run_with_a_picture_is_the_same_run(whose: str) -> None:
 
 
 @pytest.mark.parametrize("whose", ["ours", "somebody else's"])
-def test_the_logs_in_a_picture_are_those_that_were_applied(whose: str) -> None:
+def test_recorded_logs_match_the_applied_entries(whose: str) -> None:
     """Of somebody else's Raft nothing but its behaviour is known, and the list is found anyway."""
     recorder = Recorder()
     logs: list[dict[int, object]] = []
@@ -94,16 +94,16 @@ def test_the_logs_in_a_picture_are_those_that_were_applied(whose: str) -> None:
 
     (group,) = recorder.groups.values()
     for number, log in enumerate(logs):
-        base, held = group.held(f"server {number}")
+        base, held = group.log_of(f"server {number}")
         assert base == 0
         assert [slot.text for slot in held] == [str(log[index]) for index in sorted(log)]
         assert all(slot.term > 0 for slot in held)
 
 
-def test_a_page_needs_nothing_else_and_shows_whatever_was_said() -> None:
+def test_page_is_self_contained_and_escapes_its_data() -> None:
     recorder = Recorder()
-    recorder.group("g").role(0.5, "</script>", Role.LEADER, 1)
-    text = page(recorder.document(ABOUT, [Finding(text="<!-- <script>", at=0.5)]))
+    recorder.group("g").record_role(0.5, "</script>", Role.LEADER, 1)
+    text = render_page(recorder.document(ABOUT, [Finding(text="<!-- <script>", at=0.5)]))
 
     assert not re.search(r'(src|href)="(?!data:)', text)
     assert "default-src 'none'" in text

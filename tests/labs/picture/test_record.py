@@ -1,7 +1,17 @@
 """Tests for the run recorder, which stores timestamped changes and retains the most recent."""
 
 from simulator.page import record
-from simulator.page.record import Blame, End, Finding, Kind, Recorder, Role, Slot, Span, Up
+from simulator.page.record import (
+    Blame,
+    Finding,
+    Kind,
+    MessageResult,
+    ProcessState,
+    Recorder,
+    Role,
+    Slot,
+    Span,
+)
 
 ABOUT = {"title": "a run", "seed": "1", "again": "again"}
 
@@ -10,65 +20,65 @@ def slots(*terms: int) -> list[Slot]:
     return [Slot(term, f"c{term}") for term in terms]
 
 
-def test_what_is_told_again_takes_no_place() -> None:
+def test_repeated_state_is_not_recorded() -> None:
     recorder = Recorder()
     group = recorder.group("g")
 
     for at in (0.1, 0.2, 0.3):
-        group.role(at, "a", Role.LEADER, 1)
-        group.applied(at, "a", 7)
-        recorder.up(at, "a", Up.RUNS)
-        recorder.link(at, "a", "b", False)
+        group.record_role(at, "a", Role.LEADER, 1)
+        group.record_applied(at, "a", 7)
+        recorder.record_process(at, "a", ProcessState.RUNNING)
+        recorder.record_link(at, "a", "b", False)
 
     found = recorder.document(ABOUT, [])
     assert found["groups"][0]["roles"] == [[1000, 0, Role.LEADER, 1]]
     assert found["groups"][0]["applied"] == [[1000, 0, 7]]
-    assert found["ups"] == [[1000, 0, Up.RUNS]]
+    assert found["ups"] == [[1000, 0, ProcessState.RUNNING]]
     assert found["cuts"] == [[1000, [0, 1]]]
 
 
-def test_a_partition_is_one_change_and_a_detour_is_none() -> None:
+def test_link_changes_at_one_instant_are_coalesced() -> None:
     recorder = Recorder()
     for pair in (("a", "b"), ("b", "a"), ("a", "c"), ("c", "a")):
-        recorder.link(1.0, *pair, False)
-    recorder.link(2.0, "a", "b", True)
-    recorder.link(2.0, "a", "b", False)
+        recorder.record_link(1.0, *pair, False)
+    recorder.record_link(2.0, "a", "b", True)
+    recorder.record_link(2.0, "a", "b", False)
 
     cuts = recorder.document(ABOUT, [])["cuts"]
 
     assert cuts == [[10_000, [0, 1, 0, 2, 1, 0, 2, 0]]]
 
 
-def test_two_leaders_of_a_term_are_seen_whoever_was_first() -> None:
+def test_two_leaders_in_one_term_are_detected() -> None:
     group = Recorder().group("g")
-    group.role(1.0, "a", Role.LEADER, 3)
-    group.role(2.0, "b", Role.LEADER, 4)
-    assert group.rivals == []
+    group.record_role(1.0, "a", Role.LEADER, 3)
+    group.record_role(2.0, "b", Role.LEADER, 4)
+    assert group.double_leaders == []
 
-    group.role(2.5, "b", Role.LEADER, 3)
+    group.record_role(2.5, "b", Role.LEADER, 3)
 
-    assert group.rivals == [(2.5, 3, "a", "b")]
+    assert group.double_leaders == [(2.5, 3, "a", "b")]
 
 
-def test_a_log_that_is_cut_and_compacted_is_held_as_it_is() -> None:
+def test_recorded_log_follows_truncation_and_compaction() -> None:
     group = Recorder().group("g")
-    group.log(1.0, "a", 0, 1, slots(1, 1, 1, 1))
-    group.log(2.0, "a", 0, 3, slots(2))
-    assert group.held("a") == (0, slots(1, 1, 2))
+    group.record_log(1.0, "a", 0, 1, slots(1, 1, 1, 1))
+    group.record_log(2.0, "a", 0, 3, slots(2))
+    assert group.log_of("a") == (0, slots(1, 1, 2))
 
-    group.log(3.0, "a", 2, 4, [])  # a snapshot up to 2
-    assert group.held("a") == (2, slots(2))
+    group.record_log(3.0, "a", 2, 4, [])  # a snapshot up to 2
+    assert group.log_of("a") == (2, slots(2))
 
-    group.log(4.0, "a", 9, 10, slots(5))  # one that was received
-    assert group.held("a") == (9, slots(5))
+    group.record_log(4.0, "a", 9, 10, slots(5))  # one that was received
+    assert group.log_of("a") == (9, slots(5))
 
 
-def test_the_last_changes_are_kept_and_what_was_before_them() -> None:
+def test_oldest_changes_are_folded_into_the_initial_state() -> None:
     recorder = Recorder()
     group = recorder.group("g")
     count = record.CHANGES_MAX + 50
     for index in range(1, count + 1):
-        group.log(index / 100, "a", 0, index, slots(index))
+        group.record_log(index / 100, "a", 0, index, slots(index))
 
     document = recorder.document(ABOUT, [])["groups"][0]
 
@@ -78,37 +88,37 @@ def test_the_last_changes_are_kept_and_what_was_before_them() -> None:
     assert document["logsFrom"] == 51 * 100
 
 
-def test_a_server_that_answers_and_does_not_catch_up_is_named() -> None:
+def test_responsive_follower_that_never_catches_up_is_identified() -> None:
     recorder = Recorder()
     group = recorder.group("g")
     for name in ("a", "b", "c"):
-        recorder.up(0.0, name, Up.RUNS)
-    group.role(0.1, "a", Role.LEADER, 2)
-    group.log(0.2, "a", 0, 1, slots(*[2] * 50))
-    group.log(0.2, "b", 0, 1, slots(*[2] * 50))
-    group.log(0.2, "c", 0, 1, slots(*[1] * 30))
-    assert group.behind() is None, "nobody has answered yet"
+        recorder.record_process(0.0, name, ProcessState.RUNNING)
+    group.record_role(0.1, "a", Role.LEADER, 2)
+    group.record_log(0.2, "a", 0, 1, slots(*[2] * 50))
+    group.record_log(0.2, "b", 0, 1, slots(*[2] * 50))
+    group.record_log(0.2, "c", 0, 1, slots(*[1] * 30))
+    assert group.find_lagging() is None, "nobody has answered yet"
 
     for name in ("b", "c"):
         for beat in range(10):
-            group.sent(1.0 + beat, Kind.APPEND, "a", name, 2).end = End.ANSWERED
+            group.record_message(1.0 + beat, Kind.APPEND, "a", name, 2).end = MessageResult.ANSWERED
 
-    assert group.behind() == ("c", "a", 10, 50)
+    assert group.find_lagging() == ("c", "a", 10, 50)
 
 
-def test_what_follows_a_run_is_not_in_its_picture() -> None:
+def test_events_after_the_run_are_not_recorded() -> None:
     recorder = Recorder()
-    recorder.up(0.0, "a", Up.RUNS)
-    recorder.over = True
+    recorder.record_process(0.0, "a", ProcessState.RUNNING)
+    recorder.finished = True
 
-    recorder.up(1.0, "a", Up.DOWN)
-    recorder.link(1.0, "a", "b", False)
+    recorder.record_process(1.0, "a", ProcessState.DOWN)
+    recorder.record_link(1.0, "a", "b", False)
 
     found = recorder.document(ABOUT, [])
-    assert (found["ups"], found["cuts"]) == ([[0, 0, Up.RUNS]], [])
+    assert (found["ups"], found["cuts"]) == ([[0, 0, ProcessState.RUNNING]], [])
 
 
-def test_of_many_operations_the_last_up_to_the_wrong_one_are_shown() -> None:
+def test_long_history_is_trimmed_to_end_at_the_violation() -> None:
     recorder = Recorder()
     many = [
         Span(client="c", text=str(at), began=at, ended=at + 0.5, blame=Blame(2 * (at == 3000)))
@@ -118,6 +128,6 @@ def test_of_many_operations_the_last_up_to_the_wrong_one_are_shown() -> None:
 
     found = recorder.document(ABOUT, [Finding(text="x")])
 
-    assert found["spans"][-1] == ["c", "3000", 30_000_000, 30_005_000, Blame.WITHOUT_PLACE]
+    assert found["spans"][-1] == ["c", "3000", 30_000_000, 30_005_000, Blame.UNPLACEABLE]
     assert len(found["spans"]) == record.OPERATIONS_MAX
     assert found["spansLeftOut"] == 4000 - record.OPERATIONS_MAX

@@ -85,7 +85,7 @@ def test_answers_go_to_the_requests_of_their_kind_in_order() -> None:
     play(scenario())
 
 
-def test_an_answer_that_nobody_waits_for_is_a_call_of_its_own() -> None:
+def test_unsolicited_response_is_sent_as_its_own_call() -> None:
     async def scenario() -> None:
         pair = Pair()
 
@@ -97,7 +97,7 @@ def test_an_answer_that_nobody_waits_for_is_a_call_of_its_own() -> None:
     play(scenario())
 
 
-def test_a_request_that_gets_no_answer_does_not_take_a_later_ones() -> None:
+def test_unanswered_request_does_not_consume_a_later_response() -> None:
     async def scenario() -> None:
         pair = Pair()
         await pair.say(0, append(1))
@@ -128,7 +128,7 @@ def test_a_lost_chunk_is_sent_again_a_few_times() -> None:
     play(scenario())
 
 
-def test_after_closing_nothing_is_said_or_taken() -> None:
+def test_closed_courier_neither_sends_nor_receives() -> None:
     async def scenario() -> None:
         pair = Pair()
         await pair.say(0, append(1))

@@ -37,7 +37,7 @@ class Scribe:
     def kill(self) -> None: ...
 
 
-def test_what_a_killed_server_still_saves_is_lost() -> None:
+def test_saves_of_a_killed_server_are_discarded() -> None:
     made: list[Scribe] = []
 
     def make(*arguments: Any) -> Scribe:

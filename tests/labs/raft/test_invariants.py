@@ -55,13 +55,13 @@ def forget_term_and_vote(patch: pytest.MonkeyPatch) -> None:
 def commit_entries_of_older_terms(patch: pytest.MonkeyPatch) -> None:
     def figure_8(self: Replication) -> bool:
         state = self._state
-        agreed = Index(state.voter_config.committed(self.match))
+        agreed = Index(state.voter_config.quorum_acked(self.match))
         if agreed <= state.commit:
             return False
         state.commit_to(agreed)
         return True
 
-    patch.setattr(Replication, "advance_commit", figure_8)
+    patch.setattr(Replication, "maybe_commit", figure_8)
 
 
 def commit_without_a_majority(patch: pytest.MonkeyPatch) -> None:
@@ -72,7 +72,7 @@ def commit_without_a_majority(patch: pytest.MonkeyPatch) -> None:
         state.commit_to(state.log.durable)
         return True
 
-    patch.setattr(Replication, "advance_commit", alone)
+    patch.setattr(Replication, "maybe_commit", alone)
 
 
 def vote_for_a_shorter_log(patch: pytest.MonkeyPatch) -> None:
@@ -89,7 +89,7 @@ def cut_the_log_at_every_append(patch: pytest.MonkeyPatch) -> None:
                 state.log.truncate(entries[0].index)
             state.log.append(entries)
 
-    patch.setattr(replication, "_reconcile", cut)
+    patch.setattr(replication, "_truncate_and_append", cut)
 
 
 def believe_every_previous_entry(patch: pytest.MonkeyPatch) -> None:
@@ -149,7 +149,7 @@ def with_faults(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_sound_group_in_trouble_breaks_nothing() -> None:
+def test_correct_raft_under_faults_violates_no_invariant() -> None:
     for seed in range(5):
         with_faults(seed)
 
@@ -207,7 +207,7 @@ async def a_leader_cuts_its_log(cluster: RaftCluster, leader: int) -> None:
 async def a_follower_speaks_as_leader(cluster: RaftCluster, leader: int) -> None:
     follower = cluster.server((leader + 1) % 3)
     forged = AppendEntries(follower.replica.id, ReplicaId(leader + 1), Term(1), ZERO)
-    cluster.invariants.said(follower.name, Envelope(GID, UUID, forged))
+    cluster.invariants.on_send(follower.name, Envelope(GID, UUID, forged))
     await asyncio.sleep(0.1)
 
 
@@ -230,7 +230,7 @@ async def a_drive_goes_back_in_time(cluster: RaftCluster, leader: int) -> None:
         (a_drive_goes_back_in_time, "R18"),
     ],
 )
-def test_what_must_never_happen_is_noticed(
+def test_each_invariant_violation_is_detected(
     deed: Callable[[RaftCluster, int], Awaitable[None]], invariant: str
 ) -> None:
     async def main() -> None:
@@ -246,7 +246,7 @@ def test_what_must_never_happen_is_noticed(
     assert str(failure.value.__cause__).startswith(f"{invariant}:")
 
 
-def test_a_log_that_loads_with_another_term_in_its_middle_is_noticed(
+def test_changed_term_in_a_reloaded_log_is_detected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Begin and end are as they were synced, and so is what the entries say."""
@@ -283,7 +283,7 @@ def test_a_log_that_loads_with_another_term_in_its_middle_is_noticed(
         pytest.param(HardState(Term(5)), "R2", id="the vote vanishes"),
     ],
 )
-def test_a_durable_vote_stays(then: HardState, invariant: str) -> None:
+def test_regressed_durable_term_or_vote_is_detected(then: HardState, invariant: str) -> None:
     async def main() -> None:
         drive = SimDrive(Random(1))
         RaftInvariants(GID).watch_drive("s0", drive, log=LOG, data=DATA)

@@ -98,7 +98,7 @@ def test_restart_replay_4a(play: Play) -> None:
     play(count_to_hundred_and_one)
 
 
-def test_what_shared_an_entry_is_done_again_whole() -> None:
+def test_commands_batched_in_one_entry_are_all_replayed() -> None:
     """Not an official one: the requests of one moment share an entry, and whoever begins from the
     rows, after a crash or with a snapshot, does each of them."""
     rows, first = MemoryRows(), Counter()

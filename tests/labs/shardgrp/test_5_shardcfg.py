@@ -30,7 +30,7 @@ def test_basic() -> None:
     assert config.num == 4
 
 
-def test_placement_gives_the_answers_that_the_lab_knows() -> None:
+def test_placement_matches_the_lab_reference() -> None:
     config = ShardConfig()
     seen = []
     for gid in map(GroupId, range(1, 6)):
@@ -46,7 +46,7 @@ def test_placement_gives_the_answers_that_the_lab_knows() -> None:
     ]  # fmt: skip
 
 
-def test_keys_fall_on_the_shards_that_the_lab_knows() -> None:
+def test_key2shard_matches_the_lab_reference() -> None:
     assert [key2shard(b"k%d" % n) for n in range(12)] == [10, 9, 0, 11, 6, 5, 8, 7, 6, 5, 7, 8]
     assert [key2shard(key) for key in (b"k", b"x", b"a", b"1")] == [6, 3, 4, 4]
     shards = [key2shard(b"k%d" % n) for n in range(60)]
@@ -68,7 +68,7 @@ def test_a_change_that_cannot_be_made_changes_nothing() -> None:
     assert config == before
 
 
-def test_text_and_copy_hold_all_of_a_configuration() -> None:
+def test_string_form_and_copy_preserve_the_configuration() -> None:
     config = ShardConfig()
     config.join_balance({G1: names(G1), G2: names(G2)})
 

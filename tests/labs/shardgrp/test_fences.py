@@ -33,7 +33,7 @@ async def served(cluster: ShardGroupsCluster, gid: GroupId) -> list[int]:
     group = cluster.groups[gid]
     leader = group.servers[group.leader()]
     assert leader is not None
-    records = leader.group.machine.facts.records
+    records = leader.group.machine.status.records
     return [shard for shard, record in enumerate(records) if record.phase.name == "SERVING"]
 
 

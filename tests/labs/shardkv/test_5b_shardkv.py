@@ -510,7 +510,7 @@ async def until_moved(cluster: ShardKVCluster, config: Config) -> None:
     messages is lost that is later than a second once in 160 seeds."""
     shards = [ShardId(at) for at, gid in enumerate(config.shards) if gid == GIDS[1]]
     while not any(  # noqa: ASYNC110 - nobody tells
-        all(server.group.machine.is_in(shard, config.num) for shard in shards)
+        all(server.group.machine.has_taken_over(shard, config.num) for shard in shards)
         for server in cluster.groups[1].running()
     ):
         await asyncio.sleep(0.05)

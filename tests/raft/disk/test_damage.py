@@ -104,7 +104,7 @@ async def cut_log(path: Path) -> None:
     async with Node(path) as (store, data):
         await reconcile(store, data, G1)
         list(store.load(G1).entries)
-        await store.cut(G1, SnapshotMeta(entry_id(FLUSHED, 1), ONE_VOTER))
+        await store.compact(G1, SnapshotMeta(entry_id(FLUSHED, 1), ONE_VOTER))
         await store.close()
 
 
@@ -211,7 +211,7 @@ def test_a_damaged_data_database_is_refused(node: Path, pattern: str, how: Damag
 
 
 @pytest.mark.parametrize("how", CUTS, ids=lambda how: how.__name__)
-def test_a_data_manifest_that_was_cut_means_an_earlier_flush(node: Path, how: Damage) -> None:
+def test_truncated_data_manifest_falls_back_to_earlier_flush(node: Path, how: Damage) -> None:
     """LevelDB takes it for a torn write and opens as of the flush before, without a word. That is
     sound while the raft log replays the rest, and refused once it was cut."""
     cut = Path(shutil.copytree(node, node.with_name("cut")))
@@ -225,7 +225,7 @@ def test_a_data_manifest_that_was_cut_means_an_earlier_flush(node: Path, how: Da
 
 
 @pytest.mark.parametrize("how", [*HOW, zero_end], ids=lambda how: how.__name__)
-def test_the_data_database_s_own_log_means_nothing(node: Path, how: Damage) -> None:
+def test_damage_to_data_database_wal_is_harmless(node: Path, how: Damage) -> None:
     how(only(node / "data", "*.log"))
     assert asyncio.run(start(node)) == FLUSHED
 
@@ -233,7 +233,7 @@ def test_the_data_database_s_own_log_means_nothing(node: Path, how: Damage) -> N
 @pytest.mark.quick_cases(4)
 @pytest.mark.parametrize("how", HOW, ids=lambda how: how.__name__)
 @pytest.mark.parametrize("slot", ["promise.0", "promise.1"])
-def test_one_damaged_slot_is_no_loss(node: Path, slot: str, how: Damage) -> None:
+def test_node_starts_with_one_damaged_promise_slot(node: Path, slot: str, how: Damage) -> None:
     how(node / slot)
     asyncio.run(start(node))
     asyncio.run(start(node))
@@ -247,7 +247,7 @@ def test_two_damaged_slots_are_refused(node: Path, how: Damage) -> None:
         asyncio.run(start(node))
 
 
-def test_a_log_database_of_another_day_is_refused(built: Path, tmp_path: Path) -> None:
+def test_rolled_back_log_database_is_refused(built: Path, tmp_path: Path) -> None:
     """The whole database rolled back beneath its promise."""
     path = Path(shutil.copytree(built, tmp_path / "n1"))
     old = shutil.copytree(path / "log", tmp_path / "old")
@@ -266,7 +266,7 @@ def test_a_log_database_of_another_day_is_refused(built: Path, tmp_path: Path) -
         asyncio.run(start(path))
 
 
-def test_a_data_database_that_was_emptied_is_refused_once_the_log_was_cut(node: Path) -> None:
+def test_emptied_data_database_is_refused_after_log_compaction(node: Path) -> None:
     async def empty_data() -> None:
         shutil.rmtree(node / "data")
         await LevelDB.create(node / "data").close()

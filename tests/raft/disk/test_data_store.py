@@ -14,7 +14,14 @@ from raft.disk.data_store import OrphanSweep, ReplicaData, reconcile
 from raft.disk.log_store import LogStore
 from raft.disk.records import group_key
 from raft.disk.state_rows import PROGRESS, ROWS, rows_prefix
-from raft.disk.state_snapshots import _CHUNK, _CHUNK_END, _NO_DIGEST, CHUNK_FORMAT, Staging, _digest
+from raft.disk.state_snapshots import (
+    _CHUNK,
+    _CHUNK_END,
+    _NO_DIGEST,
+    CHUNK_FORMAT,
+    StagedSnapshot,
+    _digest,
+)
 from raft.errors import BadChunk, DataUnusable
 from raft.types import EntryId, GroupId, Index, Membership, SnapshotMeta
 from tests.support.storage import (
@@ -48,7 +55,7 @@ def filled(count: int, size: int = 10) -> list[tuple[bytes, bytes | None]]:
 def state(drive: SimDrive, rows: int = 20, applied: int = 5) -> ReplicaData:
     """A replica with rows."""
     data = ReplicaData(drive.disk("data"), G1)
-    data.adopt(7, ONE_VOTER)
+    data.bind_incarnation(7, ONE_VOTER)
     data.commit(filled(rows), entry_id(applied, 2), TWO_VOTERS)
     return data
 
@@ -60,7 +67,7 @@ def chunks(data: ReplicaData, bytes_max: int = 100) -> list[bytes]:
     return found
 
 
-def staged(data: ReplicaData, source: ReplicaData, bytes_max: int = 100) -> Staging:
+def staged(data: ReplicaData, source: ReplicaData, bytes_max: int = 100) -> StagedSnapshot:
     """All of another replica's state, staged."""
     staging = data.stage(SnapshotMeta(source.applied, source.membership))
     for chunk in chunks(source, bytes_max):
@@ -75,7 +82,7 @@ def drives() -> tuple[SimDrive, SimDrive]:
 # Commits
 
 
-def test_rows_applied_index_and_membership_are_one_batch() -> None:
+def test_rows_applied_index_and_membership_commit_atomically() -> None:
     """Safeguards B21 and C09: whatever a crash keeps, the three belong together."""
 
     async def main() -> None:
@@ -83,7 +90,7 @@ def test_rows_applied_index_and_membership_are_one_batch() -> None:
         for seed in range(60):
             drive = SimDrive(Random(seed))
             data = ReplicaData(drive.disk("data"), G1)
-            data.adopt(7, ONE_VOTER)
+            data.bind_incarnation(7, ONE_VOTER)
             for index in range(1, 6):
                 membership = TWO_VOTERS if index == 3 else None
                 rows = [(b"k%d" % index, b"v"), (b"last", b"%d" % index)]
@@ -105,7 +112,7 @@ def test_rows_applied_index_and_membership_are_one_batch() -> None:
     run(main())
 
 
-def test_flush_answers_what_was_applied_when_it_began() -> None:
+def test_flush_returns_applied_index_at_its_start() -> None:
     async def main() -> None:
         drive = SimDrive(Random(1))
         data = state(drive)
@@ -123,7 +130,7 @@ def test_groups_share_a_disk_and_see_only_their_own_rows() -> None:
         one, two = ReplicaData(disk, G1), ReplicaData(disk, G2)
         last = ReplicaData(disk, GroupId(2**63 - 1))
         for number, data in enumerate((one, two, last)):
-            data.adopt(7, ONE_VOTER)
+            data.bind_incarnation(7, ONE_VOTER)
             data.commit([(b"", b"%d" % number), (END, b"")], entry_id(number + 1, 1), None)
         assert contents(one) == {b"": b"0"}
         assert contents(two) == {b"": b"1"}
@@ -134,7 +141,7 @@ def test_groups_share_a_disk_and_see_only_their_own_rows() -> None:
 
 
 @pytest.mark.parametrize("applied", [entry_id(4, 2), entry_id(5, 1), entry_id(5, 3)])
-def test_applied_never_falls_back(applied: EntryId) -> None:
+def test_applied_index_never_decreases(applied: EntryId) -> None:
     """Invariant R7. Only deletes of garbage come without an entry of their own."""
 
     async def main() -> None:
@@ -163,12 +170,12 @@ def test_a_damaged_progress_record_is_refused() -> None:
 
 @pytest.mark.parametrize("rows", [0, 1, 20])
 @pytest.mark.parametrize("bytes_max", [1, 60, 100, 1 << 20])
-def test_a_snapshot_arrives_whole(rows: int, bytes_max: int) -> None:
+def test_installed_snapshot_matches_source_and_survives_crash(rows: int, bytes_max: int) -> None:
     async def main() -> None:
         ours, theirs = drives()
         source = state(ours, rows)
         target = ReplicaData(theirs.disk("data"), G1)
-        target.adopt(8, Membership())
+        target.bind_incarnation(8, Membership())
         target.commit([(b"old", b"gone")], entry_id(1, 1), None)
 
         staging = staged(target, source, bytes_max)
@@ -188,7 +195,7 @@ def test_a_snapshot_arrives_whole(rows: int, bytes_max: int) -> None:
     run(main())
 
 
-def test_a_capture_stands_still() -> None:
+def test_snapshot_capture_is_isolated_from_later_commits() -> None:
     async def main() -> None:
         data = state(SimDrive(Random(1)))
         before = chunks(data)
@@ -200,7 +207,7 @@ def test_a_capture_stands_still() -> None:
     run(main())
 
 
-def test_chunks_are_bounded_but_hold_a_row_each() -> None:
+def test_chunks_are_bounded_but_hold_at_least_one_row() -> None:
     async def main() -> None:
         data = state(SimDrive(Random(1)))
         data.commit([(b"big", bytes(5_000))], entry_id(6, 2), None)
@@ -216,12 +223,12 @@ def sealed(rest: bytes) -> bytes:
     return crc32(rest).to_bytes(4, "big") + rest
 
 
-def test_every_chunk_that_does_not_fit_is_refused() -> None:
+def test_mismatched_snapshot_chunks_are_rejected() -> None:
     async def main() -> None:
         ours, theirs = drives()
         source = state(ours)
         target = ReplicaData(theirs.disk("data"), G1)
-        target.adopt(8, ONE_VOTER)
+        target.bind_incarnation(8, ONE_VOTER)
         good = chunks(source)
         source.commit([(b"more", b"")], entry_id(6, 2), None)
         foreign = chunks(source)
@@ -271,7 +278,7 @@ def test_a_bit_flipped_anywhere_in_a_chunk_is_refused() -> None:
 
 
 @pytest.mark.parametrize("keys", [[b"b", b"a"], [b"a", b"a"]], ids=["falling", "twice"])
-def test_keys_that_do_not_ascend_are_no_snapshot(keys: list[bytes]) -> None:
+def test_chunk_with_unsorted_keys_is_rejected(keys: list[bytes]) -> None:
     """Also where checksum, count and digest are those of such a chunk."""
     body = msgpack.packb([field for key in keys for field in (key, b"v")])
     end = _CHUNK_END.pack(len(keys), _digest(_NO_DIGEST, body))
@@ -286,11 +293,11 @@ def test_keys_that_do_not_ascend_are_no_snapshot(keys: list[bytes]) -> None:
     run(main())
 
 
-def test_a_stream_cut_short_or_spliced_is_no_snapshot() -> None:
+def test_truncated_or_spliced_snapshot_stream_is_rejected() -> None:
     async def main() -> None:
         ours, theirs = drives()
         source, target = state(ours), ReplicaData(theirs.disk("data"), G1)
-        target.adopt(8, ONE_VOTER)
+        target.bind_incarnation(8, ONE_VOTER)
         good = chunks(source)
 
         staging = target.stage(meta(5, 2))
@@ -302,7 +309,7 @@ def test_a_stream_cut_short_or_spliced_is_no_snapshot() -> None:
         # Another state of the same index: as many rows before the last chunk, other values in it.
         other, _ = drives()
         twin = ReplicaData(other.disk("data"), G1)
-        twin.adopt(7, ONE_VOTER)
+        twin.bind_incarnation(7, ONE_VOTER)
         rows = [(key, (value or b"")[::-1]) for key, value in filled(20)]
         twin.commit(rows, entry_id(5, 2), TWO_VOTERS)
         spliced = chunks(twin)
@@ -328,7 +335,7 @@ def test_an_older_snapshot_is_never_installed() -> None:
     run(main())
 
 
-def test_install_numbers_are_never_used_again() -> None:
+def test_install_numbers_are_never_reused() -> None:
     """Safeguard H03: not after an abort, a crash, or a replica that is made anew."""
 
     async def main() -> None:
@@ -361,12 +368,12 @@ def _install(key: bytes) -> int:
     return int.from_bytes(key[9:17], "big")
 
 
-def test_garbage_is_deleted_in_bounded_slices_and_nothing_else() -> None:
+def test_gc_deletes_only_garbage_in_bounded_slices() -> None:
     async def main() -> None:
         ours, theirs = drives()
         source, target = state(ours, 30), state(theirs, 30, applied=1)
         neighbour = ReplicaData(target._disk, G2)
-        neighbour.adopt(7, ONE_VOTER)
+        neighbour.bind_incarnation(7, ONE_VOTER)
         neighbour.commit(filled(3), entry_id(1, 1), None)
         target.stage(meta(3, 2)).abort()
         given_up = staged(target, source)
@@ -400,11 +407,11 @@ def test_garbage_is_deleted_in_bounded_slices_and_nothing_else() -> None:
     run(main())
 
 
-def test_a_slice_of_garbage_is_bounded_in_bytes_too() -> None:
+def test_gc_slice_is_bounded_in_bytes() -> None:
     async def main() -> None:
         ours, theirs = drives()
         target = ReplicaData(theirs.disk("data"), G1)
-        target.adopt(7, ONE_VOTER)
+        target.bind_incarnation(7, ONE_VOTER)
         target.commit(filled(9, 1 << 20), entry_id(1, 1), None)
         await staged(target, state(ours)).install()
         slices = 0
@@ -415,7 +422,7 @@ def test_a_slice_of_garbage_is_bounded_in_bytes_too() -> None:
     run(main())
 
 
-def test_what_is_given_up_after_the_last_garbage_went_is_garbage_too() -> None:
+def test_gc_collects_staging_aborted_after_last_pass() -> None:
     async def main() -> None:
         ours, theirs = drives()
         source, target = state(ours, 30), state(theirs, 30, applied=1)
@@ -432,7 +439,7 @@ def test_what_is_given_up_after_the_last_garbage_went_is_garbage_too() -> None:
     run(main())
 
 
-def test_garbage_left_by_an_earlier_life_is_found() -> None:
+def test_gc_collects_garbage_from_before_restart() -> None:
     async def main() -> None:
         ours, theirs = drives()
         target = state(theirs, 30, applied=1)
@@ -470,7 +477,7 @@ async def again(storage: Storage, store: LogStore) -> tuple[LogStore, ReplicaDat
     return store, data
 
 
-def test_a_new_replica_takes_its_first_members_from_its_log() -> None:
+def test_new_replica_reads_initial_membership_from_log() -> None:
     async def main() -> None:
         storage = Storage()
         store, data = await both(storage, "1 1", 0)
@@ -501,7 +508,7 @@ def test_state_behind_its_log_is_replayed() -> None:
         pytest.param(meta(3, 3, TWO_VOTERS), id="within the log, with another term"),
     ],
 )
-def test_an_install_that_a_crash_cut_in_two_is_finished(snapshot: SnapshotMeta) -> None:
+def test_snapshot_install_interrupted_by_crash_completes_on_restart(snapshot: SnapshotMeta) -> None:
     """The state flipped, the log did not restart: it does so at the next start."""
 
     async def main() -> None:
@@ -509,7 +516,7 @@ def test_an_install_that_a_crash_cut_in_two_is_finished(snapshot: SnapshotMeta) 
         store, data = await both(storage, "1 1 2 2", 1)
         staging = data.stage(snapshot)
         source = ReplicaData(SimDrive(Random(3)).disk("data"), G1)
-        source.adopt(1, ONE_VOTER)
+        source.bind_incarnation(1, ONE_VOTER)
         source.commit(filled(5), snapshot.last, snapshot.membership)
         for chunk in chunks(source):
             staging.add(chunk)
@@ -525,7 +532,7 @@ def test_an_install_that_a_crash_cut_in_two_is_finished(snapshot: SnapshotMeta) 
     run(main())
 
 
-def test_an_installed_snapshot_keeps_its_log_when_it_is_started_again() -> None:
+def test_log_after_installed_snapshot_survives_restart() -> None:
     async def main() -> None:
         storage = Storage()
         store, data = await both(storage, "1", 1)
@@ -542,7 +549,7 @@ def test_an_installed_snapshot_keeps_its_log_when_it_is_started_again() -> None:
     run(main())
 
 
-def test_a_log_that_lost_what_was_applied_is_refused() -> None:
+def test_log_missing_applied_entries_is_refused() -> None:
     """Within the promise's tenth of a second the state is the witness."""
 
     async def main() -> None:
@@ -563,13 +570,13 @@ def test_a_log_that_lost_what_was_applied_is_refused() -> None:
     run(main())
 
 
-def test_a_state_that_lost_what_the_log_no_longer_has_is_refused() -> None:
+def test_state_behind_compacted_log_is_refused() -> None:
     """Safeguard C08: a log cut before the rows were durable leaves a hole."""
 
     async def main() -> None:
         storage = Storage()
         store, _ = await both(storage, "1 1 1", 2)
-        await store.cut(G1, meta(3, 1))
+        await store.compact(G1, meta(3, 1))
         storage.cut(store)
         store = await storage.open()
         with pytest.raises(DataUnusable, match="the lost data cannot be replayed"):
@@ -578,7 +585,7 @@ def test_a_state_that_lost_what_the_log_no_longer_has_is_refused() -> None:
     run(main())
 
 
-def test_a_replica_made_anew_does_not_inherit_rows() -> None:
+def test_recreated_replica_does_not_inherit_rows() -> None:
     async def main() -> None:
         storage = Storage()
         store, data = await both(storage, "1 1 1", 3)
@@ -598,7 +605,7 @@ def test_a_replica_made_anew_does_not_inherit_rows() -> None:
     run(main())
 
 
-def test_rows_of_a_dropped_replica_go_in_slices_its_progress_last() -> None:
+def test_orphan_sweep_deletes_rows_in_slices_and_progress_last() -> None:
     """While any are there the record keeps a new replica from taking them for its own."""
 
     async def main() -> None:
@@ -613,18 +620,18 @@ def test_rows_of_a_dropped_replica_go_in_slices_its_progress_last() -> None:
             return [key[:1] for key, _ in disk.range(b"", b"z") if key[:1] in (PROGRESS, ROWS)]
 
         sweep = OrphanSweep(disk)
-        assert not sweep.slice([G1], 1), "held again: it is that replica's to clean up"
+        assert not sweep.delete_batch([G1], 1), "held again: it is that replica's to clean up"
         assert kinds() == [PROGRESS] + [ROWS] * held
-        assert sweep.slice([], 1)
+        assert sweep.delete_batch([], 1)
         assert kinds() == [PROGRESS] + [ROWS] * (held - 1)
-        while sweep.slice([], 1):
+        while sweep.delete_batch([], 1):
             assert kinds()[:1] in ([PROGRESS], [])
         assert kinds() == []
 
     run(main())
 
 
-def test_a_slice_does_not_walk_over_what_the_ones_before_it_deleted() -> None:
+def test_orphan_sweep_does_not_rescan_deleted_rows() -> None:
     """A database keeps deleted rows until it compacts them: to pass them again each time would stop
     the loop for longer with every slice."""
 
@@ -643,7 +650,7 @@ def test_a_slice_does_not_walk_over_what_the_ones_before_it_deleted() -> None:
 
         disk.range = noting  # type: ignore[method-assign]
         deleted = [key for key, _ in ranges(rows_prefix(G1, 0), rows_prefix(GroupId(G1 + 1), 0))]
-        while sweep.slice([], 1):
+        while sweep.delete_batch([], 1):
             pass
         assert looked == [rows_prefix(G1, 0), *deleted]
 

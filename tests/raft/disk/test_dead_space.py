@@ -46,13 +46,13 @@ async def filled(path: Path, size: int = 200, compression: str | None = None) ->
 
 
 async def dead_share(disk: LevelDB) -> float:
-    await disk.space.catch_up()
-    pieces = (await disk.space.survey()).pieces
+    await disk.space.drain_buffer()
+    pieces = (await disk.space.estimate()).pieces
     return sum(piece.dead for piece in pieces) / sum(piece.size for piece in pieces)
 
 
 async def compact(disk: LevelDB) -> int:
-    freed = sum([await disk.space.compact(piece) for piece in (await disk.space.survey()).pieces])
+    freed = sum([await disk.space.compact(piece) for piece in (await disk.space.estimate()).pieces])
     await disk.space.flush()
     return freed
 
@@ -65,7 +65,7 @@ def test_the_table_listing_is_parsed() -> None:
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("compression", [None, "snappy"])
 @pytest.mark.parametrize("size", [0, 200, 1500])
-def test_live_rows_are_not_taken_for_dead_space(
+def test_live_rows_are_not_counted_as_dead_space(
     tmp_path: Path, size: int, compression: str | None
 ) -> None:
     async def main() -> None:
@@ -134,13 +134,13 @@ def test_compaction_does_not_undo_concurrent_writes(tmp_path: Path) -> None:
 
     async def main() -> None:
         disk = await filled(tmp_path)
-        piece = (await disk.space.survey()).pieces[0]
+        piece = (await disk.space.estimate()).pieces[0]
         compacting, turn = asyncio.ensure_future(disk.space.compact(piece)), 0
         while not compacting.done():
             turn += 1
             value = b"%d" % turn if turn % 2 else None
             disk.write([(key, value) for key in piece.starts])
-            await disk.space.catch_up()
+            await disk.space.drain_buffer()
             assert [disk.get(key) for key in piece.starts] == [value] * len(piece.starts)
         await compacting
         await disk.close()
@@ -176,7 +176,7 @@ def test_obsolete_large_values_and_the_old_wal_are_deleted(tmp_path: Path) -> No
         assert not list((tmp_path / SET_ASIDE).iterdir())
         for value in (bytes(500_000), None):
             disk.write([(b"key", value)])
-            await disk.space.catch_up()
+            await disk.space.drain_buffer()
         assert disk.space.obsolete_bytes == 500_000
         await disk.space.flush()
         assert bytes_in(tmp_path) < 100_000
@@ -192,7 +192,7 @@ def test_a_database_closes_during_a_compaction(tmp_path: Path, turns: int) -> No
         disk = await filled(tmp_path)
         compacting = asyncio.ensure_future(compact(disk))
         for _ in range(turns):
-            await disk.space.survey()
+            await disk.space.estimate()
         compacting.cancel()
         await asyncio.gather(compacting, return_exceptions=True)
         await disk.close()

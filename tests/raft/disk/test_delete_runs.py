@@ -3,7 +3,7 @@
 from raft.disk.delete_runs import (
     RUN_BYTES_MAX,
     RUN_BYTES_MIN,
-    RUN_PAUSE_SECONDS,
+    RUN_IDLE_SECONDS,
     RUN_ROWS_MAX,
     RUN_ROWS_MIN,
     RUNS_MAX,
@@ -25,90 +25,90 @@ def deletes(shard: int, *numbers: int) -> list[Write]:
     return [(key_of(shard, number), None) for number in numbers]
 
 
-def test_a_long_run_ends_with_a_pause() -> None:
+def test_long_delete_run_ends_after_a_pause() -> None:
     runs = DeleteRuns(nothing)
-    assert runs.take(deletes(1, *range(15_000)), 0.0) == []
-    assert runs.take([*deletes(1, *range(15_000, 20_000)), (b"progress", b"row")], 1.0) == []
-    assert runs.take(deletes(2, 1, 2), 2.0) == []
+    assert runs.record(deletes(1, *range(15_000)), 0.0) == []
+    assert runs.record([*deletes(1, *range(15_000, 20_000)), (b"progress", b"row")], 1.0) == []
+    assert runs.record(deletes(2, 1, 2), 2.0) == []
 
-    assert runs.pause(RUN_PAUSE_SECONDS) == [], "the last delete was a moment ago"
-    assert runs.pause(1.0 + RUN_PAUSE_SECONDS) == [(key_of(1, 0), key_of(1, 19_999) + b"\0")]
-    assert runs.pause(9.0 + RUN_PAUSE_SECONDS) == [], "short"
+    assert runs.end_idle(RUN_IDLE_SECONDS) == [], "the last delete was a moment ago"
+    assert runs.end_idle(1.0 + RUN_IDLE_SECONDS) == [(key_of(1, 0), key_of(1, 19_999) + b"\0")]
+    assert runs.end_idle(9.0 + RUN_IDLE_SECONDS) == [], "short"
     assert not runs
 
 
-def test_clean_ups_that_take_turns_are_runs_of_their_own() -> None:
+def test_interleaved_cleanups_are_tracked_as_separate_runs() -> None:
     """Several groups give shards away at once, and clients delete meanwhile."""
     runs = DeleteRuns(nothing)
     for at in range(0, RUN_ROWS_MIN, 1000):
         for shard in (1, 2):
-            assert runs.take(deletes(shard, *range(at, at + 1000)), 0.0) == []
-        assert runs.take(deletes(3, 5), 0.0) == []
+            assert runs.record(deletes(shard, *range(at, at + 1000)), 0.0) == []
+        assert runs.record(deletes(3, 5), 0.0) == []
 
-    assert [lo for lo, _ in runs.pause(RUN_PAUSE_SECONDS)] == [key_of(1, 0), key_of(2, 0)]
+    assert [lo for lo, _ in runs.end_idle(RUN_IDLE_SECONDS)] == [key_of(1, 0), key_of(2, 0)]
 
 
-def test_a_very_long_one_goes_in_pieces() -> None:
+def test_run_is_split_at_row_limit() -> None:
     runs = DeleteRuns(nothing)
 
-    ended = runs.take(deletes(1, *range(RUN_ROWS_MAX + 1)), 0.0)
+    ended = runs.record(deletes(1, *range(RUN_ROWS_MAX + 1)), 0.0)
 
     assert ended == [(key_of(1, 0), key_of(1, RUN_ROWS_MAX - 1) + b"\0")]
 
 
-def test_deletes_that_go_back_are_no_run() -> None:
+def test_descending_deletes_do_not_form_a_run() -> None:
     """Or the range between its ends would be none of theirs."""
     runs = DeleteRuns(nothing)
 
-    assert runs.take(deletes(1, *reversed(range(RUN_ROWS_MIN + 1))), 0.0) == []
-    assert runs.pause(RUN_PAUSE_SECONDS) == []
+    assert runs.record(deletes(1, *reversed(range(RUN_ROWS_MIN + 1))), 0.0) == []
+    assert runs.end_idle(RUN_IDLE_SECONDS) == []
 
 
-def test_one_that_goes_on_is_not_dropped_for_others() -> None:
+def test_active_run_is_not_evicted_by_other_deletes() -> None:
     """Clients delete in all shards meanwhile."""
     runs = DeleteRuns(nothing)
     for at in range(0, RUN_ROWS_MIN, 500):
-        runs.take(deletes(0, *range(at, at + 500)), 0.0)
+        runs.record(deletes(0, *range(at, at + 500)), 0.0)
         for shard in range(RUNS_MAX - 1):
-            runs.take(deletes(1 + (at + shard) % 99, at), 0.0)
+            runs.record(deletes(1 + (at + shard) % 99, at), 0.0)
 
-    assert runs.pause(RUN_PAUSE_SECONDS) == [(key_of(0, 0), key_of(0, RUN_ROWS_MIN - 1) + b"\0")]
+    assert runs.end_idle(RUN_IDLE_SECONDS) == [(key_of(0, 0), key_of(0, RUN_ROWS_MIN - 1) + b"\0")]
 
 
-def test_few_are_followed_at_a_time() -> None:
+def test_number_of_tracked_runs_is_bounded() -> None:
     runs = DeleteRuns(nothing)
-    runs.take(deletes(0, *range(RUN_ROWS_MIN)), 0.0)
+    runs.record(deletes(0, *range(RUN_ROWS_MIN)), 0.0)
 
-    ended = [runs.take(deletes(shard, 1), 0.0) for shard in range(1, RUNS_MAX + 2)]
+    ended = [runs.record(deletes(shard, 1), 0.0) for shard in range(1, RUNS_MAX + 2)]
 
     assert len(runs) == RUNS_MAX
     assert [lo for each in ended for lo, _ in each] == [key_of(0, 0)], "it is not forgotten"
 
 
-def test_a_few_deletes_of_much_are_a_run() -> None:
+def test_few_deletes_of_large_values_form_a_run() -> None:
     """A shard of large values has few rows: 10 GB of them may be ten thousand."""
     runs = DeleteRuns(lambda lo, hi: RUN_BYTES_MIN)
-    runs.take(deletes(1, 1), 0.0)
-    runs.take(deletes(2, 1, 2), 0.0)
+    runs.record(deletes(1, 1), 0.0)
+    runs.record(deletes(2, 1, 2), 0.0)
 
-    assert runs.pause(RUN_PAUSE_SECONDS) == [(key_of(2, 1), key_of(2, 2) + b"\0")]
+    assert runs.end_idle(RUN_IDLE_SECONDS) == [(key_of(2, 1), key_of(2, 2) + b"\0")]
 
 
-def test_a_few_deletes_of_clients_say_nothing_of_what_lies_between() -> None:
+def test_scattered_client_deletes_do_not_form_a_run() -> None:
     """Each comes with rows of its session and of versions. Else three of them would have a whole
     shard written anew."""
     runs = DeleteRuns(lambda lo, hi: RUN_BYTES_MAX)
     beside: list[Write] = [(b"session", b"row"), (b"versions", b"row")]
     for number in (1, 500, 900):
-        assert runs.take([*deletes(1, number), *beside], 0.0) == []
+        assert runs.record([*deletes(1, number), *beside], 0.0) == []
 
-    assert runs.pause(RUN_PAUSE_SECONDS) == []
+    assert runs.end_idle(RUN_IDLE_SECONDS) == []
 
 
-def test_one_of_very_much_goes_in_pieces() -> None:
+def test_run_is_split_at_byte_limit() -> None:
     held = 0
     runs = DeleteRuns(lambda lo, hi: held)
-    assert runs.take(deletes(1, 1, 2), 0.0) == []
+    assert runs.record(deletes(1, 1, 2), 0.0) == []
     held = RUN_BYTES_MAX
 
-    assert runs.take(deletes(1, 3, 4), 0.0) == [(key_of(1, 1), key_of(1, 4) + b"\0")]
+    assert runs.record(deletes(1, 3, 4), 0.0) == [(key_of(1, 1), key_of(1, 4) + b"\0")]

@@ -21,7 +21,7 @@ async def born_again(store: LogStore) -> None:
     await store.recreate_group(REBORN, ALONE)
 
 
-def test_the_log_goes_on_under_the_other_uuid_with_one_voter() -> None:
+def test_recreated_group_keeps_log_with_new_uuid_and_one_voter() -> None:
     """All that it held is kept; the members are set by the entry that follows, in a later term."""
 
     async def main() -> None:
@@ -42,7 +42,7 @@ def test_the_log_goes_on_under_the_other_uuid_with_one_voter() -> None:
     run(main())
 
 
-def test_no_id_of_the_group_that_it_was_comes_back() -> None:
+def test_replica_ids_of_old_group_are_never_reused() -> None:
     async def main() -> None:
         storage = Storage()
         store = await storage.reopen(await one_group(storage, "1"))
@@ -59,7 +59,7 @@ def test_no_id_of_the_group_that_it_was_comes_back() -> None:
 
 
 @pytest.mark.parametrize("turns", range(12))
-def test_a_crash_leaves_it_as_it_was_or_as_it_is_to_be(turns: int) -> None:
+def test_recreate_group_is_atomic_across_a_crash(turns: int) -> None:
     """And the node starts again either way: no promise names what is not on disk."""
     seen: list[bool] = []
 
@@ -86,7 +86,7 @@ def test_a_crash_leaves_it_as_it_was_or_as_it_is_to_be(turns: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_vote_under_way_is_promised_under_the_id_that_gave_it() -> None:
+def test_in_flight_vote_is_promised_under_the_old_replica_id() -> None:
     """Or a crash might leave a promise of the new id beside a log that knows the old one alone."""
     seen: dict[bool, int] = {True: 0, False: 0}
 

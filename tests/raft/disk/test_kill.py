@@ -45,7 +45,7 @@ asyncio.run(main())
 """
 
 
-def test_what_a_killed_process_acknowledged_is_there(tmp_path: Path) -> None:
+def test_acknowledged_entries_survive_process_kill(tmp_path: Path) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", SAVING, tmp_path],
         cwd=REPOSITORY, stdout=subprocess.PIPE, text=True,

@@ -17,9 +17,9 @@ from raft.disk import large_values, leveldb
 from raft.disk.large_values import (
     DIRECTORY,
     HEAD_BYTES,
-    INDEX,
-    MARK,
+    INDEX_PREFIX,
     OPEN_MAX,
+    REFERENCE_PREFIX,
     RecentValueFiles,
 )
 from raft.disk.leveldb import LevelDB, LevelDBOptions
@@ -31,7 +31,7 @@ from raft.disk.records import (
     LARGE_ENTRY,
     decode_entry,
     encode_entry,
-    link,
+    extend_chain,
 )
 from raft.errors import DataUnusable, StorageFailed
 from raft.types import Entry, EntryKind, GroupId, Index, Term
@@ -58,7 +58,7 @@ async def removed(disk: LevelDB) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("synced", [True, False], ids=["a log", "data"])
 @pytest.mark.parametrize("seed", some(range(6)))
-def test_readers_see_the_values(tmp_path: Path, seed: int, synced: bool) -> None:
+def test_random_reads_and_writes_match_a_dict(tmp_path: Path, seed: int, synced: bool) -> None:
     """Random writes beside a plain dictionary, with snapshots, flushes and new starts between."""
     rng = Random(seed)
     model: dict[bytes, bytes] = {}
@@ -66,7 +66,7 @@ def test_readers_see_the_values(tmp_path: Path, seed: int, synced: bool) -> None
 
     def value() -> bytes:
         size = rng.choice((0, 3, 99, 100, 101, 700))
-        return (MARK if rng.random() < 0.2 else b"") + rng.randbytes(size)
+        return (REFERENCE_PREFIX if rng.random() < 0.2 else b"") + rng.randbytes(size)
 
     def same(disk: Any, model: dict[bytes, bytes]) -> None:
         rows = sorted(model.items())
@@ -119,7 +119,9 @@ def test_readers_see_the_values(tmp_path: Path, seed: int, synced: bool) -> None
         disk.write([]) if not synced else await disk.sync([(b"z", None)])
         await disk.flush()
         await removed(disk)
-        large = [held for held in model.values() if len(held) > 99 or held.startswith(MARK)]
+        large = [
+            held for held in model.values() if len(held) > 99 or held.startswith(REFERENCE_PREFIX)
+        ]
         assert len(files(path)) == len(large)  # nothing is left behind
         await disk.close()
 
@@ -156,7 +158,7 @@ class WatchedBatch:
 
     def put(self, key: bytes, value: bytes) -> None:
         self._batch.put(key, value)
-        if value.startswith(MARK):
+        if value.startswith(REFERENCE_PREFIX):
             self._references.append(value)
 
     def write(self) -> None:
@@ -184,7 +186,9 @@ def synced(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[int, int]]:
 
 
 @pytest.mark.patches
-def test_what_leveldb_refers_to_is_on_the_disk(tmp_path: Path, synced: dict[int, int]) -> None:
+def test_value_file_is_durable_before_leveldb_references_it(
+    tmp_path: Path, synced: dict[int, int]
+) -> None:
     """A power cut right after LevelDB was told of a row: the row's file must be there, whole."""
 
     async def main() -> None:
@@ -217,7 +221,7 @@ def test_what_leveldb_refers_to_is_on_the_disk(tmp_path: Path, synced: dict[int,
     asyncio.run(main())
 
 
-def test_few_files_are_open_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_value_files_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that gets no file from the system must end, and a batch may hold hundreds."""
     real, most = os.fsync, 0
     before: set[tuple[str, str]] = set()
@@ -238,7 +242,7 @@ def test_few_files_are_open_at_a_time(tmp_path: Path, monkeypatch: pytest.Monkey
     asyncio.run(main())
 
 
-def test_the_data_takes_a_link_of_what_the_log_wrote(tmp_path: Path) -> None:
+def test_data_store_hard_links_value_files_of_the_log(tmp_path: Path) -> None:
     """Each byte is written once. The log's end of it takes nothing from the data."""
 
     async def main() -> None:
@@ -269,7 +273,7 @@ def test_the_data_takes_a_link_of_what_the_log_wrote(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_a_file_stays_while_a_crash_could_bring_its_row_back(tmp_path: Path) -> None:
+def test_overwritten_value_file_is_kept_until_flush(tmp_path: Path) -> None:
     """What no flush covers is undone by a crash: the row of before is read again."""
 
     async def main() -> None:
@@ -277,7 +281,7 @@ def test_a_file_stays_while_a_crash_could_bring_its_row_back(tmp_path: Path) -> 
         disk.write([(b"k", b"old" * 100)])
         await disk.flush()
         disk.write([(b"k", b"new")])
-        disk._hand_over()
+        disk._submit_buffer()
         await disk.close()  # without a flush, as a crash
         disk = LevelDB.open(tmp_path / "db", SHORT, trust_log=False)
         assert disk.get(b"k") == b"old" * 100
@@ -298,7 +302,7 @@ def test_a_file_stays_while_a_crash_could_bring_its_row_back(tmp_path: Path) -> 
 
 
 @pytest.mark.patches
-def test_nothing_is_left_behind_on_a_store_at_rest(
+def test_idle_store_removes_files_of_deleted_rows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without a flush the files of deleted rows would stay until the next start."""
@@ -319,7 +323,7 @@ def test_nothing_is_left_behind_on_a_store_at_rest(
     asyncio.run(main())
 
 
-def test_a_lost_file_is_found_at_the_start(tmp_path: Path) -> None:
+def test_missing_value_file_is_detected_on_open(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db", SHORT)
         await disk.sync([(b"k", b"v" * 100), (b"l", b"w" * 100)])
@@ -337,7 +341,7 @@ def test_a_lost_file_is_found_at_the_start(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_a_file_that_was_changed_is_noticed(tmp_path: Path) -> None:
+def test_corrupt_value_file_is_detected_on_read(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db", SHORT)
         await disk.sync([(b"k", b"v" * 100)])
@@ -358,7 +362,7 @@ def test_a_file_that_was_changed_is_noticed(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_sizes_count_the_files(tmp_path: Path) -> None:
+def test_range_size_includes_value_files(tmp_path: Path) -> None:
     """How much of a shard is left to copy is judged by it."""
 
     async def main() -> None:
@@ -374,7 +378,7 @@ def test_sizes_count_the_files(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_the_heads_constant_fits_a_row() -> None:
+def test_head_bytes_covers_row_overhead() -> None:
     from shardkv.statemachine.rows import ROW_OVERHEAD_BYTES
 
     assert ROW_OVERHEAD_BYTES <= HEAD_BYTES
@@ -386,7 +390,7 @@ def test_a_large_entry_is_read_in_both_formats() -> None:
     before = bytes(range(CHAIN_BYTES))
     large = Entry(Index(7), Term(3), EntryKind.COMMAND, data)
     for form in (FORMAT, LARGE_ENTRY):
-        chain = link(before, large, form)
+        chain = extend_chain(before, large, form)
         raw = _ENTRY_HEAD.pack(form, EntryKind.COMMAND, 3, chain) + data
 
         assert decode_entry(GroupId(1), Index(7), raw, before) == (large, chain)
@@ -394,12 +398,12 @@ def test_a_large_entry_is_read_in_both_formats() -> None:
             with pytest.raises(DataUnusable, match="the hash chain breaks here"):
                 changed = raw[:at] + bytes([raw[at] ^ 4]) + raw[at + 1 :]
                 decode_entry(GroupId(1), Index(7), changed, before)
-    assert encode_entry(large, link(before, large)) == raw
+    assert encode_entry(large, extend_chain(before, large)) == raw
 
 
 @pytest.mark.parametrize("trusted", [True, False], ids=["a log", "data"])
 @pytest.mark.parametrize("part", [4, 7])
-def test_no_file_is_deleted_because_the_index_cannot_be_read(
+def test_unreadable_index_does_not_delete_value_files(
     tmp_path: Path, part: int, trusted: bool
 ) -> None:
     """plyvel's iterator ends silently if the last blocks cannot be read. All files whose rows lie
@@ -413,8 +417,8 @@ def test_no_file_is_deleted_because_the_index_cannot_be_read(
         await disk.close()
         (table,) = (tmp_path / "db").glob("*.ldb")
         whole = table.read_bytes()
-        places = [found.start() for found in re.finditer(re.escape(INDEX), whole)]
-        at = places[len(places) * part // 8] + len(INDEX) + 20
+        places = [found.start() for found in re.finditer(re.escape(INDEX_PREFIX), whole)]
+        at = places[len(places) * part // 8] + len(INDEX_PREFIX) + 20
         table.write_bytes(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :])
 
         with pytest.raises(DataUnusable, match="large values"):
@@ -430,7 +434,7 @@ def test_no_file_is_deleted_because_the_index_cannot_be_read(
     asyncio.run(main())
 
 
-def test_a_range_that_is_dropped_late_deletes_no_file_of_another_life(tmp_path: Path) -> None:
+def test_stale_iterator_deletes_no_file_of_a_reopened_store(tmp_path: Path) -> None:
     """Numbers of files are given again after a start, and a program may keep an iterator, in an
     exception say, of a store that it has closed."""
 
@@ -466,7 +470,7 @@ def test_a_range_that_is_dropped_late_deletes_no_file_of_another_life(tmp_path: 
     asyncio.run(main())
 
 
-def test_whoever_drops_a_range_lets_its_files_go(tmp_path: Path) -> None:
+def test_dropping_iterator_on_another_thread_releases_files(tmp_path: Path) -> None:
     """It may be another thread: one that collects garbage."""
 
     async def main() -> None:
@@ -486,7 +490,7 @@ def test_whoever_drops_a_range_lets_its_files_go(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_a_link_keeps_little_that_nobody_needs(tmp_path: Path) -> None:
+def test_hard_link_does_not_pin_a_whole_batch_file(tmp_path: Path) -> None:
     """The last value of a batch ends as the log's file does, which holds the whole batch."""
 
     async def main() -> None:
@@ -507,7 +511,7 @@ def test_a_link_keeps_little_that_nobody_needs(tmp_path: Path) -> None:
 
 
 @pytest.mark.patches
-def test_values_that_end_alike_are_told_apart_cheaply(
+def test_link_lookup_is_cheap_for_values_with_same_suffix(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Records that are filled up with zeros: to read each file would take a second for each value.
@@ -532,7 +536,7 @@ def test_values_that_end_alike_are_told_apart_cheaply(
         for number in range(count):
             one, file = b"%06d" % number, tmp_path / f"{number}"
             file.write_bytes(value(begin and one, middle and one))
-            lately.note(large_values._written(file, file.read_bytes()))
+            lately.add(large_values._describe_file(file, file.read_bytes()))
         return lately
 
     monkeypatch.setattr(os, "pread", pread)
@@ -547,7 +551,7 @@ def test_values_that_end_alike_are_told_apart_cheaply(
     assert looked < 2 * size
 
 
-def test_a_database_that_was_refused_can_be_opened_once_it_is_mended(tmp_path: Path) -> None:
+def test_refused_database_reopens_after_repair(tmp_path: Path) -> None:
     """In the same process, and while the error is still at hand."""
 
     async def main() -> None:
@@ -570,7 +574,7 @@ def test_a_database_that_was_refused_can_be_opened_once_it_is_mended(tmp_path: P
 
 
 @pytest.mark.patches
-def test_a_store_that_failed_keeps_no_file_open(
+def test_failed_store_leaks_no_file_descriptors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A program may open it again once there is room."""
@@ -594,7 +598,7 @@ def test_a_store_that_failed_keeps_no_file_open(
     asyncio.run(main())
 
 
-def test_a_store_that_is_opened_for_moments_does_not_grow(tmp_path: Path) -> None:
+def test_repeated_short_opens_do_not_accumulate_files(tmp_path: Path) -> None:
     """Each start writes anew what no flush has covered, since the Raft logs are replayed."""
 
     async def main() -> None:

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import pytest
 
-from raft.disk.large_values import DIRECTORY, MARK, RecentValueFiles
+from raft.disk.large_values import DIRECTORY, REFERENCE_PREFIX, RecentValueFiles
 from raft.disk.leveldb import LevelDB, LevelDBOptions
 from tests.support.seeds import some
 
@@ -112,7 +112,7 @@ def _value(rng: Random) -> bytes | None:
     return (
         None
         if rng.random() < 0.3
-        else (MARK if rng.random() < 0.1 else b"") + bytes(rng.randbytes(size))
+        else (REFERENCE_PREFIX if rng.random() < 0.1 else b"") + bytes(rng.randbytes(size))
     )
 
 

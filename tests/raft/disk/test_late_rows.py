@@ -32,14 +32,14 @@ def apply(data: ReplicaData, table: SessionTable, seq: int) -> None:
     data.commit(rows.writes(), EntryId(Index(seq + 1), Term(1)), None)
 
 
-def test_a_session_is_on_disk_with_the_effects_of_its_commands(tmp_path: Path) -> None:
+def test_session_rows_persist_atomically_with_command_effects(tmp_path: Path) -> None:
     """Whatever was done after the flush began, what a crash leaves is the state after one entry:
     a command that took effect is answered from its session, the next one is fresh."""
 
     async def live() -> None:
         disk = LevelDB.create(tmp_path / "db")
         data, table = ReplicaData(disk, GROUP), SessionTable(b"t")
-        data.adopt(1, Membership())
+        data.bind_incarnation(1, Membership())
         rows = data.overlay()
         assert table.open(rows) == 1
         data.commit(rows.writes(), EntryId(Index(1), Term(1)), None)

@@ -26,7 +26,7 @@ from raft.disk.leveldb import (
     LevelDB,
     LevelDBOptions,
 )
-from raft.disk.leveldb_files import OWNER, SET_ASIDE
+from raft.disk.leveldb_files import LOCK_FILE, SET_ASIDE
 from raft.disk.process import BACKGROUND_NICE
 from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
@@ -59,7 +59,7 @@ async def idle(worker: Worker) -> None:
 def end_runs(disk: LevelDB) -> None:
     """As if nothing had been deleted for a while."""
     for run in disk._reclaimer._runs._runs.values():
-        run.last = -1e9
+        run.last_delete_at = -1e9
     disk._reclaimer._end_runs()
 
 
@@ -76,7 +76,7 @@ def key_of(shard: int, number: int) -> bytes:
 
 
 @pytest.mark.slow
-def test_the_space_of_a_long_run_of_deletes_is_given_back(
+def test_space_is_reclaimed_after_long_delete_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Compaction frees the rows of a migrated shard without waiting for other writes. Concurrent
@@ -84,7 +84,7 @@ def test_the_space_of_a_long_run_of_deletes_is_given_back(
     monkeypatch.setattr(delete_runs, "RUN_ROWS_MIN", 500)  # a slow flush ends a run at one slice
     monkeypatch.setattr(delete_runs, "RUN_ROWS_MAX", 4000)
     for module in (leveldb_reclaim, delete_runs):
-        monkeypatch.setattr(module, "RUN_PAUSE_SECONDS", 0.05)
+        monkeypatch.setattr(module, "RUN_IDLE_SECONDS", 0.05)
     count, slice_ = 10_000, 500
 
     async def main() -> None:
@@ -112,7 +112,7 @@ def test_the_space_of_a_long_run_of_deletes_is_given_back(
     asyncio.run(main())
 
 
-def test_a_database_closes_while_space_is_given_back(tmp_path: Path) -> None:
+def test_database_closes_during_space_reclamation(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path)
         disk.write([(key_of(1, n), os.urandom(100)) for n in range(20_000)])
@@ -129,7 +129,7 @@ def test_a_database_closes_while_space_is_given_back(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_no_space_is_given_back_once_the_database_closes(tmp_path: Path) -> None:
+def test_no_reclamation_starts_after_close(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path)
         disk.write([(key_of(1, n), None) for n in range(RUN_ROWS_MIN)])
@@ -141,7 +141,7 @@ def test_no_space_is_given_back_once_the_database_closes(tmp_path: Path) -> None
     asyncio.run(main())
 
 
-def test_space_is_given_back_once_leveldb_was_told_of_the_deletes(
+def test_reclamation_starts_after_deletes_reach_leveldb(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They gather in memory: compacted before them, the range would be as full as it was."""
@@ -151,7 +151,7 @@ def test_space_is_given_back_once_leveldb_was_told_of_the_deletes(
     async def main() -> None:
         disk = LevelDB.create(tmp_path)
         reclaimer = disk._reclaimer
-        tell, tidy = disk._tell, reclaimer._tidy
+        tell, tidy = disk._write_unsynced, reclaimer._start_compaction
 
         def telling(batch: Batch) -> None:
             tell(batch)
@@ -161,7 +161,7 @@ def test_space_is_given_back_once_leveldb_was_told_of_the_deletes(
             order.append("compacts")
             tidy(lo, hi)
 
-        disk._tell, reclaimer._tidy = telling, tidying  # type: ignore[method-assign]
+        disk._write_unsynced, reclaimer._start_compaction = telling, tidying  # type: ignore[method-assign]
         disk.write([(key_of(1, n), None) for n in range(500)])
         end_runs(disk)
         await idle(disk._worker)
@@ -172,7 +172,7 @@ def test_space_is_given_back_once_leveldb_was_told_of_the_deletes(
     assert order == ["told", "compacts"]
 
 
-def test_what_was_deleted_here_and_there_is_given_back_where_the_disk_is_full(
+def test_scattered_deletes_are_reclaimed_when_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Deletes are small, and puts are refused then: nothing would ever make LevelDB compact."""
@@ -262,7 +262,7 @@ def test_creating_overwrites_nothing(tmp_path: Path) -> None:
         LevelDB.create(tmp_path / "file")
 
 
-def test_what_a_creation_cut_short_left_is_no_obstacle(tmp_path: Path) -> None:
+def test_create_succeeds_after_interrupted_create(tmp_path: Path) -> None:
     """Bad inputs 41."""
 
     async def main() -> None:
@@ -277,7 +277,7 @@ def test_what_a_creation_cut_short_left_is_no_obstacle(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_one_handle_at_a_time_and_a_refused_one_does_no_harm(tmp_path: Path) -> None:
+def test_second_open_is_refused_and_keeps_the_lock(tmp_path: Path) -> None:
     """Bad inputs 40: a second open in the owning process drops LevelDB's own lock (measured)."""
     other = (
         "import sys; from pathlib import Path; from raft.disk.leveldb import LevelDB\n"
@@ -313,7 +313,7 @@ def test_one_handle_at_a_time_and_a_refused_one_does_no_harm(tmp_path: Path) -> 
     asyncio.run(main())
 
 
-def test_a_refused_start_lets_go_of_the_lock(tmp_path: Path) -> None:
+def test_failed_open_releases_the_lock(tmp_path: Path) -> None:
     async def main() -> None:
         path = tmp_path / "db"
         await LevelDB.create(path).close()
@@ -327,8 +327,8 @@ def test_a_refused_start_lets_go_of_the_lock(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("name", ["LOCK", "LOG", "LOG.old", OWNER])
-def test_files_that_hold_nothing_may_go(tmp_path: Path, name: str) -> None:
+@pytest.mark.parametrize("name", ["LOCK", "LOG", "LOG.old", LOCK_FILE])
+def test_open_tolerates_missing_auxiliary_files_and_strays(tmp_path: Path, name: str) -> None:
     """Bad inputs 37; strays and a `lost` directory do no harm either."""
 
     async def main() -> None:
@@ -370,7 +370,7 @@ def image(source: Path, target: Path) -> Path:
             shutil.rmtree(target)
 
 
-def test_flushed_rows_lie_in_tables(tmp_path: Path) -> None:
+def test_flushed_rows_survive_without_wal(tmp_path: Path) -> None:
     """A crash image without any write-ahead log holds every row that was flushed (H04)."""
 
     async def main() -> None:
@@ -393,11 +393,9 @@ def test_flushed_rows_lie_in_tables(tmp_path: Path) -> None:
 
 
 @pytest.mark.patches
-def test_what_leveldb_notes_of_itself_stays_short(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_leveldb_info_log_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that runs for years flushes again and again."""
-    monkeypatch.setattr(leveldb_files, "NOTES_BYTES_MAX", 10_000)
+    monkeypatch.setattr(leveldb_files, "INFO_LOG_BYTES_MAX", 10_000)
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
@@ -414,7 +412,7 @@ def test_what_leveldb_notes_of_itself_stays_short(
     asyncio.run(main())
 
 
-def test_logs_of_unsynced_rows_are_set_aside(tmp_path: Path) -> None:
+def test_untrusted_wal_is_set_aside_on_open(tmp_path: Path) -> None:
     """Safeguard H04: what no flush covered is gone at the next start, even if the file has it."""
 
     async def main() -> None:
@@ -437,7 +435,7 @@ def test_logs_of_unsynced_rows_are_set_aside(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_synced_rows_are_in_the_log_that_is_trusted(tmp_path: Path) -> None:
+def test_synced_rows_are_recovered_from_trusted_wal(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db", LOG_OPTIONS)
         await disk.sync([(b"k", b"v"), (b"l", b"v")])
@@ -456,7 +454,7 @@ def test_synced_rows_are_in_the_log_that_is_trusted(tmp_path: Path) -> None:
 
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("seed", range(4))
-def test_rows_read_the_same_wherever_they_are(
+def test_reads_are_consistent_across_buffers_and_leveldb(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     """Gathered, on their way to LevelDB or there: a reader cannot tell, nor can one that began
@@ -522,7 +520,7 @@ def test_rows_read_the_same_wherever_they_are(
     asyncio.run(main())
 
 
-def test_a_crash_leaves_the_state_after_some_write(
+def test_crash_recovers_a_prefix_of_write_batches(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Never a mixture, and at least what was flushed: each batch sets both rows. What lies between
@@ -557,19 +555,19 @@ def test_a_crash_leaves_the_state_after_some_write(
 
 
 @pytest.mark.patches
-def test_leveldb_is_told_of_a_row_once(tmp_path: Path) -> None:
+def test_repeated_writes_to_a_row_are_coalesced(tmp_path: Path) -> None:
     """However often it changed since the last flush."""
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
         told: list[dict[bytes, bytes | None]] = []
-        tell = disk._tell
+        tell = disk._write_unsynced
 
         def telling(batch: Batch) -> None:
             told.append(dict(batch.items()))
             tell(batch)
 
-        disk._tell = telling  # type: ignore[method-assign]
+        disk._write_unsynced = telling  # type: ignore[method-assign]
         for number in range(1000):
             disk.write([(b"same", b"%d" % number), (b"other", None)])
         assert told == []
@@ -580,13 +578,13 @@ def test_leveldb_is_told_of_a_row_once(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_a_writer_that_outruns_leveldb_is_asked_to_wait(
+def test_backpressure_when_writer_outruns_leveldb(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And is never held up: the loop that writes has elections to answer for. What gathers is
     bounded where he does as he is asked."""
     monkeypatch.setattr(leveldb, "BUFFER_BYTES_MAX", 1000)
-    monkeypatch.setattr(leveldb, "BUFFER_BEHIND_MAX", 4000)
+    monkeypatch.setattr(leveldb, "QUEUED_BYTES_MAX", 4000)
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
@@ -616,11 +614,11 @@ def assert_true(value: bool) -> None:
     assert value
 
 
-def test_a_writer_that_leveldb_keeps_up_with_is_never_asked_to_wait(
+def test_no_backpressure_when_leveldb_keeps_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leveldb, "BUFFER_BYTES_MAX", 1000)
-    monkeypatch.setattr(leveldb, "BUFFER_BEHIND_MAX", 4000)
+    monkeypatch.setattr(leveldb, "QUEUED_BYTES_MAX", 4000)
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
@@ -634,7 +632,7 @@ def test_a_writer_that_leveldb_keeps_up_with_is_never_asked_to_wait(
     asyncio.run(main())
 
 
-def test_reads_of_single_rows_merge_no_tables_while_others_write(
+def test_point_reads_trigger_no_compaction_during_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """LevelDB's `get` triggers seek compaction of a table after some hundred lookups that continue
@@ -657,7 +655,7 @@ def test_reads_of_single_rows_merge_no_tables_while_others_write(
         assert [name for name in files(tmp_path / "db") if name.endswith(".ldb")] == tables
 
         disk._busy_at -= 1000 + QUIET_SECONDS  # little was written for a while: now it is worth it
-        disk._counted_from -= QUIET_SECONDS
+        disk._window_start -= QUIET_SECONDS
         disk.write([(b"%05d" % number, b"") for number in range(3000, 3100)])
         until = time.monotonic() + 60  # LevelDB's thread has the lowest claim to a processor
         while [name for name in files(tmp_path / "db") if name.endswith(".ldb")] == tables:
@@ -670,7 +668,7 @@ def test_reads_of_single_rows_merge_no_tables_while_others_write(
 
 
 @pytest.mark.slow
-def test_a_look_for_what_is_not_there_does_not_walk_over_all_that_was_deleted(
+def test_missing_key_lookups_do_not_rescan_tombstones(
     tmp_path: Path,
 ) -> None:
     """An iterator does, from the key on to the next row that lives; on the loop, for each put of a
@@ -698,10 +696,10 @@ def test_a_look_for_what_is_not_there_does_not_walk_over_all_that_was_deleted(
     asyncio.run(main())
 
 
-def test_a_writer_is_asked_to_wait_also_where_ranges_hand_over_what_gathers(
+def test_backpressure_counts_batches_handed_over_by_range_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(leveldb, "BUFFER_BEHIND_MAX", 4000)
+    monkeypatch.setattr(leveldb, "QUEUED_BYTES_MAX", 4000)
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
@@ -709,7 +707,7 @@ def test_a_writer_is_asked_to_wait_also_where_ranges_hand_over_what_gathers(
         disk._worker.submit(lambda: assert_true(goes_on.wait(60)), lambda error: None)
         for number in range(100):
             disk.write([(b"%d" % number, bytes(100))])
-            disk._hand_over()
+            disk._submit_buffer()
         assert disk.backpressure is not None
         goes_on.set()
         await disk.close()
@@ -717,7 +715,7 @@ def test_a_writer_is_asked_to_wait_also_where_ranges_hand_over_what_gathers(
     asyncio.run(main())
 
 
-def test_what_was_written_is_read_whoever_holds_it(tmp_path: Path) -> None:
+def test_point_read_returns_latest_write_despite_cached_iterator(tmp_path: Path) -> None:
     """The iterator that reads single rows is older than what was handed over meanwhile."""
 
     async def main() -> None:
@@ -774,7 +772,7 @@ asyncio.run(main())
 @pytest.mark.patches
 @pytest.mark.parametrize("names", ["unnamed", "named"])
 @pytest.mark.skipif(sys.platform != "linux", reason="threads have priorities of their own on Linux")
-def test_the_thread_that_writes_tables_yields_to_all_others(tmp_path: Path, names: str) -> None:
+def test_only_compaction_thread_runs_at_low_priority(tmp_path: Path, names: str) -> None:
     """And no other thread does: not those of ours that sync. From Python 3.14 on the system knows
     their names, and a thread that one of them starts has its name."""
     ours = os.getpriority(os.PRIO_PROCESS, 0)
@@ -796,13 +794,13 @@ class Counted(LevelDB):
 
     batches: list[int]
 
-    def _put(self, batches: Sequence[Sequence[Write]]) -> None:
+    def _write_synced(self, batches: Sequence[Sequence[Write]]) -> None:
         self.batches.append(len(batches))
-        super()._put(batches)
+        super()._write_synced(batches)
 
 
 @pytest.mark.patches
-def test_the_syncs_of_a_turn_are_one_batch_and_what_gathers_is_the_next(tmp_path: Path) -> None:
+def test_syncs_are_batched_per_loop_iteration(tmp_path: Path) -> None:
     async def main() -> None:
         disk = Counted.create(tmp_path / "db", LOG_OPTIONS)
         assert isinstance(disk, Counted)
@@ -820,12 +818,10 @@ def test_the_syncs_of_a_turn_are_one_batch_and_what_gathers_is_the_next(tmp_path
 
 
 @pytest.mark.patches
-def test_a_flush_that_flushed_nothing_is_a_failure(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_flush_that_writes_no_table_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """LevelDB does not report a failure to open its next WAL. The flush must fail, or Raft logs
     would be compacted past rows that are in no table."""
-    newest_log, spare = leveldb.newest_log, 0
+    newest_log, spare = leveldb.newest_wal, 0
 
     def looking(path: Path) -> Path | None:  # it needs a descriptor, and LevelDB shall have none
         nonlocal spare
@@ -841,7 +837,7 @@ def test_a_flush_that_flushed_nothing_is_a_failure(
         disk.write([(b"a", b"1")])
         await disk.flush()
         disk.write([(b"b", b"2")])
-        monkeypatch.setattr(leveldb, "newest_log", looking)
+        monkeypatch.setattr(leveldb, "newest_wal", looking)
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         held = [os.open(os.devnull, os.O_RDONLY)]
         resource.setrlimit(resource.RLIMIT_NOFILE, (held[0] + 9, hard))
@@ -863,18 +859,18 @@ def test_a_flush_that_flushed_nothing_is_a_failure(
 
 
 @pytest.mark.patches
-def test_flushes_that_have_not_begun_are_one(tmp_path: Path) -> None:
+def test_pending_flushes_are_coalesced(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
         compactions = 0
-        compact = disk._compact
+        compact = disk._flush_memtable
 
         def counted() -> None:
             nonlocal compactions
             compactions += 1
             compact()
 
-        disk._compact = counted  # type: ignore[method-assign]
+        disk._flush_memtable = counted  # type: ignore[method-assign]
         disk.write([(b"k", b"v")])
         await asyncio.gather(*(disk.flush() for _ in range(10)))
         assert compactions == 2, "the one that had begun may not cover the others"
@@ -883,7 +879,7 @@ def test_flushes_that_have_not_begun_are_one(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_a_flush_that_waits_for_another_covers_what_was_written_meanwhile(tmp_path: Path) -> None:
+def test_queued_flush_covers_writes_made_while_waiting(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
         disk.write([(b"first", b"")])
@@ -901,7 +897,7 @@ def test_a_flush_that_waits_for_another_covers_what_was_written_meanwhile(tmp_pa
     asyncio.run(main())
 
 
-def test_closing_waits_for_a_flush_whose_caller_gave_up(tmp_path: Path) -> None:
+def test_close_waits_for_cancelled_flush(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
         disk.write([(b"k%d" % number, os.urandom(1000)) for number in range(2000)])
@@ -916,7 +912,7 @@ def test_closing_waits_for_a_flush_whose_caller_gave_up(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_closing_waits_for_a_sync_whose_caller_gave_up(tmp_path: Path) -> None:
+def test_close_waits_for_cancelled_sync(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
         for number in range(3):
@@ -930,7 +926,7 @@ def test_closing_waits_for_a_sync_whose_caller_gave_up(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_rows_are_either_written_or_synced(tmp_path: Path) -> None:
+def test_write_during_pending_sync_is_rejected(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
         syncing = disk.sync([(b"k", b"1")])
@@ -956,19 +952,19 @@ class Report:
 
 
 @pytest.mark.patches
-def test_a_failed_sync_is_the_end_of_the_handle(tmp_path: Path) -> None:
+def test_failed_sync_fails_all_later_operations(tmp_path: Path) -> None:
     """Safeguard B28: nothing is retried, and nothing after it is acknowledged."""
 
     async def main() -> None:
         report = Report()
         disk = LevelDB.create(tmp_path / "db", on_failure=report)
-        put = disk._put
+        put = disk._write_synced
 
         def fail(batches: Sequence[Sequence[Write]]) -> None:
-            disk._put = put  # type: ignore[method-assign]
+            disk._write_synced = put  # type: ignore[method-assign]
             raise OSError(28, "no space left on device")
 
-        disk._put = fail  # type: ignore[method-assign]
+        disk._write_synced = fail  # type: ignore[method-assign]
         first = disk.sync([(b"a", b"")])
         await asyncio.sleep(0)
         second = disk.sync([(b"b", b"")])
@@ -992,7 +988,7 @@ def test_a_failed_sync_is_the_end_of_the_handle(tmp_path: Path) -> None:
 
 
 @pytest.mark.patches
-def test_what_leveldb_could_not_be_told_stays_readable_and_the_handle_closes(
+def test_failed_batch_stays_readable_and_handle_closes(
     tmp_path: Path,
 ) -> None:
     async def main() -> None:
@@ -1002,7 +998,7 @@ def test_what_leveldb_could_not_be_told_stays_readable_and_the_handle_closes(
         def fail(batch: Batch) -> None:
             raise OSError(28, "no space left on device")
 
-        disk._tell = fail  # type: ignore[method-assign]
+        disk._write_unsynced = fail  # type: ignore[method-assign]
         disk.write([(b"k", b"v")])
         with pytest.raises(StorageFailed, match="no space left"):
             await disk.flush()
@@ -1051,7 +1047,7 @@ print("went on")
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("what", ["sync", "write", "flush", "slot"])
-def test_a_failed_write_ends_the_process(tmp_path: Path, what: str) -> None:
+def test_failed_write_exits_the_process(tmp_path: Path, what: str) -> None:
     """A file size limit makes the real write fail. LevelDB reports none for a flush: we ask it."""
     ran = subprocess.run(
         [sys.executable, "-c", FAILING, tmp_path, what],
@@ -1130,7 +1126,7 @@ def test_a_damaged_table_is_found_when_it_is_read(tmp_path: Path) -> None:
 @pytest.mark.parametrize("reverse", [False, True], ids=["forwards", "backwards"])
 @pytest.mark.parametrize("kept", [0, 4000], ids=["emptied", "cut"])
 @pytest.mark.parametrize("which", [0, 1, 2], ids=["the first", "the middle one", "the last"])
-def test_a_range_is_never_shorter_than_it_is(
+def test_range_over_damaged_table_fails_instead_of_truncating(
     tmp_path: Path, which: int, kept: int, reverse: bool
 ) -> None:
     """A table that cannot be opened must not look like the end of the rows, wherever it lies."""
@@ -1158,7 +1154,7 @@ def test_a_range_is_never_shorter_than_it_is(
         asyncio.run(read())
 
 
-def test_a_slot_reads_what_an_earlier_life_wrote(tmp_path: Path) -> None:
+def test_slot_contents_survive_reopen(tmp_path: Path) -> None:
     async def main() -> None:
         worker = Worker("slots")
         slot = FileSlot(tmp_path / "slot", worker)
@@ -1180,7 +1176,7 @@ def test_a_slot_that_cannot_be_read_is_refused(tmp_path: Path) -> None:
     worker.stop()
 
 
-def test_files_and_threads_go_with_the_handles(tmp_path: Path) -> None:
+def test_close_releases_files_and_threads(tmp_path: Path) -> None:
     """Bound B8."""
 
     async def main() -> None:
@@ -1197,7 +1193,7 @@ def test_files_and_threads_go_with_the_handles(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_table_that_is_open_holds_no_file(tmp_path: Path) -> None:
+def test_open_tables_hold_no_file_descriptors(tmp_path: Path) -> None:
     """So a thousand of them fit a process's usual 1,024 files: LevelDB maps them, and closes."""
 
     async def main() -> None:
@@ -1234,7 +1230,7 @@ asyncio.run(main())
 """
 
 
-def test_a_program_whose_name_is_cut_within_a_letter_can_flush(tmp_path: Path) -> None:
+def test_flush_works_with_process_name_truncated_mid_character(tmp_path: Path) -> None:
     """The kernel keeps 15 bytes of a process's name, by which LevelDB's thread is found."""
     program = tmp_path / "приложение"
     program.write_text(f"#!{sys.executable}\n{FLUSHES}", "utf-8")
@@ -1245,16 +1241,16 @@ def test_a_program_whose_name_is_cut_within_a_letter_can_flush(tmp_path: Path) -
     assert (ended.returncode, ended.stderr) == (0, "")
 
 
-def test_reads_are_counted_by_who_had_the_row(tmp_path: Path) -> None:
+def test_memory_and_table_reads_are_counted_separately(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
         disk.write([(b"a", b"1")])
         assert disk.get(b"a") == b"1"
-        assert (disk.reads_of_memory, disk.reads_of_tables) == (1, 0)
+        assert (disk.buffer_reads, disk.table_reads) == (1, 0)
 
         await disk.flush()
         assert (disk.get(b"a"), disk.get(b"b")) == (b"1", None)
-        assert (disk.reads_of_memory, disk.reads_of_tables) == (1, 2)
+        assert (disk.buffer_reads, disk.table_reads) == (1, 2)
         await disk.close()
 
     asyncio.run(main())

@@ -51,7 +51,7 @@ SLOTS = ("promise.0", "promise.1")
 # What is saved is there
 
 
-def test_a_new_node_knows_itself_and_holds_nothing() -> None:
+def test_new_store_has_identity_and_no_replicas() -> None:
     async def main() -> None:
         storage = Storage()
         store = await storage.create()
@@ -63,7 +63,7 @@ def test_a_new_node_knows_itself_and_holds_nothing() -> None:
     run(main())
 
 
-def test_what_was_saved_is_loaded() -> None:
+def test_saved_entries_and_hard_state_survive_crash() -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, "1 1 2")
@@ -83,7 +83,7 @@ def test_what_was_saved_is_loaded() -> None:
 
 
 @pytest.mark.parametrize("first", [1, 2, 3, 4])
-def test_entries_replace_the_suffix_from_the_first_one_on(first: int) -> None:
+def test_save_replaces_conflicting_suffix(first: int) -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, "1 1 1 1 1")
@@ -101,7 +101,7 @@ def test_entries_replace_the_suffix_from_the_first_one_on(first: int) -> None:
     run(main())
 
 
-def test_entries_may_be_replaced_and_read_while_they_are_on_their_way() -> None:
+def test_in_flight_entries_can_be_read_and_replaced() -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, "1 1")
@@ -123,7 +123,7 @@ def test_entries_may_be_replaced_and_read_while_they_are_on_their_way() -> None:
     run(main())
 
 
-def test_reading_stops_at_the_bound_but_gives_one_entry_at_least() -> None:
+def test_read_respects_byte_limit_but_returns_one_entry() -> None:
     async def main() -> None:
         store = await one_group(Storage())
         rows = [entry(index, 1, bytes(100)) for index in range(1, 6)]
@@ -148,7 +148,7 @@ def test_bytes_count_term_index_payload_and_hard_state() -> None:
 
         await store.save(G1, vote(1), [entry(1, 1, bytes(10)), entry(2, 1, bytes(20))])
         assert store.bytes(G1) == 16 + (16 + 10) + (16 + 20)
-        await store.cut(G1, meta(1, 1))
+        await store.compact(G1, meta(1, 1))
         assert store.bytes(G1) == 16 + (16 + 20)
         store = await storage.crash(store)
         loaded(store)
@@ -157,18 +157,18 @@ def test_bytes_count_term_index_payload_and_hard_state() -> None:
     run(main())
 
 
-def test_a_floor_is_the_lowest_index_with_no_more_entries_and_bytes_above_it() -> None:
+def test_floor_is_lowest_index_within_entry_and_byte_limits() -> None:
     """By brute force over every bound, also behind a cut and in an empty log."""
 
     async def main() -> None:
         store = await one_group(Storage())
-        assert store.floor(G1, 0, 0) == store.floor(G1, 9, 99) == 0
+        assert store.tail_start(G1, 0, 0) == store.tail_start(G1, 9, 99) == 0
         sizes = [0, 30, 5, 200, 1, 64, 7]
         await store.save(G1, vote(1), [entry(at, 1, bytes(n)) for at, n in enumerate(sizes, 1)])
 
         for start in (0, 3, 7):
             if start:
-                await store.cut(G1, meta(start, 1))
+                await store.compact(G1, meta(start, 1))
             for entries_max in range(9):
                 for bytes_max in range(420):
                     floor = next(
@@ -177,7 +177,7 @@ def test_a_floor_is_the_lowest_index_with_no_more_entries_and_bytes_above_it() -
                         if 7 - index <= entries_max
                         and sum(16 + n for n in sizes[index:]) <= bytes_max
                     )
-                    assert store.floor(G1, entries_max, bytes_max) == floor
+                    assert store.tail_start(G1, entries_max, bytes_max) == floor
             for index in range(start, 8):
                 cut = sum(16 + n for n in sizes[start:index])
                 assert store.bytes_up_to(G1, Index(index)) == cut
@@ -188,12 +188,12 @@ def test_a_floor_is_the_lowest_index_with_no_more_entries_and_bytes_above_it() -
 # Cut and reset
 
 
-def test_a_cut_log_begins_after_its_start_and_goes_on() -> None:
+def test_compacted_log_keeps_suffix_and_accepts_appends() -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, "1 1 2 2 2")
 
-        await store.cut(G1, meta(3, 2, TWO_VOTERS))
+        await store.compact(G1, meta(3, 2, TWO_VOTERS))
         with pytest.raises(Compacted):
             store.read(G1, Index(3), Index(5), EVERYTHING)
         assert store.read(G1, Index(4), Index(6), EVERYTHING) == tuple(entries(4, "2 2"))
@@ -207,11 +207,11 @@ def test_a_cut_log_begins_after_its_start_and_goes_on() -> None:
     run(main())
 
 
-def test_a_log_cut_to_its_end_goes_on() -> None:
+def test_fully_compacted_log_accepts_appends() -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, "1 1")
-        await store.cut(G1, meta(2, 1))
+        await store.compact(G1, meta(2, 1))
         await store.save(G1, None, entries(3, "1"))
         store = await storage.crash(store)
         assert loaded(store) == entries(3, "1")
@@ -219,7 +219,7 @@ def test_a_log_cut_to_its_end_goes_on() -> None:
     run(main())
 
 
-def test_what_lies_below_the_start_is_deleted_in_slices() -> None:
+def test_compacted_entries_are_deleted_in_slices() -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage)
@@ -229,21 +229,21 @@ def test_what_lies_below_the_start_is_deleted_in_slices() -> None:
             lo, hi = entry_key(G1, 0), entry_key(G1, 991)
             return sum(1 for key in storage.drive.durable("log") if lo <= key < hi)
 
-        await store.cut(G1, meta(990, 1))
+        await store.compact(G1, meta(990, 1))
         assert below() == 990 - 256
         store = await storage.crash(store)  # it is found again
         assert held(store)[0] == (991, 1)
         for index in range(1001, 1004):
             await store.save(G1, None, [entry(index, 1)])
         assert below() == 0
-        await store.cut(G1, meta(1003, 1))
+        await store.compact(G1, meta(1003, 1))
         await store.save(G1, None, [entry(1004, 1)])
         assert sum(1 for key in storage.drive.durable("log") if key[:1] == b"e") == 1
 
     run(main())
 
 
-def test_what_lies_below_the_start_of_an_idle_log_is_swept() -> None:
+def test_compacted_entries_of_idle_log_are_swept() -> None:
     """Invariant B7: compacted entries are deleted even if their group never saves again."""
 
     async def main() -> None:
@@ -252,7 +252,7 @@ def test_what_lies_below_the_start_of_an_idle_log_is_swept() -> None:
         await store.create_replica(record(2), SnapshotMeta(membership=ONE_VOTER))
         for gid in (G1, G2):
             await store.save(gid, vote(1), [entry(index, 1) for index in range(1, 401)])
-            await store.cut(gid, meta(390, 1))
+            await store.compact(gid, meta(390, 1))
         assert entry_rows(storage) == 2 * (400 - 256)
         store = await storage.crash(store)
 
@@ -297,7 +297,7 @@ def test_a_reset_drops_the_whole_log(start: SnapshotMeta) -> None:
     run(main())
 
 
-def test_a_reset_raises_a_term_below_the_snapshot_s() -> None:
+def test_reset_raises_term_to_snapshot_term() -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, "1 1", term=2)
@@ -312,11 +312,11 @@ def test_a_reset_raises_a_term_below_the_snapshot_s() -> None:
     run(main())
 
 
-def test_a_cut_at_another_term_is_a_broken_invariant() -> None:
+def test_compaction_with_wrong_term_asserts() -> None:
     async def main() -> None:
         store = await one_group(Storage(), "1 1 2")
         with pytest.raises(AssertionError):
-            store.cut(G1, meta(3, 1))
+            store.compact(G1, meta(3, 1))
 
     run(main())
 
@@ -329,12 +329,10 @@ def test_a_cut_at_another_term_is_a_broken_invariant() -> None:
         pytest.param(4, "1", id="a term that falls"),
     ],
 )
-def test_entries_that_do_not_continue_the_log_are_a_broken_invariant(
-    first: int, terms: str
-) -> None:
+def test_noncontiguous_entries_assert(first: int, terms: str) -> None:
     async def main() -> None:
         store = await one_group(Storage(), "1 1 2")
-        await store.cut(G1, meta(1, 1))
+        await store.compact(G1, meta(1, 1))
         with pytest.raises(AssertionError):
             store.save(G1, None, entries(first, terms))
 
@@ -349,7 +347,7 @@ def test_entries_that_do_not_continue_the_log_are_a_broken_invariant(
         pytest.param(vote(5, 1), vote(5, 0), id="a vote forgotten"),
     ],
 )
-def test_a_promise_is_never_taken_back(old: HardState, new: HardState) -> None:
+def test_hard_state_never_regresses(old: HardState, new: HardState) -> None:
     async def main() -> None:
         store = await one_group(Storage())
         await store.save(G1, old, [])
@@ -412,11 +410,11 @@ def test_a_dropped_log_is_swept_in_slices_across_crashes() -> None:
     run(main())
 
 
-def test_a_drop_buries_what_was_not_swept_yet_too() -> None:
+def test_drop_also_deletes_unswept_compacted_entries() -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, " ".join("1" * 2 * SWEEP_ROWS_MAX))
-        await store.cut(G1, meta(2 * SWEEP_ROWS_MAX - 1, 1))
+        await store.compact(G1, meta(2 * SWEEP_ROWS_MAX - 1, 1))
         assert entry_rows(storage) == SWEEP_ROWS_MAX
         await store.drop_replica(G1)
 
@@ -429,7 +427,7 @@ def test_a_drop_buries_what_was_not_swept_yet_too() -> None:
     run(main())
 
 
-def test_what_never_was_is_not_swept() -> None:
+def test_sweep_skips_index_gap_left_by_reset() -> None:
     """A log that begins anew far behind its end has no rows in between."""
 
     async def main() -> None:
@@ -446,7 +444,7 @@ def test_what_never_was_is_not_swept() -> None:
         await store.reset(G1, meta(1_000_000, 1))
         for at in range(1_000_001, 1_000_004):
             await store.save(G1, None, entries(at, "1"))
-        store.cut(G1, meta(1_000_002, 1))
+        store.compact(G1, meta(1_000_002, 1))
         await store.save(G1, None, entries(1_000_004, "1"))
         assert not store.sweep(100)
 
@@ -458,7 +456,7 @@ def test_what_never_was_is_not_swept() -> None:
     run(main())
 
 
-def test_a_replica_made_anew_does_not_find_entries_of_the_one_before() -> None:
+def test_recreated_replica_does_not_inherit_entries() -> None:
     """Its grave goes in the batch that makes the new one."""
 
     async def main() -> None:
@@ -480,7 +478,7 @@ def entry_rows(storage: Storage) -> int:
     return sum(key[:1] == b"e" for key in storage.drive.durable("log"))
 
 
-def test_a_drop_before_the_next_promise_is_no_loss() -> None:
+def test_crash_between_drop_and_promise_write_is_not_data_loss() -> None:
     """The promise still names the replica; its tombstone says where it went."""
 
     async def main() -> None:
@@ -494,7 +492,7 @@ def test_a_drop_before_the_next_promise_is_no_loss() -> None:
     run(main())
 
 
-def test_a_promise_names_no_replica_that_is_gone() -> None:
+def test_promise_omits_dropped_replicas() -> None:
     """Or it would grow with every replica that a node ever held."""
 
     async def main() -> None:
@@ -515,7 +513,7 @@ def test_a_promise_names_no_replica_that_is_gone() -> None:
 # The promise
 
 
-def test_a_vote_waits_for_its_promise_and_entries_do_not() -> None:
+def test_vote_waits_for_promise_write_but_entries_do_not() -> None:
     """At every moment: what a future said is in the promise that a crash would leave."""
 
     async def main() -> None:
@@ -538,7 +536,7 @@ def test_a_vote_waits_for_its_promise_and_entries_do_not() -> None:
     run(main())
 
 
-def test_saves_of_a_turn_share_one_sync_and_one_promise() -> None:
+def test_concurrent_saves_share_one_sync_and_promise_write() -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage)
@@ -554,7 +552,7 @@ def test_saves_of_a_turn_share_one_sync_and_one_promise() -> None:
     run(main())
 
 
-def test_the_promise_follows_entries_within_a_tenth_of_a_second() -> None:
+def test_promise_covers_entries_within_100_ms() -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, term=1)
@@ -594,7 +592,7 @@ def test_closing_writes_the_last_promise() -> None:
     run(main())
 
 
-def test_what_replaces_entries_on_their_way_is_read_once_those_have_landed() -> None:
+def test_replacement_stays_readable_after_earlier_save_completes() -> None:
     """The first save's end must not make the log forget what is on its way behind it."""
 
     async def main() -> None:
@@ -612,13 +610,13 @@ def test_what_replaces_entries_on_their_way_is_read_once_those_have_landed() -> 
     run(main())
 
 
-def test_the_promise_follows_what_was_swept() -> None:
+def test_promise_covers_sweep_writes() -> None:
     """It is a write like any other: a log that lost its end lost that too."""
 
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, " ".join("1" * 2 * SWEEP_ROWS_MAX))
-        await store.cut(G1, meta(2 * SWEEP_ROWS_MAX, 1))
+        await store.compact(G1, meta(2 * SWEEP_ROWS_MAX, 1))
         await asyncio.sleep(1.0)
         assert store.sweep(100)
         await store.close()
@@ -643,7 +641,7 @@ def test_closing_waits_for_the_promise_of_a_vote() -> None:
     run(main())
 
 
-def test_closing_promises_too_what_was_synced_beside_the_last_promise() -> None:
+def test_close_promises_writes_synced_during_last_promise() -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, term=1)
@@ -755,7 +753,7 @@ def test_two_damaged_slots_are_refused(how: Callable[[str], Damage]) -> None:
     run(main())
 
 
-def test_an_old_copy_of_the_log_put_back_is_refused() -> None:
+def test_rolled_back_log_is_refused() -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, "1 1")
@@ -828,7 +826,7 @@ FLIPPED = b"flip"
         pytest.param(entry_key(G1, 6), b"", "group 1, entry 6", id="an entry too many"),
     ],
 )
-def test_a_damaged_record_is_refused_by_name(key: bytes, value: bytes | None, said: str) -> None:
+def test_damaged_record_error_names_the_record(key: bytes, value: bytes | None, said: str) -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, "1 1 1 2 2")
@@ -846,7 +844,7 @@ def test_a_damaged_record_is_refused_by_name(key: bytes, value: bytes | None, sa
     run(main())
 
 
-def test_every_bit_of_an_entry_is_covered() -> None:
+def test_any_bit_flip_in_an_entry_is_detected() -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, "1 1 1")
@@ -869,7 +867,7 @@ def test_every_bit_of_an_entry_is_covered() -> None:
     run(main())
 
 
-def test_a_log_ahead_of_its_term_is_refused() -> None:
+def test_entry_term_above_stored_term_is_refused() -> None:
     """Its replica might vote a second time in the term of its own entries."""
 
     async def main() -> None:
@@ -883,7 +881,7 @@ def test_a_log_ahead_of_its_term_is_refused() -> None:
     run(main())
 
 
-def test_an_entry_of_another_log_is_refused() -> None:
+def test_entry_that_breaks_hash_chain_is_refused() -> None:
     """A row that is whole, but was written for other predecessors, breaks the chain."""
 
     async def main() -> None:
@@ -900,7 +898,7 @@ def test_an_entry_of_another_log_is_refused() -> None:
     run(main())
 
 
-def test_rows_of_one_group_are_not_another_s() -> None:
+def test_row_copied_from_another_group_is_refused() -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, "1 1")
@@ -939,13 +937,13 @@ def test_a_newer_format_is_refused_as_such() -> None:
     run(main())
 
 
-def test_a_sign_for_older_programs_changes_nothing_for_this_one() -> None:
+def test_downgrade_marker_does_not_affect_current_version() -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, "1 1")
         before = held(store)
         for _ in range(2):
-            await store.put_up_sign()
+            await store.raise_format_marker()
         await store.close()
         storage.drive.crash()
 
@@ -1004,7 +1002,7 @@ def test_slots_of_another_node_are_refused() -> None:
     run(main())
 
 
-def test_a_node_never_created_is_refused_and_nothing_is_made() -> None:
+def test_opening_uninitialized_store_fails_and_writes_nothing() -> None:
     async def main() -> None:
         storage = Storage()
         with pytest.raises(DataUnusable, match="not initialized"):
@@ -1027,7 +1025,7 @@ def test_creation_never_overwrites() -> None:
     run(main())
 
 
-def test_a_creation_cut_short_at_any_moment_may_be_repeated() -> None:
+def test_interrupted_create_can_be_retried() -> None:
     async def attempt(seed: int, seconds: float) -> str:
         storage = Storage(seed)
         task = asyncio.ensure_future(storage.create())
@@ -1053,7 +1051,7 @@ def test_a_creation_cut_short_at_any_moment_may_be_repeated() -> None:
 
 
 @pytest.mark.parametrize("gid", [0, 2**63 - 1])
-def test_the_ends_of_the_range_of_group_ids(gid: int) -> None:
+def test_smallest_and_largest_group_ids_work(gid: int) -> None:
     async def main() -> None:
         storage = Storage()
         store = await storage.create()
@@ -1094,7 +1092,7 @@ def test_a_failed_sync_reaches_every_waiter() -> None:
     run(main())
 
 
-def test_votes_of_groups_keep_apart() -> None:
+def test_votes_are_stored_per_group() -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, "1")

@@ -13,7 +13,7 @@ import pytest
 
 from raft.disk.leveldb import LevelDB
 from raft.disk.process import open_files_hint
-from raft.disk.records import START_AGAIN
+from raft.disk.records import REJOIN_ADVICE
 from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
 from raft.errors import DataUnusable, OutOfFiles
@@ -48,11 +48,11 @@ def no_file_left() -> Iterator[None]:
         (OSError(errno.ENOSPC, "No space left on device"), None),
     ],
 )
-def test_only_a_lack_of_files_is_taken_for_one(error: Exception, said: str | None) -> None:
+def test_open_files_hint_only_for_descriptor_exhaustion(error: Exception, said: str | None) -> None:
     assert (said in open_files_hint(error)) if said else open_files_hint(error) == ""
 
 
-def test_a_node_that_ran_out_of_files_is_not_told_to_throw_its_data_away(tmp_path: Path) -> None:
+def test_descriptor_exhaustion_on_flush_is_not_reported_as_damage(tmp_path: Path) -> None:
     """Idle connections can exhaust file descriptors; the error must not suggest a wipe."""
     told: list[BaseException] = []
 
@@ -68,10 +68,10 @@ def test_a_node_that_ran_out_of_files_is_not_told_to_throw_its_data_away(tmp_pat
     assert isinstance(error, OutOfFiles)
     assert error.exit_status == 1, "so that it is started again"
     assert "Nothing is damaged" in str(error)
-    assert START_AGAIN not in str(error)
+    assert REJOIN_ADVICE not in str(error)
 
 
-def test_nor_is_one_that_cannot_open_its_data(tmp_path: Path) -> None:
+def test_descriptor_exhaustion_on_open_is_not_reported_as_damage(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
         await disk.close()
@@ -85,7 +85,7 @@ def test_nor_is_one_that_cannot_open_its_data(tmp_path: Path) -> None:
             ):
                 with pytest.raises(DataUnusable, match="Too many open files") as caught:
                     opens()
-                assert START_AGAIN not in str(caught.value)
+                assert REJOIN_ADVICE not in str(caught.value)
         worker.stop()
 
     asyncio.run(main())

@@ -14,7 +14,7 @@ def rows(**stored: str) -> MemoryRows:
     return made
 
 
-def test_a_command_sees_what_was_written_before_it() -> None:
+def test_overlay_reads_its_own_writes() -> None:
     """Safeguard H07: two appends to one key in one entry build on each other."""
     overlay = Overlay(rows(a="1", b="1"))
 
@@ -34,7 +34,7 @@ def test_a_command_sees_what_was_written_before_it() -> None:
     ]
 
 
-def test_the_base_is_left_alone() -> None:
+def test_overlay_does_not_modify_base() -> None:
     base = rows(a="1")
     overlay = Overlay(base)
     overlay.put(b"a", b"2")
@@ -43,7 +43,7 @@ def test_the_base_is_left_alone() -> None:
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_a_range_stands_still_while_it_is_read(reverse: bool) -> None:
+def test_range_is_isolated_from_concurrent_writes(reverse: bool) -> None:
     overlay = Overlay(rows(a="1", b="1", c="1"))
     overlay.put(b"bb", b"2")
     found = overlay.range(b"a", b"z", reverse=reverse)
@@ -68,7 +68,7 @@ ROWS = st.dictionaries(KEYS, st.binary(max_size=3), max_size=12)
     KEYS,
     st.booleans(),
 )
-def test_an_overlay_reads_as_the_rows_would_after_its_writes(
+def test_overlay_matches_base_with_writes_applied(
     stored: dict[bytes, bytes],
     writes: list[tuple[bytes, bytes | None]],
     lo: bytes,

@@ -84,7 +84,7 @@ async def drop_in_a_block_of_its_own(path: Path) -> tuple[int, int]:
     return before, after
 
 
-def test_a_dropped_replica_does_not_come_back_with_a_flipped_bit(tmp_path: Path) -> None:
+def test_bit_flip_does_not_resurrect_dropped_replica(tmp_path: Path) -> None:
     """Safeguard G02: with its tombstone gone it would vote as if it had never left."""
     path = tmp_path / "n1"
     path.mkdir()

@@ -147,7 +147,7 @@ class Life:
         start = SnapshotMeta(EntryId(Index(index), replica.term_at(index)), TWO_VOTERS)
         replica.entries = replica.entries[index - replica.start.last.index :]
         replica.start = start
-        return store.cut(gid, start)
+        return store.compact(gid, start)
 
     def _reset(self, store: LogStore, gid: GroupId, replica: Replica) -> "asyncio.Future[None]":
         self.calls["reset"] += 1
@@ -193,7 +193,7 @@ async def live(seed: object, crashes: int) -> Life:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("block", some(range(6)))
-def test_what_was_acknowledged_survives_power_cuts(block: int) -> None:
+def test_acknowledged_writes_survive_power_failures(block: int) -> None:
     async def main() -> None:
         calls: Counter[str] = Counter()
         for seed in range(block * 10, block * 10 + 10):
@@ -211,7 +211,7 @@ async def install_and_cut(seed: int) -> str:
     """The driver's order: rows, flip, flush, restart of the log. Cut anywhere, then start."""
     rng, storage = Random(f"install/{seed}"), Storage(seed)
     source = ReplicaData(SimDrive(Random(0)).disk("data"), G1)
-    source.adopt(1, ONE_VOTER)
+    source.bind_incarnation(1, ONE_VOTER)
     source.commit([(b"k%d" % number, b"new") for number in range(50)], entry_id(9, 4), TWO_VOTERS)
     capture = source.capture()
     store = await one_group(storage, "1 1 2 2")
@@ -253,7 +253,7 @@ async def install_and_cut(seed: int) -> str:
 
 
 @pytest.mark.slow
-def test_an_install_is_whole_or_not_at_all_wherever_the_power_fails() -> None:
+def test_snapshot_install_is_atomic_across_power_failures() -> None:
     """Safeguards C09 and C08: rows and applied index flip together, the log follows."""
 
     async def main() -> None:
@@ -273,14 +273,14 @@ async def lives_until(error: type[BaseException], seeds: int = 40) -> None:
 
 
 @pytest.mark.slow
-def test_a_promise_beside_the_log_s_sync_makes_a_healthy_node_look_guilty(
+def test_detects_promise_written_before_log_sync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Safeguard H05."""
     sync = LogStore._sync
 
     def beside(self: LogStore, group, rows, hard_state, entries=(), **more):  # type: ignore[no-untyped-def]
-        self._promise_writer.synced(self._number + 1)
+        self._promise_writer.on_log_synced(self._write_number + 1)
         if hard_state is not None:
             self._promise_writer.record_vote(group.record.gid, group.record.replica, hard_state)
         return sync(self, group, rows, hard_state, entries, **more)
@@ -289,7 +289,7 @@ def test_a_promise_beside_the_log_s_sync_makes_a_healthy_node_look_guilty(
     run(lives_until(DataUnusable))
 
 
-def test_a_future_before_its_sync_loses_what_it_acknowledged(
+def test_detects_acknowledgement_before_sync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Safeguard B30."""
@@ -304,7 +304,7 @@ def test_a_future_before_its_sync_loses_what_it_acknowledged(
     run(lives_until(AssertionError))
 
 
-def test_a_suffix_left_behind_breaks_the_chain(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_truncated_suffix_left_on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """What was cut off and its replacement are one batch; rows left over are found at the start."""
     sync = LogStore._sync
 
@@ -317,13 +317,13 @@ def test_a_suffix_left_behind_breaks_the_chain(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.slow
-def test_one_slot_written_over_itself_loses_the_promise(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_overwriting_the_newest_promise_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     """The newest valid promise is never written over: a torn slot leaves the other one."""
-    begin = PromiseWriter._begin
+    begin = PromiseWriter._start_write
 
     def same(self: PromiseWriter) -> None:
         self._slot = 1
         begin(self)
 
-    monkeypatch.setattr(PromiseWriter, "_begin", same)
+    monkeypatch.setattr(PromiseWriter, "_start_write", same)
     run(lives_until(DataUnusable))

@@ -46,15 +46,15 @@ class Fixed:
         raise AssertionError("nothing is written here")
 
 
-def test_a_promise_is_read_as_it_was_written() -> None:
+def test_promise_round_trip() -> None:
     assert decode_promise(packed()) == Promise(5, IDENTITY, 40, VOWS)
 
 
-def test_what_a_longer_record_left_behind_is_no_part_of_it() -> None:
+def test_trailing_bytes_are_ignored() -> None:
     assert decode_promise(packed() + b"the end of a longer one") == Promise(5, IDENTITY, 40, VOWS)
 
 
-def test_every_bit_and_every_length_is_covered() -> None:
+def test_any_bit_flip_or_truncation_is_detected() -> None:
     raw = packed()
     for length in range(len(raw)):
         assert decode_promise(raw[:length]) is None
@@ -65,7 +65,7 @@ def test_every_bit_and_every_length_is_covered() -> None:
         assert decode_promise(bytes(flipped)) is None
 
 
-def test_a_torn_write_is_damage_wherever_it_tears() -> None:
+def test_torn_write_is_detected_at_any_offset() -> None:
     old, new = packed(4, 30), packed(5, 40)
     read = {decode_promise(new[:cut] + old[cut:]) for cut in range(len(new) + 1)}
     assert read == {None, decode_promise(old), decode_promise(new)}
@@ -87,17 +87,17 @@ def test_a_newer_format_is_not_damage() -> None:
         pytest.param(b"", packed(6), 6, 1, id="the first is gone"),
     ],
 )
-def test_the_newer_whole_slot_speaks(first: bytes, second: bytes, found: int, slot: int) -> None:
+def test_newest_valid_slot_wins(first: bytes, second: bytes, found: int, slot: int) -> None:
     chosen = find_promise([Fixed(first), Fixed(second)])
     assert chosen.promise is not None
     assert (chosen.promise.sequence, chosen.slot) == (found, slot)
 
 
-def test_two_damaged_slots_say_nothing() -> None:
+def test_two_damaged_slots_yield_no_promise() -> None:
     assert find_promise([Fixed(b"torn"), Fixed(b"")]).promise is None
 
 
-def test_a_vow_made_while_a_promise_is_written_waits_for_the_next_one() -> None:
+def test_vote_during_promise_write_waits_for_next_write() -> None:
     """What is being written does not name it."""
 
     async def main() -> None:
@@ -107,10 +107,10 @@ def test_a_vow_made_while_a_promise_is_written_waits_for_the_next_one() -> None:
         loop = asyncio.get_running_loop()
         done = [loop.create_future() for _ in range(3)]
 
-        keeper.when(keeper.record_vote(G1, ReplicaId(1), vote(1)), done[0])
+        keeper.resolve_when_durable(keeper.record_vote(G1, ReplicaId(1), vote(1)), done[0])
         await asyncio.sleep(drive.sync_seconds / 2)
-        keeper.when(keeper.record_vote(G1, ReplicaId(1), vote(2)), done[1])
-        keeper.when(keeper.record_vote(G2, ReplicaId(1), vote(1)), done[2])
+        keeper.resolve_when_durable(keeper.record_vote(G1, ReplicaId(1), vote(2)), done[1])
+        keeper.resolve_when_durable(keeper.record_vote(G2, ReplicaId(1), vote(1)), done[2])
         await done[0]
         assert not done[1].done()
         assert not done[2].done()

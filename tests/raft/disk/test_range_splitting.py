@@ -6,7 +6,7 @@ from itertools import pairwise
 from raft.disk.range_splitting import split_range
 
 
-def test_pieces_are_small_in_order_and_leave_out_no_row() -> None:
+def test_subranges_are_bounded_ordered_and_cover_all_rows() -> None:
     keys = [b"group/%02d/%04d" % (n % 7, n) for n in range(0, 5000, 3)]
     keys.sort()
 
@@ -21,7 +21,7 @@ def test_pieces_are_small_in_order_and_leave_out_no_row() -> None:
     assert len(parts) < len(keys) / 20
 
 
-def test_keys_that_are_not_told_apart_stay_together() -> None:
+def test_unsplittable_keys_stay_in_one_range() -> None:
     size = {False: 1000, True: 0}
     parts = list(split_range(b"", b"b", lambda lo, hi: size[not lo <= b"a" * 60 < hi], 10))
     assert len(parts) == 1

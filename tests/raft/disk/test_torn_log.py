@@ -51,9 +51,7 @@ def lose(log: Path, page: int) -> None:
 
 
 @pytest.mark.parametrize("lost", [[1], [3], [1, 2, 3, 4], [4], [2, 3, 9], [8], [24]])
-def test_a_hole_in_the_record_that_was_under_way_costs_nothing_else(
-    tmp_path: Path, lost: list[int]
-) -> None:
+def test_hole_in_unsynced_record_loses_only_that_record(tmp_path: Path, lost: list[int]) -> None:
     """Pages 8, 16 and 24 begin a block, and so a part of the record with a header of its own."""
     log, _ = life(tmp_path, 100_000)
     for page in lost:
@@ -64,7 +62,7 @@ def test_a_hole_in_the_record_that_was_under_way_costs_nothing_else(
     assert (tmp_path / SET_ASIDE / log.name).stat().st_size > 100_000, "kept, for whoever wonders"
 
 
-def test_a_cut_that_did_not_help_is_undone_without_touching_the_rest(
+def test_failed_tail_truncation_is_undone_without_rewriting_wal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Written whole, the log would be empty for a moment, with all that was synced."""
@@ -73,14 +71,14 @@ def test_a_cut_that_did_not_help_is_undone_without_touching_the_rest(
     damaged = log.read_bytes()
     monkeypatch.setattr(Path, "write_bytes", None)
 
-    with pytest.raises(KeyboardInterrupt), leveldb_files.without_torn_end(tmp_path, Exception()):
+    with pytest.raises(KeyboardInterrupt), leveldb_files.truncate_torn_tail(tmp_path, Exception()):
         assert log.stat().st_size < PAGE_BYTES
         raise KeyboardInterrupt
 
     assert log.read_bytes() == damaged
 
 
-def test_a_record_whose_beginning_was_lost_costs_nothing_else(tmp_path: Path) -> None:
+def test_lost_start_of_last_record_loses_only_that_record(tmp_path: Path) -> None:
     log, before = life(tmp_path, 100_000)
     data = bytearray(log.read_bytes())
     data[before:PAGE_BYTES] = bytes(PAGE_BYTES - before)
@@ -113,7 +111,7 @@ def test_a_damaged_record_that_had_been_synced_is_refused(
     assert log.read_bytes() == damaged, "nothing was changed"
 
 
-def test_a_hole_before_a_whole_record_is_no_torn_end(tmp_path: Path) -> None:
+def test_hole_before_intact_record_is_not_a_torn_tail(tmp_path: Path) -> None:
     """Its sync had returned when the next one was written: somebody was told that it is durable."""
 
     async def main() -> None:
@@ -131,7 +129,7 @@ def test_a_hole_before_a_whole_record_is_no_torn_end(tmp_path: Path) -> None:
         rows_in(tmp_path)
 
 
-def test_a_small_record_may_lack_any_of_its_sectors(tmp_path: Path) -> None:
+def test_record_missing_any_sector_is_a_torn_tail(tmp_path: Path) -> None:
     """It was written over room ahead: the end of the file says nothing of it any more."""
     log, before = life(tmp_path, 2_000)
     whole = log.read_bytes() + bytes(100_000)
@@ -145,7 +143,7 @@ def test_a_small_record_may_lack_any_of_its_sectors(tmp_path: Path) -> None:
     assert rows_in(tmp_path) == SMALL
 
 
-def test_a_record_may_end_anywhere(tmp_path: Path) -> None:
+def test_record_truncated_at_any_offset_is_a_torn_tail(tmp_path: Path) -> None:
     """As if the process was killed while the kernel took it over, or the disk was full."""
     log, before = life(tmp_path, 2_000)
     whole = log.read_bytes()
@@ -158,7 +156,7 @@ def test_a_record_may_end_anywhere(tmp_path: Path) -> None:
             assert rows_in(tmp_path) == SMALL
 
 
-def test_the_last_record_that_was_synced_is_refused_if_it_is_damaged(tmp_path: Path) -> None:
+def test_bit_flip_in_last_synced_record_is_refused(tmp_path: Path) -> None:
     """All of its sectors are there: no power cut flips a bit."""
     log, before = life(tmp_path, 2_000)
     data = bytearray(log.read_bytes())

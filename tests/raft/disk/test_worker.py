@@ -5,7 +5,7 @@ import gc
 
 import pytest
 
-from raft.disk.worker import settle
+from raft.disk.worker import resolve_future
 from raft.errors import StorageFailed
 
 
@@ -13,14 +13,14 @@ from raft.errors import StorageFailed
 @pytest.mark.parametrize(
     ("error", "warnings"), [(StorageFailed("full"), 0), (ZeroDivisionError("a bug"), 1)]
 )
-def test_only_what_nobody_was_told_is_a_warning(error: Exception, warnings: int) -> None:
+def test_only_unreported_job_errors_produce_a_warning(error: Exception, warnings: int) -> None:
     """An error that the store has already reported must not add an asyncio traceback."""
 
     async def main() -> list[str]:
         loop = asyncio.get_running_loop()
         told: list[str] = []
         loop.set_exception_handler(lambda _, context: told.append(context["message"]))
-        settle(loop.create_future(), error)
+        resolve_future(loop.create_future(), error)
         gc.collect()
         return told
 

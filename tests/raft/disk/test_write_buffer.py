@@ -4,10 +4,10 @@ These tests cover the behavior that is not visible to a reader of the database. 
 covers the rest.
 """
 
-from raft.disk.write_buffer import LATE_BYTES, MISSING, WriteBuffer
+from raft.disk.write_buffer import LAZY_ROW_BYTES, MISSING, WriteBuffer
 
 
-def test_bytes_are_those_of_what_gathers() -> None:
+def test_byte_count_covers_latest_unfrozen_values() -> None:
     """Each key once, with its last value; what is being handed over counts no more."""
     buffer = WriteBuffer()
     buffer.put([(b"a", b"12345"), (b"b", b"1"), (b"a", b"12"), (b"b", None)])
@@ -21,7 +21,7 @@ def test_bytes_are_those_of_what_gathers() -> None:
 
 
 class Late:
-    """A late row (`raft.ports.LateRow`) that knows how often it was made."""
+    """A late row (`raft.ports.LazyRow`) that knows how often it was made."""
 
     def __init__(self, text: bytes) -> None:
         self.text, self.made = text, 0
@@ -31,24 +31,24 @@ class Late:
         return self.text
 
 
-def test_a_late_row_is_made_for_whoever_looks_and_not_before() -> None:
+def test_late_row_is_encoded_only_when_read() -> None:
     buffer = WriteBuffer()
     old, new, other = Late(b"old"), Late(b"new"), Late(b"other")
     buffer.put([(b"a", old), (b"b", other)])  # type: ignore[list-item]
     buffer.put([(b"a", new)])  # type: ignore[list-item]
-    assert buffer.bytes == len(b"ab") + 2 * LATE_BYTES
+    assert buffer.bytes == len(b"ab") + 2 * LAZY_ROW_BYTES
 
     batch = buffer.freeze()
     assert batch is not None and (old.made, new.made) == (0, 0)
     buffer.put([(b"c", new)])  # type: ignore[list-item]
 
     assert buffer.get(b"a") == buffer.get(b"c") == batch.get(b"a") == b"new"
-    assert buffer.written(b"a", b"d") == [(b"a", b"new"), (b"b", b"other"), (b"c", b"new")]
+    assert buffer.writes_in(b"a", b"d") == [(b"a", b"new"), (b"b", b"other"), (b"c", b"new")]
     assert list(batch.items()) == [(b"a", b"new"), (b"b", b"other")]
     assert batch.get(b"z") is MISSING and old.made == 0
 
 
-def test_only_the_batch_that_the_database_holds_is_forgotten() -> None:
+def test_forget_drops_only_the_given_batch() -> None:
     buffer = WriteBuffer()
     buffer.put([(b"a", b"old"), (b"b", b"old")])
     first = buffer.freeze()
@@ -56,9 +56,9 @@ def test_only_the_batch_that_the_database_holds_is_forgotten() -> None:
     second = buffer.freeze()
     assert first is not None and second is not None and buffer.freeze() is None
 
-    buffer.forget(first)
+    buffer.drop_batch(first)
 
     assert buffer.get(b"a") == b"new" and buffer.get(b"b") is MISSING
-    assert buffer.written(b"", b"z") == [(b"a", b"new")]
-    buffer.forget(second)
+    assert buffer.writes_in(b"", b"z") == [(b"a", b"new")]
+    buffer.drop_batch(second)
     assert buffer.get(b"a") is MISSING and buffer.batches == ()

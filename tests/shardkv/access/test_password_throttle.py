@@ -51,7 +51,7 @@ class Server:
         self._authenticator.replace(UserIndex(self._version, TABLE.with_user(user)))
 
     async def login(self, password: str, name: str = "ops") -> str:
-        login = self._logins.password if self._kind == "node" else self.accounts.login
+        login = self._logins.verify_login if self._kind == "node" else self.accounts.login
         try:
             await login(name, password, "10.0.0.7")
         except (WrongLogin, Overloaded) as error:
@@ -71,9 +71,11 @@ class Server:
         return SALT
 
     @asynccontextmanager
-    async def opened(self, credential: Credential) -> AsyncIterator[tuple[StoreSession, Identity]]:
+    async def open_session(
+        self, credential: Credential
+    ) -> AsyncIterator[tuple[StoreSession, Identity]]:
         async def who(_: bool) -> Identity:
-            return Identity(self._authenticator.known(credential).name, 1, (), ())
+            return Identity(self._authenticator.authenticate_locally(credential).name, 1, (), ())
 
         first, store = await who(False), FakeStore()
         clerk = Clerk(store, store, rng=Random(1))

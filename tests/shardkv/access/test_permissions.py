@@ -27,17 +27,17 @@ SALT = bytes(range(16))
 SECRET = random.Random(1).randbytes(32)
 OPS = User(
     "ops",
-    operates=True,
+    is_operator=True,
     secrets=(StoredSecret(SecretKind.TOKEN, tokens.digest_of(SECRET)),),
 )
 WEB = User("web", reads=(b"shared/",), writes=(b"web/",), certificates=("web.example",))
 TABLE = UserTable(SALT, (User(ANYBODY), OPS, WEB))
 
 
-def test_a_token_is_read_as_it_was_written_and_never_printed() -> None:
+def test_token_round_trips_and_is_redacted() -> None:
     credential = Credential("web", SECRET)
 
-    assert tokens.read_token(credential.token + "\n") == credential
+    assert tokens.parse_token(credential.token + "\n") == credential
     assert credential.token.startswith("skv1.web.")
     assert "***" in f"{credential} {credential!r}"
     assert str(SECRET) not in f"{credential} {credential!r}"
@@ -50,12 +50,12 @@ def test_a_token_is_read_as_it_was_written_and_never_printed() -> None:
         *("skv1.web." + some for some in ("A" * 42, "A" * 44, "A" * 42 + "!", "ä" + "A" * 42)),
     ],
 )
-def test_what_is_no_token_is_none(text: str) -> None:
-    assert tokens.read_token(text) is None
+def test_malformed_token_parses_as_none(text: str) -> None:
+    assert tokens.parse_token(text) is None
 
 
 @pytest.mark.slow
-def test_a_password_gives_one_secret_a_user_and_cluster() -> None:
+def test_password_secret_is_normalized_and_salted_per_user() -> None:
     """However its letters were composed: keyboards differ."""
     composed, taken_apart = "\u00fcber die Br\u00fccke", "u\u0308ber die Bru\u0308cke"
 
@@ -68,19 +68,21 @@ def test_a_password_gives_one_secret_a_user_and_cluster() -> None:
     assert tokens.derive_credential("ops", taken_apart, SALT).secret in made
 
 
-def test_who_shows_a_secret_is_its_user_and_nobody_else() -> None:
+def test_credential_authenticates_only_its_own_user() -> None:
     users = UserIndex(1, TABLE)
 
-    assert users.shown(Credential("ops", SECRET)) == OPS
-    assert users.shown(Credential("ops", tokens.digest_of(SECRET))) is None, "a stored digest"
-    assert users.shown(Credential("web", SECRET)) is None
-    assert users.shown(Credential("nobody", SECRET)) is None
-    assert users.shown(Credential("nobody", bytes(32))) is None
-    assert users.named(["other.example", "web.example"]) == WEB
-    assert users.named(["example", "WEB.example"]) is None
+    assert users.by_credential(Credential("ops", SECRET)) == OPS
+    assert users.by_credential(Credential("ops", tokens.digest_of(SECRET))) is None, (
+        "a stored digest"
+    )
+    assert users.by_credential(Credential("web", SECRET)) is None
+    assert users.by_credential(Credential("nobody", SECRET)) is None
+    assert users.by_credential(Credential("nobody", bytes(32))) is None
+    assert users.by_certificate(["other.example", "web.example"]) == WEB
+    assert users.by_certificate(["example", "WEB.example"]) is None
 
 
-def test_a_cluster_is_open_until_it_is_told_otherwise() -> None:
+def test_cluster_is_open_by_default() -> None:
     assert UserIndex(0, OPEN).is_open
     assert not UserIndex(0, OPEN).is_protected
     assert not UserIndex(1, TABLE).is_open
@@ -89,7 +91,7 @@ def test_a_cluster_is_open_until_it_is_told_otherwise() -> None:
     assert not UserIndex(1, some).is_protected
 
 
-def test_a_table_is_read_as_it_was_written() -> None:
+def test_user_table_round_trips() -> None:
     assert decode_table(encode_table(TABLE)) == TABLE
 
 
@@ -107,14 +109,14 @@ def test_a_table_is_read_as_it_was_written() -> None:
         ),
     ],
 )
-def test_a_table_that_contradicts_itself_is_refused(table: UserTable, why: str) -> None:
+def test_inconsistent_user_table_is_rejected(table: UserTable, why: str) -> None:
     with pytest.raises(InvalidArgument, match=why):
         check_table(table)
     with pytest.raises(InvalidArgument, match=why):
         decode_table(encode_table(table))
 
 
-def test_damaged_tables_are_refused_and_nothing_else_happens() -> None:
+def test_corrupt_user_table_raises_only_invalid_argument() -> None:
     chance, whole = random.Random(7), encode_table(TABLE)
     for _ in range(2_000):
         at = chance.randrange(len(whole))
@@ -123,8 +125,8 @@ def test_damaged_tables_are_refused_and_nothing_else_happens() -> None:
             check_table(decode_table(damaged))
 
 
-def test_keys_are_judged_by_their_beginning() -> None:
-    reach = WEB.reach
+def test_key_permissions_match_by_prefix() -> None:
+    reach = WEB.permissions
 
     assert [key for key in KEYS if reach.may_write(key)] == [
         b"web/",
@@ -135,8 +137,8 @@ def test_keys_are_judged_by_their_beginning() -> None:
     assert [key for key in KEYS if reach.may_read(key)] == [
         *(b"shared/x", b"web/", b"web/7", b"{web/7}name", b"{web}/7"),
     ]
-    assert all(OPS.reach.may_write(key) and OPS.reach.may_read(key) for key in KEYS)
-    assert not any(User("none").reach.may_read(key) for key in KEYS)
+    assert all(OPS.permissions.may_write(key) and OPS.permissions.may_read(key) for key in KEYS)
+    assert not any(User("none").permissions.may_read(key) for key in KEYS)
 
 
 KEYS = (
@@ -145,7 +147,7 @@ KEYS = (
 )
 
 
-def test_a_list_shows_nothing_that_may_not_be_read() -> None:
+def test_list_permission_never_exposes_unreadable_keys() -> None:
     """All short prefixes and keys over the letters that matter."""
     letters = [b"a", b"{", b"}"]
     texts = [b"".join(some) for length in range(5) for some in product(letters, repeat=length)]

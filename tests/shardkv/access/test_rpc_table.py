@@ -126,7 +126,7 @@ def test_a_starting_node_responds_as_the_table_says(tmp_path: Path) -> None:
                 assert refusal.value.code == "UNAVAILABLE"
             return {
                 *wire.call_handlers,
-                *wire._authorizer.own(PeerInfo("", "", 2, b"", (), ""), ()),
+                *wire._authorizer.peer_handlers(PeerInfo("", "", 2, b"", (), ""), ()),
             }
         finally:
             await node.stop(hand_over=False)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.access.rules import AccessRule, check, denial_message
+from shardkv.access.rules import AccessRule, check_access, denial_error
 from shardkv.access.table import ANYBODY, User
 from shardkv.errors import NotAllowed, NotLoggedIn, ShardKVError
 from shardkv.http.routes import ROUTES
@@ -14,7 +14,7 @@ NOBODY = User(ANYBODY)
 GUEST = User(ANYBODY, reads=(b"public/",))
 WATCHER = User("prometheus")
 WEB = User("web", writes=(b"web/",))
-OPS = User("ops", operates=True)
+OPS = User("ops", is_operator=True)
 
 
 @pytest.mark.parametrize(
@@ -29,27 +29,29 @@ OPS = User("ops", operates=True)
         ),
     ],
 )
-def test_who_may_do_what(rule: AccessRule | None, refused: dict[User, type[ShardKVError]]) -> None:
+def test_access_rules_allow_and_deny_each_role(
+    rule: AccessRule | None, refused: dict[User, type[ShardKVError]]
+) -> None:
     """A call without a rule is an operator's, whoever forgot it."""
     found = {}
     for user in (NOBODY, GUEST, WATCHER, WEB, OPS):
         try:
-            check(rule, user)
+            check_access(rule, user)
         except NotAllowed as error:
             found[user] = type(error)
 
     assert found == refused
 
 
-def test_a_refusal_is_made_of_the_request_alone() -> None:
-    assert str(denial_message("web", "write", b"billing/7\n")) == (
+def test_denial_message_depends_only_on_the_request() -> None:
+    assert str(denial_error("web", "write", b"billing/7\n")) == (
         r"user web may not write 'billing/7\n'; run `shardkv whoami` to see the user's permissions"
     )
-    assert len(str(denial_message("web", "write", b"k" * 4096))) < 160
-    assert type(denial_message(ANYBODY, "read", b"k")) is NotLoggedIn
+    assert len(str(denial_error("web", "write", b"k" * 4096))) < 160
+    assert type(denial_error(ANYBODY, "read", b"k")) is NotLoggedIn
 
 
-def test_the_page_on_security_says_what_each_route_needs() -> None:
+def test_security_docs_match_route_access_rules() -> None:
     page = (Path(__file__).parents[3] / "docs/security.md").read_text()
     rows = [line for line in page.splitlines() if line.startswith("|") and "`/" in line]
     rules = (AccessRule.OPEN, AccessRule.USER, AccessRule.OPERATE)

@@ -18,7 +18,7 @@ from shardkv.admin.bootstrap import (
     next_step,
     place_groups,
 )
-from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus, Seen
+from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus, Statuses
 
 UUID = b"u" * 16
 
@@ -140,7 +140,9 @@ BLANK = {"n1": node("n1"), "n2": node("n2"), "n3": node("n3")}
         ),
     ],
 )  # fmt: skip
-def test_the_next_step_is_read_off_what_is_there(seen: Seen, step: BootstrapStep) -> None:
+def test_next_bootstrap_step_follows_from_observed_state(
+    seen: Statuses, step: BootstrapStep
+) -> None:
     assert next_step(WISH, seen) == step
 
 
@@ -157,7 +159,7 @@ class World:
     filled: list[int] = field(default_factory=list)
     nodes: tuple[str, ...] = ("n1", "n2", "n3", "n4")
 
-    def seen(self) -> Seen:
+    def seen(self) -> Statuses:
         everything: dict[str, NodeStatus | None] = {}
         for name in self.nodes:
             held = self.held.get(name)
@@ -202,7 +204,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_growth_ends_where_it_should_wherever_it_is_cut(seed: int) -> None:
+def test_bootstrap_converges_after_interruption_at_any_step(seed: int) -> None:
     world = World(Random(seed))
     wish = GroupSpec(1, ("n3", "n1", "n4"))
 
@@ -231,7 +233,7 @@ def test_replicas_are_spread_evenly(nodes: int, groups: int, replicas: int) -> N
     assert max(held) - min(held) <= 1
 
 
-def test_groups_of_the_same_nodes_have_the_same_founder() -> None:
+def test_groups_on_the_same_nodes_share_a_bootstrap_node() -> None:
     """So they are born where one node leads them all."""
     three, six = [place_groups([f"n{at + 1}" for at in range(nodes)], 4, 3) for nodes in (3, 6)]
 
@@ -239,7 +241,7 @@ def test_groups_of_the_same_nodes_have_the_same_founder() -> None:
     assert [wish.nodes[0] for wish in six] == ["n1", "n4", "n1", "n4", "n1"]
 
 
-def test_groups_that_overlap_have_founders_of_their_own() -> None:
+def test_overlapping_groups_have_distinct_bootstrap_nodes() -> None:
     wishes = place_groups(["n1", "n2", "n3", "n4"], 3, 3)
 
     assert len({wish.nodes[0] for wish in wishes}) == 4
@@ -249,7 +251,7 @@ def test_groups_that_overlap_have_founders_of_their_own() -> None:
     ("nodes", "replicas", "sets"),
     [(1, 1, 1), (2, 3, 1), (3, 3, 1), (5, 3, 1), (6, 3, 2), (3, 1, 3)],
 )
-def test_there_are_as_many_groups_as_have_nodes_of_their_own(
+def test_disjoint_group_count_follows_nodes_and_replicas(
     nodes: int, replicas: int, sets: int
 ) -> None:
     assert count_disjoint_groups(nodes, replicas) == sets

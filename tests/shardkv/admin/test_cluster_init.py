@@ -16,7 +16,7 @@ from shardkv.admin.cluster_init import (
     DirectoryLock,
     group_specs,
     new_cluster_file,
-    prepare,
+    prepare_cluster,
 )
 from shardkv.datadir import cluster_file, node_directory, node_secret
 from shardkv.settings.table import ConfigError
@@ -58,15 +58,15 @@ def test_the_default_cluster() -> None:
     assert len(new_cluster_file(ClusterOptions(data=Path("/data"), nodes=6), "ab" * 16).groups) == 2
 
 
-def test_a_copy_of_a_cluster_is_run_where_it_lies(tmp_path: Path) -> None:
+def test_copied_cluster_directory_uses_its_own_data(tmp_path: Path) -> None:
     """And not on the data that it was copied from."""
     first, copied = tmp_path / "data", tmp_path / "before"
     first.mkdir()
-    prepare(plan(first))
+    prepare_cluster(plan(first))
     shutil.copytree(first, copied)
     untouched = files(first)
 
-    found = prepare(resumed(copied))
+    found = prepare_cluster(resumed(copied))
 
     assert [place.data for place in found.nodes.values()] == [
         str(copied / "n1"),
@@ -79,19 +79,19 @@ def test_a_copy_of_a_cluster_is_run_where_it_lies(tmp_path: Path) -> None:
     assert files(first) == untouched
 
 
-def test_a_node_is_looked_for_where_its_settings_have_it_listen(tmp_path: Path) -> None:
+def test_cluster_file_follows_address_edited_in_node_settings(tmp_path: Path) -> None:
     """`node.yaml` is the user's to edit: a port that somebody else needs is changed there."""
-    place, client = prepare(plan(tmp_path)).nodes["n2"], f"127.0.0.1:{PORT + 50}"
+    place, client = prepare_cluster(plan(tmp_path)).nodes["n2"], f"127.0.0.1:{PORT + 50}"
     settings = Path(place.data) / "node.yaml"
     changed = settings.read_text().replace(place.client, client, 1)
     settings.write_text(changed.replace(f'"{place.http}"', "off"))
 
-    found = prepare(resumed(tmp_path))
+    found = prepare_cluster(resumed(tmp_path))
 
     assert found.nodes["n2"] == replace(place, client=client)
     assert cluster_file.read(tmp_path / cluster_file.NAME) == found, "for clients"
     settings.write_text("client: nowhere\n")
-    assert prepare(resumed(tmp_path)) == found, "the node itself says what is wrong"
+    assert prepare_cluster(resumed(tmp_path)) == found, "the node itself says what is wrong"
 
 
 def test_one_node_is_a_cluster_of_single_voters() -> None:
@@ -112,26 +112,26 @@ def test_one_node_is_a_cluster_of_single_voters() -> None:
         ({"nodes": 64, "base_port": 65000}, "too high: the ports of 64 nodes"),
     ],
 )
-def test_flags_that_do_not_fit_together_are_refused(flags: dict[str, int], said: str) -> None:
+def test_conflicting_flags_are_rejected(flags: dict[str, int], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         new_cluster_file(ClusterOptions(data=Path("/data"), **flags), "")
 
 
 def test_an_empty_directory_gets_a_cluster_and_the_same_one_is_resumed(tmp_path: Path) -> None:
-    made = prepare(plan(tmp_path))
+    made = prepare_cluster(plan(tmp_path))
 
     assert node_directory.exists(tmp_path / "n1")
     assert node_directory.exists(tmp_path / "n2")
     assert node_directory.identity(tmp_path / "n2").cluster.hex() == made.cluster
     assert cluster_file.read(tmp_path / "cluster.yaml") == made
     before = files(tmp_path)
-    assert prepare(plan(tmp_path)) == made
-    assert prepare(resumed(tmp_path)) == made
+    assert prepare_cluster(plan(tmp_path)) == made
+    assert prepare_cluster(resumed(tmp_path)) == made
     assert files(tmp_path) == before
 
 
 @pytest.mark.parametrize("step", [1, 2, 7, 8, 13, 14])
-def test_a_founding_that_dies_anywhere_is_finished_by_the_next(
+def test_init_resumes_after_crash_at_any_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:
     """Dies at the `step`-th rename: `founding.yaml`, the files of a node, its directory, ..."""
@@ -152,11 +152,11 @@ def test_a_founding_that_dies_anywhere_is_finished_by_the_next(
         patch.setattr(Path, "rename", dying)
         patch.setattr(Path, "replace", dying)
         with pytest.raises(Died):
-            prepare(plan(tmp_path))
+            prepare_cluster(plan(tmp_path))
 
     begun = tmp_path / admin_founding.BOOTSTRAP_FILE
     cluster = cluster_file.read(begun).cluster if begun.exists() else None
-    made = prepare(plan(tmp_path))
+    made = prepare_cluster(plan(tmp_path))
     assert cluster in (None, made.cluster)
     assert [node_directory.identity(tmp_path / node).node for node in made.nodes] == ["n1", "n2"]
     assert len({node_secret.read(tmp_path / node) for node in made.nodes}) == 1
@@ -171,30 +171,30 @@ def test_a_founding_that_dies_anywhere_is_finished_by_the_next(
 def test_a_flag_that_contradicts_the_cluster_is_refused(
     tmp_path: Path, flag: str, value: int
 ) -> None:
-    prepare(plan(tmp_path))
+    prepare_cluster(plan(tmp_path))
     before = files(tmp_path)
 
     with pytest.raises(ConfigError, match=f"--{flag.replace('_', '-')} {value} conflicts with"):
-        prepare(resumed(tmp_path, **{flag: value}))
+        prepare_cluster(resumed(tmp_path, **{flag: value}))
 
     assert files(tmp_path) == before
 
 
-def test_a_directory_with_something_else_in_it_is_refused(tmp_path: Path) -> None:
+def test_unrelated_non_empty_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "letters").mkdir()
 
     with pytest.raises(DataUnusable, match="not empty \\(found 'letters'\\) and not a cluster"):
-        prepare(plan(tmp_path))
+        prepare_cluster(plan(tmp_path))
 
     assert [path.name for path in tmp_path.iterdir()] == ["letters"]
 
 
-def test_a_node_whose_directory_is_gone_is_not_made_anew(tmp_path: Path) -> None:
-    prepare(plan(tmp_path))
+def test_missing_node_directory_is_not_recreated(tmp_path: Path) -> None:
+    prepare_cluster(plan(tmp_path))
     (tmp_path / "n2").rename(tmp_path / "elsewhere")
 
     with pytest.raises(DataUnusable, match="the data of node n2 is missing"):
-        prepare(resumed(tmp_path))
+        prepare_cluster(resumed(tmp_path))
 
     assert not (tmp_path / "n2").exists()
 
@@ -208,20 +208,20 @@ def taken() -> Iterator[int]:
 
 def test_a_port_in_use_is_found_before_anything_is_made(tmp_path: Path, taken: int) -> None:
     with pytest.raises(AddressInUse, match=f"127.0.0.1:{taken}: address already in use"):
-        prepare(plan(tmp_path, base_port=taken - 1))
+        prepare_cluster(plan(tmp_path, base_port=taken - 1))
 
     assert list(tmp_path.iterdir()) == []
 
 
 def test_nodes_share_a_secret_that_only_they_may_read(tmp_path: Path) -> None:
-    prepare(plan(tmp_path))
+    prepare_cluster(plan(tmp_path))
     file = tmp_path / "n1" / node_secret.FILE
     secret = node_secret.read(tmp_path / "n2")
 
     assert len(secret) >= 32
     assert file.stat().st_mode & 0o777 == 0o600
     file.unlink()  # as in a directory of an older version
-    prepare(resumed(tmp_path))
+    prepare_cluster(resumed(tmp_path))
     assert node_secret.read(tmp_path / "n1") == secret
 
     file.write_text("secret")
@@ -231,7 +231,7 @@ def test_nodes_share_a_secret_that_only_they_may_read(tmp_path: Path) -> None:
         node_secret.read(tmp_path / "n1", tmp_path / "absent")
 
 
-def test_two_cannot_run_on_one_directory(tmp_path: Path) -> None:
+def test_cluster_directory_lock_is_exclusive(tmp_path: Path) -> None:
     lock = DirectoryLock(tmp_path)
     with pytest.raises(DataInUse, match="`shardkv up` is already running there"):
         DirectoryLock(tmp_path)

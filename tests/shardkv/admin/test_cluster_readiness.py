@@ -14,7 +14,7 @@ from shardctrler.types import (
     ShardConfig,
     View,
 )
-from shardkv.admin.configuration import incomplete
+from shardkv.admin.configuration import unready_reasons
 from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus
 
 OURS = ("n1", "n2")
@@ -63,8 +63,8 @@ def with_replica(gid: int, **changed: object) -> Change:
     return change
 
 
-def test_a_cluster_is_whole_when_its_nodes_know_what_the_controller_knows() -> None:
-    assert incomplete(VIEW, {name: node(name) for name in NODES}, OURS) == []
+def test_cluster_is_ready_when_nodes_have_the_current_view() -> None:
+    assert unready_reasons(VIEW, {name: node(name) for name in NODES}, OURS) == []
 
 
 @pytest.mark.parametrize(
@@ -123,10 +123,10 @@ def test_a_cluster_is_whole_when_its_nodes_know_what_the_controller_knows() -> N
         ),
     ],
 )
-def test_what_keeps_it_from_being_whole_is_named(name: str, change: Change, missing: str) -> None:
+def test_readiness_check_reports_what_is_missing(name: str, change: Change, missing: str) -> None:
     seen = {other: node(other) for other in NODES}
 
-    assert incomplete(VIEW, seen | {name: change(seen[name])}, OURS) == [missing]
+    assert unready_reasons(VIEW, seen | {name: change(seen[name])}, OURS) == [missing]
 
 
 def test_a_node_that_is_not_registered_is_named() -> None:
@@ -134,11 +134,13 @@ def test_a_node_that_is_not_registered_is_named() -> None:
         directory=Directory(1, nodes={NodeId("n1"): VIEW.directory.nodes[NodeId("n1")]})
     )
 
-    assert incomplete(view, {name: node(name) for name in NODES}, OURS) == ["n2 is not registered"]
+    assert unready_reasons(view, {name: node(name) for name in NODES}, OURS) == [
+        "n2 is not registered"
+    ]
 
 
-def test_what_other_nodes_know_is_not_waited_for() -> None:
+def test_readiness_ignores_nodes_not_started_by_up() -> None:
     seen = {other: node(other) for other in NODES}
     stranger = seen["n3"]._replace(config_number=0, known=())
 
-    assert incomplete(VIEW, seen | {"n3": stranger}, OURS) == []
+    assert unready_reasons(VIEW, seen | {"n3": stranger}, OURS) == []

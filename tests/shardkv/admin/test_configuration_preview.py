@@ -14,11 +14,11 @@ from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.configuration import (
     TooFewCopies,
     few_shards_warning,
-    join,
-    joined,
-    moves,
+    join_groups,
     preview_config,
-    remaining,
+    preview_join,
+    remaining_groups,
+    shard_moves,
 )
 from shardkv.client.clerk import Clerk
 from simulator.cluster import SimCluster
@@ -41,7 +41,7 @@ def controller() -> Controller:
     [Join((group(3),)), Leave((G1,)), Move(ShardId(0), G2), Move(ShardId(0), G1)],
     ids=["join", "leave", "move", "a move to its owner"],
 )
-def test_it_is_what_the_controller_does(controller: Controller, change: Change) -> None:
+def test_preview_matches_controller_result(controller: Controller, change: Change) -> None:
     view = controller.machine.view
 
     seen = preview_config(view, change)
@@ -60,7 +60,7 @@ def test_it_is_what_the_controller_does(controller: Controller, change: Change) 
         (Join((group(1),)), "has already joined"),
     ],
 )
-def test_it_refuses_what_the_controller_refuses(
+def test_preview_rejects_what_the_controller_rejects(
     controller: Controller, change: Change, says: str
 ) -> None:
     with pytest.raises(ChangeRefused, match=says):
@@ -78,32 +78,34 @@ def test_a_dry_run_predicts_a_join_after_shards_were_moved(gids: tuple[int, ...]
         before = await client.newest()
         specs = [GroupSpec(gid, tuple(cluster.nodes)) for gid in gids]
 
-        predicted = preview_config(before, joined(before, specs))
+        predicted = preview_config(before, preview_join(before, specs))
         transport = cluster.network.transport(Address("operator"))
         deadline = asyncio.get_running_loop().time() + 30
-        await join(client, transport, specs, deadline=deadline, progress=print)
+        await join_groups(client, transport, specs, deadline=deadline, progress=print)
 
         actual = (await client.newest()).config
         assert (predicted.number, predicted.shards) == (actual.number, actual.shards)
-        assert {to for _, to in moves(before.config, actual)} == set(gids)
+        assert {to for _, to in shard_moves(before.config, actual)} == set(gids)
 
     play(story, "preview", nodes=3, groups=5, replicas=3, nshards=15)
 
 
-def test_what_is_so_already_is_no_error(controller: Controller) -> None:
+def test_repeating_a_completed_join_or_leave_is_a_no_op(controller: Controller) -> None:
     """A join or a leave that was decided, and then cut off, is run again."""
     controller.ask(Leave((G2,)))
     for name in ("s1a", "s1b", "s1c"):
         controller.ask(RegisterNode(NodeId(name), NodeAddresses(name, name)))
     view = controller.machine.view
 
-    assert joined(view, [GroupSpec(1, ("s1a", "s1b", "s1c"))]) == Join(())
+    assert preview_join(view, [GroupSpec(1, ("s1a", "s1b", "s1c"))]) == Join(())
     assert preview_config(view, Join(())) == view.config
-    assert remaining([2], view) == []
-    assert remaining([1, 2, 7], view) == [1, 7], "the controller says that there is no group 7"
+    assert remaining_groups([2], view) == []
+    assert remaining_groups([1, 2, 7], view) == [1, 7], (
+        "the controller says that there is no group 7"
+    )
 
 
-def test_too_few_shards_for_the_groups_are_told_of() -> None:
+def test_too_few_shards_per_group_produces_a_warning() -> None:
     assert few_shards_warning(64, 12) == ""
     assert few_shards_warning(64, 50).startswith(
         "64 shards are too few to balance 50 groups well: each group owns 1 to 2, so the largest "
@@ -114,30 +116,30 @@ def test_too_few_shards_for_the_groups_are_told_of() -> None:
     )
 
 
-def test_moves_are_told_by_former_and_next_owner(controller: Controller) -> None:
+def test_moves_are_grouped_by_old_and_new_owner(controller: Controller) -> None:
     before = controller.machine.config()
 
     after = preview_config(controller.machine.view, Leave((G1,)))
 
-    assert moves(before, after) == {(G1, G2): before.shards_of(G1)}
+    assert shard_moves(before, after) == {(G1, G2): before.shards_of(G1)}
 
 
-def test_a_group_that_is_not_born_yet_can_be_looked_at(controller: Controller) -> None:
+def test_preview_supports_group_not_yet_bootstrapped(controller: Controller) -> None:
     controller.ask(RegisterNode(NodeId("s9"), NodeAddresses("s9:1", "s9:2")))
     view = controller.machine.view
 
-    after = preview_config(view, joined(view, [GroupSpec(3, ("s9",))]))
+    after = preview_config(view, preview_join(view, [GroupSpec(3, ("s9",))]))
 
     assert sorted(len(after.shards_of(gid)) for gid in (G1, G2, G3)) == [3, 3, 4]
 
 
-def test_a_new_group_has_as_many_copies_as_there_are_nodes_for(controller: Controller) -> None:
+def test_join_rejects_under_replicated_group_unless_overridden(controller: Controller) -> None:
     for name in ("s7", "s8", "s9"):
         controller.ask(RegisterNode(NodeId(name), NodeAddresses(f"{name}:1", f"{name}:2")))
     view = controller.machine.view
 
     with pytest.raises(TooFewCopies, match=r"1 replica, losing that disk .* pass --few-copies"):
-        joined(view, [GroupSpec(3, ("s9",))])
+        preview_join(view, [GroupSpec(3, ("s9",))])
     with pytest.raises(TooFewCopies, match="2 replicas"):
-        joined(view, [GroupSpec(3, ("s9", "s8"))])
-    assert joined(view, [GroupSpec(3, ("s9",))], few_copies=True).groups[0].gid == G3
+        preview_join(view, [GroupSpec(3, ("s9", "s8"))])
+    assert preview_join(view, [GroupSpec(3, ("s9",))], few_copies=True).groups[0].gid == G3

@@ -98,8 +98,8 @@ async def admin_of(table: UserTable, *, asks_certificates: bool = False) -> User
     ],
     ids=["expired", "expiring", "valid", "unusable certificate", "certificate"],
 )
-def test_an_operator_goes_only_if_another_can_log_in(
-    edit: users.Edit, other: User, asks_certificates: bool, is_allowed: bool
+def test_operator_is_removed_only_if_another_can_log_in(
+    edit: users.TableEdit, other: User, asks_certificates: bool, is_allowed: bool
 ) -> None:
     async def main() -> None:
         table = table_of(User("ops", True, secrets=(PASSWORD,)), other)
@@ -122,6 +122,6 @@ def test_users_can_be_changed_after_the_last_operator_token_has_expired() -> Non
 
         done = await node.change(partial(users.with_new_user, name="web"))
 
-        assert done.users.called("web") is not None
+        assert done.users.by_name("web") is not None
 
     run(main())

@@ -15,15 +15,15 @@ from shardkv.admin.replica_moves import (
     MoveLeader,
     Refuse,
     ReplicaMoveStep,
+    describe_change,
+    describe_transfer,
     fragile_groups,
     groups_on,
+    next_health_wait,
     next_step,
     next_transfer,
-    next_wait,
-    outline,
-    outline_transfer,
 )
-from shardkv.protocol.admin import SUPERSEDED, MemberStatus, NodeStatus, Seen
+from shardkv.protocol.admin import SUPERSEDED, MemberStatus, NodeStatus, Statuses
 from tests.support.node_reports import NODES, members, node, replica, seen
 
 REPLACE = MemberChange(1, ("n7",), ("n2",))
@@ -116,11 +116,11 @@ FILLING = {"learners": members("4:n7"), "promote": (4,), "leaving": (2,)}
         pytest.param(seen(leader=""), Wait("group 1 has no leader"), id="no leader, no step"),
     ],
 )  # fmt: skip
-def test_the_next_step_of_a_replacement(looks: Seen, step: ReplicaMoveStep) -> None:
+def test_the_next_step_of_a_replacement(looks: Statuses, step: ReplicaMoveStep) -> None:
     assert next_step(REPLACE, looks) == step
 
 
-def test_who_is_asked_for_may_come_in_with_others_already() -> None:
+def test_add_waits_for_pending_change_that_includes_its_node() -> None:
     """As healing adds them. The newcomer that nobody asked for is not this command's to judge."""
     looks = seen("1:n1", learners=members("2:n2 3:n3"), promote=(2, 3))
     looks["n2"] = node("n2", replica(2, applied=5))
@@ -177,11 +177,13 @@ def test_who_is_asked_for_may_come_in_with_others_already() -> None:
         ),
     ],
 )  # fmt: skip
-def test_what_must_not_be_is_refused(change: MemberChange, looks: Seen, reason: str) -> None:
+def test_invalid_member_change_is_refused(
+    change: MemberChange, looks: Statuses, reason: str
+) -> None:
     assert next_step(change, looks) == Refuse(reason)
 
 
-def test_a_copy_fewer_is_for_who_says_so() -> None:
+def test_few_copies_flag_allows_removing_a_voter() -> None:
     fewer = MemberChange(1, (), ("n2",), few_copies=True)
 
     assert next_step(fewer, seen()) == BeginChange(1, "n1", (), (2,))
@@ -189,7 +191,7 @@ def test_a_copy_fewer_is_for_who_says_so() -> None:
     assert fragile_groups(seen()) == ()
 
 
-def test_what_a_former_group_left_is_not_waited_for() -> None:
+def test_superseded_replica_on_target_node_must_be_retired() -> None:
     """Nobody drops it but an operator."""
     looks = seen() | {"n7": node("n7", replica(1, stopped=SUPERSEDED))}
 
@@ -198,7 +200,7 @@ def test_what_a_former_group_left_is_not_waited_for() -> None:
     assert isinstance(step, Refuse) and "`shardkv ctl retire 1 n7 --cluster ID`" in step.reason
 
 
-def test_a_replica_that_stopped_or_lost_what_it_promised_is_not_alive() -> None:
+def test_stopped_or_lost_replica_does_not_count_as_alive() -> None:
     stopped = seen() | {"n3": node("n3", replica(3, stopped="broken"))}
     lost = seen(lost=members("3:n3"))
 
@@ -207,14 +209,14 @@ def test_a_replica_that_stopped_or_lost_what_it_promised_is_not_alive() -> None:
         assert isinstance(step, Refuse) and "would leave 1 of 2 voters alive" in step.reason
 
 
-def test_removing_a_learner_gives_its_change_up() -> None:
+def test_removing_a_learner_aborts_its_member_change() -> None:
     """The only way out when a new node dies while it catches up."""
     assert next_step(MemberChange(1, (), ("n7",)), seen(**FILLING, dead="n7")) == RemoveLearners(
         1, "n1", (4,)
     )
 
 
-def test_a_learner_that_nobody_promotes_comes_in_anew() -> None:
+def test_learner_without_pending_promotion_is_removed_first() -> None:
     looks = seen(learners=members("4:n7")) | {"n7": node("n7", replica(4))}
 
     assert next_step(REPLACE, looks) == RemoveLearners(1, "n1", (4,))
@@ -243,7 +245,7 @@ def test_a_learner_that_nobody_promotes_comes_in_anew() -> None:
         pytest.param("n3", seen(leader=""), Wait("group 1 has no leader"), id="nobody to ask"),
     ],
 )
-def test_the_next_step_of_a_transfer(to: str, looks: Seen, step: ReplicaMoveStep) -> None:
+def test_the_next_step_of_a_transfer(to: str, looks: Statuses, step: ReplicaMoveStep) -> None:
     assert next_transfer(1, to, looks) == step
 
 
@@ -256,8 +258,8 @@ def test_the_next_step_of_a_transfer(to: str, looks: Seen, step: ReplicaMoveStep
         ("n7", seen(), "refused: node n7 is not a voter of group 1; the voters are n1, n2, n3"),
     ],
 )
-def test_a_transfer_is_told_before_it_is_done(to: str, looks: Seen, line: str) -> None:
-    assert outline_transfer(1, to, looks) == [f"group 1: {line}"]
+def test_outline_describes_leadership_transfer(to: str, looks: Statuses, line: str) -> None:
+    assert describe_transfer(1, to, looks) == [f"group 1: {line}"]
 
 
 CHANGING = {"promote": (4,), "learners": members("4:n7")}
@@ -285,8 +287,10 @@ CHANGING = {"promote": (4,), "learners": members("4:n7")}
         ),
     ],
 )  # fmt: skip
-def test_whether_any_one_node_may_be_stopped(looks: Seen, step: ReplicaMoveStep) -> None:
-    assert next_wait(looks) == step
+def test_wait_step_checks_that_any_one_node_can_be_stopped(
+    looks: Statuses, step: ReplicaMoveStep
+) -> None:
+    assert next_health_wait(looks) == step
 
 
 def test_groups_of_a_node_are_found_by_their_leaders() -> None:
@@ -296,11 +300,13 @@ def test_groups_of_a_node_are_found_by_their_leaders() -> None:
     assert groups_on("n7", looks) == ()
 
 
-def observed(looks: Seen, **states: NodeState) -> Observation:
+def observed(looks: Statuses, **states: NodeState) -> Observation:
     return Observation(looks, dict.fromkeys(looks, NodeState.ACTIVE) | states)
 
 
-def evacuation(name: str, looks: Seen, **states: NodeState) -> tuple[MemberChange, ...] | Refuse:
+def evacuation(
+    name: str, looks: Statuses, **states: NodeState
+) -> tuple[MemberChange, ...] | Refuse:
     return planned_moves([name], observed(looks, **states))
 
 
@@ -311,7 +317,7 @@ def test_a_departing_leader_hands_over_to_an_active_voter_if_there_is_one() -> N
     assert next_step(move, seen(), {"n2", "n3"}) == MoveLeader(1, "n1", "n2", 2)
 
 
-def test_a_node_is_emptied_onto_those_that_hold_fewest() -> None:
+def test_drain_moves_replicas_to_least_loaded_nodes() -> None:
     two = seen()
     for name, id, leads in (("n1", 1, True), ("n2", 2, False), ("n4", 3, False)):
         status = two[name]
@@ -331,7 +337,7 @@ def test_a_node_is_emptied_onto_those_that_hold_fewest() -> None:
     assert evacuation("n2", under_way) == (REPLACE,), "it goes on where it goes"
 
 
-def test_a_replica_that_has_nowhere_to_go_stays() -> None:
+def test_drain_is_refused_without_an_eligible_target() -> None:
     crowded = {name: status for name, status in seen().items() if name in ("n1", "n2", "n3")}
 
     leaderless = seen(leader="") | {"n2": node("n2", replica(2, voters=members("1:n1 2:n2 3:n3")))}
@@ -351,31 +357,31 @@ def test_a_drain_is_not_complete_while_a_group_of_its_node_is_silent() -> None:
     assert next_drain_step(["n7"], cluster) == Wait("group 2 has no leader")
 
 
-def test_a_node_that_is_just_given_a_replica_is_not_emptied_onto_itself() -> None:
+def test_drain_removes_learner_just_added_to_the_node() -> None:
     arriving = seen(learners=members("4:n7"), promote=(4,))
 
     assert next_drain_step(["n7"], observed(arriving)) == RemoveLearners(1, "n1", (4,))
 
 
-def test_the_outline_says_all_of_it_and_changes_nothing() -> None:
-    assert outline(REPLACE, seen(leader="n2")) == [
+def test_outline_lists_every_step_of_a_replacement() -> None:
+    assert describe_change(REPLACE, seen(leader="n2")) == [
         "group 1: transfer leadership from n2 to n1",
         "group 1: create a learner on n7 and wait for it to catch up",
         "group 1: change the voters from n1, n2, n3 to n1, n3, n7 by joint consensus",
         "group 1: delete the replica on n2 when that node is running",
     ]
-    assert outline(REPLACE, seen("1:n1 3:n3 4:n7")) == ["group 1: nothing to do"]
+    assert describe_change(REPLACE, seen("1:n1 3:n3 4:n7")) == ["group 1: nothing to do"]
 
 
-def test_a_node_that_takes_its_own_place_is_outlined_as_such() -> None:
+def test_outline_describes_in_place_replacement() -> None:
     own_place = MemberChange(1, ("n2",), ("n2",))
     wiped = {**seen(), "n2": node("n2")}
 
-    assert outline(own_place, wiped) == [
+    assert describe_change(own_place, wiped) == [
         "group 1: create a learner on n2 and wait for it to catch up",
         "group 1: promote the learner to replace the voter that n2 lost",
     ]
-    assert outline(own_place, seen()) == ["group 1: nothing to do"]
+    assert describe_change(own_place, seen()) == ["group 1: nothing to do"]
 
 
 @dataclass
@@ -392,7 +398,7 @@ class World:
     filled: list[int] = field(default_factory=list)
     dead: frozenset[str] = frozenset()
 
-    def seen(self) -> Seen:
+    def seen(self) -> Statuses:
         everything: dict[str, NodeStatus | None] = {}
         for name in NODES:
             id = self.held.get(name)
@@ -439,7 +445,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_a_replacement_ends_as_wished_wherever_it_is_cut(seed: int) -> None:
+def test_replacement_converges_after_interruption_at_any_step(seed: int) -> None:
     rng = Random(seed)
     world = World(rng, leader=rng.choice((1, 3)), dead=frozenset({"n2"} if seed % 2 else ()))
 
@@ -453,7 +459,7 @@ def test_a_replacement_ends_as_wished_wherever_it_is_cut(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_of_two_operators_with_different_wishes_one_is_told(seed: int) -> None:
+def test_only_one_of_two_conflicting_replacements_completes(seed: int) -> None:
     """n2 shall go to n7, and to n4. Both never happen."""
     world = World(Random(seed))
     wishes = [REPLACE, MemberChange(1, ("n4",), ("n2",))]
@@ -499,7 +505,7 @@ RENEW = MemberChange(1, ("n2",), ("n2",))
     ],
 )  # fmt: skip
 def test_a_voter_that_was_lost_is_replaced_on_its_own_node(
-    looks: Seen, step: ReplicaMoveStep
+    looks: Statuses, step: ReplicaMoveStep
 ) -> None:
     assert next_step(RENEW, looks) == step
 

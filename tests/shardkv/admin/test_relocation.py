@@ -11,7 +11,7 @@ from shardkv.admin.operator import MembersRefused
 from shardkv.admin.relocation import Relocation
 from shardkv.admin.replica_moves import MemberChange
 from shardkv.errors import Unavailable
-from shardkv.protocol.admin import NodeStatus, Seen
+from shardkv.protocol.admin import NodeStatus, Statuses
 from tests.support.node_reports import members, node, replica
 
 VOTERS = members("1:n1 2:n2 3:n3")
@@ -25,11 +25,11 @@ def holds(name: str, *gids: int) -> NodeStatus:
     return node(name, *(replica(1, leads=True, gid=gid, voters=VOTERS) for gid in gids))
 
 
-def replaced(*looks: Seen, gid: int | None = None) -> list[MemberChange]:
+def replaced(*looks: Statuses, gid: int | None = None) -> list[MemberChange]:
     """What it takes to replace n2 by n4 where the nodes are seen so, one look after the other."""
     left = list(looks)
 
-    async def observe() -> Seen:
+    async def observe() -> Statuses:
         await asyncio.sleep(1.0)
         return left.pop(0) if len(left) > 1 else left[0]
 
@@ -38,33 +38,33 @@ def replaced(*looks: Seen, gid: int | None = None) -> list[MemberChange]:
         relocation = Relocation(
             cast(Any, None), cast(Any, operator), RECORDED, deadline=100.0, progress=print
         )
-        return await relocation.replacements("n2", "n4", gid)
+        return await relocation.plan_replacement("n2", "n4", gid)
 
     return run(main())
 
 
-def test_a_group_whose_nodes_are_late_is_not_left_out() -> None:
-    late: Seen = {"n1": holds("n1", 0, 1), "n2": None, "n3": None, "n4": node("n4")}
+def test_relocation_includes_groups_whose_nodes_respond_late() -> None:
+    late: Statuses = {"n1": holds("n1", 0, 1), "n2": None, "n3": None, "n4": node("n4")}
     all_there = {**late, "n3": holds("n3", 2)}
 
     assert [change.gid for change in replaced(late, all_there)] == [0, 1, 2]
 
 
-def test_of_a_group_that_nobody_tells_of_nothing_can_be_said() -> None:
-    silent: Seen = dict.fromkeys(("n1", "n2", "n3", "n4"))
+def test_relocation_fails_if_no_node_reports_on_a_group() -> None:
+    silent: Statuses = dict.fromkeys(("n1", "n2", "n3", "n4"))
     with pytest.raises(
         Unavailable, match=r"the controller \(group 0\), group 1, group 2, so nothing"
     ):
         replaced(silent)
 
-    some: Seen = {**silent, "n1": holds("n1", 0, 1)}
+    some: Statuses = {**silent, "n1": holds("n1", 0, 1)}
     with pytest.raises(Unavailable, match="no node reported on group 2, so nothing was moved"):
         replaced(some)
     assert [change.gid for change in replaced(some, gid=1)] == [1]
 
 
-def check_forgettable(looks: Seen, name: str) -> bool:
-    async def observe() -> Seen:
+def check_forgettable(looks: Statuses, name: str) -> bool:
+    async def observe() -> Statuses:
         return looks
 
     async def main() -> bool:
@@ -77,9 +77,9 @@ def check_forgettable(looks: Seen, name: str) -> bool:
     return run(main())
 
 
-def test_who_held_the_only_copy_of_a_group_is_not_forgotten() -> None:
+def test_forget_refuses_node_with_only_replica_of_a_group() -> None:
     """Nobody tells of group 2 any more; the controller's last word of it does."""
-    looks: Seen = {name: holds(name, 0, 1) for name in ("n1", "n2", "n3")} | {"n4": None}
+    looks: Statuses = {name: holds(name, 0, 1) for name in ("n1", "n2", "n3")} | {"n4": None}
 
     with pytest.raises(MembersRefused, match=r"held a replica of group 2, .*`shardkv ctl recover"):
         check_forgettable(looks, "n4")

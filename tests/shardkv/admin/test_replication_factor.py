@@ -53,7 +53,7 @@ def view(wishes: ReplicationFactors, groups: Mapping[int, str], nodes: str) -> V
 CONTROLLER = node("n1", replica(1, gid=0, voters=members("1:n1")))
 
 
-def test_each_group_that_lacks_copies_is_named_with_the_true_numbers() -> None:
+def test_under_replication_warning_lists_each_group_and_count() -> None:
     assert under_replication_warnings(
         view(ReplicationFactors(3), {1: "n1", 2: "n1"}, "n1"), [CONTROLLER]
     ) == (
@@ -66,7 +66,7 @@ def test_each_group_that_lacks_copies_is_named_with_the_true_numbers() -> None:
     ) == ("group 2 has 2 of 3 replicas: `shardkv ctl plan` shows the planned repair",)
 
 
-def test_who_has_what_was_wished_for_is_not_warned() -> None:
+def test_fully_replicated_groups_produce_no_warning() -> None:
     assert (
         under_replication_warnings(view(ReplicationFactors(1), {1: "n1"}, "n1 n2 n3"), [CONTROLLER])
         == ()
@@ -101,19 +101,19 @@ def test_who_has_what_was_wished_for_is_not_warned() -> None:
         ),
     ],
 )
-def test_a_cluster_of_an_older_version_keeps_what_operators_chose(
+def test_upgraded_cluster_keeps_its_chosen_replication_factor(
     copies: Mapping[int, int], asked: int, founders: int, wishes: ReplicationFactors
 ) -> None:
     assert initial_replication(copies, asked, founders) == wishes
 
 
-def test_copies_are_not_counted_while_they_change() -> None:
+def test_voter_counts_are_unknown_during_member_change() -> None:
     assert voter_counts([1], seen()) == {1: 3}
     assert voter_counts([1, 2], seen()) is None
     assert voter_counts([1], seen(learners=members("4:n7"), promote=(4,))) is None
 
 
-def test_healing_is_told_before_a_copy_is_taken_away() -> None:
+def test_replication_factor_is_lowered_before_removing_a_voter() -> None:
     group = replica(1, voters=members("1:n1 2:n2 3:n3"), learners=members("4:n4"), promote=(4,))
     wishes = ReplicationFactors(3, {2: 5})
 
@@ -137,7 +137,7 @@ def test_healing_is_told_before_a_copy_is_taken_away() -> None:
     ) == ReplicationFactors(0, {1: 2}), "growth might"
 
 
-def test_a_copy_that_is_given_back_counts_again() -> None:
+def test_adding_a_voter_back_restores_replication_factor() -> None:
     assert factors_after_change(1, 3, ReplicationFactors(3, {1: 2})) == ReplicationFactors(3)
     assert factors_after_change(1, 3, ReplicationFactors(5, {1: 2})) == ReplicationFactors(
         5, {1: 3}
@@ -148,7 +148,7 @@ def test_a_copy_that_is_given_back_counts_again() -> None:
     )
 
 
-def test_where_nobody_has_said_a_number_growth_makes_it_three() -> None:
+def test_unset_replication_factor_becomes_three_as_cluster_grows() -> None:
     def wished(
         wishes: ReplicationFactors, nodes: str, *, by_itself: bool = True
     ) -> ReplicationFactors:
@@ -163,7 +163,7 @@ def test_where_nobody_has_said_a_number_growth_makes_it_three() -> None:
     assert wished(ReplicationFactors(0, {1: 1}), "n1 n2 n3").of(1) == 1, "also of one group"
 
 
-def test_the_last_word_of_an_operator_holds() -> None:
+def test_latest_replication_factor_setting_wins() -> None:
     assert updated_replication_factors(ReplicationFactors(3, {5: 1}), 1, 2) == ReplicationFactors(
         3, {5: 1, 2: 1}
     )
@@ -172,7 +172,7 @@ def test_the_last_word_of_an_operator_holds() -> None:
     ) == ReplicationFactors(5), "said of all, it holds for group 5 too"
 
 
-def test_a_node_that_holds_nothing_is_named_with_what_gives_it_work() -> None:
+def test_spare_node_advice_names_the_node_and_how_to_use_it() -> None:
     three = {"n1": 3, "n2": 2, "n3": 2}
     nodes = [
         node(name, *(replica(1, gid=10 + at) for at in range(count)))

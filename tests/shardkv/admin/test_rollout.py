@@ -101,4 +101,4 @@ def test_a_restore_that_is_still_replicating_is_waited_for() -> None:
 def test_only_pods_of_the_statefulset_are_removed_and_they_sort_by_number() -> None:
     nodes = ["kv-10", "kv-9", "kv-2", "kv-2-7", "other-8", "kv-08"]
 
-    assert StatefulSet("kv", 3).removed(nodes) == ["kv-9", "kv-10"]
+    assert StatefulSet("kv", 3).removed_nodes(nodes) == ["kv-9", "kv-10"]

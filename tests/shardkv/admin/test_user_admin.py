@@ -13,7 +13,7 @@ from shardkv.access.rules import to_rpc_refusal
 from shardkv.access.table import ANYBODY, OPEN, User, UserIndex, UserTable
 from shardkv.access.tokens import Credential
 from shardkv.admin import users
-from shardkv.admin.users import Said, UserAdmin, UserPermissions, check_nodes
+from shardkv.admin.users import NodeResponse, UserAdmin, UserPermissions, check_nodes
 from shardkv.errors import InvalidArgument, ShardKVError, WrongLogin
 from shardkv.protocol import access, admin
 from shardkv.protocol.access import AccessStatus
@@ -32,7 +32,7 @@ class Cluster(ControllerWorld):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
-        self.says: dict[str, Said] = {}
+        self.says: dict[str, NodeResponse] = {}
 
     async def admins(self, count: int) -> list[UserAdmin]:
         await self.start()
@@ -53,7 +53,7 @@ class Cluster(ControllerWorld):
         return admin.encode(said)
 
 
-def test_changes_at_the_same_time_all_hold() -> None:
+def test_concurrent_user_changes_are_all_applied() -> None:
     async def main() -> None:
         admins = await Cluster(1).admins(6)
 
@@ -71,7 +71,7 @@ def test_changes_at_the_same_time_all_hold() -> None:
     run(main())
 
 
-def test_no_table_reaches_the_controller_beside_an_older_node_or_without_an_operator() -> None:
+def test_user_change_is_refused_with_old_node_or_no_operator() -> None:
     async def main() -> None:
         cluster = Cluster(2)
         (ops,) = await cluster.admins(1)
@@ -101,8 +101,8 @@ def test_no_table_reaches_the_controller_beside_an_older_node_or_without_an_oper
         pytest.param({"n1": SHUT_OUT, "n2": SAME, "n3": SHUT_OUT}, ("n2",), id="but not at one"),
     ],
 )
-def test_a_change_is_made_and_names_who_lags(
-    says: dict[str, Said], lagging: tuple[str, ...]
+def test_user_change_succeeds_and_reports_lagging_nodes(
+    says: dict[str, NodeResponse], lagging: tuple[str, ...]
 ) -> None:
     async def main() -> None:
         cluster = Cluster(3)
@@ -113,7 +113,7 @@ def test_a_change_is_made_and_names_who_lags(
         done = await ops.change(partial(users.with_user_removed, name="web"))
 
         assert done.lagging == lagging
-        assert (await ops.users()).called("web") is None
+        assert (await ops.users()).by_name("web") is None
 
     run(main())
 
@@ -134,8 +134,8 @@ BY_CERTIFICATE = UserTable(b"", (User(ANYBODY), User("ops", True, certificates=(
         ((SAME, SAME), BY_CERTIFICATE, "do not request client certificates"),
     ],
 )
-def test_the_nodes_must_know_each_other_and_an_operator(
-    said: tuple[Said, ...], table: UserTable, words: str
+def test_node_check_requires_mutual_auth_and_an_operator(
+    said: tuple[NodeResponse, ...], table: UserTable, words: str
 ) -> None:
     answers = {f"n{number}": one for number, one in enumerate(said, 1)}
     if not words:
@@ -146,13 +146,13 @@ def test_the_nodes_must_know_each_other_and_an_operator(
 
 
 @pytest.mark.slow
-def test_a_token_is_exchanged_in_two_steps_and_the_password_stays() -> None:
+def test_two_step_token_rotation_keeps_the_password() -> None:
     old, new = secret("writer"), Credential("writer", b"n" * 32)
     table = users.with_token(users.with_password(TABLE, "writer", "twelve chars"), new)
     after = users.without_old_tokens(table, "writer")
 
-    assert [bool(UserIndex(1, table).shown(one)) for one in (old, new)] == [True, True]
-    assert [bool(UserIndex(1, after).shown(one)) for one in (old, new)] == [False, True]
+    assert [bool(UserIndex(1, table).by_credential(one)) for one in (old, new)] == [True, True]
+    assert [bool(UserIndex(1, after).by_credential(one)) for one in (old, new)] == [False, True]
     assert len(users.require_user(after, "writer").secrets) == 2
 
 
@@ -180,6 +180,6 @@ def test_a_token_is_exchanged_in_two_steps_and_the_password_stays() -> None:
         ),
     ],
 )
-def test_an_edit_that_does_not_fit_says_why(edit: users.Edit, words: str) -> None:
+def test_invalid_user_edit_reports_its_reason(edit: users.TableEdit, words: str) -> None:
     with pytest.raises(InvalidArgument, match=re.escape(words)):
         edit(TABLE)

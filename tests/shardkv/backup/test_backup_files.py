@@ -12,7 +12,7 @@ from raft.types import GroupId
 from shardkv.backup import files
 from shardkv.backup.files import BackupWriter
 from shardkv.backup.manifest import GroupFile, Manifest, decode, encode
-from shardkv.backup.restore import RestoreOptions, _planned
+from shardkv.backup.restore import RestoreOptions, _plan_cluster
 
 GID = GroupId(0)
 ROWS = b"rows"
@@ -39,7 +39,7 @@ def finish(writer: BackupWriter) -> None:
     writer.finish(cast(Any, cut), cluster=bytes(16), made="now")
 
 
-def test_a_second_backup_never_empties_the_first(
+def test_concurrent_backup_never_clears_the_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It comes wherever the first one waits for the disk."""
@@ -58,7 +58,7 @@ def test_a_second_backup_never_empties_the_first(
 
     assert refused == [DataInUse, files.BackupFailed]
     (group,) = files.read_manifest(tmp_path / "backup").groups
-    assert list(files.chunks(tmp_path / "backup", group)) == [ROWS]
+    assert list(files.read_chunks(tmp_path / "backup", group)) == [ROWS]
     assert sorted(path.name for path in tmp_path.iterdir()) == ["backup"]
     assert sorted(path.name for path in (tmp_path / "backup").iterdir()) == [
         group.name,
@@ -66,7 +66,7 @@ def test_a_second_backup_never_empties_the_first(
     ]
 
 
-def test_a_link_leads_to_where_the_backup_is_made(tmp_path: Path) -> None:
+def test_backup_follows_symlinked_destination(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("disk")
 
     finish(written(tmp_path / "link"))
@@ -75,7 +75,7 @@ def test_a_link_leads_to_where_the_backup_is_made(tmp_path: Path) -> None:
     assert (tmp_path / "link").is_symlink()
 
 
-def test_a_backup_that_fills_the_disk_leaves_nothing_on_it(tmp_path: Path) -> None:
+def test_abandoned_backup_on_full_disk_leaves_no_files(tmp_path: Path) -> None:
     """What its files still held had no room either: to close them failed, and nothing was done."""
     writer = written(tmp_path / "backup")
     writer._files[GID].close()
@@ -87,7 +87,7 @@ def test_a_backup_that_fills_the_disk_leaves_nothing_on_it(tmp_path: Path) -> No
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_disk_that_is_mounted_there_is_refused_before_anything_is_read(
+def test_mount_point_destination_is_rejected_up_front(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What is made aside lies on the disk around it, and can never be given that name."""
@@ -108,7 +108,7 @@ def test_a_disk_that_is_mounted_there_is_refused_before_anything_is_read(
         pytest.param(0, 3, id="an older version wrote only who held one"),
     ],
 )
-def test_a_restored_cluster_has_as_many_nodes_as_there_were(nodes: int, restored: int) -> None:
+def test_restore_plans_the_original_node_count(nodes: int, restored: int) -> None:
     group = GroupFile(
         gid=0, uuid="00" * 16, index=7, term=2, newest_term=3, nodes=("n1", "n2", "n3"), rows=1,
         keys=0, sessions=0, bytes=10, sha256="00" * 32,
@@ -120,5 +120,6 @@ def test_a_restored_cluster_has_as_many_nodes_as_there_were(nodes: int, restored
 
     assert decode(encode(manifest)) == manifest
     assert (
-        len(_planned(decode(encode(manifest)), Path("/data"), RestoreOptions()).nodes) == restored
+        len(_plan_cluster(decode(encode(manifest)), Path("/data"), RestoreOptions()).nodes)
+        == restored
     )

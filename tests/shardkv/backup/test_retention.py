@@ -107,7 +107,7 @@ def test_nothing_is_pruned_for_a_new_backup_that_is_damaged(tmp_path: Path) -> N
     assert old.exists()
 
 
-def test_future_dated_backups_get_only_the_places_that_are_left(tmp_path: Path) -> None:
+def test_future_dated_backups_have_lowest_retention_priority(tmp_path: Path) -> None:
     future, later, first, second, new = (on_day(tmp_path, day) for day in (900, 901, 0, 1, 2))
 
     assert prune(new, 4).removed == [future.name]
@@ -129,7 +129,7 @@ def test_a_backup_never_clears_files_that_are_not_its_leftovers(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("words", [("restore", "--data", "new"), ("backup", "verify")])
-def test_a_directory_of_backups_is_answered_with_their_names(
+def test_error_for_parent_directory_lists_its_backups(
     tmp_path: Path,
     words: tuple[str, ...],
     capsys: pytest.CaptureFixture[str],

@@ -31,7 +31,7 @@ def carried_out(
         try:
             if before is not None:
                 await before(store, clerk)
-            return await transactions._carry_out(clerk, operations, atomic=atomic)
+            return await transactions._send_batches(clerk, operations, atomic=atomic)
         finally:
             await clerk.close()
 
@@ -44,7 +44,7 @@ def operations(*pairs: str, **options: Any) -> list[BatchOperation]:
     )
 
 
-def test_pairs_then_appends_then_deletes_each_with_its_condition() -> None:
+def test_operations_are_ordered_puts_appends_deletes_with_conditions() -> None:
     found = operations(
         "a", "1", "b", "2", append=[("c", "3")], delete=["d"], if_version={"b": 4, "d": 0}
     )
@@ -65,7 +65,7 @@ def test_pairs_then_appends_then_deletes_each_with_its_condition() -> None:
         (("a", "-", "b", "-"), {}, "only one value can be read from standard input"),
     ],
 )
-def test_what_makes_no_batch_is_wrong_usage(
+def test_invalid_batch_is_a_usage_error(
     pairs: tuple[str, ...], options: dict[str, Any], says: str
 ) -> None:
     with pytest.raises(click.UsageError, match=says):
@@ -86,7 +86,7 @@ def test_keys_of_one_shard_are_one_batch() -> None:
     assert document["shards"][0]["operations"][2] == {"op": "delete", "key": "{u}c", "version": 0}
 
 
-def test_keys_of_several_shards_are_done_shard_by_shard_and_it_is_said_which_failed() -> None:
+def test_multi_shard_batch_runs_per_shard_and_reports_failures() -> None:
     async def before(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put("{u}a", "old")
 
@@ -112,12 +112,12 @@ def test_keys_of_several_shards_are_done_shard_by_shard_and_it_is_said_which_fai
     assert (end.value.status, end.value.code) == (Exit.REFUSED, "VersionMismatch")
 
 
-def test_whatever_was_asked_to_be_atomic_is_refused_before_anything_is_done() -> None:
+def test_atomic_multi_shard_batch_is_rejected_before_any_write() -> None:
     with pytest.raises(NotOneShard, match="operation 1 of the batch"):
         carried_out(operations("{u}a", "1", "k", "2"), atomic=True)
 
 
-def test_what_nobody_knows_weighs_most_and_ends_with_3() -> None:
+def test_unknown_outcome_takes_precedence_and_exits_3() -> None:
     async def before(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put("{u}a", "")
         clerk._operations._timeout = 0.5
@@ -141,7 +141,7 @@ def test_what_nobody_knows_weighs_most_and_ends_with_3() -> None:
     assert (end.value.status, end.value.code) == (Exit.UNKNOWN, "OutcomeUnknown")
 
 
-def test_more_than_fit_into_one_batch_of_a_shard_are_refused_and_not_split() -> None:
+def test_oversized_shard_batch_is_rejected_not_split() -> None:
     asked = operations(*[word for at in range(129) for word in (f"{{u}}{at}", "v")])
 
     (part,) = carried_out(asked)

@@ -55,7 +55,7 @@ def test_help_is_usage_on_stdout(capsys: pytest.CaptureFixture[str], arguments: 
     assert all(name in out for name in COMMANDS)
 
 
-def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None:
+def test_cli_docs_list_every_command(capsys: pytest.CaptureFixture[str]) -> None:
     """Copy what `--help` prints."""
     page = " ".join((ROOT / "docs/cli.md").read_text().split())
     listed = said(capsys, "--help")[1].partition("Keys:\n")[2]
@@ -106,7 +106,7 @@ CHANGES_NOTHING = [
 """`compact` rewrites files, but changes no key and no configuration."""
 
 
-def test_every_verb_of_ctl_that_changes_something_can_be_tried_first() -> None:
+def test_every_mutating_ctl_command_has_dry_run() -> None:
     options = {
         words: {name for parameter in command.params for name in parameter.opts}
         for words, command in CTL.items()
@@ -134,9 +134,7 @@ def examples(command: click.Command) -> list[list[str]]:
 @pytest.mark.parametrize(
     ("words", "command"), [pytest.param(*leaf, id=" ".join(leaf[0])) for leaf in leaves(shardkv)]
 )
-def test_the_examples_of_every_help_are_understood(
-    words: tuple[str, ...], command: click.Command
-) -> None:
+def test_every_help_example_parses(words: tuple[str, ...], command: click.Command) -> None:
     """Each is a line to be copied: its options are there, its values in range."""
     shown = examples(command)
 
@@ -146,7 +144,9 @@ def test_the_examples_of_every_help_are_understood(
     assert ours or words in WITHOUT_EXAMPLES, "none shows this command"
 
 
-def test_a_node_is_forgotten_once_it_has_ended(capsys: pytest.CaptureFixture[str]) -> None:
+def test_drain_help_waits_for_the_node_to_exit_before_forget(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     """Right after `kill` it still answers, and `ctl forget` is refused."""
     _, out, _ = said(capsys, "ctl", "drain", "--help")
 
@@ -155,7 +155,7 @@ def test_a_node_is_forgotten_once_it_has_ended(capsys: pytest.CaptureFixture[str
 
 
 @pytest.mark.parametrize("age", ["0", "7200", "86400"])
-def test_a_stale_read_may_be_as_old_as_elsewhere(age: str) -> None:
+def test_max_age_accepts_the_same_range_as_the_api(age: str) -> None:
     """In Python and over HTTP a bound is 0 to 86,400 seconds; here it was that of time-outs."""
     parse(shardkv, "shardkv", ["get", "k", "--consistency", "stale", "--max-age", age])
 
@@ -176,7 +176,7 @@ def parse(
 
 
 @pytest.mark.parametrize("words", list(CTL), ids=" ".join)
-def test_every_verb_of_ctl_has_help_with_an_example(
+def test_every_ctl_command_has_help_with_an_example(
     capsys: pytest.CaptureFixture[str], words: tuple[str, ...]
 ) -> None:
     status, out, _ = said(capsys, "ctl", *words, "--help")
@@ -193,7 +193,7 @@ def test_no_arguments_is_usage_on_stderr(capsys: pytest.CaptureFixture[str]) -> 
 
 
 @pytest.mark.parametrize("arguments", [["--version"], ["version"]])
-def test_the_version(capsys: pytest.CaptureFixture[str], arguments: list[str]) -> None:
+def test_version_is_printed(capsys: pytest.CaptureFixture[str], arguments: list[str]) -> None:
     assert said(capsys, *arguments)[:2] == (0, f"shardkv {__version__}\n")
 
 
@@ -350,7 +350,7 @@ def test_the_version(capsys: pytest.CaptureFixture[str], arguments: list[str]) -
                       DEAD], "three different addresses", id="client and peer at one port"),
     ],
 )  # fmt: skip
-def test_wrong_usage_is_one_line_and_2(
+def test_usage_error_prints_one_line_and_exits_2(
     capsys: pytest.CaptureFixture[str], arguments: list[str], message: str
 ) -> None:
     status, out, err = said(capsys, *arguments)
@@ -387,7 +387,7 @@ def test_wrong_usage_is_one_line_and_2(
     ],
     ids=lambda command: " ".join(command),
 )
-def test_a_dead_cluster_is_3_within_the_time_and_names_each_reason(
+def test_unreachable_cluster_exits_3_and_lists_each_endpoint(
     capsys: pytest.CaptureFixture[str], command: list[str]
 ) -> None:
     endpoints = f"{DEAD},{ALSO_DEAD}"
@@ -417,7 +417,7 @@ def test_a_dead_cluster_is_3_within_the_time_and_names_each_reason(
     ],
     ids=lambda arguments: " ".join(arguments).replace(DEAD, "DEAD"),
 )
-def test_options_by_other_names_and_before_the_command(
+def test_option_aliases_and_options_before_the_command_work(
     capsys: pytest.CaptureFixture[str], arguments: list[str]
 ) -> None:
     """Where an option does not decide what is written, the last one counts."""
@@ -427,12 +427,12 @@ def test_options_by_other_names_and_before_the_command(
     assert DEAD in err and "localhost" not in err
 
 
-def test_options_without_a_command_are_no_command(capsys: pytest.CaptureFixture[str]) -> None:
+def test_options_without_a_command_are_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert said(capsys, "--json")[0] == 2
     assert said(capsys, "--server", DEAD, "--help") == said(capsys, "--help")
 
 
-def test_a_change_that_may_have_been_made_is_no_refusal() -> None:
+def test_unknown_outcome_is_not_reported_as_a_rejection() -> None:
     """Whoever repeats what was refused would make it twice."""
     failure = report_for(ChangeUnknown("no answer in time"))
 
@@ -450,7 +450,9 @@ def test_a_change_that_may_have_been_made_is_no_refusal() -> None:
         ("help > /dev/full", 1, 1),
     ],
 )
-def test_output_that_nobody_gets_changes_no_status(command: str, status: int, lines: int) -> None:
+def test_unwritable_output_does_not_change_the_exit_status(
+    command: str, status: int, lines: int
+) -> None:
     """A script that repeats what "was refused" would do it twice. Status 120 is Python's own."""
     environment = {k: v for k, v in os.environ.items() if k != "PYTHONUNBUFFERED"}
     ended = subprocess.run(
@@ -460,7 +462,7 @@ def test_output_that_nobody_gets_changes_no_status(command: str, status: int, li
     assert (ended.returncode, ended.stderr.count("\n")) == (status, lines), ended.stderr
 
 
-def test_a_node_beside_machines_of_their_own_says_where_it_is() -> None:
+def test_node_joining_remote_peers_needs_an_explicit_address() -> None:
     """By its number alone it would be at a loopback address, where nobody else reaches it."""
     known = {f"n{at}": f"10.0.0.{at}:7400" for at in (1, 2, 3)}
 
@@ -483,7 +485,7 @@ def test_json_mode_has_errors_in_json(capsys: pytest.CaptureFixture[str]) -> Non
     assert error["hint"]
 
 
-def test_the_environment_is_asked_before_the_file(
+def test_endpoints_variable_takes_precedence_over_the_cluster_file(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SHARDKV_ENDPOINTS", "nonsense")
@@ -495,7 +497,7 @@ def test_the_environment_is_asked_before_the_file(
 
 @pytest.mark.slow
 @pytest.mark.retryable
-def test_the_list_that_nodes_are_started_with_leads_commands_to_them_too(
+def test_seeds_variable_is_used_when_there_is_no_cluster_file(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A file of `up` comes first: whoever has both found that cluster before, too."""
@@ -515,7 +517,9 @@ def test_the_list_that_nodes_are_started_with_leads_commands_to_them_too(
 
 
 @pytest.mark.retryable
-def test_nodes_whose_directories_are_here_are_found(capsys: pytest.CaptureFixture[str]) -> None:
+def test_endpoints_are_discovered_from_local_data_directories(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     """As those of `shardkv server -data-dir=./data1`, which leaves no file of the cluster."""
     for number, address in enumerate((DEAD, ALSO_DEAD), 1):
         Path(f"data{number}").mkdir()
@@ -539,7 +543,7 @@ def test_nodes_whose_directories_are_here_are_found(capsys: pytest.CaptureFixtur
         ("-seed-nodes=localhost", "must be HOST:PORT"),
     ],
 )
-def test_a_server_with_flags_of_other_stores_says_what_it_cannot_do(
+def test_server_explains_unsupported_compatibility_flags(
     capsys: pytest.CaptureFixture[str], flags: str, why: str
 ) -> None:
     status, _, err = said(capsys, "server", "-node-id=n1", *flags.split())
@@ -553,13 +557,13 @@ def test_a_server_with_flags_of_other_stores_says_what_it_cannot_do(
     ("copies", "read", "write", "told"),
     [(3, None, None, False), (3, 2, 2, False), (3, 1, 1, True), (5, 3, 2, True), (1, 1, 1, True)],
 )
-def test_a_quorum_below_a_majority_gets_more_and_is_told(
+def test_quorum_flags_below_a_majority_produce_a_note(
     copies: int, read: int | None, write: int | None, told: bool
 ) -> None:
     assert bool(quorum_notes(copies, read, write)) is told
 
 
-def test_a_damaged_cluster_file_is_2(capsys: pytest.CaptureFixture[str]) -> None:
+def test_corrupt_cluster_file_exits_2(capsys: pytest.CaptureFixture[str]) -> None:
     Path("data").mkdir()
     Path("data/cluster.yaml").write_text("format: 1\nnodes: [\n")
     status, _, err = said(capsys, "get", "k")
@@ -603,7 +607,7 @@ def test_completion_knows_commands(
     assert capsys.readouterr().out.strip() == "plain,status"
 
 
-def test_who_finds_a_port_taken_hears_of_the_flag_that_chooses_another(
+def test_port_in_use_error_suggests_base_port(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     # `up` reports the first busy port, so the base port must be free. The neighbour of an ephemeral
@@ -617,7 +621,7 @@ def test_who_finds_a_port_taken_hears_of_the_flag_that_chooses_another(
     assert "choose another port with --base-port" in err
 
 
-def test_an_address_that_is_not_this_machine_s_is_no_port_in_use() -> None:
+def test_non_local_address_is_not_reported_as_port_in_use() -> None:
     """For a cloud's public address, the hint must not send users looking for a process."""
     taken = report_for(AddressInUse("127.0.0.1:7400"))
     elsewhere = report_for(CannotListen("203.0.113.7:7400", "Cannot assign requested address"))
@@ -627,7 +631,7 @@ def test_an_address_that_is_not_this_machine_s_is_no_port_in_use() -> None:
     assert taken.status == elsewhere.status == Exit.IN_USE
 
 
-def test_a_probe_of_a_node_without_http_says_that_there_is_none(
+def test_probe_reports_that_http_is_off(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """`off` is a value that the node takes: the probe called it no address."""
@@ -637,7 +641,7 @@ def test_a_probe_of_a_node_without_http_says_that_there_is_none(
     assert "SHARDKV_HTTP is off" in capsys.readouterr().err
 
 
-def test_who_waits_for_one_node_is_not_asked_whether_the_cluster_runs() -> None:
+def test_wait_timeout_omits_the_cluster_down_hint() -> None:
     """`ctl wait` heard all nodes but n4, and doubted the cluster and its addresses."""
     waited = report_for(Unfinished("not complete in time: n4 does not answer"))
     silent = report_for(
@@ -654,7 +658,7 @@ def test_who_waits_for_one_node_is_not_asked_whether_the_cluster_runs() -> None:
 @pytest.mark.slow
 @pytest.mark.retryable
 @pytest.mark.parametrize("here", [".", "data"])
-def test_who_made_the_cluster_is_told_how_to_start_it(
+def test_stopped_local_cluster_error_suggests_shardkv_up(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -677,7 +681,7 @@ def test_who_made_the_cluster_is_told_how_to_start_it(
     ), said
 
 
-def test_help_goes_as_deep_as_the_commands(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_accepts_nested_subcommands(capsys: pytest.CaptureFixture[str]) -> None:
     """`help ctl join` was an unexpected argument, of the commands that one looks up at night."""
     assert said(capsys, "help", "ctl", "recover", "plan") == said(
         capsys, "ctl", "recover", "plan", "--help"
@@ -685,7 +689,7 @@ def test_help_goes_as_deep_as_the_commands(capsys: pytest.CaptureFixture[str]) -
     assert "has no subcommands" in said(capsys, "help", "put", "greeting")[2]
 
 
-def test_the_help_of_a_node_has_the_defaults_of_its_settings(
+def test_node_help_shows_setting_defaults(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """But for its addresses: each node has its own."""
@@ -697,7 +701,7 @@ def test_the_help_of_a_node_has_the_defaults_of_its_settings(
 
 
 @pytest.mark.slow
-def test_what_reads_and_writes_keys_loads_grpc_only_when_it_connects() -> None:
+def test_key_commands_import_grpc_lazily() -> None:
     """Its help, and what it says about wrong arguments, take half the time."""
     told = "import shardkv.cli.keys, sys; sys.exit('grpc' in sys.modules)"
 

@@ -27,12 +27,12 @@ def test_a_log_with_every_append_once_and_in_order_passes() -> None:
         pytest.param(b"", "clerk 0: append 1 .* missing", id="all lost"),
     ],
 )
-def test_a_log_that_is_not_so_fails(log: bytes, said: str) -> None:
+def test_counter_check_rejects_incorrect_log(log: bytes, said: str) -> None:
     with pytest.raises(DemoFailed, match=said):
         check_counter(log, [2, 2], set())
 
 
-def test_an_append_of_unknown_outcome_may_be_there_once_or_not_at_all() -> None:
+def test_append_with_unknown_outcome_may_appear_at_most_once() -> None:
     assert check_counter(b"0 1\n", [2], {(0, 2)}) == 1
     assert check_counter(b"0 1\n0 2\n", [2], {(0, 2)}) == 2
     with pytest.raises(DemoFailed):
@@ -59,7 +59,7 @@ class Held:
         (None, 0, "does not contain the bytes"),
     ],
 )
-def test_each_file_is_compared(value: bytes | None, version: int, said: str | None) -> None:
+def test_file_check_compares_each_file(value: bytes | None, version: int, said: str | None) -> None:
     files = Files({b"lib/a": b"data"}, {b"lib/a": 3}, unknown={b"lib/a"})
     check = check_files(Held(value, version), files, iter(files.contents.items()))
     if said is None:
@@ -69,22 +69,22 @@ def test_each_file_is_compared(value: bytes | None, version: int, said: str | No
             asyncio.run(check)
 
 
-def test_a_write_that_was_done_twice_is_found() -> None:
+def test_duplicated_write_is_detected() -> None:
     files = Files({b"lib/a": b"data"}, {b"lib/a": 3})
 
     with pytest.raises(DemoFailed, match="is at version 4, but its last write returned version 3"):
         asyncio.run(check_files(Held(b"data", 4), files, iter(files.contents.items())))
 
 
-def test_it_does_not_go_on_with_what_another_left(tmp_path: Path) -> None:
+def test_demo_rejects_a_non_empty_directory(tmp_path: Path) -> None:
     (tmp_path / "cluster.yaml").touch()
     said: list[str] = []
 
-    assert run(base_port=7900, keep=tmp_path, say=said.append) == 1
+    assert run(base_port=7900, keep=tmp_path, report=said.append) == 1
     assert "is not empty" in said[0]
 
 
-def test_the_longest_wait_counts_from_the_event_on() -> None:
+def test_longest_wait_is_measured_from_the_event() -> None:
     probes = Probes([(1, 0.0, 2.0), (2, 5.0, 8.0), (3, 9.0, 9.5)])
 
     assert probes.longest(4.0) == 3.0

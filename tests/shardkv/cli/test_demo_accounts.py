@@ -23,7 +23,7 @@ def rows(*balances: int) -> list[Row]:
     return [Row(b"%d" % balance, Version(1)) for balance in (*balances, *rest)]
 
 
-def test_money_that_is_lost_or_owed_is_found() -> None:
+def test_lost_money_or_a_negative_balance_is_detected() -> None:
     check_total(rows(OPENING - 5, OPENING + 5))
 
     with pytest.raises(SumChanged, match=r"sum to 9995 \(expected 10000\)"):
@@ -33,7 +33,7 @@ def test_money_that_is_lost_or_owed_is_found() -> None:
 
 
 @pytest.mark.slow
-def test_transfers_and_snapshots_go_on_until_they_are_stopped(tmp_path: Path) -> None:
+def test_transfers_and_snapshots_run_until_stopped(tmp_path: Path) -> None:
     async def main() -> None:
         async with aio.open(tmp_path / "store") as kv:
             stopping = False
@@ -58,7 +58,7 @@ def test_transfers_and_snapshots_go_on_until_they_are_stopped(tmp_path: Path) ->
         pytest.param(False, [OutcomeUnknown("late")], 1, id="a write might be done twice"),
     ],
 )
-def test_a_busy_store_is_asked_again_where_that_is_safe(
+def test_calls_are_retried_only_when_safe(
     reads: bool, refusals: list[Exception], calls: int
 ) -> None:
     made, left = [0], list(refusals)

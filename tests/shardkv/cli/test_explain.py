@@ -6,15 +6,15 @@ import pytest
 
 from raft.types import GroupId, GroupUuid
 from shardctrler.types import ConfigNumber, GroupInfo, ShardConfig
-from shardkv.cli.explain import Explainer, Explanation, NoSuchThing, Target, parse
+from shardkv.cli.explain import Explainer, Explanation, NoSuchThing, Target, parse_target
 from shardkv.protocol.admin import (
     HealthReport,
     MemberStatus,
     NodeHealth,
     NodeStatus,
     ReplicaStatus,
-    Seen,
     ShardStatus,
+    Statuses,
 )
 from shardkv.routing import SlotRouting
 from shardkv.util.text import quoted
@@ -73,9 +73,9 @@ def report(
 
 
 def explain(
-    text: str, seen: Seen = SEEN, told: HealthReport | None = None, config: bool = True
+    text: str, seen: Statuses = SEEN, told: HealthReport | None = None, config: bool = True
 ) -> Explanation:
-    return Explainer(seen, CONFIG if config else None, told or report()).explain(parse(text))
+    return Explainer(seen, CONFIG if config else None, told or report()).explain(parse_target(text))
 
 
 @pytest.mark.parametrize(
@@ -90,8 +90,8 @@ def explain(
         ("key:s1", Target("key", "s1")),
     ],
 )
-def test_what_is_asked_about(text: str, target: Target) -> None:
-    assert parse(text) == target
+def test_target_is_parsed(text: str, target: Target) -> None:
+    assert parse_target(text) == target
 
 
 @pytest.mark.parametrize(
@@ -169,7 +169,9 @@ def test_what_is_asked_about(text: str, target: Target) -> None:
         ),
     ],
 )  # fmt: skip
-def test_an_explanation(text: str, seen: Seen, state: str, healthy: bool, says: str) -> None:
+def test_explanation_reports_state_and_health(
+    text: str, seen: Statuses, state: str, healthy: bool, says: str
+) -> None:
     silent = [name for name, status in seen.items() if status is None]
 
     found = explain(text, seen, report(*silent))
@@ -191,7 +193,7 @@ def test_a_key_is_explained_by_its_shard(key: str) -> None:
     assert found.lines[1:] == explain(f"s{shard}").lines
 
 
-def test_a_node_is_a_member_also_of_groups_that_nobody_leads() -> None:
+def test_node_membership_includes_leaderless_groups() -> None:
     """With two of three nodes dead it said "member of groups none" of each."""
     alone = dict.fromkeys(SEEN) | {"n1": node("n1", replica(0, 1), replica(1, 1))}
 
@@ -200,12 +202,12 @@ def test_a_node_is_a_member_also_of_groups_that_nobody_leads() -> None:
     assert "member of groups none" in explain("n4", alone, config=False).lines
 
 
-def test_a_keys_shard_is_unknown_where_nobody_answers() -> None:
+def test_key_cannot_be_explained_if_no_node_responds() -> None:
     with pytest.raises(NoSuchThing, match="cannot determine the number of shards"):
         explain("key:greeting", dict.fromkeys(SEEN), config=False)
 
 
-def test_what_comes_next_is_told_where_it_concerns() -> None:
+def test_next_healing_step_is_shown_only_for_affected_targets() -> None:
     step = "re-create group 1's replica of n3 on n4"
     told = report("n3", step=step, why=("n3 is dead: silent for 70 s",))
 
@@ -214,9 +216,9 @@ def test_what_comes_next_is_told_where_it_concerns() -> None:
     assert not any(step in line for line in explain("n2", told=told).lines)
 
 
-def test_without_a_controller_it_says_what_it_does_not_know() -> None:
-    shard = Explainer(SEEN, None, None).explain(parse("s0"))
-    node_ = Explainer(SEEN, None, None).explain(parse("n2"))
+def test_explanation_without_a_controller_states_what_is_unknown() -> None:
+    shard = Explainer(SEEN, None, None).explain(parse_target("s0"))
+    node_ = Explainer(SEEN, None, None).explain(parse_target("n2"))
 
     assert shard.state == node_.state == "unknown"
     assert shard.lines == (
@@ -224,7 +226,7 @@ def test_without_a_controller_it_says_what_it_does_not_know() -> None:
         "the shard's phase on group 1 is serving",
     )
     assert "the node's health is unknown because the controller has no leader" in node_.lines
-    silent = Explainer(SEEN, None, None, gids=(1, 5)).explain(parse("5"))
+    silent = Explainer(SEEN, None, None, gids=(1, 5)).explain(parse_target("5"))
     assert silent.state == "leaderless", "a node still knows that there is such a group"
 
 
@@ -237,7 +239,7 @@ def test_without_a_controller_it_says_what_it_does_not_know() -> None:
         ("n9", "unknown node 'n9'; known nodes: n1, n2, n3, n4. To explain a key, use key:NAME"),
     ],
 )
-def test_what_is_not_there(text: str, says: str) -> None:
+def test_unknown_target_is_an_error(text: str, says: str) -> None:
     with pytest.raises(NoSuchThing) as caught:
         explain(text)
 

@@ -13,7 +13,7 @@ from shardctrler.types import ShardId
 from shardkv.cli.export_command import NAME, PARTIAL, ExportWriter, _NewFile
 from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.file_transfer import walk
-from shardkv.cli.import_command import _written_by_export, put_rows
+from shardkv.cli.import_command import _resolve_export_path, put_rows
 from shardkv.cli.main import run
 from shardkv.errors import DiskFull
 from shardkv.interchange.native import BadExport, ExportRow, read_export
@@ -40,7 +40,7 @@ def read(file: Path) -> list[ExportRow]:
         return list(read_export(stream))
 
 
-def test_what_was_written_is_read_back_to_the_byte(tmp_path: Path) -> None:
+def test_export_round_trips_byte_for_byte(tmp_path: Path) -> None:
     rows = [(key, key[::-1]) for key in ODD] + [
         (b"empty", b""),
         (b"large", b"\0" * VALUE_BYTES_MAX),
@@ -54,11 +54,11 @@ def test_what_was_written_is_read_back_to_the_byte(tmp_path: Path) -> None:
     assert file.stat().st_mode & 0o077 == 0, "nobody else reads it"
 
 
-def test_an_export_of_nothing_is_a_whole_file(tmp_path: Path) -> None:
+def test_empty_export_is_a_valid_file(tmp_path: Path) -> None:
     assert read(write(tmp_path / "out", [])) == []
 
 
-def test_an_import_puts_what_the_export_held(tmp_path: Path) -> None:
+def test_import_writes_every_exported_row(tmp_path: Path) -> None:
     rows = [(key, b"value of " + key[:10]) for key in ODD[:-1]]
     file = write(tmp_path / "out", rows)
     stored: dict[bytes, bytes] = {}
@@ -75,18 +75,18 @@ def test_an_import_puts_what_the_export_held(tmp_path: Path) -> None:
     assert (tally.files, tally.skipped) == (len(rows), [])
 
 
-def test_the_directory_of_an_export_is_imported_as_what_it_is(tmp_path: Path) -> None:
+def test_export_directory_is_recognized_on_import(tmp_path: Path) -> None:
     """It was stored as one file, under the key `keys.jsonl`."""
     file = write(tmp_path / "out", [(b"k", b"v")])
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / NAME).write_bytes(b'{"no": "export"}\n')
 
-    assert _written_by_export(tmp_path / "out") == file
-    assert _written_by_export(file) == file
-    assert _written_by_export(tmp_path / "site") == tmp_path / "site"
-    assert _written_by_export(tmp_path / "nothing") == tmp_path / "nothing"
+    assert _resolve_export_path(tmp_path / "out") == file
+    assert _resolve_export_path(file) == file
+    assert _resolve_export_path(tmp_path / "site") == tmp_path / "site"
+    assert _resolve_export_path(tmp_path / "nothing") == tmp_path / "nothing"
     (tmp_path / "out" / "more").touch()
-    assert _written_by_export(tmp_path / "out") == tmp_path / "out"
+    assert _resolve_export_path(tmp_path / "out") == tmp_path / "out"
 
 
 def touched(file: Path) -> list[tuple[str, bytes]]:
@@ -109,15 +109,15 @@ def touched(file: Path) -> list[tuple[str, bytes]]:
     ]
 
 
-def test_what_an_export_that_was_killed_left_is_no_key(tmp_path: Path) -> None:
+def test_partial_file_of_a_killed_export_is_ignored(tmp_path: Path) -> None:
     """The directory would be taken for files to store, and none of its keys would be written."""
     file = write(tmp_path / "out", [(b"a", b"1")])
     (file.parent / f"{PARTIAL}12").write_bytes(b"half")
 
-    assert _written_by_export(file.parent) == file
+    assert _resolve_export_path(file.parent) == file
 
 
-def test_an_import_that_stops_half_way_says_how_far_it_was() -> None:
+def test_interrupted_import_reports_its_progress() -> None:
     class Full:
         left = 300
 
@@ -136,7 +136,7 @@ def test_an_import_that_stops_half_way_says_how_far_it_was() -> None:
     assert failed.value.status == Exit.UNKNOWN
 
 
-def test_whatever_was_touched_is_refused(tmp_path: Path) -> None:
+def test_modified_export_is_rejected(tmp_path: Path) -> None:
     file = write(tmp_path / "out", [(b"key %d" % n, b"value %d" % n) for n in range(5)])
 
     for what, data in touched(file):
@@ -147,7 +147,7 @@ def test_whatever_was_touched_is_refused(tmp_path: Path) -> None:
             pytest.fail(what)
 
 
-def test_an_export_that_was_saved_again_is_the_same(tmp_path: Path) -> None:
+def test_export_reformatted_by_an_editor_is_accepted(tmp_path: Path) -> None:
     """By an editor, a spreadsheet or `jq`: it was refused as changed, and nobody saw a change."""
     rows = [(b"a", "Grüße\r\n".encode()), ("я".encode(), b"\xff"), (b"\xff", b"")]
     file = write(tmp_path / "out", rows)
@@ -167,7 +167,7 @@ def test_an_export_that_was_saved_again_is_the_same(tmp_path: Path) -> None:
     }.items():
         file.write_bytes(data)
         assert read(file) == rows, what
-        assert _written_by_export(file.parent) == file, what
+        assert _resolve_export_path(file.parent) == file, what
 
 
 def test_an_export_that_is_not_utf8_is_refused(tmp_path: Path) -> None:
@@ -178,7 +178,7 @@ def test_an_export_that_is_not_utf8_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("data", [b"\xff\xd8\xff\xe0\x00\x10JFIF", b"", b"a,b\n", b'{"a": 1}\n'])
-def test_a_file_that_is_no_export_can_be_stored_as_a_value(
+def test_importing_a_non_export_file_suggests_put(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], data: bytes
 ) -> None:
     """*Line 1 is not JSON* was all that was said of a photo."""
@@ -189,7 +189,7 @@ def test_a_file_that_is_no_export_can_be_stored_as_a_value(
     assert f"the file itself, run: shardkv put KEY - < '{photo}'" in capsys.readouterr().err
 
 
-def test_a_file_that_is_there_is_not_touched(tmp_path: Path) -> None:
+def test_existing_file_is_not_overwritten(tmp_path: Path) -> None:
     file = write(tmp_path / "out", [(b"a", b"1")])
     before = file.read_bytes()
 
@@ -201,7 +201,7 @@ def test_a_file_that_is_there_is_not_touched(tmp_path: Path) -> None:
     assert [path.name for path in file.parent.iterdir()] == [NAME]
 
 
-def test_a_file_that_appears_meanwhile_is_not_replaced(tmp_path: Path) -> None:
+def test_concurrently_created_file_is_not_overwritten(tmp_path: Path) -> None:
     directory = tmp_path / "out"
     with pytest.raises(Failure, match="already exists"), ExportWriter(directory, b""):
         (directory / NAME).write_bytes(b"somebody else's")
@@ -232,7 +232,7 @@ def test_a_full_disk_leaves_nothing_behind(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("place", ["../out", "a/../out", "out/.."])
-def test_a_path_with_dots_is_not_written_to(
+def test_path_with_dot_dot_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
 ) -> None:
     inner = tmp_path / "inner"
@@ -246,7 +246,7 @@ def test_a_path_with_dots_is_not_written_to(
     assert [path.name for path in tmp_path.rglob("*")] == ["inner"]
 
 
-def test_a_link_in_the_place_of_the_directory_is_followed(tmp_path: Path) -> None:
+def test_symlinked_directory_is_followed(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "real")
 
@@ -255,9 +255,7 @@ def test_a_link_in_the_place_of_the_directory_is_followed(tmp_path: Path) -> Non
     assert read(tmp_path / "real" / NAME) == [(b"a", b"1")]
 
 
-def test_a_disk_without_hard_links_is_as_good(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_export_works_without_hard_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def link(*_: object, **__: object) -> None:
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
@@ -271,14 +269,14 @@ def test_a_disk_without_hard_links_is_as_good(
     assert os.listdir(tmp_path / "out") == [NAME]
 
 
-def test_a_pipe_gets_the_lines(tmp_path: Path) -> None:
+def test_export_writes_to_a_file_descriptor_path(tmp_path: Path) -> None:
     with (tmp_path / "f").open("w+b", buffering=0) as file:
         write(Path(f"/dev/fd/{file.fileno()}"), [(b"a", b"1")])
 
     assert read(tmp_path / "f") == [(b"a", b"1")]
 
 
-def test_a_link_in_the_place_of_the_file_is_not_followed(tmp_path: Path) -> None:
+def test_symlink_at_the_export_file_is_not_followed(tmp_path: Path) -> None:
     directory = tmp_path / "out"
     directory.mkdir()
     (directory / NAME).symlink_to(tmp_path / "elsewhere")
@@ -290,7 +288,7 @@ def test_a_link_in_the_place_of_the_file_is_not_followed(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("place", ["/dev/full", "file", "/proc/nothing", "no/parent"])
-def test_what_is_no_place_for_a_directory_is_refused(
+def test_invalid_directory_path_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -303,7 +301,7 @@ def test_what_is_no_place_for_a_directory_is_refused(
     assert [path.name for path in tmp_path.iterdir()] == ["file"]
 
 
-def test_what_of_a_directory_cannot_be_read_is_told(
+def test_unreadable_directory_entries_are_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Patched, because root may read everything."""

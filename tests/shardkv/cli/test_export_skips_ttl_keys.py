@@ -17,7 +17,7 @@ from simulator.cluster import SimCluster
 
 
 @pytest.mark.slow
-def test_keys_with_a_ttl_are_told_from_the_others() -> None:
+def test_keys_with_a_ttl_are_identified() -> None:
     async def main() -> None:
         async with aio.open(":memory:") as kv:
             await kv.put_many({f"{number:04}": "v" for number in range(1200)})
@@ -87,7 +87,7 @@ def test_permanent_keys_are_exported_without_a_request_each(
     asyncio.run(main())
 
 
-def test_a_cluster_that_is_too_old_has_no_such_keys() -> None:
+def test_export_from_a_cluster_without_ttl_support_reports_no_ttls() -> None:
     """Its nodes do not know the question. An export of it goes on as ever."""
 
     async def main() -> None:

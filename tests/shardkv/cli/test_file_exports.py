@@ -17,7 +17,7 @@ LONG = os.urandom(1_300_000)
 
 
 @pytest.mark.slow
-def test_a_directory_and_an_export_hold_files_of_any_size(tmp_path: Path) -> None:
+def test_files_of_any_size_round_trip_through_directories_and_exports(tmp_path: Path) -> None:
     asyncio.run(_there_and_back(tmp_path))
 
 
@@ -52,7 +52,7 @@ async def _there_and_back(tmp_path: Path) -> None:
         assert await kv.get("copy/in/short") == b"value"
 
 
-def test_parts_that_do_not_follow_each_other_are_refused(tmp_path: Path) -> None:
+def test_out_of_order_file_parts_are_rejected(tmp_path: Path) -> None:
     first, second = FilePart(b"f", 10, b"12345", 0), FilePart(b"f", 10, b"67890", 5)
     plain = Listed(b"k", Version(1), b"v")
     wrong = ([second], [first, first], [first, plain], [first, second._replace(key=b"g")])

@@ -27,7 +27,7 @@ class Source:
         return self.pieces.pop() if self.pieces else b""
 
 
-def test_a_file_that_does_not_fit_does_not_appear(tmp_path: Path) -> None:
+def test_full_destination_disk_leaves_no_partial_file(tmp_path: Path) -> None:
     """The system takes a part of the last piece, and says so only by how much it took."""
 
     @asynccontextmanager

@@ -10,12 +10,12 @@ from shardkv.cli import locks
 from shardkv.types import Version
 
 
-def test_a_key_whose_writer_heard_no_answer_is_its_own(
+def test_lease_keeps_its_key_after_a_lost_reply_but_not_after_a_takeover(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """After an outage it is written again, and that answer is lost: it must not end for that. What
     others have written stays theirs, though it reads the same."""
-    monkeypatch.setattr(locks, "AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr(locks, "RETRY_SECONDS", 0.0)
 
     async def main() -> None:
         async with aio.open(tmp_path / "store", shards=2) as kv, kv.lease() as lease:
@@ -30,7 +30,7 @@ def test_a_key_whose_writer_heard_no_answer_is_its_own(
                 return version
 
             monkeypatch.setattr(lease, "put", put_unheard)
-            keeping = asyncio.ensure_future(locks._keep(kv, lease, b"here", b"me"))
+            keeping = asyncio.ensure_future(locks._restore_on_expiry(kv, lease, b"here", b"me"))
             lease.lost.set()  # the key has ended
             async with asyncio.timeout(5):
                 while lease.lost.is_set():  # noqa: ASYNC110

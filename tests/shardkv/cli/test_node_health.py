@@ -48,7 +48,7 @@ def report(**silent: int) -> HealthReport:
     return HealthReport(1, 1, 0, 99_000, nodes, "", (), ())
 
 
-def test_who_answers_is_alive_whatever_was_thought_of_it() -> None:
+def test_responding_node_is_alive_despite_the_health_report() -> None:
     found = node_liveness(["n1"], ["n2", "n3", "n4"], report(n1=99_000, n2=32_000, n3=9_999))
 
     assert found == (
@@ -74,21 +74,19 @@ def test_who_answers_is_alive_whatever_was_thought_of_it() -> None:
     }
 
 
-def test_who_was_silent_before_the_controllers_leader_listened_was_heard_nobody_knows_when() -> (
-    None
-):
+def test_last_seen_is_a_lower_bound_if_the_leader_never_heard_the_node() -> None:
     (found,) = node_liveness([], ["n1"], report(n1=98_500))
 
     assert format_last_seen(found, NOW) == "more than 98 s ago"
     assert last_seen(found, NOW) is None
 
 
-def test_without_a_leader_of_the_controller_nobody_is_called_dead() -> None:
+def test_no_node_is_marked_dead_without_a_controller_leader() -> None:
     assert node_liveness([], ["n1"], None) == (NodeLiveness("n1", "SUSPECT", None),)
     assert availability_percent(()) == 0.0
 
 
-def test_totals_are_of_all_nodes_that_tell() -> None:
+def test_totals_sum_all_reporting_nodes() -> None:
     one = NodeLoad(1, 1000, 100, 3, (), (), 0, 0, 0, 2_000_000, 1_300_000)
     two = NodeLoad(2, 400, 0, 0, (), (), 0, 0, 0, 450_000, 0)
 
@@ -182,7 +180,7 @@ def drawn(found: dict[str, Any], width: int, height: int | None) -> list[str]:
     return out.getvalue().splitlines()
 
 
-def test_a_small_cluster_is_whole_in_80_by_24() -> None:
+def test_small_cluster_fits_in_80_by_24() -> None:
     serving = [{"shard": s, "holders": [{"gid": 1, "phase": "serving"}]} for s in range(62)]
     found = document(
         [
@@ -226,7 +224,7 @@ def test_a_small_cluster_is_whole_in_80_by_24() -> None:
 
 
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (80, 16), (60, 12), (40, 9), (200, 60)])
-def test_whatever_has_no_room_is_counted(width: int, height: int) -> None:
+def test_rows_that_do_not_fit_are_shown_as_a_count(width: int, height: int) -> None:
     found = document(
         [node(f"n{at}") for at in range(1, 10)],
         [group(at) for at in range(64)],
@@ -242,7 +240,7 @@ def test_whatever_has_no_room_is_counted(width: int, height: int) -> None:
         assert more and all(words[0][0] == "+" and int(words[0][1:]) > 0 for words in more)
 
 
-def test_without_a_terminal_there_is_room_for_all() -> None:
+def test_all_rows_are_shown_without_a_terminal() -> None:
     found = document([node("n1")], [group(at) for at in range(64)], [move(at) for at in range(30)])
 
     lines = drawn(found, 100, None)
@@ -251,7 +249,7 @@ def test_without_a_terminal_there_is_room_for_all() -> None:
     assert not any(" more" in line for line in lines)
 
 
-def test_a_cluster_of_which_nothing_is_known_is_drawn_too() -> None:
+def test_top_renders_a_cluster_with_unknown_state() -> None:
     found = document([node("n1", state="silent", health=None, last_seen_seconds=None)], [], [])
     found["rates"] |= {"read_ms": {"p50": None, "p99": None}}
     found["config"] = {"number": 0}
@@ -266,7 +264,7 @@ def test_a_cluster_of_which_nothing_is_known_is_drawn_too() -> None:
 
 @pytest.mark.parametrize("missing", [2, 9])
 @pytest.mark.parametrize("height", [24, None])
-def test_what_is_missing_and_what_to_do_is_told_whole(height: int | None, missing: int) -> None:
+def test_outage_message_is_shown_in_full(height: int | None, missing: int) -> None:
     """Two of three nodes were dead, and the picture only showed that nothing led. Where many were,
     the text took more lines than it was given, and the picture lost its end."""
     found = document([node(f"n{number}") for number in range(30)], [], [])
@@ -279,7 +277,7 @@ def test_what_is_missing_and_what_to_do_is_told_whole(height: int | None, missin
     assert height is None or len(lines) <= height
 
 
-def test_every_time_is_of_the_zone_that_logs_are_in() -> None:
+def test_times_are_shown_in_utc() -> None:
     """Beside `last seen 10:30:41Z` a headline in the reader's own zone was hours off."""
     there = NOW.astimezone(timezone(timedelta(hours=9)))
     out = io.StringIO()
@@ -289,7 +287,7 @@ def test_every_time_is_of_the_zone_that_logs_are_in() -> None:
     assert drawn(document([], [], []) | {"at": there.isoformat()}, 80, 24)[0].endswith("10:30:45Z")
 
 
-def test_a_groups_row_names_its_voters_that_are_silent_too() -> None:
+def test_group_row_lists_unresponsive_and_missing_voters() -> None:
     """Of three one was killed, and the row looked as if the group had two."""
     voters = tuple(MemberStatus(at, f"n{at}", f"n{at}:1") for at in (1, 2, 3))
     leads = ReplicaStatus(1, bytes(16), 1, "leader", "", 2, "n1", 7, 7, 7, 0, voters, (), (), 1, ())
@@ -310,7 +308,7 @@ def test_a_groups_row_names_its_voters_that_are_silent_too() -> None:
     assert "n1 7, n2 unresponsive, n3 missing" in out.getvalue()
 
 
-def test_what_nodes_found_wrong_is_shown_once_and_counts_as_trouble() -> None:
+def test_replica_divergence_is_shown_once_and_counts_as_a_problem() -> None:
     """A replica that differs answers like the others."""
     text = "group 1, shard 3: the replica on n2 differs from the others"
     picture = StatusView(NOTHING, None, [], differences=[text, text], at=NOW)
@@ -322,7 +320,7 @@ def test_what_nodes_found_wrong_is_shown_once_and_counts_as_trouble() -> None:
     assert picture.as_json()["differences"] == [text]
 
 
-def test_eighty_columns_hold_all_that_status_says() -> None:
+def test_status_fits_in_eighty_columns() -> None:
     """Lines broke in the middle of a time, and columns lost what was in them."""
     voters = tuple(MemberStatus(at, f"n{at}", f"n{at}:1") for at in (1, 2, 3))
     shards = tuple(ShardStatus(at, "serving", 0, "") for at in range(64))

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.cli.output import NOBODY_READS
+from shardkv.cli.output import BROKEN_PIPE_STATUS
 
 pytestmark = pytest.mark.slow
 
@@ -48,7 +48,7 @@ def closed_pipe() -> Iterator[int]:
     os.close(writing)
 
 
-def test_a_write_that_was_done_is_done_though_the_disk_is_full_for_its_answer() -> None:
+def test_successful_write_exits_0_if_stdout_is_full() -> None:
     """By status 1, which is *definitely not done*, a script would append a second time."""
     assert ended(DONE, *APPEND, to=FULL) == (
         0, "shardkv append: the command succeeded, but the output could not be written: "
@@ -58,29 +58,29 @@ def test_a_write_that_was_done_is_done_though_the_disk_is_full_for_its_answer() 
     assert (status, json.loads(said)["code"]) == (0, "AnswerLost")
 
 
-def test_a_write_that_was_done_is_done_though_nobody_reads_its_answer(closed_pipe: int) -> None:
+def test_successful_write_exits_0_if_stdout_is_a_closed_pipe(closed_pipe: int) -> None:
     assert ended(DONE, *APPEND, to=closed_pipe) == (0, "")
 
 
-def test_a_command_that_only_tells_ends_as_shells_expect_when_nobody_reads(
+def test_read_only_command_exits_141_on_a_closed_pipe(
     closed_pipe: int,
 ) -> None:
     """As in `shardkv help | head -1`: silent, and 141 for who asks by PIPESTATUS."""
-    assert NOBODY_READS == 141
-    assert ended(DONE, "help", to=closed_pipe) == (NOBODY_READS, "")
+    assert BROKEN_PIPE_STATUS == 141
+    assert ended(DONE, "help", to=closed_pipe) == (BROKEN_PIPE_STATUS, "")
     assert ended(DONE, "help", to=FULL) == (
         1, "shardkv help: the output could not be written: No space left on device\n"
     )  # fmt: skip
 
 
-def test_an_error_that_cannot_be_told_keeps_its_status() -> None:
+def test_error_keeps_its_exit_status_if_stderr_is_full() -> None:
     done = subprocess.run(["sh", "-c", f'"$0" -m shardkv gett 2> {FULL}', sys.executable])
 
     assert done.returncode == 2
 
 
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1", "utf-8"])
-def test_no_character_is_an_error(tmp_path: Path, encoding: str) -> None:
+def test_unencodable_characters_are_escaped(tmp_path: Path, encoding: str) -> None:
     """What the output lacks is escaped as `shardkv list` escapes what cannot be shown."""
     tell = "from shardkv.cli.output import *; wrap_standard_streams(); print('é я \\udcff')"
     out = tmp_path / "out"
@@ -91,7 +91,7 @@ def test_no_character_is_an_error(tmp_path: Path, encoding: str) -> None:
     }[encoding]  # fmt: skip
 
 
-def test_a_value_from_a_closed_input_is_a_sentence() -> None:
+def test_put_from_closed_stdin_is_a_usage_error() -> None:
     done = subprocess.run(
         ["sh", "-c", '"$0" -m shardkv put k - --endpoints localhost:1 <&-', sys.executable],
         stderr=subprocess.PIPE, text=True, check=False,

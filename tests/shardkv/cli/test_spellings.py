@@ -75,7 +75,7 @@ def test_every_long_option_works_with_one_dash_before_and_after_its_command() ->
         ("ctl growth on", "ctl growth auto"),
     ],
 )
-def test_spellings_that_mean_the_same(line: str, same: str) -> None:
+def test_equivalent_spellings_parse_the_same(line: str, same: str) -> None:
     assert parsed(line) == parsed(same)
 
 
@@ -129,7 +129,7 @@ def test_errors_follow_the_json_switch(capsys: pytest.CaptureFixture[str]) -> No
         ("GET k", "'get'"),
     ],
 )
-def test_a_hint_leads_to_what_was_meant(
+def test_error_suggests_the_intended_spelling(
     capsys: pytest.CaptureFixture[str], line: str, said: str
 ) -> None:
     assert said in error_of(capsys, line)
@@ -154,7 +154,7 @@ def test_a_hint_leads_to_what_was_meant(
         *("auto --nodes 3", "node --log-file a.log", "node --no-listen-host"),
     ],
 )
-def test_no_hint_is_better_than_one_with_another_meaning(
+def test_error_makes_no_misleading_suggestion(
     capsys: pytest.CaptureFixture[str], line: str
 ) -> None:
     said = error_of(capsys, line).lower()

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raft.types import GroupId
-from shardkv.cli.verify import compare, lines, status_of
+from shardkv.cli.verify import compare, exit_status, format_comparison
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus
 from shardkv.verify.comparison import Comparison, Group
@@ -31,23 +31,23 @@ ALONE = NodeStatus(
         (7, "group 7: not compared: no responding node has a replica of the group"),
     ],
 )  # fmt: skip
-def test_a_group_without_a_leader_is_told_with_what_it_needs(gid: int, says: str) -> None:
+def test_leaderless_group_is_reported_with_the_nodes_to_start(gid: int, says: str) -> None:
     """It only said that there was no leader, where every other command says what to start."""
     survey = Survey({"n1": ALONE, "n2": None, "n3": None}, {}, None, ())
 
     found = asyncio.run(compare(None, gid, survey, deadline=0.0))
 
-    assert lines(found) == [says]
+    assert format_comparison(found) == [says]
 
 
 def test_the_worst_group_decides_the_exit_status() -> None:
     group = Group(GroupId(1), b"u" * 16, "n1", ("n1", "n2", "n3"))
     held = {"n1": {0: b"a"}, "n2": {0: b"a"}}
-    alike = Comparison(group=group, held=held | {"n3": {0: b"a"}})
-    differs = Comparison(group=group, held=held | {"n3": {0: b"b"}})
-    skipped = Comparison(group=group, held=held, skipped={"n3": "it does not answer"})
+    alike = Comparison(group=group, digests=held | {"n3": {0: b"a"}})
+    differs = Comparison(group=group, digests=held | {"n3": {0: b"b"}})
+    skipped = Comparison(group=group, digests=held, skipped={"n3": "it does not answer"})
 
-    assert status_of([alike, alike]) == 0
+    assert exit_status([alike, alike]) == 0
     for unknown in (skipped, Comparison(group=group, failure="it has no leader")):
-        assert status_of([alike, unknown]) == status_of([unknown, alike]) == 3
-        assert status_of([unknown, differs, alike]) == 1
+        assert exit_status([alike, unknown]) == exit_status([unknown, alike]) == 3
+        assert exit_status([unknown, differs, alike]) == 1

@@ -16,7 +16,7 @@ def kv(tmp_path: Path) -> Iterator[shardkv.Store]:
 
 
 @pytest.mark.slow
-def test_many_keys_are_written_and_read_at_once(kv: shardkv.Store) -> None:
+def test_put_many_and_get_many_round_trip(kv: shardkv.Store) -> None:
     values = {f"k/{number}": str(number) for number in range(2_500)}
 
     versions = kv.put_many(values)
@@ -28,7 +28,7 @@ def test_many_keys_are_written_and_read_at_once(kv: shardkv.Store) -> None:
     assert kv.get_many([b"k/7"]) == {b"k/7": b"7"}, "keys come back as they were given"
 
 
-def test_of_many_writes_the_others_are_done_if_one_is_refused(kv: shardkv.Store) -> None:
+def test_put_many_writes_other_keys_if_one_is_rejected(kv: shardkv.Store) -> None:
     with pytest.raises(shardkv.InvalidArgument) as refused:
         kv.put_many({"a": "1", "": "no key", "b": "2"})
 
@@ -36,14 +36,14 @@ def test_of_many_writes_the_others_are_done_if_one_is_refused(kv: shardkv.Store)
     assert kv.get_many(["a", "b"]) == {"a": b"1", "b": b"2"}
 
 
-def test_what_makes_the_keys_may_ask_the_store(kv: shardkv.Store) -> None:
+def test_get_many_accepts_a_generator_that_calls_the_store(kv: shardkv.Store) -> None:
     kv.put("a", "b")
     kv.put("b", "c")
 
     assert kv.get_many(kv.get(key, b"") for key in ("a", "b")) == {b"b": b"c", b"c": None}
 
 
-def test_an_absent_key_has_the_default(kv: shardkv.Store) -> None:
+def test_get_returns_default_for_missing_key(kv: shardkv.Store) -> None:
     kv.put("empty", "")
 
     assert kv.get("nobody", b"0") == b"0"
@@ -51,21 +51,21 @@ def test_an_absent_key_has_the_default(kv: shardkv.Store) -> None:
     assert kv.get("empty", b"0") == b"", "it is there"
 
 
-def test_a_store_says_whether_it_has_a_key(kv: shardkv.Store) -> None:
+def test_in_operator_reports_whether_key_exists(kv: shardkv.Store) -> None:
     kv.put("empty", "")
 
     assert "empty" in kv
     assert "nobody" not in kv
 
 
-def test_a_store_says_what_it_is(tmp_path: Path) -> None:
+def test_store_repr_shows_version_path_and_state(tmp_path: Path) -> None:
     place = tmp_path / "store"
     with shardkv.open(place) as store:
         assert repr(store) == f"<shardkv {shardkv.__version__} open({str(place)!r}), open>"
     assert repr(store).endswith(", closed>")
 
 
-def test_with_asyncio_a_store_may_be_kept_and_closed(tmp_path: Path) -> None:
+def test_async_store_can_be_awaited_and_closed_explicitly(tmp_path: Path) -> None:
     async def work() -> bytes | None:
         kept = await shardkv.aio.open(tmp_path / "store", shards=4)
         await kept.put("a", "1")

@@ -123,7 +123,7 @@ class World:
             if inspect.isawaitable(result := work()):
                 await result
 
-        self.kv._ask(run)
+        self.kv._on_loop(run)
 
     def warm(self) -> None:
         """Write until a call no longer needs the event loop."""
@@ -143,7 +143,7 @@ class World:
 
     @property
     def connections(self) -> int:
-        return sum(node.server.work.clients for node in self.nodes)
+        return sum(node.server.in_flight.clients for node in self.nodes)
 
 
 FULL = Answer(Code.SESSIONS_FULL, (4096,))
@@ -243,7 +243,7 @@ def test_a_short_lived_client_opens_no_additional_connection() -> None:
 
 def test_acknowledged_writes_are_remembered_for_hinted_writes(world: World) -> None:
     version = world.kv.put("k", "v")
-    assert world.kv._own._acknowledged[-1] == (b"k", version, False)
+    assert world.kv._wrapped._acknowledged[-1] == (b"k", version, False)
 
 
 def test_a_call_has_one_span_even_if_the_engine_finishes_it() -> None:
@@ -272,7 +272,7 @@ async def fail_internally() -> None:
 
 
 @pytest.mark.parametrize("fault", ["unknown", "internal", "silence", "shutdown", "move"])
-def test_a_write_that_may_have_been_applied_is_retried_under_its_number(
+def test_ambiguous_write_is_retried_with_the_same_sequence_number(
     world: World, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     closing = []
@@ -341,17 +341,17 @@ def test_a_write_that_a_stopping_node_rejects_fails_definitely(world: World) -> 
 
     A real deadline may pass while a retry is in flight, and the outcome is then rightly unknown.
     """
-    engine, stopping = world.kv._own.engine, world.nodes[0]
+    engine, stopping = world.kv._wrapped.engine, world.nodes[0]
 
     def was_rejected_again() -> bool:
-        is_waiting = any(write.sent > 1 and not write.in_flight for write in engine._pending)
+        is_waiting = any(write.send_count > 1 and not write.in_flight for write in engine._pending)
         return is_waiting and stopping.address in engine._links[1].failure
 
     async def expire() -> None:
         await until(was_rejected_again)
-        engine._expired(*engine._pending)
+        engine._on_deadline(*engine._pending)
 
-    world.on_loop(stopping.server.work.close)
+    world.on_loop(stopping.server.in_flight.close)
     with ThreadPoolExecutor(1) as thread:
         writing = thread.submit(world.kv.put, "k", "v")
         world.on_loop(expire)
@@ -433,7 +433,7 @@ def test_an_interrupt_at_any_line_leaves_the_client_correct_and_fast(
 
     log = world.kv.get("log", b"")
     assert at > 50
-    assert world.kv._own.engine.shared.budget.operations == 0
+    assert world.kv._wrapped.engine.shared.budget.operations == 0
     assert max(log.count(b"[%d]" % step) for step in range(at + 1)) == 1
 
 
@@ -485,7 +485,7 @@ def test_periodic_signals_do_not_extend_a_timeout(world: World) -> None:
 
     world.hooks.append(silence)
     with handling(lambda: signals.append(1)):
-        signalling = asyncio.run_coroutine_threadsafe(keep_signalling(), world.kv._own._loop)
+        signalling = asyncio.run_coroutine_threadsafe(keep_signalling(), world.kv._wrapped._loop)
         try:
             wait_for(lambda: signals, "the first signal")
             with pytest.raises(OutcomeUnknown):
@@ -508,13 +508,13 @@ def test_close_wakes_a_thread_that_waits_for_a_reply(world: World) -> None:
 
     world.hooks.append(hold)
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as thread:
-        patch.setattr(world.kv._own.engine._links[1], "_attempt_timeout", 60.0)
+        patch.setattr(world.kv._wrapped.engine._links[1], "_attempt_timeout", 60.0)
         patch.setattr(leader_link, "CALL_SECONDS", 60.0)
         offers: list[Offer] = []  # like a hung node, this one does not close its sockets
         patch.setattr(Offer, "close", lambda offer: offers.append(offer))
         writing = thread.submit(world.kv.put, "k", "v", timeout=20)
         sent.wait()
-        loop = world.kv._own._loop
+        loop = world.kv._wrapped._loop
         world.kv.close()
         try:
             assert isinstance(writing.exception(10), OutcomeUnknown)
@@ -531,7 +531,7 @@ def test_a_forked_child_neither_uses_nor_ends_the_connections_of_its_parent(worl
     pool = world.transport.blocking_pool()
     connection = pool.borrow(world.nodes[0].address)
     assert connection is not None
-    pool.give_back(connection)
+    pool.release(connection)
     world.frames.clear()
 
     if not (child := os.fork()):
@@ -612,7 +612,7 @@ def test_a_node_at_its_connection_limit_is_served_through_the_engine() -> None:
         assert len(world.frames) == 20
 
 
-def test_a_pooled_connection_gives_way_to_another_client_at_the_limit() -> None:
+def test_pooled_connection_is_evicted_for_new_client_at_the_limit() -> None:
     world = World(PortLimits(connections_max=2))
 
     async def call_as_another_client() -> None:
@@ -644,6 +644,6 @@ def test_a_connection_to_the_wrong_node_is_not_used(world: World) -> None:
     world.on_loop(lambda: world.transport.blocking_pool().drop_idle(address))
     world.warm()
 
-    world.on_loop(lambda: world.transport.book.learn(1, {address: ["another"]}))
+    world.on_loop(lambda: world.transport.book.update(1, {address: ["another"]}))
 
     assert world.transport.blocking_pool().borrow(address) is None

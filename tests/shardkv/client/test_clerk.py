@@ -68,7 +68,7 @@ def mutations(frames: list[tuple[str, Frame]]) -> list[Mutation]:
 # What it answers
 
 
-def test_what_was_put_is_read_back() -> None:
+def test_put_append_delete_and_get_round_trip() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> list[object]:
         return [
             await clerk.get(KEY),
@@ -96,7 +96,7 @@ def test_text_is_utf8_and_two_normal_forms_are_two_keys() -> None:
     with_clerk(story)
 
 
-def test_a_conditional_put_tells_the_version_that_is_there() -> None:
+def test_conditional_put_mismatch_reports_current_version() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         assert await clerk.put(KEY, b"a", if_version=0) == 1
         with pytest.raises(VersionMismatch) as caught:
@@ -135,7 +135,7 @@ def test_a_conditional_put_tells_the_version_that_is_there() -> None:
         pytest.param(lambda c: c.get(KEY, timeout=-1), Unavailable, id="negative time"),
     ],
 )
-def test_what_breaks_a_limit_is_refused_before_anything_is_sent(
+def test_invalid_operation_is_rejected_before_sending(
     call: Callable[[Clerk], Awaitable[object]], error: type[Exception]
 ) -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -165,7 +165,7 @@ def test_key_and_value_of_the_largest_size_are_stored() -> None:
 L, R, LOG = "{pair}left", "{pair}right", "{pair}log"
 
 
-def test_a_batch_is_answered_by_the_version_of_each_key() -> None:
+def test_batch_returns_version_of_each_key() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         batch = [
             Put(L, "1"),
@@ -217,7 +217,7 @@ def test_a_batch_that_breaks_a_limit_is_never_sent(
     with_clerk(story)
 
 
-def test_with_a_name_keys_of_several_shards_are_refused_with_a_hint() -> None:
+def test_idempotent_batch_across_shards_is_rejected_with_a_hint() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         keys = [f"key {number}" for number in range(20)]
         shards = [store.routing(key.encode()) for key in keys]
@@ -235,7 +235,7 @@ def test_with_a_name_keys_of_several_shards_are_refused_with_a_hint() -> None:
     with_clerk(story)
 
 
-def test_a_refused_batch_says_which_operation_it_was() -> None:
+def test_batch_error_identifies_the_failed_operation() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.batch([Put(L, "1"), Put(R, b"v" * VALUE_BYTES_MAX)][:1])
         await clerk.put(R, b"v" * VALUE_BYTES_MAX)
@@ -253,7 +253,7 @@ def test_a_refused_batch_says_which_operation_it_was() -> None:
 
 
 @pytest.mark.parametrize("fate", list(Fate))
-def test_a_batch_takes_effect_once_whatever_becomes_of_its_frame(fate: Fate) -> None:
+def test_batch_is_applied_once_despite_network_faults(fate: Fate) -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(L, "")
         store.frames.clear()
@@ -274,7 +274,7 @@ def test_a_batch_takes_effect_once_whatever_becomes_of_its_frame(fate: Fate) -> 
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_batches_in_flight_are_whole_under_any_mixture_of_fates(seed: int) -> None:
+def test_concurrent_batches_stay_atomic_under_random_faults(seed: int) -> None:
     """Over moves of their shard, too; the two keys have each batch, in the same order."""
     chance = Random(f"batches {seed}")
 
@@ -304,7 +304,7 @@ async def moving(store: FakeStore, chance: Random) -> None:
         store.hand_over()
 
 
-def test_a_batch_that_nobody_answers_ends_as_unknown() -> None:
+def test_timed_out_batch_is_outcome_unknown_only_if_sent() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(L, "")
         store.fates.append(Fate.REQUEST_LOST)
@@ -321,7 +321,7 @@ def test_a_batch_that_nobody_answers_ends_as_unknown() -> None:
 # How it sends
 
 
-def test_what_gathers_in_one_turn_travels_in_one_frame_a_group() -> None:
+def test_concurrent_operations_share_one_frame_per_group() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         keys = [b"key %d" % n for n in range(100)]
         await asyncio.gather(*[clerk.put(key, b"v") for key in keys])
@@ -335,7 +335,7 @@ def test_what_gathers_in_one_turn_travels_in_one_frame_a_group() -> None:
     with_clerk(story)
 
 
-def test_frames_keep_to_their_limits() -> None:
+def test_frames_respect_operation_and_byte_limits() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         small = [clerk.put(b"{tag}%d" % n, b"v") for n in range(1500)]
         large = [clerk.put(b"{tag}large %d" % n, b"v" * 700_000) for n in range(7)]
@@ -349,7 +349,7 @@ def test_frames_keep_to_their_limits() -> None:
     with_clerk(story)
 
 
-def test_values_that_fill_replies_are_asked_for_a_few_at_a_time() -> None:
+def test_reads_per_frame_shrink_while_replies_are_full() -> None:
     """And not all again for each few that had room: and once there is room for all, together."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -375,7 +375,7 @@ def test_values_that_fill_replies_are_asked_for_a_few_at_a_time() -> None:
     with_clerk(story)
 
 
-def test_more_in_flight_than_a_window_takes_more_sessions() -> None:
+def test_writes_beyond_the_session_window_open_more_sessions() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await asyncio.gather(*[clerk.append(b"{tag}", b"%d " % n) for n in range(300)])
 
@@ -388,8 +388,8 @@ def test_more_in_flight_than_a_window_takes_more_sessions() -> None:
     with_clerk(story)
 
 
-def test_writes_beyond_all_sessions_get_their_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_sessions, "SESSIONS_A_SHARD_MAX", 1)
+def test_writes_queue_when_all_sessions_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_sessions, "SESSIONS_PER_SHARD_MAX", 1)
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         count = 3 * SESSION_WINDOW
@@ -415,7 +415,7 @@ def test_a_session_is_opened_once_for_all_writes_that_wait() -> None:
 
 
 @pytest.mark.parametrize("fate", [Fate.REQUEST_LOST, Fate.REPLY_LOST, Fate.BUSY])
-def test_a_session_that_no_write_waits_for_is_not_asked_for_again(fate: Fate) -> None:
+def test_open_session_is_not_retried_without_waiting_writes(fate: Fate) -> None:
     """Simulated seed 950000061, L10: it was, for ever, an entry in the group's log each time. After
     an overload that was all that the group still did."""
 
@@ -436,7 +436,7 @@ def test_a_session_that_no_write_waits_for_is_not_asked_for_again(fate: Fate) ->
     with_clerk(story)
 
 
-def test_a_session_that_was_opened_for_a_write_given_up_serves_the_next_one() -> None:
+def test_session_opened_for_cancelled_write_is_reused() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.get(KEY)
         given_up = asyncio.ensure_future(clerk.put(KEY, b"v"))
@@ -454,7 +454,7 @@ def test_a_session_that_was_opened_for_a_write_given_up_serves_the_next_one() ->
     with_clerk(story)
 
 
-def test_a_write_that_gets_no_session_is_told_which_limit_is_met() -> None:
+def test_write_error_names_session_limit_when_table_is_full() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         shard = store.routing(KEY)
         group = store.groups[store.config.shards[shard]]
@@ -470,7 +470,7 @@ def test_a_write_that_gets_no_session_is_told_which_limit_is_met() -> None:
     with_clerk(story)
 
 
-def test_one_slow_frame_holds_up_nobody() -> None:
+def test_slow_frame_does_not_block_later_operations() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> float:
         await clerk.put(KEY, b"v")
         store.fates.append(Fate.REQUEST_LOST)
@@ -487,7 +487,7 @@ def test_one_slow_frame_holds_up_nobody() -> None:
     assert with_clerk(story) < 0.010
 
 
-def test_past_its_bound_the_next_operation_is_refused_at_once(
+def test_operation_over_in_flight_limit_raises_overloaded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("shardkv.client.engine.shared_state.OPERATIONS_MAX", 3)
@@ -509,7 +509,7 @@ def test_past_its_bound_the_next_operation_is_refused_at_once(
 
 
 @pytest.mark.parametrize("fate", list(Fate))
-def test_an_append_takes_effect_once_whatever_becomes_of_its_frame(fate: Fate) -> None:
+def test_append_is_applied_once_despite_network_faults(fate: Fate) -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.append(KEY, b"a")
         store.frames.clear()
@@ -525,7 +525,7 @@ def test_an_append_takes_effect_once_whatever_becomes_of_its_frame(fate: Fate) -
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_appends_in_flight_take_effect_once_each_under_any_mixture_of_fates(seed: int) -> None:
+def test_concurrent_appends_apply_once_under_random_faults(seed: int) -> None:
     chance = Random(seed)
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -547,7 +547,7 @@ def test_appends_in_flight_take_effect_once_each_under_any_mixture_of_fates(seed
     with_clerk(story, timeout=300.0)
 
 
-def test_a_refusal_is_recorded_and_a_retry_gets_it_again() -> None:
+def test_retry_returns_the_original_version_mismatch() -> None:
     """C5: the answer was lost, then the key changed; the retry still hears of the first version."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -568,7 +568,7 @@ def test_a_refusal_is_recorded_and_a_retry_gets_it_again() -> None:
     with_clerk(story)
 
 
-def test_the_floor_tells_which_answers_the_shard_may_forget() -> None:
+def test_session_floor_advances_with_acknowledged_writes() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         for _ in range(3):
             await clerk.put(KEY, b"v")
@@ -578,7 +578,7 @@ def test_the_floor_tells_which_answers_the_shard_may_forget() -> None:
     with_clerk(story)
 
 
-def test_an_operation_given_up_counts_as_acknowledged() -> None:
+def test_cancelled_write_advances_the_session_floor() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         store.fates.append(Fate.REQUEST_LOST)
@@ -653,7 +653,7 @@ def test_a_redirection_is_followed_at_once_and_remembered() -> None:
     assert with_clerk(story) == pytest.approx(0.002)
 
 
-def test_members_are_asked_in_turn_while_nobody_leads() -> None:
+def test_members_are_tried_in_turn_while_there_is_no_leader() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         group = store.groups[store.config.shards[store.routing(KEY)]]
         group.leader = ""
@@ -670,7 +670,7 @@ def test_members_are_asked_in_turn_while_nobody_leads() -> None:
     with_clerk(story)
 
 
-def test_a_dead_leader_that_a_follower_still_names_does_not_trap_the_clerk() -> None:
+def test_redirect_to_dead_leader_does_not_trap_the_clerk() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         group = store.groups[store.config.shards[store.routing(KEY)]]
         group.leader = "dead"  # `serve` answers NO_SUCH_GROUP there
@@ -685,7 +685,7 @@ def test_a_dead_leader_that_a_follower_still_names_does_not_trap_the_clerk() -> 
     with_clerk(story)
 
 
-def test_two_members_that_each_name_the_other_are_not_asked_in_a_hot_circle() -> None:
+def test_redirect_loop_between_members_backs_off() -> None:
     class Mirrors(FakeStore):
         def serve(self, to: str, frame: Frame, fate: Fate | None) -> Reply:
             a, b, _ = self.groups[frame.gid].members
@@ -701,7 +701,7 @@ def test_two_members_that_each_name_the_other_are_not_asked_in_a_hot_circle() ->
     with_clerk(story, Mirrors())
 
 
-def test_a_write_that_comes_back_goes_where_its_shard_is_by_then() -> None:
+def test_retried_write_goes_to_the_current_shard_owner() -> None:
     """Its frame was lost while the shard moved; the group that it was sent to is no more."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -711,7 +711,7 @@ def test_a_write_that_comes_back_goes_where_its_shard_is_by_then() -> None:
         lost = asyncio.ensure_future(clerk.append(KEY, b"b"))
         await asyncio.sleep(0.01)
         store.configure([3 - before.gid] * 4)
-        clerk._operations._known.adopt(View(store.config, Directory()))
+        clerk._operations._cluster_view.apply_view(View(store.config, Directory()))
         before.members = ("nobody",)
 
         await asyncio.wait_for(lost, 2.0)
@@ -721,7 +721,7 @@ def test_a_write_that_comes_back_goes_where_its_shard_is_by_then() -> None:
     with_clerk(story)
 
 
-def test_a_newer_configuration_ends_every_detour() -> None:
+def test_newer_configuration_clears_redirects() -> None:
     """Where a shard was answered on its way is not asked again: that group may be no more."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -729,12 +729,12 @@ def test_a_newer_configuration_ends_every_detour() -> None:
         source = store.groups[store.config.shards[shard]]
         await clerk.append(KEY, b"a")
         store.configure([3 - source.gid] * 4, hand_over=False)
-        clerk._operations._known.adopt(View(store.config, Directory()))
+        clerk._operations._cluster_view.apply_view(View(store.config, Directory()))
         await asyncio.wait_for(clerk.append(KEY, b"b"), 0.1)  # its source serves it
         store.hand_over()
         store.configure([3 - source.gid] * 4)
         source.members = ("nobody",)
-        clerk._operations._known.adopt(View(store.config, Directory()))
+        clerk._operations._cluster_view.apply_view(View(store.config, Directory()))
 
         await asyncio.wait_for(clerk.append(KEY, b"c"), 0.1)
 
@@ -743,28 +743,28 @@ def test_a_newer_configuration_ends_every_detour() -> None:
     with_clerk(story)
 
 
-def test_a_configuration_that_was_overtaken_on_its_way_changes_nothing() -> None:
+def test_stale_configuration_is_ignored() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         old = View(store.config, Directory())
         store.configure([1] * 4)
-        clerk._operations._known.adopt(View(store.config, Directory()))
+        clerk._operations._cluster_view.apply_view(View(store.config, Directory()))
 
-        clerk._operations._known.adopt(old)
+        clerk._operations._cluster_view.apply_view(old)
 
         assert clerk.config == store.config
 
     with_clerk(story)
 
 
-def test_a_leader_that_is_no_member_any_more_is_not_asked() -> None:
+def test_cached_leader_is_dropped_when_it_leaves_the_group() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         group = store.groups[store.config.shards[store.routing(KEY)]]
         group.members = ("newcomer",)
         group.leader = "newcomer"
         store.configure(store.config.shards)
-        clerk._operations._known.adopt(View(store.config, Directory()))
+        clerk._operations._cluster_view.apply_view(View(store.config, Directory()))
         store.frames.clear()
 
         assert await clerk.get(KEY) == b"v"
@@ -789,7 +789,7 @@ def test_a_moved_shard_is_followed_with_its_sessions() -> None:
     with_clerk(story)
 
 
-def test_an_arriving_shard_is_asked_until_it_is_in_and_others_are_not_held_up() -> None:
+def test_migrating_shard_is_retried_without_blocking_other_shards() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         keys = {store.routing(b"%d" % n): b"%d" % n for n in range(50)}
         await asyncio.gather(*[clerk.put(key, b"v") for key in keys.values()])
@@ -814,7 +814,7 @@ def test_an_arriving_shard_is_asked_until_it_is_in_and_others_are_not_held_up() 
     with_clerk(story)
 
 
-def test_a_source_that_is_no_more_is_not_waited_for() -> None:
+def test_write_does_not_wait_for_lost_migration_source() -> None:
     """It was given up for lost, and who waits for the shard has not heard of that: the owner is
     asked again until it serves it."""
 
@@ -832,7 +832,7 @@ def test_a_source_that_is_no_more_is_not_waited_for() -> None:
         assert not waiting.done()
         asked = [(to, frame.gid) for to, frame in store.frames]
         assert asked and {gid for _, gid in asked} == {heir}
-        for shard, record in store.groups[heir].machine.unsettled:
+        for shard, record in store.groups[heir].machine.migrating:
             assert record.peer == lost
             store.copy(store.groups[heir], shard, store.groups[lost])
 
@@ -842,7 +842,7 @@ def test_a_source_that_is_no_more_is_not_waited_for() -> None:
     with_clerk(story)
 
 
-def test_a_shard_of_nobody_is_waited_for() -> None:
+def test_write_to_unassigned_shard_waits_for_an_owner() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         store.configure([0] * 4)
         waiting = asyncio.ensure_future(clerk.put(KEY, b"v"))
@@ -861,7 +861,7 @@ def test_a_shard_of_nobody_is_waited_for() -> None:
 
 
 @pytest.mark.parametrize("timeout", [1e-9, 0.3, 0.349, 3.0])
-def test_a_write_that_never_left_fails_definitely_within_its_deadline(timeout: float) -> None:
+def test_unsent_write_fails_definitely_within_its_deadline(timeout: float) -> None:
     """C7, and C4: definite errors tell the truth."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -876,7 +876,7 @@ def test_a_write_that_never_left_fails_definitely_within_its_deadline(timeout: f
     with_clerk(story)
 
 
-def test_what_ended_while_there_was_no_configuration_is_kept_no_longer() -> None:
+def test_expired_operations_are_freed_while_controller_is_down() -> None:
     """A node's own clerk, that serves HTTP, may be asked for hours before the controller is up."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -900,7 +900,7 @@ def test_what_ended_while_there_was_no_configuration_is_kept_no_longer() -> None
 
 
 @pytest.mark.parametrize("fate", [Fate.REPLY_LOST, Fate.UNKNOWN, Fate.INTERNAL, Fate.TOO_MANY])
-def test_a_write_that_left_and_was_never_answered_is_unknown(fate: Fate) -> None:
+def test_unanswered_write_raises_outcome_unknown(fate: Fate) -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         store.fates.extend([fate] * 1000)
@@ -916,7 +916,7 @@ def test_a_write_that_left_and_was_never_answered_is_unknown(fate: Fate) -> None
 
 
 @pytest.mark.parametrize(("fate", "error"), [(None, NamesFull), (Fate.REPLY_LOST, OutcomeUnknown)])
-def test_a_shard_with_its_fill_of_names_is_a_definite_answer_to_what_was_sent_once(
+def test_idempotency_key_limit_is_definite_unless_a_send_was_lost(
     fate: Fate | None, error: type[Exception]
 ) -> None:
     """A request that was lost on its way may be done yet, by when a name was forgotten."""
@@ -924,7 +924,7 @@ def test_a_shard_with_its_fill_of_names_is_a_definite_answer_to_what_was_sent_on
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         for group in store.groups.values():
-            group.machine._names_max = 0
+            group.machine._idempotency_keys_max = 0
         store.fates.append(fate)
 
         with pytest.raises(error):
@@ -936,7 +936,7 @@ def test_a_shard_with_its_fill_of_names_is_a_definite_answer_to_what_was_sent_on
 
 
 @pytest.mark.parametrize("fate", [Fate.UNREACHABLE, Fate.BUSY, Fate.EXHAUSTED, Fate.NOT_APPLIED])
-def test_a_write_that_was_only_ever_turned_away_fails_definitely(fate: Fate) -> None:
+def test_write_rejected_on_every_attempt_fails_definitely(fate: Fate) -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         store.fates.extend([fate] * 1000)
@@ -960,7 +960,7 @@ def test_a_read_that_gets_no_answer_is_unavailable() -> None:
     with_clerk(story)
 
 
-def test_close_ends_what_is_pending_and_refuses_what_comes_after() -> None:
+def test_close_fails_pending_operations_and_rejects_new_ones() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         store.fates.append(Fate.REQUEST_LOST)
@@ -981,7 +981,7 @@ def test_close_ends_what_is_pending_and_refuses_what_comes_after() -> None:
     with_clerk(story)
 
 
-def test_a_group_that_leaves_while_its_frame_is_about_to_go_harms_nobody() -> None:
+def test_group_removed_just_before_send_does_not_break_the_clerk() -> None:
     """The members are gone between the decision to send and the sending."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -990,12 +990,12 @@ def test_a_group_that_leaves_while_its_frame_is_about_to_go_harms_nobody() -> No
         asking = asyncio.ensure_future(clerk.append(KEY, b"w"))
         await asyncio.sleep(0)
         link = clerk._operations._links[owner]
-        asyncio.get_running_loop().call_soon(link.members_are, (), 2)
+        asyncio.get_running_loop().call_soon(link.set_members, (), 2)
 
         with pytest.raises((Unavailable, asyncio.TimeoutError)):
             await asyncio.wait_for(asyncio.gather(asking, clerk.get(KEY)), 0.5)
 
-        link.members_are(store.groups[owner].members, 2)
+        link.set_members(store.groups[owner].members, 2)
         assert await clerk.get(KEY) in (b"v", b"vw")
 
     with_clerk(story)

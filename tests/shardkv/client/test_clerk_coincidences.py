@@ -13,9 +13,9 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.codec import encode_view
-from shardctrler.commands import Answer as ChangeAnswer
 from shardctrler.commands import Code as ChangeCode
-from shardctrler.commands import OpenSession, decode_command, encode_answer
+from shardctrler.commands import CommandResult as ChangeAnswer
+from shardctrler.commands import OpenSession, decode_command, encode_result
 from shardctrler.errors import OutcomeUnknown
 from shardctrler.protocol import Reply, Status, encode_reply
 from shardctrler.types import Directory, View, first_config
@@ -45,7 +45,7 @@ class OlderSecond:
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         await asyncio.sleep(0.001)
         if isinstance(decode_command(body), OpenSession):
-            answer = encode_answer(ChangeAnswer(ChangeCode.OK, (1,)))
+            answer = encode_result(ChangeAnswer(ChangeCode.OK, (1,)))
             return encode_reply(Reply(Status.OK, answer))
         self.changes += 1
         if self.changes == 1:
@@ -53,7 +53,7 @@ class OlderSecond:
         raise Refused("INVALID_ARGUMENT", "not a command")
 
 
-def test_a_change_that_may_be_done_is_not_called_refused() -> None:
+def test_ambiguous_config_change_raises_outcome_unknown() -> None:
     async def main() -> None:
         transport = OlderSecond()
         client = ControllerClient(transport, [Address("a"), Address("b")], Random(1))  # type: ignore[arg-type]
@@ -82,7 +82,7 @@ VIEW = View(first_config(4), Directory())
 
 
 @pytest.mark.parametrize("first", range(3))
-def test_a_replica_that_names_a_dead_leader_is_not_asked_for_ever(first: int) -> None:
+def test_controller_client_escapes_redirects_to_dead_leader(first: int) -> None:
     async def main() -> None:
         endpoints = [Address("abc"[(first + at) % 3]) for at in range(3)]
         client = ControllerClient(NamesTheDead(), endpoints, Random(1))  # type: ignore[arg-type]
@@ -109,7 +109,7 @@ class FirstIsOld(Reading):
 
 
 @pytest.mark.parametrize("moves", [False, True])
-def test_a_stale_read_asks_all_members_again_after_nobody_could_be_reached(moves: bool) -> None:
+def test_stale_read_retries_all_members_after_total_outage(moves: bool) -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         assert isinstance(store, FirstIsOld)
         await clerk.put(KEY, b"v")
@@ -130,7 +130,7 @@ def test_a_stale_read_asks_all_members_again_after_nobody_could_be_reached(moves
 # Traces
 
 
-def test_a_full_frame_has_room_for_its_traces() -> None:
+def test_full_frame_leaves_space_for_trace_headers() -> None:
     async def main() -> list[int]:
         store = FakeStore(gids=(1,), nshards=1)
         clerk = Clerk(store, store, rng=Random("clerk"), tracer=SpanTracer(TracerProvider()))
@@ -162,7 +162,7 @@ class Silent(FakeStore):
 
 
 @pytest.mark.slow
-def test_reads_that_gave_up_behind_patient_ones_are_not_kept() -> None:
+def test_expired_reads_queued_behind_live_ones_are_freed() -> None:
     """After silences a frame carries one read: those behind it were never looked at."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -186,7 +186,7 @@ def test_reads_that_gave_up_behind_patient_ones_are_not_kept() -> None:
 
 
 @pytest.mark.parametrize("turns", range(4))
-def test_frames_that_are_due_by_rounding_leave(turns: int) -> None:
+def test_frame_is_sent_when_its_timer_fires_slightly_early(turns: int) -> None:
     """A loop runs a timer a trifle early, with another one. What waits for it must not be put off
     by that trifle again and again: two links kept the loop busy, and no time passed."""
 
@@ -236,11 +236,11 @@ class Full(FakeStore):
         if to == group.leader and writes and frame.gid in self.full:
             self.full.remove(frame.gid)
             results = (FailureReason.NO_ROOM,) * len(frame.operations)
-            return GroupReply(GroupStatus.ANSWERED, group.machine.number, None, results)
+            return GroupReply(GroupStatus.ANSWERED, group.machine.config_number, None, results)
         return super().serve(to, frame, fate)
 
 
-def test_another_groups_full_disk_is_waited_for_as_well() -> None:
+def test_disk_full_wait_restarts_for_new_shard_owner() -> None:
     """What one group's disk was like seconds ago says nothing of the next owner's."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:

@@ -18,10 +18,10 @@ from labrpc.transport import Address
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardctrler.types import ConfigNumber, Directory, GroupMember, GroupRecord, View
-from shardkv.client.clerk import PARTS_AT_ONCE, Clerk
+from shardkv.client.clerk import CONCURRENT_RENEWALS_MAX, Clerk
 from shardkv.client.engine.leader_link import CALL_SECONDS, DISK_FULL_WAIT_SECONDS
 from shardkv.client.engine.link import EAGER_OPERATIONS, LINGER_SECONDS
-from shardkv.client.engine.operation import IDLE_SECONDS_MAX, SESSIONS_A_SHARD_MAX, ShardSessions
+from shardkv.client.engine.operation import IDLE_SECONDS_MAX, SESSIONS_PER_SHARD_MAX, ShardSessions
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.errors import (
     DiskFull,
@@ -129,7 +129,7 @@ def with_session(clerk: Clerk, session: Any) -> list[Callable[[], Awaitable[obje
     ]
 
 
-def test_a_token_in_the_place_of_its_session_is_refused_before_anything_is_sent() -> None:
+def test_token_passed_as_session_is_rejected_before_sending() -> None:
     """It failed when the answer came: the write was done, and its caller and all whose operations
     shared the frame were told that nothing was."""
 
@@ -145,7 +145,7 @@ def test_a_token_in_the_place_of_its_session_is_refused_before_anything_is_sent(
     with_clerk(story)
 
 
-def test_a_session_of_another_cluster_is_refused_before_anything_is_sent() -> None:
+def test_session_of_another_cluster_is_rejected_before_sending() -> None:
     """Its stale reads waited in vain for replicas to come to marks of other logs; and what it was
     shown here spoilt it for its own cluster."""
 
@@ -159,7 +159,7 @@ def test_a_session_of_another_cluster_is_refused_before_anything_is_sent() -> No
     with_clerk(story)
 
 
-def test_who_asks_from_another_loop_is_refused_before_anything_is_sent() -> None:
+def test_call_from_another_event_loop_is_rejected_before_sending() -> None:
     """The write was done, and its caller got a RuntimeError of asyncio's."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -183,7 +183,7 @@ def test_who_asks_from_another_loop_is_refused_before_anything_is_sent() -> None
 # What a shard may answer
 
 
-def test_a_write_past_the_window_waits_and_is_asked_again() -> None:
+def test_write_past_the_session_window_is_retried() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v", timeout=2.0)
 
@@ -192,7 +192,7 @@ def test_a_write_past_the_window_waits_and_is_asked_again() -> None:
     with_clerk(story, Answering(once(Answer(Code.SEQUENCE_OVER_WINDOW))))
 
 
-def test_a_command_that_is_not_known_may_have_been_done_by_who_knew_it() -> None:
+def test_bad_command_after_lost_reply_raises_outcome_unknown() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         with pytest.raises(InvalidArgument):
             await clerk.put(KEY, b"v")
@@ -204,7 +204,7 @@ def test_a_command_that_is_not_known_may_have_been_done_by_who_knew_it() -> None
     with_clerk(story, Answering(always(Answer(Code.BAD_COMMAND))))
 
 
-def test_a_full_disk_is_waited_for_a_while_and_told_then() -> None:
+def test_write_retries_briefly_then_raises_disk_full() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
@@ -217,7 +217,7 @@ def test_a_full_disk_is_waited_for_a_while_and_told_then() -> None:
     with_clerk(story, Answering(always(FailureReason.NO_ROOM)))
 
 
-def test_who_waits_for_room_keeps_no_read_waiting() -> None:
+def test_write_waiting_on_full_disk_does_not_block_reads() -> None:
     """One clerk serves all clients of a node, and one of them writes to a full disk."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -234,14 +234,14 @@ def test_who_waits_for_room_keeps_no_read_waiting() -> None:
     with_clerk(story, Answering(always(FailureReason.NO_ROOM)))
 
 
-def test_a_disk_that_has_room_again_takes_what_waited() -> None:
+def test_waiting_write_succeeds_when_disk_space_returns() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await asyncio.wait_for(clerk.put(KEY, b"v"), 1.0)
 
     with_clerk(story, Answering(once(FailureReason.NO_ROOM)))
 
 
-def test_a_write_that_may_have_been_done_before_the_disk_was_full_is_unknown() -> None:
+def test_disk_full_after_lost_reply_raises_outcome_unknown() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         store.fates.extend([None, Fate.REPLY_LOST])
         with pytest.raises(OutcomeUnknown):
@@ -250,7 +250,7 @@ def test_a_write_that_may_have_been_done_before_the_disk_was_full_is_unknown() -
     with_clerk(story, Answering(always(FailureReason.NO_ROOM)))
 
 
-def test_who_does_not_know_the_method_is_not_asked_again() -> None:
+def test_unknown_rpc_method_is_not_retried() -> None:
     class Old(FakeStore):
         async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
             await asyncio.sleep(HOP_SECONDS)
@@ -266,7 +266,7 @@ def test_who_does_not_know_the_method_is_not_asked_again() -> None:
 # What was given up
 
 
-def test_what_was_given_up_while_it_waited_is_never_sent() -> None:
+def test_write_abandoned_while_queued_is_never_sent() -> None:
     """Its caller was told that nothing was done."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -286,7 +286,7 @@ def test_what_was_given_up_while_it_waited_is_never_sent() -> None:
     with_clerk(story)
 
 
-def test_what_was_given_up_behind_another_is_not_in_its_frame() -> None:
+def test_cancelled_write_is_left_out_of_retried_frame() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"before")
         store.fates.extend([Fate.UNREACHABLE])
@@ -303,7 +303,7 @@ def test_what_was_given_up_behind_another_is_not_in_its_frame() -> None:
 
 
 @pytest.mark.parametrize("which", [0, 1])
-def test_what_is_given_up_between_a_frame_and_its_task_is_not_in_it(which: int) -> None:
+def test_write_abandoned_just_before_send_is_left_out_of_frame(which: int) -> None:
     """Its number counts as acknowledged by then, and a node refuses a frame that has such a one."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -311,7 +311,7 @@ def test_what_is_given_up_between_a_frame_and_its_task_is_not_in_it(which: int) 
         both = [asyncio.ensure_future(clerk.append(KEY, b"%d" % n)) for n in range(2)]
         await asyncio.sleep(0)  # they are asked for ...
         await asyncio.sleep(0)  # ... the frame is put together, and its task is to begin
-        clerk._operations._expired(list(clerk._operations._pending)[which])
+        clerk._operations._on_deadline(list(clerk._operations._pending)[which])
 
         told = await asyncio.gather(*both, return_exceptions=True)
 
@@ -321,7 +321,7 @@ def test_what_is_given_up_between_a_frame_and_its_task_is_not_in_it(which: int) 
     with_clerk(story)
 
 
-def test_writes_that_gave_up_behind_a_patient_one_are_not_kept() -> None:
+def test_expired_writes_queued_behind_a_live_one_are_freed() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.get(KEY)
         for group in store.groups.values():
@@ -340,7 +340,7 @@ def test_writes_that_gave_up_behind_a_patient_one_are_not_kept() -> None:
     with_clerk(story)
 
 
-def test_deadlines_far_ahead_leave_nothing_behind() -> None:
+def test_finished_operations_leave_no_deadline_entries() -> None:
     """Or an hour of them stops the loop for minutes when the first is due."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -353,7 +353,7 @@ def test_deadlines_far_ahead_leave_nothing_behind() -> None:
     with_clerk(story)
 
 
-def test_who_asks_just_as_the_search_for_a_configuration_ends_is_not_left_out() -> None:
+def test_read_arriving_as_config_refresh_ends_is_still_served() -> None:
     late: list[asyncio.Future[bytes | None]] = []
 
     class Coming(FakeStore):
@@ -382,7 +382,7 @@ def test_who_asks_just_as_the_search_for_a_configuration_ends_is_not_left_out() 
     with_clerk(story, Coming())
 
 
-def test_while_its_group_elects_a_leader_nobody_asks_the_owner_before() -> None:
+def test_previous_owner_is_not_contacted_during_an_election() -> None:
     """That one may have been switched off long ago, and its machines answer nothing."""
 
     class Gone(FakeStore):
@@ -409,7 +409,7 @@ def test_while_its_group_elects_a_leader_nobody_asks_the_owner_before() -> None:
     with_clerk(story, Gone())
 
 
-def test_a_write_given_up_before_it_has_a_number_takes_none() -> None:
+def test_write_cancelled_before_numbering_uses_no_sequence_number() -> None:
     """Or its session's floor would stand still for ever."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -427,7 +427,7 @@ def test_a_write_given_up_before_it_has_a_number_takes_none() -> None:
     with_clerk(story)
 
 
-def test_nobody_asks_for_a_configuration_that_nobody_waits_for() -> None:
+def test_config_polling_stops_when_no_operation_waits() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         store.controller_up = False
         with pytest.raises(Unavailable):
@@ -442,7 +442,7 @@ def test_nobody_asks_for_a_configuration_that_nobody_waits_for() -> None:
     with_clerk(story)
 
 
-def test_a_shard_of_nobody_is_looked_for_with_growing_pauses() -> None:
+def test_unassigned_shard_polls_controller_with_backoff() -> None:
     """However often the configuration is told that is known already."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -458,7 +458,7 @@ def test_a_shard_of_nobody_is_looked_for_with_growing_pauses() -> None:
 # Bounds
 
 
-def test_past_its_bytes_the_next_operation_is_refused_at_once(
+def test_operation_over_byte_limit_raises_overloaded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("shardkv.client.engine.shared_state.OPERATIONS_BYTES_MAX", 1000)
@@ -476,7 +476,7 @@ def test_past_its_bytes_the_next_operation_is_refused_at_once(
     with_clerk(story)
 
 
-def test_many_that_wait_leave_beside_a_frame_that_is_away() -> None:
+def test_large_queue_is_sent_while_a_frame_is_in_flight() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         store.fates.extend([Fate.REQUEST_LOST])
@@ -507,7 +507,7 @@ class BusyGroups(FakeStore):
         return answer
 
 
-def test_two_busy_groups_get_frames_that_are_nearly_as_full_as_those_of_one() -> None:
+def test_frames_stay_well_batched_with_two_busy_groups() -> None:
     """With 200 clients that ask again at once. Each frame costs a group as much as many
     operations."""
 
@@ -563,7 +563,7 @@ class SlowLink(FakeStore):
 @pytest.mark.parametrize(
     ("count", "size", "megabits"), [(1, MIB, 4), (20, 100 * KIB, 8), (200, 20 * KIB, 8)]
 )
-def test_what_takes_long_to_send_is_not_sent_again_and_again(
+def test_large_write_on_slow_link_is_not_resent_repeatedly(
     count: int, size: int, megabits: float
 ) -> None:
     """Over a link of some megabits no large value was ever acknowledged."""
@@ -596,7 +596,7 @@ def test_large_values_are_read_over_a_slow_link(count: int, size: int) -> None:
     with_clerk(story, store)
 
 
-def test_patience_is_short_again_after_an_answer() -> None:
+def test_rpc_timeout_resets_after_a_reply() -> None:
     class Timed(FakeStore):
         async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
             patience.append(timeout)
@@ -614,7 +614,7 @@ def test_patience_is_short_again_after_an_answer() -> None:
     with_clerk(story, Timed())
 
 
-def test_each_redirection_after_an_answer_is_followed_at_once() -> None:
+def test_redirect_budget_resets_after_each_success() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.get(KEY)
         group = store.groups[store.config.shards[store.routing(KEY)]]
@@ -695,27 +695,27 @@ def test_a_group_that_moved_to_other_nodes_is_found_there() -> None:
     with_clerk(story, Moved())
 
 
-def test_idle_sessions_are_let_go_one_after_the_other() -> None:
+def test_idle_sessions_do_not_count_toward_session_limit() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
-        for turn in range(SESSIONS_A_SHARD_MAX + 2):
+        for turn in range(SESSIONS_PER_SHARD_MAX + 2):
             await clerk.put(KEY, b"%d" % turn)
             await asyncio.sleep(IDLE_SECONDS_MAX + 1)
 
-        assert opened(store.frames) == SESSIONS_A_SHARD_MAX + 2
+        assert opened(store.frames) == SESSIONS_PER_SHARD_MAX + 2
 
     with_clerk(story)
 
 
-def test_an_opened_session_ends_the_trouble_of_opening_one() -> None:
+def test_opening_a_session_clears_the_last_open_failure() -> None:
     sessions = ShardSessions()
     sessions.failure = "the table is full"
 
-    sessions.opened(SessionId(1), 0.0)
+    sessions.add_session(SessionId(1), 0.0)
 
     assert sessions.failure == ""
 
 
-def test_a_late_session_leaves_the_question_for_another_open() -> None:
+def test_late_open_session_reply_causes_no_extra_open() -> None:
     """One was asked for, given up, and came all the same, while the next one is on its way."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -759,16 +759,16 @@ class Reading(FakeStore):
         frame = decode_read(body)
         group = self.groups[frame.gid]
         results: list[ServedRow | Answer | Refusal] = []
-        for question in frame.questions:
+        for question in frame.reads:
             row = group.machine.get(group.rows, self.routing(question.key), question.key)
             served = row if isinstance(row, Answer) else ServedRow(row, 1)
             results.append(self.refusals.get(to, served))
         return encode_read_reply(
-            ReadReply(Status.ANSWERED, group.machine.number, 1, tuple(results))
+            ReadReply(Status.ANSWERED, group.machine.config_number, 1, tuple(results))
         )
 
 
-def test_a_stale_read_whose_time_is_over_says_how_old_the_state_is() -> None:
+def test_timed_out_stale_read_reports_replica_age() -> None:
     """Though one member does not answer at all."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -784,7 +784,7 @@ def test_a_stale_read_whose_time_is_over_says_how_old_the_state_is() -> None:
     with_clerk(story, Reading())
 
 
-def test_reads_that_wait_for_a_group_that_is_no_more_go_on_to_the_next_owner() -> None:
+def test_reads_queued_for_removed_group_go_to_new_owner() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         assert isinstance(store, Reading)
         await clerk.put(KEY, b"v")
@@ -802,7 +802,7 @@ def test_reads_that_wait_for_a_group_that_is_no_more_go_on_to_the_next_owner() -
     with_clerk(story, Reading())
 
 
-def test_a_source_that_is_no_more_is_not_waited_for_after_a_pause_either() -> None:
+def test_removed_migration_source_is_skipped_after_backoff() -> None:
     """It is named just when the clerk pauses, having been sent to and fro by groups that are
     behind."""
     says: deque[Answer] = deque()
@@ -829,7 +829,7 @@ def test_a_source_that_is_no_more_is_not_waited_for_after_a_pause_either() -> No
     with_clerk(story, store)
 
 
-def test_keys_that_are_renewed_do_not_fill_the_clerk() -> None:
+def test_renewal_limits_concurrent_shard_requests() -> None:
     """However many: with long keys all at once would be more than it may have in flight."""
 
     async def story(_: FakeStore, clerk: Clerk) -> None:
@@ -844,7 +844,7 @@ def test_keys_that_are_renewed_do_not_fill_the_clerk() -> None:
             return list(part)
 
         keys = {b"%d" % number: Version(1) for number in range(500)}
-        assert sorted(await clerk._by_shard(keys, 1, 5.0, ask)) == sorted(keys)
-        assert (most, times) == (PARTS_AT_ONCE, {True})
+        assert sorted(await clerk._call_per_shard(keys, 1, 5.0, ask)) == sorted(keys)
+        assert (most, times) == (CONCURRENT_RENEWALS_MAX, {True})
 
     with_clerk(story)

@@ -56,7 +56,7 @@ def test_asyncio_calls_and_locks_refuse_a_single_string(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_a_single_operation_is_not_taken_apart(store: Any) -> None:
+def test_batch_rejects_a_bare_operation(store: Any) -> None:
     with pytest.raises(InvalidArgument, match=r"\[Put\(\.\.\.\)\]"):
         store.batch(shardkv.Put("a", "1"))
 

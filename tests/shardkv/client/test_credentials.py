@@ -11,7 +11,7 @@ import pytest
 import shardkv
 from labrpc.errors import Refused
 from labrpc.grpc.discovery import ClusterInfo
-from labrpc.grpc.tls import Material, Tls
+from labrpc.grpc.tls import Tls, TlsMaterial
 from shardkv import aio
 from shardkv.access.tokens import Credential, derive_credential
 from shardkv.client.credentials import (
@@ -28,7 +28,7 @@ PASSWORD = "correct horse battery"
 SALT = bytes(16)
 OPEN = ClusterInfo(bytes(16), SALT)
 NEAR, FAR = "127.0.0.1:7400", "10.0.0.7:7400"
-SECURED = Tls(lambda: Material(b"the CA"))
+SECURED = Tls(lambda: TlsMaterial(b"the CA"))
 
 
 def given(**arguments: Any) -> Login | None:
@@ -45,15 +45,15 @@ def shown(login: Login | None, to: str = NEAR, tls: Tls | None = None) -> bytes:
 
 
 @pytest.mark.slow
-def test_arguments_come_before_the_environment_and_each_says_it_in_its_way(tmp_path: Path) -> None:
+def test_credential_arguments_take_precedence_over_environment(tmp_path: Path) -> None:
     file = tmp_path / "web.token"
     file.write_text(WEB.token + "\n")
-    secret = derive_credential("web", PASSWORD, SALT).shown
+    secret = derive_credential("web", PASSWORD, SALT).wire_form
 
-    assert shown(given(token=WEB.token)) == WEB.shown
-    assert shown(given(token=file)) == WEB.shown
+    assert shown(given(token=WEB.token)) == WEB.wire_form
+    assert shown(given(token=file)) == WEB.wire_form
     assert shown(given(user="web", password=PASSWORD)) == secret
-    assert shown(given(endpoints=f"web:{WEB.token}@{NEAR},{FAR}")) == WEB.shown
+    assert shown(given(endpoints=f"web:{WEB.token}@{NEAR},{FAR}")) == WEB.wire_form
     assert shown(given(endpoints=f"web:correct%20horse%20battery@{NEAR}")) == secret
     assert given() is None
 
@@ -63,7 +63,7 @@ def test_arguments_come_before_the_environment_and_each_says_it_in_its_way(tmp_p
         "SHARDKV_USER": "web",
         "SHARDKV_PASSWORD": PASSWORD,
     }
-    assert shown(login_from_environment(variables)) == WEB.shown
+    assert shown(login_from_environment(variables)) == WEB.wire_form
     del variables["SHARDKV_TOKEN_FILE"]
     assert shown(login_from_environment(variables)).startswith(b"tskv1.other.")
     del variables["SHARDKV_TOKEN"]
@@ -71,7 +71,7 @@ def test_arguments_come_before_the_environment_and_each_says_it_in_its_way(tmp_p
     assert login_from_environment({}) is None
 
 
-def test_a_token_that_is_exchanged_is_used_from_the_next_connection_on(tmp_path: Path) -> None:
+def test_rotated_token_file_applies_to_next_connection(tmp_path: Path) -> None:
     file = tmp_path / "web.token"
     file.write_text(WEB.token)
     newer = WEB._replace(secret=bytes(32))
@@ -80,19 +80,19 @@ def test_a_token_that_is_exchanged_is_used_from_the_next_connection_on(tmp_path:
         show = await credential_for(given(token=file), OPEN, None)
         assert show is not None
         file.write_text("")  # half written
-        assert show(NEAR) == WEB.shown
+        assert show(NEAR) == WEB.wire_form
         file.write_text(newer.token)
-        assert show(NEAR) == newer.shown
+        assert show(NEAR) == newer.wire_form
 
     asyncio.run(scenario())
 
 
-def test_secrets_go_to_this_machine_or_over_tls() -> None:
+def test_credentials_are_sent_only_over_loopback_or_tls() -> None:
     login = given(token=WEB.token)
     assert login is not None
     login.check([NEAR, "localhost:1", "[::1]:1"], None)
     login.check([FAR], SECURED)
-    assert shown(login, FAR, SECURED) == WEB.shown
+    assert shown(login, FAR, SECURED) == WEB.wire_form
     with pytest.raises(ConfigError, match="over an unencrypted connection"):
         login.check([NEAR, FAR], None)
     with pytest.raises(Refused, match="UNAUTHENTICATED: 10.0.0.7:7400"):  # noqa: RUF043
@@ -101,15 +101,17 @@ def test_secrets_go_to_this_machine_or_over_tls() -> None:
     seen = given(token=WEB.token, clear_login=True)
     assert seen is not None
     seen.check([FAR], None)
-    assert shown(seen, FAR) == WEB.shown
+    assert shown(seen, FAR) == WEB.wire_form
 
 
-def test_who_shows_nothing_to_a_protected_cluster_is_told_at_once() -> None:
+def test_missing_credentials_fail_fast_on_protected_cluster() -> None:
     async def scenario() -> None:
         protected = OPEN._replace(is_protected=True)
         with pytest.raises(NotLoggedIn, match="this cluster asks who you are"):
             await credential_for(None, protected, None)
-        assert await credential_for(None, protected, Tls(lambda: Material(b"CA", b"mine"))) is None
+        assert (
+            await credential_for(None, protected, Tls(lambda: TlsMaterial(b"CA", b"mine"))) is None
+        )
         assert await credential_for(given(token=WEB.token), protected, None) is not None
 
     asyncio.run(scenario())
@@ -128,7 +130,9 @@ CONFUSED = {
 
 @pytest.mark.parametrize("arguments", CONFUSED.values(), ids=CONFUSED)
 @pytest.mark.parametrize("connect", [shardkv.connect, aio.connect], ids=["blocking", "asyncio"])
-def test_nothing_shows_a_secret(connect: Any, arguments: dict[str, Any]) -> None:
+def test_secrets_do_not_appear_in_errors_or_tracebacks(
+    connect: Any, arguments: dict[str, Any]
+) -> None:
     """Not even a traceback with all variables, but for those of the program itself."""
 
     async def opened() -> None:
@@ -146,7 +150,7 @@ def test_nothing_shows_a_secret(connect: Any, arguments: dict[str, Any]) -> None
     assert "T0p-secret" not in str(caught.value)
 
 
-def test_what_has_a_secret_prints_none_and_is_not_pickled() -> None:
+def test_login_redacts_its_repr_and_cannot_be_pickled() -> None:
     for login in (given(token=WEB.token), given(user="web", password=PASSWORD)):
         assert repr(login) == "Login(web, ***)"
         with pytest.raises(TypeError, match="it contains a secret"):

@@ -38,7 +38,7 @@ class Speaks:
     def __init__(self, cluster: bytes) -> None:
         self._cluster = cluster
 
-    async def admitted(self, method: str, asking: object) -> "Speaks":
+    async def authorize(self, method: str, asking: object) -> "Speaks":
         return self
 
     async def status(self, request: kv.StatusRequest, timeout: float) -> kv.StatusReply:
@@ -69,7 +69,7 @@ def test_dead_addresses_are_skipped() -> None:
     run_steadily(scenario())
 
 
-def test_the_same_trouble_reads_the_same_whoever_refuses_first(
+def test_discovery_error_text_is_independent_of_failure_order(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """`ctl wait` says what it waits for when that has changed."""
@@ -79,11 +79,11 @@ def test_the_same_trouble_reads_the_same_whoever_refuses_first(
         await asyncio.sleep(pauses[address])
         raise Unreachable("refused")
 
-    monkeypatch.setattr(discovery, "cluster_at", refuses)
+    monkeypatch.setattr(discovery, "fetch_cluster_info", refuses)
     said = set()
     for _ in range(2):
         with pytest.raises(Unavailable) as nobody:
-            run_steadily(find_cluster(["a:1", "b:1"], timeout=5, again=False))
+            run_steadily(find_cluster(["a:1", "b:1"], timeout=5, retry=False))
         said.add(str(nobody.value))
         pauses = {"a:1": 0.02, "b:1": 0.0}
 
@@ -96,7 +96,7 @@ class Starts:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, **after: float) -> None:
         self._after = after
         self.asked = 0
-        monkeypatch.setattr(discovery, "cluster_at", self.cluster_at)
+        monkeypatch.setattr(discovery, "fetch_cluster_info", self.cluster_at)
 
     async def cluster_at(self, address: Address, *, timeout: float, tls: object) -> ClusterInfo:
         self.asked += 1
@@ -121,7 +121,7 @@ def test_nodes_that_start_later_are_waited_for(monkeypatch: pytest.MonkeyPatch) 
     assert nodes.asked < 150, "it asks now and then"
 
 
-def test_nodes_that_never_start_are_waited_for_until_the_time_is_over(
+def test_discovery_retries_until_timeout_if_no_node_starts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def main() -> float:
@@ -134,7 +134,7 @@ def test_nodes_that_never_start_are_waited_for_until_the_time_is_over(
     assert 59 < run(main(), seed=1) <= 60
 
 
-def test_what_no_time_mends_is_told_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_permanent_discovery_error_fails_fast(monkeypatch: pytest.MonkeyPatch) -> None:
     async def refuses(address: Address, **_: object) -> NoReturn:
         raise Refused("UNAUTHENTICATED", "its certificate has expired")
 
@@ -143,7 +143,7 @@ def test_what_no_time_mends_is_told_at_once(monkeypatch: pytest.MonkeyPatch) -> 
             await find_cluster(["a:1"], timeout=60)
         return asyncio.get_running_loop().time()
 
-    monkeypatch.setattr(discovery, "cluster_at", refuses)
+    monkeypatch.setattr(discovery, "fetch_cluster_info", refuses)
 
     assert run(main(), seed=1) < 1
 
@@ -161,7 +161,7 @@ def test_addresses_of_two_clusters_are_refused() -> None:
     run_steadily(scenario())
 
 
-def test_a_node_of_no_cluster_is_no_node() -> None:
+def test_discovery_rejects_node_without_a_cluster() -> None:
     async def scenario() -> None:
         async with node_of(b"") as node:
             with pytest.raises(Unavailable, match="responds, but does not belong to a cluster"):
@@ -170,7 +170,7 @@ def test_a_node_of_no_cluster_is_no_node() -> None:
     run_steadily(scenario())
 
 
-def test_a_port_that_is_none_for_clients_is_called_so() -> None:
+def test_discovery_error_identifies_a_non_client_port() -> None:
     """A node has three, and `shardkv up` prints two of them."""
 
     async def http(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -193,7 +193,7 @@ def test_a_port_that_is_none_for_clients_is_called_so() -> None:
     run_steadily(main())
 
 
-def test_a_client_that_is_cancelled_while_it_closes_leaves_nothing_behind(
+def test_client_cancelled_during_close_leaks_no_connections(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """As by a timeout around its `async with`: its connections stayed, with the tasks that hold
@@ -229,7 +229,7 @@ def test_a_client_that_is_cancelled_while_it_closes_leaves_nothing_behind(
 
 
 @pytest.mark.parametrize("text", ["127.0.0.1", "http://127.0.0.1:7400", "127.0.0.1:7400,n1"])
-def test_what_is_no_address_is_not_waited_for(text: str) -> None:
+def test_malformed_endpoint_fails_fast(text: str) -> None:
     async def main() -> None:
         with pytest.raises(InvalidArgument, match="must be HOST:PORT"):
             async with aio.connect(text):
@@ -239,7 +239,7 @@ def test_what_is_no_address_is_not_waited_for(text: str) -> None:
 
 
 @pytest.mark.parametrize("endpoints", [None, b"127.0.0.1:7400", 7400, [b"127.0.0.1:7400"]])
-def test_what_is_no_text_is_refused_as_an_argument(endpoints: Any) -> None:
+def test_non_string_endpoint_raises_invalid_argument(endpoints: Any) -> None:
     async def main() -> None:
         with pytest.raises(InvalidArgument, match="must be a HOST:PORT string"):
             async with aio.connect(endpoints):
@@ -248,7 +248,7 @@ def test_what_is_no_text_is_refused_as_an_argument(endpoints: Any) -> None:
     run_steadily(main())
 
 
-def test_certificates_that_are_not_there_are_a_wrong_argument(tmp_path: Path) -> None:
+def test_missing_certificates_raise_invalid_argument(tmp_path: Path) -> None:
     """As docs/python.md says: all errors are `ShardKVError`s."""
 
     async def main() -> None:
@@ -272,7 +272,7 @@ def test_certificates_that_are_not_there_are_a_wrong_argument(tmp_path: Path) ->
         ),
     ],
 )
-def test_a_timeout_that_is_none_is_not_blamed_on_the_nodes(
+def test_invalid_timeout_is_reported_as_an_argument_error(
     tmp_path: Path, timeout: Any, said: str
 ) -> None:
     """A node that was well had a deadline exceeded; and None failed in each operation."""
@@ -286,7 +286,7 @@ def test_a_timeout_that_is_none_is_not_blamed_on_the_nodes(
         assert not (tmp_path / "store").exists()
 
 
-def test_one_that_never_answers_costs_its_time_and_no_more() -> None:
+def test_unresponsive_node_does_not_extend_discovery_timeout() -> None:
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         silent.listen()

@@ -102,7 +102,7 @@ def test_writes_sessions_and_short_timeouts_stay_with_the_leader(world: Saturate
         pytest.param(None, True, id="no reply"),
     ],
 )
-def test_the_leader_decides_whatever_a_follower_does_not_serve(
+def test_read_falls_back_to_leader_if_follower_cannot_serve_it(
     world: SaturatedWorld, monkeypatch: pytest.MonkeyPatch, result: Any, is_follower_at_fault: bool
 ) -> None:
     stay_on_follower(world)

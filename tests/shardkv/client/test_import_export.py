@@ -90,7 +90,9 @@ def test_an_invalid_last_row_prevents_all_writes(kv: shardkv.Store, tmp_path: Pa
     assert "a" not in kv
 
 
-def test_a_guess_warns_and_the_last_row_for_a_key_wins(kv: shardkv.Store, tmp_path: Path) -> None:
+def test_import_warns_of_guessed_header_and_last_duplicate_wins(
+    kv: shardkv.Store, tmp_path: Path
+) -> None:
     (tmp_path / "in.csv").write_text("".join(f"a,{number}\n" for number in range(1000)))
 
     with pytest.warns(UserWarning, match="row|line") as caught:

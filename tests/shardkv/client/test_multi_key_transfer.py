@@ -169,7 +169,7 @@ async def test_a_head_without_all_its_segments_is_refused(
 @binary_formats
 @pytest.mark.parametrize("prefix", [b"", b"copy/"])
 @on_store
-async def test_a_whole_collection_in_an_old_file_is_restored_under_a_new_home(
+async def test_collection_in_old_export_is_restored_under_new_segment_keys(
     kv: aio.Store, tmp_path: Path, make: MakeList, kind: str, prefix: bytes
 ) -> None:
     rows = make()

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.retryable
 
 
 @pytest.mark.slow
-def test_a_client_too_many_reads_which_limit_it_met() -> None:
+def test_client_over_connection_limit_gets_error_naming_the_limit() -> None:
     async def scenario() -> None:
         limits = PortLimits(connections_max=1, reserved_connections=4)
         async with server(limits=limits, echo=echo) as node:

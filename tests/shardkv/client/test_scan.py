@@ -94,11 +94,11 @@ class Store:
         return encode_list_reply(self._answer(to, decode_list(body)))
 
     def _answer(self, to: str, frame: ListFrame) -> ListReply:
-        assert len(frame.starts) <= self.starts_max
+        assert len(frame.cursors) <= self.starts_max
         room = self.rng.randint(1, self.shards_max) if self.varies else self.shards_max
         parts: list[ShardPage | Answer | Refusal] = []
         found: list[tuple[Listed, int]] = []
-        for at, start in enumerate(frame.starts):
+        for at, start in enumerate(frame.cursors):
             if start.shard == self.arriving:
                 self.asked_for_it.append(frame.gid)
             if (
@@ -152,7 +152,7 @@ def told(story: Callable[[], Awaitable[None]]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_each_row_comes_once_and_in_order_however_little_a_page_holds(seed: int) -> None:
+def test_scan_returns_each_row_once_in_order_for_any_page_size(seed: int) -> None:
     async def story() -> None:
         rng = Random(seed)
         store = Store(rng, rng.choice([0, 1, 30, 300]))
@@ -166,7 +166,7 @@ def test_each_row_comes_once_and_in_order_however_little_a_page_holds(seed: int)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-def test_a_shard_that_was_read_further_than_others_gives_no_row_twice(seed: int) -> None:
+def test_scan_has_no_duplicates_when_shard_cursors_differ(seed: int) -> None:
     """Shards that stand at different keys share a question, and its answer ends before where some
     of them were already."""
 
@@ -180,7 +180,7 @@ def test_a_shard_that_was_read_further_than_others_gives_no_row_twice(seed: int)
 
 
 @pytest.mark.parametrize("gone", GIDS, ids=["the new owner", "the one before"])
-def test_a_list_goes_on_where_one_of_two_owners_is_gone(gone: GroupId) -> None:
+def test_scan_continues_if_old_or_new_shard_owner_is_down(gone: GroupId) -> None:
     """A shard's new owner is down and has never had it; or it has it, and the group before, which
     the list was sent to, is switched off."""
 
@@ -205,7 +205,7 @@ def test_a_list_goes_on_where_one_of_two_owners_is_gone(gone: GroupId) -> None:
     told(story)
 
 
-def test_what_had_no_room_is_asked_for_at_once() -> None:
+def test_shards_omitted_from_full_reply_are_retried_immediately() -> None:
     async def story() -> None:
         store = Store(Random(1), 30)
         store.shards_max = 1
@@ -218,7 +218,7 @@ def test_what_had_no_room_is_asked_for_at_once() -> None:
     told(story)
 
 
-def test_spread_lists_go_round_the_members() -> None:
+def test_spread_scan_rotates_across_replicas() -> None:
     async def story() -> None:
         store = Store(Random(2), 300)
         store.rows_max = 10
@@ -228,7 +228,7 @@ def test_spread_lists_go_round_the_members() -> None:
     told(story)
 
 
-def test_a_bound_that_nobody_keeps_is_told_with_the_youngest_age() -> None:
+def test_too_stale_scan_reports_age_of_freshest_replica() -> None:
     async def story() -> None:
         store = Store(Random(3), 30)
         for member, age in zip("abc", (9000, 4000, 6000), strict=True):
@@ -242,7 +242,7 @@ def test_a_bound_that_nobody_keeps_is_told_with_the_youngest_age() -> None:
     told(story)
 
 
-def test_after_a_leader_that_is_gone_the_next_member_is_asked() -> None:
+def test_scan_tries_next_member_if_leader_is_down() -> None:
     async def story() -> None:
         store = Store(Random(4), 30)
         store.leader, store.dead = Address("1b"), {"1b", "2b"}
@@ -254,7 +254,7 @@ def test_after_a_leader_that_is_gone_the_next_member_is_asked() -> None:
 
 
 @pytest.mark.parametrize("timeout", [0.5, 2.0])
-def test_a_leader_that_says_nothing_leaves_time_for_another_member(timeout: float) -> None:
+def test_scan_fails_over_from_hung_leader_within_timeout(timeout: float) -> None:
     class Hung(Store):
         async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
             if to == self.leader:
@@ -271,7 +271,7 @@ def test_a_leader_that_says_nothing_leaves_time_for_another_member(timeout: floa
     run(main())
 
 
-def test_without_anybody_a_list_ends_in_its_time() -> None:
+def test_scan_times_out_if_all_members_are_down() -> None:
     async def story() -> None:
         store = Store(Random(5), 30)
         store.dead = {f"{gid}{name}" for gid in GIDS for name in "abc"}
@@ -281,7 +281,7 @@ def test_without_anybody_a_list_ends_in_its_time() -> None:
     told(story)
 
 
-def test_a_question_is_of_no_more_shards_than_a_frame_holds(
+def test_scan_request_respects_shards_per_frame_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("shardkv.client.listing.FRAME_OPERATIONS_MAX", 2)
@@ -294,7 +294,7 @@ def test_a_question_is_of_no_more_shards_than_a_frame_holds(
     told(story)
 
 
-def test_a_page_for_a_client_ends_where_its_bytes_do() -> None:
+def test_list_page_stops_at_byte_limit() -> None:
     async def story() -> None:
         store = Store(Random(7), 10, bytes(PAGE_BYTES_MAX // 3))
         lists = Lists(store.network, SlotRouting(SHARDS), 5.0)
@@ -305,7 +305,7 @@ def test_a_page_for_a_client_ends_where_its_bytes_do() -> None:
     told(story)
 
 
-def test_a_newer_configuration_ends_every_detour() -> None:
+def test_newer_configuration_clears_scan_redirects() -> None:
     async def story() -> None:
         store = Store(Random(8), 200)
         store.rows_max, store.arriving = 5, ShardId(0)

@@ -32,7 +32,7 @@ def passing(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[float]]:
 
 
 @pytest.mark.patches
-def test_a_key_lives_as_long_as_it_was_said_last(tmp_path: Path, passing: list[float]) -> None:
+def test_latest_write_determines_ttl(tmp_path: Path, passing: list[float]) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         assert kv.put("session", "Ada", ttl=3600) == 1
         assert kv.add("visits", 5, ttl=2 * DAY) == 5
@@ -56,9 +56,7 @@ def test_a_key_lives_as_long_as_it_was_said_last(tmp_path: Path, passing: list[f
 
 @pytest.mark.slow
 @pytest.mark.patches
-def test_time_goes_on_for_a_store_that_is_open_for_two_seconds_a_day(
-    tmp_path: Path, passing: list[float]
-) -> None:
+def test_ttl_elapses_while_store_is_closed(tmp_path: Path, passing: list[float]) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         kv.put("week", "x", ttl=7 * DAY)
     for day in range(1, 8):
@@ -69,7 +67,7 @@ def test_time_goes_on_for_a_store_that_is_open_for_two_seconds_a_day(
 
 
 @pytest.mark.patches
-def test_a_wall_clock_that_was_set_back_ends_nothing(tmp_path: Path, passing: list[float]) -> None:
+def test_wall_clock_set_back_expires_no_keys(tmp_path: Path, passing: list[float]) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         kv.put("k", "v", ttl=100)
     passing[0] -= 365 * DAY
@@ -78,7 +76,7 @@ def test_a_wall_clock_that_was_set_back_ends_nothing(tmp_path: Path, passing: li
         assert left is not None and 90 < left <= 100
 
 
-def test_a_request_with_a_name_is_done_once(tmp_path: Path) -> None:
+def test_idempotent_write_with_ttl_is_applied_once(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         assert kv.put("k", "v", ttl=60, once="first") == 1
         assert kv.put("k", "v", ttl=60, once="first") == 1
@@ -94,7 +92,7 @@ def test_a_request_with_a_name_is_done_once(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "ttl", [0, 0.0009, -5, math.nan, math.inf, 3651 * DAY, "60", b"60", True, [60]]
 )
-def test_a_ttl_that_is_none_is_refused_before_anything_is_sent(tmp_path: Path, ttl: Any) -> None:
+def test_invalid_ttl_is_rejected_before_sending(tmp_path: Path, ttl: Any) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         for write in (
             lambda: kv.put("k", "v", ttl=ttl),
@@ -110,7 +108,7 @@ def test_a_ttl_that_is_none_is_refused_before_anything_is_sent(tmp_path: Path, t
         assert not list(kv.list())
 
 
-def test_a_lease_deletes_its_keys_at_the_end_and_says_when_one_is_lost(tmp_path: Path) -> None:
+def test_lease_deletes_keys_on_exit_and_reports_lost_keys(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         with kv.lease(ttl=20) as here:
             here.put("service/7", "10.0.0.7")
@@ -129,7 +127,7 @@ def test_a_lease_deletes_its_keys_at_the_end_and_says_when_one_is_lost(tmp_path:
                 kv.lease(ttl)
 
 
-def test_a_lease_hears_that_a_key_was_taken(tmp_path: Path) -> None:
+def test_lease_detects_overwritten_or_deleted_key(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv, kv.lease(ttl=5) as here:
         here.put("boss", "me")
         kv.put("boss", "you")
@@ -143,7 +141,7 @@ def test_a_lease_hears_that_a_key_was_taken(tmp_path: Path) -> None:
 
 
 @pytest.mark.patches
-def test_a_write_may_keep_the_end_of_its_key(tmp_path: Path, passing: list[float]) -> None:
+def test_write_with_keep_preserves_existing_ttl(tmp_path: Path, passing: list[float]) -> None:
     """Whatever writes it, and in whatever way: a counter of a minute counts for a minute."""
     with shardkv.open(tmp_path / "store") as kv:
         for key in ("n", "log", "both", "t"):
@@ -179,7 +177,7 @@ def test_a_write_may_keep_the_end_of_its_key(tmp_path: Path, passing: list[float
         assert kv.remaining("n") is None, "it was gone, so it has no end to keep"
 
 
-def test_a_key_may_live_for_milliseconds(tmp_path: Path) -> None:
+def test_millisecond_ttls_are_supported(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         kv.put("k", "v", ttl=0.05)
         assert kv.get_living("k").value in (b"v", None)

@@ -9,7 +9,7 @@ from shardkv.client.watches import split_changes
 from shardkv.coordination import Change
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import (
-    ROWS,
+    REPLY_ROWS_MAX,
     CaughtUp,
     ChangeFeedReply,
     ChangeFeedRequest,
@@ -41,14 +41,14 @@ def reply(*rows: Listed) -> FeedResponse:
 def new_watch(*, existing: bool = False) -> WatchState:
     """Return a watch of two shards that is about to list them. All keys belong to S0."""
     watch = WatchState(BOTH, lambda _: S0, existing=existing)
-    watch.heard(ShardChanges(BOTH, CaughtUp(EPOCH)), 5, 0)
+    watch.apply_response(ShardChanges(BOTH, CaughtUp(EPOCH)), 5, 0)
     return watch
 
 
 def list_keys(watch: WatchState, *rows: Listed) -> tuple[list[Change], list[bytes]]:
     watch.begin_list(BOTH)
     for each in rows:
-        watch.listed(each)
+        watch.record_listed(each)
     return watch.end_list(BOTH)
 
 
@@ -56,20 +56,25 @@ def following(*rows: Listed) -> WatchState:
     """Return a watch that has listed these rows and follows both shards from index 10."""
     watch = new_watch()
     list_keys(watch, *rows)
-    watch.heard(ShardChanges(BOTH, CaughtUp(EPOCH)), 10, 0)
+    watch.apply_response(ShardChanges(BOTH, CaughtUp(EPOCH)), 10, 0)
     return watch
 
 
-@pytest.mark.parametrize(("rows", "is_full"), [(ROWS - 1, False), (ROWS, True), (ROWS + 1, True)])
+@pytest.mark.parametrize(
+    ("rows", "is_full"),
+    [(REPLY_ROWS_MAX - 1, False), (REPLY_ROWS_MAX, True), (REPLY_ROWS_MAX + 1, True)],
+)
 def test_a_full_page_is_followed_by_a_linearizable_request(rows: int, is_full: bool) -> None:
     watch = following()
 
-    watch.heard(ShardChanges(BOTH, CaughtUp(EPOCH)), 20, rows)
+    watch.apply_response(ShardChanges(BOTH, CaughtUp(EPOCH)), 20, rows)
 
     after = WatchPosition(BOTH, Mark(EPOCH, 20))
-    assert watch.places(BOTH) == (after,)
-    assert watch.are_all(BOTH, Stage.CHECK if is_full else Stage.FOLLOW)
-    assert reply(*[row(b"%d" % at, 1) for at in range(rows)]).place == (None if is_full else after)
+    assert watch.positions(BOTH) == (after,)
+    assert watch.all_in_stage(BOTH, Stage.CHECK if is_full else Stage.FOLLOW)
+    assert reply(*[row(b"%d" % at, 1) for at in range(rows)]).next_position == (
+        None if is_full else after
+    )
 
 
 def test_a_reply_separates_omitted_values_from_empty_values_and_deletes() -> None:
@@ -77,37 +82,37 @@ def test_a_reply_separates_omitted_values_from_empty_values_and_deletes() -> Non
 
     assert heard.changes == [Change(b"empty", b"", Version(1)), Change(b"deleted", None, GONE)]
     assert heard.unread == [(b"omitted", 2)]
-    assert heard.place is None
+    assert heard.next_position is None
 
 
 def test_the_fast_path_advances_only_shards_that_follow_together() -> None:
     watch, after = following(), WatchPosition(BOTH, Mark(EPOCH, 20))
-    assert watch.goes_on(BOTH, after, 1)
-    assert watch.places(BOTH) == (after,)
+    assert watch.try_advance(BOTH, after, 1)
+    assert watch.positions(BOTH) == (after,)
 
-    watch.read(b"key")
+    watch.record_read(b"key")
     assert watch.stage(S0) is Stage.CHECK
-    assert not watch.goes_on(BOTH, after, 1)
+    assert not watch.try_advance(BOTH, after, 1)
 
     watch = following()
-    watch.heard(ShardChanges((S1,), CaughtUp(EPOCH)), 15, 0)
-    assert not watch.goes_on(BOTH, after, 1)
+    watch.apply_response(ShardChanges((S1,), CaughtUp(EPOCH)), 15, 0)
+    assert not watch.try_advance(BOTH, after, 1)
 
 
 def test_a_moved_shard_is_listed_again_while_the_other_keeps_its_cursor() -> None:
     watch = following()
 
-    watch.heard(ShardChanges((S1,), HistoryLost()), 20, 0)
+    watch.apply_response(ShardChanges((S1,), HistoryLost()), 20, 0)
     assert (watch.stage(S0), watch.stage(S1)) == (Stage.FOLLOW, Stage.LOST)
-    assert not watch.are_all(BOTH, Stage.FOLLOW)
+    assert not watch.all_in_stage(BOTH, Stage.FOLLOW)
 
-    watch.heard(ShardChanges((S1,), CaughtUp(EPOCH + 1)), 7, 0)
+    watch.apply_response(ShardChanges((S1,), CaughtUp(EPOCH + 1)), 7, 0)
     assert watch.stage(S1) is Stage.LIST
 
     watch.begin_list([S1])
     watch.end_list([S1])
     assert watch.stage(S1) is Stage.CHECK
-    assert watch.places(BOTH) == (
+    assert watch.positions(BOTH) == (
         WatchPosition((S0,), Mark(EPOCH, 10)),
         WatchPosition((S1,), Mark(EPOCH + 1, 7)),
     )
@@ -116,7 +121,7 @@ def test_a_moved_shard_is_listed_again_while_the_other_keeps_its_cursor() -> Non
 def test_a_read_does_not_cancel_a_pending_list() -> None:
     watch = new_watch()
 
-    watch.read(b"key")
+    watch.record_read(b"key")
 
     assert watch.stage(S0) is Stage.LIST
 
@@ -132,7 +137,7 @@ def test_a_second_list_reports_each_difference_once() -> None:
 def test_a_restarted_list_discards_the_rows_of_the_failed_attempt() -> None:
     watch = following(row(b"key", 1))
     watch.begin_list(BOTH)
-    watch.listed(row(b"key", 1))
+    watch.record_listed(row(b"key", 1))
 
     assert list_keys(watch) == ([Change(b"key", None, GONE)], [])
 
@@ -142,15 +147,15 @@ def test_existing_keys_are_read_if_their_first_list_includes_a_listed_shard() ->
     watch.begin_list([S1])
     watch.end_list([S1])
 
-    assert not watch.tells(BOTH)
+    assert not watch.reports_listing(BOTH)
     assert list_keys(watch, row(b"key", 1)) == ([], [b"key"])
 
 
 def test_a_version_is_reported_once() -> None:
     watch = following(row(b"key", 1))
 
-    assert len(watch.learn_all(reply(row(b"key", 2)))) == 1
-    assert len(watch.learn_all(reply(row(b"key", 2)))) == 0
+    assert len(watch.record_changes(reply(row(b"key", 2)))) == 1
+    assert len(watch.record_changes(reply(row(b"key", 2)))) == 0
 
 
 @pytest.mark.parametrize("version", [0, 4], ids=["deleted", "recovered"])
@@ -159,8 +164,8 @@ def test_a_lower_version_is_a_change(version: int) -> None:
     change = Change(b"key", lower.value, lower.version)
 
     assert following(row(b"key", 5)).is_change(b"key", lower.version)
-    assert following(row(b"key", 5)).changed(lower) == change
-    assert following(row(b"key", 5)).learn_all(reply(lower)) == [change]
+    assert following(row(b"key", 5)).record_row(lower) == change
+    assert following(row(b"key", 5)).record_changes(reply(lower)) == [change]
 
 
 @pytest.mark.parametrize("shard", [0, 7, 8])

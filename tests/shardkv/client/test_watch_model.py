@@ -71,7 +71,7 @@ class World:
             self.applied[replica] = index
             memory = self.memories[replica]
             if memory is not None:
-                memory.note(Index(index), [(S, key) for key in self.changed[first : index + 1]])
+                memory.record(Index(index), [(S, key) for key in self.changed[first : index + 1]])
 
     def move(self) -> None:
         """The shard moves: another log, and other indexes."""
@@ -114,7 +114,7 @@ class World:
         if self.forgot(memory, mark):
             return HistoryLost(), applied, []
         now = self.rows[applied]
-        keys = [key for (_, key), _ in memory.behind(Index(mark.index))]
+        keys = [key for (_, key), _ in memory.changes_after(Index(mark.index))]
         rows = [Listed(key, Version(now.get(key, 0)), b"" if key in now else None) for key in keys]
         return CaughtUp(self.epoch), applied, rows
 
@@ -134,12 +134,12 @@ class World:
         if stage is Stage.LIST:
             self.list()
             return
-        (place,) = self.watch.places([S])
+        (place,) = self.watch.positions([S])
         part, applied, rows = self.answer(place, barrier=stage is not Stage.FOLLOW)
-        self.watch.heard(ShardChanges((S,), part), applied, len(rows))
+        self.watch.apply_response(ShardChanges((S,), part), applied, len(rows))
         for row in rows:
             self.news += 1
-            self.tell(self.watch.changed(row))
+            self.tell(self.watch.record_row(row))
 
     def list(self) -> None:
         """In two pages, and others write in between."""
@@ -149,15 +149,15 @@ class World:
             self.some_writes()
             for key, version in sorted(self.rows[-1].items()):
                 if key in page:
-                    self.watch.listed(Listed(key, Version(version)))
+                    self.watch.record_listed(Listed(key, Version(version)))
         gone, differ = self.watch.end_list([S])
         for change in gone:
             self.tell(change)
         for key in differ:
             self.some_writes()
-            self.watch.read(key)
+            self.watch.record_read(key)
             now = self.rows[-1].get(key, 0)
-            self.tell(self.watch.changed(Listed(key, Version(now), b"" if now else None)))
+            self.tell(self.watch.record_row(Listed(key, Version(now), b"" if now else None)))
         self.lost = False
 
     def run(self, steps: int) -> bool:
@@ -196,11 +196,11 @@ def is_right(world: Callable[[int], World], seeds: int = 300) -> bool:
 
 
 @pytest.mark.slow
-def test_at_rest_a_watch_has_told_the_store() -> None:
+def test_watch_converges_to_store_contents() -> None:
     assert is_right(World, seeds=100)
 
 
-def test_the_model_comes_to_what_it_is_about() -> None:
+def test_watch_model_exercises_relists_and_change_events() -> None:
     world = World(1)
     world.run(3_000)
 
@@ -225,15 +225,15 @@ class ListsBeforeTheFirstQuestion(World):
 
     def step(self) -> None:
         if self.watch.stage(S) is Stage.LOST:
-            self.watch.heard(ShardChanges((S,), CaughtUp(self.epoch)), 0, 0)
+            self.watch.apply_response(ShardChanges((S,), CaughtUp(self.epoch)), 0, 0)
             self.list()
             self.some_writes()
-            shard = self.watch._shards[S].place
+            shard = self.watch._shards[S].position
             shard.stage, shard.mark = Stage.LOST, None
-            (place,) = self.watch.places([S])
+            (place,) = self.watch.positions([S])
             part, applied, _ = self.answer(place, barrier=True)
             shard.stage = Stage.CHECK
-            self.watch.heard(ShardChanges((S,), part), applied, 0)
+            self.watch.apply_response(ShardChanges((S,), part), applied, 0)
             return
         super().step()
 
@@ -254,5 +254,5 @@ class NobodyWaitsForABarrier(World):
         NobodyWaitsForABarrier,
     ],
 )
-def test_a_watch_without_one_of_its_rules_is_caught(broken: type[World]) -> None:
+def test_watch_model_detects_broken_watch_variants(broken: type[World]) -> None:
     assert not is_right(broken)

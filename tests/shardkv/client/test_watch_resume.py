@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.client import change_feed as client_feed
 from shardkv.client import watch_state, watches
-from shardkv.client.listing import visible
+from shardkv.client.listing import scan_visible
 from shardkv.client.watches import Watch
 from shardkv.errors import Unavailable
 from shardkv.protocol.change_feed import ChangeFeedRequest
@@ -29,13 +29,13 @@ async def drain(watch: Watch) -> list[tuple[bytes, bytes | None]]:
 @pytest.fixture
 def requests(monkeypatch: pytest.MonkeyPatch) -> list[ChangeFeedRequest]:
     """The requests that leaders receive from watches."""
-    received, answer = [], ChangeFeed.answer
+    received, answer = [], ChangeFeed.poll
 
     async def record(self: ChangeFeed, question: ChangeFeedRequest) -> bytes:
         received.append(question)
         return await answer(self, question)
 
-    monkeypatch.setattr(ChangeFeed, "answer", record)
+    monkeypatch.setattr(ChangeFeed, "poll", record)
     return received
 
 
@@ -78,10 +78,10 @@ async def test_shards_that_move_during_a_list_are_listed_after_it(
 
         async def delayed(*args: Any) -> AsyncIterator[Any]:
             await resume.wait()
-            async for rows in visible(*args):
+            async for rows in scan_visible(*args):
                 yield rows
 
-        monkeypatch.setattr(watches, "visible", delayed)
+        monkeypatch.setattr(watches, "scan_visible", delayed)
         for shard in (0, 1):
             await node.move(shard, 2)
             await asyncio.sleep(1)
@@ -104,9 +104,9 @@ async def test_a_failed_list_is_retried_and_reports_no_deletes(
         def fail_once(*args: Any) -> AsyncIterator[Any]:
             if failures:
                 raise failures.pop()
-            return visible(*args)
+            return scan_visible(*args)
 
-        monkeypatch.setattr(watches, "visible", fail_once)
+        monkeypatch.setattr(watches, "scan_visible", fail_once)
         await node.move(0, 2)
 
         assert await drain(watch) == []
@@ -123,13 +123,13 @@ async def test_omitted_values_are_read_although_a_shard_joins_the_group(
     monkeypatch.setattr(watches, "READS_MAX", 2)
     async with one_node(1, 2) as node:
         watch, keys, resume = await node.kv.watch("k"), node.keys(0, 5), asyncio.Event()
-        read = watches.Feed._row
+        read = watches.Feed._read_with_retry
 
         async def delayed(self: watches.Feed, key: bytes) -> Any:
             await resume.wait()
             return await read(self, key)
 
-        monkeypatch.setattr(watches.Feed, "_row", delayed)
+        monkeypatch.setattr(watches.Feed, "_read_with_retry", delayed)
         await asyncio.sleep(0.1)
         await node.kv.batch([Put(key, "v") for key in keys])
         await node.move(1, 1)
@@ -154,7 +154,7 @@ async def test_a_watch_waits_again_only_after_a_complete_reply(
 ) -> None:
     """Otherwise it has seen state newer than its cursor, and needs a linearizable reply first."""
     for module in (change_feed, client_feed, watch_state):
-        monkeypatch.setattr(module, "ROWS", 2)
+        monkeypatch.setattr(module, "REPLY_ROWS_MAX", 2)
     monkeypatch.setattr(change_feed, "VALUES_BYTES_MAX", 100 if values_fit else 0)
     async with one_node(1) as node:
         watch, keys = await node.kv.watch("k"), node.keys(0, written)
@@ -189,17 +189,17 @@ async def test_rows_without_values_count_towards_a_full_page(
 ) -> None:
     """The list has already found these versions, so the watch has no reason to read them."""
     for module in (change_feed, client_feed, watch_state):
-        monkeypatch.setattr(module, "ROWS", 2)
+        monkeypatch.setattr(module, "REPLY_ROWS_MAX", 2)
     monkeypatch.setattr(change_feed, "VALUES_BYTES_MAX", 0)
     async with one_node(1) as node:
 
         async def write_then_list(*args: Any) -> AsyncIterator[Any]:
             await node.kv.batch([Put(key, "v") for key in node.keys(0, 2)])
             requests.clear()
-            async for rows in visible(*args):
+            async for rows in scan_visible(*args):
                 yield rows
 
-        monkeypatch.setattr(watches, "visible", write_then_list)
+        monkeypatch.setattr(watches, "scan_visible", write_then_list)
 
         assert await drain(await node.kv.watch("k")) == []
         assert [bool(request.wait_ms) for request in requests] == [False, False, True]

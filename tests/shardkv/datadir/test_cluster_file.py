@@ -29,7 +29,7 @@ WRITTEN = ClusterFile(
 )
 
 
-def test_what_was_written_is_read(tmp_path: Path) -> None:
+def test_cluster_file_round_trips(tmp_path: Path) -> None:
     WRITTEN.write(tmp_path)
 
     assert cluster_file.read(tmp_path / "cluster.yaml") == WRITTEN
@@ -37,7 +37,7 @@ def test_what_was_written_is_read(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["cluster.yaml"]
 
 
-def test_an_endpoint_that_was_added_is_asked_too(tmp_path: Path) -> None:
+def test_manually_added_endpoint_is_used_and_preserved(tmp_path: Path) -> None:
     """The founders may all have been replaced since: then it is by these that clients go."""
     text = WRITTEN.render().replace("endpoints:\n", "endpoints:\n- 127.0.0.1:7430\n")
     (tmp_path / "cluster.yaml").write_text(text)
@@ -63,7 +63,7 @@ def test_an_endpoint_that_was_added_is_asked_too(tmp_path: Path) -> None:
         pytest.param("n1 n2 n3 n4 n5", "n1 n2 n3 n4 n5", 0, 5, id="five"),
     ],
 )
-def test_how_many_copies_were_asked_for(
+def test_requested_replicas_is_derived_from_cluster_file(
     tmp_path: Path, nodes: str, controller: str, copies: int, asked: int
 ) -> None:
     places = {name: place(7400 + 10 * at, name) for at, name in enumerate(nodes.split())}
@@ -73,15 +73,13 @@ def test_how_many_copies_were_asked_for(
     assert cluster_file.read(tmp_path / "cluster.yaml").requested_replicas == asked
 
 
-def test_the_keys_stand_in_the_documented_order() -> None:
+def test_keys_are_rendered_in_documented_order() -> None:
     keys = [line.split(":")[0] for line in WRITTEN.render().splitlines() if line[0].isalpha()]
 
     assert keys == ["format", "cluster", "shards", "endpoints", "nodes", "controller", "groups"]
 
 
-def test_a_write_that_dies_leaves_the_old_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_write_keeps_the_old_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     WRITTEN.write(tmp_path)
 
     def dies(handle: int) -> None:
@@ -124,7 +122,7 @@ def test_a_damaged_file_is_refused(tmp_path: Path, old: str, new: str, said: str
 
 
 @pytest.mark.slow
-def test_no_cut_of_the_file_is_read_as_another_cluster(tmp_path: Path) -> None:
+def test_truncated_file_never_parses_as_a_different_cluster(tmp_path: Path) -> None:
     """A cut file is refused, or (cut within the last list) lacks only nodes of the last group."""
     text = WRITTEN.render()
     for length in range(len(text)):

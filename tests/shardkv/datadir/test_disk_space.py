@@ -28,7 +28,7 @@ GIB = 1024 * MIB
 WIDE = DiskUsage(free=80 * GIB, total=100 * GIB)
 
 
-def test_a_full_disk_takes_what_makes_room_and_what_costs_none() -> None:
+def test_full_disk_allows_only_commands_that_add_no_data() -> None:
     def mutation(op: Op) -> Mutation:
         return Mutation(op, S0, SessionId(1), 1, 1, b"k", b"" if op is Op.DELETE else b"v")
 
@@ -41,7 +41,7 @@ def test_a_full_disk_takes_what_makes_room_and_what_costs_none() -> None:
     assert not any(map(is_allowed_when_disk_full, refused))
 
 
-def test_the_two_marks_lie_apart() -> None:
+def test_free_space_watermark_has_hysteresis() -> None:
     """A disk at its mark does not go on and off."""
     free = [100.0, 5.0, 4.9, 5.1, 5.9, 6.0, 5.0, 4.0]
     left = iter(free)
@@ -49,20 +49,20 @@ def test_the_two_marks_lie_apart() -> None:
 
     has_disk_space = []
     for _ in free:
-        disk.look()
+        disk.check()
         has_disk_space.append(disk.has_disk_space)
 
     assert has_disk_space == [True, True, False, False, False, True, True, False]
 
 
-def test_who_asks_after_a_node_with_a_full_disk_is_told() -> None:
+def test_low_disk_warning_shows_free_space_and_threshold() -> None:
     """As long as it lasts: with the figure of the last look, and what must be free again."""
     left = iter([0.5, 0.049, 0.055, 0.06])
     disk = DiskSpace(lambda: DiskUsage(int(next(left) * 1000), 1000))
 
     told = []
     for _ in range(4):
-        disk.look()
+        disk.check()
         told.append(disk.warnings)
 
     text = (
@@ -72,15 +72,15 @@ def test_who_asks_after_a_node_with_a_full_disk_is_told() -> None:
     assert told == [(), (f"only 4.9 {text}",), (f"only 5.5 {text}",), ()]
 
 
-def test_without_a_watermark_nobody_is_refused() -> None:
+def test_zero_watermark_never_rejects_writes() -> None:
     disk = DiskSpace(lambda: DiskUsage(0, 1000), percent_min=0)
 
-    disk.look()
+    disk.check()
 
     assert disk.has_disk_space
 
 
-def test_a_look_that_fails_changes_nothing() -> None:
+def test_failed_disk_check_keeps_previous_state() -> None:
     answers: Iterator[DiskUsage | OSError] = iter([DiskUsage(1, 1000), OSError(errno.EIO, "gone")])
 
     def look() -> DiskUsage:
@@ -90,14 +90,14 @@ def test_a_look_that_fails_changes_nothing() -> None:
         return answer
 
     disk = DiskSpace(look)
-    disk.look()
-    disk.look()
+    disk.check()
+    disk.check()
 
     assert not disk.has_disk_space
     assert disk.space == DiskUsage(1, 1000)
 
 
-def test_the_volume_of_a_directory(tmp_path: Path) -> None:
+def test_disk_usage_reports_free_and_total_space(tmp_path: Path) -> None:
     found = disk_usage(tmp_path)
 
     assert 0 < found.free < found.total
@@ -116,21 +116,21 @@ def test_the_volume_of_a_directory(tmp_path: Path) -> None:
         pytest.param(DiskUsage(0, 0), 0, id="a volume that says nothing"),
     ],
 )
-def test_the_ballast_s_size(tmp_path: Path, space: DiskUsage, size: int) -> None:
+def test_ballast_size_depends_on_free_space(tmp_path: Path, space: DiskUsage, size: int) -> None:
     assert make_ballast(tmp_path, 64 * MIB, space, 5.0) == size
 
     path = tmp_path / BALLAST_FILE
     assert (path.stat().st_size if path.exists() else 0) == size
 
 
-def test_the_ballast_takes_its_room_for_good(tmp_path: Path) -> None:
+def test_ballast_file_is_not_sparse(tmp_path: Path) -> None:
     """Not a hole in a file: blocks."""
     make_ballast(tmp_path, 4 * MIB, WIDE, 5.0)
 
     assert (tmp_path / BALLAST_FILE).stat().st_blocks * 512 >= 4 * MIB
 
 
-def test_one_that_is_there_is_kept_and_one_half_made_is_made_anew(tmp_path: Path) -> None:
+def test_complete_ballast_is_kept_and_partial_one_recreated(tmp_path: Path) -> None:
     path = tmp_path / BALLAST_FILE
     make_ballast(tmp_path, MIB, WIDE, 5.0)
     inode = path.stat().st_ino
@@ -141,23 +141,21 @@ def test_one_that_is_there_is_kept_and_one_half_made_is_made_anew(tmp_path: Path
     assert make_ballast(tmp_path, MIB, WIDE, 5.0) == MIB
 
 
-def test_switched_off_it_is_taken_away(tmp_path: Path) -> None:
+def test_disabling_ballast_deletes_the_file(tmp_path: Path) -> None:
     make_ballast(tmp_path, MIB, WIDE, 5.0)
 
     assert make_ballast(tmp_path, 0, WIDE, 5.0) == 0
     assert not (tmp_path / BALLAST_FILE).exists()
 
 
-def test_giving_it_up_says_what_that_freed(tmp_path: Path) -> None:
+def test_release_ballast_returns_bytes_freed(tmp_path: Path) -> None:
     make_ballast(tmp_path, MIB, WIDE, 5.0)
 
     assert release_ballast(tmp_path) == MIB
     assert release_ballast(tmp_path) == 0, "there is none any more"
 
 
-def test_a_disk_without_room_for_it_is_no_reason_not_to_start(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_ballast_is_skipped_on_enospc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(handle: int, offset: int, size: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -167,21 +165,21 @@ def test_a_disk_without_room_for_it_is_no_reason_not_to_start(
     assert not (tmp_path / BALLAST_FILE).exists(), "nothing half made"
 
 
-def test_the_ballast_leaves_what_opening_a_database_writes(tmp_path: Path) -> None:
+def test_ballast_leaves_space_to_open_the_database(tmp_path: Path) -> None:
     """Without a watermark it was made again at each start, out of the room that it had just been
     given up for."""
     assert make_ballast(tmp_path, 72 * MIB, DiskUsage(72 * MIB, 20 * 1024 * MIB), 0.0) == 0
 
 
-def test_who_has_space_to_give_back_is_asked_as_long_as_there_is_little() -> None:
+def test_reclaim_callback_runs_while_disk_space_is_low() -> None:
     volume, asked = [DiskUsage(free, 100) for free in (50, 9, 11, 12, 50)], []
     space = DiskSpace(lambda: volume.pop(0), 10.0, lambda: asked.append(space.space.free))
     while volume:
-        space.look()
+        space.check()
     assert asked == [9, 11]
 
 
-def test_databases_are_measured_once_a_minute_with_their_large_values(tmp_path: Path) -> None:
+def test_database_sizes_include_large_values_and_are_cached(tmp_path: Path) -> None:
     """One of many gigabytes has ten thousand files, and everybody who looks asks."""
     (tmp_path / "large").mkdir()
     (tmp_path / "000005.ldb").write_bytes(bytes(10))
@@ -195,10 +193,10 @@ def test_databases_are_measured_once_a_minute_with_their_large_values(tmp_path: 
     async def measured() -> None:
         nonlocal now
         sizes = DatabaseSizes([tmp_path, tmp_path / "gone"], lambda: now, aside)
-        assert await asyncio.gather(sizes.now(), sizes.now()) == [[1010, 0]] * 2
+        assert await asyncio.gather(sizes.get(), sizes.get()) == [[1010, 0]] * 2
         (tmp_path / "000007.ldb").write_bytes(bytes(5))
-        assert await sizes.now() == [1010, 0]
+        assert await sizes.get() == [1010, 0]
         now += 60
-        assert await sizes.now() == [1015, 0]
+        assert await sizes.get() == [1015, 0]
 
     asyncio.run(measured())

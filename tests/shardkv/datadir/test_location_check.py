@@ -41,7 +41,7 @@ PLACES: list[tuple[str, Callable[[Path], str]]] = [
 
 @pytest.mark.parametrize("command", ["init", "auto", "up", "node"])
 @pytest.mark.parametrize(("place", "make"), PLACES, ids=[place[:8] for place, _ in PLACES])
-def test_every_command_says_it_alike(
+def test_every_command_reports_unusable_directory_the_same_way(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -65,7 +65,7 @@ def test_every_command_says_it_alike(
     assert not [path for path in tmp_path.rglob("*") if path.name not in ("file", "link")]
 
 
-def test_a_full_disk_and_one_that_is_read_only(
+def test_full_or_read_only_disk_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=1000))
@@ -81,7 +81,7 @@ def test_a_full_disk_and_one_that_is_read_only(
         location_check.check(tmp_path, new=False)
 
 
-def test_an_error_on_the_way_is_one_of_the_place(
+def test_os_error_during_create_raises_data_unusable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> None:
@@ -92,7 +92,7 @@ def test_an_error_on_the_way_is_one_of_the_place(
         node_directory.create(tmp_path / "n1", cluster=bytes(16), settings={"node": "n1"})
 
 
-def test_a_port_that_is_in_use_is_no_matter_of_the_place(
+def test_port_in_use_is_not_blamed_on_data_directory(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """It is also an OSError, so `up` used to blame the data directory and exit with status 4."""

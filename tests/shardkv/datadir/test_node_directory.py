@@ -13,7 +13,7 @@ import pytest
 
 from raft.disk.leveldb import LevelDB
 from raft.disk.leveldb_options import LARGE_BYTES
-from raft.disk.records import FORMAT, IDENTITY_KEY, SIGN_LARGE, NodeIdentity, sign_of
+from raft.disk.records import FORMAT, IDENTITY_KEY, MARKER_LARGE, NodeIdentity, marker_of
 from raft.errors import DataInUse, DataUnusable, StorageFailed
 from raft.types import NodeId
 from shardkv.datadir import node_directory
@@ -34,7 +34,7 @@ def made(tmp_path: Path) -> Path:
     return directory
 
 
-def test_a_node_that_is_started_again_and_again_rests_for_longer(made: Path) -> None:
+def test_restart_backoff_grows_and_resets_after_an_hour(made: Path) -> None:
     """Before it is handed a leadership; until an hour went well."""
     restarts = [node_directory.count_restart(made) for _ in range(6)]
     assert [restart_backoff_seconds(count) for count in restarts] == [0, 20, 80, 320, 1280, 1800]
@@ -44,13 +44,13 @@ def test_a_node_that_is_started_again_and_again_rests_for_longer(made: Path) -> 
     assert node_directory.count_restart(made) == 1
 
 
-def test_what_was_made_opens_and_says_whose_it_is(made: Path) -> None:
+def test_created_directory_has_identity_and_settings(made: Path) -> None:
     assert node_directory.identity(made) == NodeIdentity(CLUSTER, NodeId("n1"))
     settings = load(file=made / "node.yaml").config
     assert (settings.node, settings.shards) == ("n1", 8)
 
 
-def test_it_is_never_made_over_something(made: Path, tmp_path: Path) -> None:
+def test_create_rejects_non_empty_directory(made: Path, tmp_path: Path) -> None:
     with pytest.raises(DataUnusable, match="already contains a node"):
         node_directory.create(made, cluster=CLUSTER, settings={"node": "n1"})
     (tmp_path / "full").mkdir()
@@ -59,15 +59,15 @@ def test_it_is_never_made_over_something(made: Path, tmp_path: Path) -> None:
         node_directory.create(tmp_path / "full", cluster=CLUSTER, settings={"node": "n1"})
 
 
-def test_an_empty_directory_is_as_good_as_none(tmp_path: Path) -> None:
+def test_create_accepts_empty_directory(tmp_path: Path) -> None:
     (tmp_path / "n1").mkdir()
     node_directory.create(tmp_path / "n1", cluster=CLUSTER, settings={"node": "n1"})
 
     assert node_directory.exists(tmp_path / "n1")
 
 
-def test_what_an_earlier_attempt_left_is_cleared_away(tmp_path: Path) -> None:
-    half = tmp_path / f".n1{node_directory.MAKING}"
+def test_create_clears_leftovers_of_earlier_attempt(tmp_path: Path) -> None:
+    half = tmp_path / f".n1{node_directory.TEMP_SUFFIX}"
     half.mkdir()
     (half / "half").touch()
     node_directory.create(tmp_path / "n1", cluster=CLUSTER, settings={"node": "n1"})
@@ -75,7 +75,7 @@ def test_what_an_earlier_attempt_left_is_cleared_away(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["n1"]
 
 
-def test_of_many_that_make_it_at_once_one_does(tmp_path: Path) -> None:
+def test_only_one_concurrent_create_succeeds(tmp_path: Path) -> None:
     """The others never touch what it has begun."""
 
     def make(number: int) -> bool:
@@ -95,12 +95,12 @@ def test_of_many_that_make_it_at_once_one_does(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["n1"]
 
 
-def test_who_may_not_make_anything_beside_it_is_told_in_the_end(
+def test_create_times_out_waiting_for_another_creator(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_directory, "MAKING_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(node_directory, "CREATE_LOCK_SECONDS", 0.05)
     with (
-        node_directory._one_at_a_time(tmp_path),
+        node_directory._lock_parent(tmp_path),
         pytest.raises(DataInUse, match="another process that is creating a node"),
     ):
         node_directory.create(tmp_path / "n1", cluster=bytes(16), settings={"node": "n1"})
@@ -108,14 +108,14 @@ def test_who_may_not_make_anything_beside_it_is_told_in_the_end(
     node_directory.create(tmp_path / "n1", cluster=bytes(16), settings={"node": "n1"})
 
 
-def test_a_node_never_makes_a_directory(tmp_path: Path) -> None:
+def test_node_refuses_uninitialized_directory(tmp_path: Path) -> None:
     for directory in (tmp_path / "absent", tmp_path):
         with pytest.raises(DataUnusable, match="not initialized; run `shardkv init"):
             run(directory, flags={})
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_node_on_the_directory_of_a_cluster_is_told_so(tmp_path: Path) -> None:
+def test_node_refuses_cluster_directory_and_suggests_up(tmp_path: Path) -> None:
     """It was told to be made, in the place where a whole cluster is."""
     (tmp_path / "cluster.yaml").touch()
     with pytest.raises(DataUnusable, match=r"contains a whole cluster, .* `shardkv up --data"):
@@ -123,16 +123,14 @@ def test_a_node_on_the_directory_of_a_cluster_is_told_so(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("database", ["log", "data"])
-def test_a_node_that_lost_a_database_is_not_told_to_be_made_first(
-    made: Path, database: str
-) -> None:
+def test_missing_database_is_reported_as_data_loss(made: Path, database: str) -> None:
     shutil.rmtree(made / database)
 
     with pytest.raises(DataUnusable, match=f"{database}: missing .* a new ID"):
         asyncio.run(node_directory.open_databases(made, node_directory.identity(made)))
 
 
-def test_another_number_of_shards_than_the_cluster_s_is_refused(
+def test_shard_count_mismatch_is_rejected(
     made: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node would apply the same log to other shards, and answer for rows that it has not."""
@@ -149,7 +147,7 @@ def test_another_number_of_shards_than_the_cluster_s_is_refused(
         run(made, flags={"shards": "4"})
 
 
-def test_one_process_at_a_time(made: Path) -> None:
+def test_node_directory_lock_is_exclusive(made: Path) -> None:
     lock = NodeLock(made)
     with pytest.raises(
         DataInUse, match=f"in use by process {os.getpid()}: a node is already running"
@@ -159,7 +157,7 @@ def test_one_process_at_a_time(made: Path) -> None:
     NodeLock(made).release()
 
 
-def test_who_runs_on_a_directory_is_known_without_disturbing_him(made: Path) -> None:
+def test_running_pid_does_not_disturb_the_lock(made: Path) -> None:
     assert node_directory.running_pid(made) is None, "it has never run"
     lock = NodeLock(made)
 
@@ -188,7 +186,7 @@ def test_wrong_settings_are_refused_before_the_data_is_opened(made: Path) -> Non
 
 
 @pytest.mark.parametrize("change", ["cut", "deleted", "zeroed"])
-def test_both_promises_lost_is_refused_and_one_is_enough(made: Path, change: str) -> None:
+def test_identity_needs_one_intact_promise_file(made: Path, change: str) -> None:
     def damage(path: Path) -> None:
         if change == "deleted":
             path.unlink()
@@ -203,9 +201,7 @@ def test_both_promises_lost_is_refused_and_one_is_enough(made: Path, change: str
 
 
 @pytest.mark.parametrize("damage", ["a bit", "cut short", "emptied"])
-def test_a_damaged_table_is_found_at_the_start_whoever_would_read_it(
-    made: Path, damage: str
-) -> None:
+def test_corrupt_sstable_is_detected_at_startup(made: Path, damage: str) -> None:
     """In the middle of the largest table: nothing but reading it through can find it."""
 
     async def fill() -> None:
@@ -241,18 +237,18 @@ def test_a_damaged_table_is_found_at_the_start_whoever_would_read_it(
     assert "data" in failures[0]
 
 
-def test_what_was_heard_of_other_nodes_is_kept_and_never_trusted(tmp_path: Path) -> None:
+def test_remembered_endpoints_tolerate_missing_or_corrupt_file(tmp_path: Path) -> None:
     """It only says whom to ask: lost, cut or damaged, a start goes on with what is left."""
-    assert node_directory.remembered_endpoints(tmp_path) == []
+    assert node_directory.load_endpoints(tmp_path) == []
 
-    node_directory.remember_endpoints(tmp_path, ["127.0.0.1:7400", "n4.local:7430"])
-    assert node_directory.remembered_endpoints(tmp_path) == ["127.0.0.1:7400", "n4.local:7430"]
+    node_directory.save_endpoints(tmp_path, ["127.0.0.1:7400", "n4.local:7430"])
+    assert node_directory.load_endpoints(tmp_path) == ["127.0.0.1:7400", "n4.local:7430"]
 
     (tmp_path / node_directory.ENDPOINTS_FILE).write_text("127.0.0.1:7400\nn4.lo\n")
-    assert node_directory.remembered_endpoints(tmp_path) == ["127.0.0.1:7400"]
+    assert node_directory.load_endpoints(tmp_path) == ["127.0.0.1:7400"]
     (tmp_path / node_directory.ENDPOINTS_FILE).write_bytes(b"\xff\xfe")
-    assert node_directory.remembered_endpoints(tmp_path) == []
-    node_directory.remember_endpoints(tmp_path / "gone", ["127.0.0.1:7400"])  # no exception
+    assert node_directory.load_endpoints(tmp_path) == []
+    node_directory.save_endpoints(tmp_path / "gone", ["127.0.0.1:7400"])  # no exception
 
 
 def test_the_lock_names_the_process(made: Path) -> None:
@@ -263,7 +259,7 @@ def test_the_lock_names_the_process(made: Path) -> None:
         lock.release()
 
 
-def test_values_are_compressed_where_that_is_asked_for(made: Path) -> None:
+def test_compression_can_be_enabled_between_restarts(made: Path) -> None:
     """And may be from one start to the next: what lies there is read whatever it is."""
 
     async def tables(compression: str, begin: int) -> int:
@@ -283,7 +279,7 @@ def test_values_are_compressed_where_that_is_asked_for(made: Path) -> None:
     assert load(file=made / "node.yaml").config.compression == "none"
 
 
-def test_filters_may_come_and_go_from_one_start_to_the_next(made: Path) -> None:
+def test_bloom_filter_setting_can_change_between_restarts(made: Path) -> None:
     async def kept(bits: int, begin: int) -> None:
         databases = await node_directory.open_databases(
             made, node_directory.identity(made), bloom_filter_bits=bits
@@ -299,7 +295,7 @@ def test_filters_may_come_and_go_from_one_start_to_the_next(made: Path) -> None:
         asyncio.run(kept(bits, 50 * begin))
 
 
-def test_a_large_value_that_came_by_no_entry_puts_up_the_sign(made: Path) -> None:
+def test_large_value_written_outside_log_sets_format_marker(made: Path) -> None:
     """It came by a snapshot, or grew by small appends. An older program that read the data would
     take its reference for the value, and send it to others."""
 
@@ -309,15 +305,15 @@ def test_a_large_value_that_came_by_no_entry_puts_up_the_sign(made: Path) -> Non
         await databases.data_disk.flush()
         await databases.close()
         log = LevelDB.open(made / "log", trust_log=True)
-        sign = sign_of(log.get(IDENTITY_KEY) or b"")
+        sign = marker_of(log.get(IDENTITY_KEY) or b"")
         await log.close()
         return sign
 
     assert asyncio.run(life(bytes(LARGE_BYTES - 1))) == FORMAT
-    assert asyncio.run(life(bytes(LARGE_BYTES))) == SIGN_LARGE
+    assert asyncio.run(life(bytes(LARGE_BYTES))) == MARKER_LARGE
 
 
-def test_a_log_that_has_failed_does_not_keep_the_data_open(made: Path) -> None:
+def test_data_store_closes_after_log_failure(made: Path) -> None:
     """The data's first large value wants a sign in the log."""
 
     async def main() -> None:

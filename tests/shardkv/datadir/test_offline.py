@@ -9,7 +9,7 @@ import pytest
 from shardkv.datadir import node_directory, offline
 
 
-def test_a_directory_is_not_called_damaged_where_there_is_no_room_to_read_it(
+def test_lack_of_temp_space_is_not_reported_as_corruption(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Who reads that files are damaged, and that the node may vote no more, gives up what is left

@@ -7,7 +7,7 @@ import pytest
 
 import shardkv
 from shardkv.datadir.disk_space import DiskUsage
-from shardkv.datadir.reopen_reserve import AMPLE_BYTES, ARRIVING_BYTES, LOOK_SECONDS, ReopenReserve
+from shardkv.datadir.reopen_reserve import AMPLE_BYTES, CACHE_SECONDS, PENDING_BYTES, ReopenReserve
 from shardkv.limits import MIB
 from tests.support.small_disk import small_disk
 
@@ -23,21 +23,21 @@ class Volume:
         return DiskUsage(self.free, 1 << 40)
 
 
-def test_the_logs_count_twice_and_tables_once(tmp_path: Path) -> None:
+def test_reopen_reserve_counts_logs_twice_and_tables_once(tmp_path: Path) -> None:
     (tmp_path / "log").mkdir()
     (tmp_path / "log" / "7.log").write_bytes(bytes(3000))
     (tmp_path / "log" / "5.ldb").write_bytes(bytes(500))
-    volume = Volume(ARRIVING_BYTES + 6500)
+    volume = Volume(PENDING_BYTES + 6500)
     has_disk_space = ReopenReserve(tmp_path, volume.look, lambda: volume.now)
 
     assert has_disk_space()
     volume.free -= 1
     assert has_disk_space(), "it looks only now and then"
-    volume.now += LOOK_SECONDS
+    volume.now += CACHE_SECONDS
     assert not has_disk_space()
-    volume.free, volume.now = -1, 2 * LOOK_SECONDS
+    volume.free, volume.now = -1, 2 * CACHE_SECONDS
     assert not has_disk_space(), "what cannot be told changes nothing"
-    volume.free, volume.now = AMPLE_BYTES, 3 * LOOK_SECONDS
+    volume.free, volume.now = AMPLE_BYTES, 3 * CACHE_SECONDS
     assert has_disk_space()
     assert volume.looks == 4
 
@@ -70,7 +70,7 @@ def test_a_store_on_a_full_disk_reads_deletes_and_opens_again(tmp_path: Path) ->
         (["promise-a", "promise-b"], "Restore both files, or open a new store"),
     ],
 )
-def test_what_is_damaged_is_told_without_advice_for_clusters(
+def test_corruption_error_omits_cluster_advice(
     tmp_path: Path, lost: list[str], advice: str
 ) -> None:
     shardkv.open(tmp_path / "store").close()

@@ -13,7 +13,7 @@ from shardctrler.codec import encode_config
 from shardctrler.types import first_config
 from shardkv.datadir import node_directory, shard_count
 from shardkv.datadir.node_directory import SETTINGS_FILE
-from shardkv.datadir.shard_count import FILE, agreed, remember, remembered
+from shardkv.datadir.shard_count import FILE, agreed_count, read_saved, save
 from shardkv.protocol.admin import NodeStatus
 from shardkv.settings.sources import load
 from shardkv.settings.table import ConfigError
@@ -37,11 +37,11 @@ def as_before(store: Path, *settings: str) -> None:
     )
 
 
-def test_the_number_is_remembered_when_the_directory_is_made(store: Path) -> None:
-    assert remembered(store) == 5
+def test_shard_count_is_persisted_at_creation(store: Path) -> None:
+    assert read_saved(store) == 5
 
 
-def test_a_setting_that_is_lost_changes_nothing(store: Path) -> None:
+def test_persisted_shard_count_survives_lost_setting(store: Path) -> None:
     """The node took the default instead, and so made another state of the same log."""
     (store / SETTINGS_FILE).write_text("node: embedded\n")
 
@@ -49,20 +49,20 @@ def test_a_setting_that_is_lost_changes_nothing(store: Path) -> None:
         assert kv.get("k") == b"v"
 
 
-def test_a_setting_that_differs_is_refused(store: Path) -> None:
+def test_conflicting_shard_setting_is_rejected(store: Path) -> None:
     (store / SETTINGS_FILE).write_text("node: embedded\nshards: 64\n")
 
     with pytest.raises(shardkv.DataUnusable, match=r"set to 64, but .* a cluster with 5 shards"):
         shardkv.open(store)
 
 
-def test_an_older_directory_learns_it_from_its_log(store: Path) -> None:
+def test_older_directory_recovers_shard_count_from_log(store: Path) -> None:
     """What was written last is in no table yet: all that knows the number is the log."""
     as_before(store)
 
     with shardkv.open(store) as kv:
         assert kv.get("k") == b"v"
-    assert remembered(store) == 5
+    assert read_saved(store) == 5
 
 
 def test_an_older_directory_refuses_a_setting_that_its_log_contradicts(store: Path) -> None:
@@ -76,16 +76,16 @@ def test_an_older_directory_refuses_a_setting_that_its_log_contradicts(store: Pa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("text", ["", "64", "64 00000000\n", "many\n", "5 \xff"])
-def test_a_number_that_was_edited_is_not_believed(store: Path, text: str) -> None:
+def test_corrupt_shard_count_file_is_rebuilt(store: Path, text: str) -> None:
     (store / FILE).write_text(text, encoding="latin-1")
 
-    assert remembered(store) is None
+    assert read_saved(store) is None
     with shardkv.open(store) as kv:
         assert kv.get("k") == b"v"
-    assert remembered(store) == 5
+    assert read_saved(store) == 5
 
 
-def test_another_node_s_number_is_found_out(store: Path) -> None:
+def test_shard_count_file_that_contradicts_data_is_rejected(store: Path) -> None:
     """The rows are for 5 shards, and a file from elsewhere says 7."""
     identity = node_directory.identity(store)
 
@@ -96,11 +96,11 @@ def test_another_node_s_number_is_found_out(store: Path) -> None:
             config = encode_config_row(encode_config(first_config(5)))
             rows.commit([(CONFIG_KEY, config)], EntryId(Index(1), Term(1)), None)
             settings = load(file=store / SETTINGS_FILE)
-            await shard_count.count(store, settings, opened.log_store, opened.data_disk)
+            await shard_count.determine(store, settings, opened.log_store, opened.data_disk)
         finally:
             await opened.close()
 
-    remember(store, 7)
+    save(store, 7)
     (store / SETTINGS_FILE).write_text("node: embedded\n")
     with pytest.raises(DataUnusable, match=r"has 5 shards, but .*shards records 7"):
         asyncio.run(flushed_and_counted())
@@ -113,9 +113,9 @@ def status(node: str, nshards: int, state: str = "running") -> NodeStatus:
     )  # fmt: skip
 
 
-def test_what_other_nodes_say_counts_if_they_agree() -> None:
-    assert agreed([]) is None
-    assert agreed([None, status("n1", 64, "starting")]) is None, "it may have to ask as well"
-    assert agreed([status("n1", 8), None, status("n2", 8)]) == 8
+def test_shard_count_from_peers_must_be_unanimous() -> None:
+    assert agreed_count([]) is None
+    assert agreed_count([None, status("n1", 64, "starting")]) is None, "it may have to ask as well"
+    assert agreed_count([status("n1", 8), None, status("n2", 8)]) == 8
     with pytest.raises(ConfigError, match="n1 reports 8, n2 reports 64"):
-        agreed([status("n1", 8), status("n2", 64)])
+        agreed_count([status("n1", 8), status("n2", 64)])

@@ -12,7 +12,7 @@ from labrpc.transport import Address, CallHandler
 from raft.types import NodeId
 from shardctrler.types import Directory, NodeAddresses, View, first_config
 from shardkv.admin.cluster_init import ClusterOptions, new_cluster_file
-from shardkv.cli.status import merged
+from shardkv.cli.status import merge_event_logs
 from shardkv.diagnosis.events import EventLog, LocalGroupView, local_events
 from shardkv.healing.cluster_view import NodeView
 from shardkv.node.event_log import EventRecorder, RecorderContext
@@ -96,7 +96,7 @@ def play(story: Callable[[World], Awaitable[None]]) -> None:
     run(main())
 
 
-def test_every_node_notes_a_death_at_its_time_and_asks_nobody_for_it() -> None:
+def test_every_node_records_node_failure_without_extra_rpcs() -> None:
     async def story(world: World) -> None:
         await asyncio.sleep(10.5)
         told = len(world.net.calls)
@@ -124,7 +124,7 @@ def test_every_node_notes_a_death_at_its_time_and_asks_nobody_for_it() -> None:
     play(story)
 
 
-def test_disks_that_fill_up_are_noted_and_who_leads_next_repeats_nothing() -> None:
+def test_disk_events_are_not_repeated_after_leader_change() -> None:
     async def story(world: World) -> None:
         await asyncio.sleep(2)
         world.set("n2", has_disk_space=False)
@@ -146,7 +146,7 @@ def test_disks_that_fill_up_are_noted_and_who_leads_next_repeats_nothing() -> No
     play(story)
 
 
-def test_a_group_that_loses_its_leader_or_changes_its_voters_is_noted() -> None:
+def test_leader_loss_and_voter_changes_are_recorded() -> None:
     led = LocalGroupView(1, 7, "n2", "", ("n1", "n2", "n3"), 5)
     lost = led._replace(leader="")
     other = led._replace(voters=("n1", "n2", "n4"), membership_at=9, term=8)
@@ -161,7 +161,7 @@ def test_a_group_that_loses_its_leader_or_changes_its_voters_is_noted() -> None:
     assert texts(lost, other) == ["n2 leads group 1 in term 8", "group 1 is n1, n2, n4 now"]
 
 
-def test_a_log_goes_on_after_a_restart_and_repeats_nothing() -> None:
+def test_event_log_resumes_after_restart_without_duplicates() -> None:
     led = LocalGroupView(1, 7, "n2", "")
     before = EventLog()
     before.add(local_events("n1", [led], 3), "then")
@@ -181,7 +181,7 @@ def event(at: int, text: str, **facts: str) -> dict[str, Any]:
     return {"number": at, "at": when, "kind": facts.pop("kind", "node"), "text": text, **facts}
 
 
-def test_the_logs_of_all_nodes_are_one_story() -> None:
+def test_event_logs_merge_despite_clock_skew_and_delay() -> None:
     """Each node has its own clock, and one that was away hears of things later."""
     away = {"node": "n3", "is": "silent"}
     first = [event(1, "n1 leads group 1 in term 2", kind="leader"), event(5, "n3 is away", **away)]
@@ -193,7 +193,7 @@ def test_the_logs_of_all_nodes_are_one_story() -> None:
     ]
     third = [event(31, "group 1 has no leader", kind="leaderless"), event(50, "n3 is away", **away)]
 
-    told = merged([[], second, first, third])
+    told = merge_event_logs([[], second, first, third])
 
     assert [(one["at"][-3:-1], one["text"]) for one in told] == [
         ("01", "n1 leads group 1 in term 2"),
@@ -203,10 +203,10 @@ def test_the_logs_of_all_nodes_are_one_story() -> None:
         ("50", "n3 is away"),
     ]
     late = [event(51, "n3 is away", **away), event(52, "n3 is back", node="n3", **{"is": "back"})]
-    assert [one["text"] for one in merged([told, late])[len(told) :]] == ["n3 is back"]
+    assert [one["text"] for one in merge_event_logs([told, late])[len(told) :]] == ["n3 is back"]
 
 
-def test_a_node_knows_the_others_before_it_has_heard_the_controller(tmp_path: Path) -> None:
+def test_node_knows_its_peers_before_reaching_controller(tmp_path: Path) -> None:
     """One of three that was started alone must tell who is missing."""
     data = tmp_path / "data"
     data.mkdir()

@@ -6,9 +6,9 @@ import pytest
 
 from labrpc.errors import Refused, Unreachable
 from shardkv.cli.explain import explain_missing_plan
-from shardkv.diagnosis.quorum_loss import describe_no_response, describe_outages, outages
+from shardkv.diagnosis.quorum_loss import describe_no_response, describe_outages, find_outages
 from shardkv.diagnosis.survey import Survey, build_survey
-from shardkv.protocol.admin import SUPERSEDED, MemberStatus, NodeStatus, ReplicaStatus, Seen
+from shardkv.protocol.admin import SUPERSEDED, MemberStatus, NodeStatus, ReplicaStatus, Statuses
 
 UUID = b"u" * 16
 
@@ -36,10 +36,10 @@ def node(name: str, *replicas: ReplicaStatus, state: str = "running") -> NodeSta
     )  # fmt: skip
 
 
-def said(seen: Seen, groups: Mapping[int, tuple[str, ...]] | None = None) -> str:
+def said(seen: Statuses, groups: Mapping[int, tuple[str, ...]] | None = None) -> str:
     known = {0: (), 1: ()} if groups is None else groups
     commands = {name: f"shardkv node --data ./data/{name}" for name in ("n1", "n3")}
-    return describe_outages(outages(seen, groups or {}), commands, known)
+    return describe_outages(find_outages(seen, groups or {}), commands, known)
 
 
 def both(name: str, **more: object) -> NodeStatus:
@@ -126,20 +126,20 @@ FIVE = members("n1", "n2", "n3", "n4", "n5")
         ),
     ],
 )
-def test_the_sentence_says_what_is_missing_and_what_helps(seen: Seen, text: str) -> None:
+def test_diagnosis_names_missing_nodes_and_remedy(seen: Statuses, text: str) -> None:
     assert said(seen) == text
 
 
-def test_a_group_whose_nodes_are_all_gone_is_known_by_the_configuration() -> None:
-    seen: Seen = {"n1": node("n1", replica(0, "n1", role="leader")), "n4": None, "n5": None}
+def test_fully_down_group_is_diagnosed_from_configuration() -> None:
+    seen: Statuses = {"n1": node("n1", replica(0, "n1", role="leader")), "n4": None, "n5": None}
 
     assert said(seen, {0: (), 2: ("n4", "n5")}) == (
         "group 2: none of the 2 nodes is responding, but a quorum needs 2: start n4 and n5"
     )
 
 
-def test_groups_with_the_same_trouble_share_a_sentence() -> None:
-    seen: Seen = {
+def test_groups_with_same_problem_share_one_diagnosis() -> None:
+    seen: Statuses = {
         "n1": None,
         "n2": both("n2"),
         "n3": None,
@@ -153,16 +153,16 @@ def test_groups_with_the_same_trouble_share_a_sentence() -> None:
     )
 
 
-def test_if_nobody_answers_all_are_to_be_started() -> None:
+def test_diagnosis_suggests_starting_all_nodes_if_none_responds() -> None:
     assert describe_no_response(3, "shardkv up --data ./data") == (
         "none of the 3 nodes is responding: start them (shardkv up --data ./data)"
     )
 
 
-def test_a_leader_that_is_full_is_not_said_to_be_missing() -> None:
+def test_overloaded_leader_is_not_reported_as_missing() -> None:
     """It refused an operator's command, and `ctl plan` said that nobody led the controller."""
     full = Refused("RESOURCE_EXHAUSTED", "1024 clients are connected")
-    seen: Seen = {"n1": None, "n2": both("n2", leader="n1"), "n3": both("n3", leader="n1")}
+    seen: Statuses = {"n1": None, "n2": both("n2", leader="n1"), "n3": both("n3", leader="n1")}
 
     told = explain_missing_plan(Survey(seen, {"n1": full}, None, ()))
     alone = explain_missing_plan(Survey({"n1": None, "n2": both("n2"), "n3": None}, {}, None, ()))
@@ -175,7 +175,7 @@ def test_a_leader_that_is_full_is_not_said_to_be_missing() -> None:
     assert alone.endswith("1 of 3 nodes is responding, but a quorum needs 2: start n1 or n3")
 
 
-def test_who_was_started_alone_tells_who_is_missing_by_their_hosts() -> None:
+def test_lone_node_identifies_missing_peers_by_host() -> None:
     """It has heard of no configuration yet, and knows the others as its peers only."""
     voters = tuple(MemberStatus(at, f"n{at}", f"kv-{at}:7401") for at in (1, 2, 3))
     n2 = both("n2", voters=voters)._replace(client="kv-2:7400")
@@ -184,4 +184,6 @@ def test_who_was_started_alone_tells_who_is_missing_by_their_hosts() -> None:
     found = build_survey({"kv-1:7400": gone, "kv-2:7400": n2, "kv-3:7400": gone}, {}, None, ())
 
     assert found.seen == {"n1": None, "n2": n2, "n3": None}
-    assert found.why() == "1 of 3 nodes is responding, but a quorum needs 2: start n1 or n3"
+    assert (
+        found.outage_reason() == "1 of 3 nodes is responding, but a quorum needs 2: start n1 or n3"
+    )

@@ -7,8 +7,8 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId, GroupUuid
 from shardctrler.types import ConfigNumber, GroupInfo, ShardConfig
-from shardkv.diagnosis.shard_availability import not_served, unserved
-from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen, ShardStatus
+from shardkv.diagnosis.shard_availability import describe_unserved, unserved_shards
+from shardkv.protocol.admin import NodeStatus, ReplicaStatus, ShardStatus, Statuses
 from shardkv.protocol.kv import KV, FailureReason, Reply, Status, decode_frame, encode_reply
 from shardkv.routing import SlotRouting
 from shardkv.types import ABSENT, Answer, Code
@@ -37,7 +37,7 @@ def led(gid: int, **phases: str) -> NodeStatus:
     )  # fmt: skip
 
 
-WELL: Seen = {"n1": led(1, s0="serving", s1="serving"), "n2": led(2, s3="serving")}
+WELL: Statuses = {"n1": led(1, s0="serving", s1="serving"), "n2": led(2, s3="serving")}
 
 
 @pytest.mark.parametrize(
@@ -58,8 +58,8 @@ WELL: Seen = {"n1": led(1, s0="serving", s1="serving"), "n2": led(2, s3="serving
         pytest.param({"n1": None, "n2": led(2, s3="serving")}, {}, id="no leader: said elsewhere"),
     ],
 )
-def test_shards_that_nobody_serves_are_found(seen: Seen, missing: dict[int, list[int]]) -> None:
-    assert unserved(CONFIG, seen) == missing
+def test_unserved_shards_are_detected(seen: Statuses, missing: dict[int, list[int]]) -> None:
+    assert unserved_shards(CONFIG, seen) == missing
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_shards_that_nobody_serves_are_found(seen: Seen, missing: dict[int, list
         ),
     ],
 )
-def test_a_leader_must_answer_a_read(reply: Reply, told: list[str]) -> None:
+def test_health_check_requires_leader_to_serve_a_read(reply: Reply, told: list[str]) -> None:
     """One refused whatever clients asked, and everything said that all was well."""
 
     async def scenario() -> list[str]:
@@ -92,7 +92,7 @@ def test_a_leader_must_answer_a_read(reply: Reply, told: list[str]) -> None:
 
         transport.serve(KV, answer)
         try:
-            return await not_served(transport, CONFIG, WELL)
+            return await describe_unserved(transport, CONFIG, WELL)
         finally:
             await transport.close()
 

@@ -12,14 +12,14 @@ import pytest
 
 from shardctrler.node_states import NodeState
 from shardkv.admin.bootstrap import count_disjoint_groups, place_groups
-from shardkv.admin.replica_placement import Place, closeness, pick_spread_nodes, place
+from shardkv.admin.replica_placement import Place, closeness, pick_spread_nodes, place_of
 from shardkv.healing.cluster_view import ClusterView, GrowthView, HealPolicy
 from shardkv.healing.planner import plan
 from shardkv.healing.step_types import (
     AbortChange,
     MoveReplica,
 )
-from shardkv.protocol.admin import STOPS_IF
+from shardkv.protocol.admin import AT_RISK_MARKER
 from tests.support.instant_cluster import InstantCluster
 from tests.support.planner_views import cluster, group, member, node
 
@@ -27,10 +27,10 @@ POLICY = HealPolicy()
 
 
 @pytest.mark.parametrize("counts", [c for c in product(range(5), repeat=3) if sum(c) >= 3])
-def test_copies_are_as_far_apart_as_three_zones_allow(counts: tuple[int, ...]) -> None:
+def test_replicas_are_spread_optimally_over_three_zones(counts: tuple[int, ...]) -> None:
     """Any number of nodes in each zone, on hosts of two."""
     nodes: dict[str, Place] = {
-        f"{zone}{at}": place(f"eu/{zone}/h{at // 2}", "")
+        f"{zone}{at}": place_of(f"eu/{zone}/h{at // 2}", "")
         for zone, count in zip("abc", counts, strict=True)
         for at in range(count)
     }
@@ -49,8 +49,8 @@ def test_the_last_new_group_is_spread_too() -> None:
     assert len(model.groups) == 1 + 3 and model.zones == {"abc"}
 
 
-def test_machines_count_where_nobody_has_said_a_location() -> None:
-    one, two = place("", "m1"), place("", "m2")
+def test_machine_is_the_failure_domain_without_a_location() -> None:
+    one, two = place_of("", "m1"), place_of("", "m2")
 
     assert closeness([one, one]) > closeness([one, two]) == closeness([(), ()])
 
@@ -60,7 +60,7 @@ class Zones:
 
     def __init__(self, rng: Random) -> None:
         self.at = {
-            f"{zone}{at}": place(f"{zone}/h{at // 2}", "")
+            f"{zone}{at}": place_of(f"{zone}/h{at // 2}", "")
             for zone in "abcd"[: rng.randint(1, 4)]
             for at in range(rng.randint(1, 4))
         }
@@ -77,7 +77,9 @@ class Zones:
         ]
         held = frozenset(range(1, len(groups) + 1))
         return replace(
-            cluster(*nodes, *groups), growth=GrowthView(3, 1, 64, held, held), close_seconds=100.0
+            cluster(*nodes, *groups),
+            growth=GrowthView(3, 1, 64, held, held),
+            colocated_seconds=100.0,
         )
 
     def closeness(self) -> list[int]:
@@ -85,7 +87,7 @@ class Zones:
 
 
 @pytest.mark.parametrize("seed", range(300))
-def test_copies_come_apart_and_to_rest(seed: int) -> None:
+def test_replica_spreading_converges_from_any_layout(seed: int) -> None:
     """From any layout: each move brings one group further apart and no other closer, and in the end
     only a node that would hold more than the others keeps a group from being as far as can be."""
     zones = Zones(Random(seed))
@@ -94,7 +96,7 @@ def test_copies_come_apart_and_to_rest(seed: int) -> None:
         before = zones.closeness()
         names = zones.voters[step.gid - 1]
         assert step.to not in names
-        names[names.index(step.away)] = step.to
+        names[names.index(step.source)] = step.to
         after = zones.closeness()
         assert after < before and sum(map(operator.ne, before, after)) == 1
 
@@ -107,7 +109,7 @@ def test_copies_come_apart_and_to_rest(seed: int) -> None:
         )
 
 
-def test_a_replica_moves_only_while_all_is_well() -> None:
+def test_replicas_are_spread_only_while_cluster_is_healthy() -> None:
     """n1 and n2 are in one zone, and n4 is in none of those that the group has."""
     where = {"n1": "a", "n2": "a", "n3": "b", "n4": "c"}
 
@@ -118,7 +120,7 @@ def test_a_replica_moves_only_while_all_is_well() -> None:
         return replace(
             cluster(*nodes, group(1, **more)),
             growth=GrowthView(3, 1, 64, held, held),
-            close_seconds=100.0,
+            colocated_seconds=100.0,
         )
 
     step = MoveReplica(1, "n1", "n2", 2, "n4", "n1 is also in a")
@@ -128,10 +130,10 @@ def test_a_replica_moves_only_while_all_is_well() -> None:
     assert plan(view(moving=True), POLICY).step is None
     for state in set(NodeState) - {NodeState.ACTIVE}:
         assert plan(view(n4=state), POLICY).step is None, state
-    assert plan(replace(view(), close_seconds=9.0), POLICY).step is None
+    assert plan(replace(view(), colocated_seconds=9.0), POLICY).step is None
     unasked = plan(replace(view(), growth=None), POLICY)
     assert unasked.step is None
-    assert unasked.why == (
+    assert unasked.reasons == (
         "group 1 stops if a is lost: n1 and n2 share that failure domain, but the replicas could "
         "be spread out",
         "group 1's replica on n2 shares a failure domain with another: n1 is also in a; run "
@@ -142,17 +144,17 @@ def test_a_replica_moves_only_while_all_is_well() -> None:
     assert plan(half_told, POLICY).step is None, "nobody knows where n4 is"
 
 
-def test_it_says_what_two_copies_share_and_need_not() -> None:
+def test_move_reason_names_the_shared_failure_domain() -> None:
     """All in one region; n1 and n2 are on one machine, which matters once n4 is on another."""
 
     def reason(*places: str) -> str:
         nodes = [
-            node(f"n{at}")._replace(machine=where[-2:], place=place(where[:-3], where[-2:]))
+            node(f"n{at}")._replace(machine=where[-2:], place=place_of(where[:-3], where[-2:]))
             for at, where in enumerate(places, start=1)
         ]
         held = frozenset({1})
         view = replace(cluster(*nodes, group(1)), growth=GrowthView(3, 1, 64, held, held))
-        step = plan(replace(view, close_seconds=100.0), POLICY).step
+        step = plan(replace(view, colocated_seconds=100.0), POLICY).step
         assert isinstance(step, MoveReplica)
         return step.reason
 
@@ -161,7 +163,7 @@ def test_it_says_what_two_copies_share_and_need_not() -> None:
 
 
 @pytest.mark.parametrize("zones", list(combinations_with_replacement("abc", 5)))
-def test_it_warns_where_the_loss_of_a_zone_would_stop_a_group_and_need_not(
+def test_planner_warns_of_avoidable_quorum_loss_on_zone_failure(
     zones: tuple[str, ...],
 ) -> None:
     """Five nodes in up to three zones, and a group on any three of them."""
@@ -175,13 +177,13 @@ def test_it_warns_where_the_loss_of_a_zone_would_stop_a_group_and_need_not(
         node(name)._replace(machine=name, place=("eu", zone, name)) for name, zone in where.items()
     ]
     for three in combinations(where, 3):
-        found = plan(cluster(*nodes, group(1, three[0], " ".join(three))), POLICY).why
+        found = plan(cluster(*nodes, group(1, three[0], " ".join(three))), POLICY).reasons
 
-        warned = [line for line in found if STOPS_IF in line]
+        warned = [line for line in found if AT_RISK_MARKER in line]
         assert bool(warned) == (stops(three) and not must), (three, found)
 
 
-def test_a_replica_that_moves_is_not_called_back_because_its_old_node_lives() -> None:
+def test_spreading_move_is_not_aborted_because_source_is_alive() -> None:
     under_way = group(
         1, learners=(member(4, "n4"),), promote=(4,), leaving=(2,), ours=(4,), spreads=True
     )
@@ -207,7 +209,7 @@ def test_every_group_survives_any_zone_however_many_nodes_each_has(counts: tuple
         assert model.zones == {"abc"}, model.groups
 
 
-def test_a_node_that_is_alone_in_its_zone_gets_no_more_once_its_disk_fills() -> None:
+def test_only_node_in_a_zone_gets_no_replicas_once_its_disk_fills() -> None:
     near = ["a2", "a3", "b2"]
     model = InstantCluster("a1 b1 c1 a2 a3 b2")
     model.groups[2], model.filled = list(near), dict.fromkeys(model.names, 0.6)
@@ -220,7 +222,7 @@ def test_a_node_that_is_alone_in_its_zone_gets_no_more_once_its_disk_fills() -> 
 
 
 @pytest.mark.parametrize("new", ["a2 a3 a4", "a2 a3 b2", "d1 d2 d3"])
-def test_new_nodes_that_fail_together_share_no_group(new: str) -> None:
+def test_new_nodes_in_one_failure_domain_share_no_group(new: str) -> None:
     model = InstantCluster(f"a1 b1 c1 {new}")
 
     model.settle()
@@ -229,7 +231,7 @@ def test_new_nodes_that_fail_together_share_no_group(new: str) -> None:
     assert all(model.shares().values())
 
 
-def test_copies_that_come_at_once_are_apart_from_each_other() -> None:
+def test_replicas_added_together_go_to_different_zones() -> None:
     model = InstantCluster("a1 b1 b2 c1", {0: ["a1"], 1: ["a1"]})
     model.grows, model.replication_factor = False, 3
 

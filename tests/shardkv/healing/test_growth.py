@@ -20,7 +20,7 @@ from tests.support.instant_cluster import InstantCluster
 from tests.support.planner_views import cluster, group, node
 from tests.support.seeds import some
 
-POLICY = HealPolicy(new_seconds=20.0)
+POLICY = HealPolicy(stable_seconds=20.0)
 OLD = tuple(node(name, 0.0, (1, at)) for at, name in enumerate(("n1", "n2", "n3")))
 NEW = tuple(node(name, is_new=True) for name in ("n4", "n5", "n6"))
 SECOND = tuple(node(name, 0.0, (2, at)) for at, name in enumerate(("n4", "n5", "n6")))
@@ -31,7 +31,7 @@ def growing(
     *parts: Any, shards: int = 64, joined: Any = (1,), seconds: float = 20.0
 ) -> ClusterView:
     growth = GrowthView(3, 7, shards, frozenset(joined), frozenset(joined))
-    return replace(cluster(*parts), growth=growth, new_seconds=seconds)
+    return replace(cluster(*parts), growth=growth, stable_seconds=seconds)
 
 
 def with_nodes(count: int, shards: int = 64) -> InstantCluster:
@@ -83,18 +83,18 @@ def test_a_step_is_announced_while_the_planner_waits() -> None:
     view = replace(growing(*OLD, *NEW, group(1), seconds=12.0), owners=(1,) * 64)
     line = "in 8 s it will create group 2 on n4, n5, n6 to give every node its share of the shards"
 
-    assert plan(view, POLICY).why == (line,)
+    assert plan(view, POLICY).reasons == (line,)
     assert balance_report(view, POLICY) == (1, 1, (Peak("shards", "n1", 2000),), (line,))
 
 
 def test_a_group_that_has_left_is_neither_joined_again_nor_replaced() -> None:
     view = growing(*OLD, *SECOND, group(1), group(2, "n4", "n4 n5 n6"), joined=(1, 2))
-    left = view.growth._replace(taking_part=frozenset({1}))
+    left = view.growth._replace(joined=frozenset({1}))
 
     assert plan(replace(view, growth=left), POLICY) == (None, ())
 
 
-def test_a_cluster_that_grows_by_one_node_at_a_time_stays_even() -> None:
+def test_cluster_stays_balanced_as_nodes_join_one_by_one() -> None:
     model = with_nodes(3)
     for count in range(4, 41):
         model.names.append(f"n{count}")
@@ -139,7 +139,7 @@ def test_new_groups_start_on_different_machines() -> None:
     assert max(Counter(model.groups[gid][0][0] for gid in range(1, 9)).values()) == 3
 
 
-def test_a_successor_relieves_the_node_that_stood_in_for_a_dead_one() -> None:
+def test_new_node_relieves_the_node_that_replaced_a_dead_one() -> None:
     model = settled(with_nodes(6))
     model.dead.add("n6")
 
@@ -267,9 +267,9 @@ def test_random_histories_keep_the_invariants(seed: int) -> None:
                 has_three_zones = len({name[0] for name in model.shares()}) >= 3
                 for spec in step.groups if has_three_zones else ():
                     assert not fatal_failure_domain([*map(model.place, spec.nodes)], 1), spec
-            elif isinstance(step, MoveReplica) and step.away not in model.states:
+            elif isinstance(step, MoveReplica) and step.source not in model.states:
                 before = model.groups[step.gid]
-                after = [step.to if name == step.away else name for name in before]
+                after = [step.to if name == step.source else name for name in before]
                 assert closeness(map(model.place, after)) <= closeness(map(model.place, before))
 
         if len(zones) == 1 and not model.dead:

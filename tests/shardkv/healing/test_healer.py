@@ -27,21 +27,21 @@ from shardkv.errors import Unavailable
 from shardkv.healing.cluster_view import GroupView, HealPolicy
 from shardkv.healing.healer import STEP_SECONDS_MAX, Healer
 from shardkv.healing.heartbeats import LocalNodeState
-from shardkv.healing.observations import AVOID_SECONDS, REST_SECONDS, StartedChange
+from shardkv.healing.observations import AVOID_SECONDS, BACKOFF_SECONDS, StartedChange
 from shardkv.healing.planner import Plan
 from shardkv.healing.step_types import AbortChange, HealingStep
 from shardkv.protocol import admin
 from shardkv.protocol.admin import (
     BEAT,
     BEAT_2,
-    SILENT,
+    SILENT_NODES,
     Beat,
     FullBeat,
-    GroupWork,
+    GroupUtilization,
     LedGroup,
     MemberStatus,
     NodeHealth,
-    Work,
+    Utilization,
 )
 
 ALIVE = Beat("", 1, 1, 1, 1, (), ())
@@ -54,14 +54,14 @@ class Nodes:
     answers: dict[str, Beat | Exception] = field(default_factory=dict)
     held_up: float = 0.0
     """The next question takes this long: the asking process stands still meanwhile."""
-    work: dict[str, Work] = field(default_factory=dict)
+    work: dict[str, Utilization] = field(default_factory=dict)
     """How busy they are. The others run an older version, which does not say."""
 
     def serve(self, method: str, handler: CallHandler) -> None:
         """Nobody asks this one."""
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
-        if method == SILENT:
+        if method == SILENT_NODES:
             return admin.encode(admin.Nothing())
         assert method in (BEAT, BEAT_2)
         if method == BEAT_2 and to not in self.work and to not in self.answers:
@@ -74,7 +74,7 @@ class Nodes:
         beat = answer if answer.node else answer._replace(node=str(to))
         if method == BEAT:
             return admin.encode(beat)
-        return admin.encode(FullBeat(beat, self.work.get(to, Work(0, 0, "", ())), 0, "", 0))
+        return admin.encode(FullBeat(beat, self.work.get(to, Utilization(0, 0, "", ())), 0, "", 0))
 
 
 _MIGRATION = set_states_command(View(first_config(4), Directory()), {}, migrated=True)
@@ -88,7 +88,7 @@ class Watching:
 
     def __init__(self, nodes: Nodes, names: str = "n1 n2 n3") -> None:
         self.core = SimpleNamespace(slow_disk_at=float("-inf"))
-        self.replica = SimpleNamespace(leads=True, gid=0, id=1, core=self.core)
+        self.replica = SimpleNamespace(is_leader=True, gid=0, id=1, core=self.core)
         host = SimpleNamespace(node="n1", replicas={})
         addresses = {name: NodeAddresses(name, name) for name in names.split()}
         self.view = View(first_config(4), Directory(1, MIGRATED, cast(Any, addresses)))
@@ -105,7 +105,7 @@ class Watching:
         type(self.healer).leads = property(lambda _: self.leads)  # type: ignore[assignment]
 
     def seen(self) -> Mapping[str, NodeHealth]:
-        return {node.node: node for node in self.healer.report().nodes}
+        return {node.node: node for node in self.healer.health_report().nodes}
 
 
 @pytest.fixture(autouse=True)
@@ -114,7 +114,7 @@ def leadership(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Healer, "leads", Healer.leads)
 
 
-def test_silence_is_counted_from_the_first_question_in_vain() -> None:
+def test_silence_is_measured_from_first_failed_probe() -> None:
     async def main() -> None:
         nodes = Nodes()
         watching = Watching(nodes)
@@ -139,7 +139,7 @@ def test_silence_is_counted_from_the_first_question_in_vain() -> None:
     run(main())
 
 
-def test_a_new_leadership_counts_anew() -> None:
+def test_new_leadership_resets_silence_timers() -> None:
     async def main() -> None:
         nodes = Nodes({"n2": Unreachable("gone")})
         watching = Watching(nodes)
@@ -147,7 +147,7 @@ def test_a_new_leadership_counts_anew() -> None:
         await asyncio.sleep(20.0)
         watching.leads = False
         await asyncio.sleep(1.5)
-        assert watching.healer.report().leads == 0
+        assert watching.healer.health_report().leads == 0
         watching.leads = True
         await asyncio.sleep(2.5)
 
@@ -157,7 +157,7 @@ def test_a_new_leadership_counts_anew() -> None:
     run(main())
 
 
-def test_time_in_which_this_process_stood_still_is_nobody_s_silence() -> None:
+def test_local_pause_does_not_count_as_node_silence() -> None:
     """n2 missed one beat; then nobody asked for an hour."""
 
     async def main() -> None:
@@ -176,7 +176,7 @@ def test_time_in_which_this_process_stood_still_is_nobody_s_silence() -> None:
     run(main())
 
 
-def test_a_look_that_comes_late_counts_anew() -> None:
+def test_late_probe_round_resets_silence_timers() -> None:
     """Between two looks this process stood still, and so it was this node that did not listen."""
 
     async def main() -> list[int]:
@@ -186,7 +186,7 @@ def test_a_look_that_comes_late_counts_anew() -> None:
         silent = []
         for pause in (0.0, 2.0, 60.0, 2.0):
             await asyncio.sleep(pause)
-            await watching.healer._look(view)
+            await watching.healer._poll(view)
             silent.append(watching.seen()["n2"].silent_ms)
         return silent
 
@@ -195,7 +195,7 @@ def test_a_look_that_comes_late_counts_anew() -> None:
     assert anew < 1000 <= again < 4000
 
 
-def test_a_node_that_starts_is_alive_and_one_of_another_cluster_is_not() -> None:
+def test_starting_node_is_alive_and_foreign_node_is_suspect() -> None:
     async def main() -> None:
         nodes = Nodes(
             {
@@ -214,7 +214,7 @@ def test_a_node_that_starts_is_alive_and_one_of_another_cluster_is_not() -> None
     run(main())
 
 
-def test_a_node_at_another_one_s_address_is_not_taken_for_it() -> None:
+def test_node_is_suspect_if_another_answers_at_its_address() -> None:
     """Or a dead node would count as one that lost its data, and be filled again elsewhere."""
 
     async def main() -> str:
@@ -228,18 +228,18 @@ def test_a_node_at_another_one_s_address_is_not_taken_for_it() -> None:
     assert run(main()) == "suspect"
 
 
-def test_a_group_that_was_given_up_is_not_missed() -> None:
+def test_abandoned_group_is_not_monitored() -> None:
     async def main() -> tuple[int, ...]:
         watching = Watching(Nodes())
         records = {GroupId(1): GroupRecord(RETIRED, 1, ())}
         directory = Directory(2, {**MIGRATED, **records}, watching.view.directory.nodes)
-        await watching.healer._look(watching.view._replace(directory=directory))
-        return tuple(group.gid for group in watching.healer._seen.groups)
+        await watching.healer._poll(watching.view._replace(directory=directory))
+        return tuple(group.gid for group in watching.healer._cluster_view.groups)
 
     assert run(main()) == (0,)
 
 
-def test_a_member_that_never_registered_is_watched_too() -> None:
+def test_unregistered_member_is_monitored() -> None:
     """It died before it could tell the controller where it is; its replicas are missing all the
     same."""
     led = LedGroup(
@@ -259,7 +259,7 @@ def test_a_member_that_never_registered_is_watched_too() -> None:
 
 
 @pytest.mark.parametrize("terms", [(3, 5), (5, 3)])
-def test_of_two_that_believe_they_lead_the_later_one_counts(terms: tuple[int, int]) -> None:
+def test_leader_with_higher_term_wins(terms: tuple[int, int]) -> None:
     voters = tuple(MemberStatus(at, f"n{at}", "") for at in (1, 2, 3))
 
     def leads(term: int) -> Beat:
@@ -270,20 +270,23 @@ def test_of_two_that_believe_they_lead_the_later_one_counts(terms: tuple[int, in
         watching = Watching(Nodes({"n2": leads(terms[0]), "n3": leads(terms[1])}))
         view = watching.healer._directory()
         assert view is not None
-        await watching.healer._look(view)
-        group = watching.healer._seen.group(1)
+        await watching.healer._poll(view)
+        group = watching.healer._cluster_view.group(1)
         assert group is not None
         return group.leader
 
     assert run(main()) == ("n3" if terms == (3, 5) else "n2")
 
 
-def test_nodes_say_how_busy_they_are_and_older_ones_live_all_the_same() -> None:
+def test_load_is_collected_and_optional_for_older_nodes() -> None:
     async def main() -> None:
-        nodes = Nodes({"n2": led_by_n2()}, work={"n2": Work(500, 100, "m", (GroupWork(1, 400),))})
+        nodes = Nodes(
+            {"n2": led_by_n2()},
+            work={"n2": Utilization(500, 100, "m", (GroupUtilization(1, 400),))},
+        )
         watching = Watching(nodes)
         group = await look(watching)
-        seen = {node.node: node for node in watching.healer._seen.nodes}
+        seen = {node.node: node for node in watching.healer._cluster_view.nodes}
 
         assert group.work == 0.4
         assert (seen["n2"].busy, seen["n2"].waited, seen["n2"].machine) == (0.5, 0.1, "m")
@@ -307,13 +310,13 @@ async def look(watching: Watching, seconds: float = 1.0) -> GroupView:
     await asyncio.sleep(seconds)
     view = watching.healer._directory()
     assert view is not None
-    await watching.healer._look(view)
-    group = watching.healer._seen.group(1)
+    await watching.healer._poll(view)
+    group = watching.healer._cluster_view.group(1)
     assert group is not None
     return group
 
 
-def test_a_group_under_another_uuid_is_not_the_one_that_is_meant() -> None:
+def test_leader_with_stale_group_uuid_is_ignored() -> None:
     """It was given up and born again; what is left of the old one leads nobody."""
 
     async def main() -> str:
@@ -327,7 +330,7 @@ def test_a_group_under_another_uuid_is_not_the_one_that_is_meant() -> None:
     assert run(main()) == ""
 
 
-def test_missing_replicas_count_from_when_these_were_first_missing() -> None:
+def test_wiped_replica_timer_starts_when_first_missing() -> None:
     async def main() -> list[int]:
         there = ALIVE._replace(replicas=((1, 3),))
         nodes = Nodes({"n2": led_by_n2(), "n3": there})
@@ -342,7 +345,7 @@ def test_missing_replicas_count_from_when_these_were_first_missing() -> None:
     assert run(main()) == [-1, -1, -1, 0, 1, 2, -1, 0]
 
 
-def test_a_newcomer_that_nobody_made_counts_from_when_it_was_first_missing() -> None:
+def test_orphan_learner_timer_starts_when_first_missing() -> None:
     async def main() -> list[int]:
         newcomer = {"learners": (MemberStatus(9, "n1", ""),), "promote": (9,)}
         nodes = Nodes({"n2": led_by_n2(**newcomer), "n3": ALIVE._replace(replicas=((1, 3),))})
@@ -359,7 +362,7 @@ def test_a_newcomer_that_nobody_made_counts_from_when_it_was_first_missing() -> 
 
 
 @pytest.mark.parametrize(("replica", "ours"), [(8, ()), (9, (9,)), (12, (12,))])
-def test_a_newcomer_with_an_older_id_is_somebody_else_s(
+def test_learner_with_older_id_is_not_attributed_to_healer(
     replica: int, ours: tuple[int, ...]
 ) -> None:
     async def main() -> tuple[int, ...]:
@@ -370,14 +373,14 @@ def test_a_newcomer_with_an_older_id_is_somebody_else_s(
         }
         watching = Watching(Nodes({"n2": led_by_n2(**change), "n3": ALIVE}))
         await look(watching)
-        assert watching.healer._watch is not None
-        watching.healer._watch.ours[1] = StartedChange(("n1",), (3,), 9)
+        assert watching.healer._observer is not None
+        watching.healer._observer.started_changes[1] = StartedChange(("n1",), (3,), 9)
         return (await look(watching)).ours
 
     assert run(main()) == ours
 
 
-def test_a_replacement_that_ended_is_not_taken_for_the_next_one() -> None:
+def test_operator_change_is_not_mistaken_for_finished_repair() -> None:
     """Healing took its own back when n3 returned; then an operator begins the same one. It was
     undone again, for as long as the operator tried."""
 
@@ -386,8 +389,8 @@ def test_a_replacement_that_ended_is_not_taken_for_the_next_one() -> None:
         nodes = Nodes({"n2": led_by_n2(), "n3": ALIVE})
         watching = Watching(nodes)
         await look(watching)
-        assert watching.healer._watch is not None
-        watching.healer._watch.ours[1] = StartedChange(("n1",), (3,), 9)
+        assert watching.healer._observer is not None
+        watching.healer._observer.started_changes[1] = StartedChange(("n1",), (3,), 9)
         await look(watching)
         nodes.answers["n2"] = led_by_n2(**change)
         return (await look(watching)).ours
@@ -395,7 +398,7 @@ def test_a_replacement_that_ended_is_not_taken_for_the_next_one() -> None:
     assert run(main()) == ()
 
 
-def test_a_node_that_never_gets_further_than_its_start_is_silent_all_the_same() -> None:
+def test_crash_looping_node_is_declared_dead() -> None:
     """Its data is damaged, and something starts it again and again."""
 
     async def main() -> list[str]:
@@ -439,7 +442,7 @@ def carrying_out(monkeypatch: pytest.MonkeyPatch, work: Callable[[], Awaitable[N
     return Watching(Nodes({"n2": led_by_n2(), "n3": ALIVE._replace(replicas=((1, 3),))}))
 
 
-def test_a_step_that_failed_lets_its_group_rest_and_its_node_be_passed_over(
+def test_failed_step_backs_off_group_and_avoids_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def fail() -> None:
@@ -448,27 +451,27 @@ def test_a_step_that_failed_lets_its_group_rest_and_its_node_be_passed_over(
     async def main() -> None:
         watching = carrying_out(monkeypatch, fail)
         assert not (await look(watching)).in_backoff
-        assert watching.healer.report().done == (), "it was tried, not done"
+        assert watching.healer.health_report().done == (), "it was tried, not done"
 
         assert (await look(watching)).in_backoff
-        avoided = {node.node: node.avoided for node in watching.healer._seen.nodes}
+        avoided = {node.node: node.avoided for node in watching.healer._cluster_view.nodes}
         assert avoided == {"n1": False, "n2": False, "n3": True}
-        for _ in range(round(REST_SECONDS)):
+        for _ in range(round(BACKOFF_SECONDS)):
             group = await look(watching)
         assert not group.in_backoff
         for _ in range(round(AVOID_SECONDS)):
             await look(watching)
-        assert not any(node.avoided for node in watching.healer._seen.nodes)
+        assert not any(node.avoided for node in watching.healer._cluster_view.nodes)
 
     run(main())
 
 
-def test_a_step_that_took_very_long_was_held_up_here(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_very_slow_step_resets_silence_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     """So nobody was listened to meanwhile, and silence counts anew."""
 
     async def main() -> None:
         watching = carrying_out(monkeypatch, lambda: asyncio.sleep(STEP_SECONDS_MAX + 1))
         await look(watching)
-        assert watching.healer._watch is None
+        assert watching.healer._observer is None
 
     run(main())

@@ -13,7 +13,7 @@ from shardkv.healing.load_meter import (
     machine_id,
     throttled_seconds,
 )
-from shardkv.protocol.admin import GroupWork, Work
+from shardkv.protocol.admin import GroupUtilization, Utilization
 
 
 class Thread:
@@ -29,18 +29,18 @@ class Thread:
         computing: float,
         waiting: float = 0.0,
         asked: dict[int, int] | None = None,
-    ) -> Work:
+    ) -> Utilization:
         self.now += seconds
         self.spent = ThreadTimes(self.spent.computing + computing, self.spent.waiting + waiting)
         for gid, count in (asked or {}).items():
             self.asked[gid] = self.asked.get(gid, 0) + count
-        return self.effort.now(self.now)
+        return self.effort.measure(self.now)
 
 
-def test_a_share_is_that_of_the_last_seconds() -> None:
+def test_busy_share_uses_a_sliding_window() -> None:
     thread = Thread()
 
-    assert thread.goes_on(1.0, 1.0) == Work(0, 0, "m", ()), "nothing to compare with yet"
+    assert thread.goes_on(1.0, 1.0) == Utilization(0, 0, "m", ()), "nothing to compare with yet"
     assert thread.goes_on(1.0, 0.5, 0.25).busy == 750
     assert thread.goes_on(1.0, 0.0).busy == 375
     for _ in range(round(WINDOW_SECONDS)):
@@ -48,7 +48,7 @@ def test_a_share_is_that_of_the_last_seconds() -> None:
     assert (found.busy, found.waited) == (100, 0)
 
 
-def test_time_in_which_nobody_asked_is_not_lately() -> None:
+def test_samples_older_than_the_window_are_discarded() -> None:
     thread = Thread()
     thread.goes_on(1.0, 0.0)
 
@@ -57,16 +57,18 @@ def test_time_in_which_nobody_asked_is_not_lately() -> None:
     assert thread.goes_on(1.0, 0.2).busy == 200
 
 
-def test_groups_share_the_time_by_what_they_were_asked_for() -> None:
+def test_cpu_time_is_split_among_groups_by_request_count() -> None:
     thread = Thread()
     thread.goes_on(1.0, 0.0)
 
     found = thread.goes_on(1.0, 0.8, asked={1: 300, 3: 100})
 
-    assert found.groups == (GroupWork(1, 600), GroupWork(3, 200)), "group 2 did nothing"
+    assert found.groups == (GroupUtilization(1, 600), GroupUtilization(3, 200)), (
+        "group 2 did nothing"
+    )
 
 
-def test_a_group_that_is_here_again_has_counted_anew() -> None:
+def test_reset_group_counter_reports_no_load() -> None:
     thread = Thread()
     thread.goes_on(1.0, 0.0)
     thread.asked[1] = 10
@@ -74,7 +76,7 @@ def test_a_group_that_is_here_again_has_counted_anew() -> None:
     assert thread.goes_on(1.0, 0.5).groups == ()
 
 
-def test_this_thread_s_own_time_is_read() -> None:
+def test_current_thread_times_measures_cpu_time() -> None:
     before = current_thread_times()
     ends = time.thread_time() + 0.02
     while time.thread_time() < ends:
@@ -91,9 +93,9 @@ def test_this_thread_s_own_time_is_read() -> None:
 def test_a_node_at_its_cpu_quota_is_saturated_but_not_waiting_for_a_core(waiting: float) -> None:
     times = iter([ThreadTimes(0.0), ThreadTimes(0.25, waiting, throttled=0.75)])
     meter = LoadMeter(lambda: next(times), dict, "machine")
-    meter.now(0.0)
+    meter.measure(0.0)
 
-    assert meter.now(1.0)[:2] == (1000, 0)
+    assert meter.measure(1.0)[:2] == (1000, 0)
 
 
 @pytest.mark.parametrize(

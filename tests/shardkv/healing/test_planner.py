@@ -13,7 +13,7 @@ from shardkv.healing.cluster_view import (
     HealPolicy,
     Health,
     NodeView,
-    health,
+    node_health,
 )
 from shardkv.healing.context import PlanningContext
 from shardkv.healing.leadership import placement_transfers
@@ -261,7 +261,7 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
         ),
     ],
 )  # fmt: skip
-def test_the_next_step(view: ClusterView, step: HealingStep | None) -> None:
+def test_planner_chooses_expected_step(view: ClusterView, step: HealingStep | None) -> None:
     found = plan(view, POLICY)
 
     assert found.step == step
@@ -372,7 +372,9 @@ def at_work(*shares: float, **more: Any) -> list[GroupView]:
         ),
     ],
 )  # fmt: skip
-def test_a_full_node_hands_a_group_on(view: ClusterView, step: HealingStep | None) -> None:
+def test_overloaded_node_transfers_a_leadership(
+    view: ClusterView, step: HealingStep | None
+) -> None:
     assert plan(view, POLICY).step == step
 
 
@@ -449,7 +451,7 @@ LED_BY_N2 = [group(gid, "n2") for gid in (5, 6, 7)]
         ),
     ],
 )  # fmt: skip
-def test_groups_of_the_same_nodes_gather_at_one(
+def test_groups_on_the_same_nodes_colocate_their_leaders(
     view: ClusterView, step: HealingStep | None
 ) -> None:
     found = plan(view, POLICY).step
@@ -459,7 +461,7 @@ def test_groups_of_the_same_nodes_gather_at_one(
         assert describe(found)
 
 
-def test_no_node_is_the_home_of_two_more_than_another() -> None:
+def test_leaders_of_node_sets_are_balanced_across_nodes() -> None:
     others = [group(1, nodes="n1 n2 n3"), group(2, nodes="n1 n2 n4"), group(3, nodes="n1 n4 n3")]
     reason = "n1 leads the groups of 3 node sets, and n2 only 0"
 
@@ -471,11 +473,11 @@ def test_no_node_is_the_home_of_two_more_than_another() -> None:
     assert at_work.step is None, "its loop would be more than half full"
 
 
-def test_switched_off_it_says_what_is_wrong_and_does_nothing() -> None:
+def test_disabled_healing_reports_problem_without_acting() -> None:
     found = plan(four(GONE, WITHOUT_N3), HealPolicy(grace_seconds=60.0, heal=False))
 
     assert found.step is None
-    assert found.why == (
+    assert found.reasons == (
         "n3 is dead: no response for 60 s",
         "self-healing is disabled (heal: false); otherwise it would replace group 1's replica on "
         "n3 with a new one on n4",
@@ -548,17 +550,17 @@ def alone(wished: int, *others: str, nodes: str = "n1", **more: Any) -> ClusterV
         ),
     ],
 )
-def test_a_group_gets_the_copies_that_were_wished_for(
+def test_planner_adds_voters_up_to_replication_factor(
     view: ClusterView, to: tuple[str, ...], why: str
 ) -> None:
     found = plan(view, POLICY)
 
     assert found.step == (AddVoters(1, "n1", to, view.groups[0].replication_factor) if to else None)
-    assert why in " ".join(found.why)
-    assert bool(why) is bool(found.why)
+    assert why in " ".join(found.reasons)
+    assert bool(why) is bool(found.reasons)
 
 
-def test_a_decision_costs_groups_and_nodes_and_not_their_product() -> None:
+def test_planning_cost_is_linear_in_groups_and_nodes() -> None:
     """It is made every second, nearly always for nothing."""
 
     def calls(nodes: int) -> int:
@@ -581,7 +583,7 @@ def test_a_decision_costs_groups_and_nodes_and_not_their_product() -> None:
 
 
 @pytest.mark.parametrize("gone", [1, 2])
-def test_half_of_the_voters_are_no_majority_that_a_change_could_ask(gone: int) -> None:
+def test_no_repair_is_planned_with_only_half_the_voters_alive(gone: int) -> None:
     names = ["n1", "n2", "n3", "n4"]
     dead = names[-gone:]
     nodes = [node(name, GONE if name in dead else 0.0) for name in names]
@@ -648,11 +650,11 @@ def test_half_of_the_voters_are_no_majority_that_a_change_could_ask(gone: int) -
         (cluster(node("n1"), node("n2"), group(nodes="n1 n2")), ()),  # there is no third node
     ],
 )
-def test_what_is_not_done_has_a_reason(view: ClusterView, why: tuple[str, ...]) -> None:
-    assert plan(view, POLICY).why == why
+def test_planner_explains_why_it_takes_no_step(view: ClusterView, why: tuple[str, ...]) -> None:
+    assert plan(view, POLICY).reasons == why
 
 
-def test_no_more_groups_are_mended_at_once_than_allowed() -> None:
+def test_concurrent_repairs_are_limited() -> None:
     busy = [LEARNS._replace(gid=gid) for gid in range(1, 5)]
     fifth = WITHOUT_N3._replace(gid=5)
     full = node("n4", 0.0, *[(gid, 4) for gid in range(1, 5)])
@@ -663,21 +665,21 @@ def test_no_more_groups_are_mended_at_once_than_allowed() -> None:
 
     assert three.step == ReplaceReplica(5, "n1", "n3", 3, "n5")
     assert four_of_them.step is None
-    assert "group 5 is waiting: 4 groups are already being repaired" in four_of_them.why
+    assert "group 5 is waiting: 4 groups are already being repaired" in four_of_them.reasons
 
 
 @pytest.mark.parametrize(
     ("silent", "state"),
     [(0.0, Health.ALIVE), (2.9, Health.ALIVE), (3.0, Health.SUSPECT), (30.0, Health.DEAD)],
 )
-def test_the_health_of_a_node(silent: float, state: Health) -> None:
-    assert health(node("n3", silent), four(silent), POLICY) is state
+def test_node_health_depends_on_silence_duration(silent: float, state: Health) -> None:
+    assert node_health(node("n3", silent), four(silent), POLICY) is state
 
 
-def test_a_short_grace_period_is_also_when_a_node_is_dead() -> None:
+def test_short_grace_period_also_lowers_dead_threshold() -> None:
     policy = HealPolicy(grace_seconds=5.0)
 
-    assert health(node("n3", 5.0), four(5.0), policy) is Health.DEAD
+    assert node_health(node("n3", 5.0), four(5.0), policy) is Health.DEAD
     assert plan(four(5.0, WITHOUT_N3), policy).step is not None
 
 
@@ -723,7 +725,7 @@ class Working:
 
 
 @pytest.mark.parametrize("seed", range(300))
-def test_leaderships_come_to_rest_whatever_the_load(seed: int) -> None:
+def test_leader_placement_converges_under_any_load(seed: int) -> None:
     """Followed step by step from any start: no state comes twice, and the end is one of two. The
     groups of the same nodes are together, or that would be more than half of a loop."""
     world = Working(Random(seed))
@@ -744,7 +746,7 @@ def test_leaderships_come_to_rest_whatever_the_load(seed: int) -> None:
         assert len(homes) == 1 or sum(map(world.busy, nodes)) > 0.5
 
 
-def test_changes_that_somebody_else_began_keep_no_group_waiting() -> None:
+def test_operator_changes_do_not_count_toward_repair_limit() -> None:
     """Only so many groups are mended at a time; what an operator does is his to bound."""
     catching_up = {"learners": (member(4, "n4"),), "promote": (4,), "heard": ("n2",)}
     theirs = [group(gid, **catching_up) for gid in range(2, 2 + POLICY.changes_max)]
@@ -754,5 +756,6 @@ def test_changes_that_somebody_else_began_keep_no_group_waiting() -> None:
     waits = plan(four(GONE, WITHOUT_N3, *ours), POLICY)
     assert not isinstance(waits.step, ReplaceReplica)
     assert (
-        f"group 1 is waiting: {POLICY.changes_max} groups are already being repaired" in waits.why
+        f"group 1 is waiting: {POLICY.changes_max} groups are already being repaired"
+        in waits.reasons
     )

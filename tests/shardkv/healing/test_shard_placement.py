@@ -105,7 +105,7 @@ def test_a_plan_for_load_does_not_make_the_data_uneven() -> None:
 
 
 @pytest.mark.parametrize("seed", some(range(100), quick=10))
-def test_plans_end_under_a_constant_load_and_raise_no_peak(seed: int) -> None:
+def test_plans_converge_under_constant_load_without_raising_peak(seed: int) -> None:
     rng = Random(seed)
     model = settled(rng.choice([5, 6, 9, 12, 30]))
     load, size = [tuple(rng.paretovariate(1.2) for _ in range(64)) for _ in range(2)]
@@ -132,19 +132,19 @@ def sample_until_complete(samples: ShardSamples, owners: tuple[int, ...], now: f
 def test_a_plan_pins_its_shards_and_doubles_the_time_until_the_next() -> None:
     samples = ShardSamples(POLICY)
     first = sample_until_complete(samples, (1, 1, 2), 0)
-    samples.planned(first)
+    samples.record_plan(first)
 
     second = sample_until_complete(samples, (1, 2, 2), first)
 
     assert first == (SAMPLES - 1) * POLICY.sample_seconds + 1
     assert second - first == 2 * (first - 1) + 1
     assert samples.observe((1, 2, 2), second).pinned == {1}
-    assert not samples.observe((1, 2, 2), first + POLICY.by_hand_seconds).pinned
+    assert not samples.observe((1, 2, 2), first + POLICY.manual_transfer_seconds).pinned
 
 
 def test_the_backoff_ends_after_a_long_time_without_plans() -> None:
     samples = ShardSamples(POLICY)
-    samples.planned(0)
+    samples.record_plan(0)
     later = 2 * POLICY.sample_seconds * QUIET_INTERVALS + 1
 
     assert sample_until_complete(samples, (1, 2), later) - later == (SAMPLES - 1) * 10 + 1

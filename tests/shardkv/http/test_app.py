@@ -7,9 +7,9 @@ from typing import Any, cast
 
 import pytest
 
-from shardkv.http.app import TRACE, App
+from shardkv.http.app import TRACEPARENT_HEADER, App
 from shardkv.http.metrics import HttpMetrics
-from shardkv.http.replies import ALWAYS, Reply
+from shardkv.http.replies import DEFAULT_HEADERS, Reply
 from shardkv.http.route import Route
 from tests.support.http import Answer, answer_to, visitors
 
@@ -21,7 +21,9 @@ def through(handler: Any, path: bytes = b"/docs") -> Answer:
     return asyncio.run(answer_to(app, path))
 
 
-def test_a_mistake_before_the_answer_is_not_shown(caplog: pytest.LogCaptureFixture) -> None:
+def test_handler_exception_is_logged_and_hidden_behind_a_500(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def handler(asked: Any) -> Reply:
         raise ZeroDivisionError("a secret")
 
@@ -32,17 +34,17 @@ def test_a_mistake_before_the_answer_is_not_shown(caplog: pytest.LogCaptureFixtu
     assert "a secret" in caplog.text
 
 
-def test_every_answer_has_what_answers_have() -> None:
+def test_every_response_has_the_common_headers() -> None:
     async def handler(asked: Any) -> Reply:
         return Reply(200, b"x")
 
     for path, status in ((b"/docs", 200), (b"/docs/", 404)):
         answer = through(handler, path)
         assert answer.status == status
-        assert {(k.encode(), v.encode()) for k, v in answer.headers.items()} >= {*ALWAYS}
+        assert {(k.encode(), v.encode()) for k, v in answer.headers.items()} >= {*DEFAULT_HEADERS}
 
 
-def test_two_parents_of_a_trace_are_none_and_refuse_nothing() -> None:
+def test_duplicate_traceparent_headers_are_ignored() -> None:
     """W3C Trace Context: what cannot be understood begins a new trace."""
     parents: list[str] = []
 
@@ -59,7 +61,7 @@ def test_two_parents_of_a_trace_are_none_and_refuse_nothing() -> None:
         measures = HttpMetrics(lambda: 0.0)
         app = App(routes, measures, visitors(), host=None, tracing=tracing)
         for count in range(3):
-            answer = await answer_to(app, b"/docs", [(TRACE, b"00-1-1-01")] * count)
+            answer = await answer_to(app, b"/docs", [(TRACEPARENT_HEADER, b"00-1-1-01")] * count)
             assert answer.status == 204
 
     asyncio.run(main())

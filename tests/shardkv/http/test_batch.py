@@ -31,7 +31,7 @@ def delete(key: str, **more: Any) -> dict[str, Any]:
     return {"op": "delete", "key": key, **more}
 
 
-def test_a_batch_is_done_in_order_and_answers_each_version(tmp_path: Path) -> None:
+def test_batch_is_applied_in_order_and_returns_each_version(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         raw = b64encode(b"{u}\xff").decode()
@@ -58,7 +58,7 @@ def test_a_batch_is_done_in_order_and_answers_each_version(tmp_path: Path) -> No
     with_world(tmp_path, story)
 
 
-def test_a_refused_batch_names_its_operation_and_leaves_nothing(tmp_path: Path) -> None:
+def test_rejected_batch_names_the_failed_operation_and_writes_nothing(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         await batch(http, put("{u}a", "1"), put("{u}b", "1"))
@@ -111,7 +111,7 @@ BAD = {
 }
 
 
-def test_what_breaks_a_rule_is_refused_by_its_operation(tmp_path: Path) -> None:
+def test_invalid_batch_is_rejected_with_the_operation_index(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         for case, (document, status, operation) in BAD.items():
@@ -138,7 +138,7 @@ def test_what_breaks_a_rule_is_refused_by_its_operation(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_a_named_batch_is_done_once_through_any_node_and_answers_as_then(tmp_path: Path) -> None:
+def test_idempotent_batch_is_applied_once_through_any_node(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         first, second = (front.http for front in world.fronts)
         writes = [append("{u}a", "x"), append("{u}b", "x"), delete("{u}c")]
@@ -157,7 +157,7 @@ def test_a_named_batch_is_done_once_through_any_node_and_answers_as_then(tmp_pat
     with_world(tmp_path, story, fronts=2)
 
 
-def test_a_session_sees_its_batch_everywhere(tmp_path: Path) -> None:
+def test_session_reads_its_batch_on_another_node(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         first, second = (front.http for front in world.fronts)
         for number in range(8):
@@ -169,7 +169,7 @@ def test_a_session_sees_its_batch_everywhere(tmp_path: Path) -> None:
     with_world(tmp_path, story, fronts=2)
 
 
-def test_a_batch_of_any_keys_is_done(tmp_path: Path) -> None:
+def test_batch_can_span_shards(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         writes = [put(f"key {number}", "v") for number in range(100)]
         assert (await batch(world.http, *writes)).status == 200
@@ -178,7 +178,9 @@ def test_a_batch_of_any_keys_is_done(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("asked", [503, 504])
-def test_what_nobody_answers_was_not_done_or_is_unknown(tmp_path: Path, asked: int) -> None:
+def test_batch_without_quorum_is_not_applied_or_reported_unknown(
+    tmp_path: Path, asked: int
+) -> None:
     async def story(world: World) -> None:
         http = world.http
         await batch(http, put("{u}a", "1"))

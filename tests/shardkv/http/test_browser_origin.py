@@ -17,7 +17,7 @@ BROWSER = {
 GET no `Origin` (W3C, Fetch Metadata, section 2)."""
 
 
-def test_over_plain_http_a_foreign_page_finds_out_nothing_and_writes_nothing(
+def test_cross_origin_page_cannot_read_or_write_over_plain_http(
     tmp_path: Path,
 ) -> None:
     """`<img src="http://kv-0:7402/...">` loads or fails; with `no-referrer` it names no page."""
@@ -37,7 +37,7 @@ def test_over_plain_http_a_foreign_page_finds_out_nothing_and_writes_nothing(
     with_world(tmp_path, story, any_host=True, get_writes=True)
 
 
-def test_the_nodes_own_page_and_programs_are_served(tmp_path: Path) -> None:
+def test_same_origin_page_and_non_browser_clients_are_served(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         await http.put("/kv/there", "v")
@@ -58,7 +58,7 @@ def test_the_nodes_own_page_and_programs_are_served(tmp_path: Path) -> None:
     with_world(tmp_path, story, any_host=True)
 
 
-def test_a_person_who_typed_the_address_gets_a_link_whether_there_is_the_key_or_not(
+def test_browser_navigation_gets_a_link_whether_or_not_the_key_exists(
     tmp_path: Path,
 ) -> None:
     async def story(world: World) -> None:
@@ -93,7 +93,7 @@ CURL = {"host": "localhost:7402", "user-agent": "curl/8.1.2", "accept": "*/*"}
         ({"referer": "http://localhost:3000/"}, "127.0.0.1", False),
     ],
 )
-def test_only_what_somebody_typed_on_this_machine_writes_by_a_get(
+def test_local_command_line_is_detected_from_headers_and_peer(
     headers: dict[str, str], client: str, typed: bool
 ) -> None:
     """A page that rebinds its name to 127.0.0.1 may call itself curl, but its `Host` tells."""
@@ -102,7 +102,7 @@ def test_only_what_somebody_typed_on_this_machine_writes_by_a_get(
     assert is_local_command_line(given, client) is typed
 
 
-def test_curl_writes_by_a_get_and_who_may_not_is_told_where_it_is_allowed(tmp_path: Path) -> None:
+def test_local_curl_can_write_with_get_and_others_get_a_hint(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         assert (await http.ask("GET", "/set?key=k&value=v", headers=CURL)).body == b"OK\n"

@@ -81,7 +81,7 @@ def texts(events: list[Event]) -> list[str]:
     return [event.text for event in events]
 
 
-def test_the_snapshot_says_who_leads_who_lags_and_where_each_shard_is() -> None:
+def test_cluster_document_shows_leaders_lag_and_shard_placement() -> None:
     moving = (ShardStatus(0, "serving", 0, ""), ShardStatus(1, "leaving", 2, ""))
     coming = (ShardStatus(1, "arriving", 1, "rows", 7, 3),)
     seen = {
@@ -143,7 +143,7 @@ def test_the_snapshot_says_who_leads_who_lags_and_where_each_shard_is() -> None:
     json.dumps(document, allow_nan=False)
 
 
-def test_nothing_is_known_of_a_cluster_that_does_not_answer() -> None:
+def test_cluster_document_is_empty_if_no_node_responds() -> None:
     alone = Sample(1.0, {"n1": node("n1", config_number=0)}, {"n1": None}, {"n1": 1.0})
 
     document = cluster_document("n1", None, None, alone, when="now", number=1)
@@ -153,7 +153,7 @@ def test_nothing_is_known_of_a_cluster_that_does_not_answer() -> None:
     assert document["nodes"][0]["read_ms"] == {"p50": None, "p99": None}
 
 
-def test_the_cluster_s_latencies_are_of_all_its_operations_together() -> None:
+def test_cluster_latency_percentiles_merge_all_nodes() -> None:
     """99 quick reads at one node and 901 slow ones at another: the median is a slow one."""
     old = NodeLoad(5, 0, 0, 0, (0,) * BUCKETS, (0,) * BUCKETS, 0, 0, 0)
     quick = old._replace(reads=99, read_buckets=(99, *(0,) * (BUCKETS - 1)))
@@ -170,7 +170,7 @@ def test_the_cluster_s_latencies_are_of_all_its_operations_together() -> None:
     assert document["nodes"][2]["read_ms"] == {"p50": None, "p99": None}
 
 
-def test_events_are_read_off_two_looks() -> None:
+def test_events_are_derived_from_two_consecutive_polls() -> None:
     before = {
         "n1": node("n1", replica(1, "leader", shards=(ShardStatus(0, "serving", 0, ""),))),
         "n2": node("n2"),
@@ -205,7 +205,7 @@ def test_events_are_read_off_two_looks() -> None:
     ]
 
 
-def test_an_event_is_logged_once_whoever_noticed_it() -> None:
+def test_event_log_deduplicates_events_across_sources() -> None:
     log = EventLog(events_max=3)
     log.add(
         local_events("n1", [LocalGroupView(1, 4, "n1", ""), LocalGroupView(2, 1, "", "")], 2), "t1"
@@ -233,14 +233,14 @@ def messages(stream: bytes) -> list[tuple[str, Any]]:
 
 
 @pytest.mark.slow
-def test_a_watcher_sees_a_move_happen_and_the_cluster_rests_when_it_has_left(
+def test_event_stream_shows_a_migration_and_polling_stops_afterwards(
     tmp_path: Path,
 ) -> None:
     async def story(world: World) -> None:
         http, front = world.http, world.fronts[0].front
         watching = asyncio.ensure_future(http.ask("GET", "/events", read_seconds=6.0))
         await asyncio.sleep(1.5)
-        assert front._figures().watchers == 1
+        assert front._stats().watchers == 1
         owner = (await http.get("/cluster")).json()["shards"][0]["owner"]
         assert (await http.act("move", shard=0, gid=3 - owner)).json() == {"config": 2}
         answer = await watching
@@ -261,8 +261,8 @@ def test_a_watcher_sees_a_move_happen_and_the_cluster_rests_when_it_has_left(
         again = await http.ask("GET", "/events", headers={"last-event-id": "1"}, read_seconds=0.5)
         resumed = [data["number"] for kind, data in messages(again.body) if kind == "log"]
         assert resumed[0] == 2
-        assert front._figures().watchers == 0
-        watcher = front._watching
+        assert front._stats().watchers == 0
+        watcher = front._monitor
         assert watcher is not None
         await asyncio.sleep(LINGER_SECONDS + 2)
         looks = watcher._number
@@ -272,7 +272,7 @@ def test_a_watcher_sees_a_move_happen_and_the_cluster_rests_when_it_has_left(
     with_world(tmp_path, story, fronts=3)
 
 
-def test_a_node_that_dies_is_shown_as_silent_and_its_leaderships_move(tmp_path: Path) -> None:
+def test_dead_node_is_shown_as_unresponsive_and_loses_its_leaderships(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         before = (await http.get("/cluster")).json()
@@ -310,7 +310,7 @@ def test_actions_do_what_ctl_does(tmp_path: Path) -> None:
     with_world(tmp_path, story, fronts=3)
 
 
-def test_an_action_needs_its_confirmation_this_machine_and_no_foreign_page(
+def test_action_requires_confirmation_a_local_peer_and_same_origin(
     tmp_path: Path,
 ) -> None:
     async def story(world: World) -> None:
@@ -353,7 +353,7 @@ def test_actions_can_be_switched_off(tmp_path: Path) -> None:
     with_world(tmp_path, story, actions="off")
 
 
-def test_head_answers_what_get_would_without_its_body(tmp_path: Path) -> None:
+def test_head_matches_get_without_the_body(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         for path in ("/livez", "/readyz", "/status", "/metrics", "/kv", "/get?key=none"):
             whole = await world.http.get(path)

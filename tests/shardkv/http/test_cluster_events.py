@@ -11,7 +11,7 @@ from labrpc.transport import Address
 from raft.types import NodeId
 from shardctrler.types import Directory, NodeAddresses, View, first_config
 from shardkv.http.cluster import Sample
-from shardkv.http.cluster_events import LINGER_SECONDS, LOOK_SECONDS, ClusterMonitor, MonitorContext
+from shardkv.http.cluster_events import LINGER_SECONDS, POLL_SECONDS, ClusterMonitor, MonitorContext
 from shardkv.protocol import admin
 from shardkv.protocol.admin import HEALTH, HealthReport, NodeLoad, NodeStatus, NodeStorage
 
@@ -54,7 +54,7 @@ def told(story: Callable[[Cluster], Awaitable[None]]) -> None:
     run(main())
 
 
-def test_who_asks_while_a_look_is_under_way_shares_it() -> None:
+def test_concurrent_requests_share_one_poll() -> None:
     async def story(cluster: Cluster) -> None:
         first, second = await asyncio.gather(
             cluster.watching.document(), cluster.watching.document()
@@ -64,7 +64,7 @@ def test_who_asks_while_a_look_is_under_way_shares_it() -> None:
     told(story)
 
 
-def test_the_cluster_is_looked_at_while_somebody_watches_and_a_little_longer() -> None:
+def test_polling_runs_while_watched_and_lingers_briefly() -> None:
     """A page that reloads finds what is known."""
 
     async def story(cluster: Cluster) -> None:
@@ -82,25 +82,27 @@ def test_the_cluster_is_looked_at_while_somebody_watches_and_a_little_longer() -
         left = asyncio.get_running_loop().time()
         await asyncio.sleep(20.0)
 
-        assert left + LINGER_SECONDS - 2 * LOOK_SECONDS < cluster.looks[-1]
-        assert cluster.looks[-1] < left + LINGER_SECONDS + LOOK_SECONDS
+        assert left + LINGER_SECONDS - 2 * POLL_SECONDS < cluster.looks[-1]
+        assert cluster.looks[-1] < left + LINGER_SECONDS + POLL_SECONDS
 
     told(story)
 
 
-def test_rates_are_drawn_over_about_a_second_however_often_is_looked() -> None:
+def test_rates_span_about_a_second_at_any_poll_frequency() -> None:
     async def story(cluster: Cluster) -> None:
         watching = cluster.watching
-        watching._earlier.extend(Sample(at / 4, {}, {}, {}) for at in range(8))
+        watching._recent_samples.extend(Sample(at / 4, {}, {}, {}) for at in range(8))
 
-        base = watching._base(2.0)
+        base = watching._baseline_sample(2.0)
 
         assert base is not None and base.at == 1.0
 
     told(story)
 
 
-def test_only_who_leads_the_controller_says_how_nodes_are(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_report_is_accepted_only_from_the_controller_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("shardkv.http.cluster_events.leader_of", lambda gid, seen: ("n2", None))
 
     async def story(cluster: Cluster) -> None:
@@ -108,7 +110,7 @@ def test_only_who_leads_the_controller_says_how_nodes_are(monkeypatch: pytest.Mo
         await watching.document()
         for leads in (0, 1):
             cluster.report = HealthReport(leads, 1, 0, 0, (), "", (), ())
-            found = await watching._health({"n2": "n2:1"})
+            found = await watching._fetch_health({"n2": "n2:1"})
             assert found == (cluster.report if leads else None)
 
     told(story)

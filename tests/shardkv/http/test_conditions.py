@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 
 from shardkv.http.conditions import (
-    ALWAYS,
-    NOTHING,
+    NO_RESOURCE,
+    UNCONDITIONAL,
+    PreconditionResult,
     ResourceState,
-    Verdict,
-    condition_of,
-    date_of,
     if_range_matches,
+    parse_condition,
+    parse_http_date,
 )
 from shardkv.http.message import Headers
 from shardkv.http.problems import BadRequest
@@ -45,13 +45,19 @@ def of(headers: dict[str, str]) -> Headers:
         ({"if-match": "*", "if-none-match": '"1"'}, [2, 3]),
     ],
 )
-def test_a_condition_holds_where_the_rfc_says(headers: dict[str, str], holds_at: list[int]) -> None:
-    condition = condition_of(of(headers))
+def test_conditions_match_the_versions_that_the_rfc_specifies(
+    headers: dict[str, str], holds_at: list[int]
+) -> None:
+    condition = parse_condition(of(headers))
 
-    assert [version for version in (ABSENT, 1, 2, 3) if condition.holds(version)] == holds_at
+    assert [version for version in (ABSENT, 1, 2, 3) if condition.allows_write(version)] == holds_at
 
 
-DO, KNOWN, UNMET = Verdict.GO_ON, Verdict.KNOWN, Verdict.UNMET
+DO, KNOWN, UNMET = (
+    PreconditionResult.PROCEED,
+    PreconditionResult.NOT_MODIFIED,
+    PreconditionResult.FAILED,
+)
 
 
 @pytest.mark.parametrize(
@@ -76,44 +82,44 @@ DO, KNOWN, UNMET = Verdict.GO_ON, Verdict.KNOWN, Verdict.UNMET
         ({"If-Match": '"x"', "If-Modified-Since": SECOND}, KNOWN, DO),
     ],
 )
-def test_conditions_count_in_their_order(
-    headers: dict[str, str], read: Verdict, written: Verdict
+def test_conditions_are_evaluated_in_rfc_order(
+    headers: dict[str, str], read: PreconditionResult, written: PreconditionResult
 ) -> None:
     """RFC 9110, section 13.2.2."""
     asked = of(headers)
 
-    assert condition_of(asked, reads=True).evaluate(FILE, reads=True) is read
-    assert condition_of(asked).evaluate(FILE) is written
+    assert parse_condition(asked, reads=True).evaluate(FILE, reads=True) is read
+    assert parse_condition(asked).evaluate(FILE) is written
 
 
-def test_what_has_no_date_takes_no_condition_on_it() -> None:
+def test_date_conditions_are_ignored_without_a_modification_date() -> None:
     dated = of({"If-Unmodified-Since": FIRST, "If-Modified-Since": THIRD})
 
-    for there in (ResourceState((b"x",)), NOTHING):
-        assert condition_of(dated, reads=True).evaluate(there, reads=True) is DO
+    for there in (ResourceState((b"x",)), NO_RESOURCE):
+        assert parse_condition(dated, reads=True).evaluate(there, reads=True) is DO
 
 
-def test_a_value_is_no_file_and_yet_there() -> None:
+def test_wildcard_conditions_see_a_plain_value_as_existing() -> None:
     value = ResourceState()
 
-    assert condition_of(of({"If-Match": "*"})).evaluate(value) is UNMET
-    assert condition_of(of({"If-None-Match": "*"})).evaluate(value) is UNMET
+    assert parse_condition(of({"If-Match": "*"})).evaluate(value) is UNMET
+    assert parse_condition(of({"If-None-Match": "*"})).evaluate(value) is UNMET
 
 
-def test_a_date_has_three_forms() -> None:
+def test_all_three_http_date_formats_are_parsed() -> None:
     """RFC 9110, section 5.6.7: two of them old, and one of these without a time zone."""
     forms = (SECOND, "Sunday, 06-Nov-94 08:49:37 GMT", "Sun Nov  6 08:49:37 1994")
 
-    assert {date_of(form.encode()) for form in forms} == {FILE.modified}
+    assert {parse_http_date(form.encode()) for form in forms} == {FILE.modified}
 
 
-def test_a_date_that_is_none_stops_a_write_alone() -> None:
+def test_invalid_date_is_rejected_on_writes_and_ignored_on_reads() -> None:
     """A reader gets all of it, which does no harm. A writer means to be guarded."""
     wrong = of({"If-Unmodified-Since": "yesterday"})
 
-    assert condition_of(wrong, reads=True).evaluate(FILE, reads=True) is DO
+    assert parse_condition(wrong, reads=True).evaluate(FILE, reads=True) is DO
     with pytest.raises(BadRequest, match="must be a date"):
-        condition_of(wrong)
+        parse_condition(wrong)
 
 
 @pytest.mark.parametrize(
@@ -128,7 +134,7 @@ def test_a_date_that_is_none_stops_a_write_alone() -> None:
         ("x", 60, False),
     ],
 )
-def test_a_range_is_of_the_very_bytes_that_the_client_has(
+def test_if_range_requires_a_strong_validator(
     if_range: str, seconds_later: int, is_taken: bool
 ) -> None:
     """RFC 9110, section 13.1.5."""
@@ -138,12 +144,16 @@ def test_a_range_is_of_the_very_bytes_that_the_client_has(
     assert if_range_matches(of({"If-Range": if_range}), FILE, now) is is_taken
 
 
-def test_a_list_may_stand_in_several_lines() -> None:
+def test_list_header_can_span_several_lines() -> None:
     """RFC 9110, section 5.3: they mean the same as one line with commas."""
     tags = Headers([(b"if-match", b'"1"'), (b"if-match", b'"3"')])
     types = Headers([(b"accept", b"text/html"), (b"accept", b"application/json")])
 
-    assert [condition_of(tags).holds(version) for version in (1, 2, 3)] == [True, False, True]
+    assert [parse_condition(tags).allows_write(version) for version in (1, 2, 3)] == [
+        True,
+        False,
+        True,
+    ]
     assert (
         negotiate_media_type(types, "application/octet-stream", "application/json")
         == "application/json"
@@ -151,13 +161,13 @@ def test_a_list_may_stand_in_several_lines() -> None:
     assert accepts_gzip(Headers([(b"accept-encoding", b"br"), (b"accept-encoding", b"gzip")]))
 
 
-def test_a_condition_of_one_version_goes_with_the_write() -> None:
+def test_single_version_condition_is_sent_with_the_write() -> None:
     """Then nothing needs to be looked at first."""
     exact = [{"if-match": '"2"'}, {"if-none-match": "*"}, {"if-match": '"1", "2"'}, {}]
-    found = [condition_of(of(each)) for each in exact]
+    found = [parse_condition(of(each)) for each in exact]
 
     assert [each.if_version for each in found] == [2, ABSENT, None, None]
-    assert found[-1] is ALWAYS
+    assert found[-1] is UNCONDITIONAL
 
 
 def test_writes_and_reads_with_every_kind_of_condition(tmp_path: Path) -> None:
@@ -183,7 +193,7 @@ def test_writes_and_reads_with_every_kind_of_condition(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_of_many_writers_with_a_list_of_versions_one_is_done(tmp_path: Path) -> None:
+def test_only_one_concurrent_writer_with_an_etag_list_succeeds(tmp_path: Path) -> None:
     """Each looks at the key first; what counts is the version at which it is written."""
 
     async def story(world: World) -> None:
@@ -201,7 +211,7 @@ def test_of_many_writers_with_a_list_of_versions_one_is_done(tmp_path: Path) -> 
     with_world(tmp_path, story, fronts=2)
 
 
-def test_a_write_that_another_one_overtakes_looks_again(tmp_path: Path) -> None:
+def test_conditional_write_retries_after_a_concurrent_write(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         await http.put("/kv/k", "old")
@@ -214,7 +224,7 @@ def test_a_write_that_another_one_overtakes_looks_again(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_a_named_write_takes_one_version(tmp_path: Path) -> None:
+def test_idempotent_write_accepts_only_a_single_version_condition(tmp_path: Path) -> None:
     """Sent again it would find the version that it made itself, and be another request."""
 
     async def story(world: World) -> None:

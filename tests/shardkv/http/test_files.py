@@ -56,7 +56,7 @@ def test_a_file_is_written_read_in_parts_and_deleted(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_conditions_and_the_wrong_way_are_answered(tmp_path: Path) -> None:
+def test_file_preconditions_and_file_value_mismatches_get_errors(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         assert (await http.ask("PUT", "/files/f", b"one", {"if-none-match": "*"})).status == 200
@@ -76,7 +76,7 @@ def test_conditions_and_the_wrong_way_are_answered(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_a_newer_content_is_not_deleted_or_replaced_by_who_means_the_older(
+def test_stale_if_match_cannot_delete_or_replace_a_file(
     tmp_path: Path,
 ) -> None:
     async def story(world: World) -> None:
@@ -99,7 +99,7 @@ def test_a_newer_content_is_not_deleted_or_replaced_by_who_means_the_older(
 
 
 @pytest.mark.slow
-def test_a_condition_is_looked_at_again_when_all_bytes_are_there(tmp_path: Path) -> None:
+def test_precondition_is_rechecked_when_the_upload_completes(tmp_path: Path) -> None:
     """Somebody else writes while a slow client sends: what counts is what it would replace."""
 
     async def story(world: World) -> None:
@@ -128,7 +128,7 @@ def test_a_condition_is_looked_at_again_when_all_bytes_are_there(tmp_path: Path)
     with_world(tmp_path, story)
 
 
-def test_a_head_tells_of_the_whole_file(tmp_path: Path) -> None:
+def test_head_ignores_range(tmp_path: Path) -> None:
     """RFC 9110, section 14.2: ranges are for GET alone."""
 
     async def story(world: World) -> None:
@@ -141,7 +141,7 @@ def test_a_head_tells_of_the_whole_file(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_a_file_is_no_newer_than_the_answer(tmp_path: Path) -> None:
+def test_last_modified_is_never_in_the_future(tmp_path: Path) -> None:
     """Whoever wrote it may have a clock that is ahead (RFC 9110, section 8.8.2.1)."""
 
     async def story(world: World) -> None:
@@ -169,7 +169,7 @@ def test_a_file_is_no_newer_than_the_answer(tmp_path: Path) -> None:
         (b"bytes=99999999999999999999999-", 416),
     ],
 )
-def test_odd_ranges_are_read_as_they_are_meant(text: bytes, part: object) -> None:
+def test_unusual_range_headers_are_parsed(text: bytes, part: object) -> None:
     asked = Headers([(b"range", text)])
     try:
         found: object = parse_range(asked, 10)
@@ -181,7 +181,7 @@ def test_odd_ranges_are_read_as_they_are_meant(text: bytes, part: object) -> Non
 
 
 @pytest.mark.parametrize("size", [0, 1, 16_385])
-def test_short_files_are_files_too(tmp_path: Path, size: int) -> None:
+def test_small_files_round_trip(tmp_path: Path, size: int) -> None:
     async def story(world: World) -> None:
         await world.http.ask("PUT", "/files/f", DATA[:size])
         found = await world.http.get("/files/f")

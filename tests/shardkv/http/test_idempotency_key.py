@@ -19,7 +19,7 @@ def named(name: str) -> dict[str, str]:
     return OCTETS | {"idempotency-key": name}
 
 
-def test_one_pair_of_quotes_is_syntax() -> None:
+def test_one_pair_of_quotes_is_stripped() -> None:
     tokens = {}
     for given in (b"x", b'"x"', b'""x""', b'"x', b'""', b'"'):
         found = parse_idempotency_key(Headers([(b"idempotency-key", given)]))
@@ -33,7 +33,7 @@ def test_one_pair_of_quotes_is_syntax() -> None:
         parse_idempotency_key(Headers([(b"idempotency-key", b'" "')]))
 
 
-def test_a_name_with_and_without_quotes_is_one_name(tmp_path: Path) -> None:
+def test_quoted_and_unquoted_idempotency_keys_are_equal(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         first, second = (front.http for front in world.fronts)
         for http, name in ((first, '"order-7"'), (second, "order-7"), (second, '"order-7"')):
@@ -46,7 +46,7 @@ def test_a_name_with_and_without_quotes_is_one_name(tmp_path: Path) -> None:
     with_world(tmp_path, story, fronts=2)
 
 
-def test_what_the_version_before_has_done_by_the_quoted_name_is_not_done_again(
+def test_quoted_key_recorded_by_0_1_is_still_deduplicated(
     tmp_path: Path,
 ) -> None:
     """Its nodes named the request by all that stood in the header."""
@@ -75,7 +75,9 @@ def test_what_the_version_before_has_done_by_the_quoted_name_is_not_done_again(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("order", range(6))
-def test_in_an_upgrade_old_and_new_nodes_do_a_request_once(tmp_path: Path, order: int) -> None:
+def test_old_and_new_nodes_apply_a_request_once_during_an_upgrade(
+    tmp_path: Path, order: int
+) -> None:
     """One that an old node still carries, and its repetition at a new one, at the same time."""
 
     async def story(world: World) -> None:
@@ -97,7 +99,7 @@ def test_in_an_upgrade_old_and_new_nodes_do_a_request_once(tmp_path: Path, order
     with_world(tmp_path, story, fronts=2)
 
 
-def test_while_nobody_can_say_whether_the_name_is_known_nothing_is_done(tmp_path: Path) -> None:
+def test_nothing_is_written_while_the_idempotency_lookup_lacks_quorum(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         for other in ("n2", "n3"):
             world.cluster.nodes[other].pause()

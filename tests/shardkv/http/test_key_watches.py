@@ -26,7 +26,7 @@ def events(answer: Answer) -> list[tuple[str, Any]]:
     return found
 
 
-def test_a_stream_tells_each_key_that_changes(tmp_path: Path) -> None:
+def test_watch_streams_each_changed_key(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         await http.put("/kv/a/old", "x")
@@ -60,7 +60,7 @@ def test_a_stream_tells_each_key_that_changes(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_a_read_waits_for_another_version(tmp_path: Path) -> None:
+def test_long_poll_waits_for_a_new_version(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http, loop = world.http, asyncio.get_running_loop()
         tag = (await http.put("/kv/a", "1")).headers["etag"]
@@ -97,7 +97,7 @@ def test_a_read_waits_for_another_version(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_a_read_waits_until_a_key_appears(tmp_path: Path) -> None:
+def test_long_poll_waits_until_the_key_is_created(tmp_path: Path) -> None:
     """Without it whoever waited for a key had to ask again and again."""
 
     async def story(world: World) -> None:
@@ -121,7 +121,7 @@ def test_a_read_waits_until_a_key_appears(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_what_is_wrong_with_a_watch_is_said(tmp_path: Path) -> None:
+def test_invalid_watch_parameters_get_400(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         for target in (
@@ -138,7 +138,7 @@ def test_what_is_wrong_with_a_watch_is_said(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_who_leaves_makes_room_at_once(tmp_path: Path) -> None:
+def test_disconnect_releases_the_watch_slot_immediately(tmp_path: Path) -> None:
     """And not when there is something to tell, seconds later."""
 
     async def story(world: World) -> None:
@@ -154,7 +154,7 @@ def test_who_leaves_makes_room_at_once(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_proxies_hand_events_on_at_once(tmp_path: Path) -> None:
+def test_event_streams_disable_proxy_buffering(tmp_path: Path) -> None:
     """nginx gathers answers, unless it is told not to."""
 
     async def story(world: World) -> None:
@@ -166,7 +166,7 @@ def test_proxies_hand_events_on_at_once(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_a_browser_that_is_refused_for_the_moment_connects_again(tmp_path: Path) -> None:
+def test_event_source_gets_transient_errors_as_events_so_it_reconnects(tmp_path: Path) -> None:
     """An `EventSource` gives up after any status but 200; programs are told what it is."""
 
     async def story(world: World) -> None:
@@ -184,7 +184,7 @@ def test_a_browser_that_is_refused_for_the_moment_connects_again(tmp_path: Path)
     with_world(tmp_path, story)
 
 
-def test_a_part_of_many_changes_is_bounded() -> None:
+def test_split_changes_bounds_the_size_of_each_part() -> None:
     """gRPC's clients take no message above 4 MiB."""
     sizes = [9, 1, 10, 11, 3, 3, 5]
     changes = [Change(b"", bytes(size), Version(1)) for size in sizes]
@@ -195,7 +195,7 @@ def test_a_part_of_many_changes_is_bounded() -> None:
 
 
 @pytest.mark.slow
-def test_so_many_watch_and_no_more(tmp_path: Path) -> None:
+def test_concurrent_watches_are_limited(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         watching = [
@@ -211,7 +211,7 @@ def test_so_many_watch_and_no_more(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_a_watch_that_cannot_begin_gives_its_place_back(tmp_path: Path) -> None:
+def test_rejected_watch_releases_its_slot(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         for _ in range(STREAMS_MAX + 1):
             assert (await world.http.get("/watch?key=")).status == 400

@@ -11,7 +11,7 @@ from tests.support.http import JSON, OCTETS, HttpClient, World, with_world
 VALUE_MAX = 1024 * 1024
 
 
-def test_the_five_routes_of_the_readme(tmp_path: Path) -> None:
+def test_put_get_delete_status_and_health_routes(tmp_path: Path) -> None:
     """PUT, GET, DELETE, /status and /health with the bodies that their README shows."""
 
     async def story(world: World) -> None:
@@ -78,7 +78,7 @@ def test_a_key_is_the_raw_path_decoded_once(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_what_json_cannot_hold_is_406_and_nothing_is_done(tmp_path: Path) -> None:
+def test_binary_value_requested_as_json_gets_406(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         await http.put("/kv/raw", b"\xff\x00")
@@ -119,7 +119,7 @@ def test_versions_are_etags(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_appends_and_the_older_routes(tmp_path: Path) -> None:
+def test_append_and_legacy_routes(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         assert (await http.ask("POST", "/append/log", b"one ", OCTETS)).status == 204
@@ -144,7 +144,7 @@ def test_appends_and_the_older_routes(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_get_writes_where_the_configuration_allows_it_and_no_foreign_page_can(
+def test_get_writes_setting_allows_set_except_cross_origin(
     tmp_path: Path,
 ) -> None:
     async def story(world: World) -> None:
@@ -157,7 +157,7 @@ def test_get_writes_where_the_configuration_allows_it_and_no_foreign_page_can(
     with_world(tmp_path, story, get_writes=True)
 
 
-def test_a_foreign_page_cannot_find_out_which_keys_there_are(tmp_path: Path) -> None:
+def test_cross_origin_page_cannot_probe_for_keys(tmp_path: Path) -> None:
     """`<object data=...>` loads or fails: it tells 200 from 404, though it may not read either."""
 
     async def story(world: World) -> None:
@@ -175,7 +175,7 @@ def test_a_foreign_page_cannot_find_out_which_keys_there_are(tmp_path: Path) -> 
     with_world(tmp_path, story)
 
 
-def test_any_node_serves_any_key_and_a_session_sees_its_writes_everywhere(tmp_path: Path) -> None:
+def test_session_reads_its_writes_through_any_node(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         first, second = (front.http for front in world.fronts)
         for number in range(8):
@@ -261,7 +261,7 @@ BAD = {
 }
 
 
-def test_a_bad_request_is_refused_with_its_status_and_nothing_is_done(tmp_path: Path) -> None:
+def test_bad_request_gets_its_status_and_writes_nothing(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         for case, (method, target, headers, body, status) in BAD.items():
             answer = await world.http.ask(method, target, body, headers)
@@ -274,7 +274,7 @@ def test_a_bad_request_is_refused_with_its_status_and_nothing_is_done(tmp_path: 
 
 
 @pytest.mark.slow
-def test_a_body_is_cut_off_while_it_streams_and_when_it_is_slow(tmp_path: Path) -> None:
+def test_oversized_or_slow_body_is_aborted(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         piece = bytes(256 * 1024)
@@ -288,12 +288,12 @@ def test_a_body_is_cut_off_while_it_streams_and_when_it_is_slow(tmp_path: Path) 
         assert steady.status == 204, "50 KiB a second for 20 s"
         slow = await http.ask("PUT", "/kv/a", [b"x"] * 100, OCTETS, pieces_seconds=1.0)
         assert (slow.status, slow.problem) == (408, "body-too-slow")
-        assert world.fronts[0].front.app._budget._left == 64 * 1024 * 1024, "all given back"
+        assert world.fronts[0].front.app._budget._available == 64 * 1024 * 1024, "all given back"
 
     with_world(tmp_path, story)
 
 
-def test_without_a_majority_the_answer_is_503_or_504_in_time(tmp_path: Path) -> None:
+def test_requests_without_quorum_get_503_or_504_in_time(tmp_path: Path) -> None:
     """503 says that nothing was done; a write that left may have been done: 504, never 503."""
 
     async def story(world: World) -> None:
@@ -312,7 +312,7 @@ def test_without_a_majority_the_answer_is_503_or_504_in_time(tmp_path: Path) -> 
     with_world(tmp_path, story)
 
 
-def test_a_starting_node_says_so(tmp_path: Path) -> None:
+def test_starting_node_returns_503_but_is_live(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         front = world.fronts[0]
         assert front.clerk is not None
@@ -327,7 +327,7 @@ def test_a_starting_node_says_so(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_a_mistake_of_ours_is_a_500_that_says_nothing(tmp_path: Path) -> None:
+def test_internal_error_is_a_500_without_details(tmp_path: Path) -> None:
     class Broken:
         async def get_row(self, *_: object, **__: object) -> None:
             raise RuntimeError("secret /etc/path and 0xdeadbeef")
@@ -363,7 +363,7 @@ def test_json_may_begin_with_a_byte_order_mark(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_lists_are_pages_or_lines(tmp_path: Path) -> None:
+def test_listing_is_paginated_json_or_ndjson(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         for number in range(7):
@@ -393,7 +393,7 @@ def test_lists_are_pages_or_lines(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_a_list_that_cannot_be_finished_says_so_in_its_last_line(tmp_path: Path) -> None:
+def test_ndjson_listing_without_quorum_fails_as_unavailable(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         for name in ("n2", "n3"):
@@ -404,7 +404,7 @@ def test_a_list_that_cannot_be_finished_says_so_in_its_last_line(tmp_path: Path)
     with_world(tmp_path, story)
 
 
-def test_who_is_not_on_this_machine_is_served_keys(tmp_path: Path) -> None:
+def test_remote_client_can_write_keys(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         other = HttpClient(world.fronts[0].front.app, peer="10.1.2.3")
         assert (await other.put("/kv/k", "v")).status == 200
@@ -412,7 +412,7 @@ def test_who_is_not_on_this_machine_is_served_keys(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_a_named_request_is_done_once_through_whatever_node(tmp_path: Path) -> None:
+def test_idempotent_request_is_applied_once_through_any_node(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         first, second = (front.http for front in world.fronts)
         name = OCTETS | {"idempotency-key": "order-4711"}
@@ -439,7 +439,7 @@ def test_a_named_request_is_done_once_through_whatever_node(tmp_path: Path) -> N
     with_world(tmp_path, story, fronts=2)
 
 
-def test_a_named_request_whose_answer_was_lost_may_come_again(tmp_path: Path) -> None:
+def test_idempotent_request_can_be_retried_after_a_504(tmp_path: Path) -> None:
     """A 504, while most of the cluster is away: the client asks again, and it was done once."""
 
     async def story(world: World) -> None:

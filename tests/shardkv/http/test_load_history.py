@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raft.histogram import BOUNDS_US
-from shardkv.http.load_history import STEP_SECONDS, samples
+from shardkv.http.load_history import STEP_SECONDS, merge_samples
 from shardkv.protocol.admin import NodeLoad
 from shardkv.protocol.load_history import LoadSample, LoadSamples
 from tests.support.http import World, with_world
@@ -26,10 +26,10 @@ def notes(*loads: tuple[int, NodeLoad]) -> LoadSamples:
 
 
 def rates(*known: LoadSamples) -> list[tuple[str, float]]:
-    return [(one["at"][14:19], one["reads_per_second"]) for one in samples(known, 120)]
+    return [(one["at"][14:19], one["reads_per_second"]) for one in merge_samples(known, 120)]
 
 
-def test_the_nodes_add_up_step_by_step() -> None:
+def test_rates_are_summed_across_nodes_per_interval() -> None:
     one = notes((2, load(0)), (1, load(50)), (0, load(100)))
     other = notes((1, load(1000)), (0, load(1005)))
 
@@ -37,31 +37,31 @@ def test_the_nodes_add_up_step_by_step() -> None:
     assert rates(one, other) == [("09:55", 10.0), ("10:00", 11.0)]
 
 
-def test_who_was_started_again_adds_nothing_for_a_step() -> None:
+def test_restarted_node_contributes_nothing_for_that_interval() -> None:
     known = notes((2, load(70)), (1, load(0, boot=2)), (0, load(5, boot=2)))
 
     assert rates(known) == [("10:00", 1.0)]
 
 
-def test_a_step_that_nobody_knows_is_left_out() -> None:
+def test_interval_without_samples_is_omitted() -> None:
     assert rates(notes((3, load(0)), (1, load(5)), (0, load(10)))) == [("10:00", 1.0)]
     assert rates() == rates(notes((0, load(1)))) == []
 
 
-def test_latencies_are_those_of_all_operations_together() -> None:
+def test_latency_percentiles_merge_all_nodes() -> None:
     quick = notes((1, load(0)), (0, load(99)))
     slow = notes((1, load(0, bucket=9)), (0, load(1, bucket=9)))
 
-    (one,) = samples([quick, slow], 1)
+    (one,) = merge_samples([quick, slow], 1)
 
     assert one["read_ms"] == {"p50": 0.05, "p99": 0.05}
     assert one["write_ms"] == {"p50": None, "p99": None}
-    (alone,) = samples([slow], 1)
+    (alone,) = merge_samples([slow], 1)
     assert alone["read_ms"]["p99"] == BOUNDS_US[9] / 1000
 
 
 @pytest.mark.slow
-def test_whoever_opens_the_page_sees_what_was_before(tmp_path: Path) -> None:
+def test_history_is_recorded_without_viewers_and_survives_a_dead_node(tmp_path: Path) -> None:
     """Of all nodes, though nobody has looked; and of those that answer, if one is away."""
 
     async def story(world: World) -> None:

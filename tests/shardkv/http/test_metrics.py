@@ -14,7 +14,7 @@ from ruamel.yaml import YAML
 
 from raft.histogram import BOUNDS_US, Histogram
 from shardkv.errors import LockTimeout
-from shardkv.http.metrics import _node, buckets_of
+from shardkv.http.metrics import _node_metrics, buckets_of
 from shardkv.protocol.admin import percentile_ms
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.server.request_metrics import RequestMetrics
@@ -53,13 +53,13 @@ def test_a_node_that_lost_its_replicas_is_not_ready() -> None:
     status = node("n1")._replace(config_number=1)
 
     async def ready(*owed: int) -> float:
-        families = {family.name: family for family in _node(status, owed)}
+        families = {family.name: family for family in _node_metrics(status, owed)}
         return float(families["shardkv_ready"].samples[0].value)
 
     assert (asyncio.run(ready()), asyncio.run(ready(1))) == (1.0, 0.0)
 
 
-def test_locks_and_who_waits_for_them_are_counted(tmp_path: Path) -> None:
+def test_held_locks_and_waiters_are_counted(tmp_path: Path) -> None:
     """Each lock by the leader of its group, and not for long after it was left."""
 
     async def counted(world: World) -> tuple[float, float]:
@@ -83,7 +83,7 @@ def test_locks_and_who_waits_for_them_are_counted(tmp_path: Path) -> None:
     with_world(tmp_path, story, fronts=3)
 
 
-def test_what_was_done_is_counted(tmp_path: Path) -> None:
+def test_requests_and_operations_are_counted(tmp_path: Path) -> None:
     found = used(tmp_path)
 
     requests = {(s["kind"], s["status"]): n for s, n in found["shardkv_http_requests_total"]}
@@ -113,7 +113,7 @@ def test_what_was_done_is_counted(tmp_path: Path) -> None:
     assert sum(operations.values()) == sum(frames.values())
 
 
-def test_it_is_told_which_groups_an_older_program_cannot_run(tmp_path: Path) -> None:
+def test_command_format_is_exported_per_group(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         async def formats() -> list[float]:
             found = series((await world.http.get("/metrics")).body)
@@ -138,7 +138,7 @@ def expressions() -> Iterator[tuple[str, str]]:
             yield rule["alert"], rule["expr"]
 
 
-def test_dashboard_and_alerts_name_only_what_is_exported(tmp_path: Path) -> None:
+def test_dashboard_and_alerts_use_only_exported_metrics(tmp_path: Path) -> None:
     """Every metric, and every label that is selected or grouped by."""
     found = used(tmp_path)
     # Only a production node's databases are synced: their figures have no samples here.
@@ -185,7 +185,7 @@ def promtool(*words: str, directory: Path = RULES) -> subprocess.CompletedProces
     )
 
 
-def test_prometheus_itself_takes_the_rules_and_they_fire_when_they_should() -> None:
+def test_promtool_accepts_the_alert_rules_and_their_tests_pass() -> None:
     checked = promtool("check", "rules", "alerts.yaml")
     assert checked.returncode == 0, checked
     tested = promtool("test", "rules", "alerts_test.yaml")
@@ -213,7 +213,7 @@ def test_every_alert_is_tested_and_its_tests_can_fail(tmp_path: Path) -> None:
 TURNED = {"==": "!=", ">": "<", "<": ">"}
 
 
-def test_a_wrong_name_would_be_found() -> None:
+def test_metric_names_and_labels_are_extracted_from_expressions() -> None:
     """The check above reads names and labels out of an expression."""
     expression = 'sum by (kind) (rate(shardkv_nonsense_total{why="x", a!~"y"}[5m]))'
 
@@ -234,13 +234,13 @@ def test_a_histogram_counts_each_observation_in_its_bucket() -> None:
     assert (histogram.count, histogram.total_us) == (5, 50 + 153 + 3_600_000_000)
 
 
-def test_a_meter_tells_reads_from_writes_by_the_frame() -> None:
+def test_request_metrics_separate_reads_from_writes() -> None:
     now = [1.0]
     meter = RequestMetrics(lambda: now[0])
     now[0] = 1.002
-    meter.answered(3, 0, 1.0)
-    meter.answered(1, 1, 1.001)
-    meter.reject("node_full", 7)
+    meter.record_frame(3, 0, 1.0)
+    meter.record_frame(1, 1, 1.001)
+    meter.count_rejected("node_full", 7)
 
     assert meter.operations == [4, 1]
     assert (meter.reads.count, meter.writes.count) == (3, 2)

@@ -150,7 +150,7 @@ def test_a_misplaced_option_is_rejected_and_nothing_is_written(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("route", [each for each in WRITES if not content_of(each)], ids=route_id)
-def test_a_route_without_a_body_accepts_one_that_says_nothing(route: Route, tmp_path: Path) -> None:
+def test_route_without_a_body_accepts_a_body_without_options(route: Route, tmp_path: Path) -> None:
     async def story(world: World) -> None:
         for body in (b"", b"{}", b" { }\r\n", b"\xef\xbb\xbf{}", b"null", b"[]", b'""', b"x"):
             await populate(world)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from docs.http_tables import PAGE, with_current_tables
-from shardkv.http.openapi import page
+from shardkv.http.openapi import render_page
 from tests.support.http import World, with_world
 
 
@@ -34,7 +34,7 @@ def test_a_missing_table_marker_is_an_error(marker: str) -> None:
         with_current_tables(PAGE.read_text().replace(marker, ""))
 
 
-def test_the_document_has_every_route_and_only_what_it_defines(tmp_path: Path) -> None:
+def test_openapi_document_lists_every_route_and_resolves_references(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         document = (await world.http.get("/openapi.json")).json()
         routes = [
@@ -62,7 +62,7 @@ def test_the_document_has_every_route_and_only_what_it_defines(tmp_path: Path) -
     with_world(tmp_path, story)
 
 
-def test_the_document_has_what_the_door_answers(tmp_path: Path) -> None:
+def test_openapi_document_lists_cross_origin_rejections(tmp_path: Path) -> None:
     """A read that a page of another origin embeds, as each other route's, is 403."""
 
     async def story(world: World) -> None:
@@ -88,13 +88,13 @@ def references(value: Any) -> list[str]:
     return []
 
 
-def test_the_page_shows_text_as_text() -> None:
+def test_docs_page_escapes_html() -> None:
     document = {
         "info": {"title": "<b>", "version": "1", "description": "`a<b>*c*` **d** *e*"},
         "paths": {"/<script>": {"get": {"summary": "<i>", "responses": {}}}},
     }
 
-    shown = page(document)
+    shown = render_page(document)
 
     assert "<script>" not in shown and "<i>" not in shown and "<b>" not in shown
     assert "<code>a&lt;b&gt;*c*</code> <strong>d</strong> <em>e</em>" in shown

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.http.message import Headers
-from shardkv.http.page import INDEX, POLICY, STATIC, Page, bundled_assets
+from shardkv.http.page import CONTENT_SECURITY_POLICY, INDEX, STATIC, WebUiHandlers, bundled_assets
 from shardkv.http.problems import Problem
 from shardkv.http.replies import Reply
 from tests.support.http import World, with_world
@@ -19,8 +19,8 @@ def found(reply: Reply) -> tuple[int, bytes, dict[str, str]]:
     return reply.status, reply.body, {k.decode(): v.decode() for k, v in reply.headers}
 
 
-def test_the_page_is_asked_for_again_each_time_and_its_files_are_kept_for_ever() -> None:
-    page = Page(lambda: FILES)
+def test_index_is_revalidated_and_assets_are_cached_forever() -> None:
+    page = WebUiHandlers(lambda: FILES)
 
     status, body, headers = found(page.reply(INDEX, Headers()))
     _, _, script = found(page.reply("assets/app-1a2b.js", Headers()))
@@ -28,7 +28,7 @@ def test_the_page_is_asked_for_again_each_time_and_its_files_are_kept_for_ever()
     assert (status, body) == (200, FILES["index.html"])
     assert headers["content-type"] == "text/html; charset=utf-8"
     assert headers["cache-control"] == "no-cache"
-    assert headers["content-security-policy"] == POLICY
+    assert headers["content-security-policy"] == CONTENT_SECURITY_POLICY
     assert script["content-type"] == "text/javascript; charset=utf-8"
     assert script["cache-control"] == "public, max-age=31536000, immutable"
     status, body, again = found(
@@ -38,9 +38,9 @@ def test_the_page_is_asked_for_again_each_time_and_its_files_are_kept_for_ever()
     assert found(page.reply(INDEX, Headers([(b"if-none-match", b'"other"')])))[0] == 200
 
 
-def test_a_browser_that_takes_gzip_gets_it() -> None:
+def test_assets_are_gzipped_if_accepted() -> None:
     status, body, headers = found(
-        Page(lambda: FILES).reply(
+        WebUiHandlers(lambda: FILES).reply(
             "assets/app-1a2b.js", Headers([(b"accept-encoding", b"gzip, br")])
         )
     )
@@ -50,15 +50,15 @@ def test_a_browser_that_takes_gzip_gets_it() -> None:
     assert len(body) < 100 and headers["vary"] == "accept-encoding"
 
 
-def test_nothing_else_is_there() -> None:
-    page = Page(lambda: FILES)
+def test_unknown_asset_paths_are_not_found() -> None:
+    page = WebUiHandlers(lambda: FILES)
 
     for name in ("assets/", "assets/../page.py", "/index.html", "assets/app-9.js", ""):
         with pytest.raises(Problem, match="this path does not exist"):
             page.reply(name, Headers())
 
 
-def test_the_files_are_read_when_the_page_is_first_asked_for() -> None:
+def test_assets_are_loaded_once_on_the_first_request() -> None:
     reads = 0
 
     def files() -> dict[str, bytes]:
@@ -66,7 +66,7 @@ def test_the_files_are_read_when_the_page_is_first_asked_for() -> None:
         reads += 1
         return FILES
 
-    page = Page(files)
+    page = WebUiHandlers(files)
     assert reads == 0
     page.reply(INDEX, Headers())
     page.reply(INDEX, Headers())
@@ -74,7 +74,7 @@ def test_the_files_are_read_when_the_page_is_first_asked_for() -> None:
     assert reads == 1
 
 
-def test_the_shipped_page_is_whole_and_needs_nothing_from_afar() -> None:
+def test_bundled_page_is_complete_and_self_contained() -> None:
     """What the page names is there, what is there is named, and no script stands in it."""
     files = bundled_assets()
     index = files[INDEX].decode()
@@ -88,7 +88,7 @@ def test_the_shipped_page_is_whole_and_needs_nothing_from_afar() -> None:
     assert {path.relative_to(STATIC).as_posix() for path in STATIC.rglob("*.*")} == set(files)
 
 
-def test_a_node_answers_with_the_page(tmp_path: Path) -> None:
+def test_node_serves_the_web_ui(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         shown = await http.get("/", accept_encoding="identity")

@@ -22,7 +22,7 @@ def test_put_stores_a_plain_body_unchanged(tmp_path: Path, headers: dict[str, st
     with_world(tmp_path, story)
 
 
-def test_a_refused_request_names_the_form_that_works(tmp_path: Path) -> None:
+def test_rejected_request_suggests_the_correct_form(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         multipart = {"content-type": "multipart/form-data; boundary=x"}
         for method, target, body, headers, status, named in (
@@ -49,7 +49,7 @@ def test_a_refused_request_names_the_form_that_works(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_what_an_html_form_can_send_writes_nothing(tmp_path: Path) -> None:
+def test_html_form_submission_writes_nothing(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         foreign = {"origin": "http://other.example", "sec-fetch-site": "cross-site"}
         for headers in (FORM, TEXT, {}):

@@ -6,7 +6,7 @@ from pathlib import Path
 from tests.support.http import OCTETS, World, with_world
 
 
-def test_ranges_levels_and_counts(tmp_path: Path) -> None:
+def test_list_ranges_delimiters_and_counts(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         for key in ("a", "b/1", "b/2", "c", "%ff"):

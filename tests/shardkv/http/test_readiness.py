@@ -8,8 +8,8 @@ import pytest
 
 from shardctrler.replication_factor import ReplicationFactors
 from shardkv.admin.bootstrap import Complete
-from shardkv.admin.replica_moves import next_wait
-from shardkv.diagnosis.readiness import OLD_MS, reasons_not_ready
+from shardkv.admin.replica_moves import next_health_wait
+from shardkv.diagnosis.readiness import STATE_AGE_MS_MAX, reasons_not_ready
 from shardkv.http.status import health_document
 from shardkv.protocol.admin import AGE_MS_MAX, SUPERSEDED, ReplicaStatus
 from tests.support.http import World, with_world
@@ -25,9 +25,9 @@ def reasons(**what: object) -> list[str]:
     ("what", "told"),
     [
         pytest.param({}, "", id="fresh"),
-        pytest.param({"age_ms": OLD_MS}, "", id="a little old"),
+        pytest.param({"age_ms": STATE_AGE_MS_MAX}, "", id="a little old"),
         pytest.param(
-            {"age_ms": OLD_MS + 1},
+            {"age_ms": STATE_AGE_MS_MAX + 1},
             "not caught up with its leader",
             id="it has applied all that it holds, and holds a part",
         ),
@@ -45,7 +45,7 @@ def test_a_replica_that_catches_up_is_not_ready(what: dict[str, object], told: s
     assert (len(found) == 1 and told in found[0]) if told else found == []
 
 
-def test_what_is_left_of_a_former_group_keeps_nobody_waiting() -> None:
+def test_superseded_replica_does_not_block_readiness() -> None:
     """A node comes back after its group was abandoned: nobody counts on that replica."""
     former: ReplicaStatus = replica(2, gid=7, stopped=SUPERSEDED)
     status = node("n7", former)._replace(config_number=1)
@@ -54,10 +54,10 @@ def test_what_is_left_of_a_former_group_keeps_nobody_waiting() -> None:
 
     assert (document["status"], document["reasons"]) == ("healthy", [])
     assert "shardkv ctl retire 7 n7" in document["warnings"][0]
-    assert next_wait({**seen(), "n7": status}) == Complete()
+    assert next_health_wait({**seen(), "n7": status}) == Complete()
 
 
-def test_health_warns_while_there_are_fewer_copies_than_wished_for(tmp_path: Path) -> None:
+def test_health_warns_about_under_replicated_groups(tmp_path: Path) -> None:
     async def story(world: World) -> dict[str, Any]:
         admin = world.cluster.client()[1]
         await admin.set_replication_factor(lambda _: ReplicationFactors(5))
@@ -74,19 +74,19 @@ def test_health_warns_while_there_are_fewer_copies_than_wished_for(tmp_path: Pat
     ]
 
 
-def test_a_group_whose_other_nodes_are_gone_takes_no_node_from_the_load_balancer() -> None:
+def test_one_leaderless_group_does_not_make_the_node_unready() -> None:
     """Each node still serves the keys of all other groups, its own and those of others."""
     status = node("n1", replica(1, gid=1, leader=""), replica(1, gid=2, leader="n2"))._replace(
         config_number=1
     )
 
-    fresh, well = health_document(status), health_document(status, well={1, 2})
+    fresh, well = health_document(status), health_document(status, synced={1, 2})
 
     assert fresh["status"] == "unhealthy", "it was started, and has yet to hear its group"
     assert (well["status"], well["warnings"]) == ("healthy", ["group 1 has no leader"])
 
 
-def test_a_node_that_hears_no_leader_at_all_can_serve_nobody() -> None:
+def test_node_that_sees_no_leader_in_any_group_is_not_ready() -> None:
     alone = node("n1", replica(1, gid=1, leader=""), replica(1, gid=2, leader=""))
     status = alone._replace(config_number=1)
 

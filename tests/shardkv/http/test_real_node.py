@@ -80,7 +80,7 @@ def schema_of(cluster: Cluster, mode: str = "all") -> Any:
 
 
 @pytest.mark.release
-def test_its_own_document_describes_it(cluster: Cluster) -> None:
+def test_api_conforms_to_its_openapi_document(cluster: Cluster) -> None:
     """Schemathesis plays valid and invalid requests of every operation, from a fixed seed."""
     schema = schema_of(cluster)
     whole = schema.exclude(path=["/events", "/watch"])  # the others are streams without an end
@@ -112,7 +112,7 @@ def test_its_own_document_describes_it(cluster: Cluster) -> None:
 
 
 @pytest.mark.release
-def test_its_document_leads_from_one_request_to_the_next(cluster: Cluster) -> None:
+def test_openapi_links_chain_requests(cluster: Cluster) -> None:
     """Schemathesis follows the links: a key that was written is read, appended to, written and
     deleted at the version that the answer before named."""
     schema = schema_of(cluster, "positive")
@@ -161,7 +161,7 @@ def test_its_document_leads_from_one_request_to_the_next(cluster: Cluster) -> No
     assert followed["DELETE 200"] + followed["DELETE 204"], followed
 
 
-def test_any_node_serves_any_key_and_what_one_wrote_another_reads(cluster: Cluster) -> None:
+def test_write_on_any_node_is_readable_on_the_others(cluster: Cluster) -> None:
     for name in cluster.nodes:
         for number in range(8):
             body = json.dumps({"value": f"{name} {number}"}).encode()
@@ -191,7 +191,7 @@ def test_any_node_serves_any_key_and_what_one_wrote_another_reads(cluster: Clust
     assert frames["sent"] > 0 and frames["received"] > 0 and frames["failed"] == 0
 
 
-def test_events_tell_of_a_kill_and_of_the_return(cluster: Cluster) -> None:
+def test_event_stream_reports_a_node_kill_and_restart(cluster: Cluster) -> None:
     victim = "n3"
     connection = http.client.HTTPConnection("127.0.0.1", port(cluster), timeout=20)
     connection.request("GET", "/events")
@@ -210,7 +210,7 @@ def test_events_tell_of_a_kill_and_of_the_return(cluster: Cluster) -> None:
 
 
 @pytest.mark.release
-def test_named_requests_are_done_once_whatever_dies_under_them(cluster: Cluster) -> None:
+def test_idempotent_requests_are_applied_once_under_node_kills(cluster: Cluster) -> None:
     """Whoever gets no clear answer asks another node, by the same name; nothing comes twice."""
     ports = [port(cluster, name) for name in cluster.nodes]
     tries = 0
@@ -277,7 +277,7 @@ def test_http_can_be_switched_off_and_its_port_must_be_free(
     assert node.wait(10) == 0
 
 
-def test_a_stop_by_signal_is_the_nodes_own(cluster: Cluster) -> None:
+def test_sigterm_exits_cleanly_with_an_open_stream(cluster: Cluster) -> None:
     """The HTTP server takes no signal: SIGTERM still hands leaderships on, and ends with 0."""
     cluster.kill("n2")
     process = cluster.restart("n2")  # a child of ours, so that its status can be seen

@@ -78,13 +78,13 @@ def test_a_write_does_what_its_headers_ask_for_or_is_refused(
     with_world(tmp_path, story)
 
 
-def test_what_only_adds_something_is_no_reason_to_refuse() -> None:
+def test_harmless_headers_are_accepted_on_writes() -> None:
     harmless = ("accept", "authorization", "cookie", "shardkv-page", "if-modified-since", "x-mine")
 
     check_write(Headers([(name.encode(), b"x") for name in harmless]), frozenset(), "")
 
 
-def test_a_date_beside_a_tag_does_not_count() -> None:
+def test_if_unmodified_since_is_ignored_with_if_match_and_rejected_alone() -> None:
     """RFC 9110, section 13.1.4. Alone it is a condition that a value cannot have."""
     dated = (b"if-unmodified-since", DATE.encode())
     takes = frozenset({b"if-match"})
@@ -94,7 +94,7 @@ def test_a_date_beside_a_tag_does_not_count() -> None:
         check_write(Headers([dated]), takes, "")
 
 
-def test_a_misspelt_header_of_ours_is_told_with_the_right_ones() -> None:
+def test_misspelled_shardkv_header_error_lists_the_supported_ones() -> None:
     with pytest.raises(
         BadRequest, match=r"'Shardkv-Sesion'; the supported Shardkv headers are .*Shardkv-Session"
     ):
@@ -104,7 +104,7 @@ def test_a_misspelt_header_of_ours_is_told_with_the_right_ones() -> None:
     check_any(Headers([(b"expect", b"100-Continue")]), reads=False)
 
 
-def test_a_read_that_names_a_ttl_is_refused() -> None:
+def test_ttl_header_is_rejected_on_reads() -> None:
     """Redis has a read that renews a key (GETEX), and here it would do nothing."""
     ttl = Headers([(b"shardkv-ttl", b"60")])
 
@@ -115,7 +115,9 @@ def test_a_read_that_names_a_ttl_is_refused() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 5, 600_000, 1024 * 1024])
-def test_who_stored_the_first_content_does_not_store_it_again(size: int, tmp_path: Path) -> None:
+def test_retried_idempotent_upload_does_not_overwrite_a_later_one(
+    size: int, tmp_path: Path
+) -> None:
     """A PUT that is sent once more, behind that of somebody else, is not done once more."""
 
     async def story(world: World) -> None:
@@ -135,7 +137,7 @@ def test_who_stored_the_first_content_does_not_store_it_again(size: int, tmp_pat
 
 
 @pytest.mark.slow
-def test_a_file_that_is_sent_twice_at_a_time_is_written_once(tmp_path: Path) -> None:
+def test_concurrent_idempotent_uploads_write_once(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         ask, named = world.http.ask, {"idempotency-key": "upload-1"}
         sent = [ask("PUT", "/files/f", [b"x" * 9000] * 99, named) for _ in range(3)]

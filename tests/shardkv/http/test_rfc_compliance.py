@@ -74,7 +74,7 @@ def test_http_1_0_gets_no_chunks(more: bytes) -> None:
     assert b"content-length: 13" in whole[0] and b"content-length" not in pieces[0]
 
 
-def test_http_1_0_is_not_asked_to_continue() -> None:
+def test_http_1_0_gets_no_100_continue() -> None:
     """RFC 9110, section 10.1.1."""
     ((head, body),) = said(
         b"PUT /whole HTTP/1.0\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\na"
@@ -96,20 +96,20 @@ CLOSE = H + b"Connection: close\r\n\r\n"
         (b"/whole//http://c", b"GET /whole//http://c? a:7402"),
     ],
 )
-def test_a_target_may_name_its_host_which_counts(target: bytes, told: bytes) -> None:
+def test_absolute_form_target_overrides_the_host_header(target: bytes, told: bytes) -> None:
     """RFC 9112, section 3.2.2: as a client speaks to a proxy; `Host` is ignored then."""
     ((_, body),) = said(b"GET " + target + b" HTTP/1.1\r\n" + CLOSE)
 
     assert told in body
 
 
-def test_options_of_the_whole_server_is_a_question_to_its_root() -> None:
+def test_options_asterisk_is_routed_to_the_root() -> None:
     ((head, body),) = said(b"OPTIONS * HTTP/1.1\r\n" + CLOSE)
 
     assert head.startswith(b"http/1.1 200 ") and b"OPTIONS /? a:7402" in body
 
 
-def test_the_answer_to_head_has_no_body_even_if_it_is_refused() -> None:
+def test_error_response_to_head_has_no_body() -> None:
     """RFC 9110, section 9.3.2."""
     refused, long = said(
         b"HEAD / HTTP/1.1\r\n\r\n", b"HEAD /" + b"a" * 20_000 + b" HTTP/1.1\r\n" + CLOSE
@@ -119,12 +119,12 @@ def test_the_answer_to_head_has_no_body_even_if_it_is_refused() -> None:
     assert long[0].startswith(b"http/1.1 414 ") and long[1] == b""
 
 
-def test_an_idle_connection_is_kept_for_longer_than_load_balancers_keep_theirs() -> None:
+def test_keep_alive_outlasts_load_balancer_idle_timeouts() -> None:
     """Envoy an hour, AWS 4,000 s at most: a request that met the end would be a 502."""
     assert server.KEEP_ALIVE_SECONDS > 4000
 
 
-def test_a_connection_that_was_idle_for_long_gives_way_to_a_new_one(
+def test_longest_idle_connection_is_evicted_at_the_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The one that nobody has used for the longest; one in use never does."""

@@ -22,7 +22,7 @@ from shardkv.cli.nodes import SHARDS_MAX
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.http.limits import PIPELINE_MAX, URL_BYTES_MAX
 from shardkv.http.message import BUFFER_BYTES_MAX, CLOSE, ClientGone, Headers, Request
-from shardkv.http.server import HttpServer, LingeringTransport, _State
+from shardkv.http.server import HttpServer, LingeringTransport, _ServerState
 from tests.support.steady_loop import run_steadily
 
 pytestmark = pytest.mark.retryable
@@ -37,7 +37,7 @@ async def app(request: Request) -> None:
     Who asks for `/user` is one."""
     path, connection = request.path, request.connection
     if path == b"/user":
-        connection.authenticated()
+        connection.mark_authenticated()
     if path == b"/refused":
         connection.respond(request, 413, CLOSE, b"")
         return
@@ -64,7 +64,7 @@ async def app(request: Request) -> None:
 
 @pytest.fixture(autouse=True)
 def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shardkv.http.server.LOOK_SECONDS", 0.05)
+    monkeypatch.setattr("shardkv.http.server.CHECK_SECONDS", 0.05)
 
 
 def with_server(
@@ -190,7 +190,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize(("data", "expected"), REFUSED.values(), ids=REFUSED.keys())
-def test_what_is_no_request_is_answered_once_and_closed(data: bytes, expected: int) -> None:
+def test_malformed_request_gets_one_error_and_a_close(data: bytes, expected: int) -> None:
     async def story(_: HttpServer, port: int) -> None:
         answer = await exchange(port, data)
         assert status(answer) == expected
@@ -217,9 +217,7 @@ GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
     ],
 )
 @pytest.mark.parametrize("apart", [False, True], ids=["in one piece", "in two"])
-def test_chunks_that_are_none_are_answered_and_never_reach_the_end(
-    chunks: bytes, apart: bool
-) -> None:
+def test_malformed_chunk_gets_400_after_earlier_responses(chunks: bytes, apart: bool) -> None:
     """Also where the request before it is answered yet: in their order."""
 
     async def story(server: HttpServer, port: int) -> None:
@@ -249,7 +247,7 @@ UPGRADE = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Setting
         (b"Transfer-Encoding: chunked\r\n", b"%x\r\n%b\r\n0\r\n\r\n" % (len(GET), GET)),
     ],
 )
-def test_a_value_is_never_taken_for_the_protocol_that_its_client_asks_for(
+def test_body_of_an_upgrade_request_is_not_parsed_as_requests(
     length: bytes, body: bytes, apart: bool
 ) -> None:
     """As with `curl --http2`. The parser alone would read the value as further requests."""
@@ -269,7 +267,7 @@ def test_a_value_is_never_taken_for_the_protocol_that_its_client_asks_for(
 
 
 @pytest.mark.parametrize("length", [b"", b"Content-Length: 0\r\n"])
-def test_a_request_without_a_body_is_answered_whatever_else_its_client_speaks(
+def test_upgrade_request_without_a_body_is_served(
     length: bytes,
 ) -> None:
     async def story(server: HttpServer, port: int) -> None:
@@ -284,7 +282,7 @@ def test_a_request_without_a_body_is_answered_whatever_else_its_client_speaks(
 
 
 @pytest.mark.parametrize("apart", [False, True], ids=["in one piece", "in two"])
-def test_what_follows_an_upgrade_is_not_lost_in_part(apart: bool) -> None:
+def test_request_pipelined_after_an_upgrade_is_parsed_intact(apart: bool) -> None:
     """The head of a PUT would be gone, and its value be requests."""
 
     async def story(_: HttpServer, port: int) -> None:
@@ -334,7 +332,7 @@ def test_a_half_closed_client_gets_a_response_to_each_complete_request(
     with_server(story, delayed)
 
 
-def test_a_body_that_its_client_may_keep_back_ends_the_connection() -> None:
+def test_early_response_to_expect_100_closes_the_connection() -> None:
     """Or the next request would be taken for it."""
 
     async def story(_: HttpServer, port: int) -> None:
@@ -346,7 +344,7 @@ def test_a_body_that_its_client_may_keep_back_ends_the_connection() -> None:
     with_server(story)
 
 
-def test_a_body_that_its_client_sends_when_it_is_asked_to_keeps_the_connection() -> None:
+def test_body_sent_after_100_continue_keeps_the_connection() -> None:
     async def story(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         for _ in range(3):
@@ -362,7 +360,7 @@ def test_a_body_that_its_client_sends_when_it_is_asked_to_keeps_the_connection()
     with_server(story)
 
 
-def test_what_follows_the_last_chunk_is_none_of_the_headers() -> None:
+def test_trailers_are_not_merged_into_headers() -> None:
     seen: list[Any] = []
 
     async def noting(request: Request) -> None:
@@ -387,7 +385,7 @@ def test_what_follows_the_last_chunk_is_none_of_the_headers() -> None:
 
 
 @pytest.mark.parametrize("raw", [b"\xc3\xa9", b"\t"])
-def test_a_target_that_is_not_encoded_is_told_how(raw: bytes) -> None:
+def test_unencoded_target_gets_400_with_an_encoding_hint(raw: bytes) -> None:
     """curl sends the query as it is typed."""
 
     async def story(_: HttpServer, port: int) -> None:
@@ -398,7 +396,7 @@ def test_a_target_that_is_not_encoded_is_told_how(raw: bytes) -> None:
     with_server(story)
 
 
-def test_a_client_that_asks_faster_than_it_is_answered_is_told_so() -> None:
+def test_too_many_pipelined_requests_get_503() -> None:
     """Each request that waits takes a hundred times the room that it took on the way."""
 
     async def story(server: HttpServer, port: int) -> None:
@@ -410,7 +408,7 @@ def test_a_client_that_asks_faster_than_it_is_answered_is_told_so() -> None:
     with_server(story)
 
 
-def test_what_follows_a_whole_request_does_not_take_its_answer_away() -> None:
+def test_garbage_after_a_complete_request_does_not_drop_its_response() -> None:
     async def story(_: HttpServer, port: int) -> None:
         one = b"PUT /x HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\na"
         answer = await exchange(port, one + b"GARBAGE\r\n\r\n")
@@ -419,7 +417,7 @@ def test_what_follows_a_whole_request_does_not_take_its_answer_away() -> None:
     with_server(story)
 
 
-def test_keep_alive_pipelining_and_what_a_request_may_have() -> None:
+def test_keep_alive_pipelining_and_maximum_request_head() -> None:
     async def story(_: HttpServer, port: int) -> None:
         largest = b"GET /" + b"a" * 16_000 + b" HTTP/1.1\r\nHost: a\r\n"
         largest += b"X: " + b"b" * 32_000 + b"\r\n"
@@ -432,7 +430,7 @@ def test_keep_alive_pipelining_and_what_a_request_may_have() -> None:
     with_server(story)
 
 
-def test_a_session_that_has_seen_every_shard_for_years_has_room() -> None:
+def test_largest_session_token_fits_the_header_limit() -> None:
     session = ReadSession(bytes(16))
     for shard in range(SHARDS_MAX):
         session.note(ShardId(shard), 70_000, 5_000_000_000)
@@ -444,7 +442,7 @@ def test_a_session_that_has_seen_every_shard_for_years_has_room() -> None:
     with_server(story)
 
 
-def test_headers_that_come_too_slowly_are_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_headers_get_408(monkeypatch: pytest.MonkeyPatch) -> None:
     """One byte at a time, for ever; and nothing at all."""
     monkeypatch.setattr("shardkv.http.server.HEADERS_SECONDS", 0.3)
 
@@ -466,7 +464,7 @@ def test_headers_that_come_too_slowly_are_not_waited_for(monkeypatch: pytest.Mon
     with_server(story)
 
 
-def test_a_second_request_is_not_waited_for_either(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_second_request_gets_408(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.http.server.HEADERS_SECONDS", 0.3)
 
     async def story(_: HttpServer, port: int) -> None:
@@ -512,7 +510,7 @@ def test_a_client_that_does_not_read_is_cut_off_when_the_transport_has_no_socket
     test_a_client_that_does_not_read_is_cut_off(monkeypatch)
 
 
-def test_a_stream_ends_with_its_client_though_another_request_waits_behind_it() -> None:
+def test_disconnect_ends_a_stream_with_a_pipelined_request_behind_it() -> None:
     ended: list[str] = []
 
     async def stream(request: Request) -> None:
@@ -540,11 +538,11 @@ def vanish(client: socket.socket) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what is unacknowledged")
-def test_a_stream_ends_when_the_machine_of_its_client_says_nothing_any_more(
+def test_stream_ends_when_the_client_host_stops_responding(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """So a watch gives its place back. The kernel alone gives up after a quarter of an hour."""
-    monkeypatch.setattr("shardkv.http.server.GONE_SECONDS", 0.1)
+    monkeypatch.setattr("shardkv.http.server.DEAD_CLIENT_SECONDS", 0.1)
     monkeypatch.setattr("shardkv.http.server.SEND_SECONDS", 3600.0)
     has_vanished, ended = asyncio.Event(), asyncio.Queue[str]()
 
@@ -591,7 +589,7 @@ def test_a_client_that_reads_again_is_not_cut_off(monkeypatch: pytest.MonkeyPatc
     with_server(story)
 
 
-def test_a_client_that_reads_slowly_gets_all_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_reader_receives_the_whole_response(monkeypatch: pytest.MonkeyPatch) -> None:
     """At first only the kernel's buffer gets emptier, which has room for megabytes."""
     monkeypatch.setattr("shardkv.http.server.SEND_SECONDS", 0.3)
 
@@ -619,7 +617,7 @@ def test_a_client_that_reads_slowly_gets_all_of_it(monkeypatch: pytest.MonkeyPat
         pytest.param(CHUNKED + b"0\r\nX: ", id="a trailer"),
     ],
 )
-def test_what_the_parser_would_gather_for_ever_is_bounded(data: bytes) -> None:
+def test_parser_buffering_is_bounded(data: bytes) -> None:
     async def story(server: HttpServer, port: int) -> None:
         _, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(data)
@@ -632,7 +630,7 @@ def test_what_the_parser_would_gather_for_ever_is_bounded(data: bytes) -> None:
     with_server(story)
 
 
-def test_a_body_that_nobody_wanted_is_not_taken_for_the_next_request() -> None:
+def test_unread_body_is_not_parsed_as_the_next_request() -> None:
     async def story(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"PUT /early HTTP/1.1\r\nHost: a\r\nContent-Length: 200000\r\n\r\n")
@@ -659,7 +657,7 @@ HOST = b" HTTP/1.1\r\nHost: a\r\n"
         pytest.param(b"GET /?%d=", 414, id="a URL"),
     ],
 )
-def test_a_client_that_sends_on_hears_that_it_is_refused(head: bytes, expected: int) -> None:
+def test_client_that_is_still_sending_receives_the_error(head: bytes, expected: int) -> None:
     """It reads only when it has sent all; were the socket closed by then, it could not."""
 
     async def story(server: HttpServer, port: int) -> None:
@@ -675,7 +673,9 @@ def test_a_client_that_sends_on_hears_that_it_is_refused(head: bytes, expected: 
     with_server(story)
 
 
-def test_a_client_that_sends_on_for_ever_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejected_client_that_keeps_sending_is_disconnected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("shardkv.http.server.LINGER_SECONDS", 0.3)
 
     async def story(server: HttpServer, port: int) -> None:
@@ -690,7 +690,7 @@ def test_a_client_that_sends_on_for_ever_is_cut_off(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("came", [b"abc", b"a"])
-def test_a_connection_is_idle_too_when_a_body_came_behind_its_answer(
+def test_idle_timeout_applies_when_a_body_arrives_after_its_response(
     came: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else it stays open for ever, and counts."""
@@ -707,7 +707,7 @@ def test_a_connection_is_idle_too_when_a_body_came_behind_its_answer(
     with_server(story)
 
 
-def test_a_target_that_comes_in_pieces_is_no_longer_for_that() -> None:
+def test_url_limit_applies_to_a_fragmented_target() -> None:
     async def story(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"GET /" + b"a" * (URL_BYTES_MAX - 100))
@@ -719,7 +719,7 @@ def test_a_target_that_comes_in_pieces_is_no_longer_for_that() -> None:
     with_server(story)
 
 
-def test_too_many_connections_are_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connections_above_the_limit_get_503(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.http.server.CONNECTIONS_MAX", 2)
 
     async def story(server: HttpServer, port: int) -> None:
@@ -740,7 +740,7 @@ def test_too_many_connections_are_told_so(monkeypatch: pytest.MonkeyPatch) -> No
     with_server(story)
 
 
-def test_strangers_to_a_protected_cluster_keep_no_user_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unauthenticated_connections_cannot_lock_out_users(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.http.server.CONNECTIONS_MAX", 8)
 
     async def story(server: HttpServer, port: int) -> None:
@@ -780,11 +780,11 @@ def test_a_stop_does_not_wait_for_a_request_that_never_ends(
     with_server(story)
 
 
-def test_the_date_of_answers_is_at_most_a_second_old() -> None:
+def test_cached_date_header_is_at_most_a_second_old() -> None:
     """By a clock that only goes forward; it is made only where somebody asks for it."""
     clock, wall = SimpleNamespace(now=100.0), SimpleNamespace(now=0.0)
     clock.time = lambda: clock.now
-    state = _State(clock, lambda: wall.now)  # type: ignore[arg-type]
+    state = _ServerState(clock, lambda: wall.now)  # type: ignore[arg-type]
 
     def date(seconds: float) -> bytes:
         clock.now, wall.now = 100.0 + seconds, seconds
@@ -851,7 +851,7 @@ def test_a_response_header_with_a_control_character_is_never_sent(
 
 
 @pytest.mark.parametrize("piece", [b"ab", b"abcd"], ids=["shorter", "longer"])
-def test_a_stream_that_misses_its_length_ends_the_connection(piece: bytes) -> None:
+def test_stream_with_a_wrong_content_length_closes_the_connection(piece: bytes) -> None:
     """Otherwise the client would take parts of one response for the next one."""
 
     async def careless(request: Request) -> None:

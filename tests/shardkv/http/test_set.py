@@ -5,7 +5,7 @@ from pathlib import Path
 from tests.support.http import World, with_world
 
 
-def test_what_set_could_not_keep_to_is_refused(tmp_path: Path) -> None:
+def test_set_rejects_conditional_and_idempotency_headers(tmp_path: Path) -> None:
     """It answers an ETag, so a client may think that it takes one."""
 
     async def story(world: World) -> None:

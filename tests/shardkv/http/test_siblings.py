@@ -15,7 +15,7 @@ from shardkv.errors import NotAllowed
 from shardkv.hinted_handoff.service import HintedHandoffService
 from shardkv.node.auth.authorized_store import AuthorizedClerk
 from shardkv.node.grpc_kv import TypedService
-from simulator.node import KEPT
+from simulator.node import HINTS
 from tests.support.http import World, series, with_world
 
 
@@ -24,8 +24,10 @@ async def cut_off(world: World) -> tuple[Clerk, Clerk]:
     front, cluster = world.fronts[0], world.cluster
     node, clerk = front.node, front.clerk
     assert node.assembly is not None and clerk is not None
-    keeper = node.assembly.keep_writes(node.drive.disk(KEPT), ["cart/"], wall_ms=lambda: 0)
-    clerk.set_hint_node(HintedHandoffService(keeper).ask)
+    keeper = node.assembly.start_hinted_handoff(
+        node.drive.disk(HINTS), ["cart/"], wall_ms=lambda: 0
+    )
+    clerk.set_hint_node(HintedHandoffService(keeper).execute)
     assert (await world.http.put("/kv/cart/7?consistency=one", "tea")).json()["version"] == 1
     await clerk.put("cart/8", "salt")
     await asyncio.sleep(1)
@@ -43,7 +45,7 @@ async def heal(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_by_http(tmp_path: Path) -> None:
+def test_hinted_write_and_sibling_merge_over_http(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http, (_, there) = world.http, await cut_off(world)
 
@@ -80,7 +82,7 @@ def test_by_http(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_by_typed_grpc_as_a_limited_user(tmp_path: Path) -> None:
+def test_hinted_write_and_siblings_over_grpc_as_a_restricted_user(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         clerk, there = await cut_off(world)
         store = AuthorizedClerk(
@@ -113,8 +115,10 @@ def test_by_typed_grpc_as_a_limited_user(tmp_path: Path) -> None:
         async def removed_meanwhile() -> None:
             raise NotAllowed("no longer")
 
-        by = cast(Any, SimpleNamespace(still=removed_meanwhile, failed=lambda _: None))
-        late = TypedService(lambda: store, world.fronts[0].facts, by=by)
+        by = cast(
+            Any, SimpleNamespace(ensure_authorized=removed_meanwhile, audit_failure=lambda _: None)
+        )
+        late = TypedService(lambda: store, world.fronts[0].facts, principal=by)
         with pytest.raises(Refused, match="no longer"):
             await late.copies(kv.CopiesRequest(key=b"cart/7"), 5)
 

@@ -15,7 +15,7 @@ async def ask(http: HttpClient, path: str, **fields: Any) -> Answer:
     return await http.ask("POST", path, json.dumps(named).encode(), JSON)
 
 
-def test_a_transaction_is_done_whole_or_says_which_check_is_not_true(tmp_path: Path) -> None:
+def test_transaction_is_atomic_or_reports_the_failed_check(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         order = {
@@ -47,7 +47,7 @@ def test_a_transaction_is_done_whole_or_says_which_check_is_not_true(tmp_path: P
     with_world(tmp_path, story)
 
 
-def test_each_kind_of_check_and_keys_that_are_no_text(tmp_path: Path) -> None:
+def test_every_check_type_and_binary_keys(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http, raw = world.http, b64encode(b"\xff").decode()
         put = {"op": "put", "key_base64": raw, "value": "1"}
@@ -93,7 +93,9 @@ def test_each_kind_of_check_and_keys_that_are_no_text(tmp_path: Path) -> None:
         ("/snapshot", {"keys": ["a"] * 513}, "at most 512"),
     ],
 )
-def test_what_is_wrong_is_said(path: str, body: dict[str, Any], says: str, tmp_path: Path) -> None:
+def test_invalid_transaction_gets_400_with_the_reason(
+    path: str, body: dict[str, Any], says: str, tmp_path: Path
+) -> None:
     async def story(world: World) -> None:
         answer = await world.http.ask("POST", path, json.dumps(body).encode(), JSON)
 
@@ -103,7 +105,7 @@ def test_what_is_wrong_is_said(path: str, body: dict[str, Any], says: str, tmp_p
     with_world(tmp_path, story)
 
 
-def test_a_name_for_the_request_is_refused_and_the_text_shows_a_marker(tmp_path: Path) -> None:
+def test_idempotency_key_is_rejected_with_a_marker_key_hint(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         body = json.dumps({"if": [{"key": "a"}]}).encode()
         answer = await world.http.ask("POST", "/txn", body, JSON | {"Idempotency-Key": "4711"})

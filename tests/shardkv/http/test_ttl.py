@@ -17,7 +17,7 @@ async def post(http: HttpClient, path: str, body: Any) -> Answer:
 
 
 @pytest.mark.slow
-def test_a_key_ends_after_the_seconds_of_its_header(tmp_path: Path) -> None:
+def test_key_expires_after_its_ttl_header(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
         assert clerk is not None
@@ -37,7 +37,7 @@ def test_a_key_ends_after_the_seconds_of_its_header(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_operations_have_a_ttl_of_their_own(tmp_path: Path) -> None:
+def test_each_operation_has_its_own_ttl(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
         assert clerk is not None
@@ -52,7 +52,7 @@ def test_operations_have_a_ttl_of_their_own(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_a_write_keeps_an_end_and_a_read_tells_it(tmp_path: Path) -> None:
+def test_write_can_keep_the_ttl_and_read_reports_it(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         await http.put("/kv/k", "1", shardkv_ttl="60")
@@ -75,7 +75,7 @@ def test_a_write_keeps_an_end_and_a_read_tells_it(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_renewals_say_which_keys_are_gone(tmp_path: Path) -> None:
+def test_renewal_reports_missing_keys(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
         assert clerk is not None
@@ -96,7 +96,7 @@ def test_renewals_say_which_keys_are_gone(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
-def test_a_key_that_is_there_gets_another_life(tmp_path: Path) -> None:
+def test_ttl_route_changes_the_ttl_of_an_existing_key(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
         assert clerk is not None
@@ -120,7 +120,7 @@ def test_a_key_that_is_there_gets_another_life(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ttl", ["0", "0.0004", "-1", "1e3", "60 s", "nan", "315360001", "\xb2"])
-def test_a_header_that_is_no_ttl_is_refused(tmp_path: Path, ttl: str) -> None:
+def test_invalid_ttl_header_is_rejected(tmp_path: Path, ttl: str) -> None:
     async def story(world: World) -> None:
         done = await world.http.put("/kv/k", "v", shardkv_ttl=ttl)
         assert done.status == 400 and "tl must be" in done.json()["detail"]
@@ -133,7 +133,7 @@ def test_a_header_that_is_no_ttl_is_refused(tmp_path: Path, ttl: str) -> None:
 @pytest.mark.parametrize(
     "body", ["{}", '{"ttl": null}', '{"ttl": 0}', '{"ttl": "keep"}', '{"ttl": "60"}', "60", ""]
 )
-def test_a_life_that_is_none_is_refused(tmp_path: Path, body: str) -> None:
+def test_ttl_route_rejects_a_missing_or_invalid_ttl(tmp_path: Path, body: str) -> None:
     """A ttl that was forgotten must not make a key stay."""
 
     async def story(world: World) -> None:
@@ -168,7 +168,7 @@ WRONG: dict[str, tuple[str, Any]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("path", "body"), WRONG.values(), ids=WRONG)
-def test_what_is_wrong_is_refused(tmp_path: Path, path: str, body: Any) -> None:
+def test_invalid_ttl_in_a_request_body_is_rejected(tmp_path: Path, path: str, body: Any) -> None:
     async def story(world: World) -> None:
         assert (await post(world.http, path, body)).status == 400
         assert (await world.http.get("/kv/k")).status == 404
@@ -176,7 +176,7 @@ def test_what_is_wrong_is_refused(tmp_path: Path, path: str, body: Any) -> None:
     with_world(tmp_path, story)
 
 
-def test_a_key_that_is_due_and_still_there_is_not_said_to_stay(tmp_path: Path) -> None:
+def test_overdue_key_reports_a_ttl_of_zero(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         clerk, admin = world.cluster.client()
         (shard,) = await clerk.shards_of([b"k"])

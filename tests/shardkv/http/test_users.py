@@ -84,7 +84,7 @@ async def asked(world: World, method: str, example: Example, headers: dict[str, 
 
 
 @pytest.mark.slow
-def test_each_route_is_for_those_who_have_its_right(tmp_path: Path) -> None:
+def test_every_route_requires_its_permission(tmp_path: Path) -> None:
     """What has no rule here fails: somebody has to say who may call it."""
 
     async def story(world: World) -> None:
@@ -115,7 +115,7 @@ def test_each_route_is_for_those_who_have_its_right(tmp_path: Path) -> None:
     with_world(tmp_path, story, table=TABLE, get_writes=True)
 
 
-def test_a_refusal_tells_nothing_of_the_key(tmp_path: Path) -> None:
+def test_permission_error_reveals_nothing_about_the_key(tmp_path: Path) -> None:
     """Neither whether it is there, nor its version, nor whether it is a file."""
 
     async def story(world: World) -> None:
@@ -143,7 +143,7 @@ def test_a_refusal_tells_nothing_of_the_key(tmp_path: Path) -> None:
     with_world(tmp_path, story, table=TABLE)
 
 
-def test_an_open_cluster_does_not_look_at_who_asks(tmp_path: Path) -> None:
+def test_open_cluster_ignores_credentials(tmp_path: Path) -> None:
     """So programs may have their tokens before they are asked, and proxies may send theirs."""
 
     async def story(world: World) -> None:
@@ -155,7 +155,7 @@ def test_an_open_cluster_does_not_look_at_who_asks(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_password_and_a_certificate_say_who_it_is(tmp_path: Path) -> None:
+def test_password_and_client_certificate_authenticate_a_user(tmp_path: Path) -> None:
     table = TABLE.with_user(with_password(OPS)._replace(certificates=("ops.example",)))
 
     async def story(world: World) -> None:
@@ -179,7 +179,7 @@ def test_a_password_and_a_certificate_say_who_it_is(tmp_path: Path) -> None:
     with_world(tmp_path, story, table=table)
 
 
-def test_who_is_removed_hears_no_more_within_a_second(tmp_path: Path) -> None:
+def test_removing_a_user_ends_its_requests_within_a_second(tmp_path: Path) -> None:
     """Of a stream, and of a read that waits; and a file that was on its way stays out of sight.
     Nobody else notices anything."""
     removed = TABLE.without_user(WRITER.name)
@@ -218,7 +218,7 @@ def test_who_is_removed_hears_no_more_within_a_second(tmp_path: Path) -> None:
     with_world(tmp_path, story, table=TABLE)
 
 
-def test_what_is_quiet_ends_with_its_right(tmp_path: Path) -> None:
+def test_idle_watch_ends_when_its_permission_is_revoked(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http, keeper = world.http, world.fronts[0].logins.authenticator
         waits = "/kv/web/new?wait=20"
@@ -241,7 +241,7 @@ def test_what_is_quiet_ends_with_its_right(tmp_path: Path) -> None:
     with_world(tmp_path, story, table=TABLE)
 
 
-def test_what_was_begun_with_a_right_does_not_end_without_it(tmp_path: Path) -> None:
+def test_in_flight_request_fails_if_its_permission_is_revoked(tmp_path: Path) -> None:
     """The user stays, with another prefix. Its bodies come late, and its reads wait."""
 
     async def story(world: World) -> None:
@@ -250,7 +250,7 @@ def test_what_was_begun_with_a_right_does_not_end_without_it(tmp_path: Path) -> 
         known = {"if-none-match": (await http.put("/kv/web/b", "1", **shown)).headers["etag"]}
         for server in [each for gid in world.cluster.gids for each in world.cluster.servers(gid)]:
             for shard in range(world.cluster.nshards):
-                server.holds.begin(shard)  # each operation waits for a moment
+                server.incoming.hold(shard)  # each operation waits for a moment
         waiting = asyncio.gather(
             http.ask("PUT", "/kv/web/a", b'{"value": "2"}', JSON | shown, pieces_seconds=1),
             http.ask("DELETE", "/kv/web/a", b"late", shown, pieces_seconds=1),
@@ -268,7 +268,7 @@ def test_what_was_begun_with_a_right_does_not_end_without_it(tmp_path: Path) -> 
     with_world(tmp_path, story, table=TABLE)
 
 
-def test_who_has_its_token_notices_nothing_when_the_cluster_is_protected(tmp_path: Path) -> None:
+def test_enabling_authentication_keeps_authorized_requests_running(tmp_path: Path) -> None:
     """But what was begun on keys of others ends."""
 
     async def story(world: World) -> None:
@@ -294,7 +294,7 @@ def test_who_has_its_token_notices_nothing_when_the_cluster_is_protected(tmp_pat
     with_world(tmp_path, story, table=OPEN)
 
 
-def test_names_of_keys_are_for_operators(tmp_path: Path) -> None:
+def test_only_operators_see_key_names_in_warnings(tmp_path: Path) -> None:
     """Others read how many there are; and who shows nothing whether it is ready."""
 
     def warnings(named: bool) -> tuple[str, ...]:
@@ -313,7 +313,7 @@ def test_names_of_keys_are_for_operators(tmp_path: Path) -> None:
     with_world(tmp_path, story, table=TABLE, warnings=warnings)
 
 
-def test_a_node_that_has_heard_of_no_users_lets_nobody_in(tmp_path: Path) -> None:
+def test_node_rejects_requests_until_it_has_the_user_table(tmp_path: Path) -> None:
     """But while there is no cluster yet, everybody may see how the node is."""
 
     async def story(world: World) -> None:
@@ -326,7 +326,7 @@ def test_a_node_that_has_heard_of_no_users_lets_nobody_in(tmp_path: Path) -> Non
     with_world(tmp_path, story)
 
 
-def test_a_login_at_the_page_has_a_cookie_and_a_second_secret(tmp_path: Path) -> None:
+def test_ui_login_needs_both_a_cookie_and_a_second_secret(tmp_path: Path) -> None:
     """The browser shows the cookie to every port of the host: alone it only shows the cluster."""
 
     async def story(world: World) -> None:

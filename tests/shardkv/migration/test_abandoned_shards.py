@@ -14,7 +14,7 @@ from shardctrler.types import (
     ShardConfig,
     View,
 )
-from shardkv.migration.abandoned import what_to_propose
+from shardkv.migration.abandoned import plan_abandon
 from shardkv.protocol.commands import Abandoned
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ShardRecord
@@ -53,14 +53,14 @@ def due(feed: Feed, number: int, stands: Mapping[GroupId, int]) -> Abandoned | N
 
     record = ShardRecord(Phase.ARRIVING, ConfigNumber(number), peer=B)
     proposed = asyncio.run(
-        what_to_propose(C, ConfigNumber(number), [(S0, record)], feed, at_config)  # type: ignore[arg-type]
+        plan_abandon(C, ConfigNumber(number), [(S0, record)], feed, at_config)  # type: ignore[arg-type]
     )
     assert asked == list(stands), "nobody else is asked"
     return proposed
 
 
 @pytest.mark.parametrize(("stands", "begins"), [(1, False), (2, False), (3, True), (9, True)])
-def test_the_owner_before_the_lost_one_must_have_come_as_far(stands: int, begins: bool) -> None:
+def test_reset_waits_for_the_owner_before_the_lost_group(stands: int, begins: bool) -> None:
     """It serves the shard until it takes configuration 2, by which the lost one should have it; and
     what it has settled by 3 it serves no more. Whether it takes part any more does not matter."""
     feed = Feed(A, B, C, C, lost=(B,))
@@ -69,7 +69,7 @@ def test_the_owner_before_the_lost_one_must_have_come_as_far(stands: int, begins
     assert (due(feed, 3, {A: stands}) is not None) is begins
 
 
-def test_of_several_that_are_lost_the_last_one_that_is_not_is_asked() -> None:
+def test_reset_skips_back_over_several_lost_owners() -> None:
     feed = Feed(A, B, C, B, C, C, lost=(B,))
     assert due(feed, 5, {}) is not None, "C itself had it before: it stands where it stands"
 
@@ -77,11 +77,11 @@ def test_of_several_that_are_lost_the_last_one_that_is_not_is_asked() -> None:
     assert due(two, 4, {}) is not None
 
 
-def test_nobody_is_asked_about_a_shard_that_only_lost_groups_ever_had() -> None:
+def test_shard_owned_only_by_lost_groups_resets_without_a_query() -> None:
     assert due(Feed(B, C, C, lost=(B,)), 2, {}) is not None
 
 
-def test_without_the_history_nothing_begins() -> None:
+def test_no_reset_without_the_config_history() -> None:
     feed = Feed(A, B, C, C, lost=(B,))
     feed.silent = True
 

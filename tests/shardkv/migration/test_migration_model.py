@@ -19,13 +19,13 @@ from raft.types import GroupId, Index
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.limits import SESSION_WINDOW
 from shardkv.migration.plan import (
-    Advance,
+    AdvanceConfig,
     ConfirmTakeover,
     MigrationStep,
     Pull,
-    answers,
+    due_install,
     due_steps,
-    install,
+    matches_pull,
     owners_since,
 )
 from shardkv.protocol.command_codec import encode
@@ -44,19 +44,19 @@ from shardkv.protocol.commands import (
     OpenSession,
     Restart,
     changes_cursor,
-    counter_at,
+    cursor_counter,
 )
 from shardkv.protocol.migration import PullRequest
 from shardkv.statemachine import chunks, transitions
 from shardkv.statemachine.change_log import ChangeLog, ChangeTrackingRows
-from shardkv.statemachine.phases import SERVES, SETTLED, Phase
+from shardkv.statemachine.phases import SERVING_PHASES, SETTLED_PHASES, Phase
 from shardkv.statemachine.rows import (
     CHANGES,
     SESSIONS,
     VERSIONS,
     ShardRecord,
+    copy_prefix,
     encode_record,
-    prefix_of,
     record_key,
 )
 from shardkv.statemachine.shard import HeldShard
@@ -233,7 +233,9 @@ class World:
 
     def due(self, replica: Group) -> tuple[MigrationStep, ...]:
         machine = replica.machine
-        return due_steps(machine.number, machine.unsettled, machine.changes, CHANGES_MAX)
+        return due_steps(
+            machine.config_number, machine.migrating, machine.change_count, CHANGES_MAX
+        )
 
     def pull_ahead(self, gid: GroupId, replica: Group, chunk: Chunk) -> None:
         """Somebody asks for what follows a chunk that is not staged yet."""
@@ -245,28 +247,28 @@ class World:
     def rush(self) -> None:
         """Somebody proposes a step without looking whether it is due."""
         rng, gid = self.rng, self.rng.choice(GIDS)
-        for shard, record in self.replica(gid).machine.unsettled:
+        for shard, record in self.replica(gid).machine.migrating:
             copy = (shard, record.number, record.copy_id)
             if record.copy_id and record.phase is Phase.ARRIVING:
                 self.bag.append(Proposal(record.peer, Freeze(*copy)))
             elif record.phase is Phase.MOVING:
                 kind = rng.choice((Restart, Restart, Freeze))
                 self.bag.append(Proposal(gid, kind(*copy)))
-        number = self.replica(gid).machine.number + rng.randint(1, 2)
+        number = self.replica(gid).machine.config_number + rng.randint(1, 2)
         if number < len(self.history.configs):
             self.bag.append(Proposal(gid, configure(self.history.configs[number])))
 
     def carry_out(self, step: MigrationStep) -> list[Command]:
         """What a step proposes in its own group; a wish to freeze goes to the source's."""
         match step:
-            case Advance(number):
+            case AdvanceConfig(number):
                 late = number >= len(self.history.configs)
                 return [] if late else [configure(self.history.configs[number])]
             case Pull():
                 return self.pull(step)
             case ConfirmTakeover(shard, number, _):
                 asked = self.rng.choice(owners_since(shard, number, self.history.configs))
-                taken = self.replica(asked).machine.is_in(shard, number)
+                taken = self.replica(asked).machine.has_taken_over(shard, number)
                 return [Drop(shard, number)] if taken else []
             case Freeze() | Restart():
                 return [step]
@@ -274,7 +276,7 @@ class World:
     def pull(self, step: Pull) -> list[Command]:
         shard, number, source, copy_id, cursor = step
         donor = self.replica(source)
-        near = counter_at(cursor) is not None
+        near = cursor_counter(cursor) is not None
         if near and donor.machine.record(shard).phase is Phase.MOVING and self.rng.random() < 0.3:
             self.bag.append(Proposal(source, Freeze(shard, number, copy_id)))
         limit = self.rng.choice((1, 40, 200, 10_000))
@@ -283,9 +285,9 @@ class World:
         if isinstance(pulled, Answer):
             return []
         chunk = pulled.chunk
-        if chunk is not None and not answers(step, chunk):
+        if chunk is not None and not matches_pull(step, chunk):
             return []
-        last = install(step, chunk, pulled.end)
+        last = due_install(step, chunk, pulled.end)
         return [command for command in (chunk, last) if command is not None]
 
     def ask(self) -> None:
@@ -294,7 +296,7 @@ class World:
         model = self.models[shard]
         gid = self.rng.choice(GIDS)
         if self.rng.random() < 0.8:  # it knows; or it has heard of a configuration to come
-            serving = [g for g in GIDS if self.phase(g, shard) in SERVES]
+            serving = [g for g in GIDS if self.phase(g, shard) in SERVING_PHASES]
             gid = serving[0] if serving else self.history.configs[-1].shards[shard] or gid
         if model.counter == 0 or self.rng.random() < 0.02:
             self.bag.append(Proposal(gid, OpenSession(shard)))
@@ -329,7 +331,7 @@ class World:
         if self.done:
             gid, command = self.rng.choice(self.done[-100:])
             if isinstance(command, Mutation | Batch):
-                serving = [g for g in GIDS if self.phase(g, command.shard) in SERVES]
+                serving = [g for g in GIDS if self.phase(g, command.shard) in SERVING_PHASES]
                 gid = self.rng.choice((*serving, *serving, *serving, *GIDS))
             self.bag.append(Proposal(gid, command))
 
@@ -355,7 +357,7 @@ class World:
 
     def clean(self) -> None:
         replica = self.replica(self.rng.choice(GIDS))
-        replica.rows.write(replica.machine.garbage(replica.rows, self.rng.randint(1, 5)))
+        replica.rows.write(replica.machine.find_garbage(replica.rows, self.rng.randint(1, 5)))
 
     def replica(self, gid: GroupId) -> Group:
         group = self.groups[gid]
@@ -375,26 +377,26 @@ class World:
 
     def check(self, replica: Group, command: Command, overlay: Overlay) -> None:
         machine = replica.machine
-        before, number = machine.facts.records, machine.number
+        before, number = machine.status.records, machine.config_number
         writes = dict(overlay.writes())
 
         answer = machine.apply(Index(replica.index), encode(command), overlay)
 
         changed = dict(overlay.writes()) != writes
-        records = machine.facts.records
+        records = machine.status.records
         for shard in SHARDS:
             if records[shard] != before[shard]:
                 self.check_record(replica, shard, before[shard], overlay)
-            serving = [g for g in GIDS if self.phase(g, shard) in SERVES]
+            serving = [g for g in GIDS if self.phase(g, shard) in SERVING_PHASES]
             assert len(serving) <= 1, ("S1", shard, serving)
-        if machine.number != number:
+        if machine.config_number != number:
             assert isinstance(command, Configure)
-            assert machine.number == number + 1, ("S5", number, machine.number)
-            assert all(record.phase in SETTLED for record in before), ("S5", before)
+            assert machine.config_number == number + 1, ("S5", number, machine.config_number)
+            assert all(record.phase in SETTLED_PHASES for record in before), ("S5", before)
         match command:
             case Mutation() | Batch() | OpenSession() | ExpireSessions():
                 model = self.models[command.shard]
-                if before[command.shard].phase not in SERVES:
+                if before[command.shard].phase not in SERVING_PHASES:
                     assert answer.code in ELSEWHERE and not changed, ("S9", command, answer)
                     self.saw("refused elsewhere")
                 elif isinstance(command, Mutation | Batch):
@@ -429,19 +431,19 @@ class World:
         self, replica: Group, shard: ShardId, before: ShardRecord, overlay: Overlay
     ) -> None:
         record = replica.machine.record(shard)
-        prefix = prefix_of(shard, record.generation)
+        prefix = copy_prefix(shard, record.generation)
         rows = {k[len(prefix) :]: v for k, v in overlay.range(prefix, prefix + b"\xff")}
-        if before.phase in SERVES and record.phase not in SERVES:
+        if before.phase in SERVING_PHASES and record.phase not in SERVING_PHASES:
             self.frozen[shard] = rows
         if record.phase is Phase.SERVING:
             assert rows == self.frozen.get(shard, {}), ("S3, S4", shard)
-            self.takers[shard].append((record.taken, replica.gid))
+            self.takers[shard].append((record.taken_in, replica.gid))
             due = self.owners(shard)[: len(self.takers[shard])]
             assert self.takers[shard] == due, ("S2", shard)
             self.saw(f"{before.phase.name} to SERVING")
         if before.phase is Phase.LEAVING:
             groups = self.groups.values()
-            taken = any(g.committed.machine.is_in(shard, record.number) for g in groups)
+            taken = any(g.committed.machine.has_taken_over(shard, record.number) for g in groups)
             assert taken, ("S8", shard, record)
 
     def owners(self, shard: ShardId) -> list[tuple[int, GroupId]]:
@@ -468,7 +470,7 @@ class World:
         newest = ConfigNumber(len(self.history.configs) - 1)
         for _ in range(400):
             machines = [group.committed.machine for group in self.groups.values()]
-            if all(m.number == newest and not m.unsettled for m in machines):
+            if all(m.config_number == newest and not m.migrating for m in machines):
                 return
             for group in self.groups.values():
                 group.catch_up(len(group.log))
@@ -483,11 +485,11 @@ class World:
         for group in self.groups.values():
             group.catch_up(len(group.log))
             for replica in (group.committed, group.lagging):
-                while deletes := replica.machine.garbage(replica.rows, 7):
+                while deletes := replica.machine.find_garbage(replica.rows, 7):
                     replica.rows.write(deletes)
                 named = [
                     (shard, record.generation)
-                    for shard, record in enumerate(replica.machine.facts.records)
+                    for shard, record in enumerate(replica.machine.status.records)
                     if record.phase in (Phase.SERVING, Phase.PARKED)
                 ]
                 assert all(copy in named for copy in replica.copies()), ("S12", replica.gid)
@@ -553,13 +555,13 @@ def test_shards_move_under_random_schedules(seed: int) -> None:
 
 
 def no_change_row(patch: pytest.MonkeyPatch, skipped: Callable[[bytes, int], bool]) -> None:
-    note = ChangeLog.note
+    note = ChangeLog.record_change
 
     def broken(self: ChangeLog, key: bytes, rows: Rows) -> None:
-        if not skipped(key, self._skip):
+        if not skipped(key, self._row_prefix_len):
             note(self, key, rows)
 
-    patch.setattr(ChangeLog, "note", broken)
+    patch.setattr(ChangeLog, "record_change", broken)
 
 
 def no_change_row_for_a_delete(patch: pytest.MonkeyPatch) -> None:
@@ -599,7 +601,7 @@ def noted_once_for_ever(patch: pytest.MonkeyPatch) -> None:
     def broken(self: ChangeLog, rows: Rows, index: Index) -> ChangeTrackingRows:
         return ChangeTrackingRows(rows, self)
 
-    patch.setattr(ChangeLog, "noting", broken)
+    patch.setattr(ChangeLog, "track", broken)
 
 
 def an_install_at_any_cursor(patch: pytest.MonkeyPatch) -> None:
@@ -615,14 +617,14 @@ def an_install_before_the_freeze(patch: pytest.MonkeyPatch) -> None:
     """The end is told of a shard that is not frozen."""
     pull = chunks.pull
 
-    def broken(rows: Reader, source: chunks.Source, *args: Any) -> chunks.Pulled:
+    def broken(rows: Reader, source: chunks.OutgoingShard, *args: Any) -> chunks.PullResult:
         return pull(rows, source._replace(frozen=True), *args)
 
     patch.setattr(chunks, "pull", broken)
 
 
 def a_freeze_in_memory(patch: pytest.MonkeyPatch) -> None:
-    become = StoreMachine._become
+    become = StoreMachine._set_record
 
     def broken(self: StoreMachine, held: Any, after: ShardRecord, rows: Rows) -> Any:
         before = held.record
@@ -631,7 +633,7 @@ def a_freeze_in_memory(patch: pytest.MonkeyPatch) -> None:
             rows.put(record_key(held.id), encode_record(before))
         return held
 
-    patch.setattr(StoreMachine, "_become", broken)
+    patch.setattr(StoreMachine, "_set_record", broken)
 
 
 def a_chunk_of_any_copy(patch: pytest.MonkeyPatch) -> None:
@@ -688,13 +690,13 @@ def change_rows_lost_by_a_restart(patch: pytest.MonkeyPatch) -> None:
 
 
 def writes_after_the_freeze(patch: pytest.MonkeyPatch) -> None:
-    come_to = HeldShard.come_to
+    come_to = HeldShard.update_serving
 
     def broken(self: HeldShard, number: ConfigNumber) -> None:
         come_to(self, number)
         self.serves = self.serves or self.record.phase is Phase.LEAVING
 
-    patch.setattr(HeldShard, "come_to", broken)
+    patch.setattr(HeldShard, "update_serving", broken)
 
 
 def a_copy_without_end(patch: pytest.MonkeyPatch) -> None:
@@ -726,7 +728,7 @@ def _name(one: object) -> str:
 
 
 @pytest.mark.parametrize(("shortcut", "invariant"), SHORTCUTS, ids=_name)
-def test_each_shortcut_is_seen(
+def test_model_detects_injected_bugs(
     shortcut: Callable[[pytest.MonkeyPatch], None],
     invariant: str,
     monkeypatch: pytest.MonkeyPatch,
@@ -740,7 +742,7 @@ def test_each_shortcut_is_seen(
 
 
 @pytest.mark.release
-def test_the_schedules_visit_what_they_are_there_for() -> None:
+def test_random_schedules_cover_the_hard_states() -> None:
     """A model that never sees the hard states proves nothing."""
     seen = seen_in(run(f"probes {seed}") for seed in range(72))
 

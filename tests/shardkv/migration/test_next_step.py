@@ -8,12 +8,12 @@ from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.limits import RESTARTS_MAX
 from shardkv.migration.plan import (
-    Advance,
+    AdvanceConfig,
     ConfirmTakeover,
     MigrationStep,
     Pull,
-    answers,
-    install,
+    due_install,
+    matches_pull,
     owners_since,
 )
 from shardkv.migration.plan import due_steps as due
@@ -34,11 +34,11 @@ def todo(
 
 
 def test_a_settled_group_looks_for_the_next_configuration() -> None:
-    assert todo(ConfigNumber(0), ()) == (Advance(ConfigNumber(1)),)
-    assert todo(N2, ()) == (Advance(ConfigNumber(3)),)
+    assert todo(ConfigNumber(0), ()) == (AdvanceConfig(ConfigNumber(1)),)
+    assert todo(N2, ()) == (AdvanceConfig(ConfigNumber(3)),)
 
 
-def test_each_shard_on_its_way_has_one_step_and_none_waits_for_another() -> None:
+def test_each_migrating_shard_has_an_independent_next_step() -> None:
     arriving = ShardRecord(Phase.ARRIVING, N2, generation=GENERATION, peer=A)
     under_way = arriving._replace(copy_id=CopyId(7), cursor=b"dk")
     leaving = ShardRecord(Phase.LEAVING, N2, generation=GENERATION, peer=C, copy_id=CopyId(5))
@@ -63,7 +63,7 @@ def test_each_shard_on_its_way_has_one_step_and_none_waits_for_another() -> None
     )
 
 
-def test_a_copy_that_cannot_follow_begins_again_and_at_last_freezes() -> None:
+def test_lagging_transfer_restarts_and_finally_freezes() -> None:
     """L4: however fast the shard is written, it comes to an end."""
     moving = ShardRecord(Phase.MOVING, N2, generation=GENERATION, peer=B, copy_id=CopyId(5))
     tired = moving._replace(restarts=RESTARTS_MAX)
@@ -77,7 +77,7 @@ def test_a_copy_that_cannot_follow_begins_again_and_at_last_freezes() -> None:
 
 
 @pytest.mark.parametrize("phase", [Phase.ABSENT, Phase.SERVING, Phase.PARKED])
-def test_a_settled_shard_among_the_unsettled_is_our_own_mistake(phase: Phase) -> None:
+def test_settled_shard_in_the_unsettled_list_fails_an_assertion(phase: Phase) -> None:
     with pytest.raises(AssertionError):
         todo(N2, ((S0, ShardRecord(phase, N2)),))
 
@@ -87,36 +87,36 @@ def test_the_machine_and_the_steps_agree() -> None:
     a, b = Group(A), Group(B)
     for group in (a, b):
         group.apply(first)
-        assert todo(group.machine.number, group.machine.unsettled) == (Advance(N2),)
+        assert todo(group.machine.config_number, group.machine.migrating) == (AdvanceConfig(N2),)
         group.apply(second)
 
-    assert todo(N2, a.machine.unsettled) == ()
+    assert todo(N2, a.machine.migrating) == ()
     first_pull = Pull(S0, N2, A, NO_COPY, b"")
-    assert todo(N2, b.machine.unsettled) == (first_pull,)
+    assert todo(N2, b.machine.migrating) == (first_pull,)
     chunk = a.pull(S0, 2)
-    assert install(first_pull, chunk, None) is None
+    assert due_install(first_pull, chunk, None) is None
     b.apply(chunk)
-    (pull,) = todo(N2, b.machine.unsettled)
+    (pull,) = todo(N2, b.machine.migrating)
     assert pull == Pull(S0, N2, A, chunk.copy_id, ROWS_DONE)
     a.apply(Freeze(S0, N2, chunk.copy_id))
-    assert todo(N2, a.machine.unsettled) == (ConfirmTakeover(S0, N2, B),)
+    assert todo(N2, a.machine.migrating) == (ConfirmTakeover(S0, N2, B),)
     rest = a.pulled(S0, 2, ROWS_DONE)
     assert isinstance(pull, Pull) and rest == (None, 0, 0)
-    last = install(pull, rest.chunk, rest.end)
-    assert last == Install(S0, N2, chunk.copy_id, 0) == install(first_pull, chunk, 0)
+    last = due_install(pull, rest.chunk, rest.end)
+    assert last == Install(S0, N2, chunk.copy_id, 0) == due_install(first_pull, chunk, 0)
     assert isinstance(last, Install)
     b.apply(last)
-    assert todo(N2, b.machine.unsettled) == (Advance(ConfigNumber(3)),)
+    assert todo(N2, b.machine.migrating) == (AdvanceConfig(ConfigNumber(3)),)
 
 
-def test_a_chunk_answers_the_pull_that_asked_for_it() -> None:
+def test_chunk_is_matched_to_its_pull() -> None:
     pull = Pull(S0, N2, A, CopyId(7), b"dk")
     chunk = Chunk(S0, N2, CopyId(7), b"dk", b"dz", ((b"dk", b"v"),))
 
-    assert answers(pull, chunk)
-    assert answers(pull._replace(copy_id=NO_COPY), chunk)
+    assert matches_pull(pull, chunk)
+    assert matches_pull(pull._replace(copy_id=NO_COPY), chunk)
     begun_again = chunk._replace(copy_id=CopyId(8), cursor=b"")
-    assert answers(pull, begun_again)
+    assert matches_pull(pull, begun_again)
     for other in (
         begun_again._replace(copy_id=CopyId(6)),
         chunk._replace(shard=S1),
@@ -124,16 +124,14 @@ def test_a_chunk_answers_the_pull_that_asked_for_it() -> None:
         chunk._replace(copy_id=CopyId(8)),
         chunk._replace(cursor=b"da"),
     ):
-        assert not answers(pull, other)
+        assert not matches_pull(pull, other)
 
 
 @pytest.mark.parametrize(
     ("number", "owners"),
     [(1, (A, B, C)), (2, (B, A, C)), (4, (A, C)), (5, (C,)), (6, ())],
 )
-def test_owners_since_a_configuration_are_all_that_may_have_it(
-    number: int, owners: tuple[GroupId, ...]
-) -> None:
+def test_owners_since_lists_every_possible_holder(number: int, owners: tuple[GroupId, ...]) -> None:
     history = History()
     for owner in (A, B, 0, A, C):
         history.then(owner, A, A, A)

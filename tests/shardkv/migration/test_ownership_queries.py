@@ -23,7 +23,12 @@ from shardctrler.types import (
 )
 from shardkv.migration.driver import MigrationDriver
 from shardkv.protocol.commands import Freeze
-from shardkv.protocol.migration import SETTLED, SettledReply, decode_settled, encode_settled_reply
+from shardkv.protocol.migration import (
+    TAKEOVER,
+    TakeoverReply,
+    decode_takeover,
+    encode_takeover_reply,
+)
 from shardkv.server.config_feed import CONFIGS_MAX, ConfigFeed
 from shardkv.server.group import IncomingShardWaiters
 from shardkv.statemachine.phases import Phase
@@ -44,7 +49,7 @@ class CopySource:
         answers: What each member of the other groups says when it is asked, `DEAD` if nothing.
     """
 
-    def __init__(self, answers: dict[str, SettledReply | None], *later: GroupId) -> None:
+    def __init__(self, answers: dict[str, TakeoverReply | None], *later: GroupId) -> None:
         self.group = Group(A)
         history = History()
         for owner in (A, B, *later):
@@ -59,9 +64,9 @@ class CopySource:
         self.asked: list[str] = []
         self.looked_up: list[ConfigNumber] = []
         self.machine, self.gid = self.group.machine, A
-        self.holds = IncomingShardWaiters()
+        self.incoming = IncomingShardWaiters()
         self.rsm = self
-        self.leads = True
+        self.is_leader = True
 
     @property
     def is_dropped(self) -> bool:
@@ -99,13 +104,13 @@ class CopySource:
     # The transport
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
-        assert method == SETTLED and decode_settled(body)[1] == S0
+        assert method == TAKEOVER and decode_takeover(body)[1] == S0
         self.asked.append(to)
         await asyncio.sleep(0.001)
         answer = self.answers[to]
         if answer is None:
             raise Unreachable("no connection")
-        return encode_settled_reply(answer)
+        return encode_takeover_reply(answer)
 
     async def stands_of(self, gid: GroupId, times: int) -> list[int]:
         """Which configuration a group is said to have come to, asked so often."""
@@ -131,7 +136,7 @@ class CopySource:
         await feed.close()
 
 
-IN, NOT_IN = SettledReply(True, 3), SettledReply(False, 1)
+IN, NOT_IN = TakeoverReply(True, 3), TakeoverReply(False, 1)
 
 
 @pytest.mark.parametrize(
@@ -144,7 +149,9 @@ IN, NOT_IN = SettledReply(True, 3), SettledReply(False, 1)
         ),
     ],
 )
-def test_each_member_of_the_next_owner_gets_its_turn(first: dict[str, SettledReply | None]) -> None:
+def test_members_of_the_next_owner_are_queried_in_turn(
+    first: dict[str, TakeoverReply | None],
+) -> None:
     giver = CopySource({**first, "2c": IN})
 
     run(giver.live())
@@ -153,7 +160,7 @@ def test_each_member_of_the_next_owner_gets_its_turn(first: dict[str, SettledRep
     assert giver.asked[:2] == ["2a", "2b"], "in turn, or where the first one says"
 
 
-def test_members_of_two_groups_get_their_turns_by_themselves() -> None:
+def test_each_group_has_its_own_member_rotation() -> None:
     """Both were asked about the shard each time, and took turns together: of two members each it
     was always the same one."""
     giver = CopySource({"2a": NOT_IN, "2b": IN, "3a": NOT_IN, "3b": NOT_IN}, C)
@@ -163,7 +170,7 @@ def test_members_of_two_groups_get_their_turns_by_themselves() -> None:
     assert giver.is_dropped, giver.asked[:10]
 
 
-def test_the_leader_that_is_named_is_asked_next() -> None:
+def test_leader_hint_is_queried_next() -> None:
     giver = CopySource({"2a": NOT_IN._replace(leader="2c"), "2b": NOT_IN, "2c": IN})
 
     run(giver.live())
@@ -171,7 +178,7 @@ def test_the_leader_that_is_named_is_asked_next() -> None:
     assert giver.is_dropped and giver.asked == ["2a", "2c"]
 
 
-def test_of_a_group_that_was_switched_off_the_next_owner_is_asked() -> None:
+def test_later_owner_confirms_takeover_if_the_next_one_is_gone() -> None:
     """B had the shard, handed it on to C, and is no more: C says that it is in."""
     giver = CopySource({"3a": IN}, C)
 
@@ -180,7 +187,7 @@ def test_of_a_group_that_was_switched_off_the_next_owner_is_asked() -> None:
     assert giver.is_dropped and giver.asked == ["3a"]
 
 
-def test_no_history_is_looked_through_while_the_next_owner_has_yet_to_take_the_shard() -> None:
+def test_history_is_not_scanned_while_the_next_owner_is_behind() -> None:
     """Nobody after it can have the shard. Where the controller is hundreds of configurations ahead,
     as after a script that moves shards, each question asked it for all of them again."""
     giver = CopySource({"2a": NOT_IN._replace(leader="2a"), "3a": NOT_IN}, *[C, B] * 20, C)
@@ -191,7 +198,7 @@ def test_no_history_is_looked_through_while_the_next_owner_has_yet_to_take_the_s
     assert giver.looked_up == []
 
 
-def test_the_history_is_looked_through_once_however_long_the_next_owner_is_silent() -> None:
+def test_history_is_scanned_once_while_the_next_owner_is_down() -> None:
     """A node keeps so many configurations and no more: of a longer history it asked the controller
     for all of them several times a second, for each shard, as long as that group was down."""
     giver = CopySource({"2a": DEAD, "3a": NOT_IN}, *[C, B] * CONFIGS_MAX)
@@ -202,17 +209,17 @@ def test_the_history_is_looked_through_once_however_long_the_next_owner_is_silen
     assert len(giver.looked_up) == len(set(giver.looked_up)) > CONFIGS_MAX
 
 
-def test_what_is_left_of_the_next_owner_keeps_nobody_from_the_history() -> None:
+def test_next_owner_without_replicas_falls_back_to_the_history() -> None:
     """B had the shard and handed it on to C, from where it goes back to B; its nodes hold no
     replica any more."""
-    giver = CopySource({"2a": SettledReply(False, 0), "3a": IN}, C, B)
+    giver = CopySource({"2a": TakeoverReply(False, 0), "3a": IN}, C, B)
 
     run(giver.live())
 
     assert giver.is_dropped and giver.asked == ["2a", "3a"]
 
 
-def test_nothing_is_dropped_that_nobody_has() -> None:
+def test_shard_is_not_dropped_until_a_takeover_is_confirmed() -> None:
     giver = CopySource({"2a": NOT_IN, "3a": NOT_IN}, C)
 
     run(giver.live())
@@ -221,10 +228,10 @@ def test_nothing_is_dropped_that_nobody_has() -> None:
     assert {"2a", "3a"} == set(giver.asked)
 
 
-def test_a_member_that_has_stopped_does_not_speak_for_its_group_for_ever() -> None:
+def test_query_moves_on_from_a_stopped_member() -> None:
     """Whoever waits for a group that was given up asks how far the owner before it has come. One
     replica of that owner had stopped while it led, and named itself: nobody else was ever asked."""
-    stopped, lives = SettledReply(False, 1), SettledReply(False, 7, leader="3b")
+    stopped, lives = TakeoverReply(False, 1), TakeoverReply(False, 7, leader="3b")
     giver = CopySource({"2a": IN, "3a": stopped, "3b": lives})
 
     assert run(giver.stands_of(C, 4)) == [1, 7, 7, 7]

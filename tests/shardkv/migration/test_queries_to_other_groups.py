@@ -39,8 +39,8 @@ class Members:
         await asyncio.sleep(0.001)
         if self.all_dead or to == DEAD:
             raise Unreachable("down")
-        return migration.encode_settled_reply(
-            migration.SettledReply(False, NUMBER, self.staged, LEADS)
+        return migration.encode_takeover_reply(
+            migration.TakeoverReply(False, NUMBER, self.staged, LEADS)
         )
 
 
@@ -49,26 +49,26 @@ def driver(members: Members, records: Sequence[ShardRecord], *, leads: bool) -> 
     unsettled = tuple((ShardId(number), record) for number, record in enumerate(records))
     machine = SimpleNamespace(
         gid=1,
-        number=NUMBER,
+        config_number=NUMBER,
         nshards=len(records),
-        unsettled=unsettled,
+        migrating=unsettled,
         is_named=True,
-        changes=lambda shard: 0,
+        change_count=lambda shard: 0,
         record=records.__getitem__,
     )
     server = SimpleNamespace(
         gid=1,
         machine=machine,
-        rsm=SimpleNamespace(leads=leads, listen=id),
+        rsm=SimpleNamespace(is_leader=leads, listen=id),
         has_disk_space=lambda: True,
-        holds=SimpleNamespace(begin=id, end=id, end_all=lambda: None),
+        incoming=SimpleNamespace(hold=id, release=id, release_all=lambda: None),
     )
     feed = SimpleNamespace(
         view=None,
         number=NUMBER,
         listen=id,
         unlisten=id,
-        look=lambda: None,
+        refresh=lambda: None,
         members=lambda gid: (DEAD, ALIVE, LEADS),
     )
     return MigrationDriver(
@@ -76,7 +76,7 @@ def driver(members: Members, records: Sequence[ShardRecord], *, leads: bool) -> 
     )
 
 
-def test_hundreds_of_shards_of_a_silent_group_cost_no_more_than_one() -> None:
+def test_queries_to_a_down_group_do_not_scale_with_shard_count() -> None:
     async def main(shards: int) -> int:
         members = Members()
         members.all_dead = True
@@ -94,7 +94,7 @@ def test_hundreds_of_shards_of_a_silent_group_cost_no_more_than_one() -> None:
     assert 40 < run(main(500)) < 150
 
 
-def test_one_dead_member_of_the_next_owner_is_not_taken_for_all_of_it() -> None:
+def test_one_dead_destination_member_does_not_restart_a_transfer() -> None:
     """A copy would begin again, and all that was staged be thrown away. Where nobody takes it, it
     does begin again: frozen, the shard would be served by nobody."""
 

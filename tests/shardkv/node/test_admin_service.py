@@ -43,7 +43,7 @@ class FakeReplica:
 
     core: Raft
     record: ReplicaRecord = RECORD
-    stopped_because: str | None = None
+    stop_reason: str | None = None
     leader: Member | None = None
 
     @property
@@ -51,7 +51,7 @@ class FakeReplica:
         return self.record.replica
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return self.core.role is Role.LEADER
 
     @property
@@ -108,7 +108,7 @@ def refused(work: Coroutine[Any, Any, object]) -> str:
     return caught.value.code
 
 
-def test_orders_for_an_earlier_life_are_refused() -> None:
+def test_request_with_wrong_boot_id_is_aborted() -> None:
     """Who gave them knew another state: this node may have lost what it had."""
     host = FakeHost()
     service = service_of(host)
@@ -125,17 +125,15 @@ def test_orders_for_an_earlier_life_are_refused() -> None:
         pytest.param(FakeReplica(core(1, term=3)), UUID, False, id="it may have voted"),
         pytest.param(FakeReplica(core(1, "1")), UUID, False, id="it holds entries"),
         pytest.param(
-            FakeReplica(core(1, "1"), stopped_because=SUPERSEDED), OTHER, True, id="superseded"
+            FakeReplica(core(1, "1"), stop_reason=SUPERSEDED), OTHER, True, id="superseded"
         ),
         pytest.param(
-            FakeReplica(core(1, "1"), stopped_because=SUPERSEDED), UUID, False, id="of this uuid"
+            FakeReplica(core(1, "1"), stop_reason=SUPERSEDED), UUID, False, id="of this uuid"
         ),
-        pytest.param(
-            FakeReplica(core(1, "1"), stopped_because="damaged"), OTHER, False, id="damaged"
-        ),
+        pytest.param(FakeReplica(core(1, "1"), stop_reason="damaged"), OTHER, False, id="damaged"),
     ],
 )
-def test_only_a_replica_that_promised_nothing_makes_room_for_another(
+def test_create_replica_replaces_only_a_replica_without_promises(
     here: FakeReplica, uuid: GroupUuid, makes_room: bool
 ) -> None:
     host = FakeHost({G: here})
@@ -154,7 +152,7 @@ def change(index: int, term: int, *voters: int, learners: tuple[int, ...] = ()) 
     return Entry(Index(index), Term(term), EntryKind.MEMBERSHIP, data)
 
 
-def test_only_what_is_committed_says_who_is_a_member() -> None:
+def test_membership_status_uses_only_committed_entries() -> None:
     """A change that is undone may have removed, or added, anybody; "removed" is for ever."""
     log = log_of("1", at=membership(1, 2, 3))
     log.append((change(2, 1, 1, 2, learners=(4,)),))
@@ -162,7 +160,7 @@ def test_only_what_is_committed_says_who_is_a_member() -> None:
     service = service_of(FakeHost({G: replica}))
 
     def standing(id: int) -> str:
-        return run(service.standing(MembershipQuery(G, UUID, id))).standing
+        return run(service.membership_status(MembershipQuery(G, UUID, id))).status
 
     assert [standing(id) for id in (1, 3, 4)] == ["member", "member", "unknown"]
     replica.core.step(AppendEntries(N2, N1, Term(1), id_of(2, 1), (), Index(2)), 100.0)
@@ -173,14 +171,14 @@ def test_only_what_is_committed_says_who_is_a_member() -> None:
 def leading() -> FakeReplica:
     """A leader that every follower has answered lately."""
     replica = leader(1, voters=membership(1, 2, 3))
-    replica.timeout(replica.deadline)
+    replica.tick(replica.deadline)
     effects(replica)
     for follower in (2, 3):
         replica.step(beat_reply(follower, replica, 1, 1), 110.0)
     return FakeReplica(replica)
 
 
-def test_a_change_is_not_done_where_another_leaders_entry_took_its_place() -> None:
+def test_member_change_fails_if_new_leader_overwrites_its_entry() -> None:
     """And an entry that asks for the same may be cut away as well, while it is not committed."""
 
     async def main() -> None:
@@ -201,7 +199,7 @@ def test_a_change_is_not_done_where_another_leaders_entry_took_its_place() -> No
     run(main())
 
 
-def test_a_learner_that_was_promoted_meanwhile_is_not_taken_away() -> None:
+def test_learner_removal_is_refused_after_promotion() -> None:
     """Who wants it struck saw it before: now it is one of three voters that live."""
     service = service_of(FakeHost({G: leading()}))
 
@@ -209,7 +207,7 @@ def test_a_learner_that_was_promoted_meanwhile_is_not_taken_away() -> None:
         run(service.change_members(ChangeMembers(G, UUID, (), (3,), learners=1)))
 
 
-def test_a_change_is_waited_for_no_longer_than_its_leadership() -> None:
+def test_member_change_fails_when_leadership_is_lost() -> None:
     """Won again, in another term: what was placed in the one before may be cut away."""
 
     async def main() -> None:

@@ -52,7 +52,7 @@ def with_cluster(
         number = await admin.join([cluster.joining(gid) for gid in cluster.gids[:joined]])
         stranger = cluster.network.transport(Address("stranger"))
         async with asyncio.timeout(10):
-            while not cluster.quiet(number):  # noqa: ASYNC110 - nothing announces it
+            while not cluster.is_stable_at(number):  # noqa: ASYNC110 - nothing announces it
                 await asyncio.sleep(0.01)
         result = await story(cluster, clerk, admin, stranger)
         await clerk.close()
@@ -78,7 +78,7 @@ def put(key: bytes, value: bytes, session: int, seq: int, shard: int | None = No
     return encode(Mutation(Op.PUT, place, SessionId(session), seq, 1, key, value))
 
 
-def test_a_frame_is_answered_operation_by_operation() -> None:
+def test_frame_gets_one_result_per_operation() -> None:
     async def story(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
@@ -111,7 +111,7 @@ def test_a_frame_is_answered_operation_by_operation() -> None:
     with_cluster(story)
 
 
-def test_a_batch_of_keys_that_are_not_its_shards_does_not_enter_the_log() -> None:
+def test_batch_with_keys_of_another_shard_is_not_proposed() -> None:
     """The machine does not know the routing: what is let in here is done."""
     shard = SlotRouting(4)(b"k")
     other = next(key for key in (b"a", b"b", b"c", b"d") if SlotRouting(4)(key) != shard)
@@ -148,10 +148,10 @@ def test_a_batch_of_keys_that_are_not_its_shards_does_not_enter_the_log() -> Non
         (KV, b"\xc1"),
         (KV, encode_frame(ONE, 1, [Get(b"")])),
         (migration.PULL, b"junk"),
-        (migration.SETTLED, b"junk"),
+        (migration.TAKEOVER, b"junk"),
     ],
 )
-def test_what_is_no_request_is_refused_at_the_door(method: str, body: bytes) -> None:
+def test_malformed_request_is_rejected_as_invalid_argument(method: str, body: bytes) -> None:
     async def story(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
@@ -164,7 +164,7 @@ def test_what_is_no_request_is_refused_at_the_door(method: str, body: bytes) -> 
     with_cluster(story)
 
 
-def test_the_wrong_group_says_which_configuration_it_knows_and_who_owns_by_it() -> None:
+def test_wrong_group_reply_has_config_number_and_owner() -> None:
     async def story(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
@@ -178,7 +178,7 @@ def test_the_wrong_group_says_which_configuration_it_knows_and_who_owns_by_it() 
     with_cluster(story)
 
 
-def test_a_node_without_the_group_and_a_follower_say_where_not_to_ask() -> None:
+def test_non_leaders_reply_not_leader_or_no_such_group() -> None:
     async def story(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
@@ -196,7 +196,7 @@ def test_a_node_without_the_group_and_a_follower_say_where_not_to_ask() -> None:
     with_cluster(story, replicas=3)
 
 
-def test_a_leader_that_is_resigning_says_whom_to_ask_of_what_it_did_not_do() -> None:
+def test_resigning_leader_redirects_unprocessed_operations() -> None:
     async def story(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
@@ -208,7 +208,7 @@ def test_a_leader_that_is_resigning_says_whom_to_ask_of_what_it_did_not_do() -> 
         voters = replica.core.membership.voters
         heir = next(voter.id for voter in voters if voter.id != replica.id)
 
-        replica.transfer(heir)
+        replica.transfer_leadership(heir)
         refused = await ask(stranger, str(leader.address), put(b"k", b"w", 1, 2))
 
         assert served.leader is None, "whoever has its answer need not ask anybody"
@@ -218,7 +218,7 @@ def test_a_leader_that_is_resigning_says_whom_to_ask_of_what_it_did_not_do() -> 
     with_cluster(story, replicas=3)
 
 
-def test_values_that_have_no_room_in_a_reply_are_asked_for_again() -> None:
+def test_reads_that_overflow_a_reply_are_retried() -> None:
     async def story(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
@@ -235,7 +235,7 @@ def test_values_that_have_no_room_in_a_reply_are_asked_for_again() -> None:
     with_cluster(story)
 
 
-def test_past_the_node_s_limit_frames_are_turned_away_whole() -> None:
+def test_frame_over_node_operation_limit_is_rejected_as_busy() -> None:
     async def story(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
@@ -254,7 +254,7 @@ def test_past_the_node_s_limit_frames_are_turned_away_whole() -> None:
     with_cluster(story)
 
 
-def test_questions_about_copies_change_nothing_and_name_what_is_out_of_step() -> None:
+def test_invalid_shard_pull_returns_specific_error_code() -> None:
     async def story(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
@@ -302,7 +302,7 @@ def test_a_node_and_the_members_of_a_group_are_registered() -> None:
     with_cluster(story)
 
 
-def test_a_session_that_was_used_again_at_last_is_not_idle() -> None:
+def test_session_activity_resets_its_idle_timer() -> None:
     """However long it was before: its client waits for what it has just asked."""
     shard, long = ShardId(0), SESSION_IDLE_SECONDS + 1
     before = {(shard, session): (5, 0.0) for session in (1, 2)}
@@ -331,7 +331,7 @@ def test_idle_sessions_are_forgotten_and_used_ones_are_not() -> None:
             await asyncio.sleep(300)
         await asyncio.sleep(SURVEY_SECONDS * 2)
 
-        sessions = dict(server.machine.survey(server.replica.store.reader, shard))
+        sessions = dict(server.machine.scan_sessions(server.replica.store.reader, shard))
         assert len(sessions) == 1
         assert await idle.append(b"k", b"!") == await busy.append(b"k", b"!") - 1
         await idle.close()
@@ -341,12 +341,12 @@ def test_idle_sessions_are_forgotten_and_used_ones_are_not() -> None:
 
 
 @pytest.mark.release
-def test_names_of_requests_are_forgotten_by_time_that_leaders_measured(
+def test_idempotency_keys_expire_by_leader_measured_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A day is 2,000 s here. A leader that falls takes less than one interval's time with it."""
-    monkeypatch.setattr(idempotency, "KEEP_MS", 2_000_000)
-    monkeypatch.setattr("simulator.store_invariants.DAY_MS", 2_000_000 - commands.PASS_MS_MAX)
+    monkeypatch.setattr(idempotency, "RETENTION_MS", 2_000_000)
+    monkeypatch.setattr("simulator.store_invariants.DAY_MS", 2_000_000 - commands.PASS_TIME_MS_MAX)
 
     async def story(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
@@ -355,30 +355,33 @@ def test_names_of_requests_are_forgotten_by_time_that_leaders_measured(
             node = cluster.leader(ONE)
             assert node is not None and node.assembly is not None
             server = node.assembly.groups[ONE].server
-            found = server.machine.names(server.replica.store.reader, shard)
+            found = server.machine.idempotency_stats(server.replica.store.reader, shard)
             assert found is not None
             return found
 
         shard = SlotRouting(4)(b"k")
         name = commands.IdempotencyKey(b"n" * commands.TOKEN_BYTES)
         assert await clerk.append(b"k", b"x", once=name) == 1
-        await asyncio.sleep(idempotency.PASS_SECONDS * 2 + SURVEY_SECONDS * 2)
+        await asyncio.sleep(idempotency.PASS_TIME_SECONDS * 2 + SURVEY_SECONDS * 2)
         age, known = names()
-        assert known == 1 and 0 < age <= (idempotency.PASS_SECONDS * 2 + SURVEY_SECONDS * 2) * 1000
+        assert (
+            known == 1
+            and 0 < age <= (idempotency.PASS_TIME_SECONDS * 2 + SURVEY_SECONDS * 2) * 1000
+        )
         assert await clerk.append(b"k", b"x", once=name) == 1, "done before"
 
         await asyncio.sleep(2_000)
 
         assert names()[1] == 0
         grown = names()[0]
-        await asyncio.sleep(idempotency.PASS_SECONDS * 3)
+        await asyncio.sleep(idempotency.PASS_TIME_SECONDS * 3)
         assert names() == (grown, 0), "a shard that knows no name costs no entry"
         assert await clerk.append(b"k", b"x", once=name) == 2
 
     with_cluster(story)
 
 
-def test_replicas_that_come_and_go_leave_nothing_in_memory() -> None:
+def test_retiring_a_replica_removes_its_listeners() -> None:
     async def story(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
@@ -398,7 +401,7 @@ def test_replicas_that_come_and_go_leave_nothing_in_memory() -> None:
     with_cluster(story)
 
 
-def test_nothing_is_left_of_a_controller_s_replica_that_another_took_the_place_of() -> None:
+def test_replaced_controller_replica_is_closed() -> None:
     """Room is made for a new id where the one before never took part: a learner that was struck."""
 
     async def story(
@@ -423,16 +426,16 @@ def test_nothing_is_left_of_a_controller_s_replica_that_another_took_the_place_o
     with_cluster(story)
 
 
-def test_copies_share_one_rate() -> None:
+def test_shard_transfers_share_one_rate_limit() -> None:
     async def main() -> float:
         rate = RateLimit(bytes_per_second=1000)
-        await asyncio.gather(*[rate.take(500) for _ in range(5)])
+        await asyncio.gather(*[rate.acquire(500) for _ in range(5)])
         return asyncio.get_running_loop().time()
 
     assert run(main()) == pytest.approx(2.0), "the last waits for the four before it"
 
 
-def test_writes_are_refused_while_most_voters_have_no_room_though_the_leader_has() -> None:
+def test_writes_are_rejected_if_most_voters_have_full_disks() -> None:
     """What is committed needs a majority's disks. Followers say it in the frames that they send
     anyway, and it lifts by itself; deletes and reads always go."""
 
@@ -471,7 +474,7 @@ def test_writes_are_refused_while_most_voters_have_no_room_though_the_leader_has
         followers[0].disk_space.has_disk_space = True
         await becomes(Answer(Code.OK))
         leader.disk_space.has_disk_space = False
-        meter = leader.assembly.service.meter
+        meter = leader.assembly.service.metrics
         done, turned_away = sum(meter.operations), meter.rejected["no_room"]
         assert await write() is FailureReason.NO_ROOM
         assert (sum(meter.operations), meter.rejected["no_room"]) == (done, turned_away + 1)
@@ -479,7 +482,7 @@ def test_writes_are_refused_while_most_voters_have_no_room_though_the_leader_has
     with_cluster(story, replicas=3, nodes=3)
 
 
-def test_a_replica_that_starts_while_its_node_stops_begins_nothing() -> None:
+def test_replica_start_during_node_shutdown_starts_no_tasks() -> None:
     """Nobody would end its tasks (B8 found it: a replica was being made when the node stopped)."""
 
     async def story(
@@ -488,7 +491,7 @@ def test_a_replica_that_starts_while_its_node_stops_begins_nothing() -> None:
         node = cluster.leader(ONE)
         assert node is not None and node.assembly is not None and node.host is not None
         assembly, replica = node.assembly, node.host.replicas[ONE]
-        await assembly._stop(ONE)
+        await assembly._stop_group(ONE)
         gate = asyncio.Event()
 
         async def slowly(gid: GroupId, machine: object, tracer: object) -> object:

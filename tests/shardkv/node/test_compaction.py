@@ -8,7 +8,7 @@ import pytest
 from labrpc.errors import Refused
 from labrpc.sim.loop import run
 from raft.disk.dead_space import Piece
-from raft.disk.leveldb_space import CompactionDeferred, Survey
+from raft.disk.leveldb_space import CompactionDeferred, SpaceEstimate
 from raft.errors import StorageFailed
 from shardkv.limits import MIB
 from shardkv.node.compaction import Compactor
@@ -38,7 +38,7 @@ class ModelSpace:
         if self.is_full:
             raise CompactionDeferred("the disk is full")
 
-    async def catch_up(self) -> None:
+    async def drain_buffer(self) -> None:
         assert not self.is_full
 
     async def discard_old_wal(self) -> None: ...
@@ -47,10 +47,12 @@ class ModelSpace:
         self.flushes += 1
         self.obsolete_bytes = 0
 
-    async def survey(self) -> Survey:
+    async def estimate(self) -> SpaceEstimate:
         self.surveys += 1
         pairs = enumerate(zip(self.sizes, self.dead, strict=True))
-        return Survey([Piece((bytes([n]),), b"", *pair) for n, pair in pairs], self.survey_seconds)
+        return SpaceEstimate(
+            [Piece((bytes([n]),), b"", *pair) for n, pair in pairs], self.survey_seconds
+        )
 
     async def compact(self, piece: Piece) -> int:
         if self.error is not None:

@@ -51,7 +51,7 @@ def meets(other_uptime_ms: int) -> tuple[list[Exception], tuple[str, ...]]:
         transport.serve(admin.STATUS, status)
         namesakes = DuplicateNodeDetector(
             transport, cast(ConfigFeed, News()), node="n1", client="here:1", boot=1,
-            uptime=lambda: 1000, end=ends.append,
+            uptime=lambda: 1000, on_duplicate=ends.append,
         )  # fmt: skip
         namesakes.start()
         await asyncio.sleep(0.2)
@@ -63,7 +63,7 @@ def meets(other_uptime_ms: int) -> tuple[list[Exception], tuple[str, ...]]:
     return ends, run(main())
 
 
-def test_the_earlier_one_goes_on_and_tells_of_the_other(caplog: pytest.LogCaptureFixture) -> None:
+def test_earlier_duplicate_keeps_running_and_warns(caplog: pytest.LogCaptureFixture) -> None:
     ends, warnings = meets(other_uptime_ms=10)
 
     said = f"another process with this node's name is running at {OTHER} (process 7)"
@@ -72,7 +72,7 @@ def test_the_earlier_one_goes_on_and_tells_of_the_other(caplog: pytest.LogCaptur
     assert said in caplog.text
 
 
-def test_the_later_one_ends() -> None:
+def test_later_duplicate_exits() -> None:
     ends, warnings = meets(other_uptime_ms=60_000)
 
     assert [f"node n1 is already running at {OTHER} (process 7)" in str(end) for end in ends] == [

@@ -30,7 +30,7 @@ from shardkv.protocol.command_codec import NEWEST_FORMAT
 from tests.support.descriptors import open_descriptors
 
 
-def test_what_was_written_is_there_after_closing(tmp_path: Path) -> None:
+def test_writes_persist_after_reopen(tmp_path: Path) -> None:
     path = tmp_path / "store"
     with shardkv.open(path) as kv:
         assert kv.get("a") is None
@@ -60,7 +60,7 @@ def test_a_new_store_is_at_the_newest_feature_level_when_it_opens(
             return assemblies[0].groups[embedded.GROUP].server.machine.level
 
     monkeypatch.setattr(GroupServices, "open", remembered)
-    monkeypatch.setattr(embedded, "END_SECONDS", 30.0)  # the machine may be busy
+    monkeypatch.setattr(embedded, "STARTUP_EXPIRY_SECONDS", 30.0)  # the machine may be busy
 
     assert asyncio.run(level()) == NEWEST_FORMAT
 
@@ -82,9 +82,7 @@ def test_a_store_that_was_closed_keeps_no_file_open(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_store_stays_where_it_was_opened_whatever_directory_its_process_goes_to(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_open_store_is_unaffected_by_chdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """LevelDB opens a new file every few MiB; it looked for the directory from there."""
     monkeypatch.chdir(tmp_path)
     with shardkv.open("store") as kv:
@@ -98,7 +96,7 @@ def test_a_store_stays_where_it_was_opened_whatever_directory_its_process_goes_t
         assert len(list(kv.list("a"))) == 24
 
 
-def test_who_opens_a_new_store_a_moment_later_is_told_that_it_is_in_use(
+def test_losing_a_creation_race_raises_store_in_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Between its look and its making another one has made the store, and has opened it."""
@@ -115,7 +113,7 @@ def test_who_opens_a_new_store_a_moment_later_is_told_that_it_is_in_use(
         assert kv.get("a") == b"1"
 
 
-def test_a_batch_is_done_whole_and_is_there_after_closing(tmp_path: Path) -> None:
+def test_batch_is_atomic_and_survives_reopen(tmp_path: Path) -> None:
     path = tmp_path / "store"
     with shardkv.open(path) as kv:
         seen = kv.session()
@@ -206,7 +204,7 @@ def test_a_disk_that_fails_closes_the_store_and_not_the_program(tmp_path: Path) 
     ],
     ids=["a table", "a large value"],
 )
-def test_damaged_data_is_told_and_not_the_end_of_the_program(
+def test_corrupt_data_raises_data_unusable(
     tmp_path: Path, values: int, size: int, pattern: str, told: str
 ) -> None:
     path = tmp_path / "store"
@@ -222,7 +220,7 @@ def test_damaged_data_is_told_and_not_the_end_of_the_program(
         shardkv.open(path)
 
 
-def test_a_copy_of_a_store_is_the_store_and_no_other_process_gets_it(tmp_path: Path) -> None:
+def test_store_copies_to_itself_and_cannot_be_pickled(tmp_path: Path) -> None:
     """A pool of processes that was given one failed with a word about locks of threads."""
     with shardkv.open(tmp_path / "s") as kv:
         assert copy.copy(kv) is kv
@@ -232,7 +230,7 @@ def test_a_copy_of_a_store_is_the_store_and_no_other_process_gets_it(tmp_path: P
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
-def test_a_store_stays_with_the_process_that_opened_it(tmp_path: Path) -> None:
+def test_forked_child_neither_uses_nor_locks_the_store(tmp_path: Path) -> None:
     """A forked child has no thread that would answer, and must not keep the directory."""
     path = tmp_path / "store"
     kv = shardkv.open(path)
@@ -306,7 +304,7 @@ owner = Owner()
 
 
 @pytest.mark.slow
-def test_a_store_that_is_closed_as_the_interpreter_ends_does_not_keep_it(tmp_path: Path) -> None:
+def test_close_during_interpreter_shutdown_does_not_hang(tmp_path: Path) -> None:
     """By a `__del__`, or by the `with` of a generator that was left: the loop's thread has ended,
     and the process waited for it for ever."""
     program = [sys.executable, "-c", LEFT_OPEN, str(tmp_path / "store")]
@@ -318,7 +316,7 @@ def test_a_store_that_is_closed_as_the_interpreter_ends_does_not_keep_it(tmp_pat
         assert kv.get("a") == b"1"
 
 
-def test_who_makes_a_store_leaves_the_one_beside_it_alone(tmp_path: Path) -> None:
+def test_creating_a_store_spares_sibling_directory(tmp_path: Path) -> None:
     """`store.new` was taken for what an earlier attempt to make `store` had left, and deleted."""
     with shardkv.open(tmp_path / "store.new") as kv:
         kv.put("a", "1")
@@ -330,7 +328,7 @@ def test_who_makes_a_store_leaves_the_one_beside_it_alone(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_a_second_opening_is_refused_and_harms_nothing(tmp_path: Path) -> None:
+def test_second_open_raises_store_in_use(tmp_path: Path) -> None:
     path = tmp_path / "store"
     with shardkv.open(path) as kv:
         kv.put("a", "1")
@@ -349,7 +347,7 @@ def test_a_second_opening_is_refused_and_harms_nothing(tmp_path: Path) -> None:
         assert kv.get("a") == b"1"
 
 
-def test_a_directory_with_something_else_in_it_is_refused_untouched(tmp_path: Path) -> None:
+def test_unrelated_directory_is_rejected_and_left_untouched(tmp_path: Path) -> None:
     (tmp_path / "letter.txt").write_text("dear")
 
     with pytest.raises(shardkv.DataUnusable, match="not empty"):
@@ -358,7 +356,7 @@ def test_a_directory_with_something_else_in_it_is_refused_untouched(tmp_path: Pa
     assert [entry.name for entry in tmp_path.iterdir()] == ["letter.txt"]
 
 
-def test_all_that_keeps_a_store_from_opening_is_an_error_of_the_store(tmp_path: Path) -> None:
+def test_every_open_failure_raises_data_unusable(tmp_path: Path) -> None:
     """`except ShardKVError` let a letter in its place, and damaged data, through."""
     (tmp_path / "letter").write_text("dear")
     shardkv.open(tmp_path / "edited").close()
@@ -404,7 +402,7 @@ def test_another_number_of_shards_is_refused(tmp_path: Path) -> None:
         assert kv.get("a") == b"1"
 
 
-def test_a_creation_cut_short_is_ended_by_the_next_opening(tmp_path: Path) -> None:
+def test_interrupted_creation_is_completed_on_next_open(tmp_path: Path) -> None:
     """The directory exists, and no group has been born: what a kill between the two leaves."""
     path = tmp_path / "store"
     node_directory.create(path, cluster=bytes(16), settings={"node": "embedded", "shards": 8})
@@ -425,7 +423,7 @@ def test_a_store_whose_log_was_deleted_is_refused(tmp_path: Path) -> None:
         shardkv.open(path)
 
 
-def test_a_copy_of_the_directory_is_a_store_too(tmp_path: Path) -> None:
+def test_copied_store_directory_can_be_opened(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         kv.put("a", "1")
     shutil.copytree(tmp_path / "store", tmp_path / "copy")
@@ -454,7 +452,7 @@ def test_many_threads_share_one_store(tmp_path: Path) -> None:
         assert own == [f"{thread}-{number}" for number in range(20)]
 
 
-def test_what_is_asked_of_a_closed_store_is_refused(tmp_path: Path) -> None:
+def test_call_on_closed_store_raises_closed(tmp_path: Path) -> None:
     kv = shardkv.open(tmp_path / "store")
     kv.close()
     kv.close()
@@ -464,7 +462,7 @@ def test_what_is_asked_of_a_closed_store_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_close_that_is_cancelled_ends_all_the_same(tmp_path: Path) -> None:
+def test_cancelled_close_still_releases_the_directory(tmp_path: Path) -> None:
     """Or the directory would be in use for as long as the process lives."""
 
     async def use(leaving: asyncio.Event) -> None:
@@ -488,7 +486,7 @@ def test_a_close_that_is_cancelled_ends_all_the_same(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_ctrl_c_in_a_close_waits_for_its_end(
+def test_ctrl_c_during_close_still_completes_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kv = shardkv.open(tmp_path / "store")
@@ -531,7 +529,7 @@ def interrupted_at(step: int, work: Callable[[], object]) -> int:
 
 
 @pytest.mark.slow
-def test_ctrl_c_at_any_step_of_an_opening_leaves_the_store_to_the_next(tmp_path: Path) -> None:
+def test_ctrl_c_at_any_step_of_open_releases_the_directory(tmp_path: Path) -> None:
     """It stayed locked as long as the process lived; or a loop, or a coroutine, was left over."""
     shardkv.open(tmp_path / "store").close()
     opened: list[shardkv.Store] = []
@@ -550,7 +548,7 @@ def test_ctrl_c_at_any_step_of_an_opening_leaves_the_store_to_the_next(tmp_path:
         kv.put("a", "1")
 
 
-def test_ctrl_c_while_the_loop_opens_a_store_leaves_it_to_the_next(
+def test_ctrl_c_while_opening_databases_releases_the_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     main, open_databases = threading.main_thread().ident, node_directory.open_databases
@@ -569,7 +567,7 @@ def test_ctrl_c_while_the_loop_opens_a_store_leaves_it_to_the_next(
         kv.put("a", "1")
 
 
-def test_what_is_given_lazily_may_ask_the_store(tmp_path: Path) -> None:
+def test_generator_argument_may_call_the_store(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store", shards=1) as kv:
         kv.put("a", "1")
         kv.batch(shardkv.Put(key, (kv.get(key) or b"") + b"!") for key in ("a", "b"))
@@ -577,7 +575,7 @@ def test_what_is_given_lazily_may_ask_the_store(tmp_path: Path) -> None:
         assert len(kv.shards_of(row.key for row in kv.list())) == 2
 
 
-def test_one_key_alone_is_not_taken_for_many(tmp_path: Path) -> None:
+def test_shards_of_rejects_a_bare_key(tmp_path: Path) -> None:
     """Its characters were: `shards_of("user/1")` named six shards, and none of them its own."""
     key: Any
     with shardkv.open(tmp_path / "store") as kv:
@@ -585,10 +583,10 @@ def test_one_key_alone_is_not_taken_for_many(tmp_path: Path) -> None:
             with pytest.raises(shardkv.InvalidArgument, match=r"\[key\]"):
                 kv.shards_of(key)
             with pytest.raises(shardkv.InvalidArgument, match=r"\[key\]"):
-                asyncio.run(kv._own.shards_of(key))
+                asyncio.run(kv._wrapped.shards_of(key))
 
 
-def test_a_call_that_meets_another_threads_close_ends(
+def test_call_racing_with_close_does_not_hang(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The store is closed between the call's look whether it is and its way to the loop."""
@@ -613,7 +611,7 @@ def test_a_call_that_meets_another_threads_close_ends(
 
 
 @pytest.mark.parametrize("closes", [False, True])
-def test_a_signal_s_handler_may_use_the_store(
+def test_signal_handler_may_use_the_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, closes: bool
 ) -> None:
     """It runs between any two steps of the main thread, here in the middle of a call; to close the
@@ -644,11 +642,11 @@ def test_a_signal_s_handler_may_use_the_store(
     assert heard == [None if closes else b"v"]
 
 
-def test_ctrl_c_ends_the_wait_and_the_store_lives_on(tmp_path: Path) -> None:
+def test_ctrl_c_interrupts_call_and_store_stays_usable(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         main = threading.main_thread().ident
         assert main is not None
-        store = kv._own
+        store = kv._wrapped
         asked = threading.Event()
 
         async def never(key: object, **how: object) -> bytes | None:
@@ -671,7 +669,7 @@ def test_ctrl_c_ends_the_wait_and_the_store_lives_on(tmp_path: Path) -> None:
         assert kv.put("a", "1") == 1
 
 
-def test_the_asyncio_face(tmp_path: Path) -> None:
+def test_asyncio_api_handles_concurrent_calls(tmp_path: Path) -> None:
     async def main() -> list[bytes | None]:
         async with shardkv.aio.open(tmp_path / "store", shards=4) as kv:
             await asyncio.gather(*[kv.put(f"{n}", f"{n}") for n in range(200)])
@@ -680,7 +678,7 @@ def test_the_asyncio_face(tmp_path: Path) -> None:
     assert asyncio.run(main()) == [str(n).encode() for n in range(200)]
 
 
-def test_a_store_of_an_ended_event_loop_says_what_it_belonged_to(tmp_path: Path) -> None:
+def test_use_from_another_event_loop_raises_clear_error(tmp_path: Path) -> None:
     """A server's first mistake: to open it in one `asyncio.run`, and use it in the next."""
 
     async def keep() -> Clerk:
@@ -691,7 +689,7 @@ def test_a_store_of_an_ended_event_loop_says_what_it_belonged_to(tmp_path: Path)
         asyncio.run(kv.get("a"))
 
 
-def test_a_store_that_is_not_open_yet_says_how_it_is_opened(tmp_path: Path) -> None:
+def test_unopened_async_store_suggests_async_with(tmp_path: Path) -> None:
     opening: Any = shardkv.aio.open(tmp_path / "store")
     with pytest.raises(AttributeError, match="`async with"):
         opening.put("a", "1")

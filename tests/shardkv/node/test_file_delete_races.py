@@ -34,8 +34,8 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(files, "CHUNK_BYTES", len(OLD) // CHUNKS)
     monkeypatch.setattr(files, "INLINE_BYTES_MAX", len(INLINE))
     monkeypatch.setattr(file_gc, "GRACE_SECONDS", PATIENCE)
-    monkeypatch.setattr(file_gc, "KEPT_SECONDS", KEPT)
-    monkeypatch.setattr(file_gc, "CHUNKS_AT_ONCE", 2)
+    monkeypatch.setattr(file_gc, "CHUNK_RETENTION_SECONDS", KEPT)
+    monkeypatch.setattr(file_gc, "CHUNK_CONCURRENCY", 2)
 
 
 class Store:
@@ -65,13 +65,13 @@ class Store:
 
     async def notice(self) -> None:
         """Run c1, and wait until the collector may give up the records that it noticed."""
-        await self.collector.clean()
+        await self.collector.collect()
         await asyncio.sleep(PATIENCE + 0.2)
 
     async def collect(self) -> None:
         """Run c1 to c4, and wait until the chunks of unreferenced files have expired."""
         await self.notice()
-        await self.collector.clean()
+        await self.collector.collect()
         await asyncio.sleep(KEPT * 1.5)
 
     async def touch_record(self) -> None:
@@ -111,7 +111,7 @@ class Store:
 @asynccontextmanager
 async def open_store(content: bytes | None = None) -> AsyncIterator[Store]:
     async with one_node(1) as node:
-        await node.assembly.groups[GroupId(1)].files.close()
+        await node.assembly.groups[GroupId(1)].file_gc.close()
         store = Store(node)
         await store.collector.close()  # This stops only its timer.
         if content is not None:
@@ -183,7 +183,7 @@ async def test_an_exclusive_write_does_not_replace_a_file_created_meanwhile(data
 
 
 @in_virtual_time
-async def test_a_writer_without_a_reply_fences_its_commit_and_claims_no_other_file() -> None:
+async def test_writer_fences_its_commit_after_lost_reply() -> None:
     async with open_store(OLD) as store:
         delayed: list[Any] = []
 
@@ -231,7 +231,7 @@ async def test_the_commit_checks_that_chunks_exist() -> None:
 async def test_a_delayed_renewal_puts_no_ttl_on_a_committed_file(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(files, "WRITING_SECONDS", 4.0)
+    monkeypatch.setattr(files, "CHUNK_TTL_SECONDS", 4.0)
     async with open_store() as store:
         renewing = asyncio.Event()
 
@@ -268,7 +268,7 @@ async def test_only_the_old_content_is_collected(successor: bytes | None) -> Non
         new = {*await store.chunks(), *await store.records()} - old
 
         await store.collect()
-        await store.collector.clean()
+        await store.collector.collect()
 
         assert {*await store.chunks(), *await store.records()} == new
         assert not any(await store.expiring(sorted(new)))
@@ -278,13 +278,13 @@ async def test_only_the_old_content_is_collected(successor: bytes | None) -> Non
 async def test_a_writer_may_commit_during_the_grace_period() -> None:
     async with open_store() as store:
         finish = await store.stalled_write()
-        await store.collector.clean()
+        await store.collector.collect()
         await asyncio.sleep(PATIENCE / 2)
-        await store.collector.clean()
+        await store.collector.collect()
 
         await finish()
 
-        await store.collector.clean()
+        await store.collector.collect()
         assert await store.expiring(await store.records()) == [False]
         assert await store.read() == NEW
 
@@ -294,7 +294,7 @@ async def test_a_writer_cannot_commit_after_the_collector_has_fenced_it() -> Non
     async with open_store() as store:
         finish = await store.stalled_write()
         await store.notice()
-        await store.collector.clean()
+        await store.collector.collect()
 
         with pytest.raises(FileNotWritten):
             await finish()
@@ -317,7 +317,7 @@ async def test_a_commit_just_before_the_fence_keeps_its_chunks() -> None:
         await store.notice()
         store.before("put", finish)
 
-        await store.collector.clean()
+        await store.collector.collect()
 
         assert await store.expiring(await store.chunks()) == [False] * CHUNKS
 
@@ -329,7 +329,7 @@ async def test_the_collector_backs_off_if_the_record_is_touched_just_before_the_
         await store.notice()
         store.before("put", store.touch_record)
 
-        await store.collector.clean()
+        await store.collector.collect()
 
         assert await store.expiring(await store.chunks()) == [False] * CHUNKS
 
@@ -340,7 +340,7 @@ async def test_touching_a_record_restarts_its_grace_period() -> None:
         await store.files.delete("f")
         store.before("set_ttls", store.touch_record)
 
-        await store.collector.clean()
+        await store.collector.collect()
 
         assert await store.expiring(await store.records()) == [False]
 
@@ -352,7 +352,7 @@ async def test_a_record_touched_during_c4_is_not_marked_as_expiring() -> None:
         await store.notice()
         store.before("set_ttls", store.touch_record)
 
-        await store.collector.clean()
+        await store.collector.collect()
 
         assert await store.expiring(await store.records()) == [False]
 
@@ -364,7 +364,7 @@ async def test_a_record_touched_just_before_c5_is_not_deleted() -> None:
         await store.collect()
         store.before("delete", store.touch_record)
 
-        await store.collector.clean()
+        await store.collector.collect()
 
         assert len(await store.records()) == 1
 
@@ -374,12 +374,12 @@ async def test_the_record_stays_while_a_late_writer_has_made_one_chunk_permanent
     async with open_store(OLD) as store:
         await store.files.delete("f")
         await store.notice()
-        await store.collector.clean()
+        await store.collector.collect()
         last = (await store.chunks())[-1]
         await store.kv.set_ttls({last: Version(0)}, 0)
         await asyncio.sleep(KEPT * 1.5)
 
-        await store.collector.clean()
+        await store.collector.collect()
 
         assert await store.chunks() == [last]
         assert await store.expiring([last]) == [True]
@@ -395,7 +395,7 @@ async def test_the_collector_shortens_long_ttls_and_extends_none() -> None:
         await store.kv.set_ttls({long: Version(0)}, 600_000)
         await store.kv.set_ttls({short: Version(0)}, 1_000)
 
-        await store.collector.clean()
+        await store.collector.collect()
 
         assert 1_000 < ((await store.kv.get_ttl(long)).left_ms or 0) <= KEPT * 1000
         assert 0 < ((await store.kv.get_ttl(short)).left_ms or 0) <= 1_000
@@ -405,19 +405,19 @@ async def test_the_collector_shortens_long_ttls_and_extends_none() -> None:
 async def test_a_long_file_is_collected_over_several_rounds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(file_gc, "CHUNKS_A_LOOK", 2)
+    monkeypatch.setattr(file_gc, "CHUNKS_PER_SCAN", 2)
     async with open_store(OLD) as store:
         await store.files.delete("f")
         await store.notice()
 
-        await store.collector.clean()
+        await store.collector.collect()
         assert await store.expiring(await store.chunks()) == [True, True, False]
-        await store.collector.clean()
+        await store.collector.collect()
         assert await store.expiring(await store.chunks()) == [True, True, True]
 
         await asyncio.sleep(KEPT * 1.5)
-        await store.collector.clean()
-        await store.collector.clean()
+        await store.collector.collect()
+        await store.collector.collect()
         assert await store.records() == []
 
 
@@ -425,28 +425,28 @@ async def test_a_long_file_is_collected_over_several_rounds(
 async def test_collection_does_not_resume_after_the_record_was_touched(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(file_gc, "CHUNKS_A_LOOK", 2)
+    monkeypatch.setattr(file_gc, "CHUNKS_PER_SCAN", 2)
     async with open_store(OLD) as store:
         await store.files.delete("f")
         await store.notice()
-        await store.collector.clean()
+        await store.collector.collect()
         await store.touch_record()
 
-        await store.collector.clean()
+        await store.collector.collect()
 
         assert await store.expiring(await store.chunks()) == [True, True, False]
 
 
 @in_virtual_time
 async def test_no_chunk_is_counted_as_gone_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(file_gc, "CHUNKS_A_LOOK", 2)
+    monkeypatch.setattr(file_gc, "CHUNKS_PER_SCAN", 2)
     async with open_store(OLD) as store:
         await store.files.delete("f")
         for chunk in (await store.chunks())[:2]:
             await store.kv.delete(chunk)
 
         await store.collect()
-        await store.collector.clean()
+        await store.collector.collect()
 
         assert len(await store.records()) == 1
 
@@ -458,7 +458,7 @@ async def test_one_round_visits_every_record() -> None:
             await store.write(OLD)
         await store.files.delete("f")
 
-        await store.collector.clean()
+        await store.collector.collect()
 
         assert await store.expiring(await store.records()) == [True] * 8
 
@@ -470,12 +470,12 @@ async def test_one_round_visits_every_record() -> None:
 async def test_a_reader_renews_a_deleted_file_without_making_it_permanent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(files, "LOOK_SECONDS", KEPT / 4)
+    monkeypatch.setattr(files, "REPLACED_CHECK_SECONDS", KEPT / 4)
     async with open_store(OLD) as store:
         reader, idle = await store.files.open("f"), await store.files.open("f")
         await store.files.delete("f")
         await store.notice()
-        await store.collector.clean()
+        await store.collector.collect()
 
         for _ in range(3):
             await asyncio.sleep(KEPT / 2)
@@ -502,7 +502,7 @@ async def test_the_collector_ignores_a_value_that_is_not_a_record(value: bytes) 
         versions = await node.kv.put_many(dict.fromkeys(keys, value))
 
         await store.collect()
-        await store.collector.clean()
+        await store.collector.collect()
 
         assert [await node.kv.get_row(key) for key in keys] == [(value, versions[k]) for k in keys]
         assert await store.expiring(keys) == [False, False]

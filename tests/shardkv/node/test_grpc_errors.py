@@ -25,7 +25,7 @@ class Anonymous:
     def __init__(self, clerk: Clerk) -> None:
         self._clerk = clerk
 
-    async def admitted(self, method: str, asking: CallerInfo) -> TypedService:
+    async def authorize(self, method: str, caller: CallerInfo) -> TypedService:
         return TypedService(lambda: self._clerk, lambda: None)  # type: ignore[arg-type, return-value]
 
 

@@ -24,7 +24,7 @@ def told(tmp_path: Path, story: Callable[[TypedService], Awaitable[None]]) -> No
     asyncio.run(main())
 
 
-def test_every_consistency_answers_and_a_session_goes_on(tmp_path: Path) -> None:
+def test_get_supports_every_consistency_level_and_sessions(tmp_path: Path) -> None:
     async def story(service: TypedService) -> None:
         put = await service.put(kv.PutRequest(key=b"k", value=b"v", session=""), SECONDS)
         assert put.version == 1
@@ -40,7 +40,7 @@ def test_every_consistency_answers_and_a_session_goes_on(tmp_path: Path) -> None
     told(tmp_path, story)
 
 
-def test_ranges_levels_and_counts(tmp_path: Path) -> None:
+def test_list_and_count_support_ranges_and_delimiters(tmp_path: Path) -> None:
     async def story(service: TypedService) -> None:
         for key in (b"a", b"b/1", b"b/2", b"c", b"d"):
             await service.put(kv.PutRequest(key=key, value=key), SECONDS)
@@ -84,7 +84,7 @@ def operation(key: bytes, **write: Any) -> kv.BatchOperation:
     return kv.BatchOperation(key=key, **write)
 
 
-def test_a_batch_is_done_whole_in_a_session_or_refused_by_its_operation(tmp_path: Path) -> None:
+def test_batch_is_atomic_and_errors_name_the_operation(tmp_path: Path) -> None:
     async def story(service: TypedService) -> None:
         asked = [
             operation(b"{t}a", put=b"1", if_version=0),
@@ -119,7 +119,7 @@ def test_a_batch_is_done_whole_in_a_session_or_refused_by_its_operation(tmp_path
     told(tmp_path, story)
 
 
-def test_a_transaction_is_done_whole_or_says_which_check_is_not_true(tmp_path: Path) -> None:
+def test_transaction_is_atomic_and_reports_failed_check(tmp_path: Path) -> None:
     async def story(service: TypedService) -> None:
         assert (await service.add(kv.AddRequest(key=b"stock", number=3), SECONDS)).number == 3
         assert (await service.add(kv.AddRequest(key=b"visits"), SECONDS)).number == 1
@@ -160,7 +160,7 @@ def test_a_transaction_is_done_whole_or_says_which_check_is_not_true(tmp_path: P
     told(tmp_path, story)
 
 
-def test_a_watch_tells_large_values_in_messages_that_clients_take(tmp_path: Path) -> None:
+def test_watch_splits_large_existing_values_across_messages(tmp_path: Path) -> None:
     """gRPC refuses messages above 4 MiB where nobody has said otherwise."""
 
     async def story(service: TypedService) -> None:
@@ -182,7 +182,7 @@ def test_a_watch_tells_large_values_in_messages_that_clients_take(tmp_path: Path
     told(tmp_path, story)
 
 
-def test_a_watch_tells_a_slow_client_large_changes_in_messages_that_it_takes(
+def test_watch_splits_backlog_for_slow_client_across_messages(
     tmp_path: Path,
 ) -> None:
     """The changes pile up while the client reads nothing."""
@@ -205,7 +205,7 @@ def test_a_watch_tells_a_slow_client_large_changes_in_messages_that_it_takes(
     told(tmp_path, story)
 
 
-def test_a_named_write_that_comes_again_is_done_once(tmp_path: Path) -> None:
+def test_retry_with_idempotency_key_is_applied_once(tmp_path: Path) -> None:
     """What a client in another language does after DEADLINE_EXCEEDED."""
 
     async def story(service: TypedService) -> None:
@@ -263,7 +263,7 @@ def test_a_named_write_that_comes_again_is_done_once(tmp_path: Path) -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_what_breaks_a_rule_is_an_invalid_argument(tmp_path: Path, request_: Any, why: str) -> None:
+def test_invalid_request_returns_invalid_argument(tmp_path: Path, request_: Any, why: str) -> None:
     async def story(service: TypedService) -> None:
         name = type(request_).__name__.removesuffix("Request").lower()
         with pytest.raises(Refused, match=why) as caught:

@@ -59,7 +59,7 @@ def test_the_leader_sends_no_frame_and_counts_the_read(
     async def story(world: World) -> None:
         front = leading(world)
         await front.clerk.put("key", "value")
-        meter = front.node.assembly.service.meter
+        meter = front.node.assembly.service.metrics
         before = sum(meter.operations)
         monkeypatch.setattr(front.clerk, "_operations", None)
 

@@ -8,7 +8,7 @@ from shardkv.node.open_files import FILES_MIN, OTHER_FILES, TABLES_MAX, connecti
 
 @pytest.mark.parametrize("tls", [False, True])
 @pytest.mark.parametrize("files", [FILES_MIN, 4096, 10_000, 65_536, 2**20])
-def test_all_that_may_connect_leaves_storage_its_files(files: int, tls: bool) -> None:
+def test_connection_limits_reserve_descriptors_for_storage(files: int, tls: bool) -> None:
     clients, peers, http = connection_limits(files, tls=tls)
 
     partners = clients.connections_max + clients.reserved_connections + peers.connections_max
@@ -18,6 +18,6 @@ def test_all_that_may_connect_leaves_storage_its_files(files: int, tls: bool) ->
     assert min(clients.connections_max, peers.connections_max, http) >= 20
 
 
-def test_where_there_are_enough_files_there_are_as_many_clients_as_may_be() -> None:
+def test_high_descriptor_limit_allows_maximum_connections() -> None:
     """`deploy/systemd` asks for so many."""
     assert connection_limits(65_536, tls=True).clients.connections_max == CONNECTIONS_MAX

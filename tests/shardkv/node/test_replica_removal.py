@@ -8,18 +8,18 @@ from labrpc.sim.loop import run
 from raft.host.host import Host
 from raft.types import GroupId
 from shardctrler.types import NodeAddresses
-from shardkv.node.replica_removal import ALONE_SECONDS, ASK_SECONDS, ReplicaRemoval
+from shardkv.node.replica_removal import LEADERLESS_SECONDS, RPC_SECONDS, ReplicaRemoval
 from shardkv.protocol import admin
 from shardkv.protocol.admin import MembershipQuery, MembershipStatus
 
 G1 = GroupId(1)
-OTHERS_ANSWER_AFTER = ASK_SECONDS / 2
+OTHERS_ANSWER_AFTER = RPC_SECONDS / 2
 
 
 def replica(id: int) -> Any:
-    core = SimpleNamespace(removed=False, term=1)
+    core = SimpleNamespace(is_removed=False, term=1)
     record = SimpleNamespace(uuid=b"u" * 16)
-    return SimpleNamespace(id=id, core=core, record=record, hears_leader=False)
+    return SimpleNamespace(id=id, core=core, record=record, has_leader_contact=False)
 
 
 class Others:
@@ -55,7 +55,7 @@ def test_a_replica_that_came_while_its_predecessor_was_asked_about_stays() -> No
             await asyncio.sleep(0.1)
         if exchanged:
             host.replicas[G1] = replica(7)
-        await asyncio.sleep(ALONE_SECONDS * 3)
+        await asyncio.sleep(LEADERLESS_SECONDS * 3)
         await departing.close()
         assert others.queried[0] == 2
         return retired

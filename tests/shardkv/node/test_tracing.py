@@ -102,7 +102,7 @@ async def three_nodes(directory: Path, recorder: Recorder) -> AsyncIterator[list
                 _must_not_run,
             )
         )
-        nodes[-1].trace(Tracing(recorder.provider, name))
+        nodes[-1].set_tracing(Tracing(recorder.provider, name))
     transport = GrpcTransport(CLUSTER, "test")
     client = ControllerClient(transport, [Address(a) for a in addresses.values()], Random(1))
     try:
@@ -110,7 +110,7 @@ async def three_nodes(directory: Path, recorder: Recorder) -> AsyncIterator[list
         deadline = asyncio.get_running_loop().time() + SECONDS
         operator = Operator(transport, addresses)
         founders = [GroupSpec(1, NAMES)]
-        await operator.grow([GroupSpec(0, NAMES[:1]), *founders], deadline=deadline)
+        await operator.bootstrap_groups([GroupSpec(0, NAMES[:1]), *founders], deadline=deadline)
         await join_initial_groups(client, operator, founders, deadline=deadline)
         yield list(addresses.values())
     finally:
@@ -271,13 +271,13 @@ def append(*entries: Entry) -> AppendEntries:
     return AppendEntries(ONE, TWO, Term(2), EntryId(Index(6), Term(2)), entries)
 
 
-def test_a_write_that_lost_its_leader_ends_in_an_error() -> None:
+def test_spans_end_with_error_when_leadership_is_lost() -> None:
     recorder = Recorder("n1")
     group = tracer(recorder)
     group.expect(b"c", recorder.provider.get_tracer("t").start_span("node.write"))
-    group.placed(ENTRY.id, [b"other", b"c"])
-    group.sending(append(ENTRY))
-    group.abandoned("leadership was lost")
+    group.on_proposed(ENTRY.id, [b"other", b"c"])
+    group.on_send(append(ENTRY))
+    group.on_abandoned("leadership was lost")
 
     found = {span.name: span.status.description for span in recorder.spans()}
     assert found == {
@@ -285,26 +285,26 @@ def test_a_write_that_lost_its_leader_ends_in_an_error() -> None:
         "raft.commit": "leadership was lost",
         "raft.replicate": "leadership was lost",
     }
-    assert group.sending(append(ENTRY)) == ()
+    assert group.on_send(append(ENTRY)) == ()
 
 
 def test_an_entry_of_another_term_is_not_the_traced_one() -> None:
     recorder = Recorder("n1")
     group = tracer(recorder)
     group.expect(b"c", recorder.provider.get_tracer("t").start_span("node.write"))
-    group.placed(ENTRY.id, [b"c"])
+    group.on_proposed(ENTRY.id, [b"c"])
     other = ENTRY._replace(term=Term(3))
 
-    group.committed([other])
-    group.applying([other])
-    group.applied([other])
+    group.on_committed([other])
+    group.before_apply([other])
+    group.after_apply([other])
 
     assert [span.name for span in recorder.spans()] == ["raft.propose"]
-    assert group.sending(append(other)) == ()
-    assert len(group.sending(append(ENTRY))) == 1
+    assert group.on_send(append(other)) == ()
+    assert len(group.on_send(append(ENTRY))) == 1
 
 
-def test_a_follower_that_never_answers_is_not_followed_for_ever() -> None:
+def test_traced_entries_are_bounded_with_unresponsive_follower() -> None:
     recorder = Recorder("n1")
     group = tracer(recorder)
     spans = recorder.provider.get_tracer("t")
@@ -312,13 +312,13 @@ def test_a_follower_that_never_answers_is_not_followed_for_ever() -> None:
         command = b"%d" % number
         entry = ENTRY._replace(index=Index(1 + number))
         group.expect(command, spans.start_span("node.write"))
-        group.placed(entry.id, [command])
-        group.sending(append(entry))
-        group.committed([entry])
-        group.applying([entry])
-        group.applied([entry])
+        group.on_proposed(entry.id, [command])
+        group.on_send(append(entry))
+        group.on_committed([entry])
+        group.before_apply([entry])
+        group.after_apply([entry])
     assert count(recorder, "raft.replicate") == ENTRIES_MAX
-    group.taken(AppendReply(TWO, ONE, Term(2), match=Index(2 * ENTRIES_MAX)), ())
+    group.on_receive(AppendReply(TWO, ONE, Term(2), match=Index(2 * ENTRIES_MAX)), ())
     assert count(recorder, "raft.replicate") == 2 * ENTRIES_MAX
     assert not group._traced and not group._expected
 
@@ -329,25 +329,25 @@ def test_a_command_that_was_never_proposed_is_forgotten() -> None:
     group.expect(b"c", recorder.provider.get_tracer("t").start_span("node.write"))
     group.forget(b"c")
     group.forget(b"c")
-    group.placed(ENTRY.id, [b"c"])
+    group.on_proposed(ENTRY.id, [b"c"])
     assert [span.name for span in recorder.spans()] == ["raft.propose"]
 
 
 @pytest.mark.parametrize(
     "parent", ["", "junk", "00-" + "0" * 32 + "-" + "1" * 16 + "-01", "0" * 65, "\n", "00-zz-zz-zz"]
 )
-def test_a_context_that_is_none_is_not_followed(parent: str) -> None:
+def test_invalid_traceparent_is_ignored(parent: str) -> None:
     assert context_of(parent) is None
     recorder = Recorder("n2")
     group = tracer(recorder)
-    group.taken(append(ENTRY), ((Index(7), parent),))
+    group.on_receive(append(ENTRY), ((Index(7), parent),))
     assert recorder.spans() == ()
 
 
 # How it travels
 
 
-def test_a_parcel_with_traces_is_read_as_it_was_written() -> None:
+def test_raft_frame_with_traces_round_trips() -> None:
     codec = FrameCodec(CLUSTER, NodeId("n1"), "a:1")
     plain = Envelope(GroupId(1), GroupUuid(b"u" * 16), append(ENTRY))
     traced = plain._replace(traces=((Index(7), "00-" + "a" * 32 + "-" + "b" * 16 + "-01"),))
@@ -366,7 +366,7 @@ def test_a_parcel_with_traces_is_read_as_it_was_written() -> None:
         tuple((Index(n), "x") for n in range(TRACES_MAX + 1)),
     ],
 )
-def test_traces_of_another_shape_are_refused(traces: tuple[tuple[Index, str], ...]) -> None:
+def test_malformed_traces_are_rejected(traces: tuple[tuple[Index, str], ...]) -> None:
     codec = FrameCodec(CLUSTER, NodeId("n1"), "a:1")
     envelope = Envelope(GroupId(1), GroupUuid(b"u" * 16), append(ENTRY), traces)
     with pytest.raises(BadMessage, match="malformed trace"):
@@ -382,7 +382,7 @@ def test_a_process_loads_no_opentelemetry_until_it_is_asked_to() -> None:
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
 
 
-def test_a_request_over_http_goes_on_with_its_callers_trace() -> None:
+def test_http_request_continues_callers_trace() -> None:
     """A caller that samples is followed, others are not."""
     recorder = Recorder("n1", on=False)
     tracing = Tracing(recorder.provider, "n1")
@@ -401,7 +401,7 @@ def test_a_request_over_http_goes_on_with_its_callers_trace() -> None:
 @pytest.mark.parametrize(
     ("status", "error"), [(204, None), (404, None), (412, None), (503, "503"), (504, "504")]
 )
-def test_a_request_that_failed_looks_so_in_its_trace(status: int, error: str | None) -> None:
+def test_http_span_is_an_error_only_for_5xx(status: int, error: str | None) -> None:
     """OpenTelemetry, *HTTP spans*: of a server 5xx is an error, and 4xx is none."""
     recorder = Recorder("n1")
     with Tracing(recorder.provider, "n1").request("PUT", "/kv/{key}", "", {}) as answered:
@@ -428,7 +428,7 @@ def test_a_request_whose_client_left_has_no_status() -> None:
     assert "http.response.status_code" not in span.attributes and not span.status.description
 
 
-def test_the_span_of_a_request_has_what_opentelemetry_asks_of_a_server() -> None:
+def test_http_span_has_required_server_attributes() -> None:
     """*HTTP spans*, the attributes that are required, also under a condition; and no key."""
     recorder = Recorder("n1")
 

@@ -50,7 +50,7 @@ def test_typed_writes_have_a_ttl(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_typed_calls_keep_an_end_and_tell_it_with_the_value(tmp_path: Path) -> None:
+def test_typed_calls_support_keep_ttl_and_with_ttl(tmp_path: Path) -> None:
     async def main() -> None:
         async with aio.open(tmp_path / "store") as clerk:
             service = TypedService(lambda: clerk, lambda: None)  # type: ignore[arg-type, return-value]
@@ -77,7 +77,7 @@ def test_typed_calls_keep_an_end_and_tell_it_with_the_value(tmp_path: Path) -> N
     asyncio.run(main())
 
 
-def test_typed_calls_give_keys_another_life(tmp_path: Path) -> None:
+def test_typed_calls_change_and_renew_ttls(tmp_path: Path) -> None:
     async def main() -> None:
         async with aio.open(tmp_path / "store") as clerk:
             service = TypedService(lambda: clerk, lambda: None)  # type: ignore[arg-type, return-value]
@@ -121,7 +121,7 @@ def test_typed_calls_give_keys_another_life(tmp_path: Path) -> None:
     ids=lambda command: command[0],
 )
 @pytest.mark.parametrize("ttl", ["0", "0.0009", "never", "4000d", "316000000"])
-def test_a_ttl_that_is_none_is_misuse(
+def test_invalid_cli_ttl_is_a_usage_error(
     command: list[str], ttl: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Before any node is asked. The address is a socket of this test, which nobody may reach."""

@@ -71,7 +71,7 @@ def answers(a: SeedReply | None, b: SeedReply | None, c: SeedReply | None) -> An
         ),
     ],
 )
-def test_what_a_blank_node_does_next(
+def test_blank_node_chooses_expected_next_step(
     own: str, seen: Answers, step: FormationStep | type[FormationStep]
 ) -> None:
     decided = next_for_new_node(own, 7, SEEDS, seen)
@@ -89,7 +89,7 @@ def test_what_a_blank_node_does_next(
         ),
     ],
 )
-def test_a_seed_whose_address_is_written_otherwise_there_says_so(seen: Answers) -> None:
+def test_seed_alias_for_own_address_is_reported(seen: Answers) -> None:
     """As 127.0.0.1 and localhost: nobody can tell that both are one node but that node."""
     step = next_for_new_node("127.0.0.1:1", 7, SEEDS, seen)
 
@@ -145,7 +145,7 @@ class World:
 
 @pytest.mark.quick_cases(40)
 @pytest.mark.parametrize("seed", range(200))
-def test_there_is_one_cluster_while_one_disk_remembers_it(seed: int) -> None:
+def test_no_second_cluster_forms_while_any_disk_survives(seed: int) -> None:
     world = World(Random(f"{seed}/forming"))
 
     for _ in range(200):
@@ -192,7 +192,7 @@ def knowing(heard_of: int, **known: str) -> NodeStatus:
         pytest.param("b:1", [knowing(0)], "", id="a seed, before the founding"),
     ],
 )
-def test_a_name_that_another_node_has_is_found(
+def test_duplicate_node_name_is_detected(
     own: str, statuses: list[NodeStatus], where: str | type[Wait]
 ) -> None:
     found = find_duplicate("d", own, SEEDS, statuses)
@@ -202,10 +202,12 @@ def test_a_name_that_another_node_has_is_found(
 
 def founder(*statuses: NodeStatus | None, drew: bool = True, answers: bool = True) -> object:
     seen = dict(zip(SEEDS, statuses, strict=True))
-    return next_for_bootstrap_node(SEEDS, seen, answers=answers, drew=drew, groups=2, replicas=5)
+    return next_for_bootstrap_node(
+        SEEDS, seen, answers=answers, generated_id=drew, groups=2, replicas=5
+    )
 
 
-def test_a_silent_controller_is_not_made_to_grow_back_onto_the_seeds() -> None:
+def test_unresponsive_controller_is_not_regrown_onto_seeds() -> None:
     """It may have been moved elsewhere since, and all nodes have just started again."""
     step = founder(node("x"), node("y", 1), node("z", 0), answers=False)
 
@@ -213,7 +215,7 @@ def test_a_silent_controller_is_not_made_to_grow_back_onto_the_seeds() -> None:
     assert not isinstance(founder(node("x"), node("y"), node("z"), answers=False), Wait), "born"
 
 
-def test_the_founding_groups_are_spread_over_the_seeds() -> None:
+def test_bootstrap_groups_are_spread_over_the_seeds() -> None:
     wishes = founder(node("x"), node("y"), node("z"))
 
     assert wishes == tuple([GroupSpec(gid, ("x", "y", "z")) for gid in (0, 1, 2)])
@@ -236,7 +238,7 @@ def test_the_founding_groups_are_spread_over_the_seeds() -> None:
         ),
     ],
 )
-def test_nothing_is_born_before_all_is_clear(
+def test_bootstrap_waits_or_conflicts_on_unclear_seed_state(
     statuses: tuple[NodeStatus | None, ...], reason: str
 ) -> None:
     step = founder(*statuses)
@@ -244,7 +246,7 @@ def test_nothing_is_born_before_all_is_clear(
     assert isinstance(step, Wait | Conflict) and reason in step.reason
 
 
-def test_a_first_seed_with_a_new_disk_lets_no_controller_be_born() -> None:
+def test_wiped_first_seed_does_not_bootstrap_second_controller() -> None:
     """All seeds were just started, so none has heard of a configuration yet."""
     step = founder(node("x"), node("y"), node("z"), drew=False)
 
@@ -253,7 +255,7 @@ def test_a_first_seed_with_a_new_disk_lets_no_controller_be_born() -> None:
     assert begun == founder(node("x"), node("y"), node("z")), "what was begun is finished"
 
 
-def test_the_other_addresses_lie_beside_the_clients() -> None:
+def test_peer_and_http_addresses_default_from_client_address() -> None:
     environment = {"SHARDKV_CLIENT": "kv-0.kv:7400", "SHARDKV_HTTP": "kv-0.kv:80"}
 
     assert with_default_addresses({}, environment) == {"peer": "kv-0.kv:7401"}

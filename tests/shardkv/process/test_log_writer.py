@@ -39,7 +39,7 @@ def hanging() -> Iterator[Hanging]:
     sink.let_go.set()
 
 
-def test_a_line_is_put_though_the_sink_hangs_and_the_end_waits_for_it_only_so_long(
+def test_hung_sink_blocks_neither_put_nor_close(
     hanging: Hanging,
 ) -> None:
     writer = LogWriter(hanging, missing)
@@ -54,7 +54,7 @@ def test_a_line_is_put_though_the_sink_hangs_and_the_end_waits_for_it_only_so_lo
     assert hanging.written == []
 
 
-def test_what_finds_no_room_is_counted_and_said_where_it_is_missing(hanging: Hanging) -> None:
+def test_dropped_lines_are_counted_and_marked_in_the_log(hanging: Hanging) -> None:
     writer = LogWriter(hanging, missing, bytes_max=30)
     for number in range(8):
         writer.put(b"line %d...\n" % number)  # ten bytes each
@@ -69,7 +69,7 @@ def test_what_finds_no_room_is_counted_and_said_where_it_is_missing(hanging: Han
     assert hanging.written == lines
 
 
-def test_a_pipe_that_nobody_reads_is_written_once_somebody_does() -> None:
+def test_full_pipe_is_written_once_reader_resumes() -> None:
     reads, writes = os.pipe()
     os.set_blocking(writes, False)
     writer = LogWriter(DescriptorSink(writes), missing)
@@ -89,7 +89,7 @@ def test_a_pipe_that_nobody_reads_is_written_once_somebody_does() -> None:
     os.close(writes)
 
 
-def test_a_reader_that_has_gone_costs_lines_and_nothing_else() -> None:
+def test_broken_pipe_only_drops_lines() -> None:
     reads, writes = os.pipe()
     os.close(reads)
     writer = LogWriter(DescriptorSink(writes), missing)
@@ -103,7 +103,7 @@ def test_a_reader_that_has_gone_costs_lines_and_nothing_else() -> None:
 
 
 @pytest.mark.parametrize("moved", [True, False], ids=["moved away", "deleted"])
-def test_a_log_that_is_gone_is_made_anew(tmp_path: Path, moved: bool) -> None:
+def test_deleted_or_moved_log_file_is_recreated(tmp_path: Path, moved: bool) -> None:
     """By `logrotate`, or by hand: the node wrote on into a file that nobody saw any more."""
     path = tmp_path / "node.log"
     writer = LogWriter(FileSink(path, bytes_max=10_000, files=2), missing)
@@ -122,7 +122,7 @@ def test_a_log_that_is_gone_is_made_anew(tmp_path: Path, moved: bool) -> None:
         assert (tmp_path / "elsewhere").read_bytes() == b"before\n"
 
 
-def test_a_log_whose_place_somebody_else_has_filled_goes_on_there(tmp_path: Path) -> None:
+def test_writer_switches_to_file_created_by_logrotate(tmp_path: Path) -> None:
     """`logrotate` with `create` makes the new file itself, with the rights that it shall have."""
     path = tmp_path / "node.log"
     writer = LogWriter(FileSink(path, bytes_max=10_000, files=2), missing)
@@ -135,7 +135,7 @@ def test_a_log_whose_place_somebody_else_has_filled_goes_on_there(tmp_path: Path
     assert path.read_bytes() == b"after\n"
 
 
-def test_a_log_that_cannot_be_made_anew_costs_lines_until_it_can(tmp_path: Path) -> None:
+def test_lines_are_dropped_until_log_file_can_be_recreated(tmp_path: Path) -> None:
     place = tmp_path / "logs"
     place.mkdir()
     writer = LogWriter(FileSink(place / "node.log", bytes_max=10_000, files=2), missing)

@@ -39,11 +39,11 @@ def logging_as_before() -> Iterator[None]:
         ("back\\slash", "back\\\\slash"),
     ],
 )
-def test_bytes_of_users_are_escaped_and_cut(value: str | bytes, text: str) -> None:
+def test_user_bytes_are_escaped_and_truncated(value: str | bytes, text: str) -> None:
     assert shown(value) == text
 
 
-def test_a_text_line_holds_the_facts_and_no_forged_line() -> None:
+def test_text_format_includes_fields_and_escapes_newlines() -> None:
     out = io.StringIO()
     logs.to_stream(out, level="info")
     logging.getLogger("shardkv.node").warning("refused %s", HOSTILE, extra={"key": HOSTILE, "n": 3})
@@ -75,7 +75,7 @@ def test_a_json_line_is_one_object() -> None:
     assert "\n" not in record["trace"]
 
 
-def test_the_file_is_rotated_and_levels_are_kept_out(tmp_path: Path) -> None:
+def test_log_file_is_rotated_and_filtered_by_level(tmp_path: Path) -> None:
     file = tmp_path / "node.log"
     logs.to_file(file, level="info", form="text", bytes_max=1000, files=2)
     for number in range(100):

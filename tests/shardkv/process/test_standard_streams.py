@@ -29,7 +29,7 @@ print("went on")
 
 
 @pytest.mark.parametrize("kind", ["pipe", "socket"])
-def test_a_full_standard_error_holds_up_nobody(kind: str) -> None:
+def test_full_stderr_does_not_block_the_server(kind: str) -> None:
     """It has room for some 64 KiB, and nobody reads it."""
     if kind == "pipe":
         reads, writes = os.pipe()
@@ -47,7 +47,7 @@ def test_a_full_standard_error_holds_up_nobody(kind: str) -> None:
     assert done.stdout == b"went on\n"
 
 
-def test_a_pipe_that_is_shared_stays_as_it_was_for_the_others() -> None:
+def test_shared_pipe_stays_blocking_for_other_writers() -> None:
     """Whoever started the server writes to the same pipe, and would lose lines."""
     reads, writes = os.pipe()
     program = (
@@ -61,7 +61,7 @@ def test_a_pipe_that_is_shared_stays_as_it_was_for_the_others() -> None:
     os.close(writes)
 
 
-def test_what_is_read_is_written_whole() -> None:
+def test_output_is_complete_when_streams_are_read() -> None:
     program = (
         "import sys; from shardkv.process.standard_streams import make_streams_nonblocking\n"
         "make_streams_nonblocking()\n"

@@ -41,7 +41,7 @@ STATUS = NodeStatus(
     ],
     ids=lambda message: type(message).__name__,
 )
-def test_what_was_written_is_read(message: tuple[object, ...]) -> None:
+def test_admin_message_round_trips(message: tuple[object, ...]) -> None:
     assert admin.decode(type(message), admin.encode(message)) == message
 
 
@@ -57,7 +57,7 @@ def test_what_was_written_is_read(message: tuple[object, ...]) -> None:
         ({"gid": 1}, "CreateGroup must be an array"),
     ],
 )
-def test_a_field_that_does_not_fit_is_named(fields: object, said: str) -> None:
+def test_decode_error_names_the_invalid_field(fields: object, said: str) -> None:
     with pytest.raises(BadAdmin, match=said):
         admin.decode(admin.CreateGroup, msgpack.packb([1, fields]))
 
@@ -67,7 +67,7 @@ def test_another_format_is_refused() -> None:
         admin.decode(admin.Nothing, msgpack.packb([2, []]))
 
 
-def test_no_damage_gets_past_as_anything_but_an_error() -> None:
+def test_corrupt_message_raises_only_bad_admin() -> None:
     """Any byte changed or cut: `BadAdmin`, or another well-formed status."""
     good, rng = admin.encode(STATUS), Random(7)
     for _ in range(2000):

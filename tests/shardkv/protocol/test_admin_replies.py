@@ -8,7 +8,7 @@ import pytest
 from labrpc.errors import Refused
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
-from shardkv.diagnosis.ask_nodes import answer_of
+from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.protocol import admin
 from simulator.cluster import SimCluster
 
@@ -26,8 +26,8 @@ def packed(fields: list[Any]) -> bytes:
 def test_unknown_trailing_fields_of_a_reply_are_ignored_at_every_depth() -> None:
     reply = packed([500, 20, "machine", [[1, 300, "new"], [2, 200]], -1.5, {"new": None}])
 
-    assert admin.decode_reply(admin.Work, reply) == admin.Work(
-        500, 20, "machine", (admin.GroupWork(1, 300), admin.GroupWork(2, 200))
+    assert admin.decode_reply(admin.Utilization, reply) == admin.Utilization(
+        500, 20, "machine", (admin.GroupUtilization(1, 300), admin.GroupUtilization(2, 200))
     )
 
 
@@ -81,6 +81,6 @@ def test_a_caller_accepts_the_reply_of_a_newer_node() -> None:
         caller, callee = cluster.nodes["n1"].transport, cluster.nodes["n2"].transport
         assert caller is not None and callee is not None
         callee.serve(admin.STORAGE, newer)
-        return await answer_of(caller, "n2", admin.STORAGE, admin.NodeStorage, seconds=1)
+        return await call_node(caller, "n2", admin.STORAGE, admin.NodeStorage, seconds=1)
 
     assert run(main(), seed=1) == admin.NodeStorage(1, 2, 3, 4)

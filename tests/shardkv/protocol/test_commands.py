@@ -22,7 +22,7 @@ from shardkv.errors import (
 )
 from shardkv.protocol.command_codec import decode, decode_answer, encode
 from shardkv.protocol.commands import (
-    PASS_MS_MAX,
+    PASS_TIME_MS_MAX,
     ROWS_DONE,
     Batch,
     BatchWrite,
@@ -72,7 +72,7 @@ COMMANDS: list[Command] = [
     ),
     OpenSession(S3),
     ExpireSessions(S0, ((SessionId(1), 0), (SessionId(9), 70))),
-    PassTime(S3, PASS_MS_MAX),
+    PassTime(S3, PASS_TIME_MS_MAX),
     Configure(b"anything"),
     Chunk(S3, ConfigNumber(4), CopyId(17), b"", b"dk2", ((b"dk1", b"r1"),)),
     Chunk(S3, ConfigNumber(4), CopyId(17), b"dk2", ROWS_DONE, ()),
@@ -88,14 +88,14 @@ COMMANDS: list[Command] = [
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: type(command).__name__)
-def test_what_was_written_is_read(command: Command) -> None:
+def test_command_round_trips(command: Command) -> None:
     decoded = decode(encode(command))
 
     assert decoded == command
     assert type(decoded) is type(command)
 
 
-def test_bytes_of_commands_stay_as_they_are() -> None:
+def test_command_encoding_is_stable() -> None:
     """They lie in logs on disk: a change here needs a new format number."""
     assert encode(put(3, 2, b"k", b"v", if_version=5)).hex() == "99010100030201c4016bc4017605"
     assert encode(Drop(S3, ConfigNumber(4))).hex() == "9401170304"
@@ -186,7 +186,7 @@ def changed(fields: list[Any], at: int, value: Any) -> list[Any]:
         pytest.param([1, 11, 0, []], BadCommand, id="no session to expire"),
         pytest.param([1, 11, 0, [[1, 0]] * 1025], BadCommand, id="1,025 sessions to expire"),
         pytest.param([1, 12, 0, -1], BadCommand, id="time that goes back"),
-        pytest.param([1, 12, 0, PASS_MS_MAX + 1], BadCommand, id="too much time at once"),
+        pytest.param([1, 12, 0, PASS_TIME_MS_MAX + 1], BadCommand, id="too much time at once"),
         pytest.param([1, 12, 0, 1.5], BadCommand, id="time in parts"),
         pytest.param([1, 11, 0, [[1]]], BadCommand, id="a session without its figure"),
         pytest.param([1, 20, "config"], BadCommand, id="a configuration that is text"),
@@ -217,12 +217,12 @@ def changed(fields: list[Any], at: int, value: Any) -> list[Any]:
         ),
     ],
 )
-def test_what_does_not_fit_is_refused(fields: object, error: type[Exception]) -> None:
+def test_malformed_command_is_rejected(fields: object, error: type[Exception]) -> None:
     with pytest.raises(error):
         decode(msgpack.packb(fields))
 
 
-def test_the_valid_neighbours_of_the_refused_are_read() -> None:
+def test_valid_boundary_commands_are_accepted() -> None:
     decode(msgpack.packb(WRITE))
     decode(msgpack.packb(BATCH))
     decode(msgpack.packb(changed(BATCH, 6, [BATCHED] * 128)))
@@ -280,7 +280,7 @@ def test_chunks_are_accepted_by_the_same_rules_as_in_earlier_releases(
                 decode(data)
 
 
-def test_damaged_bytes_never_do_worse_than_an_error() -> None:
+def test_corrupt_command_raises_only_expected_errors() -> None:
     rng = Random("damaged commands")
     for command in COMMANDS:
         data = bytearray(encode(command)[:300])
@@ -337,7 +337,7 @@ def test_batch_limits() -> None:
         assert caught.value.operation == 2
 
 
-def test_a_digest_tells_batches_apart() -> None:
+def test_different_batches_have_different_digests() -> None:
     one, two = BatchWrite(Op.PUT, b"ab", b"c"), BatchWrite(Op.APPEND, b"d", b"e")
 
     def digest(*writes: BatchWrite) -> bytes:
@@ -360,7 +360,7 @@ def test_a_digest_tells_batches_apart() -> None:
     assert batch._replace(seq=9, floor=9, session=SessionId(4)).digest == digest(one, two)
 
 
-def test_a_digest_tells_commands_apart_and_repetitions_together() -> None:
+def test_digest_differs_by_command_but_not_by_retry() -> None:
     command = put(1, 1, b"ab", b"c")
 
     others = [
@@ -386,7 +386,7 @@ def test_a_digest_tells_commands_apart_and_repetitions_together() -> None:
         Answer(Code.NOT_READY, (MAX, MAX)),
     ],
 )
-def test_answers_are_small_and_read_as_written(answer: Answer) -> None:
+def test_answers_round_trip_within_size_limit(answer: Answer) -> None:
     data = answer.encode()
 
     assert len(data) <= limits.ANSWER_BYTES_MAX
@@ -394,7 +394,7 @@ def test_answers_are_small_and_read_as_written(answer: Answer) -> None:
     assert type(decode_answer(data).code) is Code
 
 
-def test_a_long_answer_is_read_as_written() -> None:
+def test_long_answer_round_trips() -> None:
     """A transaction's, which no session records."""
     answer = Answer(Code.OK, (MAX,) * limits.FACTS_MAX)
 
@@ -402,6 +402,6 @@ def test_a_long_answer_is_read_as_written() -> None:
 
 
 @pytest.mark.parametrize("fields", [[], [99], ["0"], [0, -1], [0, b""], [0, *range(1537)], 0])
-def test_what_is_no_answer_is_refused(fields: object) -> None:
+def test_malformed_answer_is_rejected(fields: object) -> None:
     with pytest.raises(BadCommand):
         decode_answer(msgpack.packb(fields))

@@ -49,7 +49,7 @@ def frame(*operations: object) -> bytes:
     return packed
 
 
-def test_a_frame_is_read_as_it_was_written() -> None:
+def test_frame_round_trips() -> None:
     commands = [
         PUT,
         OpenSession(ShardId(0)),
@@ -65,7 +65,7 @@ def test_a_frame_is_read_as_it_was_written() -> None:
 
 
 @pytest.mark.parametrize("marks", [False, True])
-def test_a_frame_with_traces_is_read_as_it_was_written(marks: bool) -> None:
+def test_frame_with_traces_round_trips(marks: bool) -> None:
     traces = ((0, TRACEPARENT), (1, TRACEPARENT))
     operations = [Get(b"a"), encode(PUT)]
 
@@ -89,12 +89,12 @@ def test_a_frame_with_traces_is_read_as_it_was_written(marks: bool) -> None:
         pytest.param([[0, "x" * 65]], "at most 64 characters", id="a long one"),
     ],
 )
-def test_traces_of_another_shape_are_refused(traces: object, says: str) -> None:
+def test_malformed_traces_are_rejected(traces: object, says: str) -> None:
     with pytest.raises(BadFrame, match=says):
         decode_frame(msgpack.packb([1, 1, 0, [[b"k"]], False, traces]))
 
 
-def test_a_reply_is_read_as_it_was_written() -> None:
+def test_reply_round_trips() -> None:
     reply = Reply(
         Status.ANSWERED,
         12,
@@ -114,7 +114,7 @@ def test_a_reply_is_read_as_it_was_written() -> None:
 
 
 @pytest.mark.parametrize("status", [*Status])
-def test_a_reply_without_results_is_read(status: Status) -> None:
+def test_reply_without_results_round_trips(status: Status) -> None:
     assert decode_reply(encode_reply(Reply(status))) == Reply(status, 0, None, ())
 
 
@@ -163,7 +163,7 @@ def test_a_reply_without_results_is_read(status: Status) -> None:
         ),
     ],
 )
-def test_a_frame_that_breaks_a_rule_is_refused_by_its_name(body: bytes, says: str) -> None:
+def test_invalid_frame_error_names_the_violated_rule(body: bytes, says: str) -> None:
     with pytest.raises(BadFrame, match=says):
         decode_frame(body)
 
@@ -182,14 +182,14 @@ def test_the_largest_operation_fits_into_a_frame() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_read_or_refused(body: bytes) -> None:
+def test_any_bytes_decode_or_raise_bad_frame(body: bytes) -> None:
     for decode in (
         decode_frame,
         decode_reply,
         migration.decode_pull,
         migration.decode_pull_reply,
-        migration.decode_settled,
-        migration.decode_settled_reply,
+        migration.decode_takeover,
+        migration.decode_takeover_reply,
     ):
         try:
             decode(body)
@@ -210,27 +210,27 @@ plain = st.recursive(
 
 @pytest.mark.slow
 @given(st.lists(plain, max_size=6))
-def test_any_fields_are_read_or_refused(fields: list[object]) -> None:
-    test_any_bytes_are_read_or_refused.hypothesis.inner_test(msgpack.packb([FORMAT, *fields]))  # type: ignore[attr-defined]
+def test_any_fields_decode_or_raise_bad_frame(fields: list[object]) -> None:
+    test_any_bytes_decode_or_raise_bad_frame.hypothesis.inner_test(msgpack.packb([FORMAT, *fields]))  # type: ignore[attr-defined]
 
 
-def test_questions_about_copies_are_read_as_they_were_written() -> None:
+def test_shard_transfer_messages_round_trip() -> None:
     place = (GroupId(1), ShardId(2), ConfigNumber(3))
     pull = migration.PullRequest(*place, CopyId(4), b"cursor", 1000, True)
-    settled = migration.SettledRequest(GroupId(1), ShardId(2), ConfigNumber(3))
-    reply = migration.SettledReply(True, 4, CopyId(5), "host:1")
+    settled = migration.TakeoverRequest(GroupId(1), ShardId(2), ConfigNumber(3))
+    reply = migration.TakeoverReply(True, 4, CopyId(5), "host:1")
     chunk = Chunk(ShardId(2), ConfigNumber(3), CopyId(4), b"", b"dk", ((b"da", b"v"),))
     given = migration.PullReply(chunk, encode(chunk), Code.OK, 5, 6, 7, "host:1")
     refused = migration.PullReply(code=Code.OUT_OF_STEP)
 
     assert migration.decode_pull(migration.encode_pull(pull)) == pull
-    assert migration.decode_settled(migration.encode_settled(settled)) == settled
-    assert migration.decode_settled_reply(migration.encode_settled_reply(reply)) == reply
+    assert migration.decode_takeover(migration.encode_takeover(settled)) == settled
+    assert migration.decode_takeover_reply(migration.encode_takeover_reply(reply)) == reply
     for one in (given, refused):
         assert migration.decode_pull_reply(migration.encode_pull_reply(one)) == one
 
 
-def test_a_pull_is_answered_by_a_chunk_and_nothing_else() -> None:
+def test_pull_reply_must_contain_a_chunk() -> None:
     body = msgpack.packb([FORMAT, encode(OpenSession(ShardId(1))), 0, None, 0, 0, ""])
 
     with pytest.raises(BadFrame, match="expected a Chunk, got OpenSession"):

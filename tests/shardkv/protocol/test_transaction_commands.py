@@ -86,12 +86,12 @@ def changed(fields: list[Any], at: int, value: Any) -> list[Any]:
         pytest.param(changed(FORGET, 3, [[9, 7, 5]] * 1025), BadCommand, id="1,025 to forget"),
     ],
 )
-def test_what_does_not_fit_is_refused(fields: object, error: type[Exception]) -> None:
+def test_malformed_transaction_command_is_rejected(fields: object, error: type[Exception]) -> None:
     with pytest.raises(error):
         decode(msgpack.packb(fields))
 
 
-def test_what_is_damaged_is_refused_or_read_but_never_breaks_the_reader() -> None:
+def test_corrupt_command_raises_only_expected_errors() -> None:
     rng = Random(4711)
     for fields in ALL:
         good = msgpack.packb(fields)
@@ -103,7 +103,7 @@ def test_what_is_damaged_is_refused_or_read_but_never_breaks_the_reader() -> Non
                 decode(bytes(damaged))
 
 
-def test_what_an_older_node_cannot_read_travels_by_a_method_that_it_does_not_know() -> None:
+def test_newer_commands_require_a_newer_rpc_method() -> None:
     for fields in ALL:
         frame = encode_frame(GroupId(1), 1, [msgpack.packb(fields)])
 
@@ -137,7 +137,7 @@ def spoiled(value: Any, rng: Random) -> Any:
 @pytest.mark.parametrize(
     "fields", [WITHIN, PREPARE, COMMIT, NAMED], ids=["within", "prepare", "commit", "named"]
 )
-def test_the_short_way_reads_as_the_long_one(
+def test_fast_decode_path_matches_slow_path(
     fields: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Most transactions are read at a glance. A replica that did not would agree."""
@@ -150,8 +150,8 @@ def test_the_short_way_reads_as_the_long_one(
             continue
     short = [said(data) for data in samples]
 
-    monkeypatch.setattr(transaction_codec, "plain_parts", lambda rows: None)
-    monkeypatch.setattr(two_phase_codec, "plain_parts", lambda rows: None)
+    monkeypatch.setattr(transaction_codec, "decode_simple_parts", lambda rows: None)
+    monkeypatch.setattr(two_phase_codec, "decode_simple_parts", lambda rows: None)
 
     assert short == [said(data) for data in samples]
     assert len(set(map(repr, short))) > 20

@@ -9,7 +9,7 @@ from shardctrler.types import ShardId
 from shardkv.errors import InvalidArgument, TtlOutOfRange
 from shardkv.limits import EXPIRE_KEYS_MAX, INTEGER_MAX, RENEW_KEYS_MAX, SLOTS
 from shardkv.protocol.command_codec import decode, encode
-from shardkv.protocol.commands import At, Expire, Lifetimes, RenewTtls, check_ttl
+from shardkv.protocol.commands import At, Expire, RenewTtls, TtlCommand, check_ttl
 from shardkv.types import SessionId, Version
 
 S1, S2 = ShardId(1), ShardId(2)
@@ -26,7 +26,7 @@ S1, S2 = ShardId(1), ShardId(2)
         RenewTtls(S2, ((b"a", Version(1)), (b"b", Version(0))), (0, None), SessionId(7), 2, 1),
     ],
 )
-def test_what_is_written_is_read(command: Lifetimes) -> None:
+def test_ttl_command_round_trips(command: TtlCommand) -> None:
     assert decode(encode(command)) == command
 
 
@@ -51,7 +51,7 @@ def test_what_is_written_is_read(command: Lifetimes) -> None:
         pytest.param([3, 37, 1, [[b"k", 1]], [0], 0, 2, 1], id="a new ttl without a number"),
     ],
 )
-def test_what_does_not_fit_is_refused(fields: list[Any]) -> None:
+def test_malformed_ttl_command_is_rejected(fields: list[Any]) -> None:
     with pytest.raises(InvalidArgument):
         decode(msgpack.packb(fields))
 

@@ -8,7 +8,7 @@ from raft.types import GroupId
 from shardctrler.types import ShardConfig
 from shardkv.protocol.admin import ReplicaStatus, ShardStatus
 from shardkv.protocol.recovery import SUPERSEDED, SurvivingReplica, Voter
-from shardkv.recovery.abandoned_shards import losses
+from shardkv.recovery.abandoned_shards import compute_losses
 from shardkv.recovery.assessment import assess, describe_assessment
 from tests.support.stores import History
 
@@ -35,7 +35,7 @@ def left(
     return one._replace(**changed)
 
 
-def test_the_longest_is_chosen_by_term_first() -> None:
+def test_survivor_is_chosen_by_term_before_log_length() -> None:
     """Raft (extended), section 5.4.1: as a leader is."""
     found = assess(1, [left("n1", (2, 99)), left("n2", (3, 10))], ["n3"])
 
@@ -52,7 +52,7 @@ SAFE = [
 
 
 @pytest.mark.parametrize(("voters", "outgoing", "nodes", "safe"), SAFE)
-def test_nothing_is_gone_where_every_majority_has_a_survivor(
+def test_recovery_is_safe_if_every_quorum_has_a_survivor(
     voters: tuple[str, ...], outgoing: tuple[str, ...], nodes: list[str], safe: bool
 ) -> None:
     found = assess(1, [left(n, voters=voters, outgoing=outgoing) for n in nodes], [])
@@ -76,7 +76,7 @@ def test_a_majority_or_a_leader_that_lives_needs_no_recovery() -> None:
         assert not assess(1, both, []).alive, "a majority of one half of a joint change"
 
 
-def test_a_replica_in_the_place_of_a_lost_one_is_no_majority() -> None:
+def test_replacement_learner_does_not_count_toward_quorum() -> None:
     """n2 lost its disk, and a learner was being filled there when n3 died: of the three voters one
     is left, and no leader can be."""
     found = assess(1, [left("n1"), left("n2", (2, 4), replica=5)], ["n3"])
@@ -88,11 +88,11 @@ def test_a_replica_in_the_place_of_a_lost_one_is_no_majority() -> None:
     )
 
 
-def test_a_directory_counts_and_is_never_chosen() -> None:
+def test_offline_directory_is_assessed_but_never_chosen() -> None:
     found = assess(1, [left("n1", (2, 10)), left("n2", (2, 30), boot=0, commit=4)], ["n3"])
 
     assert found.choice is not None and found.choice.node == "n1"
-    assert found.longer is not None and found.longer.node == "n2"
+    assert found.longer_replica is not None and found.longer_replica.node == "n2"
     assert not found.safe, "what n2 holds beyond is lost unless it is started"
     assert any("start that node first" in line for line in describe_assessment(found))
 
@@ -101,14 +101,14 @@ def test_a_node_whose_directory_was_read_is_not_called_silent() -> None:
     assert assess(1, [left("n1"), left("n2", boot=0)], ["n2", "n3"]).silent == ("n3",)
 
 
-def test_one_that_was_silenced_for_another_may_be_chosen_after_all() -> None:
+def test_superseded_replica_can_be_chosen_as_last_survivor() -> None:
     """The node that was to be born again is lost too."""
     found = assess(1, [left("n2", stopped=SUPERSEDED)], [])
 
     assert found.choice is not None
 
 
-def test_replicas_of_a_former_group_tell_nothing_of_the_later_one() -> None:
+def test_recovery_from_former_incarnation_is_unsafe() -> None:
     """All three are there, and every majority of theirs; what was written since is with others."""
     held = [left(name, stopped=SUPERSEDED) for name in THREE]
 
@@ -121,7 +121,7 @@ def test_replicas_of_a_former_group_tell_nothing_of_the_later_one() -> None:
     assert lines[-1].endswith("apply 1 --cluster ID --although-former")
 
 
-def test_what_is_certain_kept_and_gone_is_said() -> None:
+def test_assessment_lists_kept_uncertain_and_lost_entries() -> None:
     lines = describe_assessment(assess(1, [left("n1", (2, 10), commit=8)], ["n2"]))
 
     assert lines == [
@@ -142,7 +142,7 @@ def test_what_is_certain_kept_and_gone_is_said() -> None:
     ]
 
 
-def test_what_only_another_holds_is_not_called_kept() -> None:
+def test_entries_only_on_offline_node_are_not_reported_as_kept() -> None:
     """n1 wrote entries 7 to 12 as a leader whom nobody heard; a later one committed others, and n2,
     which does not run, has those up to 9 in a snapshot."""
     away = left("n2", (3, 10), boot=0, commit=9)
@@ -155,7 +155,7 @@ def test_what_only_another_holds_is_not_called_kept() -> None:
     )
 
 
-def test_versions_are_spoken_of_where_there_are_any() -> None:
+def test_assessment_mentions_versions_only_for_data_groups() -> None:
     certain = describe_assessment(assess(1, [left("n1", (2, 10), commit=10)], ["n2"]))
     controller = describe_assessment(assess(0, [left("n1", (2, 10))], ["n2"]))
 
@@ -164,7 +164,7 @@ def test_versions_are_spoken_of_where_there_are_any() -> None:
     assert not any(line.startswith("versions") for line in controller)
 
 
-def test_nothing_left_points_to_the_way_out() -> None:
+def test_no_survivor_suggests_abandon_or_restore() -> None:
     assert "shardkv ctl abandon 1" in describe_assessment(assess(1, [], ["n1"]))[-1]
     assert "shardkv restore" in describe_assessment(assess(0, [], ["n1"]))[-1], (
         "0 cannot be given up"
@@ -192,51 +192,53 @@ def holding(at: int, *shards: tuple[int, str, int]) -> ReplicaStatus:
     )
 
 
-def test_what_the_group_owned_is_lost_and_what_it_was_to_get_is_kept() -> None:
+def test_abandon_loses_owned_shards_and_keeps_incoming_ones() -> None:
     configs = history((1, 2, 2, 2), (1, 1, 1, 2))
     others = {
         G2: holding(2, (1, "leaving", 1), (2, "moving", 1), (3, "serving", 0)),
         G3: holding(2),
     }
 
-    found = losses(G1, configs, others)
+    found = compute_losses(G1, configs, others)
 
     assert found.kept == ((1, G2), (2, G2))
     assert found.stale == ((1, G2),), "it may have taken that one over, and been written"
     assert (found.owned, found.awaited) == ((0,), ())
 
 
-def test_what_was_on_its_way_from_it_is_lost() -> None:
+def test_shard_migrating_from_abandoned_group_is_lost() -> None:
     configs = history((1, 1), (2, 3))
 
     others = {G2: holding(2, (0, "arriving", 1)), G3: holding(2, (1, "serving", 0))}
-    found = losses(G1, configs, others)
+    found = compute_losses(G1, configs, others)
 
     assert found.lost == (0,), "shard 1 has arrived"
 
 
-def test_what_the_history_gave_on_cannot_be_kept() -> None:
+def test_shard_reassigned_past_abandoned_group_is_lost() -> None:
     """2 to 1, then 1 to 3: group 2 still has it whole, and the history has it with 3."""
     configs = history((2,), (1,), (3,))
 
-    found = losses(G1, configs, {G2: holding(2, (0, "leaving", 1)), G3: holding(3)})
+    found = compute_losses(G1, configs, {G2: holding(2, (0, "leaving", 1)), G3: holding(3)})
 
     assert found.lost == (0,), "although group 3 does not await it yet"
-    assert found.given_on == ((0, G2),), "save it first"
+    assert found.at_previous_owner == ((0, G2),), "save it first"
 
 
-def test_a_group_that_has_yet_to_come_to_the_move_keeps_what_it_has() -> None:
+def test_group_that_has_not_started_migration_keeps_its_shards() -> None:
     """It would give the shard to the lost group, and get it back from there."""
     configs = history((2, 2), (1, 1), (2, 1), (2, 1))
 
-    found = losses(G1, configs, {G2: holding(1, (0, "serving", 0), (1, "serving", 0))})
+    found = compute_losses(G1, configs, {G2: holding(1, (0, "serving", 0), (1, "serving", 0))})
 
     assert found.lost == ()
     assert found.kept == ((1, G2),)
     assert found.stale == ()
 
 
-def test_a_shard_that_nobody_has_made_yet_is_not_lost() -> None:
+def test_never_initialized_shard_is_not_lost() -> None:
     configs = history((2, 3))
 
-    assert losses(G1, configs, {G2: holding(1, (0, "serving", 0)), G3: holding(0)}).lost == ()
+    assert (
+        compute_losses(G1, configs, {G2: holding(1, (0, "serving", 0)), G3: holding(0)}).lost == ()
+    )

@@ -14,9 +14,9 @@ from shardkv.protocol.views import (
     Page,
     decode_page,
     decode_page_request,
-    encode_last,
     encode_page,
     encode_page_request,
+    encode_view_reply,
 )
 from shardkv.recovery.controller_history import (
     HistoryDiverged,
@@ -43,7 +43,7 @@ class Node:
     def __init__(self, *configs: ShardConfig, version: int | None = None) -> None:
         self._configs = {config.number: config for config in configs}
         heard = None if version is None else View(configs[-1], Directory(version))
-        self._view = encode_last(heard)
+        self._view = encode_view_reply(heard)
 
     def answer(self, method: str, body: bytes) -> bytes:
         if method != PAGE:
@@ -70,7 +70,7 @@ def ask(survivor: View, **nodes: Node | None) -> MissingHistory:
     )
 
 
-def test_pages_come_from_whoever_has_them() -> None:
+def test_missing_configurations_are_collected_from_any_node() -> None:
     """One node has heard of the newest, another has a group at the one between, a third nothing."""
     found = ask(
         View(ONE, Directory(4)), n1=Node(THREE, version=9), n2=Node(ONE, TWO), n3=Node(), n4=None
@@ -80,11 +80,11 @@ def test_pages_come_from_whoever_has_them() -> None:
     assert found.directory == Directory(9)
 
 
-def test_nothing_is_lacking_where_nobody_knows_more() -> None:
+def test_no_history_is_missing_if_no_node_is_ahead() -> None:
     assert not ask(View(TWO, Directory(4)), n1=Node(TWO, version=4), n2=Node(ONE), n3=None)
 
 
-def test_a_plan_says_what_would_be_taken_over_and_what_nobody_has() -> None:
+def test_plan_reports_recoverable_and_missing_configurations() -> None:
     def plan(at_config: int, **nodes: Node | None) -> tuple[MissedChanges, list[str]]:
         network = Network(**nodes)
         addresses = [Address(name) for name in nodes]
@@ -109,18 +109,18 @@ def test_a_plan_says_what_would_be_taken_over_and_what_nobody_has() -> None:
     ]
 
 
-def test_a_later_directory_alone_is_lacking_too() -> None:
+def test_newer_directory_alone_counts_as_missing_history() -> None:
     found = ask(View(TWO, Directory(4)), n1=Node(TWO, version=5))
 
     assert found == MissingHistory((), Directory(5)) and found
 
 
-def test_a_page_that_nobody_has_stops_it_and_says_what_to_do() -> None:
+def test_unavailable_configuration_stops_recovery_with_advice() -> None:
     with pytest.raises(HistoryDiverged, match=r"configuration 2 was committed.*start the nodes"):
         ask(View(ONE, Directory(4)), n1=Node(ONE), n2=Node(THREE))
 
 
-def test_a_number_that_means_two_configurations_is_said_aloud() -> None:
+def test_conflicting_configurations_raise_history_diverged() -> None:
     with pytest.raises(HistoryDiverged, match="configuration 2 differs between"):
         ask(View(OTHER_TWO.configs[2], Directory(4)), n1=Node(TWO))
 
@@ -135,12 +135,12 @@ BAD = [
 
 
 @pytest.mark.parametrize(("decode", "fields"), BAD)
-def test_what_is_no_page_is_refused(decode: Any, fields: tuple[object, ...]) -> None:
+def test_malformed_history_page_is_rejected(decode: Any, fields: tuple[object, ...]) -> None:
     with pytest.raises(BadFrame):
         decode(pack(fields))
 
 
-def test_pages_travel_whole() -> None:
+def test_history_page_round_trips() -> None:
     for page in (Page(7, None), Page(0, None), Page(7, THREE)):
         assert decode_page(encode_page(page)) == page
     assert decode_page_request(encode_page_request(7)) == ConfigNumber(7)

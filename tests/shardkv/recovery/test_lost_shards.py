@@ -47,7 +47,7 @@ def anew(
     return [one.shard for one in found.emptied]
 
 
-def test_a_survivor_that_missed_nothing_forgot_nothing() -> None:
+def test_up_to_date_survivor_loses_no_shards() -> None:
     configs = history((A, B), (A, A))
     survivor = stands(2, (0, SERVING, 1, 1, 0), (1, SERVING, 2, 2, 0))
 
@@ -57,7 +57,7 @@ def test_a_survivor_that_missed_nothing_forgot_nothing() -> None:
     assert describe_shard_outcomes(found) == []
 
 
-def test_what_came_by_a_missed_configuration_begins_anew_once_its_source_has_dropped_it() -> None:
+def test_missed_shard_restarts_empty_once_source_dropped_it() -> None:
     configs = history((A, B), (A, A))
     survivor = stands(1, (0, SERVING, 1, 1, 0))
 
@@ -67,7 +67,7 @@ def test_what_came_by_a_missed_configuration_begins_anew_once_its_source_has_dro
     assert anew(survivor, configs, B=stands(2, (1, ABSENT, 2, 1, 0))) == [1]
 
 
-def test_what_was_on_its_way_when_the_survivor_was_cut_off_counts_too() -> None:
+def test_arriving_shard_restarts_empty_once_source_dropped_it() -> None:
     configs = history((A, B), (A, A))
     survivor = stands(2, (0, SERVING, 1, 1, 0), (1, ARRIVING, 2, 0, B))
 
@@ -76,7 +76,7 @@ def test_what_was_on_its_way_when_the_survivor_was_cut_off_counts_too() -> None:
     assert found.emptied == (ForgottenShard(S1, N2, B),)
 
 
-def test_what_a_later_owner_took_over_is_not_lost() -> None:
+def test_shard_received_by_later_owner_is_not_lost() -> None:
     """To the group and on to another one, all while the survivor was cut off."""
     configs = history((A, B), (A, A), (A, C))
     survivor = stands(1, (0, SERVING, 1, 1, 0))
@@ -87,7 +87,7 @@ def test_what_a_later_owner_took_over_is_not_lost() -> None:
     assert anew(survivor, configs, B=gone, C=stands(2)) == [1], "it would get what is empty"
 
 
-def test_what_left_and_came_back_is_judged_by_its_last_coming() -> None:
+def test_returning_shard_is_assessed_by_its_last_migration() -> None:
     configs = history((A, B), (B, B), (A, B))
     survivor = stands(1, (0, SERVING, 1, 1, 0))
 
@@ -96,7 +96,7 @@ def test_what_left_and_came_back_is_judged_by_its_last_coming() -> None:
     assert anew(survivor, configs, B=stands(2, (0, ARRIVING, 2, 0, A))) == [], "it never left"
 
 
-def test_what_is_empty_goes_round_as_such() -> None:
+def test_emptied_shard_stays_empty_through_later_migrations() -> None:
     """It came from B, went on to C, who never got it, and shall come back from C."""
     configs = history((A, B), (A, A), (A, C), (A, A))
     survivor = stands(1, (0, SERVING, 1, 1, 0))
@@ -106,7 +106,7 @@ def test_what_is_empty_goes_round_as_such() -> None:
     assert anew(survivor, configs, B=gone, C=stands(4, (1, LEAVING, 4, 3, A))) == []
 
 
-def test_a_shard_that_was_parked_comes_from_where_it_lies() -> None:
+def test_parked_shard_is_assessed_by_its_last_holder() -> None:
     configs = history((A, B), (A, NO_GROUP), (A, A))
     survivor = stands(2, (0, SERVING, 1, 1, 0))
 
@@ -114,7 +114,7 @@ def test_a_shard_that_was_parked_comes_from_where_it_lies() -> None:
     assert anew(survivor, configs, B=stands(3, (1, ABSENT, 3, 1, 0))) == [1]
 
 
-def test_a_group_that_nobody_answers_for_leaves_it_open() -> None:
+def test_unresponsive_group_makes_shard_outcome_uncertain() -> None:
     configs = history((A, B), (A, A), (A, C))
     survivor = stands(1, (0, SERVING, 1, 1, 0))
 
@@ -125,13 +125,13 @@ def test_a_group_that_nobody_answers_for_leaves_it_open() -> None:
     assert anew(survivor, configs, B=None, C=in_) == [], "whoever has it says so"
 
 
-def test_what_a_group_that_was_given_up_gave_is_gone() -> None:
+def test_shard_from_abandoned_group_restarts_empty() -> None:
     configs = history((A, B), (A, A))
 
     assert anew(stands(1, (0, SERVING, 1, 1, 0)), configs, C=stands(1)) == [1]
 
 
-def test_the_words_name_each_shard_and_what_is_gone() -> None:
+def test_report_names_each_emptied_or_uncertain_shard() -> None:
     found = ShardOutcomes(
         "n2", 1, 4,
         (ForgottenShard(S0, N2, B), ForgottenShard(S1, N2, B)),
@@ -150,7 +150,7 @@ def test_the_words_name_each_shard_and_what_is_gone() -> None:
 
 
 @pytest.mark.parametrize("nshards", [1, 1024])
-def test_every_shard_is_looked_at(nshards: int) -> None:
+def test_every_shard_is_assessed(nshards: int) -> None:
     configs = history((B,) * nshards, (A,) * nshards)
     dropped = stands(2, *[(shard, ABSENT, 2, 1, 0) for shard in range(nshards)])
 

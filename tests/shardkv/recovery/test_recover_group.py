@@ -14,10 +14,10 @@ from raft.types import GroupId
 from shardctrler.commands import Join
 from shardkv.protocol import admin
 from shardkv.protocol.recovery import (
-    LEFT,
     RECREATE_GROUP,
     SHARD_STATES,
     SUPERSEDED,
+    SURVIVOR,
     ShardStates,
     SurvivingReplica,
     Voter,
@@ -49,7 +49,7 @@ class Nodes:
         self._newest = newest
 
     async def call(self, to: Address, method: str, _: bytes, *, timeout: float) -> bytes:
-        if method == LEFT:
+        if method == SURVIVOR:
             if to not in self._held:
                 raise Unreachable("it does not run")
             return admin.encode(self._held[to])
@@ -61,7 +61,7 @@ class Nodes:
         raise Refused("UNAVAILABLE", "not here")
 
 
-def test_one_silenced_replica_tells_that_the_others_are_former_ones_too() -> None:
+def test_one_superseded_replica_marks_its_whole_incarnation() -> None:
     """One that started again has yet to hear it, and one that does not run never says so."""
     silenced = left("n1", OLD, 1)._replace(stopped=SUPERSEDED)
     other = left("n2", OLD, 2)
@@ -81,12 +81,15 @@ def test_one_silenced_replica_tells_that_the_others_are_former_ones_too() -> Non
     "step",
     [
         pytest.param(
-            lambda recoverer: recoverer.grow(0, ("n1", "n2", "n3"), deadline=0.0), id="it grows"
+            lambda recoverer: recoverer.add_voters(0, ("n1", "n2", "n3"), deadline=0.0),
+            id="it grows",
         ),
-        pytest.param(lambda recoverer: recoverer.caught_up(None), id="it is taught"),
+        pytest.param(
+            lambda recoverer: recoverer.resume_controller_recovery(None), id="it is taught"
+        ),
     ],
 )
-def test_nothing_is_done_while_the_former_controller_leads_too(
+def test_recovery_is_refused_while_two_incarnations_lead(
     step: Callable[[Recoverer], Any],
 ) -> None:
     """1. n1 and n2 are lost, and the controller goes on from n3. 2. They come back, and n1 leads
@@ -117,7 +120,7 @@ def test_nothing_is_done_while_the_former_controller_leads_too(
         pytest.param(1, "not here", [RECREATE_GROUP], id="it has missed none"),
     ],
 )
-def test_a_controller_is_born_only_if_it_can_be_taught_what_it_missed(
+def test_controller_recovery_requires_its_missed_history(
     newest: int, error: str, told: list[str]
 ) -> None:
     """Once it is born it gives the next number to whatever clients ask for."""
@@ -132,7 +135,7 @@ def test_a_controller_is_born_only_if_it_can_be_taught_what_it_missed(
     assert nodes.told == told
 
 
-def test_the_last_group_is_not_given_up_and_a_dry_run_says_so() -> None:
+def test_last_group_cannot_be_abandoned() -> None:
     """Its shards would have nowhere to go: the controller would refuse it."""
     controller = Controller()
     controller.ask(Join((group(1),)))
@@ -140,14 +143,14 @@ def test_the_last_group_is_not_given_up_and_a_dry_run_says_so() -> None:
     async def main() -> None:
         abandoner = AbandonProcedure(cast(Any, Nodes()), {"n1": "n1"}, lambda _: None)
         with pytest.raises(RecoveryRefused, match=r"the last one, .* add another group first"):
-            await abandoner.to_abandon(
+            await abandoner.plan_abandon(
                 cast(Any, None), controller.machine.view, 1, although_held=False
             )
 
     run(main())
 
 
-def test_a_group_whose_replica_stopped_is_still_on_a_disk() -> None:
+def test_abandon_is_refused_while_a_stopped_replica_exists() -> None:
     """It may run once its node is started again; only if not is it the operator's to lose."""
     controller = Controller()
     controller.ask(Join((group(1), group(2))))
@@ -158,6 +161,6 @@ def test_a_group_whose_replica_stopped_is_still_on_a_disk() -> None:
     async def main() -> None:
         abandoner = AbandonProcedure(cast(Any, Nodes(stopped)), {"n1": "n1"}, lambda _: None)
         with pytest.raises(RecoveryRefused, match=r"n1 still has group 1 .* KeyError: 7\. Restart"):
-            await abandoner.to_abandon(cast(Any, None), view, 1, although_held=False)
+            await abandoner.plan_abandon(cast(Any, None), view, 1, although_held=False)
 
     run(main())

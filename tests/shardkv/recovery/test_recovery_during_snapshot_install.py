@@ -14,7 +14,7 @@ from tests.support.hosts import GID
 
 @pytest.mark.slow
 @pytest.mark.patches
-def test_a_survivor_silenced_in_an_installation_can_be_born_again() -> None:
+def test_survivor_superseded_during_install_stays_recoverable() -> None:
     async def main() -> None:
         world, leader = await three(SHORT_LOGS)
         follower = await behind(world, leader)
@@ -26,9 +26,9 @@ def test_a_survivor_silenced_in_an_installation_can_be_born_again() -> None:
             return SimpleNamespace(directory=SimpleNamespace(groups=groups))
 
         service: Any = SimpleNamespace(_host=follower.host, _client=SimpleNamespace(newest=newest))
-        await RecoveryService._silence(service)
+        await RecoveryService._stop_superseded(service)
         await asyncio.sleep(100)
-        assert replica.stopped_because == SUPERSEDED
+        assert replica.stop_reason == SUPERSEDED
         # `_check_unchanged` refuses the rebirth ("look again") as long as this is so.
         assert not replica.installing
 

@@ -17,9 +17,9 @@ from shardctrler.types import Directory, GroupMember, GroupRecord, View, first_c
 from shardkv.protocol import admin
 from shardkv.protocol.admin import SUPERSEDED
 from shardkv.protocol.recovery import (
-    LEFT,
     RECREATE_GROUP,
     RETIRE,
+    SURVIVOR,
     RecreateGroup,
     Retire,
     SurvivingReplica,
@@ -45,11 +45,11 @@ class Held:
         self.gid, self.id = gid, id
         self.record = SimpleNamespace(uuid=uuid)
         self.core = SimpleNamespace(leader=0, log=SimpleNamespace(last=(9, 1)))
-        self.leads = self.installing = False
-        self.stopped_because: str | None = None
+        self.is_leader = self.installing = False
+        self.stop_reason: str | None = None
 
     def stop(self, because: str) -> None:
-        self.stopped_because = because
+        self.stop_reason = because
 
 
 class World:
@@ -84,7 +84,7 @@ class World:
         return DECIDED
 
     async def call(self, to: Address, method: str, _: bytes, *, timeout: float) -> bytes:
-        assert method == LEFT
+        assert method == SURVIVOR
         if to != "n3:1" or self.elsewhere is None:
             raise Unreachable(f"{to} is down")
         uuid, id = self.elsewhere
@@ -108,7 +108,7 @@ class World:
 
 
 @pytest.mark.parametrize(("method", "command"), COMMANDS)
-def test_only_the_replica_that_was_meant_is_touched(
+def test_request_aborts_if_replica_was_replaced_meanwhile(
     method: str, command: tuple[object, ...]
 ) -> None:
     """While the controller is asked, the replica may go and another of the group come."""
@@ -123,7 +123,7 @@ def test_only_the_replica_that_was_meant_is_touched(
             await asked
 
         assert refused.value.code == "ABORTED"
-        assert (world.done, newcomer.stopped_because) == ([], None)
+        assert (world.done, newcomer.stop_reason) == ([], None)
 
         world = World()
         await world.told(method, command)
@@ -132,7 +132,7 @@ def test_only_the_replica_that_was_meant_is_touched(
     run(main())
 
 
-def test_the_controller_is_asked_until_it_says_whether_a_replica_is_superseded() -> None:
+def test_superseded_check_retries_until_controller_responds() -> None:
     """There may be no more news for a long time."""
 
     async def main() -> None:
@@ -140,11 +140,11 @@ def test_the_controller_is_asked_until_it_says_whether_a_replica_is_superseded()
         world.feed.view = DECIDED
         world.listener()
         await asyncio.sleep(10.0)
-        assert world.host.replicas[G1].stopped_because is None
+        assert world.host.replicas[G1].stop_reason is None
 
         await asyncio.sleep(20.0)
 
-        assert world.host.replicas[G1].stopped_because == SUPERSEDED
+        assert world.host.replicas[G1].stop_reason == SUPERSEDED
         await world.service.close()
 
     run(main())
@@ -161,7 +161,7 @@ ELSEWHERE = [
 
 
 @pytest.mark.parametrize(("elsewhere", "goes"), ELSEWHERE)
-def test_a_replica_of_the_controller_goes_only_where_a_later_group_is_known(
+def test_retiring_controller_replica_needs_a_newer_incarnation(
     elsewhere: tuple[GroupUuid, int] | None, goes: bool
 ) -> None:
     """Whatever an operator's command says: nobody is above the controller who could confirm it."""
@@ -187,7 +187,7 @@ def test_a_replica_of_the_controller_goes_only_where_a_later_group_is_known(
 
 @pytest.mark.parametrize("leads", [True, False], ids=["it leads", "it hears no leader"])
 @pytest.mark.parametrize(("elsewhere", "former"), ELSEWHERE)
-def test_a_former_controller_falls_silent(
+def test_superseded_controller_replica_stops(
     elsewhere: tuple[GroupUuid, int] | None, former: bool, leads: bool
 ) -> None:
     """The controller went on from n3 while this node was away, or while it led a majority that was
@@ -196,15 +196,15 @@ def test_a_former_controller_falls_silent(
     async def main() -> None:
         world = World()
         replica = Held(OLD, 1004, CONTROLLER)
-        replica.leads = leads
+        replica.is_leader = leads
         world.host.replicas = {CONTROLLER: replica}
         await asyncio.sleep(1.5)
-        assert replica.stopped_because is None
+        assert replica.stop_reason is None
         world.elsewhere = elsewhere
 
         await asyncio.sleep(LEADS_SECONDS if leads else ALONE_SECONDS)
 
-        assert replica.stopped_because == (SUPERSEDED if former else None)
+        assert replica.stop_reason == (SUPERSEDED if former else None)
         assert world.done == (["pointed elsewhere"] if former else [])
         await world.service.close()
 

@@ -10,14 +10,14 @@ from shardkv import aio
 from shardkv.client.clerk import Clerk
 from shardkv.errors import VersionMismatch
 from shardkv.redis.batching import CommandBatcher, Request
-from shardkv.redis.commands.table import Call, call
+from shardkv.redis.commands.table import Call, parse_call
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.executor import CommandExecutor
 from shardkv.redis.outages import Deadline
 
 
 def asked(line: str) -> Call:
-    found = call(line.encode().split(), 0)
+    found = parse_call(line.encode().split(), 0)
     assert found is not None, line
     return found
 
@@ -46,7 +46,7 @@ def counted(kv: Clerk, monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
     return counts
 
 
-def test_a_hundred_clients_push_to_a_queue_in_two_log_entries(
+def test_concurrent_pushes_are_batched_into_two_commits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def use() -> None:
@@ -64,7 +64,7 @@ def test_a_hundred_clients_push_to_a_queue_in_two_log_entries(
     asyncio.run(use())
 
 
-def test_each_client_gets_its_own_answers_though_some_are_refused(tmp_path: Path) -> None:
+def test_failed_command_does_not_affect_other_replies_in_its_batch(tmp_path: Path) -> None:
     async def use() -> None:
         async with aio.open(tmp_path / "store", shards=1) as kv:
             rounds = CommandBatcher(CommandExecutor(kv, time.time))
@@ -83,7 +83,7 @@ def test_each_client_gets_its_own_answers_though_some_are_refused(tmp_path: Path
     asyncio.run(use())
 
 
-def test_a_remembered_value_is_used_only_while_it_is_so(
+def test_cached_value_is_revalidated_against_its_version(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two gateways in turn; and what is read from memory costs a question for its version."""
@@ -119,7 +119,7 @@ def test_a_request_does_not_join_a_round_that_was_just_abandoned(
 
             async def conflict(*args: object, **more: object) -> None:
                 monkeypatch.undo()
-                rounds.join(latecomer)
+                rounds.enqueue(latecomer)
                 leaving.cancel()
                 await asyncio.sleep(0)
                 raise VersionMismatch(1)
@@ -127,7 +127,7 @@ def test_a_request_does_not_join_a_round_that_was_just_abandoned(
             monkeypatch.setattr(kv, "txn", conflict)
             leaving = asyncio.ensure_future(ask(rounds, "RPOP q"))
 
-            assert await latecomer.answers == [b"a"]
+            assert await latecomer.replies == [b"a"]
             await rounds.close()
 
     asyncio.run(use())

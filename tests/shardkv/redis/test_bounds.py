@@ -12,11 +12,11 @@ from typing import Final
 import pytest
 
 from shardkv import aio
-from shardkv.redis.commands.table import COMMANDS, call
+from shardkv.redis.commands.table import COMMANDS, parse_call
 from shardkv.redis.data import replies
 from shardkv.redis.data.replies import ErrorReply, encode
 from shardkv.redis.listener import serving
-from shardkv.redis.server_commands import SERVED
+from shardkv.redis.server_commands import ARITIES
 from tests.support.redis_keys import Keys, session
 from tests.support.redis_wire import is_error, wired
 
@@ -58,7 +58,7 @@ def examples() -> Iterator[tuple[dict[bytes, bytes], list[bytes]]]:
 
 def _ran(store: Keys, words: Sequence[bytes]) -> object:
     try:
-        asked = call(words, 0)
+        asked = parse_call(words, 0)
         assert asked is not None, words
         answer = store.run(asked)[0]
         encode(answer)
@@ -87,7 +87,7 @@ def traced() -> Iterator[None]:
 
 
 @pytest.mark.release
-def test_any_argument_may_be_huge_negative_absent_or_no_number(traced: None) -> None:
+def test_extreme_missing_or_non_numeric_arguments_are_handled(traced: None) -> None:
     for stored, words in examples():
         for at in range(1, len(words)):
             check(stored, words[:at])
@@ -96,7 +96,9 @@ def test_any_argument_may_be_huge_negative_absent_or_no_number(traced: None) -> 
 
 
 @pytest.mark.release
-def test_a_large_value_may_be_named_many_times(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeating_a_large_key_in_a_command_stays_within_bounds(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(replies, "REPLY_BYTES_MAX", BYTES_MAX // 5)
     store, members = Keys(), [b"%d" % number for number in range(LARGE)]
     store.ask(b"SET", b"text", bytes(1_000_000))
@@ -104,7 +106,7 @@ def test_a_large_value_may_be_named_many_times(monkeypatch: pytest.MonkeyPatch) 
     store.ask(b"SADD", b"set", *members)
     store.ask(b"SADD", b"other", *[b"o" + member for member in members])
     store.ask(b"ZUNIONSTORE", b"zset", b"1", b"set")
-    store.run(*[call([b"XADD", b"stream", b"*", b"a", b"b"], 0)] * 2000)  # type: ignore[list-item]
+    store.run(*[parse_call([b"XADD", b"stream", b"*", b"a", b"b"], 0)] * 2000)  # type: ignore[list-item]
 
     for line in MANY.split(";"):
         parts = line.replace("]", "[").split("[")
@@ -113,10 +115,10 @@ def test_a_large_value_may_be_named_many_times(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.release
-def test_no_command_of_the_gateway_fails_by_a_defect(tmp_path: Path) -> None:
+def test_no_command_returns_an_internal_error(tmp_path: Path) -> None:
     """Also those of connections and of whole databases, and the quick ways."""
     ending = {"quit", "multi", "reset", "subscribe", "psubscribe", "unsubscribe", "punsubscribe"}
-    waiting = {name for name in SERVED if name[:2] in ("bl", "br", "bz")}
+    waiting = {name for name in ARITIES if name[:2] in ("bl", "br", "bz")}
     words = b"GET SET LIST KILL INFO GETKEYS ID USAGE NUMSUB CHANNELS UNBLOCK 3".split()
     few = ODD[:2] + ODD[4:8]
 
@@ -126,9 +128,9 @@ def test_no_command_of_the_gateway_fails_by_a_defect(tmp_path: Path) -> None:
             serving(kv, "127.0.0.1", 0) as gateway,
             wired(gateway.port) as wire,
         ):
-            for name in sorted(SERVED.keys() - ending - waiting):
+            for name in sorted(ARITIES.keys() - ending - waiting):
                 firsts = [b"k"] if name in COMMANDS else [*words, *few]
-                count = max(abs(SERVED[name]), 3 if SERVED[name] < 0 else 1)
+                count = max(abs(ARITIES[name]), 3 if ARITIES[name] < 0 else 1)
                 asked = [
                     [name, first, *[odd] * count][:count] for first, odd in product(firsts, few)
                 ]

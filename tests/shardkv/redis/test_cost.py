@@ -120,7 +120,7 @@ def test_a_command_needs_few_calls_and_no_task_or_timer(command: str) -> None:
         [b"set", b"$0", b"\r\n$2\r\n"],
     ],
 )
-def test_the_shortcut_agrees_with_the_parser_on_any_damaged_request(words: list[bytes]) -> None:
+def test_fast_path_agrees_with_the_parser_on_corrupted_requests(words: list[bytes]) -> None:
     data = encode(words)
     variants = [data + data, data + b"\r\n", encode([*words, b"x"])]
     for at in range(len(data)):

@@ -43,7 +43,9 @@ def test_a_push_that_times_out_before_its_round_gets_tryagain_and_never_runs(
         await asyncio.sleep(1)
 
         producer.send("RPUSH q c")
-        reply = await reply_after(producer, world.account().runner.runner.timeout + GRACE_SECONDS)
+        reply = await reply_after(
+            producer, world.account().batcher.executor.timeout + GRACE_SECONDS
+        )
         released.set()
 
         assert reply.startswith("TRYAGAIN")
@@ -67,7 +69,9 @@ def test_a_push_that_times_out_in_its_round_gets_outcomeunknown(
             worker.send("LSET q 0 b")
 
         producer.send("RPUSH q c")
-        reply = await reply_after(producer, world.account().runner.runner.timeout + GRACE_SECONDS)
+        reply = await reply_after(
+            producer, world.account().batcher.executor.timeout + GRACE_SECONDS
+        )
         await asyncio.sleep(0.1)
         released.set()
         await asyncio.sleep(1)
@@ -85,7 +89,7 @@ def test_a_large_round_extends_the_deadline_of_its_requests(
         client = world.client()
         hold_commits(world, monkeypatch)
         monkeypatch.setattr("shardkv.redis.row_reader.extra_seconds", lambda _: EXTENSION_SECONDS)
-        seconds = world.account().runner.runner.timeout + EXTENSION_SECONDS + GRACE_SECONDS
+        seconds = world.account().batcher.executor.timeout + EXTENSION_SECONDS + GRACE_SECONDS
 
         client.send("RPUSH q a")
 
@@ -103,7 +107,7 @@ def test_a_waiting_command_that_times_out_is_withdrawn_and_its_connection_closed
 
         client.send("HSET h f v")
         with pytest.raises(ConnectionError):
-            await reply_after(client, world.account().runner.runner.timeout + OUTAGE_SECONDS)
+            await reply_after(client, world.account().batcher.executor.timeout + OUTAGE_SECONDS)
         await asyncio.sleep(0.1)
         released.set()
         await asyncio.sleep(1)

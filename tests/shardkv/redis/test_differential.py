@@ -23,7 +23,7 @@ import pytest
 
 from shardkv import aio
 from shardkv.redis.listener import serving
-from shardkv.redis.server_commands import SERVED
+from shardkv.redis.server_commands import ARITIES
 from tests.support.redis_keys import use_tiny_segments
 from tests.support.redis_wire import Marked, Wire, is_error, real_server, wired
 
@@ -83,7 +83,7 @@ class Writer:
         self._ids = 0
         for name, told in fields(docs).items():
             doc = fields(told)
-            if name in SERVED and name not in LEFT_OUT and doc["group"].decode() in GROUPS:
+            if name in ARITIES and name not in LEFT_OUT and doc["group"].decode() in GROUPS:
                 below = fields(doc["subcommands"]) if "subcommands" in doc else {name: told}
                 self.kinds |= {n: fields(d) for n, d in below.items() if n not in LEFT_OUT}
         self.kinds = dict(sorted(self.kinds.items()))
@@ -307,7 +307,7 @@ def _is_unforeseen(words: Sequence[str]) -> bool:
 
 @pytest.mark.release
 @pytest.mark.parametrize("is_segmented", [False, True])
-def test_random_commands_are_answered_as_redis_answers_them(
+def test_random_commands_match_real_redis(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_segmented: bool
 ) -> None:
     if is_segmented:

@@ -12,7 +12,7 @@ import pytest
 
 from shardkv import aio
 from shardkv.client.clerk import Clerk
-from shardkv.redis.commands.table import Call, call
+from shardkv.redis.commands.table import Call, parse_call
 from shardkv.redis.data.replies import ErrorReply, Reply, SimpleString
 from shardkv.redis.executor import CommandExecutor
 
@@ -35,7 +35,7 @@ async def ask(runner: CommandExecutor, *lines: str) -> Sequence[Reply]:
     """The answers to commands that go together, as plain values."""
     calls = []
     for line in lines:
-        asked = call(line.encode().split(), 0)
+        asked = parse_call(line.encode().split(), 0)
         assert asked is not None, line
         calls.append(asked)
     answers = await runner.run(calls)
@@ -44,7 +44,7 @@ async def ask(runner: CommandExecutor, *lines: str) -> Sequence[Reply]:
 
 
 @in_loop
-async def test_a_watched_key_that_is_there_only_while_it_is_read_counts_as_written(
+async def test_watched_key_created_and_deleted_during_a_read_aborts_exec(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with opened(tmp_path) as (kv, runner):
@@ -63,7 +63,7 @@ async def test_a_watched_key_that_is_there_only_while_it_is_read_counts_as_writt
 
 
 @in_loop
-async def test_a_refused_command_does_not_hinder_the_others(tmp_path: Path) -> None:
+async def test_failed_command_does_not_abort_the_transaction(tmp_path: Path) -> None:
     async with opened(tmp_path) as (kv, runner):
         answers = await ask(runner, "SET a x", "INCR a", "SET b 1")
 
@@ -72,7 +72,7 @@ async def test_a_refused_command_does_not_hinder_the_others(tmp_path: Path) -> N
 
 
 @in_loop
-async def test_no_change_is_lost_among_many_that_are_made_at_once(tmp_path: Path) -> None:
+async def test_concurrent_appends_are_not_lost(tmp_path: Path) -> None:
     async with opened(tmp_path) as (kv, runner):
         others = CommandExecutor(kv, time.time)
         await asyncio.gather(*[ask(each, "APPEND a x") for each in (runner, others) * 20])
@@ -81,10 +81,10 @@ async def test_no_change_is_lost_among_many_that_are_made_at_once(tmp_path: Path
 
 
 @in_loop
-async def test_a_transaction_does_nothing_if_a_watched_key_was_written(tmp_path: Path) -> None:
+async def test_transaction_aborts_if_a_watched_key_was_written(tmp_path: Path) -> None:
     async with opened(tmp_path) as (kv, runner):
         version = await kv.put("a", "1")
-        wanted = [call([b"SET", b"b", b"1"], 0)]
+        wanted = [parse_call([b"SET", b"b", b"1"], 0)]
         assert wanted[0] is not None
 
         assert await runner.run([wanted[0]], {b"a": version}) is not None

@@ -15,7 +15,7 @@ from shardkv.errors import IncompatibleCluster
 from shardkv.redis import keyspace_commands, transaction
 from shardkv.redis.gateway import Gateway
 from shardkv.redis.listener import serving
-from shardkv.redis.server_commands import SERVED
+from shardkv.redis.server_commands import ARITIES
 from tests.support.redis_wire import Marked, is_error, wired
 
 pytestmark = pytest.mark.retryable
@@ -43,7 +43,7 @@ async def sent(gateway: Gateway, data: bytes) -> bytes:
         await writer.wait_closed()
 
 
-def test_answers_come_in_order_and_show_what_was_written_before(tmp_path: Path) -> None:
+def test_pipelined_replies_are_ordered_and_see_earlier_writes(tmp_path: Path) -> None:
     async def use() -> None:
         async with served(tmp_path) as (gateway, _):
             lines = (
@@ -61,7 +61,7 @@ def test_answers_come_in_order_and_show_what_was_written_before(tmp_path: Path) 
     asyncio.run(use())
 
 
-def test_a_protocol_error_is_told_behind_the_other_answers(tmp_path: Path) -> None:
+def test_protocol_error_is_sent_after_earlier_replies(tmp_path: Path) -> None:
     async def use() -> None:
         async with served(tmp_path) as (gateway, client):
             answer = await sent(gateway, b"SET a 1\r\n*1\r\n!")
@@ -73,7 +73,7 @@ def test_a_protocol_error_is_told_behind_the_other_answers(tmp_path: Path) -> No
     asyncio.run(use())
 
 
-def test_a_transaction_counts_only_if_what_was_watched_is_still_so(tmp_path: Path) -> None:
+def test_exec_commits_only_if_watched_keys_are_unchanged(tmp_path: Path) -> None:
     async def use() -> None:
         async with served(tmp_path) as (_, client):
             await client.set("a", "1")
@@ -100,7 +100,7 @@ def test_a_transaction_counts_only_if_what_was_watched_is_still_so(tmp_path: Pat
     asyncio.run(use())
 
 
-def test_all_keys_of_a_database_are_found_and_no_others(tmp_path: Path) -> None:
+def test_keyspace_commands_see_exactly_the_selected_database(tmp_path: Path) -> None:
     async def use() -> None:
         async with served(tmp_path) as (gateway, client):
             names = {b"user:%d" % n for n in range(700)}
@@ -123,7 +123,7 @@ def test_all_keys_of_a_database_are_found_and_no_others(tmp_path: Path) -> None:
     asyncio.run(use())
 
 
-def test_keys_are_listed_behind_multi_and_counted_by_info(tmp_path: Path) -> None:
+def test_keys_works_inside_multi_and_info_counts_keys(tmp_path: Path) -> None:
     async def use() -> None:
         async with served(tmp_path) as (_, client):
             await client.set("a", 1)
@@ -139,7 +139,7 @@ def test_keys_are_listed_behind_multi_and_counted_by_info(tmp_path: Path) -> Non
     asyncio.run(use())
 
 
-def test_what_fails_half_way_is_not_taken_for_done_or_undone(
+def test_failed_watch_aborts_exec_and_failed_flushdb_is_outcome_unknown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(*args: Any, **more: Any) -> None:
@@ -148,8 +148,8 @@ def test_what_fails_half_way_is_not_taken_for_done_or_undone(
     async def use() -> None:
         async with served(tmp_path) as (gateway, client), wired(gateway.port) as wire:
             await client.set("a", 1)
-            assert gateway.accounts.anybody is not None
-            clerk = type(gateway.accounts.anybody.kv)
+            assert gateway.accounts.anonymous is not None
+            clerk = type(gateway.accounts.anonymous.kv)
             monkeypatch.setattr(clerk, "get_ttl", fail)
             monkeypatch.setattr(clerk, "delete", fail)
 
@@ -161,7 +161,7 @@ def test_what_fails_half_way_is_not_taken_for_done_or_undone(
     asyncio.run(use())
 
 
-def test_a_scan_that_goes_on_at_another_gateway_misses_no_key(tmp_path: Path) -> None:
+def test_scan_resumed_at_another_gateway_misses_no_key(tmp_path: Path) -> None:
     async def use() -> None:
         async with (
             aio.open(tmp_path / "store", shards=1) as kv,
@@ -183,7 +183,7 @@ def test_a_scan_that_goes_on_at_another_gateway_misses_no_key(tmp_path: Path) ->
     asyncio.run(use())
 
 
-def test_what_came_before_the_client_closed_its_end_is_carried_out(tmp_path: Path) -> None:
+def test_commands_sent_before_a_half_close_are_executed(tmp_path: Path) -> None:
     async def use() -> None:
         async with served(tmp_path) as (gateway, _), wired(gateway.port) as wire:
             wire.writer.write(b"CLIENT REPLY SKIP\nSET a 1\nHSET h a 1\nINCR a\nBLPOP l 0\n")
@@ -195,7 +195,7 @@ def test_what_came_before_the_client_closed_its_end_is_carried_out(tmp_path: Pat
 
 
 @pytest.mark.release
-def test_a_client_that_does_not_read_costs_little(tmp_path: Path) -> None:
+def test_client_that_does_not_read_gets_backpressure(tmp_path: Path) -> None:
     async def use() -> None:
         async with served(tmp_path) as (gateway, client), wired(gateway.port) as wire:
             await client.set("large", bytes(500_000))
@@ -209,13 +209,13 @@ def test_a_client_that_does_not_read_costs_little(tmp_path: Path) -> None:
     asyncio.run(use())
 
 
-def test_only_what_is_on_the_list_is_served(tmp_path: Path) -> None:
+def test_only_allowlisted_commands_are_served(tmp_path: Path) -> None:
     never = {"dump", "restore", "migrate", "replicaof", "debug", "monitor", "swapdb", "module"}
-    assert not never & SERVED.keys()
+    assert not never & ARITIES.keys()
 
     async def use() -> None:
         async with served(tmp_path) as (_, client):
-            assert await client.command_count() == len(SERVED)
+            assert await client.command_count() == len(ARITIES)
             for name in sorted(never):
                 with pytest.raises(ResponseError, match="unknown command"):
                     await client.execute_command(name, "a", 0, b"x")
@@ -223,7 +223,7 @@ def test_only_what_is_on_the_list_is_served(tmp_path: Path) -> None:
     asyncio.run(use())
 
 
-def test_both_versions_of_the_protocol(tmp_path: Path) -> None:
+def test_hello_switches_between_resp2_and_resp3(tmp_path: Path) -> None:
     async def use() -> None:
         async with served(tmp_path) as (gateway, _):
             lines = (
@@ -238,7 +238,7 @@ def test_both_versions_of_the_protocol(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("end", ["EXEC", "DISCARD", "RESET", "QUIT"])
-def test_long_transactions_share_one_bound_and_short_ones_pass_them(
+def test_large_multi_queues_share_a_limit_that_small_ones_bypass(
     end: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transaction, "ALL_QUEUED_BYTES_MAX", 50_000)
@@ -264,7 +264,7 @@ def test_long_transactions_share_one_bound_and_short_ones_pass_them(
     asyncio.run(use())
 
 
-def test_a_random_key_is_found_behind_a_page_of_another_database(
+def test_randomkey_skips_pages_of_another_database(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keyspace_commands, "PAGE_ROWS_MAX", 2)

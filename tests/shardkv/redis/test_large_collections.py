@@ -27,7 +27,7 @@ def test_a_random_pick_reads_only_the_leaves_of_its_members(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     reads = []
-    read_segment = row_reader.RowReader._segment
+    read_segment = row_reader.RowReader._read_segment
 
     def counted(*arguments):
         reads.append(arguments[1])
@@ -35,7 +35,7 @@ def test_a_random_pick_reads_only_the_leaves_of_its_members(
 
     async def tell(world: World) -> None:
         await world.client().ask(["SADD", "s", *MEMBERS])
-        monkeypatch.setattr(row_reader.RowReader, "_segment", counted)
+        monkeypatch.setattr(row_reader.RowReader, "_read_segment", counted)
         assert len(await world.client(1).ask("SRANDMEMBER s 4")) == 4
 
     played(tell)
@@ -125,7 +125,7 @@ def test_a_long_list_of_version_0_3_is_read_and_modified() -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("tiny")
 @story
-async def test_an_export_has_a_whole_collection_that_changes_meanwhile(world: World) -> None:
+async def test_export_is_consistent_while_the_collection_changes(world: World) -> None:
     client, exported = world.client(), {}
     await client.ask(["RPUSH", "q", *MEMBERS[:300]])
     (head,) = [row async for row in world.kv.list("q", values=True)]

@@ -75,7 +75,7 @@ def test_a_gateway_remembers_a_large_key_whose_value_it_has_not_cached(command: 
             await one.ask("DEL k")
             await fill(one, "set", "k")
             await other.ask(use)
-            world.account(1).runner.cache.resize(0)
+            world.account(1).batcher.cache.resize(0)
             await other.ask(command)
             assert not await leaked(world.kv), use
 
@@ -278,7 +278,7 @@ async def test_xread_follows_a_large_stream_that_is_being_trimmed(world: World) 
 
 
 @story
-async def test_a_collection_that_lost_a_segment_gives_an_error_and_can_be_deleted(
+async def test_missing_segment_gives_an_error_and_del_still_works(
     world: World,
 ) -> None:
     await fill(world.client(), "list", "k")

@@ -46,13 +46,15 @@ class Users:
         self.gateway.timer = time
 
     @asynccontextmanager
-    async def opened(self, credential: Credential) -> AsyncIterator[tuple[StoreSession, Identity]]:
+    async def open_session(
+        self, credential: Credential
+    ) -> AsyncIterator[tuple[StoreSession, Identity]]:
         if credential.name not in self._users:
             raise NotLoggedIn
 
         async def who(is_used: bool) -> Identity:
             now = self._users[credential.name]
-            return Identity(now.name, now.operates, now.reads, now.writes)
+            return Identity(now.name, now.is_operator, now.reads, now.writes)
 
         yield StoreSession(self.cluster.clerk(self._users[credential.name]), who), await who(False)
 
@@ -71,7 +73,7 @@ class Users:
 def play(story: Callable[[Users], Awaitable[None]]) -> None:
     async def main(cluster: Judged) -> None:
         users = Users(cluster)
-        await users.gateway.accounts.look()
+        await users.gateway.accounts.check_cluster()
         try:
             await story(users)
         finally:
@@ -84,7 +86,7 @@ def play(story: Callable[[Users], Awaitable[None]]) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_each_user_gets_what_its_prefix_allows(kind: str) -> None:
+def test_prefix_permissions_apply_to_large_collections(kind: str) -> None:
     async def story(users: Users) -> None:
         writer, reader, other = [await users.client(each) for each in (WRITER, READER, OTHER)]
         await fill(writer, kind, "web/k")
@@ -110,7 +112,7 @@ def test_each_user_gets_what_its_prefix_allows(kind: str) -> None:
 
 
 @pytest.mark.parametrize("key", ["web/{tag}", "{web/7}k", "web/a}b", "web/{a", "web/}/list/"])
-def test_a_name_with_braces_covers_its_segments(key: str) -> None:
+def test_permission_on_a_key_with_braces_covers_its_segments(key: str) -> None:
     async def story(users: Users) -> None:
         writer = await users.client(WRITER)
         await fill(writer, "set", key)
@@ -222,7 +224,9 @@ def test_the_owner_of_a_database_frees_its_segments_with_flushdb() -> None:
     play(story)
 
 
-def test_a_user_who_cannot_sweep_does_not_take_the_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_without_sweep_permission_does_not_block_segment_gc(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def story(users: Users) -> None:
         client = await users.client(user("databases", writes=[b"\0"]))
         await client.ask("SELECT 1")
@@ -235,5 +239,5 @@ def test_a_user_who_cannot_sweep_does_not_take_the_turn(monkeypatch: pytest.Monk
         await asyncio.sleep(3)
         assert not await leaked(users.ops)
 
-    monkeypatch.setattr(segment_gc, "SECOND_LOOK_SECONDS", 1)
+    monkeypatch.setattr(segment_gc, "RECHECK_SECONDS", 1)
     play(story)

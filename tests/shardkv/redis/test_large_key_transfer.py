@@ -89,7 +89,7 @@ def first_of_window(found: Sequence[str]) -> int:
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(2)))
-def test_a_backup_has_whole_collections(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_contains_consistent_collections(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     async def tell(world: World) -> None:
         transport = world.cluster.network.transport(Address("operator"))
         creator = BackupCreator(transport, world.opened[1], RateLimit(10**9), lambda _: None)
@@ -98,7 +98,9 @@ def test_a_backup_has_whole_collections(seed: int, monkeypatch: pytest.MonkeyPat
             for _ in range(5):
                 await asyncio.sleep(0.05)
                 memory, restored = Memory(), Keys()
-                restored.stored = keys_in(await creator.take(memory, settle_seconds=10.0), memory)
+                restored.stored = keys_in(
+                    await creator.read_cut(memory, settle_seconds=10.0), memory
+                )
                 assert needed(restored.stored) <= restored.stored.keys()
                 for kind, key in KEYS.items():
                     assert restored.ask(*READ_ALL[kind].format(key).encode().split())
@@ -136,7 +138,7 @@ async def imported(
 
 @pytest.mark.release
 @story
-async def test_an_export_has_whole_collections(world: World) -> None:
+async def test_export_contains_consistent_collections(world: World) -> None:
     async with sliding_windows(world):
         await asyncio.sleep(0.1)
         rows = await exported(world, "app/")

@@ -70,7 +70,7 @@ async def test_too_many_keys_are_rejected_before_any_is_read(world: World) -> No
 @story
 async def test_a_large_transaction_gets_more_time(world: World) -> None:
     loop, client = asyncio.get_running_loop(), world.client()
-    timeout = world.account().runner.runner.timeout
+    timeout = world.account().batcher.executor.timeout
     for node in world.cluster.nodes.values():
         node.crash()
 

@@ -93,7 +93,7 @@ def tiny_segments(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(2)))
-def test_two_gateways_are_as_one_server(seed: int) -> None:
+def test_history_across_two_gateways_is_linearizable(seed: int) -> None:
     operations = history(seed, 30, kills=False)
 
     assert len(operations) == 120
@@ -101,7 +101,7 @@ def test_two_gateways_are_as_one_server(seed: int) -> None:
 
 
 @pytest.mark.release
-def test_so_they_are_while_leaders_die() -> None:
+def test_history_is_linearizable_under_leader_kills() -> None:
     operations = history(0, 80, kills=True)
 
     assert len(operations) > 300
@@ -109,7 +109,7 @@ def test_so_they_are_while_leaders_die() -> None:
 
 
 @story
-async def test_a_run_that_lacked_a_row_leaves_no_trace_in_a_remembered_value(world: World) -> None:
+async def test_rerun_after_a_missing_row_does_not_corrupt_the_cached_value(world: World) -> None:
     client = world.client()
     await client.ask("HSET h n 1", "RPUSH l a", "SET weight:a 1")
 
@@ -118,7 +118,7 @@ async def test_a_run_that_lacked_a_row_leaves_no_trace_in_a_remembered_value(wor
 
 @pytest.mark.release
 @story
-async def test_a_counter_ends_in_time_however_often_it_is_written(world: World) -> None:
+async def test_counter_expires_on_time_under_constant_increments(world: World) -> None:
     time = asyncio.get_running_loop().time
     client = world.client()
     for command in ("INCR a", "INCRBYFLOAT a 1"):
@@ -130,7 +130,7 @@ async def test_a_counter_ends_in_time_however_often_it_is_written(world: World) 
 
 @pytest.mark.release
 @story
-async def test_a_write_that_may_yet_be_done_is_not_to_be_tried_again(world: World) -> None:
+async def test_write_that_may_still_commit_returns_outcome_unknown(world: World) -> None:
     client = world.client()
     await client.ask("INCR h")
     (shard,) = await world.kv.shards_of(["h"])

@@ -28,7 +28,7 @@ async def lost_quorum(world: World, key: str = "q") -> AsyncIterator[None]:
 
 
 def timeout_of(world: World) -> float:
-    return world.account().runner.runner.timeout
+    return world.account().batcher.executor.timeout
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from shardkv.redis.parsing import (
     SKIPPED_BYTES_MAX,
     MalformedRequest,
     Parser,
-    split,
+    split_inline,
 )
 
 STREAM = (
@@ -26,7 +26,7 @@ REQUESTS = [
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 20, 1000])
-def test_requests_are_the_same_however_they_are_cut(size: int) -> None:
+def test_parsing_is_independent_of_fragment_size(size: int) -> None:
     parser, found = Parser(), list[list[bytes]]()
     for at in range(0, len(STREAM), size):
         parser.feed(STREAM[at : at + size], found)
@@ -49,7 +49,7 @@ def test_requests_are_the_same_however_they_are_cut(size: int) -> None:
         (b"get 'a'b\r\n", "unbalanced"),
     ],
 )
-def test_what_no_client_sends_is_refused_before_it_takes_memory(data: bytes, why: str) -> None:
+def test_malformed_request_is_rejected_before_it_is_buffered(data: bytes, why: str) -> None:
     found: list[list[bytes]] = []
     with pytest.raises(MalformedRequest, match=why):
         Parser().feed(b"PING\r\n" + data, found)
@@ -57,16 +57,16 @@ def test_what_no_client_sends_is_refused_before_it_takes_memory(data: bytes, why
     assert found == [[b"PING"]], "what came before it is answered"
 
 
-def test_a_stranger_may_send_little() -> None:
+def test_unauthenticated_requests_have_small_size_limits() -> None:
     parser = Parser()
-    parser.is_strange = True
+    parser.is_unauthenticated = True
     parser.feed(b"*3\r\n$4\r\nAUTH\r\n$3\r\nada\r\n$1\r\nx\r\n", [])
     for much in (b"*11\r\n", b"*1\r\n$20000\r\n"):
         parser.feed(much, [])
         assert parser.stalled.startswith("unauthenticated")
         parser = Parser()
-        parser.is_strange = True
+        parser.is_unauthenticated = True
 
 
-def test_words_of_a_line() -> None:
-    assert split(b"""a "b c" 'd\\'e' "\\"\\x00" """) == [b"a", b"b c", b"d'e", b'"\0']
+def test_inline_command_is_split_with_quotes_and_escapes() -> None:
+    assert split_inline(b"""a "b c" 'd\\'e' "\\"\\x00" """) == [b"a", b"b c", b"d'e", b'"\0']

@@ -45,7 +45,7 @@ class Slow(Client):
 
 
 @pytest.mark.release
-def test_a_client_may_send_all_before_it_reads(tmp_path: Path) -> None:
+def test_client_can_send_a_whole_pipeline_before_reading(tmp_path: Path) -> None:
     value = bytes(100_000)
 
     async def use() -> None:
@@ -67,7 +67,7 @@ def test_a_client_may_send_all_before_it_reads(tmp_path: Path) -> None:
 
 @pytest.mark.release
 @pytest.mark.parametrize("bound", ["AHEAD_BYTES_MAX", "ALL_AHEAD_BYTES_MAX"])
-def test_past_the_bound_a_client_is_held_up_and_closed_only_if_it_does_not_read(
+def test_full_buffer_pauses_a_client_and_closes_it_only_if_not_reading(
     bound: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def tell(world: World) -> None:
@@ -97,7 +97,7 @@ def test_past_the_bound_a_client_is_held_up_and_closed_only_if_it_does_not_read(
 
 
 @story
-async def test_what_has_come_is_carried_out_when_the_connection_breaks(world: World) -> None:
+async def test_received_commands_are_executed_after_a_disconnect(world: World) -> None:
     gateway, other = world.gateways[0], world.client(1)
     client = world.client()
     client.send(*["INCR n"] * 10, "RPUSH l a", *MANY)
@@ -111,7 +111,7 @@ async def test_what_has_come_is_carried_out_when_the_connection_breaks(world: Wo
 
 @pytest.mark.release
 @story
-async def test_nothing_more_is_begun_for_a_client_that_is_killed(world: World) -> None:
+async def test_client_kill_drops_pending_commands(world: World) -> None:
     other = world.client()
     for has_left in (False, True):
         client = world.client()
@@ -128,7 +128,7 @@ async def test_nothing_more_is_begun_for_a_client_that_is_killed(world: World) -
 
 
 @story
-async def test_a_client_that_waits_for_a_key_is_still_heard(world: World) -> None:
+async def test_blocked_client_connection_is_still_read(world: World) -> None:
     """Or nobody would see it leave, and it would take an element with it."""
     client = Slow(world.gateways[0])
     client.send("BLPOP q 0", *MANY)
@@ -143,7 +143,7 @@ async def test_a_client_that_waits_for_a_key_is_still_heard(world: World) -> Non
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("first", ["RPUSH other x", "LRANGE l 0 -1"])
-def test_long_answers_are_made_no_sooner_than_they_are_read(
+def test_large_replies_are_computed_only_as_the_client_reads(
     first: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def tell(world: World) -> None:
@@ -163,7 +163,9 @@ def test_long_answers_are_made_no_sooner_than_they_are_read(
 
 
 @pytest.mark.release
-def test_commands_do_not_go_on_for_long_after_their_client(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pipeline_is_abandoned_soon_after_its_client_disconnects(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def tell(world: World) -> None:
         client = world.client()
         client.send(*["INCR n"] * 1000)

@@ -9,8 +9,8 @@ from shardkv.redis.data.pubsub_messages import (
     MESSAGE_SECONDS,
     MESSAGES,
     channel_of,
+    channel_prefix,
     message_key_prefix,
-    prefix_of,
 )
 from shardkv.routing import hash_tag
 from shardkv.server import change_feed
@@ -19,7 +19,7 @@ from tests.support.redis_cluster import World, played, story
 
 @pytest.mark.release
 @story
-async def test_subscribers_hear_what_is_published_from_then_on(world: World) -> None:
+async def test_subscribers_receive_only_messages_published_after_subscribing(world: World) -> None:
     one, two, near, far = world.client(), world.client(), world.client(), world.client(1)
     assert await far.ask("PUBLISH news old") == 0
     one.send("SUBSCRIBE news sport news")
@@ -53,7 +53,7 @@ async def test_subscribers_hear_what_is_published_from_then_on(world: World) -> 
 
 
 @story
-async def test_a_message_of_a_transaction_comes_with_its_writes_or_not_at_all(world: World) -> None:
+async def test_publish_in_multi_is_atomic_with_its_writes(world: World) -> None:
     hears, tells = world.client(), world.client(1)
     await hears.ask("SUBSCRIBE done")
 
@@ -90,11 +90,11 @@ def test_messages_of_a_channel_keep_their_order() -> None:
 
 
 @pytest.mark.release
-def test_no_message_is_lost_doubled_or_passed_while_leaders_die() -> None:
+def test_messages_arrive_once_and_in_order_under_leader_kills() -> None:
     in_order(1000, kills=True)
 
 
-def test_a_short_message_does_not_pass_long_ones_that_fill_an_answer(
+def test_small_message_does_not_overtake_large_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def tell(world: World) -> None:
@@ -110,7 +110,7 @@ def test_a_short_message_does_not_pass_long_ones_that_fill_an_answer(
 
 
 @pytest.mark.release
-def test_many_channels_that_begin_alike_share_a_watch(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_channels_with_a_common_prefix_share_a_watch(monkeypatch: pytest.MonkeyPatch) -> None:
     async def tell(world: World) -> None:
         hears, names = world.client(), [f"result-{at * 7919 % 1000}" for at in range(60)]
         await hears.ask(*[f"SUBSCRIBE {name}" for name in names])
@@ -127,7 +127,7 @@ def test_many_channels_that_begin_alike_share_a_watch(monkeypatch: pytest.Monkey
 
 
 @story
-async def test_what_passes_a_bound_is_refused_and_who_does_not_read_is_closed(world: World) -> None:
+async def test_limits_are_enforced_and_slow_subscribers_are_disconnected(world: World) -> None:
     client, other = world.client(), world.client()
     for command in (["SUBSCRIBE", "a", "x" * 5000], ["PUBLISH", "x" * 5000, "a"]):
         assert (await client.ask(command)).startswith("ERR channel name is limited")
@@ -147,8 +147,8 @@ async def test_what_passes_a_bound_is_refused_and_who_does_not_read_is_closed(wo
 
 
 @pytest.mark.parametrize("channel", [b"", b"}", b"\0", b"\0}", b"a}b", b"{a}", b"{}"])
-def test_every_channel_lies_in_one_shard_and_is_known_by_its_keys(channel: bytes) -> None:
-    prefix = prefix_of(channel)
+def test_channel_keys_share_a_shard_and_decode_to_the_channel(channel: bytes) -> None:
+    prefix = channel_prefix(channel)
 
     assert hash_tag(prefix + b"1") == hash_tag(prefix + b"2")
     assert channel_of(prefix + b"1") == channel

@@ -66,7 +66,7 @@ async def test_the_timeout_includes_the_wait_for_earlier_rounds(world: World) ->
         first.send("RPUSH k 1")
         await asyncio.sleep(1)
         second.send("RPUSH k 2")
-        timeout = world.account().runner.runner.timeout
+        timeout = world.account().batcher.executor.timeout
         assert (await second.next(timeout + 2 * GRACE_SECONDS)).startswith(("TRYAGAIN", "OUTCOME"))
 
     assert await first.next() and await first.ask("EXISTS k") == 0

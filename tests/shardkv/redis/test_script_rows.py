@@ -104,7 +104,7 @@ async def test_a_guessed_key_that_must_not_be_read_does_not_fail_the_script(
     ["return 'torn'", "error('torn')", "while true do end", "redis.call('SET', 'torn', 1)"],
 )
 @in_loop
-async def test_no_outcome_of_inconsistent_rows_reaches_the_client(
+async def test_script_result_from_an_inconsistent_read_is_discarded(
     reaction: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with opened(tmp_path) as (kv, batcher):
@@ -126,7 +126,7 @@ async def test_no_outcome_of_inconsistent_rows_reaches_the_client(
 
 
 @in_loop
-async def test_waiting_scripts_use_neither_their_time_nor_the_places_of_others(
+async def test_script_waiting_for_rows_neither_times_out_nor_blocks_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     waiting: asyncio.Queue[None] = asyncio.Queue()
@@ -165,7 +165,7 @@ async def test_scripts_on_one_key_share_a_commit_but_no_state_or_failure(tmp_pat
         plain = Call("hincrby", [b"h", b"n", b"1"])
         answers = await together([script(count, "h"), plain] * 8)
         assert sorted(map(int, answers)) == [*range(1, 17)]
-        assert (batcher.runner.pace.commits, batcher.runner.pace.races_lost) == (2, 0)
+        assert (batcher.executor.pace.commits, batcher.executor.pace.races_lost) == (2, 0)
 
         too_large = script("redis.call('SET', 'big', string.rep('x', 2^23))", "h")
         first, refused, last = await together([script(count, "h"), too_large, script(count, "h")])

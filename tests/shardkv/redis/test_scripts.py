@@ -58,7 +58,7 @@ async def run_script(user: scripts.Scripts) -> None:
         ("return {KEYS[1], ARGV[1], #KEYS, #ARGV}", '["k", "v", 1, 1]'),
     ],
 )
-def test_scripts_work_on_rows_and_with_the_usual_libraries(script: str, answer: str) -> None:
+def test_scripts_can_access_keys_and_standard_libraries(script: str, answer: str) -> None:
     store = Keys()
     store.ask(b"SET", b"text", b"x")
 
@@ -106,7 +106,7 @@ def test_arguments_are_coerced_and_checked_as_in_redis(script: str, answer: str)
     assert evaluated(Keys(), script) == answer
 
 
-def test_scripts_see_nothing_by_which_they_could_get_out() -> None:
+def test_sandbox_exposes_no_escape_route() -> None:
     """Not even through functions of Python that they are given, or their errors."""
     seen = evaluated(Keys(), "local r = {} for n in pairs(_G) do r[#r + 1] = n end return r")
 
@@ -130,7 +130,7 @@ def test_scripts_see_nothing_by_which_they_could_get_out() -> None:
     assert evaluated(Keys(), "\x1bLua").startswith("ERR Error compiling")
 
 
-def test_a_refused_script_changes_what_it_did_before_as_redis_does() -> None:
+def test_failed_script_keeps_its_earlier_writes_as_in_redis() -> None:
     store = Keys()
     answer = evaluated(store, "redis.call('SET', 'a', 1) redis.call('LPUSH', 'a', 1)")
 
@@ -139,14 +139,14 @@ def test_a_refused_script_changes_what_it_did_before_as_redis_does() -> None:
     assert "not allowed from read-only scripts" in evaluated(store, with_flag)
 
 
-def test_each_run_of_a_script_has_chance_of_its_own() -> None:
+def test_each_script_run_gets_its_own_random_seed() -> None:
     """Rate limiters make members of it, which must differ."""
     drawn = {evaluated(Keys(now), "return math.random(1e9)") for now in (1.0, 2.0, 3.0)}
 
     assert len(drawn) == 3
 
 
-def test_a_process_whose_client_goes_while_it_starts_is_ended(
+def test_worker_is_killed_if_its_client_cancels_during_startup(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     start, started = asyncio.create_subprocess_exec, []
@@ -167,7 +167,7 @@ def test_a_process_whose_client_goes_while_it_starts_is_ended(
 
 @pytest.mark.retryable
 @pytest.mark.release
-def test_a_script_ends_whatever_keys_it_makes_up(tmp_path: Path) -> None:
+def test_script_that_reads_unbounded_keys_is_aborted(tmp_path: Path) -> None:
     async def use() -> None:
         async with (
             aio.open(tmp_path / "store", shards=4) as kv,
@@ -398,7 +398,7 @@ def test_the_flag_turns_scripts_off_and_the_log_says_so(tmp_path: Path) -> None:
 
 @pytest.mark.retryable
 @pytest.mark.release
-def test_clients_use_scripts_and_one_that_never_ends_is_killed(
+def test_eval_works_from_redis_py_and_an_endless_script_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def use() -> None:

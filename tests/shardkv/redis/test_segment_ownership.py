@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from shardkv.protocol.redis_segments import MARK, homes_of, is_home_of, new_home
+from shardkv.protocol.redis_segments import MARK, homes_prefix, is_home_of, new_home
 from shardkv.redis import segment_gc
 from shardkv.redis.data import segment_writes
 from shardkv.redis.data.segments import encode_segment
@@ -75,7 +75,7 @@ def test_an_expired_collection_of_0_4_is_collected(kind: str, monkeypatch) -> No
         assert not await stored(world.kv)
 
     def without_checksum(name: bytes, rng) -> bytes:
-        return homes_of(name) + b"%016x" % rng.getrandbits(64)
+        return homes_prefix(name) + b"%016x" % rng.getrandbits(64)
 
     monkeypatch.setattr(segment_writes, "new_home", without_checksum)
     played(scenario, gateways=1)

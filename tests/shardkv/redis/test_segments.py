@@ -151,7 +151,7 @@ def test_pipelined_commands_read_their_segments_together() -> None:
     assert store.rounds == 3  # The head, the branches and the leaves.
 
 
-def test_a_scan_returns_every_member_that_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scan_returns_every_member_present_throughout(monkeypatch: pytest.MonkeyPatch) -> None:
     use_tiny_segments(monkeypatch)
     # Few distinct hashes, including the highest, so that pages end among equal ones.
     monkeypatch.setattr("shardkv.redis.data.members.crc32", lambda text: 2**32 - 1 - sum(text) % 40)
@@ -213,7 +213,7 @@ def test_a_damaged_segment_fails_the_whole_run(damage: bytes | None) -> None:
     assert store.stored == before
 
 
-def test_bytes_that_were_copied_to_another_key_have_no_right_to_the_segments() -> None:
+def test_head_copied_to_another_key_cannot_access_the_segments() -> None:
     store = Keys()
     store.ask(b"RPUSH", b"q", *[b"x" * 20_000] * 3)
     store.stored[b"copy"] = store.stored[b"q"]
@@ -224,7 +224,7 @@ def test_bytes_that_were_copied_to_another_key_have_no_right_to_the_segments() -
     assert told(store.ask(b"GET", max(store.stored))).startswith("ERR keys of this form")
 
 
-def test_a_list_takes_its_segments_to_its_new_name() -> None:
+def test_rename_moves_segments_under_the_new_name() -> None:
     """Permissions on segments are those on the name in their keys."""
     store, items = Keys(), [b"%04d" % at * 250 for at in range(100)]
     store.ask(b"RPUSH", b"tmp/r", *items)
@@ -282,7 +282,7 @@ async def filled(client: Client, key: str = "q", items: Sequence[str] = ITEMS) -
 @pytest.mark.release
 @pytest.mark.usefixtures("small")
 @story
-async def test_segments_are_out_of_sight_and_go_with_their_list(world: World) -> None:
+async def test_segments_are_hidden_and_deleted_with_their_list(world: World) -> None:
     one, other = world.client(), world.client(1)
     await filled(one)
     assert await other.ask("KEYS *") == ["q"] and await other.ask("DBSIZE") == 1
@@ -306,7 +306,7 @@ async def test_segments_are_out_of_sight_and_go_with_their_list(world: World) ->
 @pytest.mark.release
 @pytest.mark.usefixtures("small")
 @story
-async def test_a_reader_whose_segments_are_dropped_meanwhile_reads_again(world: World) -> None:
+async def test_reader_retries_if_its_segments_are_deleted_concurrently(world: World) -> None:
     takes, reads = world.client(), world.client(1)
     await filled(takes)
 
@@ -316,7 +316,7 @@ async def test_a_reader_whose_segments_are_dropped_meanwhile_reads_again(world: 
 
     taking = asyncio.ensure_future(take())
     while not taking.done():
-        world.account(1).runner.cache.resize(0)
+        world.account(1).batcher.cache.resize(0)
         found = await reads.ask("LRANGE q 0 -1")
         assert found == ITEMS[-len(found) :]
     await taking
@@ -324,7 +324,9 @@ async def test_a_reader_whose_segments_are_dropped_meanwhile_reads_again(world: 
 
 @pytest.mark.release
 @pytest.mark.usefixtures("small")
-def test_a_queue_is_whole_wherever_its_gateway_dies(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_stays_consistent_wherever_its_gateway_crashes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(committer, "DROPPED_MAX", 0)  # Every segment is deleted after the commit.
 
     async def tell(world: World) -> None:
@@ -353,7 +355,7 @@ def test_a_queue_is_whole_wherever_its_gateway_dies(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("small")
-def test_a_queue_is_whole_if_its_commit_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_stays_consistent_if_its_commit_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(committer, "DROPPED_MAX", 0)  # Every segment is deleted after the commit.
 
     async def fail(*args: Any, **options: Any) -> None:
@@ -373,7 +375,7 @@ def test_a_queue_is_whole_if_its_commit_fails(monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.release
 @pytest.mark.usefixtures("small")
-def test_segments_of_a_list_that_has_ended_are_swept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_segments_of_an_expired_list_are_collected(monkeypatch: pytest.MonkeyPatch) -> None:
     async def tell(world: World) -> None:
         client = world.client()
         await filled(client, "ends", ITEMS[:9])
@@ -390,7 +392,7 @@ def test_segments_of_a_list_that_has_ended_are_swept(monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr(keys, "MOVED_BYTES_MAX", 0)  # Its segments stay where they are.
     monkeypatch.setattr(segment_gc, "SWEEP_SECONDS", 2)
-    monkeypatch.setattr(segment_gc, "SECOND_LOOK_SECONDS", 1)
+    monkeypatch.setattr(segment_gc, "RECHECK_SECONDS", 1)
     played(tell)
 
 
@@ -407,13 +409,13 @@ def test_a_sweep_between_staging_and_commit_loses_nothing(
             await filled(client, "q", first)
 
         async def stage_and_sweep(*arguments: Any) -> segment_staging.Staged:
-            staged = await segment_staging.stage(*arguments)
+            staged = await segment_staging.stage_segments(*arguments)
             stagings.append(len(staged.versions))
             if len(stagings) == 1:
                 await segment_gc.sweep(world.kv, b"{")
             return staged
 
-        monkeypatch.setattr(committer, "stage", stage_and_sweep)
+        monkeypatch.setattr(committer, "stage_segments", stage_and_sweep)
         await filled(client)
 
         assert await world.client(1).ask("LRANGE q 0 -1") == first + ITEMS
@@ -483,5 +485,5 @@ async def test_a_large_command_may_outlast_the_timeout_while_it_makes_progress(
         patch.setattr(kv, "put_many", slow_put_many)
         begun = time()
         assert await filled(client) == len(ITEMS)
-    assert time() - begun > 1.5 * kv.engine.seconds(None)
+    assert time() - begun > 1.5 * kv.engine.resolve_timeout(None)
     assert await world.client(1).ask("LRANGE q 0 -1") == ITEMS

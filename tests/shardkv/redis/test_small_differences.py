@@ -33,7 +33,7 @@ def test_an_oversized_request_is_skipped(
 
 
 @pytest.mark.release
-def test_a_client_that_is_still_sending_reads_the_refusal(tmp_path: Path) -> None:
+def test_client_still_sending_an_oversized_request_receives_the_error(tmp_path: Path) -> None:
     value = bytes(20 * 2**20)
 
     async def use() -> None:

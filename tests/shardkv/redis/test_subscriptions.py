@@ -7,9 +7,9 @@ import pytest
 
 from shardkv.protocol.access import Identity
 from shardkv.redis.data import pubsub_registrations as stored
-from shardkv.redis.data.pubsub_messages import MESSAGES, published_at, text_of
+from shardkv.redis.data.pubsub_messages import MESSAGES, decode_message, published_at
 from shardkv.redis.data.pubsub_registrations import Registration, Topic
-from shardkv.redis.subscriber_counts import REGISTRATION_SECONDS, GatewayTally, SubscriberCounts
+from shardkv.redis.subscriber_counts import REGISTRATION_SECONDS, LocalCounts, SubscriberCounts
 from tests.support.redis_cluster import World, played, story
 
 
@@ -105,7 +105,7 @@ async def test_registrations_last_as_long_as_their_gateway(world: World) -> None
 async def test_a_user_sees_only_the_channels_that_it_may_read(world: World) -> None:
     await world.client().ask("SUBSCRIBE web/a", "SUBSCRIBE pay/a", "PSUBSCRIBE web/*")
     await world.client().ask("PSUBSCRIBE pay/*")
-    local = GatewayTally(Random(7))
+    local = LocalCounts(Random(7))
     for topic in (Topic(b"pay/b", False), Topic(b"pay/b*", True), Topic(b"web/a", False)):
         local.add(topic, 1)
     web = Identity("web", 0, (b"web/", b"web/a"), ())
@@ -114,7 +114,7 @@ async def test_a_user_sees_only_the_channels_that_it_may_read(world: World) -> N
     assert await counts.pubsub([b"CHANNELS"]) == [b"web/a"]
     assert await counts.pubsub([b"NUMPAT"]) == 1
     assert await counts.pubsub([b"NUMSUB", b"web/a", b"pay/b"]) == [b"web/a", 2, b"pay/b", 0]
-    assert await counts.receivers(b"web/a") == 3
+    assert await counts.count_receivers(b"web/a") == 3
     await counts.close()
 
 
@@ -122,7 +122,7 @@ async def test_a_user_sees_only_the_channels_that_it_may_read(world: World) -> N
 @pytest.mark.parametrize("is_pattern", [False, True])
 def test_a_registration_is_never_a_message(name: bytes, is_pattern: bool) -> None:
     topic = Topic(name, is_pattern)
-    key, value = stored.registrations_of(topic) + b"0123456789abcdef1", stored.encode_count(7)
+    key, value = stored.registration_prefix(topic) + b"0123456789abcdef1", stored.encode_count(7)
 
     assert stored.decode(key, value) == Registration(topic, b"0123456789abcdef1", 7)
-    assert text_of(value) is None and published_at(key) is None
+    assert decode_message(value) is None and published_at(key) is None

@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.data import tree_flush
-from shardkv.redis.data.segments import decode_segment, node_fields, node_from, unpack
+from shardkv.redis.data.segments import decode_segment, node_fields, node_from_fields, unpack
 from shardkv.redis.data.tree import Branch, Tree
 from tests.support.redis_keys import use_tiny_segments
 from tests.support.seeds import some
@@ -51,7 +51,7 @@ class Stored:
             self.segments = {number: self.segments[number] for number in reachable}
         assert reachable == self.segments.keys()
         tree.release()
-        tree.root = node_from(unpack(MARK + msgpack.packb(node_fields(tree.root))))
+        tree.root = node_from_fields(unpack(MARK + msgpack.packb(node_fields(tree.root))))
         tree.load = self.load
 
     def numbers(self, node):

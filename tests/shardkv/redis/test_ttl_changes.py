@@ -31,7 +31,7 @@ def before_next_commit(world: World, action: Callable[[], Awaitable[Any]]) -> No
 
 def after_next_read(world: World, action: Callable[[], Awaitable[Any]]) -> None:
     """Pause gateway 0 between its next reads and the commands that use them."""
-    reader = world.account(0).runner.runner.reader
+    reader = world.account(0).batcher.executor.reader
 
     async def paused(*args: Any) -> None:
         del reader.read
@@ -80,7 +80,7 @@ def test_a_gateway_that_is_paused_past_the_old_deadline_keeps_the_list(way: str,
 
 @story
 async def test_a_jump_of_the_gateways_clock_expires_nothing(world: World) -> None:
-    client, runner = world.client(0), world.account(0).runner.runner
+    client, runner = world.client(0), world.account(0).batcher.executor
     clock = runner._clock
 
     async def jump() -> None:
@@ -229,5 +229,5 @@ async def test_a_shard_migration_does_not_extend_a_ttl(world: World) -> None:
     number = await controller.move(shard, next(gid for gid in world.cluster.gids if gid != owner))
     await asyncio.sleep(2)
 
-    assert world.cluster.quiet(number)
+    assert world.cluster.is_stable_at(number)
     assert await world.client().ask("TTL k") == 68

@@ -10,7 +10,7 @@ from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.commands import bits, keys, strings
 from shardkv.redis.commands.table import COMMANDS, Call
 from shardkv.redis.data.replies import ErrorReply
-from shardkv.redis.data.values import lines
+from shardkv.redis.data.values import describe_value
 from shardkv.redis.scripts import SCRIPTS
 from tests.support.redis_keys import Keys, session, told
 
@@ -18,7 +18,7 @@ ANSWERS = [*session(Path(__file__).with_name("answers.txt").read_text())]
 """As a server of version 7.0.15 gave them; see `record.py`."""
 
 
-def test_answers_are_those_of_redis() -> None:
+def test_replies_match_redis() -> None:
     store = Keys()
     answers = []
     for line, _ in ANSWERS:
@@ -30,7 +30,7 @@ def test_answers_are_those_of_redis() -> None:
     assert [*zip([line for line, _ in ANSWERS], answers, strict=True)] == ANSWERS
 
 
-def test_every_command_of_these_types_has_an_answer_there() -> None:
+def test_reply_table_covers_every_collection_command() -> None:
     asked = {line.split()[0].lower() for line, _ in ANSWERS}
     others = {module.__name__ for module in (bits, keys, strings)}
 
@@ -52,7 +52,7 @@ RENAME k k|COPY k k REPLACE|EXPIRE k 100|PERSIST k|DEL k|SET k m
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_stored_effects_make_what_commands_left(seed: int) -> None:
+def test_replaying_stored_effects_reproduces_the_value(seed: int) -> None:
     """`Keys` looks after each transaction, of one command or of several."""
     rng, store = Random(seed), Keys()
     templates = [each.split() for each in RANDOM.replace("\n", "|").split("|") if each]
@@ -70,7 +70,7 @@ def test_stored_effects_make_what_commands_left(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_change_is_appended_until_the_value_is_written_anew() -> None:
+def test_changes_are_appended_until_the_value_is_compacted() -> None:
     store = Keys()
     store.ask(b"HSET", b"h", *[b"%020d" % at for at in range(1_000)])
     whole = store.written
@@ -85,21 +85,24 @@ def test_a_change_is_appended_until_the_value_is_written_anew() -> None:
     assert len(store.stored[b"h"]) < 0.2 * whole
 
 
-def test_a_value_is_shown_as_the_commands_that_make_it() -> None:
+def test_value_is_displayed_as_the_commands_that_build_it() -> None:
     store = Keys()
     store.ask(b"HSET", b"user:7", b"name", b"Ada Lovelace", b"visits", b"3")
     store.ask(b"HINCRBY", b"user:7", b"visits", b"1")
     store.ask(b"ZADD", b"z", b"1.5", b'"', b"2", b"\xff\n")
 
-    assert lines(store.stored[b"user:7"]) == ['HSET name "Ada Lovelace" visits 3', "HSET visits 4"]
-    assert lines(store.stored[b"z"]) == ['ZADD 1.5 "\\"" 2 \\xff\\n']
-    assert lines(b"HSET a b") is None
+    assert describe_value(store.stored[b"user:7"]) == [
+        'HSET name "Ada Lovelace" visits 3',
+        "HSET visits 4",
+    ]
+    assert describe_value(store.stored[b"z"]) == ['ZADD 1.5 "\\"" 2 \\xff\\n']
+    assert describe_value(b"HSET a b") is None
 
 
 @pytest.mark.parametrize(
     "packed", [b"", b"\x92\xa4HSET\xc4\x01a", b"\x91\xa3FOO", b"\x92\xa4SADD\x05"]
 )
-def test_bytes_of_another_program_are_refused_and_can_be_replaced(packed: bytes) -> None:
+def test_corrupt_value_is_rejected_and_can_be_overwritten(packed: bytes) -> None:
     store, data = Keys(), MARK + packed
     store.stored[b"k"] = data
 

@@ -43,11 +43,11 @@ def test_a_full_cache_occupies_about_its_limit(shape: str, count: int, width: in
     cache, number = ValueCache(LIMIT), 0
     tracemalloc.start()
     try:
-        while not number or next(iter(cache._known)) == b"0":  # Until the first eviction.
+        while not number or next(iter(cache._entries)) == b"0":  # Until the first eviction.
             for key, original in stored.items():
                 data = bytes(bytearray(original))
                 value = decode_value(data) if key == b"k" else Segment(data)
-                cache.keep(b"%d" % number, ReadRow(data, 1, None, value))
+                cache.put(b"%d" % number, ReadRow(data, 1, None, value))
                 number += 1
         gc.collect()
         used, _ = tracemalloc.get_traced_memory()

@@ -8,7 +8,7 @@ import pytest
 from shardkv.client.clerk import Clerk
 from shardkv.client.watches import Feed
 from shardkv.redis import executor, waiters
-from shardkv.redis.contention_backoff import IN_A_ROW_MAX
+from shardkv.redis.contention_backoff import STREAK_MAX
 from tests.support.redis_cluster import Client, World, played, story
 
 
@@ -22,7 +22,7 @@ async def waiting(world: World, command: str, gateway: int = 0) -> Client:
 
 @pytest.mark.slow
 @story
-async def test_each_command_waits_until_another_gateway_brings_something(world: World) -> None:
+async def test_blocking_commands_wake_on_a_write_at_another_gateway(world: World) -> None:
     other = world.client(1)
     await other.ask("XGROUP CREATE s g $ MKSTREAM")
     for command, brings, answer in [
@@ -49,7 +49,7 @@ async def test_each_command_waits_until_another_gateway_brings_something(world: 
 
 
 @story
-async def test_a_wait_ends_with_its_time_and_what_is_behind_it_goes_on(world: World) -> None:
+async def test_blocking_command_times_out_and_the_pipeline_continues(world: World) -> None:
     client, time = world.client(), asyncio.get_running_loop().time
     begun = time()
     client.send("LLEN q", "BLPOP q 1.5", "RPUSH q x", "MULTI", "BLPOP none 0", "EXEC")
@@ -60,7 +60,7 @@ async def test_a_wait_ends_with_its_time_and_what_is_behind_it_goes_on(world: Wo
 
 
 @story
-async def test_who_waits_longest_goes_first(world: World) -> None:
+async def test_waiters_are_served_in_fifo_order(world: World) -> None:
     clients = [await waiting(world, "BLPOP q 0") for _ in range(30)]
 
     await world.client(1).ask("RPUSH q 0")
@@ -73,7 +73,9 @@ async def test_who_waits_longest_goes_first(world: World) -> None:
 
 
 @pytest.mark.patches
-def test_a_push_between_the_look_and_the_watch_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_push_between_the_read_and_the_watch_wakes_the_waiter(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     run = Feed._run
 
     async def late(feed: Feed) -> None:
@@ -91,7 +93,7 @@ def test_a_push_between_the_look_and_the_watch_is_found(monkeypatch: pytest.Monk
 
 @pytest.mark.release
 @story
-async def test_a_client_that_goes_away_takes_nothing_whenever_it_goes(world: World) -> None:
+async def test_disconnecting_waiter_never_loses_an_element(world: World) -> None:
     other = world.client(1)
     taken = []
     for step in range(20):
@@ -112,7 +114,7 @@ async def test_a_client_that_goes_away_takes_nothing_whenever_it_goes(world: Wor
 
 
 @story
-async def test_waiters_that_take_nothing_pass_the_turn_on(world: World) -> None:
+async def test_waiter_that_cannot_pop_wakes_the_next_waiter(world: World) -> None:
     other = world.client(1)
     await other.ask("SET text x")
     sorting = [await waiting(world, "BZPOPMIN q 0") for _ in range(waiters.WOKEN_AT_ONCE)]
@@ -181,7 +183,7 @@ def crowd(count: int, kills: bool = False, seed: int = 1) -> dict[str, Any]:
         killing = [world.kill_leaders()] if kills else []
         await asyncio.gather(*map(push, range(50)), *map(pop, range(50)), *killing)
         assert sorted(popped) == sorted([f"{n}/{at}" for n in range(50) for at in range(count)])
-        paces = [world.account(at).runner.runner.pace for at in range(3)]
+        paces = [world.account(at).batcher.executor.pace for at in range(3)]
         return {
             "commits": sum([pace.commits for pace in paces]),
             "lost": sum([pace.races_lost for pace in paces]),
@@ -205,7 +207,7 @@ def test_each_element_is_popped_once_while_leaders_die() -> None:
 
 @pytest.mark.release
 @story
-async def test_a_busy_gateway_lets_another_one_in(world: World) -> None:
+async def test_busy_gateway_does_not_starve_another(world: World) -> None:
     async def busy() -> None:
         client = world.client(0)
         while True:
@@ -220,21 +222,23 @@ async def test_a_busy_gateway_lets_another_one_in(world: World) -> None:
     read, kv.get_with_ttl = kv.get_with_ttl, read_and_decode
     crowd = [asyncio.ensure_future(busy()) for _ in range(3)]
     await asyncio.sleep(0.1)
-    pace = world.account(0).runner.runner.pace
+    pace = world.account(0).batcher.executor.pace
     commits = []
     for _ in range(6):
         await asyncio.sleep(0.02)
         before = pace.commits
         assert isinstance(await world.client(1).ask("HINCRBY h n 1"), int)
         commits.append(pace.commits - before)
-    assert sum(commits) / len(commits) < 2 * IN_A_ROW_MAX, commits
+    assert sum(commits) / len(commits) < 2 * STREAK_MAX, commits
     for task in crowd:
         task.cancel()
 
 
 @pytest.mark.release
 @pytest.mark.patches
-def test_so_it_does_where_a_read_takes_longer_than_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_busy_gateway_does_not_starve_another_with_slow_reads(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """As that of a large value does."""
     read = Clerk.get_with_ttl
 

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
     "command", ["RENAME k new", "COPY k new", "ZUNIONSTORE new 1 k", "ZRANGESTORE new k 0 -1"]
 )
 def test_a_slow_command_commits_while_another_gateway_writes(command: str, monkeypatch) -> None:
-    stage = committer.stage
+    stage = committer.stage_segments
 
     async def scenario(world: World) -> None:
         async def stage_slowly(kv: Any, *args: Any) -> Any:
@@ -25,7 +25,7 @@ def test_a_slow_command_commits_while_another_gateway_writes(command: str, monke
 
         slow, writer = world.client(0), world.client(1)
         await writer.ask("ZADD k 0 n")
-        monkeypatch.setattr(committer, "stage", stage_slowly)
+        monkeypatch.setattr(committer, "stage_segments", stage_slowly)
         slow.send(command)
         count = 0
         while not slow.heard:

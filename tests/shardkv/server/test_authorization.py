@@ -20,7 +20,7 @@ from shardkv.client.recipes.lock_queue import claim_prefix as claims_of
 from shardkv.errors import OutcomeUnknown
 from shardkv.node.auth.authorized_store import AuthorizedClerk
 from shardkv.protocol import change_feed, kv, lists, locks, reads
-from shardkv.protocol.causal_tokens import NOTHING
+from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     BatchWrite,
@@ -38,14 +38,21 @@ from shardkv.protocol.commands import (
     Settle,
     TransactionId,
 )
-from shardkv.protocol.files import HIDDEN, Record, chunk_key, decode_head, note_key, record_key
+from shardkv.protocol.files import (
+    HIDDEN,
+    Record,
+    chunk_key,
+    decode_head,
+    idempotency_record_key,
+    record_key,
+)
 from shardkv.protocol.hinted_handoff import HintedOp, HintedStatus
-from shardkv.protocol.redis_segments import homes_of
-from shardkv.redis.data.pubsub_messages import message_key_prefix, prefix_of
+from shardkv.protocol.redis_segments import homes_prefix
+from shardkv.redis.data.pubsub_messages import channel_prefix, message_key_prefix
 from shardkv.statemachine.rows import owner_key
 from shardkv.transactions import Add, AtLeast, Value
 from shardkv.types import DONE, KEEP, Answer, Code, Put
-from simulator.node import KEPT
+from simulator.node import HINTS
 from tests.support.limited_users import SHARDS, Judged, key_in, shard_of, with_users
 from tests.support.users import OPS, OTHER, READER, WATCHER, WRITER, user
 
@@ -84,12 +91,12 @@ EVERY_SHARD = [key_in(shard, b"web/") for shard in range(SHARDS)]
         (chunk_key("0" * 32, 0), False),
     ],
 )
-def test_what_is_kept_for_a_name_is_judged_as_that_name(key: bytes, is_covered: bool) -> None:
+def test_derived_keys_are_authorized_as_their_owning_name(key: bytes, is_covered: bool) -> None:
     assert WEB.may_write(key) is WEB.may_read(key) is is_covered
     assert KeyPermissions("all", (ALL,), (ALL,)).may_write(key)
 
 
-def test_a_list_that_is_allowed_has_no_key_that_is_not() -> None:
+def test_listable_prefix_contains_only_readable_keys() -> None:
     pieces = (b"{", b"}", b"web", b"/", b"l", b"ock/", b"\0", CHANNELS[1:], b"\xff", HIDDEN[1:])
     keys = [b"".join(some) for count in range(4) for some in product(pieces, repeat=count)]
     endings = [b"".join(two) for two in product((b"", b"ock/", *pieces), repeat=2)] + [b"/lock/"]
@@ -109,30 +116,40 @@ TAGGED = [
 ]
 
 
-def test_a_prefix_with_a_tag_covers_what_is_kept_for_its_names() -> None:
+def test_hash_tag_prefix_covers_derived_keys_of_its_names() -> None:
     for right in (b"{t1}:", b"app:{t1}:"):
         reach, name = KeyPermissions("t1", (right,), (right,)), right + b"q"
-        assert reach.may_write(homes_of(name) + b"0" * 16 + b"/7")
-        assert reach.may_write(claims_of(name) + b"1") and reach.may_keep(name)
-        assert reach.may_write(prefix_of(name) + b"0a")
-        for prefix in (homes_of(name), claims_of(name), prefix_of(name), message_key_prefix(right)):
+        assert reach.may_write(homes_prefix(name) + b"0" * 16 + b"/7")
+        assert reach.may_write(claims_of(name) + b"1") and reach.may_write_hinted(name)
+        assert reach.may_write(channel_prefix(name) + b"0a")
+        for prefix in (
+            homes_prefix(name),
+            claims_of(name),
+            channel_prefix(name),
+            message_key_prefix(right),
+        ):
             assert reach.may_list(prefix), prefix
 
 
 @pytest.mark.parametrize("reach", TAGGED, ids=lambda reach: reach.reads[0].decode())
-def test_a_prefix_with_a_tag_covers_nothing_of_other_names(reach: KeyPermissions) -> None:
+def test_hash_tag_prefix_covers_no_derived_keys_of_other_names(reach: KeyPermissions) -> None:
     for name in TEXTS:
         is_own = reach.may_read(name)
-        assert reach.may_read(prefix_of(name) + b"0a") is is_own, name
-        if message_key_prefix(name) != prefix_of(name) and reach.may_list(message_key_prefix(name)):
+        assert reach.may_read(channel_prefix(name) + b"0a") is is_own, name
+        if message_key_prefix(name) != channel_prefix(name) and reach.may_list(
+            message_key_prefix(name)
+        ):
             for key in [
                 message_key_prefix(name) + end for end in (b"", b"0", b":", b"}0", b"t}0", b"}}0")
             ]:
                 assert reach.may_read(key), key
-        for key in (prefix_of(name) + b":", prefix_of(name) + b"t"):  # its subscribers hear these
+        for key in (
+            channel_prefix(name) + b":",
+            channel_prefix(name) + b"t",
+        ):  # its subscribers hear these
             assert reach.may_write(key) is is_own, key
         # Without its braces a key may begin with the prefix, whatever follows.
-        place = homes_of(name)
+        place = homes_prefix(name)
         if reach.may_write(place + b"0") and not is_own:
             assert reach.may_write(place[: -len(b"/list/")] + b"/"), name
         if reach.may_list(place):
@@ -153,7 +170,7 @@ async def read_file(clerk: Clerk, key: bytes) -> bytes:
 
 
 @pytest.mark.slow
-def test_a_user_does_all_within_its_prefix_and_nothing_is_left_to_the_leaders() -> None:
+def test_restricted_user_can_use_all_features_within_its_prefix() -> None:
     async def story(world: Judged) -> None:
         world.change(WRITER._replace(reads=(b"shared/",)))
         web, reader = world.clerk(WRITER), world.clerk(READER)
@@ -185,13 +202,13 @@ def test_a_user_does_all_within_its_prefix_and_nothing_is_left_to_the_leaders() 
         await asyncio.sleep(6)
         nodes = world.cluster.nodes.values()
         assert not sum(
-            group.settling.settled for n in nodes for group in n.assembly.groups.values()
+            group.resolver.resolved for n in nodes for group in n.assembly.groups.values()
         )
 
     with_users(story)
 
 
-def test_one_refusal_fails_no_other_operation_of_the_frame() -> None:
+def test_denied_operation_does_not_fail_the_rest_of_the_frame() -> None:
     async def story(world: Judged) -> None:
         web = world.clerk(WRITER)
         mine, theirs, session = key_in(0, b"web/"), key_in(0, b"other/"), web.session()
@@ -232,7 +249,7 @@ def test_an_older_client_has_its_whole_frame_refused() -> None:
     with_users(story)
 
 
-def test_who_has_no_key_logs_nothing_and_who_shows_nothing_is_asked_who_it_is() -> None:
+def test_denied_requests_log_nothing_and_anonymous_must_log_in() -> None:
     async def story(world: Judged) -> None:
         leader = world.cluster.servers(world.leader_of(0)[0])[0].replica
         before = leader.applied
@@ -249,13 +266,13 @@ def test_who_has_no_key_logs_nothing_and_who_shows_nothing_is_asked_who_it_is() 
     with_users(story)
 
 
-def test_a_list_stays_within_its_prefix_whatever_place_it_names() -> None:
+def test_list_stays_within_its_prefix_for_any_cursor() -> None:
     async def story(world: Judged) -> None:
         keys = [key_in(0, prefix) for prefix in (b"other/", b"web/", b"zoo/")]
         await world.ops.put_many(dict.fromkeys(keys, "1"))
         gid, to = world.leader_of(0)
         for after, listed in ((None, keys[1:2]), (b"a", keys[1:2]), (b"x", [])):
-            starts = (lists.ShardCursor(0, after, NOTHING),)
+            starts = (lists.ShardCursor(0, after, NO_MARK),)
             asked = lists.encode_list(
                 lists.ListFrame(gid, 0, False, 0, b"web/", True, 9, 999, starts)
             )
@@ -302,7 +319,7 @@ async def elect(world: Judged, shard: int) -> None:
     await asyncio.sleep(5)
 
 
-def test_a_session_is_its_owners_after_an_election_and_in_another_group() -> None:
+def test_session_ownership_survives_elections_and_migration() -> None:
     """Its owner's repetition is done once, and nobody else hears its answer or takes its number."""
 
     async def story(world: Judged) -> None:
@@ -317,10 +334,10 @@ def test_a_session_is_its_owners_after_an_election_and_in_another_group() -> Non
                 assert await world.ask(OTHER, guess) == EXPIRED
             assert await world.ask(WRITER, append) == first
             number = await world.controller.move(0, 3 - world.leader_of(0)[0])
-            while not world.cluster.quiet(number):  # noqa: ASYNC110 - nothing announces it
+            while not world.cluster.is_stable_at(number):  # noqa: ASYNC110 - nothing announces it
                 await asyncio.sleep(0.1)
             for node in world.cluster.nodes.values():
-                node.assembly.limited._owners.known.clear()
+                node.assembly.authorizing._owners.cache.clear()
         assert await world.ops.get_many([mine, theirs]) == {mine: b"once", theirs: None}
 
     with_users(story)
@@ -328,7 +345,7 @@ def test_a_session_is_its_owners_after_an_election_and_in_another_group() -> Non
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", range(2))
-def test_a_user_knows_each_outcome_while_leaders_die_and_shards_move(seed: int) -> None:
+def test_restricted_user_gets_outcomes_despite_crashes_and_moves(seed: int) -> None:
     """As one who may do everything: its sessions and transactions stay its own."""
 
     async def story(world: Judged) -> None:
@@ -361,7 +378,7 @@ def test_a_user_knows_each_outcome_while_leaders_die_and_shards_move(seed: int) 
     with_users(story, seed=seed)
 
 
-def test_nobody_ends_the_transaction_of_another_or_has_a_leader_do_it() -> None:
+def test_user_cannot_resolve_another_users_transaction() -> None:
     async def story(world: Judged) -> None:
         home, away = shards_apart(world)
         here, there = key_in(home, b"web/"), key_in(away, b"web/")
@@ -392,44 +409,44 @@ def test_nobody_ends_the_transaction_of_another_or_has_a_leader_do_it() -> None:
     with_users(story)
 
 
-def test_a_node_asks_the_home_whose_session_it_is() -> None:
+def test_node_without_a_replica_asks_the_home_for_the_session_owner() -> None:
     """Where it has no replica of that group."""
 
     async def story(world: Judged) -> None:
         session = (0, await session_of(world, WRITER, 0))
-        owners = world.cluster.nodes["n1"].assembly.limited._owners
+        owners = world.cluster.nodes["n1"].assembly.authorizing._owners
         owners._groups = {}
-        assert await owners.of(session) == "writer"
-        assert await owners.of((0, 999)) == await owners.of((SHARDS, 1)) == ""
+        assert await owners.lookup(session) == "writer"
+        assert await owners.lookup((0, 999)) == await owners.lookup((SHARDS, 1)) == ""
         for name in ("n2", "n3"):
             world.cluster.nodes[name].crash()
-        assert await owners.of((0, 998)) is None
-        assert await owners.of(session) == "writer"
+        assert await owners.lookup((0, 998)) is None
+        assert await owners.lookup(session) == "writer"
 
     with_users(story)
 
 
-def test_no_client_names_the_owner_and_its_row_goes_with_the_session() -> None:
+def test_session_owner_is_unforgeable_and_deleted_with_the_session() -> None:
     async def story(world: Judged) -> None:
         with pytest.raises(Refused, match="OpenSessionFor is no"):
             await world.ask(OPS, OpenSessionFor(0, "writer"))
         session = await session_of(world, WRITER, 0)
         gid, to = world.leader_of(0)
         group = world.cluster.nodes[to].assembly.groups[gid]
-        key = owner_key(group.server.machine.extent(0)[0], session)
+        key = owner_key(group.server.machine.row_range(0)[0], session)
         assert group.server.replica.store.reader.get(key) is not None
-        await group.sessions.forget_all()
+        await group.sessions.expire_all()
         assert group.server.replica.store.reader.get(key) is None
 
     with_users(story)
 
 
-def test_a_program_goes_on_when_its_cluster_is_protected() -> None:
+def test_client_keeps_working_when_authentication_is_enabled() -> None:
     """The sessions that it opened before are nobody's."""
 
     async def story(world: Judged) -> None:
         web = world.clerk(WRITER)
-        for anybody in (User(ANYBODY, operates=True), User(ANYBODY)):
+        for anybody in (User(ANYBODY, is_operator=True), User(ANYBODY)):
             world.change(anybody)
             await web.txn([], [Add(key, 1) for key in EVERY_SHARD])
             await web.append("web/a", "1")
@@ -442,7 +459,7 @@ def test_a_program_goes_on_when_its_cluster_is_protected() -> None:
 # Files
 
 
-def test_who_knows_the_id_of_a_file_can_read_it_and_do_it_no_harm() -> None:
+def test_knowing_a_file_id_does_not_allow_modifying_the_file() -> None:
     async def story(world: Judged) -> None:
         world.change(OTHER._replace(reads=(b"web/",)))
         await write_file(world.clerk(WRITER), b"web/file")
@@ -463,7 +480,7 @@ def test_who_knows_the_id_of_a_file_can_read_it_and_do_it_no_harm() -> None:
             lambda: other.put(record, own),
             lambda: other.put(record, own, if_version=version),
             lambda: other.put(record_key("0" * 32), Record(b"web/f", 2).encode(), if_version=0),
-            lambda: other.put(note_key(b"n"), "x", ttl=600, if_version=0),
+            lambda: other.put(idempotency_record_key(b"n"), "x", ttl=600, if_version=0),
             lambda: other.list_page(HIDDEN + b"c/"),
             lambda: world.clerk(READER).set_ttls({chunk: 0}, 0),
             lambda: world.clerk(READER).put(chunk_key(file, 7), "x", ttl=600, if_version=0),
@@ -483,7 +500,7 @@ def test_who_knows_the_id_of_a_file_can_read_it_and_do_it_no_harm() -> None:
     with_users(story)
 
 
-def test_a_head_that_is_made_up_opens_no_other_file_over_http_or_grpc() -> None:
+def test_forged_file_head_cannot_read_another_users_file() -> None:
     """There the node's own clerk reads the chunks."""
 
     async def story(world: Judged) -> None:
@@ -493,14 +510,14 @@ def test_a_head_that_is_made_up_opens_no_other_file_over_http_or_grpc() -> None:
         await world.clerk(OTHER).put_with_ttl_format(b"other/file", head, None, 5)
 
         with pytest.raises(NotAllowed, match="may not read this file"):
-            await AuthorizedClerk(world.ops, OTHER.reach).files.open(b"other/file")
-        async with AuthorizedClerk(world.ops, READER.reach).files.open(b"web/file") as file:
+            await AuthorizedClerk(world.ops, OTHER.permissions).files.open(b"other/file")
+        async with AuthorizedClerk(world.ops, READER.permissions).files.open(b"web/file") as file:
             assert await file.read() == DATA
 
     with_users(story)
 
 
-def test_keys_with_copies_are_listed_with_a_right_to_where_these_lie() -> None:
+def test_listing_keys_with_siblings_needs_sibling_read_permission() -> None:
     async def story(world: Judged) -> None:
         await world.ops.put(b"{web/7}/copy/" + b"0" * 16, "tea")
         with pytest.raises(NotAllowed):
@@ -511,7 +528,7 @@ def test_keys_with_copies_are_listed_with_a_right_to_where_these_lie() -> None:
     with_users(story)
 
 
-def test_a_download_ends_with_the_right_to_its_file() -> None:
+def test_download_fails_when_read_permission_is_revoked() -> None:
     """A chunk of no file is absent, as after the cleaner: its reader is told that it was
     replaced."""
 
@@ -545,7 +562,7 @@ def test_a_download_ends_with_the_right_to_its_file() -> None:
 
 def test_a_slow_writer_keeps_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """It may give them no other end, so it renews them; and it touches its record."""
-    monkeypatch.setattr(files, "WRITING_SECONDS", 2.0)
+    monkeypatch.setattr(files, "CHUNK_TTL_SECONDS", 2.0)
     monkeypatch.setattr(files, "TOUCH_SECONDS", 0.0)
 
     async def story(world: Judged) -> None:
@@ -561,7 +578,7 @@ def test_a_slow_writer_keeps_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None
 # The clock
 
 
-def test_what_waits_is_judged_again_before_it_is_answered() -> None:
+def test_waiting_requests_are_reauthorized_before_the_reply() -> None:
     async def story(world: Judged) -> None:
         key, claim = key_in(0, b"web/"), b"{%s}/lock/" % key_in(0, b"web/")
         await world.ops.put_many({claim + b"1": "", key: "secret"})
@@ -573,21 +590,21 @@ def test_what_waits_is_judged_again_before_it_is_answered() -> None:
             (0,), lists.Mark(server.machine.epoch(0), server.replica.applied)
         )
         page = lists.ListFrame(
-            gid, 0, False, 0, b"web/", True, 9, 999, (lists.ShardCursor(0, None, NOTHING),)
+            gid, 0, False, 0, b"web/", True, 9, 999, (lists.ShardCursor(0, None, NO_MARK),)
         )
         put = encode(Mutation(Op.PUT, 0, session, 1, 1, key, b"new"))
         asked = {
             kv.KV: kv.encode_frame(gid, 0, [kv.Get(key), put], marks=True),
             reads.READ: reads.encode_read(
-                reads.ReadFrame(gid, 0, False, 0, (reads.KeyRead(key, NOTHING),))
+                reads.ReadFrame(gid, 0, False, 0, (reads.KeyRead(key, NO_MARK),))
             ),
             lists.LIST: lists.encode_list(page),
             change_feed.CHANGE_FEED: change_feed.encode_feed_request(
                 change_feed.ChangeFeedRequest(gid, 0, 5000, b"web/", False, (place,))
             ),
-            locks.QUEUE: locks.encode_queue(locks.QueueQuestion(gid, 0, 500, claim, claim + b"2")),
+            locks.QUEUE: locks.encode_queue(locks.QueueRequest(gid, 0, 500, claim, claim + b"2")),
         }
-        server.holds.begin(0)
+        server.incoming.hold(0)
         waiting = asyncio.gather(
             *[ask(to, method, body, timeout=9) for method, body in asked.items()],
             return_exceptions=True,
@@ -595,7 +612,7 @@ def test_what_waits_is_judged_again_before_it_is_answered() -> None:
         await asyncio.sleep(0.05)
 
         world.change(user("writer", writes=[b"else/"]))
-        server.holds.end(0)
+        server.incoming.release(0)
 
         frame, read, *others = await waiting
         unread, written = kv.decode_reply(frame).results
@@ -652,7 +669,7 @@ def test_a_revocation_ends_a_quiet_watch_and_its_cache_and_no_other() -> None:
     with_users(story)
 
 
-def test_a_write_that_is_refused_at_its_repetition_may_have_been_done() -> None:
+def test_write_denied_on_retry_has_an_unknown_outcome() -> None:
     async def story(world: Judged) -> None:
         key, web = key_in(0, b"web/"), world.clerk(WRITER)
         await web.put(key, "0")
@@ -673,11 +690,11 @@ def test_a_write_that_is_refused_at_its_repetition_may_have_been_done() -> None:
     with_users(story)
 
 
-def test_writes_that_a_node_keeps_are_judged_by_their_key() -> None:
+def test_hinted_writes_are_authorized_by_key() -> None:
     async def story(judged: Judged) -> None:
         node = judged.cluster.nodes["n1"]
         assert node.assembly is not None
-        keeper = node.assembly.keep_writes(node.drive.disk(KEPT), [""], wall_ms=lambda: 0)
+        keeper = node.assembly.start_hinted_handoff(node.drive.disk(HINTS), [""], wall_ms=lambda: 0)
         others = [one.address for one in judged.cluster.nodes.values() if one is not node]
         judged.cluster.network.isolate(node.address, others)
         await asyncio.sleep(3)
@@ -690,8 +707,8 @@ def test_writes_that_a_node_keeps_are_judged_by_their_key() -> None:
             for who in (WRITER, READER)
         ]
 
-        await writer.ask(HintedOp.PUT, b"web/a", b"1", 5)
-        assert (await reader.ask(HintedOp.GET, b"web/a", None, 5))[:5] == (
+        await writer.request(HintedOp.PUT, b"web/a", b"1", 5)
+        assert (await reader.request(HintedOp.GET, b"web/a", None, 5))[:5] == (
             HintedStatus.DONE,
             0,
             b"1",
@@ -699,10 +716,10 @@ def test_writes_that_a_node_keeps_are_judged_by_their_key() -> None:
             "",
         )
         for asked in (
-            reader.ask(HintedOp.DELETE, b"web/a", None, 5),
-            writer.ask(HintedOp.GET, b"billing", None, 5),
-            writer.ask(HintedOp.PUT, b"billing", b"1", 5),
-            writer.ask(
+            reader.request(HintedOp.DELETE, b"web/a", None, 5),
+            writer.request(HintedOp.GET, b"billing", None, 5),
+            writer.request(HintedOp.PUT, b"billing", b"1", 5),
+            writer.request(
                 HintedOp.PUT, b"{web}/lock", b"1", 5
             ),  # its copy would be a claim to that lock
         ):

@@ -31,7 +31,7 @@ from shardkv.types import Answer, Code, Version
 G, S = GroupId(1), ShardId(3)
 
 
-def test_questions_and_answers_read_as_they_were_written() -> None:
+def test_feed_request_and_reply_round_trip() -> None:
     some = tuple(ShardId(shard) for shard in (0, 7, 8, 1023))
     places = (WatchPosition(some, Mark(3, 900)), WatchPosition((ShardId(4),), None))
     question = ChangeFeedRequest(G, 7, 15_000, b"config/", False, places)
@@ -68,7 +68,7 @@ QUESTION = [1, 1, 7, 0, b"", False, [[b"\x08"]]]
         (6, [[b"\x01" * 2049]]),
     ],
 )
-def test_what_is_no_question_is_refused(at: int, value: object) -> None:
+def test_malformed_feed_request_is_rejected(at: int, value: object) -> None:
     assert decode_feed_request(pack(QUESTION))
 
     with pytest.raises(BadFrame):
@@ -88,19 +88,19 @@ def test_what_is_no_question_is_refused(at: int, value: object) -> None:
         [3, 109],
     ],
 )
-def test_what_is_no_part_of_an_answer_is_refused(part: object) -> None:
+def test_malformed_feed_reply_part_is_rejected(part: object) -> None:
     with pytest.raises(BadFrame):
         decode_feed_reply(pack([1, 0, 7, "", 5, [part], []]))
 
 
 def keys(memory: RecentChanges, index: int) -> list[bytes]:
-    return [key for (_, key), _ in memory.behind(Index(index))]
+    return [key for (_, key), _ in memory.changes_after(Index(index))]
 
 
-def test_the_memory_has_the_last_change_of_each_key() -> None:
+def test_recent_changes_keep_the_last_change_of_each_key() -> None:
     memory = RecentChanges(Index(10))
-    memory.note(Index(11), [(S, b"a"), (S, b"b")])
-    memory.note(Index(14), [(S, b"c"), (S, b"a")])
+    memory.record(Index(11), [(S, b"a"), (S, b"b")])
+    memory.record(Index(14), [(S, b"c"), (S, b"a")])
 
     assert keys(memory, 10) == [b"a", b"c", b"b"]
     assert keys(memory, 11) == [b"a", b"c"]
@@ -108,36 +108,38 @@ def test_the_memory_has_the_last_change_of_each_key() -> None:
     assert memory.since == 10
 
 
-def test_an_answer_that_is_full_ends_with_a_whole_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_reply_ends_at_an_entry_boundary(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever asks next asks for what came behind it."""
     memory = RecentChanges(Index(10))
-    memory.note(Index(11), [(S, b"a"), (S, b"b")])
-    memory.note(Index(12), [(S, b"c")])
-    memory.note(Index(13), [(S, b"d")])
-    monkeypatch.setattr(change_feed, "ROWS", 2)
+    memory.record(Index(11), [(S, b"a"), (S, b"b")])
+    memory.record(Index(12), [(S, b"c")])
+    memory.record(Index(13), [(S, b"d")])
+    monkeypatch.setattr(change_feed, "REPLY_ROWS_MAX", 2)
     leader = SimpleNamespace(
-        server=SimpleNamespace(replica=SimpleNamespace(applied=Index(13))), _as_now=iter
+        server=SimpleNamespace(replica=SimpleNamespace(applied=Index(13))), _read_current_rows=iter
     )
     question = ChangeFeedRequest(G, 7, 0, b"", False, ())
 
-    told, rows = change_feed.ChangeFeed._rows(cast(Any, leader), memory, question, {S: Index(10)})
+    told, rows = change_feed.ChangeFeed._changed_rows(
+        cast(Any, leader), memory, question, {S: Index(10)}
+    )
 
     assert (told, sorted(key for _, key in cast(Any, rows))) == (11, [b"a", b"b"])
 
 
-def test_what_it_lets_go_it_does_not_claim_to_know() -> None:
+def test_eviction_advances_the_start_of_the_history() -> None:
     memory = RecentChanges(Index(10), keys_max=2)
     for at, key in enumerate((b"a", b"b", b"a", b"c"), 11):
-        memory.note(Index(at), [(S, key)])
+        memory.record(Index(at), [(S, key)])
 
     assert keys(memory, 12) == [b"c", b"a"]
     assert memory.since == 12  # b changed last with that entry
 
 
-def test_long_keys_are_fewer() -> None:
+def test_recent_changes_are_limited_by_bytes() -> None:
     memory = RecentChanges(Index(0), bytes_max=3 * (KEY_OVERHEAD_BYTES + 100))
     for at in range(1, 8):
-        memory.note(Index(at), [(S, b"%d" % at * 100)])
+        memory.record(Index(at), [(S, b"%d" % at * 100)])
 
     assert len(keys(memory, 0)) == 3
     assert memory.since == 4

@@ -66,7 +66,7 @@ def keys(reply: ChangeFeedReply) -> list[bytes]:
 async def test_pages_end_between_log_entries_and_hold_each_change_once(
     entries: list[int], pages: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(change_feed, "ROWS", 2)
+    monkeypatch.setattr(change_feed, "REPLY_ROWS_MAX", 2)
     async with one_node(1) as node:
         place, written = await cursor(node, 0), node.keys(0, sum(entries))
         unwritten = iter(written)
@@ -151,7 +151,7 @@ async def test_a_cursor_expires_with_the_first_later_change_that_is_evicted(
         await node.kv.put("b", "v")
         await node.kv.put("c", "v")
 
-        assert (await ask(node, before_a)).parts[0].said == HistoryLost()
+        assert (await ask(node, before_a)).parts[0].result == HistoryLost()
         assert keys(await ask(node, after_a)) == [b"b", b"c"]
 
 
@@ -161,13 +161,13 @@ async def test_a_cursor_expires_when_the_leader_drops_its_history() -> None:
         place = await cursor(node, 0)
         await node.kv.put("a", "v")
         assert keys(await ask(node, place)) == [b"a"]
-        feed = node.assembly.change_feed.of(GroupId(1))
+        feed = node.assembly.change_feed.feed_for(GroupId(1))
         assert feed is not None
 
-        feed.end()
+        feed.stop_tracking()
         await node.kv.put("b", "v")
 
-        assert isinstance((await ask(node, place)).parts[0].said, HistoryLost)
+        assert isinstance((await ask(node, place)).parts[0].result, HistoryLost)
 
 
 @pytest.mark.parametrize("keeps_history", [True, False])
@@ -176,10 +176,10 @@ async def test_a_cursor_expires_when_its_shard_leaves_and_returns(keeps_history:
     """The group's log lacks the writes that the other group accepted in the meantime."""
     async with one_node(1, 1, 2) as node:
         moved, stayed = await cursor(node, 0), await cursor(node, 1)
-        feed = node.assembly.change_feed.of(GroupId(1))
+        feed = node.assembly.change_feed.feed_for(GroupId(1))
         assert feed is not None
         if not keeps_history:
-            feed.end()
+            feed.stop_tracking()
         await node.move(0, 2)
         await node.kv.put(node.keys(0, 1)[0], "v")
         await node.move(0, 1)
@@ -189,8 +189,8 @@ async def test_a_cursor_expires_when_its_shard_leaves_and_returns(keeps_history:
 
         assert moved.mark is not None and fresh.mark is not None
         assert fresh.mark.epoch > moved.mark.epoch
-        assert isinstance(reply.parts[0].said, HistoryLost)
-        assert isinstance(reply.parts[1].said, CaughtUp if keeps_history else HistoryLost)
+        assert isinstance(reply.parts[0].result, HistoryLost)
+        assert isinstance(reply.parts[1].result, CaughtUp if keeps_history else HistoryLost)
         assert keys(reply) == []
 
 
@@ -203,7 +203,7 @@ async def test_a_waiting_request_is_redirected_when_one_of_its_shards_leaves() -
 
         await node.move(0, 2)
 
-        assert [type(part.said) for part in (await waiting).parts] == [Answer, CaughtUp]
+        assert [type(part.result) for part in (await waiting).parts] == [Answer, CaughtUp]
 
 
 @in_virtual_time
@@ -213,7 +213,7 @@ async def test_a_migrating_shard_reports_changes_until_it_is_frozen() -> None:
         await node.assembly.groups[GroupId(2)].migration.close()  # The transfer never starts.
         await node.controller.move(ShardId(0), GroupId(2))
         await asyncio.sleep(1)
-        assert node.server(1).machine.unsettled
+        assert node.server(1).machine.migrating
 
         await node.kv.put(node.keys(0, 1)[0], "v")
 
@@ -235,7 +235,7 @@ async def test_the_rows_of_a_shard_transfer_evict_no_history(
         await node.move(1, target)
         await asyncio.sleep(5)  # The source deletes its rows.
 
-        assert isinstance((await ask(node, place)).parts[0].said, CaughtUp)
+        assert isinstance((await ask(node, place)).parts[0].result, CaughtUp)
 
 
 @in_virtual_time
@@ -244,12 +244,12 @@ async def test_a_shard_that_was_refused_is_served_once_it_has_been_created() -> 
     await cluster.start()
     await asyncio.sleep(2)  # The group elects its leader.
     node, start = OneNode(cluster, *cluster.client()), WatchPosition((ShardId(0),), None)
-    assert isinstance((await ask(node, start)).parts[0].said, Answer)
+    assert isinstance((await ask(node, start)).parts[0].result, Answer)
 
     await node.controller.join([cluster.joining(GroupId(1))])
     await asyncio.sleep(1)
 
-    assert isinstance((await ask(node, start)).parts[0].said, CaughtUp)
+    assert isinstance((await ask(node, start)).parts[0].result, CaughtUp)
 
 
 @in_virtual_time
@@ -263,7 +263,7 @@ async def test_history_is_dropped_when_no_watch_has_asked_for_a_while(
 
         await node.kv.put("a", "v")
 
-        assert isinstance((await ask(node, place)).parts[0].said, HistoryLost)
+        assert isinstance((await ask(node, place)).parts[0].result, HistoryLost)
 
 
 @pytest.mark.parametrize(

@@ -23,21 +23,21 @@ class Slow:
         return command
 
 
-def test_what_others_do_in_the_same_entry_is_not_taken_for_the_ends_of_keys() -> None:
+def test_expiry_timing_excludes_other_commands_in_the_entry() -> None:
     """Else few keys would end while much is written, and more would come than go."""
 
     async def main() -> None:
         machine = Slow()
-        services = NodeServices(meter=RequestMetrics(lambda: machine.now))
+        services = NodeServices(metrics=RequestMetrics(lambda: machine.now))
         rsm = GroupStateMachine(StoreMachine(GroupId(1), 2), services)
         rsm.machine = cast(Any, machine)
         end = Expire(ShardId(1), 5, 0, 256)
         entry = [20.0, end, 30.0, end]
 
-        assert rsm._carry_out(Index(1), entry, MemoryRows()) == entry
-        assert rsm.ending_seconds == 0  # nobody wants to know
-        rsm.times_ends = True
-        assert rsm._carry_out(Index(2), entry, MemoryRows()) == entry
-        assert rsm.ending_seconds == 2
+        assert rsm._apply_commands(Index(1), entry, MemoryRows()) == entry
+        assert rsm.expiry_seconds == 0  # nobody wants to know
+        rsm.measures_expiry = True
+        assert rsm._apply_commands(Index(2), entry, MemoryRows()) == entry
+        assert rsm.expiry_seconds == 2
 
     asyncio.run(main())

@@ -46,7 +46,7 @@ def expire(group: Group, time: int, *keys: bytes, most: int = 256) -> int:
     return answer.facts[0]
 
 
-def test_a_key_ends_when_the_log_says_so_and_is_then_as_if_it_was_deleted() -> None:
+def test_expire_command_deletes_a_key_once_it_is_due() -> None:
     group = serving()
     session = group.open()
     assert group.apply(at(5_000, write(session, 1, b"k", b"v", 10_000))) == ok(1)
@@ -60,7 +60,7 @@ def test_a_key_ends_when_the_log_says_so_and_is_then_as_if_it_was_deleted() -> N
     assert group.apply(again) == ok(2), "above every version that the key ever had"
 
 
-def test_each_write_says_anew_how_long_its_key_lives() -> None:
+def test_each_write_replaces_the_ttl() -> None:
     group = serving()
     session = group.open()
     for key in (b"put", b"append", b"deleted", b"longer"):
@@ -79,7 +79,7 @@ def test_each_write_says_anew_how_long_its_key_lives() -> None:
     assert not [key for key in group.copy(S0) if key[:1] in (b"l", b"x")], "nothing is left"
 
 
-def test_a_renewed_key_keeps_its_version_and_others_are_named() -> None:
+def test_renewal_keeps_the_version_and_reports_mismatched_keys() -> None:
     group = serving()
     session = group.open()
     for seq, key in enumerate((b"a", b"b", b"c"), 1):
@@ -106,7 +106,7 @@ def new_life(session: int, seq: int, *keys: tuple[bytes, int, int | None]) -> Re
     )
 
 
-def test_a_new_life_leaves_value_and_version_and_none_is_needed_before() -> None:
+def test_setting_a_ttl_keeps_value_and_version() -> None:
     group = serving()
     session = group.open()
     group.apply(put(session, 1, b"plain", b"v"))
@@ -129,7 +129,7 @@ def test_a_new_life_leaves_value_and_version_and_none_is_needed_before() -> None
     assert not [key for key in group.copy(S0) if key[:1] in (b"l", b"x")], "nothing is left"
 
 
-def test_a_new_life_that_comes_again_does_not_undo_a_newer_one() -> None:
+def test_retried_ttl_change_does_not_undo_a_newer_one() -> None:
     group = serving()
     session = group.open()
     group.apply(put(session, 1, b"k", b"v"))
@@ -142,7 +142,7 @@ def test_a_new_life_that_comes_again_does_not_undo_a_newer_one() -> None:
     assert group.get(b"k") == row(b"v", 1)
 
 
-def test_a_refused_transaction_leaves_no_life() -> None:
+def test_rejected_transaction_sets_no_ttl() -> None:
     group = serving()
     session = group.open()
     parts = (
@@ -158,7 +158,7 @@ def test_a_refused_transaction_leaves_no_life() -> None:
     assert expire(group, 1_000) == 1
 
 
-def test_a_repetition_hears_the_first_answer_also_when_the_key_has_ended() -> None:
+def test_retry_returns_the_original_result_after_the_key_expired() -> None:
     group = serving()
     command = write(group.open(), 1, b"k", b"v", 1_000)
     first = group.apply(at(0, command))
@@ -168,7 +168,7 @@ def test_a_repetition_hears_the_first_answer_also_when_the_key_has_ended() -> No
     assert group.get(b"k").version == 0  # type: ignore[union-attr]
 
 
-def test_lives_and_clock_move_with_the_shard_and_a_frozen_one_hears_no_time() -> None:
+def test_ttls_and_shard_clock_migrate_with_the_shard() -> None:
     source, target = serving(), Group(2)
     session = source.open()
     source.apply(at(7_000, write(session, 1, b"old", b"v", 1_000)))
@@ -187,17 +187,17 @@ def test_lives_and_clock_move_with_the_shard_and_a_frozen_one_hears_no_time() ->
     assert source.apply(at(9_000, write(session, 3, b"late", b"v", 1_000))).code is Code.WRONG_GROUP
     last = source.pulled(S0, 2, rows.chunk.next_cursor, copy_id=rows.chunk.copy_id)
     assert last.chunk is not None and last.end is not None
-    target.machine.came.clear()
+    target.machine.clocks_loaded.clear()
     target.entry(last.chunk, Install(S0, rows.chunk.number, rows.chunk.copy_id, last.end))
 
-    assert list(target.machine.came) == [S0], "its clock begins here, where the log has it"
-    lives = target.machine.lifetimes(S0)
-    assert lives is not None and (lives.time, lives.first) == (8_000, 8_500)
+    assert list(target.machine.clocks_loaded) == [S0], "its clock begins here, where the log has it"
+    lives = target.machine.ttl_table(S0)
+    assert lives is not None and (lives.time, lives.next_check) == (8_000, 8_500)
     assert expire(target, 8_499) == 0
     assert expire(target, 8_500) == 1
 
 
-def test_a_group_of_an_older_level_takes_none_of_it() -> None:
+def test_ttl_commands_are_rejected_below_their_feature_level() -> None:
     group = serving(level=2)
     session = group.open()
     early = Answer(Code.TOO_EARLY, (2,))
@@ -208,7 +208,7 @@ def test_a_group_of_an_older_level_takes_none_of_it() -> None:
     assert not [key for key in group.copy(S0) if key[:1] in (b"e", b"l", b"x")]
 
 
-def test_an_at_brings_a_command_that_needs_the_time_and_no_other() -> None:
+def test_at_command_wraps_only_commands_that_need_the_time() -> None:
     group = serving()
     inner = at(0, write(group.open(), 1, b"k", b"v", 1_000))
     for command in (encode(inner), encode(put(1, 1, b"k", b"v")), b"no command"):
@@ -217,7 +217,7 @@ def test_an_at_brings_a_command_that_needs_the_time_and_no_other() -> None:
     assert group.get(b"k").version == 0  # type: ignore[union-attr]
 
 
-def test_every_replica_ends_the_same_keys() -> None:
+def test_every_replica_expires_the_same_keys() -> None:
     """One remembers where the first place lies, the other begins anew before each look."""
     groups = serving(), serving()
     sessions = [group.open() for group in groups]

@@ -3,7 +3,7 @@
 import asyncio
 
 from labrpc.sim.loop import run
-from raft.host.background import PAUSE_SECONDS
+from raft.host.background import BACKOFF_SECONDS
 from raft.types import GroupId
 from shardkv.server.group_machine import GroupStateMachine
 from shardkv.server.leader_task import LeaderTask
@@ -38,17 +38,17 @@ class Rounds:
         self.lines.append("forgotten")
 
 
-def test_it_runs_while_the_replica_leads_and_begins_anew_with_each_leadership() -> None:
+def test_task_runs_only_while_leading_and_restarts_each_term() -> None:
     async def main() -> list[str]:
         work = Rounds()
         task = work.begin()
         await asyncio.sleep(5.0)
         assert not work.lines, "a follower does nothing"
         for _ in range(2):
-            work.rsm.leadership_changed(True)
-            work.rsm.changed()  # as it often does meanwhile
+            work.rsm.on_leadership_change(True)
+            work.rsm.notify_listeners()  # as it often does meanwhile
             await asyncio.sleep(1.5)
-            work.rsm.leadership_changed(False)
+            work.rsm.on_leadership_change(False)
             await asyncio.sleep(5.0)
         await task.close()
         return work.lines
@@ -59,14 +59,14 @@ def test_it_runs_while_the_replica_leads_and_begins_anew_with_each_leadership() 
     ]
 
 
-def test_leadership_that_is_lost_and_won_in_one_turn_is_another_one() -> None:
+def test_losing_and_regaining_leadership_at_once_restarts_the_task() -> None:
     async def main() -> list[str]:
         work = Rounds()
-        work.rsm.leadership_changed(True)
+        work.rsm.on_leadership_change(True)
         task = work.begin()  # by a replica that leads already
         await asyncio.sleep(0.5)
-        work.rsm.leadership_changed(False)
-        work.rsm.leadership_changed(True)
+        work.rsm.on_leadership_change(False)
+        work.rsm.on_leadership_change(True)
         await asyncio.sleep(0.5)
         await task.close()
         return work.lines
@@ -77,16 +77,16 @@ def test_leadership_that_is_lost_and_won_in_one_turn_is_another_one() -> None:
     ]
 
 
-def test_a_failure_is_told_and_is_not_the_end() -> None:
+def test_failed_task_is_reported_and_restarted() -> None:
     async def main() -> tuple[list[str], list[str]]:
         told: list[str] = []
         asyncio.get_running_loop().set_exception_handler(
             lambda _, what: told.append(what["message"])
         )
         work = Rounds(fails_at=2)
-        work.rsm.leadership_changed(True)
+        work.rsm.on_leadership_change(True)
         task = work.begin()
-        await asyncio.sleep(1.5 + PAUSE_SECONDS)
+        await asyncio.sleep(1.5 + BACKOFF_SECONDS)
         await task.close()
         return work.lines, told
 
@@ -99,27 +99,27 @@ def test_a_failure_is_told_and_is_not_the_end() -> None:
     assert told == ["nobody goes round; retrying in 1 s"]
 
 
-def test_it_ends_with_its_replica() -> None:
+def test_task_stops_with_its_replica() -> None:
     async def main() -> list[str]:
         work = Rounds()
-        work.rsm.leadership_changed(True)
+        work.rsm.on_leadership_change(True)
         work.begin()
         await asyncio.sleep(0.5)
-        work.rsm.stopped()
+        work.rsm.on_stop()
         await asyncio.sleep(5.0)
         return work.lines
 
     assert run(main()) == ["task 1, round 0", "forgotten", "task 1 is over"]
 
 
-def test_one_that_was_closed_stays_so_though_the_replica_leads_again() -> None:
+def test_closed_task_does_not_restart_on_election() -> None:
     """A node closes what runs above its replicas first, and these go on for a moment."""
 
     async def main() -> list[str]:
         work = Rounds()
         task = work.begin()
         await task.close()
-        work.rsm.leadership_changed(True)
+        work.rsm.on_leadership_change(True)
         await asyncio.sleep(5.0)
         return work.lines
 

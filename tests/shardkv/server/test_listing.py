@@ -12,16 +12,16 @@ import pytest
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.loop import run
 from raft.disk.leveldb import LevelDB
-from raft.disk.range_heads import Head, heads
+from raft.disk.range_heads import RangeHead, heads
 from raft.ports import Disk
 from shardkv.client.listing import rows_wanted
 from shardkv.limits import PAGE_BYTES_MAX, PAGE_ROWS_MAX, VALUE_BYTES_MAX
 from shardkv.protocol import lists as protocol_lists
-from shardkv.protocol.causal_tokens import NOTHING
+from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.protocol.kv import BadFrame, pack
 from shardkv.protocol.lists import Listed, ListFrame, ListReply, ShardCursor, ShardPage
 from shardkv.server import reads as server_lists
-from shardkv.server.reads import SmallestKeys, answer_list
+from shardkv.server.reads import SmallestKeys, serve_list
 from shardkv.statemachine.rows import encode_row
 from shardkv.types import Version
 from tests.support.stores import S0, A, Group, configures, put
@@ -54,48 +54,48 @@ def keys(rng: Random, count: int) -> list[bytes]:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_least_rows_of_all_shards_come_in_order(seed: int) -> None:
+def test_merge_returns_the_smallest_keys_of_all_shards_in_order(seed: int) -> None:
     rng = Random(seed)
     store = Store(keys(rng, rng.choice([0, 1, 5, 100, 400])), rng)
     wanted = rng.choice([1, 7, 50, 1000])
     least = store.least(wanted)
 
-    taken = least.take(wanted, MANY, values=True)
+    taken = least.take_page(wanted, MANY, values=True)
 
     assert list(taken) == store.all[:wanted]
     if len(store.all) <= wanted:
-        assert not any(least.more(shard) for shard in range(SHARDS)), "all was taken"
+        assert not any(least.has_more(shard) for shard in range(SHARDS)), "all was taken"
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_shard_with_more_says_so_and_only_one_that_may(seed: int) -> None:
+def test_every_shard_with_remaining_rows_reports_more(seed: int) -> None:
     """What follows the last row in a shard without more would be lost."""
     rng = Random(seed)
     store = Store(keys(rng, 60), rng)
     least = store.least(20)
-    last = least.take(20, MANY, values=False)[-1].key
+    last = least.take_page(20, MANY, values=False)[-1].key
 
     for shard in range(SHARDS):
         rest = store.disk.range(b"%c" % shard + last + b"\0", b"%c" % (shard + 1))
-        assert least.more(shard) or not list(rest)
+        assert least.has_more(shard) or not list(rest)
 
 
-def test_one_shard_may_hold_all_of_them() -> None:
+def test_one_shard_can_fill_a_whole_page() -> None:
     """Far more than its share: it is read again until the page is full."""
     store = Store([], Random(1))
     for number in range(300):
         store.disk.write([(b"\3key/%06d" % number, encode_row(1, b"v"))])
 
-    taken = store.least(200).take(200, MANY, values=False)
+    taken = store.least(200).take_page(200, MANY, values=False)
 
     assert [row.key for row in taken] == [b"key/%06d" % number for number in range(200)]
 
 
-def test_a_page_ends_where_its_bytes_do_and_has_one_row_at_least() -> None:
+def test_page_respects_the_byte_limit_but_has_at_least_one_row() -> None:
     rng = Random(2)
     store = Store(keys(rng, 50), rng, value_bytes=100)
 
-    some = store.least(50).take(50, 500, values=True)
+    some = store.least(50).take_page(50, 500, values=True)
     size = sum(
         len(row.key) + protocol_lists.ROW_OVERHEAD_BYTES + len(row.value or b"") for row in some
     )
@@ -103,10 +103,10 @@ def test_a_page_ends_where_its_bytes_do_and_has_one_row_at_least() -> None:
     assert list(some) == store.all[: len(some)]
     assert 1 < len(some) < 50
     assert size <= 500
-    assert list(store.least(50).take(50, 1, values=True)) == store.all[:1]
+    assert list(store.least(50).take_page(50, 1, values=True)) == store.all[:1]
 
 
-def test_large_rows_are_not_all_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scan_budget_leaves_shards_with_large_rows_unread(monkeypatch: pytest.MonkeyPatch) -> None:
     """What was not looked at is told apart: its next row may be the least of all."""
     monkeypatch.setattr(server_lists, "SCAN_BYTES_MAX", 1000)
     store = Store([], Random(3))
@@ -115,18 +115,16 @@ def test_large_rows_are_not_all_read(monkeypatch: pytest.MonkeyPatch) -> None:
         store.disk.write(rows)
     least = store.least(100)
 
-    taken = least.take(100, MANY, values=False)
-    looked_at = [shard for shard in range(SHARDS) if least.more(shard) is not None]
+    taken = least.take_page(100, MANY, values=False)
+    looked_at = [shard for shard in range(SHARDS) if least.has_more(shard) is not None]
 
     assert 0 < len(looked_at) < SHARDS
     assert 0 < len(taken) <= 5
-    assert all(least.more(shard) for shard in looked_at)
+    assert all(least.has_more(shard) for shard in looked_at)
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_however_little_may_be_read_no_row_is_passed_over(
-    monkeypatch: pytest.MonkeyPatch, seed: int
-) -> None:
+def test_small_scan_budget_skips_no_rows(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     """Of the shards that were looked at: who goes on in them after the last key of a page would
     never come to it. Of the others nothing was said."""
     rng = Random(seed)
@@ -135,9 +133,9 @@ def test_however_little_may_be_read_no_row_is_passed_over(
 
     least = store.least(30)
 
-    taken = least.take(30, MANY, values=True)
+    taken = least.take_page(30, MANY, values=True)
 
-    seen = [row for row in store.all if least.more(store.shards[row.key]) is not None]
+    seen = [row for row in store.all if least.has_more(store.shards[row.key]) is not None]
     assert list(taken) == seen[: len(taken)] != []
 
 
@@ -148,22 +146,22 @@ def answered(group: Group, **asked: Any) -> ListReply:
     )
     server = SimpleNamespace(
         machine=group.machine,
-        holds=None,
-        look_for=lambda number: None,
+        incoming=None,
+        refresh_config=lambda number: None,
         replica=replica,
-        rsm=SimpleNamespace(stopped_because=None),
+        rsm=SimpleNamespace(stop_reason=None),
     )
     frame = ListFrame(
-        group.gid, 1, True, 1000, b"", True, 10**6, 10**9, (ShardCursor(S0, None, NOTHING),)
+        group.gid, 1, True, 1000, b"", True, 10**6, 10**9, (ShardCursor(S0, None, NO_MARK),)
     )
 
     async def main() -> ListReply:
-        return await answer_list(server, frame._replace(**asked))  # type: ignore[arg-type]
+        return await serve_list(server, frame._replace(**asked))  # type: ignore[arg-type]
 
     return run(main())
 
 
-def test_a_page_has_its_bounds_whoever_asks_for_more() -> None:
+def test_server_caps_page_rows_and_bytes() -> None:
     group = Group(A)
     for configure in configures([A] * 4):
         group.apply(configure)
@@ -181,7 +179,7 @@ def test_a_page_has_its_bounds_whoever_asks_for_more() -> None:
     assert reply.parts == (ShardPage(3, True),)
 
 
-def test_more_that_follow_no_row_are_refused() -> None:
+def test_empty_page_that_reports_more_is_rejected() -> None:
     with pytest.raises(BadFrame, match="an empty page must not"):
         protocol_lists.decode_list_reply(pack([1, 0, 7, 100, [[200, 4, True]], []]))
 
@@ -196,7 +194,7 @@ def test_more_that_follow_no_row_are_refused() -> None:
         pytest.param(None, 1, 64, PAGE_ROWS_MAX, id="all that there are: whole pages"),
     ],
 )
-def test_a_group_is_asked_for_what_it_may_hold_of_the_list(
+def test_rows_requested_from_a_group_follow_its_shard_share(
     rows_max: int | None, shards: int, of: int, rows: int
 ) -> None:
     assert rows_wanted(rows_max, shards, of) == rows
@@ -205,17 +203,17 @@ def test_a_group_is_asked_for_what_it_may_hold_of_the_list(
 # The first rows of many ranges
 
 
-def by_range(disk: Disk, ranges: Sequence[tuple[bytes, bytes]], rows_max: int) -> list[Head]:
+def by_range(disk: Disk, ranges: Sequence[tuple[bytes, bytes]], rows_max: int) -> list[RangeHead]:
     found = []
     for lo, hi in ranges:
         rows = list(disk.range(lo, hi))
         head = rows[:rows_max]
         size = sum(len(value) for _, value in head)
-        found.append(Head(head, len(rows) < rows_max, size))
+        found.append(RangeHead(head, len(rows) < rows_max, size))
     return found
 
 
-def test_leveldb_reads_heads_as_it_reads_ranges(tmp_path: Path) -> None:
+def test_leveldb_heads_match_range_scans(tmp_path: Path) -> None:
     """In tables, handed over, and not yet: what was written last counts, and deletes do."""
 
     async def scenario() -> None:
@@ -245,7 +243,7 @@ def test_leveldb_reads_heads_as_it_reads_ranges(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_the_simulated_disk_reads_heads_by_ranges() -> None:
+def test_simulated_disk_heads_match_range_scans() -> None:
     async def scenario() -> None:
         store = Store(keys(Random(5), 40), Random(5))
         ranges = [(b"%c" % n, b"%c" % (n + 1)) for n in range(SHARDS)]

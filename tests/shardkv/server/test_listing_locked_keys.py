@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from shardctrler.types import ShardId
-from shardkv.protocol.causal_tokens import NOTHING
+from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.protocol.commands import BatchWrite, Finish, Op, Prepare, Raise, TransactionId
 from shardkv.protocol.lists import ShardCursor, ShardPage
 from shardkv.types import LOCKED, Code, SessionId
@@ -16,7 +16,7 @@ KEYS = [b"k%02d" % number for number in range(24)]
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_page_ends_before_the_first_key_that_is_about_to_be_written(seed: int) -> None:
+def test_page_ends_before_the_first_write_locked_key(seed: int) -> None:
     rng = Random(seed)
     group = Group(A)
     group.apply(configures([A] * 4)[0])
@@ -38,8 +38,8 @@ def test_a_page_ends_before_the_first_key_that_is_about_to_be_written(seed: int)
     after: dict[ShardId, bytes | None] = dict.fromkeys(sessions)
     listed: dict[ShardId, list[bytes]] = {shard: [] for shard in sessions}
     while after:
-        starts = tuple(ShardCursor(shard, key, NOTHING) for shard, key in after.items())
-        reply = answered(group, starts=starts, rows_max=rng.choice((1, 4, 1000)))
+        starts = tuple(ShardCursor(shard, key, NO_MARK) for shard, key in after.items())
+        reply = answered(group, cursors=starts, rows_max=rng.choice((1, 4, 1000)))
         keys = [row.key for row in reply.rows]
         assert keys == sorted(keys)
         assert not locked.keys() & set(keys), "nobody knows yet which value it has"

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from labrpc.sim.loop import run
-from shardkv.protocol.causal_tokens import NOTHING
+from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import Listed, ListFrame, ListReply, ShardCursor, ShardPage
 from shardkv.protocol.ranges import (
@@ -18,7 +18,7 @@ from shardkv.protocol.ranges import (
     encode_count_reply,
 )
 from shardkv.server import ranges
-from shardkv.server.ranges import EntryMerge, answer_count, answer_range
+from shardkv.server.ranges import EntryMerge, serve_count, serve_range
 from shardkv.statemachine.rows import encode_row
 from shardkv.types import LOCKED, Version
 from tests.shardkv.server.test_listing import S0, A, Group, configures, put
@@ -46,17 +46,17 @@ class CountingReader:
 def test_a_large_subtree_is_skipped_by_a_seek(reverse: bool) -> None:
     reader = CountingReader([b"0a", b"0c", *[b"0b/%05d" % n for n in range(5000)]])
     merge = EntryMerge(reader, [(b"0", b"1")], Bounds(reverse=reverse, delimiter=b"/"), skip=1)
-    names = [row.key for row in merge.take(10, 10**6, values=False)]
+    names = [row.key for row in merge.take_page(10, 10**6, values=False)]
     assert names == sorted([b"a", b"b/", b"c"], reverse=reverse)
-    assert merge.more(0) is False
+    assert merge.has_more(0) is False
     assert reader.rows_read <= 3 + ranges.SEEK_ROWS
 
 
 def test_a_page_ends_when_its_scan_budget_is_used() -> None:
     reader = CountingReader([b"0%04d/%d" % (n, m) for n in range(1000) for m in range(7)])
     merge = EntryMerge(reader, [(b"0", b"1")], Bounds(delimiter=b"/"), skip=1)
-    assert 0 < len(merge.take(1000, 10**6, values=False)) < 1000
-    assert merge.more(0) is True
+    assert 0 < len(merge.take_page(1000, 10**6, values=False)) < 1000
+    assert merge.has_more(0) is True
     assert reader.rows_read <= ranges.SCAN_ROWS_MAX + ranges.SEEK_ROWS
 
 
@@ -70,38 +70,38 @@ def replica_with(*keys: bytes) -> Any:
         group.apply(put(session, seq, key, b"v", floor=seq))
     return SimpleNamespace(
         machine=group.machine,
-        holds=None,
-        look_for=lambda number: None,
+        incoming=None,
+        refresh_config=lambda number: None,
         replica=SimpleNamespace(
             age=0.0, applied=group.index, store=SimpleNamespace(reader=group.rows)
         ),
-        rsm=SimpleNamespace(stopped_because=None),
+        rsm=SimpleNamespace(stop_reason=None),
     )
 
 
 def frame(bounds: Bounds, after: bytes | None = None, prefix: bytes = b"") -> RangeFrame:
-    cursors = (ShardCursor(S0, after, NOTHING),)
+    cursors = (ShardCursor(S0, after, NO_MARK),)
     return RangeFrame(ListFrame(A, 1, True, 1000, prefix, False, 100, 10**6, cursors), bounds)
 
 
 def test_reverse_pages_and_counts_stop_before_a_locked_key() -> None:
     server = replica_with(b"a", b"b", b"d", b"f", b"g")
-    server.machine._shards[S0].unfinished.written = {b"c": None, b"e": None}
+    server.machine._shards[S0].txns.write_locks = {b"c": None, b"e": None}
     backward = Bounds(reverse=True)
-    page = run(answer_range(server, frame(backward)))
+    page = run(serve_range(server, frame(backward)))
     assert [row.key for row in page.rows] == [b"g", b"f"] and page.parts == (ShardPage(3, True),)
-    assert run(answer_range(server, frame(backward, b"f"))).parts == (LOCKED,)
+    assert run(serve_range(server, frame(backward, b"f"))).parts == (LOCKED,)
 
-    step = run(answer_count(server, frame(Bounds())))
+    step = run(serve_count(server, frame(Bounds())))
     assert (step.keys, step.page.rows[0].key, step.page.parts) == (2, b"b", (ShardPage(3, True),))
-    step = run(answer_count(server, frame(Bounds(), b"b")))
+    step = run(serve_count(server, frame(Bounds(), b"b")))
     assert (step.keys, step.page.parts) == (0, (LOCKED,))
-    assert run(answer_count(server, frame(Bounds(start=b"f")))).keys == 2
+    assert run(serve_count(server, frame(Bounds(start=b"f")))).keys == 2
 
 
 def test_one_step_of_a_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ranges, "COUNT_KEYS_MAX", 2)
-    step = run(answer_count(replica_with(b"a", b"b", b"c"), frame(Bounds())))
+    step = run(serve_count(replica_with(b"a", b"b", b"c"), frame(Bounds())))
     assert (step.keys, step.page.parts) == (2, (ShardPage(3, True),))
     assert decode_count_reply(encode_count_reply(step)) == step
 
@@ -110,9 +110,9 @@ def test_one_step_of_a_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None
 def test_bounds_and_cursors_never_reach_outside_the_prefix(reverse: bool) -> None:
     server = replica_with(b"a", b"web/1", b"z")
     wide = Bounds(b"", b"\xff", reverse)
-    page = run(answer_range(server, frame(wide, b"zz" if reverse else b"", b"web/")))
+    page = run(serve_range(server, frame(wide, b"zz" if reverse else b"", b"web/")))
     assert [row.key for row in page.rows] == [b"web/1"]
-    assert run(answer_count(server, frame(Bounds(b"", b"\xff"), b"", b"web/"))).keys == 1
+    assert run(serve_count(server, frame(Bounds(b"", b"\xff"), b"", b"web/"))).keys == 1
 
 
 @pytest.mark.parametrize(("more", "rows"), [(True, 0), (False, 1)])

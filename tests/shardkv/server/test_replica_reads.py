@@ -12,7 +12,7 @@ from raft.errors import NotLeader, ReplicaStopped
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.limits import FRAME_OPERATIONS_MAX, INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
-from shardkv.protocol.causal_tokens import NOTHING, Mark
+from shardkv.protocol.causal_tokens import NO_MARK, Mark
 from shardkv.protocol.kv import BadFrame, Status, pack
 from shardkv.protocol.lists import (
     Listed,
@@ -48,8 +48,8 @@ G, S = GroupId(1), ShardId(3)
 # The wire
 
 
-def test_questions_and_answers_read_as_they_were_written() -> None:
-    questions = (KeyRead(b"a", NOTHING), KeyRead(b"\xff" * KEY_BYTES_MAX, Mark(3, INTEGER_MAX)))
+def test_read_request_and_reply_round_trip() -> None:
+    questions = (KeyRead(b"a", NO_MARK), KeyRead(b"\xff" * KEY_BYTES_MAX, Mark(3, INTEGER_MAX)))
     frame = ReadFrame(G, 7, True, 1500, questions)
     assert decode_read(encode_read(frame)) == frame
 
@@ -64,8 +64,8 @@ def test_questions_and_answers_read_as_they_were_written() -> None:
     assert decode_read_reply(encode_read_reply(reply)) == reply
 
 
-def test_pages_read_as_they_were_written() -> None:
-    starts = (ShardCursor(S, None, NOTHING), ShardCursor(ShardId(4), b"k", Mark(2, 9)))
+def test_list_request_and_reply_round_trip() -> None:
+    starts = (ShardCursor(S, None, NO_MARK), ShardCursor(ShardId(4), b"k", Mark(2, 9)))
     frame = ListFrame(G, 7, False, 0, b"pre", True, 100, 65536, starts)
     assert decode_list(encode_list(frame)) == frame
 
@@ -102,7 +102,7 @@ START = [3, None, 0, 0]
         pytest.param([2**31, 7, True, 0, [QUESTION]], id="a gid above all"),
     ],
 )
-def test_a_question_that_breaks_a_rule_is_refused(fields: list[Any]) -> None:
+def test_malformed_read_request_is_rejected(fields: list[Any]) -> None:
     with pytest.raises(BadFrame):
         decode_read(pack([1, *fields]))
 
@@ -122,7 +122,7 @@ def test_a_question_that_breaks_a_rule_is_refused(fields: list[Any]) -> None:
         pytest.param({8: [[3, "k", 0, 0]]}, id="a key of text"),
     ],
 )
-def test_a_question_for_pages_that_breaks_a_rule_is_refused(changed: dict[int, Any]) -> None:
+def test_malformed_list_request_is_rejected(changed: dict[int, Any]) -> None:
     fields: list[Any] = [G, 7, False, 0, b"", True, 100, 100, [START]]
     decode_list(pack([1, *fields]))
 
@@ -138,7 +138,7 @@ def test_a_question_for_pages_that_breaks_a_rule_is_refused(changed: dict[int, A
     [[200, 1, b"v"], [200, 1, b"v" * (VALUE_BYTES_MAX + 1), 4], [999, 1], [106], [], "x", [20, -1]],
     ids=["no epoch", "a long value", "no such code", "no age", "empty", "text", "below 0"],
 )
-def test_a_result_that_breaks_a_rule_is_refused(result: Any) -> None:
+def test_malformed_read_result_is_rejected(result: Any) -> None:
     with pytest.raises(BadFrame):
         decode_read_reply(pack([1, 0, 7, 100, [result]]))
 
@@ -161,7 +161,7 @@ class FakeServer:
         self.replica = FakeReplica(age=age)
         self.rsm = self
         self.machine = self
-        self.stopped_because: str | None = None
+        self.stop_reason: str | None = None
         self.barriers = 0
         self._confirms = confirms
         self._stops = stops
@@ -174,44 +174,44 @@ class FakeServer:
         self.barriers += 1
         await asyncio.sleep(0.01)
         if self._stops:
-            self.stopped_because = "RowDamaged"
-            raise ReplicaStopped(self.stopped_because)
+            self.stop_reason = "RowDamaged"
+            raise ReplicaStopped(self.stop_reason)
         if not self._confirms:
             raise NotLeader()
 
 
-def confirm(server: FakeServer, *, stale: bool, age_ms: int = 0, mark: Mark = NOTHING) -> Any:
+def confirm(server: FakeServer, *, stale: bool, age_ms: int = 0, mark: Mark = NO_MARK) -> Any:
     reads = ReplicaReads(server)  # type: ignore[arg-type]
     marks = [(S, mark)] if mark.epoch else []
     return run(_confirm(reads, stale, age_ms, marks))
 
 
 async def _confirm(reads: ReplicaReads, stale: bool, age_ms: int, marks: Any) -> Any:
-    return await reads.confirm(stale, age_ms, marks)
+    return await reads.wait_until_readable(stale, age_ms, marks)
 
 
-def test_a_stale_read_within_its_bound_asks_nobody() -> None:
+def test_stale_read_within_max_age_needs_no_read_barrier() -> None:
     server = FakeServer(age=1.0)
     assert confirm(server, stale=True, age_ms=1000) is None
     assert server.barriers == 0
 
 
-def test_a_replica_that_has_stopped_answers_nobody_however_young_it_is() -> None:
+def test_stopped_replica_rejects_stale_reads() -> None:
     """It may have stopped in the middle of what it holds."""
     server = FakeServer(age=0.0)
-    server.stopped_because = "RowDamaged"
+    server.stop_reason = "RowDamaged"
     assert confirm(server, stale=True, age_ms=1000) == Refusal(ReadFailureReason.UNCONFIRMED)
     assert server.barriers == 0
 
 
-def test_nor_does_one_that_stops_while_it_waits_for_what_a_session_has_seen() -> None:
+def test_replica_that_stops_during_a_session_read_rejects_it() -> None:
     server = FakeServer(age=0.0, stops=True)
     refused = Refusal(ReadFailureReason.UNCONFIRMED)
     assert confirm(server, stale=True, age_ms=5000, mark=Mark(4, 101)) == refused
     assert server.barriers == 1
 
 
-def test_an_older_replica_asks_its_leader_before_it_refuses() -> None:
+def test_replica_past_max_age_tries_a_barrier_before_rejecting() -> None:
     server = FakeServer(age=1.0)
     assert confirm(server, stale=True, age_ms=999) is None
     assert server.barriers == 1
@@ -220,7 +220,7 @@ def test_an_older_replica_asks_its_leader_before_it_refuses() -> None:
     assert confirm(alone, stale=True, age_ms=999) == Refusal(ReadFailureReason.TOO_OLD, 1000)
 
 
-def test_a_linearizable_read_is_confirmed_however_young_the_replica_is() -> None:
+def test_linearizable_read_always_needs_a_read_barrier() -> None:
     server = FakeServer(age=0.0)
     assert confirm(server, stale=False) is None
     assert server.barriers == 1
@@ -229,14 +229,14 @@ def test_a_linearizable_read_is_confirmed_however_young_the_replica_is() -> None
     assert confirm(alone, stale=False) == Refusal(ReadFailureReason.UNCONFIRMED, 0)
 
 
-def test_a_replica_that_never_heard_of_a_leader_does_not_know_its_age() -> None:
+def test_replica_without_leader_contact_reports_an_unknown_age() -> None:
     alone = FakeServer(age=inf, confirms=False)
     assert confirm(alone, stale=True, age_ms=AGE_MS_MAX) == Refusal(
         ReadFailureReason.TOO_OLD, UNKNOWN_AGE_MS
     )
 
 
-def test_what_a_session_has_seen_is_waited_for() -> None:
+def test_session_read_ahead_of_the_replica_waits_for_a_barrier() -> None:
     server = FakeServer()
     assert confirm(server, stale=True, age_ms=5000, mark=Mark(4, 100)) is None
     assert server.barriers == 0
@@ -244,15 +244,15 @@ def test_what_a_session_has_seen_is_waited_for() -> None:
     assert server.barriers == 1, "what it has to hold may be on its way"
 
 
-def test_a_reply_is_bounded_and_says_what_had_no_room() -> None:
+def test_reads_beyond_the_reply_size_limit_get_reply_full() -> None:
     """The first value always has room."""
     large = Row(bytes(VALUE_BYTES_MAX), Version(1))
 
     class Large(FakeServer):
         routing = staticmethod(lambda key: S)
-        holds = number = store = reader = None
+        incoming = config_number = store = reader = None
 
-        def look_for(self, number: int) -> None:
+        def refresh_config(self, number: int) -> None:
             """It is no news."""
 
         def get(self, rows: object, shard: ShardId, key: bytes) -> Row:
@@ -260,42 +260,42 @@ def test_a_reply_is_bounded_and_says_what_had_no_room() -> None:
 
     server = Large()
     server.replica.store = server  # type: ignore[attr-defined]
-    questions = tuple([KeyRead(b"%d" % n, NOTHING) for n in range(9)])
+    questions = tuple([KeyRead(b"%d" % n, NO_MARK) for n in range(9)])
     frame = ReadFrame(G, 0, True, 5000, questions)
-    reply = run(ReplicaReads(server).answer(frame))  # type: ignore[arg-type]
+    reply = run(ReplicaReads(server).serve(frame))  # type: ignore[arg-type]
 
     full = -(-REPLY_BYTES_MAX // VALUE_BYTES_MAX)  # the one that passes the bound has room yet
     assert reply.results[:full] == (ServedRow(large, 4),) * full
     assert reply.results[full:] == (Refusal(ReadFailureReason.REPLY_FULL),) * (9 - full)
 
 
-def test_a_question_about_a_shard_that_is_about_to_come_in_waits_for_it() -> None:
+def test_read_of_an_incoming_shard_waits_for_the_install() -> None:
     """As a client's frame at the leader does: the shard is here in a moment."""
 
     class Arriving(FakeServer):
         routing = staticmethod(lambda key: S)
-        number = store = reader = None
+        config_number = store = reader = None
 
-        def look_for(self, number: int) -> None:
+        def refresh_config(self, number: int) -> None:
             """It is no news."""
 
         def get(self, rows: object, shard: ShardId, key: bytes) -> Row:
-            return Row(b"in", Version(1)) if not self.holds else ABSENT
+            return Row(b"in", Version(1)) if not self.incoming else ABSENT
 
     async def main() -> None:
         server = Arriving()
         server.replica.store = server  # type: ignore[attr-defined]
-        server.holds = IncomingShardWaiters()  # type: ignore[attr-defined]
-        server.holds.begin(S)  # type: ignore[attr-defined]
-        asyncio.get_running_loop().call_later(0.05, server.holds.end, S)  # type: ignore[attr-defined]
-        frame = ReadFrame(G, 0, True, 5000, (KeyRead(b"k", NOTHING),))
-        reply = await ReplicaReads(server).answer(frame)  # type: ignore[arg-type]
+        server.incoming = IncomingShardWaiters()  # type: ignore[attr-defined]
+        server.incoming.hold(S)  # type: ignore[attr-defined]
+        asyncio.get_running_loop().call_later(0.05, server.incoming.release, S)  # type: ignore[attr-defined]
+        frame = ReadFrame(G, 0, True, 5000, (KeyRead(b"k", NO_MARK),))
+        reply = await ReplicaReads(server).serve(frame)  # type: ignore[arg-type]
         assert reply.results == (ServedRow(Row(b"in", Version(1)), 4),)
 
     run(main())
 
 
-def test_a_replica_of_an_older_epoch_covers_nothing() -> None:
+def test_replica_does_not_cover_a_mark_from_a_newer_epoch() -> None:
     """Indexes of two groups' logs cannot be compared (`shardkv/protocol/causal_tokens.py`)."""
     reads = ReplicaReads(FakeServer(epoch=4))  # type: ignore[arg-type]
     assert reads.covers(S, Mark(4, 100))

@@ -9,7 +9,7 @@ from labrpc.sim.loop import run
 from raft.types import GroupUuid
 from shardctrler.types import Directory, GroupRecord
 from shardkv.protocol.kv import Frame, Get, Leader
-from shardkv.protocol.migration import SettledReply, SettledRequest
+from shardkv.protocol.migration import TakeoverReply, TakeoverRequest
 from shardkv.routing import SlotRouting
 from shardkv.server.group import GroupServer
 from shardkv.statemachine.store_machine import StoreMachine
@@ -22,7 +22,7 @@ OURS, SUCCESSOR = GroupUuid(b"a" * 16), GroupUuid(b"b" * 16)
 
 def says(
     machine: StoreMachine, heard: GroupUuid | None, stopped: str | None = None
-) -> SettledReply:
+) -> TakeoverReply:
     """What it says of the shard, where the controller's word of its gid is `heard`."""
     directory = Directory(1, {A: GroupRecord(heard, 1, ())} if heard is not None else {})
     view = SimpleNamespace(directory=directory)
@@ -30,20 +30,20 @@ def says(
         view=view if heard is not None else None, number=1, address=lambda gid, node: f"{node}:1"
     )
 
-    async def main() -> SettledReply:
+    async def main() -> TakeoverReply:
         server = GroupServer(
             cast(Any, SimpleNamespace(attach=None, leader=SimpleNamespace(node="n1"))),
             cast(
                 Any,
                 SimpleNamespace(
-                    stopped_because=stopped, changed=None, listen_to_time=lambda _: None
+                    stop_reason=stopped, notify_listeners=None, listen_to_clocks=lambda _: None
                 ),
             ),
             machine,
             cast(Any, feed),
             SlotRouting(4),
         )
-        return server.settled(SettledRequest(A, S0, machine.number))
+        return server.report_takeover(TakeoverRequest(A, S0, machine.config_number))
 
     return run(main())
 
@@ -57,11 +57,11 @@ def says(
         pytest.param(None, False, id="it has just started, and heard nothing"),
     ],
 )
-def test_a_source_may_drop_its_copy_for_the_word_of_the_very_group(
+def test_takeover_is_confirmed_only_by_the_same_group_uuid(
     heard: GroupUuid | None, settled: bool
 ) -> None:
     """A successor may have forgotten that it took the shard: then the copy is the last one."""
-    assert says(owner(), heard).settled is settled
+    assert says(owner(), heard).taken_over is settled
 
 
 @pytest.mark.patches
@@ -76,7 +76,7 @@ def owner() -> StoreMachine:
     group = Group(A)
     (first,) = configures([A] * 4)
     assert group.apply(first) == DONE
-    group.machine.be(OURS)
+    group.machine.set_uuid(OURS)
     return group.machine
 
 
@@ -93,6 +93,8 @@ async def test_a_saturated_leader_names_itself_in_the_reply_to_a_single_get(
         server = node.server(A)
         server._is_saturated = lambda: is_saturated
 
-        reply = await server.answer(Frame(A, server.machine.number, (Get(b"key"),) * gets))
+        reply = await server.handle_frame(
+            Frame(A, server.machine.config_number, (Get(b"key"),) * gets)
+        )
 
     assert (reply.leader, reply.results) == (leader, ((None, 0),) * gets)

@@ -24,15 +24,15 @@ NSHARDS = 4
 
 
 @pytest.mark.patches
-def test_a_mark_is_of_the_log_that_the_write_is_in() -> None:
+def test_session_mark_uses_the_epoch_of_the_log_with_the_write() -> None:
     """The group was recovered, so its epoch says more than when it took the shard over. A read in
     the same frame is confirmed late, and the shard has gone by then."""
     routing = SlotRouting(NSHARDS)
     key = next(key for key in (b"%d" % n for n in range(99)) if routing(key) == S0)
     history, group = History(), Group(A)
-    group.machine.be(GroupUuid(bytes([A]) * 16))
+    group.machine.set_uuid(GroupUuid(bytes([A]) * 16))
     group.apply(configure(history.then(A, A, B, B)))
-    group.machine.be(NEW)
+    group.machine.set_uuid(NEW)
     group.apply(configure(renamed(history.configs[-1])))
     history.configs.append(renamed(history.configs[-1]))
     session = group.open(S0)
@@ -52,16 +52,16 @@ def test_a_mark_is_of_the_log_that_the_write_is_in() -> None:
 
         replica = SimpleNamespace(leader=None, store=SimpleNamespace(reader=group.rows), applied=0)
         rsm = SimpleNamespace(
-            leads=True, changed=None, read=read, submit_frame=submit_frame,
-            listen_to_time=lambda _: None,
+            is_leader=True, notify_listeners=None, read=read, submit_frame=submit_frame,
+            listen_to_clocks=lambda _: None,
         )  # fmt: skip
-        feed = SimpleNamespace(view=None, number=2, look=lambda: None)
+        feed = SimpleNamespace(view=None, number=2, refresh=lambda: None)
         server = GroupServer(
             cast(Any, replica), cast(Any, rsm), group.machine, cast(Any, feed), routing
         )
         write = put(session, 1, key, b"v")
         frame = Frame(A, 2, (Get(key), Proposal(encode(write), write)), marks=True)
-        answer = asyncio.ensure_future(server.answer(frame))
+        answer = asyncio.ensure_future(server.handle_frame(frame))
         await asyncio.sleep(0.01)
 
         config = history.then(B, A, B, B)

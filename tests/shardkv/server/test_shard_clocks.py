@@ -20,19 +20,19 @@ S0 = ShardId(0)
 class Careless(ShardClocks):
     """Keeps its own reading where the log sets it back."""
 
-    def said(self, times: dict[ShardId, int]) -> None:  # type: ignore[override]
+    def anchor_recorded(self, times: dict[ShardId, int]) -> None:  # type: ignore[override]
         steady = self._steady.read()
         for shard, time in times.items():
             known = self._anchors.get(shard)
             own = 0 if known is None else known.time + int((steady - known.steady) * 1000)
-            super().said({shard: max(time, own)})
+            super().anchor_recorded({shard: max(time, own)})
 
 
 class Restless(ShardClocks):
     """A leader that anchors at its own commands."""
 
-    def said(self, times: dict[ShardId, int]) -> None:  # type: ignore[override]
-        super().said(times)
+    def anchor_recorded(self, times: dict[ShardId, int]) -> None:  # type: ignore[override]
+        super().anchor_recorded(times)
         if self._leader_anchors is not None:
             self._leader_anchors.update(self._anchors)
 
@@ -87,10 +87,10 @@ class World:
     def elect(self) -> None:
         del self.log[self.rng.randint(self.committed, len(self.log)) :]
         for replica in self.replicas:
-            replica.clocks.follow()
+            replica.clocks.become_follower()
         self.leader = self.rng.choice(self.replicas)
         if self.mistake == "before its barrier":
-            self.leader.clocks.lead()
+            self.leader.clocks.become_leader()
         self.pass_seconds(self.rng.uniform(0.2, 1.0))
         self.log.append(Entry(self.now, None, "first"))
         self.first = len(self.log)
@@ -127,7 +127,7 @@ class World:
         said = [at for at in range(replica.applied, to) if self.log[at].time is not None]
         replica.applied = max(replica.applied, to)
         if said:
-            replica.clocks.said({S0: self.times[said[-1]]})
+            replica.clocks.anchor_recorded({S0: self.times[said[-1]]})
 
     def propose(self, what: str, lease: int = 0, ttl: int = 0) -> None:
         time = self.leader.clocks.read(S0)
@@ -141,7 +141,7 @@ class World:
         self.at = 1 - self.at
         for replica in self.replicas:
             replica.applied = len(self.log)
-            replica.clocks.came({S0: self.time})
+            replica.clocks.anchor_loaded({S0: self.time})
         self.elect()
 
     def run(self, seconds: float) -> None:
@@ -157,7 +157,7 @@ class World:
                         self.catch_up(replica, self.committed)
             clocks = self.leader.clocks
             if not clocks.can_advance_time and self.leader.applied >= self.first:
-                clocks.lead()
+                clocks.become_leader()
             self.ask()
             self.disturb()
 
@@ -176,7 +176,7 @@ class World:
         if self.rng.random() < 0.06 * often and replica is not self.leader:
             replica.restart()
             if replica.applied:
-                replica.clocks.came({S0: self.times[replica.applied - 1]})
+                replica.clocks.anchor_loaded({S0: self.times[replica.applied - 1]})
         if self.rng.random() < 0.02 * often:
             self.rng.choice(self.replicas).jumped += self.rng.uniform(-3600, 3600)
             self.jumps.append(self.now)
@@ -191,7 +191,7 @@ def played(seed: int, make: Callable[[SteadyClock], ShardClocks] = ShardClocks, 
 
 
 @pytest.mark.parametrize("seed", some(range(12)))
-def test_nothing_ends_before_its_time(seed: int) -> None:
+def test_no_key_expires_early(seed: int) -> None:
     world = played(seed)
 
     assert len(world.late) > 100
@@ -207,12 +207,14 @@ def test_nothing_ends_before_its_time(seed: int) -> None:
         pytest.param(ShardClocks, "a renewal says no time", id="a renewal that says no time"),
     ],
 )
-def test_each_rule_is_needed(make: Callable[[SteadyClock], ShardClocks], mistake: str) -> None:
+def test_model_detects_injected_bugs(
+    make: Callable[[SteadyClock], ShardClocks], mistake: str
+) -> None:
     assert sum(played(seed, make, mistake).early for seed in range(8)) > 0
 
 
 @pytest.mark.slow
-def test_a_leader_that_anchors_at_its_own_commands_runs_late() -> None:
+def test_reanchoring_the_clock_at_each_command_delays_expiry() -> None:
     """Each costs it the time to its commit, here up to seconds."""
 
     def lateness(make: Callable[[SteadyClock], ShardClocks]) -> float:
@@ -222,13 +224,13 @@ def test_a_leader_that_anchors_at_its_own_commands_runs_late() -> None:
     assert lateness(Restless) > 2 * lateness(ShardClocks)
 
 
-def test_a_process_that_stopped_for_an_hour_adds_half_a_second() -> None:
+def test_hour_long_pause_advances_the_clock_by_half_a_second() -> None:
     now = 100.0
     steady = SteadyClock(lambda: now)
     clocks = ShardClocks(steady)
-    clocks.came({S0: 5_000})
+    clocks.anchor_loaded({S0: 5_000})
     assert clocks.read(S0) is None, "it does not lead"
-    clocks.lead()
+    clocks.become_leader()
 
     now += 0.25
     assert clocks.read(S0) == 5_250

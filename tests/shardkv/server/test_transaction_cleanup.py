@@ -18,7 +18,11 @@ from shardkv.client.txn.transaction_runner import FORGET_SECONDS, ControlOperati
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.commands import Commit, Finish, Forget, Settle
 from shardkv.server import abandoned_transactions
-from shardkv.server.abandoned_transactions import LOOK_SECONDS, OUTCOME_SECONDS, PART_SECONDS
+from shardkv.server.abandoned_transactions import (
+    COMMIT_RECORD_SECONDS,
+    PART_TIMEOUT_SECONDS,
+    SCAN_SECONDS,
+)
 from shardkv.statemachine import two_phase_commit
 from shardkv.transactions import Version
 from shardkv.types import Answer, Code, Put
@@ -89,11 +93,11 @@ async def values(node: OneNode) -> list[bytes | None]:
 
 
 def outcomes(node: OneNode) -> int:
-    return sum(len(list(node.server(gid).machine.outcomes())) for gid in (1, 2, 3))
+    return sum(len(list(node.server(gid).machine.commit_records())) for gid in (1, 2, 3))
 
 
 def prepared(node: OneNode) -> list[int]:
-    return [shard for gid in (1, 2, 3) for shard, _, _ in node.server(gid).machine.parts()]
+    return [shard for gid in (1, 2, 3) for shard, _, _ in node.server(gid).machine.prepared_parts()]
 
 
 # The client
@@ -156,11 +160,11 @@ async def test_the_outcome_stays_until_the_last_participant_has_finished(
         commands.failures = {(Finish, shard): failure}
         await write(node)
 
-        await asyncio.sleep(OUTCOME_SECONDS + 3 * LOOK_SECONDS)
+        await asyncio.sleep(COMMIT_RECORD_SECONDS + 3 * SCAN_SECONDS)
         assert (outcomes(node), prepared(node)) == (1, [shard])
 
         commands.failures = {}
-        await asyncio.sleep(2 * LOOK_SECONDS)
+        await asyncio.sleep(2 * SCAN_SECONDS)
         assert (outcomes(node), prepared(node)) == (0, [])
         assert await values(node) == [b"new"] * 3
 
@@ -203,10 +207,10 @@ async def test_the_home_commits_participants_that_cannot_reach_it_and_then_forge
         commands.failures = {(Settle, HOME): failure}
         await write(node)
 
-        await asyncio.sleep(OUTCOME_SECONDS - LOOK_SECONDS)
+        await asyncio.sleep(COMMIT_RECORD_SECONDS - SCAN_SECONDS)
         assert (outcomes(node), prepared(node)) == (1, [0, 1])
 
-        await asyncio.sleep(4 * LOOK_SECONDS)
+        await asyncio.sleep(4 * SCAN_SECONDS)
         assert (outcomes(node), prepared(node)) == (0, [])
         assert await values(node) == [b"new"] * 3
 
@@ -217,10 +221,10 @@ async def test_participants_commit_if_the_home_has_committed(commands: Commands)
         commands.client_finishes = False
         await write(node)
 
-        await asyncio.sleep(PART_SECONDS - LOOK_SECONDS)
+        await asyncio.sleep(PART_TIMEOUT_SECONDS - SCAN_SECONDS)
         assert prepared(node) == [0, 1]
 
-        await asyncio.sleep(4 * LOOK_SECONDS)
+        await asyncio.sleep(4 * SCAN_SECONDS)
         assert prepared(node) == []
         assert await values(node) == [b"new"] * 3
 
@@ -244,13 +248,13 @@ async def test_participants_abort_if_the_home_has_no_outcome(
 async def test_an_outcome_that_cannot_be_finished_does_not_starve_the_others(
     commands: Commands, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(abandoned_transactions, "AT_ONCE", 1)
+    monkeypatch.setattr(abandoned_transactions, "CONCURRENCY_MAX", 1)
     async with one_node(1, 2, 3) as node:
         commands.client_finishes = False
         commands.failures = {(Finish, 0): NO_REPLY}
         await write(node, 0, shards=(0, HOME))
         await write(node, 1, shards=(1, HOME))
 
-        await asyncio.sleep(OUTCOME_SECONDS + 4 * LOOK_SECONDS)
+        await asyncio.sleep(COMMIT_RECORD_SECONDS + 4 * SCAN_SECONDS)
 
-        assert [others for _, others in node.server(3).machine.outcomes()] == [(0,)]
+        assert [others for _, others in node.server(3).machine.commit_records()] == [(0,)]

@@ -47,10 +47,10 @@ class Source:
         self.group.apply(OpenSession(S0))
         self.group.apply(put(1, 1, b"k", b"v"))
         self.group.apply(second)
-        self.leads = True
+        self.is_leader = True
         self.fails = False
         self.stops = False
-        self.stopped_because: str | None = None
+        self.stop_reason: str | None = None
         self.proposed: list[Command] = []
         self.store = self
         self.looked = 0
@@ -67,7 +67,7 @@ class Source:
             raise NotLeader(None)
         if self.stops:
             self.group.machine.apply(Index(99), command, Overlay(self.group.rows))  # never stored
-            self.stopped_because = "the entry's next command has a damaged row"
+            self.stop_reason = "the entry's next command has a damaged row"
             raise OutcomeUnknown("the replica stopped while the command was on its way")
         return self.group.apply(command)
 
@@ -104,7 +104,7 @@ def told(story: Callable[[Source], Awaitable[T]]) -> T:
     return run(main())
 
 
-def test_a_shard_is_frozen_when_little_is_left_and_the_answer_has_the_rest() -> None:
+def test_source_freezes_when_little_is_left_and_sends_the_rest() -> None:
     async def story(source: Source) -> None:
         source.write(range(2, 5))
 
@@ -121,9 +121,9 @@ def test_a_shard_is_frozen_when_little_is_left_and_the_answer_has_the_rest() -> 
 @pytest.mark.parametrize(
     "why", ["among the rows", "not asked", "follower", "old number", "old copy"]
 )
-def test_it_is_not_frozen_for_less(why: str) -> None:
+def test_source_does_not_freeze_unless_all_conditions_hold(why: str) -> None:
     async def story(source: Source) -> None:
-        source.leads = why != "follower"
+        source.is_leader = why != "follower"
         cursor = b"" if why == "among the rows" else ROWS_DONE
 
         await source.pull(
@@ -138,7 +138,7 @@ def test_it_is_not_frozen_for_less(why: str) -> None:
     told(story)
 
 
-def test_with_much_left_the_next_chunk_is_given_and_nothing_frozen() -> None:
+def test_source_sends_a_chunk_without_freezing_when_much_is_left() -> None:
     async def story(source: Source) -> None:
         source.write(range(2, 80), b"v" * 1000)
 
@@ -150,7 +150,7 @@ def test_with_much_left_the_next_chunk_is_given_and_nothing_frozen() -> None:
     told(story)
 
 
-def test_a_source_that_stops_in_the_entry_of_the_freeze_says_nothing_of_it() -> None:
+def test_source_that_stops_during_freeze_reports_no_end() -> None:
     """Its mirrors say that the shard is frozen, and where its copy ends; the rows do not."""
 
     async def story(source: Source) -> None:
@@ -164,7 +164,7 @@ def test_a_source_that_stops_in_the_entry_of_the_freeze_says_nothing_of_it() -> 
     told(story)
 
 
-def test_a_freeze_that_failed_is_asked_for_again() -> None:
+def test_failed_freeze_is_retried() -> None:
     async def story(source: Source) -> None:
         source.fails = True
         assert (await source.pull(ROWS_DONE)).end is None
@@ -185,7 +185,7 @@ async def rounds_until_frozen(source: Source) -> int:
     return rounds
 
 
-def test_a_copy_that_does_not_get_on_is_frozen_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_transfer_is_eventually_frozen(monkeypatch: pytest.MonkeyPatch) -> None:
     """L4: with any number of change rows left."""
     monkeypatch.setattr(transfer_source, "FREEZE_BYTES", 1)
     monkeypatch.setattr(transfer_source, "CHUNK_BYTES_MAX", 1)
@@ -193,7 +193,7 @@ def test_a_copy_that_does_not_get_on_is_frozen_in_the_end(monkeypatch: pytest.Mo
     assert told(rounds_until_frozen) == 1 + STALLED_ROUNDS_MAX
 
 
-def test_what_does_not_shrink_and_fits_in_one_chunk_is_frozen(
+def test_stalled_backlog_that_fits_one_chunk_is_frozen(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(transfer_source, "FREEZE_BYTES", 1)
@@ -201,7 +201,7 @@ def test_what_does_not_shrink_and_fits_in_one_chunk_is_frozen(
     assert told(rounds_until_frozen) == 1 + ROUNDS_UNTIL_SLOWER
 
 
-def test_too_many_change_rows_are_told_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_change_records_wake_the_driver_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer_source, "CHANGE_ROWS_MAX", 8)
 
     async def story(source: Source) -> None:
@@ -215,25 +215,31 @@ def test_too_many_change_rows_are_told_at_once(monkeypatch: pytest.MonkeyPatch) 
     told(story)
 
 
-def test_copies_give_way_to_clients_only_where_there_are_some() -> None:
+def test_transfers_are_throttled_only_under_client_load() -> None:
     async def main() -> None:
         answered = 0
         pace = TransferThrottle(lambda: answered)
-        assert (pace.rest(5.0), pace.pay(0.01)) == (0.0, 0.0)
+        assert (pace.pause_after_commit(5.0), pace.charge_read(0.01)) == (0.0, 0.0)
         await asyncio.sleep(60)
         answered += 10  # of late, or over the minute: the first look cannot tell
-        assert pace.rest(0.02) == pytest.approx(0.02)
+        assert pace.pause_after_commit(0.02) == pytest.approx(0.02)
         await asyncio.sleep(0.25)
         answered += 1000
-        assert pace.rest(0.0) == 0.0
-        assert pace.rest(0.005) == pytest.approx(0.00625), "as long as it took on calm disks"
-        assert pace.rest(0.04) == pytest.approx(0.12), "longer where they are not"
-        assert pace.rest(5.0) == 0.5
-        assert pace.pay(0.01) == pytest.approx(0.05), "a fifth of the time is for copies"
-        assert pace.pay(0.01) == pytest.approx(0.1), "of all of them together"
-        assert pace.pay(900.0) == 0.5, "less than an asker waits"
+        assert pace.pause_after_commit(0.0) == 0.0
+        assert pace.pause_after_commit(0.005) == pytest.approx(0.00625), (
+            "as long as it took on calm disks"
+        )
+        assert pace.pause_after_commit(0.04) == pytest.approx(0.12), "longer where they are not"
+        assert pace.pause_after_commit(5.0) == 0.5
+        assert pace.charge_read(0.01) == pytest.approx(0.05), "a fifth of the time is for copies"
+        assert pace.charge_read(0.01) == pytest.approx(0.1), "of all of them together"
+        assert pace.charge_read(900.0) == 0.5, "less than an asker waits"
         await asyncio.sleep(60)
-        assert (pace.rest(5.0), pace.pay(0.01), answered) == (0.0, 0.0, 1010), "without debts"
+        assert (pace.pause_after_commit(5.0), pace.charge_read(0.01), answered) == (
+            0.0,
+            0.0,
+            1010,
+        ), "without debts"
 
     run(main())
 
@@ -241,75 +247,75 @@ def test_copies_give_way_to_clients_only_where_there_are_some() -> None:
 # Slowing down
 
 
-def test_writers_are_slowed_after_rounds_in_vain_and_more_with_each() -> None:
+def test_writers_are_throttled_more_as_rounds_stall() -> None:
     pace, at = TransferProgress(), (0, 1000)
     gets_on, in_vain = (100, 50), (100, 51)
     for copied, written in [(0, 0), gets_on, *[in_vain] * ROUNDS_UNTIL_SLOWER]:
-        assert pace.pay(10**6, 0, now=0.0) == 0.0
+        assert pace.charge(10**6, 0, now=0.0) == 0.0
         at = (at[0] + copied, at[1] + written)
-        pace.round(*at)
-    assert pace.level == 1
+        pace.record_round(*at)
+    assert pace.throttle_level == 1
     for _ in range(ROUNDS_UNTIL_SLOWER):
-        pace.round(*at)  # the same place again: nothing was copied
-    assert pace.level == 2
-    pace.round(at[0] + 100, at[1])
+        pace.record_round(*at)  # the same place again: nothing was copied
+    assert pace.throttle_level == 2
+    pace.record_round(at[0] + 100, at[1])
 
-    assert pace.level == 2
+    assert pace.throttle_level == 2
     assert not pace.has_failed
 
 
-def test_a_large_copy_that_gets_on_is_not_frozen_however_many_rounds_it_takes() -> None:
+def test_large_transfer_that_progresses_is_never_forced_to_freeze() -> None:
     """A hundred chunks of change rows, and each finds fewer. They were counted against the copy:
     the shard was frozen after 24 of them, with all the others still to go."""
     pace, left, counter = TransferProgress(), 400_000, 0
     total = left
     while counter < total:
-        pace.round(counter, total)
+        pace.record_round(counter, total)
         counter, total = counter + 4000, total + 500
 
-    assert (pace.level, pace.has_failed) == (0, False)
+    assert (pace.throttle_level, pace.has_failed) == (0, False)
 
 
-def test_a_large_copy_may_have_slow_rounds_all_the_way() -> None:
+def test_large_transfer_tolerates_occasional_slow_rounds() -> None:
     """On any disk one in ten is: that has no more to do with whether the copy ends."""
     pace, counter, total, rounds = TransferProgress(), 0, 1_200_000, 0
     while counter < total:
-        pace.round(counter, total)
+        pace.record_round(counter, total)
         assert not pace.has_failed
         rounds += 1
         counter, total = counter + 4000, total + (500 if rounds % 10 else 2500)
 
 
-def test_rounds_in_vain_end_a_copy_also_with_others_between_them() -> None:
+def test_nonconsecutive_stalled_rounds_still_fail_a_transfer() -> None:
     """L4."""
     pace, counter, total, rounds = TransferProgress(), 0, 10_000, 0
     while not pace.has_failed:
-        pace.round(counter, total)
+        pace.record_round(counter, total)
         rounds += 1
         counter, total = counter + 100, total + (100 if rounds % 3 else 0)
 
     assert rounds < 3 * STALLED_ROUNDS_MAX
 
 
-def test_a_slowed_writer_pays_for_its_bytes_and_never_waits_for_long() -> None:
+def test_writer_delay_is_proportional_to_bytes_and_capped() -> None:
     pace = TransferProgress()
-    pace.level = 2
+    pace.throttle_level = 2
     cost = int(0.05 * SLOWED_BYTES_PER_SECOND / 2)
 
-    waits = [pace.pay(cost, 0, now=0.0) for _ in range(5)]
+    waits = [pace.charge(cost, 0, now=0.0) for _ in range(5)]
 
     assert waits[:3] == pytest.approx([0.05, 0.1, 0.15], abs=1e-3)
     assert waits[4] == HOLD_SECONDS
-    assert pace.pay(cost, 0, now=9.0) == pytest.approx(0.05, abs=1e-3)
-    assert TransferProgress().pay(cost, 1, now=0.0) == pytest.approx(0.025, abs=1e-3), (
+    assert pace.charge(cost, 0, now=9.0) == pytest.approx(0.05, abs=1e-3)
+    assert TransferProgress().charge(cost, 1, now=0.0) == pytest.approx(0.025, abs=1e-3), (
         "a restart counts"
     )
 
 
-def test_only_writers_of_the_shard_that_moves_wait() -> None:
+def test_only_writers_of_the_migrating_shard_are_delayed() -> None:
     async def story(source: Source) -> None:
         copy_id = source.group.machine.record(S0).copy_id
-        source.giver._pace(S0, copy_id).level = 3
+        source.giver._progress_of(S0, copy_id).throttle_level = 3
 
         assert source.giver.delay([(S1, 10**6)]) == 0.0
         assert source.giver.delay([(S1, 10**6), (S0, 10**6)]) == HOLD_SECONDS
@@ -321,12 +327,12 @@ def test_only_writers_of_the_shard_that_moves_wait() -> None:
 # Holding
 
 
-def test_requests_wait_until_the_shard_is_in() -> None:
+def test_requests_wait_until_the_shard_is_installed() -> None:
     async def story(source: Source) -> float:
         holds, loop = IncomingShardWaiters(), asyncio.get_running_loop()
         assert not holds
-        holds.begin(S0)
-        loop.call_later(0.02, holds.end, S0)
+        holds.hold(S0)
+        loop.call_later(0.02, holds.release, S0)
 
         await holds.wait([S1])
         assert loop.time() == 0.0 and holds.requests == 0
@@ -337,10 +343,10 @@ def test_requests_wait_until_the_shard_is_in() -> None:
     assert told(story) == pytest.approx(0.02)
 
 
-def test_they_do_not_wait_for_ever() -> None:
+def test_waiting_for_an_incoming_shard_times_out() -> None:
     async def story(source: Source) -> float:
         holds = IncomingShardWaiters()
-        holds.begin(S0)
+        holds.hold(S0)
 
         await holds.wait([S0])
 
@@ -349,12 +355,12 @@ def test_they_do_not_wait_for_ever() -> None:
     assert told(story) == pytest.approx(HOLD_SECONDS)
 
 
-def test_a_leader_that_is_none_any_more_lets_them_go() -> None:
+def test_end_all_releases_all_waiting_requests() -> None:
     async def story(source: Source) -> float:
         holds = IncomingShardWaiters()
         for shard in (S0, S1):
-            holds.begin(shard)
-        asyncio.get_running_loop().call_later(0.01, holds.end_all)
+            holds.hold(shard)
+        asyncio.get_running_loop().call_later(0.01, holds.release_all)
 
         await holds.wait([S0, S1])
 
@@ -366,7 +372,7 @@ def test_a_leader_that_is_none_any_more_lets_them_go() -> None:
 # What people see
 
 
-def test_a_meter_says_how_far_a_copy_has_come() -> None:
+def test_progress_meter_reports_transfer_phase_and_rate() -> None:
     async def story(source: Source) -> None:
         source.write(range(2, 6))
         copy_id = source.group.machine.record(S0).copy_id
@@ -375,11 +381,11 @@ def test_a_meter_says_how_far_a_copy_has_come() -> None:
 
         rows = await source.pull(b"", freeze=False)
         assert rows.chunk is not None
-        meter.took(1000, rows._replace(shard_bytes=5000))
+        meter.record_chunk(1000, rows._replace(shard_bytes=5000))
         assert meter.progress(b"dk", 12.0) == Progress("rows", 4000 + 12 * 256, 500)
 
         changes = await source.pull(ROWS_DONE, freeze=False)
-        meter.took(800, changes._replace(changes_left=3))
+        meter.record_chunk(800, changes._replace(changes_left=3))
         assert meter.progress(ROWS_DONE, 12.0) == Progress("changes", 200, 900)
         assert meter.progress(ROWS_DONE, 100.0).bytes_per_second == 20, "it stands still"
 
@@ -396,13 +402,13 @@ def test_chunks_are_batched_only_while_the_node_is_idle_and_commits_quickly() ->
             return pace.batch_chunks
 
         assert await batch_chunks() == 1, "the speed of the link is not known yet"
-        pace.committed(1, 0.01)
+        pace.record_commit(1, 0.01)
         assert await batch_chunks() == 4
         answered += 1
         assert [await batch_chunks(), await batch_chunks()] == [1, 4]
         followed += 1
         assert [await batch_chunks(), await batch_chunks()] == [1, 4]
-        pace.committed(4, 0.3)
+        pace.record_commit(4, 0.3)
         assert await batch_chunks() == 1
 
     run(main())

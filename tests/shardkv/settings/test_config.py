@@ -12,7 +12,7 @@ from shardkv.settings import values as settings_values
 from shardkv.settings.sources import load
 from shardkv.settings.table import ConfigError
 from shardkv.settings.yaml_file import FILE_BYTES_MAX
-from shardkv.util.pem import HIDDEN, Pem
+from shardkv.util.pem import REDACTED, Pem
 
 ROOT = Path(__file__).parents[3]
 
@@ -31,7 +31,7 @@ def refused(tmp_path: Path, text: str) -> str:
     return message
 
 
-def test_a_flag_wins_over_the_environment_that_over_the_file_that_over_the_default(
+def test_precedence_is_flag_then_environment_then_file_then_default(
     tmp_path: Path,
 ) -> None:
     file = written(tmp_path, "node: n1\nheartbeat_ms: 50\nlog_level: error\nlog_files: 7\n")
@@ -96,20 +96,20 @@ def test_a_flag_wins_over_the_environment_that_over_the_file_that_over_the_defau
         pytest.param("\x1b[31mred: 1", "invalid YAML", id="an escape in the file"),
     ],
 )  # fmt: skip
-def test_what_is_wrong_in_a_file_is_named(tmp_path: Path, text: str, said: str) -> None:
+def test_settings_file_error_names_the_problem(tmp_path: Path, text: str, said: str) -> None:
     assert said in refused(tmp_path, f"node: n1\n{text}\n")
 
 
 @pytest.mark.parametrize("text", ["", "# nothing\n", "---\n"])
-def test_an_empty_file_lacks_what_is_required(tmp_path: Path, text: str) -> None:
+def test_empty_file_reports_missing_required_key(tmp_path: Path, text: str) -> None:
     assert "missing required key node" in refused(tmp_path, text)
 
 
-def test_a_file_that_is_no_mapping_is_refused(tmp_path: Path) -> None:
+def test_non_mapping_file_is_rejected(tmp_path: Path) -> None:
     assert "must be a mapping" in refused(tmp_path, "- n1\n")
 
 
-def test_a_missing_file_a_directory_and_bytes_are_refused_with_their_path(tmp_path: Path) -> None:
+def test_unreadable_file_error_includes_its_path(tmp_path: Path) -> None:
     (tmp_path / "bytes").write_bytes(b"node: \xff\xfe\n")
     cases = {
         "absent": "cannot be read: No such file",
@@ -127,7 +127,7 @@ def test_a_huge_file_is_refused_before_it_is_parsed(tmp_path: Path) -> None:
     assert "longer than" in refused(tmp_path, "#" * (FILE_BYTES_MAX + 1))
 
 
-def test_a_file_that_notepad_saved(tmp_path: Path) -> None:
+def test_file_may_be_utf16_utf32_or_have_a_bom(tmp_path: Path) -> None:
     file = tmp_path / "node.yaml"
 
     for encoding in ("utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"):
@@ -147,7 +147,7 @@ def test_a_syntax_error_from_pasting_names_its_cause(tmp_path: Path, text: str, 
     assert cause in refused(tmp_path, text)
 
 
-def test_a_wrong_flag_and_a_wrong_variable_are_named_as_they_were_given() -> None:
+def test_error_names_the_flag_or_variable_as_given() -> None:
     with pytest.raises(ConfigError, match=r"^--heartbeat-ms: 'x' must be a decimal integer"):
         load(flags={"node": "n1", "heartbeat_ms": "x"})
     with pytest.raises(ConfigError, match=r"^SHARDKV_NODE: '\\x1b\[1mn1' must be 1 to 63"):
@@ -159,34 +159,34 @@ def test_a_wrong_flag_and_a_wrong_variable_are_named_as_they_were_given() -> Non
     ["", "host", "host:", ":7000", "::1:7000", "http://h:1", "h" * 300 + ":1", "h.:1", "h:0",
      "h:-1", "h:65536", "h:abc", "h:0x50", "h:\uff18", "[::1:7000", "h:1\n", "h\x00:1", "a b:1"],
 )  # fmt: skip
-def test_what_is_no_address_is_refused(text: str) -> None:
+def test_invalid_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="must be HOST:PORT"):
         settings_values.address(text)
 
 
-def test_a_label_that_a_machine_lacks_is_no_location() -> None:
+def test_empty_location_means_off() -> None:
     """Kubernetes hands in an empty text for it; a node that refused that would not start."""
     given = {"SHARDKV_NODE": "n1", "SHARDKV_LOCATION": ""}
     assert load(environment=given).config.location == "off"
 
 
-def test_a_url_is_told_what_to_leave_out() -> None:
+def test_url_as_address_error_says_to_drop_the_scheme() -> None:
     with pytest.raises(ValueError, match=r"without 'http://'$"):
         settings_values.address("http://localhost:7402")
 
 
 @pytest.mark.parametrize("text", ["host:1", "127.0.0.1:65535", "[::1]:7000", "a-b.c:80"])
-def test_what_is_an_address_is_kept(text: str) -> None:
+def test_valid_address_is_accepted_unchanged(text: str) -> None:
     assert settings_values.address(text) == text
 
 
-def test_a_spread_between_safe_and_recommended_is_a_warning(tmp_path: Path) -> None:
+def test_election_timeout_below_recommended_ratio_warns(tmp_path: Path) -> None:
     settings = load(file=written(tmp_path, "node: n1\nheartbeat_ms: 150\n"))
 
     assert [w for w in settings.warnings if "below the recommended 5 x" in w] != []
 
 
-def test_a_name_in_the_environment_that_is_nearly_a_key_is_a_warning() -> None:
+def test_misspelled_environment_variable_warns() -> None:
     """Files and flags refuse what they do not know; the environment holds much that is not ours."""
     said = load(
         environment={
@@ -250,7 +250,7 @@ def test_the_example_is_current_and_loads(tmp_path: Path) -> None:
     assert max(map(len, text.splitlines())) <= 120, "no linter takes a longer line"
 
 
-def test_what_init_renders_is_read_back(tmp_path: Path) -> None:
+def test_rendered_settings_round_trip(tmp_path: Path) -> None:
     values = {"node": "n4", "client": "127.0.0.1:9000", "seeds": ("h:1", "[::1]:2"), "shards": 12,
               "insecure_listen": True}  # fmt: skip
     settings = load(file=written(tmp_path, sources.render(values, "for a test")))
@@ -258,7 +258,7 @@ def test_what_init_renders_is_read_back(tmp_path: Path) -> None:
     assert {key: getattr(settings.config, key) for key in values} == values
 
 
-def test_open_ports_are_named_at_each_start_with_what_they_lack() -> None:
+def test_insecure_listen_settings_produce_warnings() -> None:
     def warned(**flags: str) -> tuple[str, ...]:
         return load(flags={"node": "n1", **flags}).warnings
 
@@ -281,7 +281,7 @@ def test_ports_are_opened_at_listen_host(listen_host: str, bound: str) -> None:
     given = {"node": "n1", "client": "kv-0.kv:7400", "insecure_listen": "true"}
     settings = load(flags={**given, "listen_host": listen_host}).config
 
-    assert settings.bound(settings.client) == bound
+    assert settings.bind_address(settings.client) == bound
     assert settings.client == "kv-0.kv:7400"
 
 
@@ -290,7 +290,7 @@ def test_ports_at_one_host_must_differ() -> None:
         load(flags={"node": "n1", "listen_host": "127.0.0.1", "client": "a:1", "peer": "b:1"})
 
 
-def test_a_key_may_be_given_as_text_and_no_message_or_trace_shows_it(tmp_path: Path) -> None:
+def test_inline_private_key_is_accepted_and_redacted(tmp_path: Path) -> None:
     """As CI systems keep secrets, and in a file of settings as a block of text."""
     key = "-----BEGIN PRIVATE KEY-----\nMIGHAg//Eq\n-----END PRIVATE KEY-----\n"
     file = tmp_path / "node.yaml"
@@ -305,11 +305,11 @@ def test_a_key_may_be_given_as_text_and_no_message_or_trace_shows_it(tmp_path: P
     with pytest.raises(ConfigError) as caught:
         sources.load(environment={"SHARDKV_HTTP": key}, file=file)
     assert str(caught.value) == (
-        f"SHARDKV_HTTP: {HIDDEN} must be HOST:PORT, such as 127.0.0.1:7400 or [::1]:7400"
+        f"SHARDKV_HTTP: {REDACTED} must be HOST:PORT, such as 127.0.0.1:7400 or [::1]:7400"
     )
 
 
-def test_when_a_node_is_suspect_and_dead_is_a_setting(tmp_path: Path) -> None:
+def test_suspect_and_dead_thresholds_are_configurable(tmp_path: Path) -> None:
     given = {"node": "n1", "client": "127.0.0.1:1", "peer": "127.0.0.1:2", "http": "off"}
     times = {"heal_suspect_seconds": "10", "heal_dead_seconds": "90"}
 

@@ -17,7 +17,7 @@ import pytest
 from raft.disk.records import NodeIdentity
 from raft.types import NodeId
 from shardkv.cli import demo
-from shardkv.cli.main import SERVERS, run
+from shardkv.cli.main import SERVER_COMMANDS, run
 from shardkv.datadir import node_directory
 from shardkv.process import auto
 from shardkv.process.up import Launcher
@@ -30,7 +30,7 @@ from tests.support.ports import free_base_port
 pytestmark = pytest.mark.slow
 
 PORT: Final = free_base_port(2)
-COMMANDS: Final = (*(name for name in SERVERS if name != "redis"), "demo")
+COMMANDS: Final = (*(name for name in SERVER_COMMANDS if name != "redis"), "demo")
 SOURCES: Final = ("flag", "environment", "--config", "SHARDKV_CONFIG")
 TLS: Final = frozenset({"tls_cert", "tls_key", "tls_ca"})
 ADDRESSES: Final = frozenset({"client", "peer", "http"})
@@ -52,13 +52,13 @@ class Commands:
         patch("shardkv.process.run._open_log", lambda *_: None)
         patch("shardkv.process.logs.to_stream", lambda **_: None)
         patch(auto._UninitializedNode, "wait_for_directory", _create_directory)
-        patch(Launcher, "_until_ready", _not_ready)
+        patch(Launcher, "_wait_until_ready", _not_ready)
         patch("subprocess.Popen", self._spawn)
         patch(asyncio, "create_subprocess_exec", self._spawn_for_demo)
         patch(demo, "run", _start_demo)
         # Hundreds of directories are created, and no node opens its databases.
         patch("os.fsync", lambda _: None)
-        patch(node_directory, "_fill", _skip_databases)
+        patch(node_directory, "_create_databases", _skip_databases)
         patch(node_directory, "identity", _identity)
 
     def settings_of(self, words: Sequence[str], env: Mapping[str, str]) -> NodeConfig | None:
@@ -90,7 +90,7 @@ class Commands:
 
 
 async def _create_directory(node: Any, _: asyncio.Event) -> None:
-    await asyncio.to_thread(node._make, bytes(16), node._config.shards, b"")
+    await asyncio.to_thread(node._create_directory, bytes(16), node._config.shards, b"")
 
 
 async def _skip_databases(*_: object) -> None:
@@ -137,9 +137,9 @@ def samples(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
         row = TABLE[key]
         if row.choices:
             return next(choice for choice in row.choices if choice != row.default)
-        if row.kind is values.TRUTH:
+        if row.kind is values.BOOLEAN:
             return not row.default
-        if row.kind is values.WHOLE:
+        if row.kind is values.INTEGER:
             return row.default + 5
         return by_key.get(key) or by_kind[row.kind]
 

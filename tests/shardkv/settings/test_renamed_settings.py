@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.cli.main import run
 from shardkv.settings import sources
-from shardkv.settings.backup_settings import checked, settings_for_backup
+from shardkv.settings.backup_settings import settings_for_backup, validate_settings
 from shardkv.settings.table import ConfigError
 
 NEW, OLD = "hinted_handoff_prefixes", "keep_writes"
@@ -65,7 +65,10 @@ def test_backups_and_restored_nodes_store_the_name_that_older_releases_read() ->
     recorded = settings_for_backup(sources.load(flags={"node": "n1", NEW: "a/"}).config)
 
     assert recorded == {OLD: ("a/",)}
-    assert sources.render(checked(recorded), "Restored.") == '# Restored.\nkeep_writes: ["a/"]\n'
+    assert (
+        sources.render(validate_settings(recorded), "Restored.")
+        == '# Restored.\nkeep_writes: ["a/"]\n'
+    )
 
 
 @pytest.mark.parametrize("command", ["up", "node", "auto"])

@@ -11,9 +11,9 @@ import pytest
 import shardkv
 from shardkv.access import tokens
 from shardkv.access.tokens import secret_fingerprint
-from shardkv.admin.auth_setup import admin_password
+from shardkv.admin.auth_setup import read_admin_password
 from shardkv.cli.main import run
-from shardkv.client.credentials import Login, login_from_environment, read_file
+from shardkv.client.credentials import Login, login_from_environment, read_token_file
 from shardkv.datadir import node_secret
 from shardkv.errors import InvalidArgument
 from shardkv.settings import secret_files, sources
@@ -58,8 +58,8 @@ def test_passwords_and_tokens_do_not_depend_on_the_editor(save: Save, tmp_path: 
     typed = piped(save(PASSWORD))
 
     assert typed is not None and typed.text == PASSWORD
-    assert admin_password(written(tmp_path, save(PASSWORD))) == PASSWORD
-    assert read_file(written(tmp_path, save(WEB.token))) == WEB
+    assert read_admin_password(written(tmp_path, save(PASSWORD))) == PASSWORD
+    assert read_token_file(written(tmp_path, save(WEB.token))) == WEB
 
 
 def test_certificates_and_keys_do_not_depend_on_the_editor(tmp_path: Path) -> None:
@@ -87,7 +87,7 @@ def test_nodes_agree_on_a_secret_however_each_file_was_saved(mine: Save, tmp_pat
     def read(save: Save, text: str = NODE_SECRET) -> bytes:
         return node_secret.read(tmp_path, written(tmp_path, save(text)))
 
-    accepted = tokens.node_secret_spellings(read(mine))
+    accepted = tokens.node_secret_variants(read(mine))
 
     assert read(mine) == mine(NODE_SECRET).strip(), "a 0.3.0 node accepts only these bytes"
     for theirs in FORMS.values():
@@ -99,7 +99,7 @@ def test_nodes_agree_on_a_secret_however_each_file_was_saved(mine: Save, tmp_pat
 def test_a_binary_node_secret_has_one_form() -> None:
     secret = bytes(range(200, 240))
 
-    assert tokens.node_secret_spellings(secret) == (secret,)
+    assert tokens.node_secret_variants(secret) == (secret,)
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,7 @@ def test_a_binary_node_secret_has_one_form() -> None:
     ],
     ids=range(6),
 )
-@pytest.mark.parametrize("read", [admin_password, read_file])
+@pytest.mark.parametrize("read", [read_admin_password, read_token_file])
 def test_a_bad_file_is_refused_with_the_cause(
     read: Callable[[Path], object], data: bytes, cause: str, tmp_path: Path
 ) -> None:
@@ -136,7 +136,7 @@ def test_a_bad_file_is_refused_with_the_cause(
 )
 def test_a_malformed_token_is_explained(text: str, cause: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=cause) as caught:
-        read_file(written(tmp_path, text.encode()))
+        read_token_file(written(tmp_path, text.encode()))
 
     assert text not in with_locals(caught.value)
 
@@ -168,7 +168,7 @@ def test_variables_filled_from_such_files_work_or_name_the_cause() -> None:
     [("two words", ""), ("echo in cmd ", "ends with a space"), ("a\u200bb", "U+200B")],
 )
 def test_invisible_parts_of_a_new_password_are_pointed_out(password: str, said: str) -> None:
-    found = secret_files.invisible_part(password)
+    found = secret_files.describe_invisible(password)
 
     assert said in found and bool(found) == bool(said)
 
@@ -185,7 +185,7 @@ SECRETS = [WEB.token, "correct horse battery", NODE_SECRET, "/k3Jx+Qp/9Zr2Lw0aB7
 
 @pytest.mark.parametrize("secret", SECRETS)
 def test_a_secret_in_place_of_a_file_name_is_not_shown(secret: str, tmp_path: Path) -> None:
-    readers = (read_file, admin_password, lambda file: node_secret.read(tmp_path, file))
+    readers = (read_token_file, read_admin_password, lambda file: node_secret.read(tmp_path, file))
 
     for file in (Path(secret), Path(secret).absolute()):
         assert secret not in repr(Login(file=file))
@@ -206,7 +206,7 @@ def test_a_secret_that_is_no_valid_path_is_not_shown(key: str) -> None:
 def test_a_mistyped_file_name_is_shown(tmp_path: Path) -> None:
     for file in (Path("wbe.token"), tmp_path / "absent"):
         with pytest.raises(ConfigError, match=f"{file}: cannot be read: No such file"):
-            read_file(file)
+            read_token_file(file)
 
 
 def test_the_client_refuses_a_token_as_a_path_without_showing_it() -> None:

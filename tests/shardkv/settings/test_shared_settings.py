@@ -9,7 +9,7 @@ from shardkv.admin.cluster_init import ClusterOptions, new_cluster_file
 from shardkv.cli.main import run
 from shardkv.process.up import ChildProcess
 from shardkv.settings import sources
-from shardkv.settings.shared import addresses, check_for_all, own_settings
+from shardkv.settings.shared import addresses, check_shareable, own_settings
 from shardkv.settings.table import ConfigError
 
 ROOT = Path(__file__).parents[3]
@@ -36,7 +36,7 @@ def shared(tmp_path: Path) -> Path:
     return file
 
 
-def test_the_edited_example_puts_no_node_on_the_default_ports(own: Path, shared: Path) -> None:
+def test_shared_example_file_keeps_node_specific_addresses(own: Path, shared: Path) -> None:
     """It says `node: n1`, and no address: n2 was refused, and n1 stood at 7400."""
     flags = own_settings(own, shared, {})
 
@@ -46,7 +46,7 @@ def test_the_edited_example_puts_no_node_on_the_default_ports(own: Path, shared:
     assert (found.heartbeat_ms, found.heal) == (50, True), "all else is as the shared file has it"
 
 
-def test_what_the_file_or_the_environment_says_counts(own: Path, shared: Path) -> None:
+def test_shared_file_and_environment_override_node_addresses(own: Path, shared: Path) -> None:
     shared.write_text(shared.read_text() + "client: 127.0.0.1:1\n")
     environment = {"SHARDKV_PEER": "127.0.0.1:2"}
 
@@ -68,7 +68,7 @@ def test_what_the_file_or_the_environment_says_counts(own: Path, shared: Path) -
         ("hartbeat_ms: 5", "did you mean 'heartbeat_ms'?"),
     ],
 )
-def test_what_several_nodes_cannot_share_is_refused_before_one_starts(
+def test_node_specific_setting_in_shared_file_is_rejected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], line: str, said: str
 ) -> None:
     file = tmp_path / "shared.yaml"
@@ -79,10 +79,10 @@ def test_what_several_nodes_cannot_share_is_refused_before_one_starts(
     assert not (tmp_path / "d").exists()
 
 
-def test_the_shards_of_the_file_are_those_of_the_cluster(shared: Path) -> None:
-    assert check_for_all(shared) is None
+def test_shared_file_sets_the_cluster_shard_count(shared: Path) -> None:
+    assert check_shareable(shared) is None
     shared.write_text(shared.read_text() + "shards: 128\n")
-    assert check_for_all(shared) == 128
+    assert check_shareable(shared) == 128
 
 
 def test_up_hands_the_file_to_its_nodes(
@@ -111,7 +111,7 @@ def test_auto_takes_its_address_from_the_file(
     assert "seeds must list" in capsys.readouterr().err
 
 
-def test_a_node_without_its_own_file_is_what_the_shared_one_says(shared: Path) -> None:
+def test_node_without_own_file_uses_only_shared_settings(shared: Path) -> None:
     assert own_settings(shared.with_name("gone.yaml"), shared, {}) == {}
     with pytest.raises(ConfigError, match="cannot be read"):
         own_settings(shared, shared.with_name("gone.yaml"), {})
@@ -129,5 +129,5 @@ def test_settings_may_come_through_a_pipe(own: Path) -> None:
 
     assert settings.heartbeat_ms == 50
     with pytest.raises(ConfigError, match="must be a regular file"):
-        check_for_all(pipe)
+        check_shareable(pipe)
     os.close(reading)

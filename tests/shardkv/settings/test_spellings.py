@@ -7,9 +7,9 @@ import pytest
 from shardkv.client import credentials
 from shardkv.settings import sources, tls
 from shardkv.settings.table import TABLE
-from shardkv.settings.values import TRUTH, ConfigError
+from shardkv.settings.values import BOOLEAN, ConfigError
 
-BOOLEANS = [key for key, row in TABLE.items() if row.kind is TRUTH]
+BOOLEANS = [key for key, row in TABLE.items() if row.kind is BOOLEAN]
 
 
 def from_every_source(tmp_path: Path, key: str, text: str) -> set[object]:

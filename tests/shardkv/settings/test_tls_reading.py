@@ -36,7 +36,7 @@ def stored(directory: Path, name: str, content: str | bytes) -> Path:
     return path
 
 
-def test_texts_are_as_good_as_files(good: TlsFiles) -> None:
+def test_inline_pem_text_is_equivalent_to_files(good: TlsFiles) -> None:
     """As CI systems keep secrets: `SHARDKV_TLS_KEY="$(cat n1.key)"`."""
     given = TlsFiles(*(text(source) for source in good))
 
@@ -69,9 +69,7 @@ def test_one_file_may_hold_certificate_and_key(good: TlsFiles, tmp_path: Path) -
     assert TlsFiles(good.ca, both, both).read() == good.read()
 
 
-def test_a_file_may_hold_several_cas_and_old_ones_do_not_count(
-    good: TlsFiles, tmp_path: Path
-) -> None:
+def test_ca_bundle_ignores_expiry_of_unused_cas(good: TlsFiles, tmp_path: Path) -> None:
     """One that expires sooner than the CA in use signs nothing here."""
     other = Authority(tmp_path / "other", "other", days=2)
     several = stored(tmp_path, "ca.crt", text(other.certificate) + text(good.ca))
@@ -163,7 +161,7 @@ def open_key(good: TlsFiles, to: Path) -> TlsFiles:
     ],
     ids=lambda value: value.__name__ if callable(value) else "",
 )
-def test_what_cannot_be_used_is_told_with_what_to_do(
+def test_unusable_tls_file_gives_one_line_advice(
     spoils: Spoils, says: str, good: TlsFiles, tmp_path: Path
 ) -> None:
     with pytest.raises(ConfigError) as caught:
@@ -185,7 +183,7 @@ def test_a_corrupt_ca_is_reported_without_a_missing_reason(
     assert "None" not in str(caught.value)
 
 
-def test_a_certificate_must_name_where_the_nodes_are(good: TlsFiles) -> None:
+def test_certificate_must_cover_node_hosts(good: TlsFiles) -> None:
     check_names(good, ["n1:7400", "n1:7401"])
     with pytest.raises(ConfigError, match=r"hosts 127\.0\.0\.1, 127\.0\.0\.2, so .* covers n1$"):
         check_names(good, ["n1:7400", "127.0.0.1:7400", "127.0.0.1:7401", "127.0.0.2:7400"])

@@ -57,7 +57,7 @@ class Move:
 
 
 @pytest.mark.parametrize("given_up", [1, 3])
-def test_old_steps_of_a_copy_cost_a_newer_one_nothing(given_up: int) -> None:
+def test_stale_transfer_steps_do_not_disturb_a_newer_transfer(given_up: int) -> None:
     alone, disturbed = Move(), Move()
     for move in (alone, disturbed):
         for _ in range(given_up):

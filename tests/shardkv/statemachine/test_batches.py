@@ -23,7 +23,7 @@ from shardkv.protocol.commands import (
 )
 from shardkv.server.group import ProposalFilter
 from shardkv.statemachine import batches
-from shardkv.statemachine.rows import RowDamaged, prefix_of
+from shardkv.statemachine.rows import RowDamaged, copy_prefix
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import ABSENT, DONE, Answer, Code, Generation, SessionId, Version
@@ -56,7 +56,7 @@ def data(group: Group) -> dict[bytes, bytes]:
 # In order
 
 
-def test_each_write_sees_those_before_it(group: Group) -> None:
+def test_batch_write_sees_earlier_writes_of_the_batch(group: Group) -> None:
     group.apply(put(1, 1, b"a", b"old"))
 
     answer = group.apply(
@@ -89,7 +89,7 @@ def test_batches_and_writes_of_one_entry_see_each_other(group: Group) -> None:
     assert group.get(b"k") == row(b"124", 3)
 
 
-def test_a_whole_batch_of_the_largest_number(group: Group) -> None:
+def test_batch_of_maximum_size_is_applied_and_deduplicated(group: Group) -> None:
     writes = [write(PUT, b"%d" % at, b"v") for at in range(BATCH_OPERATIONS_MAX)]
 
     versions = range(1, BATCH_OPERATIONS_MAX + 1)
@@ -130,7 +130,7 @@ REFUSED = [
 
 @pytest.mark.parametrize("moving", [False, True], ids=["at home", "while it moves"])
 @pytest.mark.parametrize(("writes", "refusal"), REFUSED)
-def test_a_refused_batch_leaves_nothing(
+def test_rejected_batch_has_no_effect(
     group: Group, writes: list[BatchWrite], refusal: Answer, moving: bool
 ) -> None:
     group.apply(put(1, 1, b"a", b"a"))
@@ -143,7 +143,9 @@ def test_a_refused_batch_leaves_nothing(
     assert group.apply(batch(1, 4, *writes)) == refusal
 
     assert data(group) == before
-    assert group.machine.changes(S0) == (1 if moving else 0), "the session's row, which records it"
+    assert group.machine.change_count(S0) == (1 if moving else 0), (
+        "the session's row, which records it"
+    )
     group.restart()  # mirrors as the rows: the highest versions above all
     assert group.apply(put(1, 5, b"new", b"", if_version=0)) == ok(1)
     assert group.apply(put(1, 6, b"new", b"")) == ok(4)
@@ -151,7 +153,7 @@ def test_a_refused_batch_leaves_nothing(
     assert data(group)[b"da"] == before[b"da"]
 
 
-def test_a_refused_batch_does_not_hide_what_its_entry_did_before(group: Group) -> None:
+def test_rejected_batch_keeps_earlier_writes_of_the_same_entry(group: Group) -> None:
     answers = group.entry(
         batch(1, 1, write(PUT, b"a", b"1"), write(PUT, b"b", b"1")),
         batch(1, 2, write(DELETE, b"a"), write(PUT, b"b", b"2", 9)),
@@ -166,7 +168,7 @@ def test_a_refused_batch_does_not_hide_what_its_entry_did_before(group: Group) -
 
 
 @pytest.mark.parametrize("restart", [False, True], ids=["in one life", "over a restart"])
-def test_a_repeated_batch_gets_the_versions_of_then(group: Group, restart: bool) -> None:
+def test_retried_batch_returns_its_original_versions(group: Group, restart: bool) -> None:
     asked = batch(1, 1, write(APPEND, b"a", b"x"), write(APPEND, b"b", b"x"), write(DELETE, b"c"))
     assert group.apply(asked) == ok(1, 1, 0)
     group.apply(put(1, 2, b"a", b"later"))
@@ -190,14 +192,14 @@ def test_a_repeated_batch_gets_the_versions_of_then(group: Group, restart: bool)
         put(1, 1, b"a", b"x"),
     ],
 )
-def test_another_command_under_its_number_is_refused(group: Group, other: Any) -> None:
+def test_reusing_a_batch_sequence_number_is_rejected(group: Group, other: Any) -> None:
     group.apply(batch(1, 1, write(PUT, b"a", b"x"), write(PUT, b"b", b"x")))
 
     assert group.apply(other) == Answer(Code.SEQUENCE_REUSED)
     assert group.get(b"a") == row(b"x", 1)
 
 
-def test_what_is_acknowledged_is_forgotten(group: Group) -> None:
+def test_acknowledged_batch_results_are_discarded(group: Group) -> None:
     """The row of a session's batches is never longer than its window."""
     sizes = []
     for seq in range(1, 3 * SESSION_WINDOW):
@@ -209,7 +211,7 @@ def test_what_is_acknowledged_is_forgotten(group: Group) -> None:
     assert group.apply(batch(1, 1, write(PUT, b"k", b"v"))) == Answer(Code.SEQUENCE_STALE)
 
 
-def test_it_is_forgotten_with_its_session(group: Group) -> None:
+def test_batch_results_are_deleted_when_the_session_expires(group: Group) -> None:
     group.apply(OpenSession(S0))
     group.apply(batch(1, 1, write(PUT, b"k", b"v")))
     group.apply(batch(2, 1, write(PUT, b"k", b"v")))
@@ -221,7 +223,7 @@ def test_it_is_forgotten_with_its_session(group: Group) -> None:
     assert group.apply(again) == Answer(Code.SESSION_EXPIRED)
 
 
-def test_a_batch_that_the_client_named_is_done_once_whoever_carries_it(group: Group) -> None:
+def test_idempotent_batch_is_applied_once_across_sessions(group: Group) -> None:
     """With its versions, by whatever session it comes again; and a name is of one request."""
     name = IdempotencyKey(b"\xff" * TOKEN_BYTES)
     asked = batch(1, 1, write(APPEND, b"a", b"x"), write(APPEND, b"b", b"x"))._replace(once=name)
@@ -239,7 +241,7 @@ def test_a_batch_that_the_client_named_is_done_once_whoever_carries_it(group: Gr
 def test_a_damaged_row_stops_the_replica(group: Group) -> None:
     asked = batch(1, 1, write(PUT, b"k", b"v"))
     group.apply(asked)
-    key = prefix_of(S0, group.machine.record(S0).generation) + b"b" + (1).to_bytes(8, "big")
+    key = copy_prefix(S0, group.machine.record(S0).generation) + b"b" + (1).to_bytes(8, "big")
     whole = group.rows.map[key]
 
     for broken in (b"", b"\x02" + whole[1:], whole[:-1], whole + b"\x00"):
@@ -251,7 +253,7 @@ def test_a_damaged_row_stops_the_replica(group: Group) -> None:
 # Where the shard is
 
 
-def test_a_batch_for_a_shard_that_is_elsewhere_touches_nothing(group: Group) -> None:
+def test_batch_for_an_unowned_shard_changes_nothing(group: Group) -> None:
     before = dict(group.rows.map)
 
     assert group.apply(batch(1, 1, write(PUT, b"k", b"v"), shard=S3)) == Answer(
@@ -263,7 +265,7 @@ def test_a_batch_for_a_shard_that_is_elsewhere_touches_nothing(group: Group) -> 
     assert group.rows.map == before
 
 
-def test_it_moves_whole_and_is_answered_there_as_it_was_here() -> None:
+def test_batches_stay_atomic_and_deduplicated_across_migration() -> None:
     """A batch before the move, one among its change rows, and one let in before the freeze that is
     applied after it."""
     here, there = Group(A), Group(B)
@@ -296,43 +298,43 @@ def test_it_moves_whole_and_is_answered_there_as_it_was_here() -> None:
     assert here.apply(late) == Answer(Code.WRONG_GROUP, (2,))
 
 
-def test_each_row_has_one_change_row_however_often_it_is_written(group: Group) -> None:
+def test_batch_logs_one_change_record_per_key(group: Group) -> None:
     group.apply(configures([A, A, A, B], [B, A, A, B])[1])
 
     group.apply(batch(1, 1, *[write(APPEND, b"k", b"x")] * 5, write(PUT, b"l", b"x")))
 
-    assert group.machine.changes(S0) == 5, "k, l, the versions, the session, its batches"
+    assert group.machine.change_count(S0) == 5, "k, l, the versions, the session, its batches"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-def test_what_is_kept_decoded_says_what_the_rows_say(seed: int) -> None:
+def test_batch_result_cache_matches_stored_rows(seed: int) -> None:
     """One replica starts anew again and again; both write the same rows, and answer alike."""
     rng = Random(seed)
     ours, theirs = MemoryRows(), MemoryRows()
-    lasting, forgetful = batches.BatchAnswers(b"x"), batches.BatchAnswers(b"x")
+    lasting, forgetful = batches.BatchResults(b"x"), batches.BatchResults(b"x")
     given: dict[tuple[int, int], tuple[int, ...]] = {}
     floors = dict.fromkeys(range(1, 4), 1)
     for number in range(300):
         session = rng.randint(1, 3)
         if rng.random() < 0.1:
-            forgetful.reload()
+            forgetful.clear_cache()
         if rng.random() < 0.02:
             for answers, rows in ((lasting, ours), (forgetful, theirs)):
-                answers.forget(rows, session)
+                answers.drop_session(rows, session)
             given = {key: versions for key, versions in given.items() if key[0] != session}
         seq = rng.randint(floors[session], floors[session] + 8)
         if (session, seq) not in given:
             floor = rng.randint(floors[session], seq) if rng.random() < 0.5 else floors[session]
             floors[session] = floor
             versions = tuple(range(number, number + rng.choice([0, 1, 2, 3, 70])))
-            lasting.remember(ours, session, seq, floor, versions)
-            forgetful.remember(theirs, session, seq, floor, versions)
+            lasting.record(ours, session, seq, floor, versions)
+            forgetful.record(theirs, session, seq, floor, versions)
             given[session, seq] = versions
         for (whose, at), versions in given.items():
             if at >= floors[whose]:
-                assert lasting.recall(ours, whose, at) == versions
-                assert forgetful.recall(theirs, whose, at) == versions
+                assert lasting.lookup(ours, whose, at) == versions
+                assert forgetful.lookup(theirs, whose, at) == versions
         assert ours.map == theirs.map
 
 
@@ -362,26 +364,24 @@ _WRITE_ALL = StoreMachine._write_all
 
 
 @pytest.mark.parametrize("broken", [_partial, _highest_deleted_stays])
-def test_half_a_batch_is_seen(
+def test_non_atomic_batch_mutant_is_detected(
     group: Group, monkeypatch: pytest.MonkeyPatch, broken: Callable[..., Answer]
 ) -> None:
     monkeypatch.setattr(StoreMachine, "_write_all", broken)
 
     with pytest.raises(AssertionError):
-        test_a_refused_batch_leaves_nothing(
-            group, REFUSED[2].values[0], REFUSED[2].values[1], False
-        )
+        test_rejected_batch_has_no_effect(group, REFUSED[2].values[0], REFUSED[2].values[1], False)
 
 
-def test_versions_of_a_batch_that_nobody_remembered() -> None:
+def test_recalling_an_unrecorded_batch_fails_an_assertion() -> None:
     group = Group(A)
 
     with pytest.raises(AssertionError, match="session 7 applied batch 3"):
-        batches.BatchAnswers(prefix_of(S0, Generation(1))).recall(group.rows, 7, 3)
+        batches.BatchResults(copy_prefix(S0, Generation(1))).lookup(group.rows, 7, 3)
 
 
 @pytest.mark.patches
-def test_a_write_to_a_shard_that_is_not_its_keys_goes_no_further_than_the_door() -> None:
+def test_proposal_filter_rejects_a_key_sent_to_the_wrong_shard() -> None:
     """No machine knows the routing: it would lie there, and nobody would ever find it."""
     group = Group(A)
     group.apply(configures([A, A, A, A])[0])
@@ -389,7 +389,7 @@ def test_a_write_to_a_shard_that_is_not_its_keys_goes_no_further_than_the_door()
     door._machine, door._routing = group.machine, lambda key: S3 if key == b"3" else S0
 
     def answered(command: Mutation | Batch) -> object:
-        return door.refusal(command)
+        return door.check(command)
 
     def batch(*keys: bytes) -> Batch:
         return Batch(S0, SessionId(1), 1, 1, tuple([BatchWrite(Op.PUT, key) for key in keys]))

@@ -10,9 +10,9 @@ from random import Random
 
 import pytest
 
-from raft.disk.overlay import LateOverlay, Overlay
+from raft.disk.overlay import LazyOverlay, Overlay
 from raft.disk.write_buffer import materialize
-from raft.ports import LateRow, LateWrite
+from raft.ports import LazyRow, LazyWrite
 from raft.types import GroupId, Index
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import Command
@@ -32,7 +32,7 @@ class LateRows:
     """Rows that are put into bytes when somebody reads them, or at the end."""
 
     def __init__(self) -> None:
-        self.map: dict[bytes, bytes | LateRow] = {}
+        self.map: dict[bytes, bytes | LazyRow] = {}
 
     def get(self, key: bytes) -> bytes | None:
         return materialize(self.map.get(key))
@@ -45,7 +45,7 @@ class LateRows:
             assert row is not None
             yield key, row
 
-    def write(self, batch: Sequence[LateWrite]) -> None:
+    def write(self, batch: Sequence[LazyWrite]) -> None:
         for key, row in batch:
             if row is None:
                 self.map.pop(key, None)
@@ -70,7 +70,7 @@ def led(gid: GroupId, log: Log, rng: Random) -> Outcome:
     """By one that leads, and is overtaken now and then."""
     machine, rows, answers = StoreMachine(gid, NSHARDS), LateRows(), []
     for index, commands in enumerate(log, 1):
-        overlay = LateOverlay(rows)
+        overlay = LazyOverlay(rows)
         read = [decode(encode(each)) for each in commands]
         answers += [machine.apply(Index(index), each, overlay) for each in read]
         rows.write(overlay.writes())
@@ -83,7 +83,7 @@ def led(gid: GroupId, log: Log, rng: Random) -> Outcome:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(40), 2))
 @pytest.mark.parametrize("play", [within_groups, over_groups], ids=["one group", "several"])
-def test_replicas_agree_whatever_they_remember(play: Callable[[int], World], seed: int) -> None:
+def test_replicas_agree_with_cold_and_warm_caches(play: Callable[[int], World], seed: int) -> None:
     for gid, group in play(seed).groups.items():
         steady = applied(gid, group.log, is_fresh=False)
 

@@ -13,7 +13,7 @@ from shardctrler.types import ConfigNumber, ShardId
 from shardkv.errors import BadCommand
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import (
-    PASS_MS_MAX,
+    PASS_TIME_MS_MAX,
     TOKEN_BYTES,
     Freeze,
     IdempotencyKey,
@@ -22,7 +22,7 @@ from shardkv.protocol.commands import (
     Op,
     PassTime,
 )
-from shardkv.statemachine.idempotency import FORGOTTEN_BY_TIME, KEEP_MS
+from shardkv.statemachine.idempotency import EXPIRED_PER_PASS_TIME, RETENTION_MS
 from shardkv.types import DONE, Answer, Code
 from tests.support.stores import S0, Group, append, configures, ok, put, row
 
@@ -35,15 +35,15 @@ def named(command: Mutation, name: int | bytes) -> Mutation:
 def pass_time(group: Group, ms: int) -> None:
     """As a leader says it, an hour at a time at most."""
     while ms:
-        assert group.apply(PassTime(S0, min(ms, PASS_MS_MAX))) == DONE
-        ms -= min(ms, PASS_MS_MAX)
+        assert group.apply(PassTime(S0, min(ms, PASS_TIME_MS_MAX))) == DONE
+        ms -= min(ms, PASS_TIME_MS_MAX)
 
 
 def names(group: Group) -> tuple[int, int]:
     """How many names the shard says that it knows, and how many rows they have."""
-    known = group.machine.names(group.rows, S0)
+    known = group.machine.idempotency_stats(group.rows, S0)
     assert known is not None
-    return known.names, sum(key[:1] in (b"i", b"j") for key in group.copy(S0))
+    return known.records, sum(key[:1] in (b"i", b"j") for key in group.copy(S0))
 
 
 def serving(**limits: int) -> Group:
@@ -53,7 +53,7 @@ def serving(**limits: int) -> Group:
     return group
 
 
-def test_of_two_requests_of_one_name_one_is_done_whoever_carries_it() -> None:
+def test_idempotency_key_deduplicates_across_sessions_and_restart() -> None:
     """Another clerk, so another session and sequence; and through a restart in between."""
     group = serving()
     first, second = group.open(), group.open()
@@ -69,7 +69,7 @@ def test_of_two_requests_of_one_name_one_is_done_whoever_carries_it() -> None:
     assert group.get(b"k") == row(b"xxx", 3)
 
 
-def test_in_one_entry_the_second_sees_what_the_first_recorded() -> None:
+def test_duplicate_in_the_same_entry_is_deduplicated() -> None:
     group = serving()
     first, second = group.open(), group.open()
 
@@ -81,7 +81,7 @@ def test_in_one_entry_the_second_sees_what_the_first_recorded() -> None:
     assert group.get(b"k") == row(b"x", 1)
 
 
-def test_a_refusal_is_remembered_like_any_answer() -> None:
+def test_rejection_is_recorded_under_the_idempotency_key() -> None:
     group = serving()
     session = group.open()
     refused = Answer(Code.VERSION_MISMATCH, (0,))
@@ -94,7 +94,7 @@ def test_a_refusal_is_remembered_like_any_answer() -> None:
     assert group.apply(again) == refused, "at version 7 now, and still the answer of then"
 
 
-def test_a_name_is_of_one_request() -> None:
+def test_reusing_an_idempotency_key_for_another_request_is_rejected() -> None:
     group = serving()
     session = group.open()
     group.apply(named(put(session, 1, b"k", b"v"), 1))
@@ -112,13 +112,13 @@ def test_a_name_is_of_one_request() -> None:
     assert group.get(b"k") == row(b"v", 1)
 
 
-def test_a_name_is_free_again_after_a_day_and_its_rows_go() -> None:
+def test_idempotency_key_expires_and_is_deleted_after_a_day() -> None:
     group = serving()
     session = group.open()
     for name in range(100):
         group.apply(named(put(session, name + 1, b"k", b"v", floor=name + 1), name))
     assert names(group) == (100, 200)
-    pass_time(group, KEEP_MS - 1)
+    pass_time(group, RETENTION_MS - 1)
     late = named(append(session, 101, b"k", b"x", floor=101), 5)
     assert group.apply(late) == Answer(Code.NAME_REUSED), "a millisecond before"
     assert names(group) == (100, 200)
@@ -137,21 +137,21 @@ def test_expiry_spares_a_record_that_is_a_millisecond_younger() -> None:
     pass_time(group, 1)
     assert group.apply(named(append(session, 2, b"k", b"y"), 2)) == ok(2)
 
-    pass_time(group, KEEP_MS - 1)
+    pass_time(group, RETENTION_MS - 1)
 
     assert names(group) == (1, 2)
     assert group.apply(named(append(other, 1, b"k", b"y"), 2)) == ok(2)
 
 
-def test_old_names_go_in_slices_and_are_not_known_meanwhile() -> None:
+def test_expired_idempotency_keys_are_ignored_and_deleted_in_batches() -> None:
     group = serving()
     session = group.open()
-    count = FORGOTTEN_BY_TIME + 300
+    count = EXPIRED_PER_PASS_TIME + 300
     for name in range(count):
         group.apply(named(put(session, name + 1, b"k", b"v", floor=name + 1), name))
-    pass_time(group, KEEP_MS)
+    pass_time(group, RETENTION_MS)
     assert names(group) == (300, 600)
-    assert group.machine.has_old_names(group.rows, S0, KEEP_MS)
+    assert group.machine.has_expired_records(group.rows, S0, RETENTION_MS)
 
     last = count - 1  # the youngest: still a row, and past its day
     again = named(append(session, count + 1, b"k", b"x", floor=count + 1), last)
@@ -160,10 +160,10 @@ def test_old_names_go_in_slices_and_are_not_known_meanwhile() -> None:
     assert group.apply(again._replace(seq=count + 2)) == ok(count + 1), "and is known anew"
     assert group.apply(PassTime(S0, 0)) == DONE
     assert names(group) == (1, 2)
-    assert not group.machine.has_old_names(group.rows, S0, KEEP_MS)
+    assert not group.machine.has_expired_records(group.rows, S0, RETENTION_MS)
 
 
-def test_old_names_are_not_looked_for_among_those_that_are_gone(
+def test_expiry_scan_skips_already_deleted_records(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """LevelDB walks over what was deleted, and a shard forgets a hundred thousand a day."""
@@ -171,7 +171,7 @@ def test_old_names_are_not_looked_for_among_those_that_are_gone(
     session = group.open()
     for name in range(20):
         group.apply(named(put(session, name + 1, b"k", b"v", floor=name + 1), name))
-    pass_time(group, KEEP_MS)
+    pass_time(group, RETENTION_MS)
     prefix = group.machine._shards[S0].prefix + b"j"
     begins: list[bytes] = []
     ranged = type(group.rows).range
@@ -184,16 +184,16 @@ def test_old_names_are_not_looked_for_among_those_that_are_gone(
     for name in range(20, 40):
         group.apply(named(put(session, name + 1, b"k", b"v", floor=name + 1), name))
     assert begins == [], "nothing has grown old since"
-    pass_time(group, PASS_MS_MAX)
+    pass_time(group, PASS_TIME_MS_MAX)
     assert len(begins) == 1 and begins[0] > prefix + bytes(8)
     group.restart()
-    pass_time(group, PASS_MS_MAX)
+    pass_time(group, PASS_TIME_MS_MAX)
     assert begins[-1] == prefix, "nobody remembers"
 
 
-def test_a_shard_that_knows_its_fill_refuses_new_names_and_does_nothing() -> None:
+def test_full_idempotency_table_rejects_only_new_keys() -> None:
     """The old ones are still answered; the same request is done once there is room."""
-    group = serving(names_max=3)
+    group = serving(idempotency_keys_max=3)
     session, other = group.open(), group.open()
     for name in range(3):
         assert group.apply(named(append(session, name + 1, b"k", b"x"), name)) == ok(name + 1)
@@ -205,23 +205,23 @@ def test_a_shard_that_knows_its_fill_refuses_new_names_and_does_nothing() -> Non
     assert group.copy(S0) == before
     assert group.apply(named(append(other, 1, b"k", b"x"), 0)) == ok(1), "a name that is known"
     assert group.apply(append(other, 2, b"k", b"y")) == ok(4), "and what has no name"
-    pass_time(group, KEEP_MS)
+    pass_time(group, RETENTION_MS)
     assert group.apply(fourth) == ok(5), "the session recorded no refusal"
     assert group.get(b"k") == row(b"xxxyx", 5)
 
 
-def test_only_a_shard_that_is_served_grows_older() -> None:
+def test_pass_time_is_rejected_for_an_unserved_shard() -> None:
     group = serving()
     other = Group(2)
     for command in configures((1, 1, 1, 1)):
         other.apply(command)
 
     assert other.apply(PassTime(S0, 5)).code is Code.WRONG_GROUP
-    assert other.machine.names(other.rows, S0) is None
+    assert other.machine.idempotency_stats(other.rows, S0) is None
     assert group.apply(PassTime(ShardId(99), 5)).code is Code.BAD_COMMAND
 
 
-def test_names_move_with_their_shard() -> None:
+def test_idempotency_keys_migrate_with_their_shard() -> None:
     """What the source remembered, the destination answers; a name given meanwhile too."""
     source, target = serving(), Group(2)
     for command in configures((1, 1, 1, 1), (2, 1, 1, 1)):
@@ -232,7 +232,7 @@ def test_names_move_with_their_shard() -> None:
     pass_time(source, 1000)
     assert source.apply(named(append(session, 2, b"k", b"y"), 2)) == ok(2), "while it is copied"
     _move(source, target)
-    assert target.machine.names(target.rows, S0) == (1000, 2), "as old as it was"
+    assert target.machine.idempotency_stats(target.rows, S0) == (1000, 2), "as old as it was"
 
     other = target.open()
     assert target.apply(named(append(other, 1, b"k", b"x"), 1)) == ok(1)
@@ -259,14 +259,14 @@ def _move(source: Group, target: Group) -> None:
 @pytest.mark.parametrize(
     "once", [[b"short"], [bytes(17)], [bytes(16), 1], "name", [], [1], bytes(16)]
 )
-def test_what_is_no_name_is_no_command(once: object) -> None:
+def test_malformed_idempotency_key_is_a_bad_command(once: object) -> None:
     good = msgpack.unpackb(encode(named(put(1, 1, b"k", b"v"), 1)))
 
     with pytest.raises(BadCommand):
         decode(msgpack.packb([*good[:-1], once]))
 
 
-def test_a_named_command_reads_as_it_was_written_and_others_are_as_before() -> None:
+def test_idempotent_command_round_trips_and_keeps_its_digest() -> None:
     rng = Random(7)
     plain = put(3, 4, b"k", b"v", if_version=2)
     command = named(plain, rng.randbytes(TOKEN_BYTES))

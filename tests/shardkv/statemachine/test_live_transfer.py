@@ -101,7 +101,7 @@ def noted(group: Group) -> list[bytes]:
 # What is noted
 
 
-def test_a_shard_is_served_while_it_is_copied(pair: Pair) -> None:
+def test_source_serves_shard_during_transfer(pair: Pair) -> None:
     """S1, S11: the source answers as before, and the destination does not."""
     pair.stage()
 
@@ -109,7 +109,7 @@ def test_a_shard_is_served_while_it_is_copied(pair: Pair) -> None:
     assert pair.a.get(b"a") == row(b"1!", 2)
     assert pair.b.get(b"a") == Answer(Code.NOT_READY, (2, A))
     assert pair.a.open() == 2
-    assert len(list(pair.a.machine.survey(pair.a.rows, S0))) == 2
+    assert len(list(pair.a.machine.scan_sessions(pair.a.rows, S0))) == 2
 
 
 @pytest.mark.parametrize(
@@ -140,7 +140,7 @@ def test_a_shard_is_served_while_it_is_copied(pair: Pair) -> None:
         ),
     ],
 )
-def test_each_row_put_or_deleted_has_its_change_row(
+def test_each_put_or_delete_logs_a_change_record(
     pair: Pair, command: Command, rows: list[bytes]
 ) -> None:
     """Safeguard H01."""
@@ -148,11 +148,11 @@ def test_each_row_put_or_deleted_has_its_change_row(
 
     found = [key[:1] + b"%d" % key[-1] if key[:1] == b"t" else key for key in noted(pair.a)]
     assert found == rows
-    assert pair.a.machine.changes(S0) == len(rows)
+    assert pair.a.machine.change_count(S0) == len(rows)
     pair.a.restart()  # the count is read off the rows
 
 
-def test_a_row_that_one_entry_changes_often_is_noted_once(pair: Pair) -> None:
+def test_repeated_writes_in_one_entry_log_one_change_record(pair: Pair) -> None:
     pair.write(*[put(1, seq, b"a", b"x") for seq in range(4, 9)])
     pair.write(put(1, 9, b"a", b"x"))
 
@@ -162,19 +162,19 @@ def test_a_row_that_one_entry_changes_often_is_noted_once(pair: Pair) -> None:
     assert noted(pair.lagging) == noted(pair.a)
 
 
-def test_a_shard_that_does_not_move_notes_nothing() -> None:
+def test_shard_that_is_not_migrating_logs_no_changes() -> None:
     group = Group(A)
     group.apply(FIRST)
     group.open()
     group.apply(put(1, 1, b"k", b"v"))
 
-    assert noted(group) == [] and group.machine.changes(S0) == 0
+    assert noted(group) == [] and group.machine.change_count(S0) == 0
 
 
 # A fuzzy copy
 
 
-def test_what_changed_behind_the_cursor_comes_with_the_changes(pair: Pair) -> None:
+def test_writes_behind_the_cursor_are_sent_as_changes(pair: Pair) -> None:
     cursor = pair.stage(limit=1)  # row `a`
     pair.write(
         put(1, 4, b"a", b"later"), delete(1, 5, b"gone"), put(1, 6, b"c", b"new"), OpenSession(S0)
@@ -192,7 +192,7 @@ def test_what_changed_behind_the_cursor_comes_with_the_changes(pair: Pair) -> No
     assert pair.b.open() == 3
 
 
-def test_a_row_deleted_after_it_was_staged_is_deleted_there_too(pair: Pair) -> None:
+def test_delete_of_a_staged_row_reaches_the_destination(pair: Pair) -> None:
     cursor = pair.stage()
     pair.write(delete(1, 4, b"a"))
     assert b"da" in pair.b.copy(S0)
@@ -204,13 +204,13 @@ def test_a_row_deleted_after_it_was_staged_is_deleted_there_too(pair: Pair) -> N
     assert b"da" not in pair.b.copy(S0)
 
 
-def test_replicas_at_different_moments_make_one_copy(pair: Pair) -> None:
+def test_transfer_can_mix_lagging_and_current_source_replicas(pair: Pair) -> None:
     """Rows from a replica that is behind, changes from one that is not."""
     pair.write(put(1, 4, b"a", b"later"), delete(1, 5, b"gone"))
     cursor = pair.stage(source=pair.lagging, limit=1)
     while cursor < ROWS_DONE:
         cursor = pair.stage(cursor, source=pair.lagging, limit=1)
-    assert pair.lagging.pulled(S0, 2, cursor) == chunks.Pulled(None, None, 0)  # it has no more
+    assert pair.lagging.pulled(S0, 2, cursor) == chunks.PullResult(None, None, 0)  # it has no more
     cursor = pair.stage(cursor)
     pair.catch_up()
     pair.write(put(1, 6, b"b", b"last"))
@@ -222,7 +222,7 @@ def test_replicas_at_different_moments_make_one_copy(pair: Pair) -> None:
     pair.check_equal()
 
 
-def test_a_replica_that_has_not_come_to_the_copy_gives_nothing(pair: Pair) -> None:
+def test_replica_behind_the_transfer_rejects_pulls(pair: Pair) -> None:
     behind = Group(A)
     behind.apply(FIRST)
 
@@ -231,7 +231,7 @@ def test_a_replica_that_has_not_come_to_the_copy_gives_nothing(pair: Pair) -> No
     assert pair.a.asked(S0, N2, b"", copy_id=later) == OUT_OF_STEP
 
 
-def test_many_changes_of_one_row_go_once_and_in_bounded_pieces(
+def test_changes_are_coalesced_and_sent_in_bounded_chunks(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chunks, "CHUNK_CHANGES_MAX", 10)
@@ -249,7 +249,7 @@ def test_many_changes_of_one_row_go_once_and_in_bounded_pieces(
     assert limits.CHUNK_CHANGES_MAX > 1000
 
 
-def test_a_row_that_changes_again_later_goes_with_its_last_change(pair: Pair) -> None:
+def test_rewritten_row_is_sent_with_its_last_change(pair: Pair) -> None:
     """Whoever knows of the later change row sends nothing for the earlier one, though it is behind
     and so would send an older row; whoever does not, does."""
     cursor = pair.stage()
@@ -273,7 +273,7 @@ def test_a_row_that_changes_again_later_goes_with_its_last_change(pair: Pair) ->
     pair.check_equal()
 
 
-def test_changes_go_in_chunks_of_the_size_asked_for(pair: Pair) -> None:
+def test_change_chunks_respect_the_requested_size(pair: Pair) -> None:
     cursor = pair.stage()
     pair.write(*[put(1, seq, b"k%d" % seq, b"v" * 1000) for seq in range(4, 12)])
 
@@ -295,7 +295,7 @@ def test_changes_go_in_chunks_of_the_size_asked_for(pair: Pair) -> None:
 # The freeze and the install
 
 
-def test_only_a_frozen_shard_tells_its_end_and_nothing_changes_after_it(pair: Pair) -> None:
+def test_only_a_frozen_shard_reports_its_end_and_rejects_writes(pair: Pair) -> None:
     """S1, S9: what was let in before the freeze and comes after it is refused."""
     cursor = pair.stage()
     pair.write(put(1, 4, b"a", b"noted"))
@@ -319,7 +319,7 @@ def test_only_a_frozen_shard_tells_its_end_and_nothing_changes_after_it(pair: Pa
 
 
 @pytest.mark.parametrize("end", [0, 2, 4, 5])
-def test_an_install_counts_only_at_the_end_of_the_changes(pair: Pair, end: int) -> None:
+def test_install_is_rejected_until_all_changes_are_staged(pair: Pair, end: int) -> None:
     """Safeguard H14: what is not staged yet would be lost."""
     pair.write(put(1, 4, b"a", b"noted"))
     cursor = pair.stage(pair.stage())
@@ -333,7 +333,7 @@ def test_an_install_counts_only_at_the_end_of_the_changes(pair: Pair, end: int) 
     pair.check_equal()
 
 
-def test_a_freeze_is_of_its_copy_and_number(pair: Pair) -> None:
+def test_freeze_must_match_the_transfer_id_and_config_number(pair: Pair) -> None:
     """S7."""
     before = dict(pair.a.rows.map)
 
@@ -345,7 +345,7 @@ def test_a_freeze_is_of_its_copy_and_number(pair: Pair) -> None:
     assert pair.a.rows.map == before
 
 
-def test_the_change_rows_are_garbage_once_the_copy_is_dropped(pair: Pair) -> None:
+def test_change_records_are_garbage_collected_after_drop(pair: Pair) -> None:
     """S12."""
     pair.write(put(1, 4, b"a", b"noted"))
     pair.freeze()
@@ -354,7 +354,7 @@ def test_the_change_rows_are_garbage_once_the_copy_is_dropped(pair: Pair) -> Non
     assert len(noted(pair.a)) == 3
     pair.a.restart()  # it finds them again
 
-    while deletes := pair.a.machine.garbage(pair.a.rows, 2):
+    while deletes := pair.a.machine.find_garbage(pair.a.rows, 2):
         assert len(deletes) <= 2
         pair.a.rows.write(deletes)
 
@@ -365,7 +365,7 @@ def test_the_change_rows_are_garbage_once_the_copy_is_dropped(pair: Pair) -> Non
 # A copy that begins again
 
 
-def test_a_restarted_copy_is_staged_anew_and_nothing_of_the_first_is_left(pair: Pair) -> None:
+def test_restarted_transfer_discards_previously_staged_rows(pair: Pair) -> None:
     """Safeguard H02: a row that the first copy had and the second has not must not stay."""
     cursor = pair.stage()
     first_id, generation = pair.copy_id, pair.b.machine.record(S0).generation
@@ -374,9 +374,9 @@ def test_a_restarted_copy_is_staged_anew_and_nothing_of_the_first_is_left(pair: 
 
     assert pair.write(Restart(S0, N2, first_id)) == [DONE]
 
-    assert pair.copy_id > first_id and pair.a.machine.changes(S0) == 0
+    assert pair.copy_id > first_id and pair.a.machine.change_count(S0) == 0
     again = pair.a.asked(S0, N2, cursor, copy_id=first_id)
-    assert isinstance(again, chunks.Pulled) and again.chunk is not None
+    assert isinstance(again, chunks.PullResult) and again.chunk is not None
     assert (again.chunk.copy_id, again.chunk.cursor) == (pair.copy_id, b"")
     assert pair.b.apply(again.chunk) == DONE
     assert pair.b.machine.record(S0).generation > generation
@@ -386,13 +386,13 @@ def test_a_restarted_copy_is_staged_anew_and_nothing_of_the_first_is_left(pair: 
     pair.freeze()
     assert pair.install(again.chunk.next_cursor) == DONE
     pair.check_equal()
-    while deletes := pair.b.machine.garbage(pair.b.rows, 2):
+    while deletes := pair.b.machine.find_garbage(pair.b.rows, 2):
         pair.b.rows.write(deletes)
     assert len(pair.b.copies()) == 1
     pair.check_equal()
 
 
-def test_a_copy_begins_again_as_often_as_it_must_until_it_is_frozen(pair: Pair) -> None:
+def test_transfer_can_restart_any_number_of_times_until_frozen(pair: Pair) -> None:
     for _ in range(RESTARTS_MAX + 2):
         assert pair.write(Restart(S0, N2, pair.copy_id)) == [DONE]
     before = pair.a.machine.record(S0)
@@ -403,7 +403,7 @@ def test_a_copy_begins_again_as_often_as_it_must_until_it_is_frozen(pair: Pair) 
     assert pair.write(Restart(S0, N2, pair.copy_id)) == [OUT_OF_STEP], "frozen for ever"
 
 
-def test_no_copy_id_and_no_generation_is_used_twice_in_one_entry(pair: Pair) -> None:
+def test_one_entry_never_reuses_a_transfer_id_or_generation(pair: Pair) -> None:
     """Safeguard H03."""
     first = pair.copy_id
     index = CopyId(pair.a.index + 1)
@@ -417,7 +417,7 @@ def test_no_copy_id_and_no_generation_is_used_twice_in_one_entry(pair: Pair) -> 
     assert pair.b.machine.record(S0).generation == Generation(pair.b.index)
 
 
-def test_a_session_row_that_changes_late_is_the_source_s_at_the_destination(pair: Pair) -> None:
+def test_write_during_transfer_is_deduplicated_at_the_destination(pair: Pair) -> None:
     """C5 over the move: a write answered while its shard was copied is answered again, alike."""
     cursor = pair.stage()
     late = append(1, 4, b"b", b"+", floor=2)
@@ -430,13 +430,13 @@ def test_a_session_row_that_changes_late_is_the_source_s_at_the_destination(pair
     assert pair.b.apply(put(1, 1, b"a", b"1")) == Answer(Code.SEQUENCE_STALE)
 
 
-def test_a_chunk_names_what_it_is_of(pair: Pair) -> None:
+def test_chunk_carries_shard_config_transfer_id_and_cursors(pair: Pair) -> None:
     chunk = pair.a.pull(S0, 2, bytes_max=1)
 
     assert chunk == Chunk(S0, N2, pair.copy_id, b"", b"db", ((b"da", pair.a.copy(S0)[b"da"]),))
 
 
-def test_shards_that_leave_share_the_memory_after_their_copies_begin_again() -> None:
+def test_restarted_transfers_share_one_memory_budget() -> None:
     first, second = configures([A] * 4, [B] * 4)
     group = Group(A)
     group.apply(first)

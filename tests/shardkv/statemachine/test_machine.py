@@ -18,7 +18,7 @@ from shardkv.protocol.commands import (
     Op,
     OpenSession,
 )
-from shardkv.statemachine.epochs import EPOCH, SPAN
+from shardkv.statemachine.epochs import CONFIG_SPAN, EPOCH_SIZE
 from shardkv.statemachine.rows import RowDamaged, encode_versions, record_key
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import ABSENT, Answer, Code, CopyId, SessionId
@@ -59,7 +59,7 @@ def test_a_put_is_read_with_its_version(group: Group) -> None:
 
 
 @pytest.mark.parametrize("restart", [False, True], ids=["in one life", "over a restart"])
-def test_a_put_looks_nothing_up_and_counts_on_from_all_of_its_shard(
+def test_put_takes_the_next_shard_version_without_reading_the_key(
     group: Group, restart: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Among millions of keys a look costs as much as all the rest of a put."""
@@ -78,7 +78,7 @@ def test_a_put_looks_nothing_up_and_counts_on_from_all_of_its_shard(
     assert group.get(b"l") == row(b"x", 4)
 
 
-def test_an_append_makes_the_key_or_adds_to_it(group: Group) -> None:
+def test_append_creates_or_extends_a_key(group: Group) -> None:
     assert group.apply(append(1, 1, b"k", b"x")) == ok(1)
     assert group.apply(append(1, 2, b"k", b"y")) == ok(2)
 
@@ -95,8 +95,10 @@ def test_two_appends_of_one_key_in_one_entry_see_each_other(group: Group) -> Non
     assert group.get(b"k") == row(b"xy", 2)
 
 
-@pytest.mark.parametrize("figure", [EPOCH - 1, 2 * SPAN - 1])
-def test_a_shard_that_gave_all_versions_of_its_epoch_stays_in_it(group: Group, figure: int) -> None:
+@pytest.mark.parametrize("figure", [EPOCH_SIZE - 1, 2 * CONFIG_SPAN - 1])
+def test_exhausting_an_epochs_versions_is_consistent_after_restart(
+    group: Group, figure: int
+) -> None:
     """It takes a year of writes. A replica that restarts then answers as the others do."""
     group.apply(put(1, 1, b"cold", b""))
     key = next(key for key in group.rows.map if key[-1:] == b"v" and len(key) == 12)
@@ -117,13 +119,13 @@ def test_a_shard_whose_highest_version_is_lost_stops_the_replica(group: Group) -
         StoreMachine(A, 4).reload(group.rows)
 
 
-def test_an_empty_value_is_a_value(group: Group) -> None:
+def test_empty_value_is_distinct_from_absent(group: Group) -> None:
     assert group.apply(put(1, 1, b"k", b"")) == ok(1)
 
     assert group.get(b"k") == row(b"", 1)
 
 
-def test_a_deleted_key_is_absent_and_deleting_it_again_is_done(group: Group) -> None:
+def test_delete_removes_the_key_and_is_idempotent(group: Group) -> None:
     group.apply(put(1, 1, b"k", b"v"))
 
     assert group.apply(delete(1, 2, b"k")) == ok(0)
@@ -133,7 +135,7 @@ def test_a_deleted_key_is_absent_and_deleting_it_again_is_done(group: Group) -> 
 
 
 @pytest.mark.parametrize("restart", [False, True], ids=["in one life", "over a restart"])
-def test_a_key_made_anew_starts_above_all_deleted_versions(group: Group, restart: bool) -> None:
+def test_recreated_key_starts_above_all_deleted_versions(group: Group, restart: bool) -> None:
     """Safeguard H08: or `if_version` would take another value for the one that was read."""
     for seq in (1, 2, 3):
         group.apply(put(1, seq, b"k", b"v"))
@@ -150,7 +152,7 @@ def test_a_key_made_anew_starts_above_all_deleted_versions(group: Group, restart
     assert group.apply(append(1, 9, b"other", b"x")) == ok(5)
 
 
-def test_deleting_a_lower_version_does_not_lower_the_figure(group: Group) -> None:
+def test_deleting_a_lower_version_keeps_the_version_floor(group: Group) -> None:
     group.entry(put(1, 1, b"a", b""), put(1, 2, b"b", b""), put(1, 3, b"c", b""))
 
     group.entry(delete(1, 4, b"b"), delete(1, 5, b"a"))
@@ -177,7 +179,7 @@ def test_a_conditional_put(group: Group, if_version: int, answer: Answer, value:
 
 
 @pytest.mark.parametrize("op", [Op.APPEND, Op.DELETE])
-def test_the_condition_holds_for_appends_and_deletes_too(group: Group, op: Op) -> None:
+def test_if_version_applies_to_appends_and_deletes(group: Group, op: Op) -> None:
     group.apply(put(1, 1, b"k", b"v"))
     command = put(1, 2, b"k", b"", if_version=7)._replace(op=op)
 
@@ -186,7 +188,7 @@ def test_the_condition_holds_for_appends_and_deletes_too(group: Group, op: Op) -
 
 
 @pytest.mark.parametrize("more", [-1, 0, 1])
-def test_an_append_up_to_the_limit_is_done_and_past_it_refused(group: Group, more: int) -> None:
+def test_append_is_accepted_up_to_the_value_limit(group: Group, more: int) -> None:
     """Bad input: refused where it is applied, alike on all replicas, and the old value is kept."""
     group.apply(put(1, 1, b"k", b"v" * (MIB - 10)))
 
@@ -213,7 +215,7 @@ def test_the_second_of_two_appends_in_one_entry_meets_the_limit(group: Group) ->
 @pytest.mark.parametrize(
     "key", [b"\x00", b"\xff" * 10, b"..", b"/", b"%2e", b"\n", b"c", b"r\x00\x00", b"s", b"t", b"v"]
 )
-def test_keys_are_kept_exactly_and_reach_no_row_of_ours(group: Group, key: bytes) -> None:
+def test_user_keys_never_collide_with_internal_rows(group: Group, key: bytes) -> None:
     """Bad input: keys that look like internal ones live among the users' keys."""
     before = dict(group.rows.map)
 
@@ -238,7 +240,7 @@ def test_shards_do_not_share_keys(group: Group) -> None:
 # Sessions
 
 
-def test_a_repetition_gets_the_first_answer_and_does_nothing(group: Group) -> None:
+def test_retry_returns_the_original_result_without_effect(group: Group) -> None:
     """C3, C5: whatever came in between, also when the first answer was a refusal."""
     put_once, refused = put(1, 1, b"k", b"a"), put(1, 2, b"k", b"b", if_version=7)
     first = group.entry(put_once, refused)
@@ -249,7 +251,7 @@ def test_a_repetition_gets_the_first_answer_and_does_nothing(group: Group) -> No
     assert group.get(b"k") == row(b"c", 2)
 
 
-def test_a_repeated_append_past_the_limit_stays_refused_when_there_is_room(group: Group) -> None:
+def test_retry_of_an_oversized_append_stays_rejected_after_shrinking(group: Group) -> None:
     """Safeguard H06: a refusal is an answer; were it forgotten, the late copy would be done."""
     group.apply(put(1, 1, b"k", b"v" * MIB))
     late = append(1, 2, b"k", b"x")
@@ -260,14 +262,14 @@ def test_a_repeated_append_past_the_limit_stays_refused_when_there_is_room(group
     assert group.get(b"k") == row(b"", 2)
 
 
-def test_what_the_client_acknowledged_is_stale_and_the_floor_never_falls(group: Group) -> None:
+def test_sequence_below_the_session_floor_is_stale(group: Group) -> None:
     group.entry(append(1, 1, b"k", b"a"), append(1, 2, b"k", b"b", floor=2))
 
     assert group.apply(append(1, 1, b"k", b"a", floor=1)) == Answer(Code.SEQUENCE_STALE)
     assert group.get(b"k") == row(b"ab", 2)
 
 
-def test_a_repetition_may_raise_the_floor(group: Group) -> None:
+def test_retry_can_raise_the_session_floor(group: Group) -> None:
     group.entry(append(1, 1, b"k", b"a"), append(1, 2, b"k", b"b"))
 
     assert group.apply(append(1, 2, b"k", b"b", floor=2)) == ok(2)
@@ -275,7 +277,7 @@ def test_a_repetition_may_raise_the_floor(group: Group) -> None:
     assert group.apply(append(1, 1, b"k", b"a")) == Answer(Code.SEQUENCE_STALE)
 
 
-def test_a_number_used_for_another_command_is_refused(group: Group) -> None:
+def test_reusing_a_sequence_number_is_rejected(group: Group) -> None:
     """Bad input: request id reused, not applied."""
     group.apply(put(1, 1, b"k", b"a"))
 
@@ -283,7 +285,7 @@ def test_a_number_used_for_another_command_is_refused(group: Group) -> None:
     assert group.get(b"k") == row(b"a", 1)
 
 
-def test_a_sequence_past_the_window_is_refused_and_may_come_again(group: Group) -> None:
+def test_sequence_beyond_the_window_is_rejected_but_retryable(group: Group) -> None:
     beyond = put(1, 65, b"k", b"v")
 
     assert group.apply(beyond) == Answer(Code.SEQUENCE_OVER_WINDOW, (64,))
@@ -296,11 +298,11 @@ def test_a_session_that_was_never_opened_is_expired(group: Group) -> None:
     assert group.get(b"k") == ABSENT
 
 
-def test_an_idle_session_expires_for_ever_and_a_busy_one_stays(group: Group) -> None:
+def test_idle_session_expires_permanently_and_active_one_survives(group: Group) -> None:
     assert group.open() == 2
     group.apply(put(1, 1, b"k", b"v"))
     seen = tuple(
-        (SessionId(session), last) for session, last in group.machine.survey(group.rows, S0)
+        (SessionId(session), last) for session, last in group.machine.scan_sessions(group.rows, S0)
     )
     group.apply(put(1, 2, b"k", b"v"))
 
@@ -311,7 +313,7 @@ def test_an_idle_session_expires_for_ever_and_a_busy_one_stays(group: Group) -> 
     assert group.open() == 3  # never 2 again
 
 
-def test_a_full_session_table_opens_none_and_touches_nothing() -> None:
+def test_full_session_table_rejects_open_session() -> None:
     group = Group(A, sessions_max=2)
     group.apply(configures([A, A, A, A])[0])
     group.open(), group.open()
@@ -343,7 +345,7 @@ def test_a_shard_of_another_group_is_refused_and_nothing_is_touched(group: Group
     )
 
     assert group.get(b"k", S3) == wrong
-    assert list(group.machine.survey(group.rows, S3)) == []
+    assert list(group.machine.scan_sessions(group.rows, S3)) == []
     assert group.rows.map == before
 
 
@@ -374,7 +376,7 @@ NO_SHARD = ShardId(4)
         configures([A] * 5, [A] * 5)[1],
     ],
 )
-def test_what_cannot_be_meant_is_refused_by_all_alike(
+def test_invalid_command_is_rejected_without_changes(
     group: Group, command: Command | bytes
 ) -> None:
     before = dict(group.rows.map)
@@ -394,12 +396,12 @@ def test_what_cannot_be_meant_is_refused_by_all_alike(
     ],
     ids=["a newer command", "a newer kind", "no configuration", "a newer configuration"],
 )
-def test_what_cannot_be_judged_stops_the_replica(group: Group, command: Command | bytes) -> None:
+def test_unsupported_command_stops_the_replica(group: Group, command: Command | bytes) -> None:
     with pytest.raises(StopReplica):
         group.apply(command)
 
 
-def test_a_replica_that_counts_the_shards_otherwise_than_its_log_stops() -> None:
+def test_config_with_another_shard_count_stops_the_replica() -> None:
     """It refused each configuration and went on, so it served nothing, and was never the same as
     the others again."""
     group = Group(A)
@@ -449,7 +451,7 @@ def test_damaged_records_stop_the_load(group: Group, record: bytes) -> None:
     ("gid", "nshards", "why"),
     [(0, 4, "controller"), (1, 0, "not 0"), (1, 16385, "not 16385")],
 )
-def test_impossible_machines_are_not_made(gid: int, nshards: int, why: str) -> None:
+def test_constructor_rejects_invalid_gid_or_shard_count(gid: int, nshards: int, why: str) -> None:
     with pytest.raises(ValueError, match=why):
         StoreMachine(GroupId(gid), nshards)
 
@@ -459,6 +461,6 @@ def test_a_configuration_of_another_history_is_refused(group: Group) -> None:
     (_, stranger) = configures([B, B, B, B], [B, B, B, B])
 
     assert group.apply(stranger) == Answer(Code.BAD_COMMAND)
-    assert group.machine.number == 1
+    assert group.machine.config_number == 1
     assert group.machine.config is not None
     assert encode_config(group.machine.config) == configures([A, A, A, B])[0].config

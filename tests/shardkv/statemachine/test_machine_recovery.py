@@ -27,8 +27,8 @@ from shardkv.protocol.commands import (
     Renew,
     RenewTtls,
 )
-from shardkv.statemachine.chunks import Pulled
-from shardkv.statemachine.epochs import EPOCH, SPAN
+from shardkv.statemachine.chunks import PullResult
+from shardkv.statemachine.epochs import CONFIG_SPAN, EPOCH_SIZE
 from shardkv.statemachine.phases import Phase
 from shardkv.types import ABSENT, DONE, NO_COPY, Answer, Code, SessionId, Version
 from tests.support.stores import (
@@ -61,30 +61,32 @@ def renamed(config: ShardConfig) -> ShardConfig:
     )
 
 
-def test_a_group_born_again_serves_only_once_its_configuration_names_it() -> None:
+def test_recovered_group_serves_only_once_a_config_has_its_uuid() -> None:
     """And applies all the same what the group it was had let in: those writes were acknowledged."""
     history = History()
     group = Group(A)
-    group.machine.be(OLD)
+    group.machine.set_uuid(OLD)
     group.apply(configure(history.then(A, A, B, B)))
     session = group.open(S0)
     assert group.apply(put(session, 1, b"k", b"v")) == ok(1)
 
-    group.machine.be(NEW)
+    group.machine.set_uuid(NEW)
     assert group.apply(append(session, 2, b"k", b"w")) == ok(2), "let in before"
     assert group.get(b"k") == Answer(Code.WRONG_GROUP, (1,))
-    assert group.machine.refusal(S0) == Answer(Code.WRONG_GROUP, (1,))
+    assert group.machine.check_ownership(S0) == Answer(Code.WRONG_GROUP, (1,))
     assert group.machine.spans([S0], [None], b"") == [Answer(Code.WRONG_GROUP, (1,))]
-    assert list(group.machine.survey(group.rows, S0)) == [], "it forgets nobody's session either"
+    assert list(group.machine.scan_sessions(group.rows, S0)) == [], (
+        "it forgets nobody's session either"
+    )
     group.machine.reload(group.rows)
     assert group.get(b"k") == Answer(Code.WRONG_GROUP, (1,)), "nor behind an installed snapshot"
     group.apply(configure(renamed(history.configs[-1])))
 
     assert group.get(b"k") == row(b"vw", 2)
-    assert group.machine.refusal(S0) is None
+    assert group.machine.check_ownership(S0) is None
     assert group.open(S0) == session + SESSIONS_SKIPPED + 1, "one may have been opened meanwhile"
     assert group.apply(append(session, 2, b"k", b"w")) == ok(2), "and what was answered stays so"
-    begins = 2 * SPAN
+    begins = 2 * CONFIG_SPAN
     assert group.apply(append(session, 3, b"k", b"x")) == ok(begins + 1), "3 may have been read"
     assert group.apply(append(session, 4, b"other", b"y")) == ok(begins + 1)
     assert group.apply(put(session, 5, b"k", b"z")) == ok(begins + 2)
@@ -92,16 +94,16 @@ def test_a_group_born_again_serves_only_once_its_configuration_names_it() -> Non
     assert group.apply(put(session + 1, 1, b"k", b"x")).code is Code.SESSION_EXPIRED
 
 
-def test_a_replica_of_the_old_uuid_answers_nobody_once_it_hears_of_the_new() -> None:
+def test_replica_with_the_old_uuid_stops_serving_after_recovery() -> None:
     history = History()
     group = Group(A)
-    group.machine.be(OLD)
+    group.machine.set_uuid(OLD)
     group.apply(configure(history.then(A, A, B, B)))
-    assert group.machine.refusal(S0) is None
+    assert group.machine.check_ownership(S0) is None
 
     group.apply(configure(renamed(history.configs[-1])))
 
-    assert group.machine.refusal(S0) == Answer(Code.WRONG_GROUP, (2,))
+    assert group.machine.check_ownership(S0) == Answer(Code.WRONG_GROUP, (2,))
 
 
 def given_up(config: ShardConfig, gone: GroupId, **kept: GroupId) -> ShardConfig:
@@ -151,7 +153,7 @@ def on_its_way(frozen: bool) -> tuple[Group, History]:
 
 
 @pytest.mark.parametrize("frozen", [False, True], ids=["still served", "frozen"])
-def test_a_shard_on_its_way_to_a_lost_group_stays(frozen: bool) -> None:
+def test_shard_migrating_to_an_abandoned_group_stays_at_the_source(frozen: bool) -> None:
     group, history = on_its_way(frozen)
     config = given_up(history.configs[-1], B, s0=A)
 
@@ -159,22 +161,20 @@ def test_a_shard_on_its_way_to_a_lost_group_stays(frozen: bool) -> None:
 
     phase = group.machine.record(S0).phase
     assert phase is (Phase.PARKED if frozen else Phase.SERVING)
-    assert group.machine.unsettled == ()
+    assert group.machine.migrating == ()
     assert group.apply(configure(config)).code is Code.OK
     assert group.get(b"k") == row(b"v", 1), "all that it had"
     assert group.machine.record(S0).phase is Phase.SERVING
     group.restart()
     # Of one that was frozen the lost group may have opened sessions, and written over the key.
-    version = config.number * SPAN + 1 if frozen else 2
+    version = config.number * CONFIG_SPAN + 1 if frozen else 2
     assert group.open(S0) == (SESSIONS_SKIPPED + 2 if frozen else 2)
     assert group.apply(put(1, 2, b"k", b"w")) == ok(version)
 
 
 @pytest.mark.parametrize("frozen", [False, True], ids=["still served", "frozen"])
 @pytest.mark.parametrize("back", [False, True], ids=["for the lost one", "and back from it"])
-def test_a_shard_stays_though_others_moved_before_the_group_was_given_up(
-    frozen: bool, back: bool
-) -> None:
+def test_shard_stays_at_the_source_despite_intermediate_configs(frozen: bool, back: bool) -> None:
     """Configurations that this group has yet to take say that the lost group has the shard, one
     even that it shall come back from there. They change nothing about it any more."""
     group, history = on_its_way(frozen)
@@ -184,10 +184,10 @@ def test_a_shard_stays_though_others_moved_before_the_group_was_given_up(
     config = given_up(history.configs[-1], B, **({} if back else {"s0": A}))
 
     assert group.apply(abandoned(config, arriving=False)).code is Code.OK
-    assert group.machine.unsettled == ()
+    assert group.machine.migrating == ()
     for between in history.configs[3:]:
         assert group.apply(configure(between)).code is Code.OK
-        assert group.machine.unsettled == ()
+        assert group.machine.migrating == ()
     group.restart()
     assert group.apply(configure(config)).code is Code.OK
 
@@ -197,7 +197,7 @@ def test_a_shard_stays_though_others_moved_before_the_group_was_given_up(
 
 
 @pytest.mark.parametrize("frozen", [False, True], ids=["still served", "frozen"])
-def test_a_shard_that_was_given_on_from_the_lost_group_is_dropped(frozen: bool) -> None:
+def test_shard_reassigned_from_an_abandoned_group_is_dropped(frozen: bool) -> None:
     """The history has it elsewhere by now; whoever owns it begins anew."""
     group, history = on_its_way(frozen)
     history.then(C, A, B, B)
@@ -211,7 +211,7 @@ def test_a_shard_that_was_given_on_from_the_lost_group_is_dropped(frozen: bool) 
     group.restart()
 
 
-def test_a_shard_on_its_way_from_a_lost_group_begins_anew() -> None:
+def test_shard_migrating_from_an_abandoned_group_restarts_empty() -> None:
     """Empty; with session numbers and versions that it cannot have given before."""
     history = History()
     group = Group(A)
@@ -232,13 +232,13 @@ def test_a_shard_on_its_way_from_a_lost_group_begins_anew() -> None:
     assert group.apply(configure(config)).code is Code.OK
     assert group.get(b"k", shard) is ABSENT
     session = group.open(shard)
-    begins = config.number * SPAN
+    begins = config.number * CONFIG_SPAN
     assert session == begins + 1
     assert group.apply(put(session, 1, b"k", b"v", shard=shard)) == ok(begins + 1)
     group.restart()
 
 
-def test_what_will_be_dropped_on_the_way_is_never_acknowledged() -> None:
+def test_shard_that_a_later_config_resets_is_not_served_meanwhile() -> None:
     """On its way to the configuration that gives B up this group has the shard from B, is to give
     it to B, and has it from B again; and that configuration makes it anew."""
     history, shard = History(), ShardId(2)
@@ -255,16 +255,16 @@ def test_what_will_be_dropped_on_the_way_is_never_acknowledged() -> None:
         assert group.apply(abandoned(last, arriving=True)).code is Code.OK
         served += group.machine.record(shard).phase is Phase.SERVING
         refused = Answer(Code.WRONG_GROUP, (between.number,))
-        assert group.machine.refusal(shard) == group.apply(OpenSession(shard)) == refused
+        assert group.machine.check_ownership(shard) == group.apply(OpenSession(shard)) == refused
     assert served == 2
     assert group.apply(configure(last)).code is Code.OK
 
-    assert group.machine.refusal(shard) is None
-    assert group.open(shard) == last.number * SPAN + 1
+    assert group.machine.check_ownership(shard) is None
+    assert group.open(shard) == last.number * CONFIG_SPAN + 1
     group.restart()
 
 
-def test_who_takes_over_what_began_anew_waits_for_the_same_configuration() -> None:
+def test_next_owner_of_a_reset_shard_waits_for_the_same_config() -> None:
     """C has the shard from B, and gives it to A: both are behind the one that gives B up."""
     history, shard = History(), ShardId(2)
     source, group = Group(C), Group(A)
@@ -283,14 +283,14 @@ def test_who_takes_over_what_began_anew_waits_for_the_same_configuration() -> No
     assert group.apply(Install(shard, N3, copy_id, pulled.end)) == DONE
 
     assert group.machine.record(shard).phase is Phase.SERVING
-    assert group.machine.refusal(shard) == Answer(Code.WRONG_GROUP, (3,))
+    assert group.machine.check_ownership(shard) == Answer(Code.WRONG_GROUP, (3,))
     group.restart()
     assert group.apply(OpenSession(shard)) == Answer(Code.WRONG_GROUP, (3,))
     assert group.apply(configure(last)).code is Code.OK
-    assert group.open(shard) == last.number * SPAN + 1
+    assert group.open(shard) == last.number * CONFIG_SPAN + 1
 
 
-def test_a_lost_shard_that_a_configuration_creates_begins_beyond_too() -> None:
+def test_lost_shard_created_by_a_config_skips_old_session_ids() -> None:
     history = History()
     group = Group(C)
     for config in (history.then(A, A, B, B), history.then(A, A, B, B, groups=[C])):
@@ -300,25 +300,25 @@ def test_a_lost_shard_that_a_configuration_creates_begins_beyond_too() -> None:
     group.apply(configure(config))
 
     assert group.machine.record(S1 + 1).phase is Phase.SERVING  # type: ignore[arg-type]
-    assert group.open(S1 + 1) == config.number * SPAN + 1  # type: ignore[arg-type]
+    assert group.open(S1 + 1) == config.number * CONFIG_SPAN + 1  # type: ignore[arg-type]
 
 
-def test_nothing_else_moves_by_giving_a_group_up() -> None:
+def test_abandoning_an_unrelated_group_changes_nothing() -> None:
     group, history = on_its_way(frozen=True)
     stranger = given_up(history.configs[-1], C)
-    before = group.machine.facts
+    before = group.machine.status
 
     assert group.apply(abandoned(stranger, arriving=True)).code is Code.OK
     assert group.apply(abandoned(stranger, arriving=False)).code is Code.OK
 
-    assert group.machine.facts == before
+    assert group.machine.status == before
 
 
-def test_a_recovered_group_that_had_left_serves_nothing_before_it_is_named() -> None:
+def test_recovered_group_that_had_left_waits_for_its_new_uuid() -> None:
     """It keeps a shard that a lost group was to have. On its way to the configuration that says so
     it passes one that knows it not at all."""
     history, group = History(), Group(A)
-    group.machine.be(OLD)
+    group.machine.set_uuid(OLD)
     group.apply(configure(history.then(A, B, B, B)))
     session = group.open(S0)
     group.apply(put(session, 1, b"k", b"v"))
@@ -332,15 +332,15 @@ def test_a_recovered_group_that_had_left_serves_nothing_before_it_is_named() -> 
         departed={A: GroupInfo(OLD, ())},
     )
     assert group.apply(abandoned(last, arriving=False)).code is Code.OK
-    assert group.machine.refusal(S0) is None, "the group that it was goes on"
+    assert group.machine.check_ownership(S0) is None, "the group that it was goes on"
 
-    group.machine.be(NEW)
-    assert group.machine.refusal(S0) == Answer(Code.WRONG_GROUP, (2,))
+    group.machine.set_uuid(NEW)
+    assert group.machine.check_ownership(S0) == Answer(Code.WRONG_GROUP, (2,))
     assert group.apply(configure(between)).code is Code.OK
 
     assert between.group(A) is None
     for _ in range(2):
-        assert group.machine.refusal(S0) == Answer(Code.WRONG_GROUP, (3,))
+        assert group.machine.check_ownership(S0) == Answer(Code.WRONG_GROUP, (3,))
         group.machine.reload(group.rows)
 
 
@@ -354,7 +354,7 @@ def forgotten(*later: Command) -> tuple[Group, Group, History]:
     survivor, was = Group(A), Group(A)
     first = configure(history.then(A, A, B, B))
     for group in (survivor, was):
-        group.machine.be(OLD)
+        group.machine.set_uuid(OLD)
         group.apply(first)
         group.open(S0)
         group.apply(put(SessionId(1), 1, b"k", b"v"))
@@ -363,7 +363,7 @@ def forgotten(*later: Command) -> tuple[Group, Group, History]:
         group.apply(second)
     for command in later:
         was.apply(command)
-    survivor.machine.be(NEW)
+    survivor.machine.set_uuid(NEW)
     return survivor, was, history
 
 
@@ -374,7 +374,7 @@ def target(history: History) -> Group:
     return group
 
 
-def test_what_leaves_a_recovered_group_is_copied_anew_from_what_it_remembers() -> None:
+def test_transfer_from_a_recovered_group_restarts_from_the_survivor() -> None:
     """The target has staged rows, and come to change rows, that the survivor lacks; the survivor's
     own change rows would have the same counters."""
     lost = (append(1, 2, b"k", b"lost"), put(1, 3, b"other", b"lost"), OpenSession(S0))
@@ -392,7 +392,8 @@ def test_what_leaves_a_recovered_group_is_copied_anew_from_what_it_remembers() -
     assert survivor.asked(S0, N2, cursor) == behind, "nor frozen"
     step = Renew(S0, N2, ConfigNumber(3), arriving=False)
     assert (
-        due_steps(N2, survivor.machine.unsettled, survivor.machine.changes, recovered=N3)[0] == step
+        due_steps(N2, survivor.machine.migrating, survivor.machine.change_count, recovered=N3)[0]
+        == step
     )
     assert survivor.apply(step) == DONE
     record = survivor.machine.record(S0)
@@ -402,7 +403,7 @@ def test_what_leaves_a_recovered_group_is_copied_anew_from_what_it_remembers() -
     assert record.phase is Phase.LEAVING
     assert survivor.apply(append(1, 2, b"k", b"x")).code is Code.WRONG_GROUP
     pulled = survivor.asked(S0, N2, cursor, copy_id=to.machine.record(S0).copy_id)
-    assert isinstance(pulled, Pulled) and pulled.chunk is not None and not pulled.chunk.cursor
+    assert isinstance(pulled, PullResult) and pulled.chunk is not None and not pulled.chunk.cursor
     assert to.apply(pulled.chunk) == DONE
     assert to.apply(Install(S0, N2, record.copy_id, 0)) == DONE
     assert to.copy(S0) == survivor.copy(S0)
@@ -410,15 +411,15 @@ def test_what_leaves_a_recovered_group_is_copied_anew_from_what_it_remembers() -
     to.apply(configure(renamed(history.configs[-1])))
     assert to.get(b"k") == row(b"v", 1)
     assert to.open() > SESSIONS_SKIPPED, "one that was lost was opened for somebody"
-    assert to.apply(put(1, 4, b"k", b"w")) == ok(3 * SPAN + 1), "2 was another value"
-    assert due_steps(N2, survivor.machine.unsettled, survivor.machine.changes, recovered=N3) == (
-        ConfirmTakeover(S0, N2, B),
-    )
+    assert to.apply(put(1, 4, b"k", b"w")) == ok(3 * CONFIG_SPAN + 1), "2 was another value"
+    assert due_steps(
+        N2, survivor.machine.migrating, survivor.machine.change_count, recovered=N3
+    ) == (ConfirmTakeover(S0, N2, B),)
     assert survivor.apply(Drop(S0, N2)) == DONE
     survivor.restart()
 
 
-def test_keys_that_end_are_told_of_when_their_shard_is_served_and_not_before() -> None:
+def test_ttls_are_announced_only_once_the_shard_is_served() -> None:
     """The target has the shard, and waits for the configuration that names its source. Whoever ends
     keys may have looked before that, or have begun anew."""
     survivor, _, history = forgotten()
@@ -433,26 +434,24 @@ def test_keys_that_end_are_told_of_when_their_shard_is_served_and_not_before() -
         assert to.apply(pulled.chunk) == DONE
     assert pulled.end is not None
     assert to.apply(Install(S0, N2, copy_id, pulled.end)) == DONE
-    assert to.machine.lifetimes(S0) is None
-    assert not to.machine.came
+    assert to.machine.ttl_table(S0) is None
+    assert not to.machine.clocks_loaded
     to.restart()
-    assert not to.machine.came
+    assert not to.machine.clocks_loaded
 
     to.apply(configure(renamed(history.configs[-1])))
 
-    lives = to.machine.lifetimes(S0)
-    assert lives is not None and lives.first == 1_005
-    assert list(to.machine.came) == [S0]
+    lives = to.machine.ttl_table(S0)
+    assert lives is not None and lives.next_check == 1_005
+    assert list(to.machine.clocks_loaded) == [S0]
 
 
-def test_a_group_that_was_leaving_when_it_was_lost_serves_nothing_that_it_forgot_to_freeze() -> (
-    None
-):
+def test_recovered_leaving_group_does_not_serve_unfrozen_shards() -> None:
     """It takes part no more, so the configuration names it only as one that shards come from: they
     may be in elsewhere, by a freeze that the survivor lacks (S1)."""
     history = History()
     survivor = Group(A)
-    survivor.machine.be(OLD)
+    survivor.machine.set_uuid(OLD)
     survivor.apply(configure(history.then(A, A, B, B)))
     survivor.open(S0)
     survivor.apply(put(1, 1, b"k", b"v"))
@@ -460,15 +459,15 @@ def test_a_group_that_was_leaving_when_it_was_lost_serves_nothing_that_it_forgot
     assert survivor.machine.record(S0).phase is Phase.MOVING
     assert survivor.get(b"k") == row(b"v", 1), "it is served, by the group that it was"
 
-    survivor.machine.be(NEW)
+    survivor.machine.set_uuid(NEW)
 
     assert survivor.get(b"k") == Answer(Code.WRONG_GROUP, (2,))
-    steps = due_steps(N2, survivor.machine.unsettled, survivor.machine.changes, recovered=N3)
+    steps = due_steps(N2, survivor.machine.migrating, survivor.machine.change_count, recovered=N3)
     assert steps == tuple(Renew(shard, N2, N3, arriving=False) for shard in (S0, S1))
     survivor.restart()
 
 
-def test_ids_of_copies_rise_over_recoveries_though_indexes_come_again() -> None:
+def test_transfer_ids_increase_across_recoveries() -> None:
     survivor, _, _ = forgotten()
     survivor.apply(Renew(S0, N2, ConfigNumber(5), arriving=False))
     first = survivor.machine.record(S0).copy_id
@@ -480,23 +479,23 @@ def test_ids_of_copies_rise_over_recoveries_though_indexes_come_again() -> None:
     assert again.machine.record(S0).copy_id > first > 2**40
 
 
-def test_what_a_recovered_group_had_taken_and_forgotten_begins_anew() -> None:
+def test_shard_whose_install_was_lost_in_recovery_restarts_empty() -> None:
     """The source has dropped it, and says so; before that it says nothing of the kind."""
     history = History()
     group, source = Group(A), Group(B)
-    group.machine.be(OLD)
+    group.machine.set_uuid(OLD)
     for config in (history.then(A, A, B, B), history.then(A, A, A, B)):
         group.apply(configure(config))
         source.apply(configure(config))
     shard = ShardId(2)
     step = Renew(shard, N2, N3, arriving=True)
-    group.machine.be(NEW)
-    pull = due_steps(N2, group.machine.unsettled, group.machine.changes, recovered=N3)
+    group.machine.set_uuid(NEW)
+    pull = due_steps(N2, group.machine.migrating, group.machine.change_count, recovered=N3)
     assert pull == (Pull(shard, N2, B, NO_COPY, b""),)
     record = source.machine.record(shard)
-    assert isinstance(source.asked(shard, N2, b""), Pulled)
+    assert isinstance(source.asked(shard, N2, b""), PullResult)
     source.apply(Freeze(shard, N2, record.copy_id))
-    assert isinstance(source.asked(shard, N2, b""), Pulled)
+    assert isinstance(source.asked(shard, N2, b""), PullResult)
     source.apply(Drop(shard, N2))
     assert source.asked(shard, N2, b"") == Answer(Code.OLD, (N2,))
     assert source.asked(shard, N3, b"").code is Code.OUT_OF_STEP  # type: ignore[union-attr]
@@ -506,23 +505,23 @@ def test_what_a_recovered_group_had_taken_and_forgotten_begins_anew() -> None:
 
     assert group.machine.record(shard).phase is Phase.SERVING
     assert group.get(b"k", shard) == Answer(Code.WRONG_GROUP, (2,)), "nobody is let in before"
-    assert group.machine.is_in(shard, N2)
+    assert group.machine.has_taken_over(shard, N2)
     group.apply(configure(renamed(history.configs[-1])))
     assert group.get(b"k", shard) is ABSENT
-    assert group.open(shard) > 3 * SPAN
+    assert group.open(shard) > 3 * CONFIG_SPAN
     group.restart()
 
 
-def test_a_group_that_is_what_it_was_renews_nothing() -> None:
+def test_unrecovered_group_renews_no_transfers() -> None:
     survivor, _, _ = forgotten()
 
-    assert due_steps(N2, survivor.machine.unsettled, survivor.machine.changes) == ()
+    assert due_steps(N2, survivor.machine.migrating, survivor.machine.change_count) == ()
     assert survivor.apply(Renew(S1, N2, N3, arriving=False)).code is Code.OUT_OF_STEP
     assert survivor.apply(Renew(S0, N3, N3, arriving=False)).code is Code.OUT_OF_STEP
     assert survivor.apply(Renew(S0, N2, N3, arriving=True)).code is Code.OUT_OF_STEP
 
 
-def test_versions_rise_though_a_shard_comes_back_before_its_group_is_named() -> None:
+def test_versions_increase_if_a_shard_returns_during_recovery() -> None:
     """Renewed for configuration 4 it goes to B, which does not serve it before, and comes back;
     then the group is named, by configuration 4."""
     survivor, _, history = forgotten()
@@ -530,7 +529,7 @@ def test_versions_rise_though_a_shard_comes_back_before_its_group_is_named() -> 
     survivor.apply(Renew(S0, N2, ConfigNumber(4), arriving=False))
     copy = survivor.machine.record(S0).copy_id
     pulled = survivor.asked(S0, N2, b"")
-    assert isinstance(pulled, Pulled) and pulled.chunk is not None
+    assert isinstance(pulled, PullResult) and pulled.chunk is not None
     to.apply(pulled.chunk)
     to.apply(Install(S0, N2, copy, 0))
     survivor.apply(Drop(S0, N2))
@@ -540,17 +539,17 @@ def test_versions_rise_though_a_shard_comes_back_before_its_group_is_named() -> 
     copy = to.machine.record(S0).copy_id
     to.apply(Freeze(S0, N3, copy))
     pulled = to.asked(S0, N3, b"")
-    assert isinstance(pulled, Pulled) and pulled.chunk is not None
+    assert isinstance(pulled, PullResult) and pulled.chunk is not None
     survivor.apply(pulled.chunk)
     survivor.apply(Install(S0, N3, copy, 0))
 
     survivor.apply(configure(renamed(history.configs[-1])))
 
-    assert survivor.machine.number == 4
-    assert survivor.apply(put(1, 2, b"k", b"w")) == ok(4 * SPAN + 1)
+    assert survivor.machine.config_number == 4
+    assert survivor.apply(put(1, 2, b"k", b"w")) == ok(4 * CONFIG_SPAN + 1)
 
 
-def test_a_group_put_back_gives_no_session_number_and_no_version_again() -> None:
+def test_restored_group_reuses_no_session_id_or_version() -> None:
     """One may have been opened since the backup: its client is told that it expired (C3). One may
     have been read: by it nothing else is written over (`if_version`)."""
     history = History()
@@ -574,7 +573,11 @@ def test_a_group_put_back_gives_no_session_number_and_no_version_again() -> None
     assert group.apply(put(session + 1, 1, b"k", b"x")).code is Code.SESSION_EXPIRED
     first = group.apply(put(session, 2, b"k", b"w", if_version=1))
     begins = first.facts[0] - 1
-    assert of_today.number * SPAN + EPOCH <= begins < (of_today.number + 1) * SPAN - EPOCH // 2
+    assert (
+        of_today.number * CONFIG_SPAN + EPOCH_SIZE
+        <= begins
+        < (of_today.number + 1) * CONFIG_SPAN - EPOCH_SIZE // 2
+    )
     assert group.apply(delete(session, 3, b"k")) == ok(0)
     assert group.apply(put(session, 4, b"k", b"x")) == ok(begins + 2)
     group.restart()
@@ -582,7 +585,7 @@ def test_a_group_put_back_gives_no_session_number_and_no_version_again() -> None
     assert group.copy(ShardId(2)) == {}, "nothing is made for what lies elsewhere"
 
 
-def test_two_backups_put_back_one_after_the_other_count_from_different_places() -> None:
+def test_two_restores_start_from_different_versions() -> None:
     """Yesterday's and today's have the same configuration. Who has read from the first cluster must
     not write over what he never saw in the second."""
     history, begins = History(), []

@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 
 from shardkv.statemachine.phases import (
-    NEXT,
-    SERVES,
-    SETTLED,
+    SERVING_PHASES,
+    SETTLED_PHASES,
+    TRANSITIONS,
     Event,
     IllegalTransition,
     Phase,
-    advance,
     diagram,
+    next_phase,
 )
 
 LEGAL = [
@@ -38,7 +38,7 @@ LEGAL = [
 
 @pytest.mark.parametrize(("before", "event", "after"), LEGAL)
 def test_legal_transitions(before: Phase, event: Event, after: Phase) -> None:
-    assert advance(before, event) is after
+    assert next_phase(before, event) is after
 
 
 @pytest.mark.parametrize(
@@ -47,13 +47,15 @@ def test_legal_transitions(before: Phase, event: Event, after: Phase) -> None:
 )
 def test_every_other_transition_is_refused(phase: Phase, event: Event) -> None:
     with pytest.raises(IllegalTransition, match=f"{phase.name} cannot be {event.value}"):
-        advance(phase, event)
+        next_phase(phase, event)
 
 
-def test_a_frozen_copy_never_serves_again() -> None:
+def test_frozen_shard_never_returns_to_serving() -> None:
     """Invariant S1: once it is given out, only forgetting is left; or, if its taker is given up, to
     lie where it is until a later configuration gives it out again."""
-    after = {event: after for (before, event), after in NEXT.items() if before is Phase.LEAVING}
+    after = {
+        event: after for (before, event), after in TRANSITIONS.items() if before is Phase.LEAVING
+    }
 
     assert after == {
         Event.CONFIRMED: Phase.ABSENT,
@@ -63,18 +65,18 @@ def test_a_frozen_copy_never_serves_again() -> None:
     }
 
 
-def test_clients_are_answered_until_the_freeze_and_from_the_install_on() -> None:
+def test_shard_is_served_only_before_freeze_and_after_install() -> None:
     """Invariant S1: from a phase that serves nothing leads to one that gives out a frozen copy but
     the freeze, and nothing but the install ends the waiting."""
-    assert SERVES == (Phase.SERVING, Phase.MOVING)
-    for (before, event), after in NEXT.items():
+    assert SERVING_PHASES == (Phase.SERVING, Phase.MOVING)
+    for (before, event), after in TRANSITIONS.items():
         if after is Phase.LEAVING:
             assert event is Event.FROZEN or before in (Phase.LEAVING, Phase.PARKED)
         if before is Phase.ARRIVING:
             assert event in (Event.INSTALLED, Event.ABANDONED)
 
 
-def test_configurations_find_settled_shards_only() -> None:
+def test_config_events_apply_only_to_settled_shards() -> None:
     """Invariant S5: a step of a copy ends each phase in which a configuration must wait."""
     by_config = (
         Event.CREATED,
@@ -83,8 +85,8 @@ def test_configurations_find_settled_shards_only() -> None:
         Event.UNASSIGNED,
         Event.RETURNED,
     )
-    for phase, event in NEXT:
-        assert (phase in SETTLED) == (event in by_config)
+    for phase, event in TRANSITIONS:
+        assert (phase in SETTLED_PHASES) == (event in by_config)
 
 
 def test_the_diagram_has_a_line_for_each_row_of_the_table() -> None:
@@ -96,7 +98,7 @@ def test_the_diagram_has_a_line_for_each_row_of_the_table() -> None:
     )
 
 
-def test_the_document_shows_the_diagram_as_it_is_drawn() -> None:
+def test_migration_doc_contains_the_current_diagram() -> None:
     document = Path(__file__).parents[3] / "docs" / "design" / "migration.md"
 
     assert f"```mermaid\n{diagram()}```\n" in document.read_text(encoding="utf-8")

@@ -19,9 +19,9 @@ from shardkv.protocol.commands import (
     Freeze,
     Install,
     OpenSession,
-    counter_at,
+    cursor_counter,
 )
-from shardkv.statemachine.chunks import Pulled
+from shardkv.statemachine.chunks import PullResult
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ShardRecord
 from shardkv.types import ABSENT, DONE, Answer, Code, CopyId, Generation, SessionId
@@ -70,7 +70,7 @@ class Cluster:
         while (chunk := source.pulled(shard, number, cursor, **limits).chunk) is not None:
             assert target.apply(chunk) == DONE
             cursor = chunk.next_cursor
-        return Install(shard, ConfigNumber(number), copy_id, counter_at(cursor) or 0)
+        return Install(shard, ConfigNumber(number), copy_id, cursor_counter(cursor) or 0)
 
     def freeze(self, shard: ShardId, *gids: GroupId) -> None:
         for gid in gids:
@@ -80,7 +80,7 @@ class Cluster:
     def hand_over(self, shard: ShardId, number: int, source: GroupId, target: GroupId) -> None:
         """The whole of it, to the drop."""
         assert self[target].apply(self.copy(shard, number, self[source], self[target])) == DONE
-        assert self[target].machine.is_in(shard, ConfigNumber(number))
+        assert self[target].machine.has_taken_over(shard, ConfigNumber(number))
         assert self[source].apply(Drop(shard, ConfigNumber(number))) == DONE
 
 
@@ -112,7 +112,7 @@ def cluster() -> Cluster:
 # One whole hand-over
 
 
-def test_what_is_installed_is_what_was_frozen(cluster: Cluster) -> None:
+def test_installed_shard_equals_the_frozen_shard(cluster: Cluster) -> None:
     """S3, S4: data, versions, recorded answers, floors and the counter."""
     frozen = cluster[A].copy(S0)
 
@@ -127,7 +127,7 @@ def test_what_is_installed_is_what_was_frozen(cluster: Cluster) -> None:
     assert cluster[B].open() == 3
 
 
-def test_each_phase_says_where_to_ask(cluster: Cluster) -> None:
+def test_each_phase_returns_the_right_redirect(cluster: Cluster) -> None:
     """S1: the phase alone decides who serves; the other shards are served throughout."""
     a, b = cluster[A], cluster[B]
     install = cluster.copy(S0, 2, a, b)
@@ -143,7 +143,7 @@ def test_each_phase_says_where_to_ask(cluster: Cluster) -> None:
     assert a.get(b"a") == Answer(Code.WRONG_GROUP, (2,))
 
 
-def test_a_write_let_in_before_the_freeze_and_applied_after_is_refused(cluster: Cluster) -> None:
+def test_write_applied_after_freeze_is_rejected_and_retryable(cluster: Cluster) -> None:
     """S9; and it stays fresh, so that it can be done once where the shard goes (S4)."""
     late = append(1, 3, b"b", b"!")
     frozen = cluster[A].copy(S0)
@@ -176,18 +176,18 @@ def test_a_write_and_the_freeze_in_one_entry_are_taken_in_order() -> None:
 
     assert answers == [ok(1), DONE, ok(2), DONE, Answer(Code.WRONG_GROUP, (2,))]
     assert a.copy(S0)[b"dk"].endswith(b"in time")
-    assert a.machine.changes(S0) == 3  # the highest version, the row and the session's
+    assert a.machine.change_count(S0) == 3  # the highest version, the row and the session's
 
 
-def test_a_shard_that_nobody_had_serves_at_once_and_empty() -> None:
+def test_previously_unowned_shard_is_served_at_once() -> None:
     cluster = Cluster([A, A, B, B])
     cluster.configure(1, A)
 
     assert cluster[A].machine.record(S0) == ShardRecord(
-        Phase.SERVING, N1, taken=N1, generation=Generation(1)
+        Phase.SERVING, N1, taken_in=N1, generation=Generation(1)
     )
     assert phase(cluster[A], S3) is Phase.ABSENT
-    assert cluster[A].machine.unsettled == ()
+    assert cluster[A].machine.migrating == ()
 
 
 # Configurations
@@ -206,9 +206,7 @@ def test_configurations_are_taken_one_by_one_and_in_order(cluster: Cluster) -> N
 
 
 @pytest.mark.parametrize("gid", [A, B])
-def test_the_next_configuration_waits_for_shards_on_their_way(
-    cluster: Cluster, gid: GroupId
-) -> None:
+def test_next_config_waits_for_migrating_shards(cluster: Cluster, gid: GroupId) -> None:
     """S5: the source until it has dropped, the target until it has installed."""
     group, third = cluster[gid], cluster.history[2]
     unsettled = Answer(Code.UNSETTLED, (2,))
@@ -225,18 +223,18 @@ def test_the_next_configuration_waits_for_shards_on_their_way(
 def test_a_configuration_that_moves_nothing_here_changes_only_the_number(cluster: Cluster) -> None:
     cluster.hand_over(S0, 2, A, B)
     a = cluster[A]
-    records = a.machine.facts.records
+    records = a.machine.status.records
 
     cluster.configure(3, A)
 
-    assert a.machine.number == 3
-    assert a.machine.facts.records == records
+    assert a.machine.config_number == 3
+    assert a.machine.status.records == records
 
 
 # Chunks
 
 
-def test_chunks_go_on_where_the_last_one_ended(cluster: Cluster) -> None:
+def test_each_chunk_resumes_at_the_previous_cursor(cluster: Cluster) -> None:
     a, b = cluster[A], cluster[B]
     cursors = [b""]
     while True:
@@ -254,7 +252,7 @@ def test_chunks_go_on_where_the_last_one_ended(cluster: Cluster) -> None:
     assert b.copy(S0) == a.copy(S0)
 
 
-def test_a_chunk_holds_as_many_rows_as_it_may() -> None:
+def test_chunks_are_filled_up_to_the_size_limit() -> None:
     cluster = Cluster([A, A, A, A], [B, A, A, A])
     cluster.configure(1)
     a = cluster[A]
@@ -288,7 +286,7 @@ def test_an_empty_shard_is_one_chunk_without_rows() -> None:
     assert phase(cluster[B]) is Phase.SERVING
 
 
-def test_a_chunk_counts_only_at_its_cursor_and_of_its_copy(cluster: Cluster) -> None:
+def test_chunk_must_match_the_cursor_and_transfer_id(cluster: Cluster) -> None:
     """Safeguard H02, invariant S3."""
     a, b = cluster[A], cluster[B]
     first = a.pull(S0, 2, bytes_max=1)
@@ -331,11 +329,11 @@ def test_repeated_chunks_change_nothing_after_the_install(cluster: Cluster) -> N
     assert b.get(b"a") == row(b"newer", 3)
 
 
-def test_only_a_shard_on_its_way_from_here_is_given_out(cluster: Cluster) -> None:
+def test_only_an_outgoing_shard_can_be_pulled(cluster: Cluster) -> None:
     """Safeguard F06."""
     a, b = cluster[A].machine, cluster[B].machine
 
-    def pulled(group: GroupId, shard: ShardId, number: int) -> Pulled | Answer:
+    def pulled(group: GroupId, shard: ShardId, number: int) -> PullResult | Answer:
         return cluster[group].asked(shard, number)
 
     assert a.record(S0).phase is Phase.LEAVING and b.record(S0).phase is Phase.ARRIVING
@@ -352,7 +350,7 @@ def test_only_a_shard_on_its_way_from_here_is_given_out(cluster: Cluster) -> Non
 # Install and drop
 
 
-def test_an_install_needs_the_whole_of_its_copy(cluster: Cluster) -> None:
+def test_install_requires_the_complete_transfer(cluster: Cluster) -> None:
     """Safeguard F08."""
     a, b = cluster[A], cluster[B]
     chunk = a.pull(S0, 2, bytes_max=1)
@@ -377,7 +375,7 @@ def test_an_install_needs_the_whole_of_its_copy(cluster: Cluster) -> None:
     assert phase(b) is Phase.SERVING
 
 
-def test_a_drop_is_for_a_frozen_shard_of_its_number(cluster: Cluster) -> None:
+def test_drop_requires_a_frozen_shard_and_matching_config(cluster: Cluster) -> None:
     """S7, S8."""
     a = cluster[A]
     before = dict(a.rows.map)
@@ -396,16 +394,16 @@ def test_a_drop_is_for_a_frozen_shard_of_its_number(cluster: Cluster) -> None:
     assert phase(a) is Phase.ABSENT
 
 
-def test_that_a_shard_is_in_stays_true_when_it_has_moved_on(cluster: Cluster) -> None:
+def test_takeover_stays_confirmed_after_the_shard_moves_again(cluster: Cluster) -> None:
     """S8: so a source that was away for long hears it from an owner that has it no more."""
     a, b, c = (cluster[gid].machine for gid in (A, B, C))
-    assert not b.is_in(S0, N2)
+    assert not b.has_taken_over(S0, N2)
     install = cluster.copy(S0, 2, cluster[A], cluster[B])
-    assert not b.is_in(S0, N2)
+    assert not b.has_taken_over(S0, N2)
     cluster[B].apply(install)
-    assert b.is_in(S0, N2) and b.is_in(S0, N1) and not b.is_in(S0, N3)
-    assert not a.is_in(S0, N2) and not c.is_in(S0, N1)
-    assert not b.is_in(ShardId(99), N1) and not b.is_in(S0, ConfigNumber(0))
+    assert b.has_taken_over(S0, N2) and b.has_taken_over(S0, N1) and not b.has_taken_over(S0, N3)
+    assert not a.has_taken_over(S0, N2) and not c.has_taken_over(S0, N1)
+    assert not b.has_taken_over(ShardId(99), N1) and not b.has_taken_over(S0, ConfigNumber(0))
     cluster[A].apply(Drop(S0, N2))
     cluster.configure(3, A, B)
     cluster.configure(4, A)
@@ -415,18 +413,18 @@ def test_that_a_shard_is_in_stays_true_when_it_has_moved_on(cluster: Cluster) ->
     cluster.hand_over(ShardId(2), 3, B, C)
     cluster.configure(4, B)
     assert phase(cluster[B]) is Phase.MOVING
-    assert b.is_in(S0, N2)
+    assert b.has_taken_over(S0, N2)
     cluster.hand_over(S0, 4, B, A)
     cluster[B].restart()
 
-    assert cluster[B].machine.is_in(S0, N2)
-    assert a.is_in(S0, N4)
+    assert cluster[B].machine.has_taken_over(S0, N2)
+    assert a.has_taken_over(S0, N4)
 
 
 # Shards that come back
 
 
-def test_a_shard_that_comes_back_is_a_new_copy_that_late_steps_do_not_touch() -> None:
+def test_late_steps_do_not_affect_a_shard_that_moved_back() -> None:
     """A to B to A (S8): a late drop, chunk or install of the first move changes nothing."""
     cluster = Cluster([A, A, A, A], [B, A, A, A], [A, A, A, A], [B, A, A, A])
     cluster.configure(1)
@@ -456,7 +454,7 @@ def test_a_shard_that_comes_back_is_a_new_copy_that_late_steps_do_not_touch() ->
     assert b.get(b"k") == row(b"second", 2)
 
 
-def test_groups_that_swap_shards_give_while_they_take() -> None:
+def test_groups_swap_shards_without_deadlock() -> None:
     """L12, safeguard F21: neither's answers wait for its own copies."""
     cluster = Cluster([A, B, A, B], [B, A, A, B])
     cluster.configure(1)
@@ -475,10 +473,10 @@ def test_groups_that_swap_shards_give_while_they_take() -> None:
 
     assert b.get(b"k", S0) == row(b"a's", 1)
     assert a.get(b"k", S1) == row(b"b's", 1)
-    assert a.machine.unsettled == b.machine.unsettled == ()
+    assert a.machine.migrating == b.machine.migrating == ()
 
 
-def test_a_parked_shard_stays_where_it_is_and_is_handed_on_from_there() -> None:
+def test_parked_shard_migrates_from_its_last_owner() -> None:
     """The previous owner is the last one other than nobody; it may have left all the same."""
     cluster = Cluster([A, A, A, A], [0, A, A, A], [0, C, C, C], [B, C, C, C])
     cluster.configure(1)
@@ -486,7 +484,7 @@ def test_a_parked_shard_stays_where_it_is_and_is_handed_on_from_there() -> None:
     a.open()
     a.apply(put(1, 1, b"k", b"v"))
     cluster.configure(2)
-    assert phase(a) is Phase.PARKED and a.machine.unsettled == ()
+    assert phase(a) is Phase.PARKED and a.machine.migrating == ()
     assert a.apply(put(1, 2, b"k", b"late")) == Answer(Code.WRONG_GROUP, (2,))
     assert a.asked(S0, N4, b"") == OUT_OF_STEP  # A may be behind: see `pull`
     cluster.configure(3)
@@ -503,7 +501,7 @@ def test_a_parked_shard_stays_where_it_is_and_is_handed_on_from_there() -> None:
     assert cluster[B].get(b"k") == row(b"v", 1)
 
 
-def test_a_parked_shard_may_return_without_a_copy() -> None:
+def test_parked_shard_returns_to_its_owner_without_a_transfer() -> None:
     cluster = Cluster([A, A, A, A], [0, A, A, A], [0, A, A, A], [A, A, A, A], [B, A, A, A])
     cluster.configure(1)
     a = cluster[A]
@@ -516,7 +514,9 @@ def test_a_parked_shard_may_return_without_a_copy() -> None:
 
     cluster.configure(4)
 
-    assert a.machine.record(S0) == ShardRecord(Phase.SERVING, N4, taken=N4, generation=generation)
+    assert a.machine.record(S0) == ShardRecord(
+        Phase.SERVING, N4, taken_in=N4, generation=generation
+    )
     assert a.get(b"k") == row(b"v", 1)
     assert a.apply(put(1, 4, b"d", b"", if_version=0)) == ok(3)
     cluster.configure(5)
@@ -527,16 +527,16 @@ def test_a_parked_shard_may_return_without_a_copy() -> None:
 # Garbage and mirrors
 
 
-def test_dead_copies_are_deleted_in_slices_and_nothing_else_is(cluster: Cluster) -> None:
+def test_gc_deletes_only_dropped_generations_in_batches(cluster: Cluster) -> None:
     a = cluster[A]
-    dead = len(a.copy(S0)) + a.machine.changes(S0)
-    assert a.machine.garbage(a.rows, 100) == []
+    dead = len(a.copy(S0)) + a.machine.change_count(S0)
+    assert a.machine.find_garbage(a.rows, 100) == []
     cluster.hand_over(S0, 2, A, B)
     alive = {key: value for key, value in a.rows.map.items() if key[:1] != b"s"}
     a.restart()  # it finds them again
 
     slices = []
-    while deletes := a.machine.garbage(a.rows, 2):
+    while deletes := a.machine.find_garbage(a.rows, 2):
         assert len(deletes) <= 2 and all(value is None for _, value in deletes)
         a.rows.write(deletes)
         slices.append(len(deletes))
@@ -545,7 +545,7 @@ def test_dead_copies_are_deleted_in_slices_and_nothing_else_is(cluster: Cluster)
     assert a.rows.map == alive
     assert a.copies() == []
     a.restart()
-    assert a.machine.garbage(a.rows, 100) == []
+    assert a.machine.find_garbage(a.rows, 100) == []
 
 
 def test_large_rows_are_deleted_a_few_at_a_time() -> None:
@@ -559,15 +559,15 @@ def test_large_rows_are_deleted_a_few_at_a_time() -> None:
     cluster.configure(2)
     cluster.hand_over(S0, 2, A, B)
 
-    first = a.machine.garbage(a.rows, 1000)
+    first = a.machine.find_garbage(a.rows, 1000)
 
     assert 4 <= sum(b"big" in key for key, _ in first) <= 5
     a.rows.write(first)
-    a.rows.write(a.machine.garbage(a.rows, 1000))
+    a.rows.write(a.machine.find_garbage(a.rows, 1000))
     assert a.copies() == []
 
 
-def test_late_clean_up_touches_nothing_of_a_copy_that_came_back() -> None:
+def test_late_gc_spares_a_shard_that_moved_back() -> None:
     """Safeguard H03: the generations differ."""
     cluster = Cluster([A, A, A, A], [B, A, A, A], [A, A, A, A])
     cluster.configure(1)
@@ -581,14 +581,14 @@ def test_late_clean_up_touches_nothing_of_a_copy_that_came_back() -> None:
     assert len(a.copies()) == 2
     back = a.copy(S0)
 
-    a.rows.write(a.machine.garbage(a.rows, 1000))
+    a.rows.write(a.machine.find_garbage(a.rows, 1000))
 
     assert a.copy(S0) == back
     assert len(a.copies()) == 1
     assert a.get(b"k") == row(b"v", 1)
 
 
-def test_mirrors_are_what_the_rows_say_at_every_step(cluster: Cluster) -> None:
+def test_in_memory_state_matches_disk_at_every_migration_step(cluster: Cluster) -> None:
     for group in cluster.groups.values():
         group.restart()
     install = cluster.copy(S0, 2, cluster[A], cluster[B], bytes_max=1)

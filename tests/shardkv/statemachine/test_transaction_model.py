@@ -30,7 +30,7 @@ from shardkv.protocol.commands import (
 )
 from shardkv.statemachine import store_machine, transactions
 from shardkv.statemachine.change_log import ChangeTrackingRows
-from shardkv.statemachine.phases import SERVES, Phase
+from shardkv.statemachine.phases import SERVING_PHASES, Phase
 from shardkv.statemachine.rows import encode_row
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.statemachine.transactions import first_failed_check
@@ -94,7 +94,7 @@ class Shop(World):
         value = b"%d.%d;" % (at[1], seq)
         parts = tuple([self.part(shard, value) for shard in shards])
         commit = Commit(home, SessionId(at[1]), seq, floor, parts)
-        serving = [gid for gid in GIDS if self.phase(gid, home) in SERVES]
+        serving = [gid for gid in GIDS if self.phase(gid, home) in SERVING_PHASES]
         self.bag.append(Proposal(self.rng.choice((*serving, *serving, *GIDS)), commit))
 
     def part(self, shard: ShardId, value: bytes) -> Part:
@@ -122,7 +122,7 @@ class Shop(World):
         if commits and self.rng.random() < 0.5:
             command = self.rng.choice(commits).command
             assert isinstance(command, Commit)
-            serving = [gid for gid in GIDS if self.phase(gid, command.shard) in SERVES]
+            serving = [gid for gid in GIDS if self.phase(gid, command.shard) in SERVING_PHASES]
             self.bag.append(Proposal(self.rng.choice((*serving, *serving, *GIDS)), command))
         else:
             super().repeat()
@@ -132,7 +132,7 @@ class Shop(World):
             super().check(replica, command, overlay)
             return
         level = replica.machine.level
-        served = {shard: self.phase(replica.gid, shard) in SERVES for shard in SHARDS}
+        served = {shard: self.phase(replica.gid, shard) in SERVING_PHASES for shard in SHARDS}
         moving = any(
             self.phase(replica.gid, part.shard) is Phase.MOVING for part in command.parts[1:]
         )
@@ -221,7 +221,7 @@ SEEN = (
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", some([range(6), range(6, 60)]))
-def test_transactions_are_done_whole_and_once_while_shards_move(seeds: Sequence[int]) -> None:
+def test_transactions_are_atomic_and_exactly_once_during_migration(seeds: Sequence[int]) -> None:
     seen = seen_in(run(seed) for seed in seeds)
 
     assert [what for what in SEEN if not seen.get(what)] == [], seen
@@ -238,7 +238,9 @@ def elsewhere_is_final(patch: pytest.MonkeyPatch) -> None:
         answer = commit(self, home, command, rows)  # type: ignore[arg-type]
         if answer.code is Code.ELSEWHERE:
             held = self._shards[command.shard]
-            self._record_many(held, command, command.digest, answer, self._noting(held, rows))
+            self._record_result(
+                held, command, command.digest, answer, self._track_changes(held, rows)
+            )
         return answer
 
     patch.setattr(StoreMachine, "_commit", broken)
@@ -301,7 +303,7 @@ def refusals_keep_the_versions_in_memory(patch: pytest.MonkeyPatch) -> None:
         refusals_keep_the_versions_in_memory,
     ],
 )
-def test_a_shortcut_is_found(
+def test_model_detects_injected_bugs(
     shortcut: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shortcut(monkeypatch)
@@ -311,7 +313,7 @@ def test_a_shortcut_is_found(
             run(seed)
 
 
-def test_at_least_is_true_of_numbers_alone() -> None:
+def test_at_least_check_holds_only_for_numbers() -> None:
     values = (None, b"", b"0", b"-1", b"1", b"+1", b"none", b"%d" % (INTEGER_MAX + 1))
     for value, least in product(values, (-1, 0, 1)):
         rows = MemoryRows({} if value is None else {b"k": encode_row(1, value)})

@@ -44,7 +44,7 @@ class Home:
         assert self.group.apply(Forget(S2, tuple(map(self.id, seqs)))) == DONE
 
     def outcomes(self) -> dict[int, tuple[ShardId, ...]]:
-        return {id_.seq: others for id_, others in self.group.machine.outcomes()}
+        return {id_.seq: others for id_, others in self.group.machine.commit_records()}
 
     def slots(self, kind: bytes = b"o") -> list[int]:
         """Return the slots that have a row: `o` for outcomes, `p` for prepared participants."""

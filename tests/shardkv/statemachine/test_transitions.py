@@ -17,7 +17,7 @@ MOVING = ShardRecord(
 FROZEN = MOVING._replace(phase=Phase.LEAVING)
 
 
-def test_a_restart_begins_another_copy() -> None:
+def test_restart_assigns_a_new_transfer_id() -> None:
     after = transitions.restart(MOVING, Restart(ShardId(3), ConfigNumber(4), CopyId(17)), Index(30))
 
     assert after == MOVING._replace(copy_id=CopyId(30), restarts=2)
@@ -31,7 +31,7 @@ def test_a_restart_begins_another_copy() -> None:
         pytest.param(MOVING._replace(copy_id=CopyId(30)), 30, id="twice in one entry"),
     ],
 )
-def test_a_restart_out_of_place_changes_nothing(record: ShardRecord, copy_id: int) -> None:
+def test_out_of_step_restart_changes_nothing(record: ShardRecord, copy_id: int) -> None:
     """A frozen copy that began again would be open to writes that its destination never gets, and
     a step that no phase allows would stop every replica of the group."""
     step = Restart(ShardId(3), ConfigNumber(4), CopyId(copy_id))
@@ -47,7 +47,7 @@ def test_a_restart_out_of_place_changes_nothing(record: ShardRecord, copy_id: in
         pytest.param(G2, False, Phase.ABSENT, id="the history gave it on"),
     ],
 )
-def test_what_was_to_go_to_a_lost_group_stays_only_where_nobody_can_have_had_it_since(
+def test_abandon_keeps_a_shard_only_if_no_other_group_can_have_it(
     previous: GroupId, lost: bool, phase: Phase
 ) -> None:
     """A configuration between may name another owner, who then serves it too (S1)."""

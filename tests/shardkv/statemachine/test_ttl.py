@@ -7,7 +7,7 @@ import pytest
 
 from shardkv.statemachine import ttl as lifetimes
 from shardkv.statemachine.rows import encode_row
-from shardkv.statemachine.ttl import CLOCK, LOCKED_MS, NEVER, TtlEntry, TtlTable
+from shardkv.statemachine.ttl import CLOCK_KEY, LOCKED_RETRY_MS, NEVER, TtlEntry, TtlTable
 from tests.support.memory_rows import MemoryRows
 from tests.support.seeds import some
 
@@ -31,8 +31,8 @@ class Store:
         self.rows.put(DATA + key, encode_row(self.highest, b"value"))
         self.ends[key] = None
         if ttl is not None:
-            self.lives.say(self.rows, self.now)
-            self.lives.begin(self.rows, key, self.highest, ttl)
+            self.lives.advance_clock(self.rows, self.now)
+            self.lives.set_ttl(self.rows, key, self.highest, ttl)
             self.ends[key] = self.now + ttl
         return self.highest
 
@@ -43,9 +43,9 @@ class Store:
     def renew(self, key: bytes, ttl: int) -> None:
         row = self.rows.get(DATA + key)
         version = int.from_bytes(row[1:9]) if row is not None else 1
-        self.lives.say(self.rows, self.now)
+        self.lives.advance_clock(self.rows, self.now)
         if self.lives.renew(self.rows, key, version):
-            life = self.lives.of(self.rows, key, version)
+            life = self.lives.lookup(self.rows, key, version)
             assert life is not None and self.ends[key] is not None
             self.ends[key] = self.now + life.ttl
         else:
@@ -57,7 +57,7 @@ class Store:
             assert end is not None and end <= self.now, f"{key!r} ended too early"
             self.rows.delete(DATA + key)
 
-        self.lives.say(self.rows, self.now)
+        self.lives.advance_clock(self.rows, self.now)
         return self.lives.expire(self.rows, most, named, self.locked.__contains__, delete)
 
     def check(self) -> None:
@@ -66,7 +66,7 @@ class Store:
         lives = [key[2:] for key in self.rows.map if key.startswith(PREFIX + b"l")]
         assert sorted(places) == sorted(lives)
         filed = [int.from_bytes(key[2:10]) for key in self.rows.map if key[1:2] == b"x"]
-        assert self.lives.first <= min(filed, default=NEVER)
+        assert self.lives.next_check <= min(filed, default=NEVER)
 
 
 def play(seed: int, make: Callable[[bytes, bytes], TtlTable] = TtlTable) -> int:
@@ -90,7 +90,7 @@ def play(seed: int, make: Callable[[bytes, bytes], TtlTable] = TtlTable) -> int:
             most = store.rng.choice((1, 2, 256))
             ended += store.expire(most, (key,) if store.rng.random() < 0.3 else ())
             if most == 256:
-                while store.lives.first <= store.now:  # it may read so many bytes at once
+                while store.lives.next_check <= store.now:  # it may read so many bytes at once
                     ended += store.expire()
                 late = [end for end in store.ends.values() if end is not None and end <= store.now]
                 assert not late, "what is due ends"
@@ -99,12 +99,14 @@ def play(seed: int, make: Callable[[bytes, bytes], TtlTable] = TtlTable) -> int:
 
 
 @pytest.mark.parametrize("seed", some(range(20)))
-def test_each_key_ends_when_it_is_due_and_no_other(seed: int) -> None:
+def test_keys_expire_exactly_when_due(seed: int) -> None:
     assert play(seed) > 100
 
 
 @pytest.mark.parametrize("size", [1, 30])
-def test_so_they_do_if_little_is_read_at_once(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keys_expire_when_due_with_a_small_read_budget(
+    size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(lifetimes, "GARBAGE_BYTES_MAX", size)
     assert play(size) > 100
 
@@ -115,7 +117,7 @@ def test_so_they_do_if_little_is_read_at_once(size: int, monkeypatch: pytest.Mon
     assert store.expire() < 5
 
 
-def test_of_too_many_claims_those_are_kept_that_were_renewed_last(
+def test_lock_claim_cache_evicts_the_least_recently_renewed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(lifetimes, "CLAIMS_MAX", 3)
@@ -129,7 +131,7 @@ def test_of_too_many_claims_those_are_kept_that_were_renewed_last(
     assert [*store.lives.claims] == [b"{a}/lock/3", b"{a}/lock/1", b"{a}/lock/4"]
 
 
-def test_claims_that_were_left_are_forgotten_when_they_would_have_ended() -> None:
+def test_released_lock_claims_are_evicted_at_their_expiry_time() -> None:
     """A busy lock's would soon be thousands, and a look at the locks would hold up their leader."""
     store = Store(1)
     for number in range(100):
@@ -143,27 +145,27 @@ def test_claims_that_were_left_are_forgotten_when_they_would_have_ended() -> Non
 
 
 class BlindToVersions(TtlTable):
-    def _look(self, rows, key, life, is_locked, delete):  # type: ignore[no-untyped-def]
+    def _expire_key(self, rows, key, life, is_locked, delete):  # type: ignore[no-untyped-def]
         row = rows.get(DATA + key)
         if row is not None:
             life = life._replace(version=int.from_bytes(row[1:9]))
-        return super()._look(rows, key, life, is_locked, delete)
+        return super()._expire_key(rows, key, life, is_locked, delete)
 
 
 class KeepsItsPlace(TtlTable):
-    def begin(self, rows, key, version, ttl, due=None):  # type: ignore[no-untyped-def]
-        known = self._entry(rows, key)
+    def set_ttl(self, rows, key, version, ttl, due=None):  # type: ignore[no-untyped-def]
+        known = self._read_entry(rows, key)
         if known is None:
-            super().begin(rows, key, version, ttl, due)
+            super().set_ttl(rows, key, version, ttl, due)
         else:
-            self._put(rows, key, TtlEntry(version, ttl, self.time + ttl, known.filed))
+            self._write_entry(rows, key, TtlEntry(version, ttl, self.time + ttl, known.check_at))
 
 
 class LeavesItsPlace(TtlTable):
-    def begin(self, rows, key, version, ttl, due=None):  # type: ignore[no-untyped-def]
+    def set_ttl(self, rows, key, version, ttl, due=None):  # type: ignore[no-untyped-def]
         due = self.time + ttl
-        self._file(rows, due, key)
-        self._put(rows, key, TtlEntry(version, ttl, due, due))
+        self._add_to_index(rows, due, key)
+        self._write_entry(rows, key, TtlEntry(version, ttl, due, due))
 
 
 @pytest.mark.parametrize(
@@ -174,27 +176,27 @@ class LeavesItsPlace(TtlTable):
         pytest.param(LeavesItsPlace, id="the old place is not deleted"),
     ],
 )
-def test_each_rule_is_needed(mistake: Callable[[bytes, bytes], TtlTable]) -> None:
+def test_model_detects_injected_bugs(mistake: Callable[[bytes, bytes], TtlTable]) -> None:
     with pytest.raises((AssertionError, KeyError)):
         for seed in range(5):
             play(seed, mistake)
 
 
-def test_a_key_that_is_locked_when_it_is_due_is_looked_at_again() -> None:
+def test_expiry_of_a_locked_key_is_retried_later() -> None:
     store = Store(0)
     store.put(b"k", 10)
     store.locked.add(b"k")
     store.now = 20
     assert store.expire() == 0
-    assert store.lives.first == 20 + LOCKED_MS
+    assert store.lives.next_check == 20 + LOCKED_RETRY_MS
 
     store.locked.clear()
-    store.now = 20 + LOCKED_MS
+    store.now = 20 + LOCKED_RETRY_MS
     assert store.expire() == 1
-    assert set(store.rows.map) == {PREFIX + CLOCK}, "nothing is left but the clock"
+    assert set(store.rows.map) == {PREFIX + CLOCK_KEY}, "nothing is left but the clock"
 
 
-def test_who_is_named_ends_before_its_turn() -> None:
+def test_listed_due_key_expires_ahead_of_the_index_order() -> None:
     store = Store(0)
     store.put(b"a", 10)
     store.put(b"b", 20)
@@ -207,27 +209,27 @@ def test_who_is_named_ends_before_its_turn() -> None:
     assert set(store.ends) == {b"c"}
 
 
-def test_the_time_never_goes_back() -> None:
+def test_shard_clock_never_goes_back() -> None:
     lives, rows = TtlTable(PREFIX, DATA), MemoryRows()
     lives.load(rows)
-    assert not lives.is_timed
+    assert not lives.has_clock
 
-    lives.say(rows, 0, 17)
-    assert lives.is_timed
-    lives.say(rows, 100, 18)
-    lives.say(rows, 50, 19)
+    lives.advance_clock(rows, 0, 17)
+    assert lives.has_clock
+    lives.advance_clock(rows, 100, 18)
+    lives.advance_clock(rows, 50, 19)
 
     again = TtlTable(PREFIX, DATA)
     again.load(rows)
-    assert (again.time, again.wall, again.is_timed) == (100, 18, True)
+    assert (again.time, again.wall, again.has_clock) == (100, 18, True)
 
 
-def test_a_write_that_keeps_the_end_does_not_bring_back_one_that_was_taken_away() -> None:
+def test_keep_ttl_write_does_not_restore_a_removed_ttl() -> None:
     store = Store(1)
     store.put(b"k", ttl=10)
     stays = store.put(b"k")
 
-    store.lives.keep(store.rows, b"k", stays, store.put(b"k"))
+    store.lives.keep_ttl(store.rows, b"k", stays, store.put(b"k"))
 
     store.now = 1_000
     assert store.expire() == 0

@@ -62,7 +62,7 @@ class Bank:
     def __init__(self) -> None:
         self.history = History()
         self.a, self.b = Group(A), Group(B)
-        self.a.machine.be(OLD)
+        self.a.machine.set_uuid(OLD)
         config = configure(self.history.then(A, A, B, B))
         for group in (self.a, self.b):
             group.apply(config)
@@ -82,7 +82,7 @@ class Bank:
         return TransactionId(S2, self.in_b, seq)
 
 
-def test_a_transaction_from_its_beginning_to_its_end() -> None:
+def test_transaction_runs_from_prepare_to_forget() -> None:
     bank = Bank()
     a, b = bank.a, bank.b
     assert a.apply(put(bank.in_a, 9, b"a", b"before")) == ok(1)
@@ -93,30 +93,30 @@ def test_a_transaction_from_its_beginning_to_its_end() -> None:
     assert b.apply(bank.commit(1)) == ok(1)
     assert b.apply(Settle(S2, bank.in_b, 1, 1)) == ok(1)
     a.restart()
-    a.machine.be(OLD)
+    a.machine.set_uuid(OLD)
     assert a.apply(Finish(S0, bank.id(1), True)) == DONE == a.apply(Finish(S0, bank.id(1), False))
 
     assert (a.get(b"a"), a.get(b"na")) == (row(b"beforex", 2), row(b"5", 1))
     assert a.apply(append(bank.in_a, 10, b"a", b"!")) == ok(3), "it was fresh all the while"
     assert b.apply(Forget(S2, (bank.id(1),))) == DONE
-    assert list(b.machine.outcomes()) == list(a.machine.parts()) == []
+    assert list(b.machine.commit_records()) == list(a.machine.prepared_parts()) == []
     assert b.apply(Settle(S2, bank.in_b, 1, 1)) == ok(1), "while its session remembers"
     assert b.apply(put(bank.in_b, 3, b"d", b"", shard=S2, floor=3)) == ok(2)
     assert b.apply(Settle(S2, bank.in_b, 1, 1)) == GONE
 
 
-def test_a_home_decides_nothing_for_a_shard_that_there_is_not() -> None:
+def test_commit_with_an_unknown_participant_shard_is_rejected() -> None:
     """Its leader would ask that shard for ever whether it has finished."""
     bank = Bank()
 
-    refused = bank.b.apply(bank.commit(1)._replace(others=(S0, ShardId(4))))
+    refused = bank.b.apply(bank.commit(1)._replace(participants=(S0, ShardId(4))))
 
     assert refused == Answer(Code.BAD_COMMAND)
-    assert list(bank.b.machine.outcomes()) == []
+    assert list(bank.b.machine.commit_records()) == []
 
 
 @pytest.mark.parametrize("has_number", [False, True])
-def test_who_renews_a_key_that_was_just_written_is_not_told_that_it_is_gone(
+def test_renewing_a_key_with_a_prepared_write_returns_locked(
     has_number: bool,
 ) -> None:
     """The client has heard from the home that it was done; the other shard has yet to write it."""
@@ -137,7 +137,7 @@ def test_who_renews_a_key_that_was_just_written_is_not_told_that_it_is_gone(
     assert bank.a.apply(told) == ok()
 
 
-def test_a_locked_key_keeps_no_other_from_being_renewed() -> None:
+def test_locked_key_does_not_block_renewal_of_other_keys() -> None:
     bank = Bank()
     lasting = BatchWrite(Op.PUT, b"o", b"v", None, 5000)
     alone = Commit(S0, bank.in_a, 2, 1, (Part(S0, (), (lasting,)),))
@@ -151,16 +151,16 @@ def test_a_locked_key_keeps_no_other_from_being_renewed() -> None:
     assert bank.a.apply(Expire(S0, 9000, 0, 10)) == ok(1)
 
 
-def test_a_home_that_forgot_a_refusal_does_not_do_what_it_had_refused() -> None:
+def test_recovered_home_rejects_a_late_commit_from_an_old_session() -> None:
     """It was recovered from a survivor that lacks the `Settle`; then the late `Commit` comes."""
     history = History()
     survivor = Group(A)
-    survivor.machine.be(OLD)
+    survivor.machine.set_uuid(OLD)
     survivor.apply(configure(history.then(A, A, B, B)))
     survivor.apply(Raise(3))
     session = survivor.open(S0)
     assert survivor.apply(put(session, 1, b"k", b"v")) == ok(1)
-    survivor.machine.be(NEW)
+    survivor.machine.set_uuid(NEW)
     survivor.apply(configure(renamed(history.configs[-1])))
 
     part = Part(S0, (), (BatchWrite(Op.PUT, b"k", b"late"),))
@@ -171,12 +171,12 @@ def test_a_home_that_forgot_a_refusal_does_not_do_what_it_had_refused() -> None:
     assert survivor.apply(prepare) == Answer(Code.SESSION_EXPIRED)
 
     assert survivor.apply(put(session, 1, b"k", b"v")) == ok(1), "what was answered stays so"
-    assert survivor.apply(late._replace(others=())).code is Code.OK, "alone it needs nobody"
+    assert survivor.apply(late._replace(participants=())).code is Code.OK, "alone it needs nobody"
     newer = survivor.open(S0)
     assert survivor.apply(late._replace(session=newer)).code is Code.OK
 
 
-def test_a_shard_that_begins_anew_knows_nothing_of_its_transactions() -> None:
+def test_reset_home_shard_reports_its_transactions_as_gone() -> None:
     """Its group was given up, and with it what it had decided. The others drop their parts."""
     bank = Bank()
     assert bank.a.apply(bank.prepare(1)).code is Code.OK
@@ -194,7 +194,7 @@ def test_a_shard_that_begins_anew_knows_nothing_of_its_transactions() -> None:
     assert bank.a.get(b"a") == ABSENT
 
 
-def test_a_session_that_expired_decides_nothing_and_what_it_decided_stays() -> None:
+def test_expired_session_cannot_commit_but_keeps_its_outcomes() -> None:
     bank = Bank()
     for seq in (1, 2):
         assert bank.a.apply(bank.prepare(seq, b"%d" % seq)).code is Code.OK
@@ -206,10 +206,10 @@ def test_a_session_that_expired_decides_nothing_and_what_it_decided_stays() -> N
     assert bank.b.apply(Settle(*bank.id(1), 1)) == ok(1), "the outcome does not go with it"
     assert bank.b.apply(Settle(*bank.id(2), 1)) == GONE
     assert bank.b.apply(bank.commit(2)) == Answer(Code.SESSION_EXPIRED)
-    assert [id_ for _, id_, _ in bank.a.machine.parts()] == [bank.id(1), bank.id(2)]
+    assert [id_ for _, id_, _ in bank.a.machine.prepared_parts()] == [bank.id(1), bank.id(2)]
 
 
-def test_parts_and_outcomes_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prepared_parts_and_outcomes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(two_phase_commit, "PARTS_MAX", 2)
     monkeypatch.setattr(two_phase_commit, "OUTCOMES_MAX", 1)
     bank = Bank()
@@ -227,7 +227,7 @@ def test_parts_and_outcomes_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> Non
     assert slots == [b"p\0\0", b"p\0\1"], "the lowest free one is taken"
 
 
-def test_what_nobody_could_settle_is_refused() -> None:
+def test_prepare_with_an_unresolvable_transaction_id_is_rejected() -> None:
     bank = Bank()
     fields = bank.prepare(1)
 
@@ -239,7 +239,7 @@ def test_what_nobody_could_settle_is_refused() -> None:
         assert bank.a.apply(asked) == Answer(Code.BAD_COMMAND)
 
 
-def test_a_name_belongs_to_what_a_transaction_does() -> None:
+def test_idempotent_commit_is_deduplicated_across_sessions() -> None:
     """Not to its number: who comes again with the same name has another session."""
     bank = Bank()
     name = IdempotencyKey.named(b"order 4711")
@@ -255,7 +255,7 @@ def test_a_name_belongs_to_what_a_transaction_does() -> None:
 
 
 @pytest.mark.patches
-def test_writes_and_reads_of_other_shards_ask_for_no_lock() -> None:
+def test_prepared_transaction_adds_no_calls_for_other_shards() -> None:
     """What they cost is counted: a call more on the hot path would be seen here."""
     bank = Bank()
     beside = bank.a.open(S1)
@@ -293,7 +293,7 @@ def test_writes_and_reads_of_other_shards_ask_for_no_lock() -> None:
         "StoreMachine.apply",
         "StoreMachine._mutate",
         "StoreMachine._write",
-        "HeldShard.give",
+        "HeldShard.record_version",
         "HeldShard.store_versions",
         "encode_versions",
         "encode_row",
@@ -301,7 +301,7 @@ def test_writes_and_reads_of_other_shards_ask_for_no_lock() -> None:
     assert before[1] == ["StoreMachine.get", "decode_row"]
 
 
-def test_a_group_that_others_may_run_with_an_older_version_takes_no_part() -> None:
+def test_two_phase_commit_is_rejected_below_its_feature_level() -> None:
     """They could not read what it would leave in the log."""
     group = Group(A)
     group.apply(configure(History().then(A, A, B, B)))
@@ -317,7 +317,7 @@ def test_a_group_that_others_may_run_with_an_older_version_takes_no_part() -> No
         assert group.apply(command) == Answer(Code.TOO_EARLY, (group.machine.level,)), command
 
 
-def test_what_is_locked_is_known_before_anything_is_logged() -> None:
+def test_locks_can_be_queried_before_proposing() -> None:
     """Writes wait at the door, lists say which key they wait for, and what was answered once gets
     that answer from the log."""
     bank = Bank()
@@ -333,11 +333,11 @@ def test_what_is_locked_is_known_before_anything_is_logged() -> None:
         write = BatchWrite(Op.PUT, key, b"")
         part = Part(S0, (), (write,))
         checked = Part(S0, (Check(CheckKind.VERSION, key, 0),), ())
-        assert machine.is_free(put(bank.in_a, 10, key, b"")) == is_free
-        assert machine.is_free(Batch(S0, bank.in_a, 10, 1, (write,))) == is_free
+        assert machine.passes_lock_check(put(bank.in_a, 10, key, b"")) == is_free
+        assert machine.passes_lock_check(Batch(S0, bank.in_a, 10, 1, (write,))) == is_free
         for one in (part, checked):
-            assert machine.is_free(Commit(S0, bank.in_a, 10, 1, (one,))) == is_free
-            assert machine.is_free(Commit(S0, bank.in_a, 10, 1, (one,), (S2,)))
+            assert machine.passes_lock_check(Commit(S0, bank.in_a, 10, 1, (one,))) == is_free
+            assert machine.passes_lock_check(Commit(S0, bank.in_a, 10, 1, (one,), (S2,)))
     for after, prefix, found in (
         (None, b"", (b"a", 1)),
         (b"a", b"", (b"na", 1)),

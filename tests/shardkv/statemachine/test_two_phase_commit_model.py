@@ -35,7 +35,7 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from shardkv.statemachine.change_log import ChangeTrackingRows
-from shardkv.statemachine.phases import SERVES
+from shardkv.statemachine.phases import SERVING_PHASES
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.statemachine.two_phase_commit import PreparedPart, TransactionTable
@@ -154,7 +154,7 @@ class Bank(Shop):
         return SessionId(at[1]), seq, floor
 
     def owner(self, shard: ShardId) -> GroupId | None:
-        return next((gid for gid in GIDS if self.phase(gid, shard) in SERVES), None)
+        return next((gid for gid in GIDS if self.phase(gid, shard) in SERVING_PHASES), None)
 
     def begin(self) -> None:
         home, *more = self.rng.sample(SHARDS, self.rng.randint(2, 4))
@@ -228,7 +228,7 @@ class Bank(Shop):
     def send(self, *commands: Command) -> None:
         for command in commands:
             shard = command.shard  # type: ignore[union-attr]
-            serving = [gid for gid in GIDS if self.phase(gid, shard) in SERVES]
+            serving = [gid for gid in GIDS if self.phase(gid, shard) in SERVING_PHASES]
             self.bag.append(
                 Proposal(self.rng.choice((*serving, *serving, *serving, *GIDS)), command)
             )
@@ -236,14 +236,14 @@ class Bank(Shop):
     def settle_one(self) -> None:
         """A leader looks after what lies about, however young it is."""
         machine = self.replica(self.rng.choice(GIDS)).machine
-        for shard, id_, floor in list(machine.parts()):
+        for shard, id_, floor in list(machine.prepared_parts()):
             asked = Settle(*id_, floor)
             answer = self.heard.get(asked)
             if answer is None:
                 self.send(asked)
             else:
                 self.send(Finish(shard, id_, answer == Answer(Code.OK, (1,))))
-        for id_, others in list(machine.outcomes()):
+        for id_, others in list(machine.commit_records()):
             finishes = [Finish(shard, id_, True) for shard in others]
             if all(each in self.heard for each in finishes):
                 self.send(Forget(id_.home, (id_,)))
@@ -253,7 +253,7 @@ class Bank(Shop):
     def read(self) -> None:
         shard, key = self.rng.choice(SHARDS), self.rng.choice((*KEYS, COUNTER))
         for gid in GIDS:
-            if self.phase(gid, shard) in SERVES:
+            if self.phase(gid, shard) in SERVING_PHASES:
                 found = self.groups[gid].committed.get(key, shard)
                 model = self.models[shard]
                 if model.is_written(key):
@@ -279,12 +279,12 @@ class Bank(Shop):
         assert isinstance(command, Prepare | Finish | Settle | Forget | Commit)
         machine = replica.machine
         level = machine.level
-        served = {shard: self.phase(replica.gid, shard) in SERVES for shard in SHARDS}
+        served = {shard: self.phase(replica.gid, shard) in SERVING_PHASES for shard in SHARDS}
         writes = dict(overlay.writes())
         answer = machine.apply(Index(replica.index), encode(command), overlay)
         changed = dict(overlay.writes()) != writes
 
-        needed = 3 if over or command.others else 2  # type: ignore[union-attr]
+        needed = 3 if over or command.participants else 2  # type: ignore[union-attr]
         if level < needed:
             assert answer == Answer(Code.TOO_EARLY, (level,))
         elif not served[command.shard]:
@@ -297,7 +297,7 @@ class Bank(Shop):
             assert not changed, ("a refusal that is not final leaves no trace", command, answer)
         elif self.calm or self.rng.random() < 0.8:
             self.heard.setdefault(command, answer)
-        if isinstance(command, Finish) and answer == DONE and command.done:
+        if isinstance(command, Finish) and answer == DONE and command.committed:
             for key, row in self.finished.items():
                 found = machine.get(overlay, command.shard, key)
                 assert found == row, ("X2", command, key, found, row)
@@ -311,9 +311,9 @@ class Bank(Shop):
                 part = model.parts.pop(command.id, None)
                 self.finished = {}
                 if part is not None:
-                    self.agree(command.id, command.done)
-                    self.finished = part.after if command.done else {}
-                    self.saw(f"a part was finished {command.done}")
+                    self.agree(command.id, command.committed)
+                    self.finished = part.after if command.committed else {}
+                    self.saw(f"a part was finished {command.committed}")
                 return DONE
             case Forget():
                 for id_ in command.ids:
@@ -367,10 +367,10 @@ class Bank(Shop):
             if not served[part.shard]:
                 return Answer(Code.ELSEWHERE, (part.shard,))
         if any(self.models[part.shard].excludes(part) for part in command.parts):
-            return Answer(Code.TAKEN) if command.others else LOCKED
+            return Answer(Code.TAKEN) if command.participants else LOCKED
         answer = self.whole(command)
         if answer.code is Code.OK:
-            for shard in command.others:
+            for shard in command.participants:
                 model = self.models[shard]
                 assert command.id in model.parts, ("X1", command, shard)
                 part = model.parts[command.id]
@@ -380,8 +380,8 @@ class Bank(Shop):
                     model.data.pop(key, None)
                     if row != ABSENT:
                         model.data[key] = row
-            if command.others:
-                self.models[command.shard].outcomes[command.id] = command.others
+            if command.participants:
+                self.models[command.shard].outcomes[command.id] = command.participants
         return answer
 
     # How it ends
@@ -434,7 +434,7 @@ SEEN = (
 
 
 @pytest.mark.parametrize("seeds", some([range(8), range(8, 80)]))
-def test_transactions_over_groups_are_done_whole_and_once(seeds: Sequence[int]) -> None:
+def test_cross_group_transactions_are_atomic_and_exactly_once(seeds: Sequence[int]) -> None:
     seen = seen_in(run(seed) for seed in seeds)
 
     assert [what for what in SEEN if not any(each.startswith(what) for each in seen)] == [], seen
@@ -470,17 +470,17 @@ def locks_stay_behind_when_a_shard_moves(patch: pytest.MonkeyPatch) -> None:
 
 
 def parts_have_no_change_rows(patch: pytest.MonkeyPatch) -> None:
-    keep = TransactionTable.keep
+    keep = TransactionTable.add_part
 
     def broken(self: TransactionTable, rows: Any, part: PreparedPart) -> None:
         keep(self, rows._rows if isinstance(rows, ChangeTrackingRows) else rows, part)
 
-    patch.setattr(TransactionTable, "keep", broken)
+    patch.setattr(TransactionTable, "add_part", broken)
 
 
 def reserved_versions_are_not_stored(patch: pytest.MonkeyPatch) -> None:
     """A replica that starts anew would give them to other values."""
-    keep = StoreMachine._keep
+    keep = StoreMachine._prepare_part
 
     def broken(self: StoreMachine, held: HeldShard, command: Prepare, rows: Any) -> Answer:
         before = rows.get(held.versions_key)
@@ -489,7 +489,7 @@ def reserved_versions_are_not_stored(patch: pytest.MonkeyPatch) -> None:
             rows.put(held.versions_key, before)
         return answer
 
-    patch.setattr(StoreMachine, "_keep", broken)
+    patch.setattr(StoreMachine, "_prepare_part", broken)
 
 
 @pytest.mark.parametrize(
@@ -502,7 +502,7 @@ def reserved_versions_are_not_stored(patch: pytest.MonkeyPatch) -> None:
         reserved_versions_are_not_stored,
     ],
 )
-def test_a_shortcut_is_found(
+def test_model_detects_injected_bugs(
     shortcut: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shortcut(monkeypatch)

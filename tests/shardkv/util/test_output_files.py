@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.util.output_files import is_stream, open_file, writing
+from shardkv.util.output_files import descriptor_of, is_stream, open_output
 
 NEW = b"new" * 30_000
 
 
 def write(path: Path, data: bytes = NEW) -> None:
-    with writing(path) as out:
+    with open_output(path) as out:
         out.write(data)
 
 
@@ -28,7 +28,7 @@ def test_a_file_is_replaced_and_keeps_its_mode(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == ["f"]
 
 
-def test_links_and_other_names_of_a_file_stay(tmp_path: Path) -> None:
+def test_write_preserves_symlinks_and_hard_links(tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"old" * 90_000)
     (tmp_path / "also").hardlink_to(tmp_path / "f")
     (tmp_path / "link").symlink_to("f")
@@ -41,7 +41,7 @@ def test_links_and_other_names_of_a_file_stay(tmp_path: Path) -> None:
     assert len(os.listdir(tmp_path)) == 4
 
 
-def test_a_link_to_nothing_yet_leads_to_the_new_file(tmp_path: Path) -> None:
+def test_dangling_symlink_creates_its_target(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("f")
 
     write(tmp_path / "link")
@@ -54,15 +54,13 @@ def other_names(path: Path) -> None:
 
 
 @pytest.mark.parametrize("prepare", [lambda _: None, other_names])
-def test_what_fails_half_way_leaves_the_old_file(
-    tmp_path: Path, prepare: Callable[[Path], None]
-) -> None:
+def test_failed_write_keeps_the_old_file(tmp_path: Path, prepare: Callable[[Path], None]) -> None:
     path = tmp_path / "f"
     path.write_bytes(b"old")
     prepare(path)
     names = sorted(os.listdir(tmp_path))
 
-    with pytest.raises(RuntimeError), writing(path) as out:
+    with pytest.raises(RuntimeError), open_output(path) as out:
         out.write(NEW)
         raise RuntimeError
 
@@ -70,7 +68,7 @@ def test_what_fails_half_way_leaves_the_old_file(
     assert sorted(os.listdir(tmp_path)) == names
 
 
-def test_devices_and_pipes_stay_what_they_are(tmp_path: Path) -> None:
+def test_devices_and_pipes_are_written_in_place(tmp_path: Path) -> None:
     """The device is a terminal: nobody can put a file in its place, should this ever fail."""
     read: list[bytes] = []
     pipe, link = tmp_path / "pipe", tmp_path / "link"
@@ -90,7 +88,7 @@ def test_devices_and_pipes_stay_what_they_are(tmp_path: Path) -> None:
     os.close(terminal)
 
 
-def test_an_open_file_goes_on_from_where_it_stands(tmp_path: Path) -> None:
+def test_open_descriptor_is_written_at_its_current_offset(tmp_path: Path) -> None:
     with (tmp_path / "f").open("w+b", buffering=0) as file:
         file.write(b"before,")
         write(Path(f"/dev/fd/{file.fileno()}"), b"then,")
@@ -99,10 +97,10 @@ def test_an_open_file_goes_on_from_where_it_stands(tmp_path: Path) -> None:
     assert (tmp_path / "f").read_bytes() == b"before,then,after"
 
 
-def test_a_pipe_that_nobody_reads_can_be_given_up(tmp_path: Path) -> None:
+def test_write_to_unread_pipe_can_be_cancelled(tmp_path: Path) -> None:
     """Otherwise Ctrl-C would wait for its reader."""
     os.mkfifo(tmp_path / "pipe")
-    out, ended = writing(tmp_path / "pipe"), []
+    out, ended = open_output(tmp_path / "pipe"), []
 
     def finish() -> None:
         with pytest.raises(BrokenPipeError):
@@ -118,6 +116,6 @@ def test_a_pipe_that_nobody_reads_can_be_given_up(tmp_path: Path) -> None:
 
 
 def test_a_dash_is_standard_output_and_a_directory_is_no_stream(tmp_path: Path) -> None:
-    assert open_file("-") == open_file("/dev/stdout") == 1
-    assert open_file(tmp_path / "-") is None
+    assert descriptor_of("-") == descriptor_of("/dev/stdout") == 1
+    assert descriptor_of(tmp_path / "-") is None
     assert is_stream("-") and not is_stream(tmp_path)

@@ -4,7 +4,7 @@ import pytest
 
 from shardkv.settings.table import ConfigError
 from shardkv.settings.tls import TlsFiles, of_environment
-from shardkv.util.pem import HIDDEN, Pem, blocks, is_text, redact_secrets
+from shardkv.util.pem import REDACTED, Pem, blocks, is_text, redact_secrets
 
 SECRET = "MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQgQ6Vw1oF5e9c8mW3n" * 2
 KEY = f"-----BEGIN PRIVATE KEY-----\n{SECRET[:64]}\n{SECRET[64:]}\n-----END PRIVATE KEY-----\n"
@@ -24,7 +24,7 @@ def test_a_block_is_found_however_it_was_pasted(pasted: str) -> None:
     assert blocks(pasted) == [("PRIVATE KEY", KEY)]
 
 
-def test_a_path_is_no_text() -> None:
+def test_path_is_not_mistaken_for_pem_text() -> None:
     assert not is_text("/etc/shardkv/n1.key")
     assert not is_text("certs/n1.key")
     assert is_text(KEY)
@@ -42,19 +42,19 @@ def test_a_path_is_no_text() -> None:
         ),
     ],
 )
-def test_nothing_of_a_key_is_left_in_a_message(message: str) -> None:
+def test_private_key_is_redacted_from_messages(message: str) -> None:
     left = redact_secrets(message)
 
     assert left.startswith("cannot read")
-    assert HIDDEN in left
+    assert REDACTED in left
     assert "KEY" not in left
     assert SECRET[:4] not in left
 
 
-def test_a_text_is_shown_by_nothing_that_holds_it() -> None:
+def test_pem_text_is_redacted_in_str_and_repr() -> None:
     files = TlsFiles("ca.crt", KEY, Pem(KEY))
 
-    assert repr(files) == f"TlsFiles(ca=ca.crt, certificate={HIDDEN}, key={HIDDEN})"
+    assert repr(files) == f"TlsFiles(ca=ca.crt, certificate={REDACTED}, key={REDACTED})"
     assert SECRET[:10] not in f"{Pem(KEY)} {Pem(KEY)!r}"
 
 
@@ -68,4 +68,4 @@ def test_a_value_that_cannot_be_used_is_not_quoted(text: str) -> None:
         files.read()
 
     assert SECRET[:10] not in str(caught.value)
-    assert HIDDEN in str(caught.value)
+    assert REDACTED in str(caught.value)

@@ -24,7 +24,7 @@ class Calls:
         return number
 
 
-def test_one_is_made_for_all_that_wait_and_the_next_one_after_its_answer() -> None:
+def test_concurrent_calls_share_one_execution() -> None:
     async def main() -> None:
         alike: SingleFlight[str, int] = SingleFlight()
         calls = Calls()
@@ -37,7 +37,7 @@ def test_one_is_made_for_all_that_wait_and_the_next_one_after_its_answer() -> No
     run(main(), seed=1)
 
 
-def test_others_have_calls_of_their_own() -> None:
+def test_different_keys_execute_separately() -> None:
     async def main() -> None:
         alike: SingleFlight[str, int] = SingleFlight()
         calls = Calls()
@@ -47,7 +47,7 @@ def test_others_have_calls_of_their_own() -> None:
     run(main(), seed=1)
 
 
-def test_where_the_caller_leaves_the_next_one_calls() -> None:
+def test_waiter_takes_over_when_caller_is_cancelled() -> None:
     async def main() -> None:
         alike: SingleFlight[str, int] = SingleFlight()
         calls = Calls()
@@ -64,7 +64,7 @@ def test_where_the_caller_leaves_the_next_one_calls() -> None:
     run(main(), seed=1)
 
 
-def test_all_hear_of_its_failure() -> None:
+def test_failure_propagates_to_all_waiters() -> None:
     async def main() -> None:
         alike: SingleFlight[str, int] = SingleFlight()
         calls = Calls(failing=True)

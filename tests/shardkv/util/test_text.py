@@ -4,13 +4,13 @@ from random import Random
 
 import pytest
 
-from shardkv.util.pem import HIDDEN
+from shardkv.util.pem import REDACTED
 from shardkv.util.text import one_line, shown, unescaped
 
 ODD = ("\\", "\n", "\x1b", "\x85", "\u00a0", "\u202e", "\U000e0001", "é", "я", "n", "x", "4", "'")
 
 
-def test_what_is_shown_is_read_back_to_the_byte() -> None:
+def test_escaped_bytes_round_trip() -> None:
     """`\\x85` stood for a byte and for a character that has two."""
     rng = Random("shown")
     for _ in range(2_000):
@@ -24,15 +24,15 @@ def test_what_is_shown_is_read_back_to_the_byte() -> None:
 
 
 @pytest.mark.parametrize("text", ["\\", "a\\q", "\\x4", "\\u12", "\\ud800", "\\U00110000"])
-def test_what_is_never_shown_is_refused(text: str) -> None:
+def test_invalid_escaped_text_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="contains an"):
         unescaped(text)
 
 
-def test_a_message_shows_nothing_of_a_key() -> None:
+def test_one_line_redacts_private_keys() -> None:
     """A shell split it, or it was given where something else belongs."""
     quotation = "'-----BEGIN PRIVATE KEY-----\\nMIGHAg...' must be a number"
 
     assert one_line(f"--timeout: {quotation}", 200) == (
-        f"--timeout: '{HIDDEN}...' must be a number"
+        f"--timeout: '{REDACTED}...' must be a number"
     )

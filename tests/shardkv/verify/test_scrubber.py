@@ -15,7 +15,7 @@ import pytest
 from labrpc.errors import Unreachable
 from labrpc.sim.loop import run
 from shardkv.verify.comparison import Comparison, DivergentReplica, Group, Verifier
-from shardkv.verify.scrubber import AGAIN_SECONDS, ROUND_SECONDS, Scrubber
+from shardkv.verify.scrubber import RECHECK_SECONDS, ROUND_SECONDS, Scrubber
 
 UUID = b"u" * 16
 NODES = ("n1", "n2", "n3")
@@ -28,14 +28,14 @@ class Days(Scrubber):
     def __init__(self, heal: bool = True) -> None:
         membership = SimpleNamespace(outgoing=(), learners=())
         self.replicas = {
-            gid: SimpleNamespace(leads=True, core=SimpleNamespace(membership=membership))
+            gid: SimpleNamespace(is_leader=True, core=SimpleNamespace(membership=membership))
             for gid in (0, 1)
         }
         host: Any = SimpleNamespace(replicas=self.replicas)
         self.held = HELD
         nothing: Any = None
         super().__init__(
-            host, nothing, Random(1), places=dict, shards=lambda _: self.held, heal=heal
+            host, nothing, Random(1), addresses=dict, shards=lambda _: self.held, heal=heal
         )
         self.wrong: dict[int, dict[str, bytes]] = {}
         """Of a shard: who has what, where they are not alike. -1 stands for the controller."""
@@ -47,7 +47,7 @@ class Days(Scrubber):
         (shard,) = shards or (-1,)
         said = self.wrong.get(shard) or dict.fromkeys(NODES, b"a")
         held = {node: {shard: digest} for node, digest in said.items()}
-        return Comparison(group=Group(gid, UUID, "n1", NODES), index=7, held=held)
+        return Comparison(group=Group(gid, UUID, "n1", NODES), index=7, digests=held)
 
 
 def play(story: Callable[[Days], Coroutine[Any, Any, None]], days: Days | None = None) -> None:
@@ -83,7 +83,7 @@ def test_each_shard_is_compared_once_a_day_and_never_all_at_once() -> None:
 @pytest.mark.parametrize(
     ("shard", "named"), [(5, "group 1, shard 5:"), (-1, "the controller (group 0):")]
 )
-def test_a_difference_is_looked_at_again_until_it_is_put_right(shard: int, named: str) -> None:
+def test_divergence_is_rechecked_until_repaired(shard: int, named: str) -> None:
     async def story(inspector: Days) -> None:
         key = (1, (5,)) if shard == 5 else (0, ())
         inspector.wrong[shard] = {"n1": b"a", "n2": b"b", "n3": b"c"}
@@ -91,20 +91,20 @@ def test_a_difference_is_looked_at_again_until_it_is_put_right(shard: int, named
         assert len(inspector.warnings) == inspector.found == 1
         assert named in inspector.warnings[0] and "no majority shows which" in inspector.warnings[0]
         before = len(inspector.looked[key])
-        await asyncio.sleep(20 * AGAIN_SECONDS)
+        await asyncio.sleep(20 * RECHECK_SECONDS)
         looks = (len(inspector.looked[key]) - before) / 2  # twice, as it still differs
         assert 15 <= looks <= 21
         assert len(inspector.warnings) == inspector.found == 1
 
         del inspector.wrong[shard]
-        await asyncio.sleep(2 * AGAIN_SECONDS)
+        await asyncio.sleep(2 * RECHECK_SECONDS)
         assert not inspector.warnings
         assert inspector.found == 1
 
     play(story)
 
 
-def test_a_difference_is_forgotten_with_the_shard_or_the_leadership() -> None:
+def test_divergence_is_cleared_on_losing_shard_or_leadership() -> None:
     """Whoever has it then finds out anew."""
 
     async def story(inspector: Days) -> None:
@@ -116,24 +116,24 @@ def test_a_difference_is_forgotten_with_the_shard_or_the_leadership() -> None:
         assert sum("the replica on n3 differs" in text for text in inspector.warnings) == 2
 
         inspector.held = [2, 3, 9]
-        await asyncio.sleep(2 * AGAIN_SECONDS)
+        await asyncio.sleep(2 * RECHECK_SECONDS)
         assert sorted("shard 3:" in text for text in inspector.warnings) == [False, True]
-        inspector.replicas[1].leads = False
-        await asyncio.sleep(2 * AGAIN_SECONDS)
+        inspector.replicas[1].is_leader = False
+        await asyncio.sleep(2 * RECHECK_SECONDS)
         (left,) = inspector.warnings
         assert left.startswith("the controller")
         looks = {key: len(times) for key, times in inspector.looked.items() if key[0]}
         await asyncio.sleep(3 * ROUND_SECONDS)
         assert looks == {key: len(times) for key, times in inspector.looked.items() if key[0]}
 
-        inspector.replicas[1].leads = True
+        inspector.replicas[1].is_leader = True
         await asyncio.sleep(1.2 * ROUND_SECONDS)
         assert len(inspector.warnings) == 2
 
     play(story, Days(heal=False))
 
 
-def test_who_is_wrong_is_told_and_told_again_if_that_was_lost(
+def test_divergent_replica_is_notified_with_retries(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     told: list[tuple[int, DivergentReplica]] = []
@@ -148,9 +148,9 @@ def test_who_is_wrong_is_told_and_told_again_if_that_was_lost(
     async def story(inspector: Days) -> None:
         inspector.wrong[9] = {"n1": b"a", "n2": b"b", "n3": b"a"}
         while len(told) < 2:  # noqa: ASYNC110
-            await asyncio.sleep(AGAIN_SECONDS / 2)
+            await asyncio.sleep(RECHECK_SECONDS / 2)
         assert told == [(7, DivergentReplica("n2", (9,)))] * 2
         first, *_, last = inspector.looked[1, (9,)]
-        assert last - first < 2 * AGAIN_SECONDS
+        assert last - first < 2 * RECHECK_SECONDS
 
     play(story)

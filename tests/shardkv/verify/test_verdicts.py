@@ -19,19 +19,19 @@ from shardctrler.types import CONTROLLER
 from shardkv.protocol import admin
 from shardkv.protocol.admin import STATUS, MemberStatus, NodeStatus, ReplicaStatus, leader_of
 from shardkv.protocol.verify import (
-    ASK,
     BEGIN,
     CONDEMN,
     DONE,
     MARK,
+    PROGRESS,
     READING,
     WAITING,
-    Ask,
     Begin,
     Begun,
     Condemn,
     Condemned,
     Marked,
+    ProgressQuery,
     ShardDigest,
     VerifyProgress,
 )
@@ -68,7 +68,7 @@ def expected(voters: Sequence[str], said: Mapping[str, bytes]) -> tuple[list[str
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 4])
-def test_who_differs_from_most_voters_is_wrong_and_nobody_else(count: int) -> None:
+def test_replica_is_divergent_only_against_a_voter_majority(count: int) -> None:
     """The last node is a learner, or a voter, too; each is silent, has nothing, or one of two."""
     for voters in (NODES[:count], NODES[: count - 1]):
         for held in product((SILENT, b"", b"a", b"b"), repeat=count):
@@ -87,7 +87,7 @@ def test_who_differs_from_most_voters_is_wrong_and_nobody_else(count: int) -> No
             ), (voters, said)
 
 
-def test_each_shard_is_judged_by_itself() -> None:
+def test_each_shard_is_compared_independently() -> None:
     held = {
         "n1": {1: b"a", 2: b"a", 3: b"a", 4: b"a"},
         "n2": {1: b"a", 2: b"b", 3: b"b", 4: b"a"},
@@ -109,15 +109,15 @@ class Watched(Scrubber):
 
     def __init__(self, *found: Comparison, heal: bool = True) -> None:
         nothing: Any = None
-        super().__init__(nothing, nothing, nothing, places=dict, shards=lambda _: [7], heal=heal)
+        super().__init__(nothing, nothing, nothing, addresses=dict, shards=lambda _: [7], heal=heal)
         self.left = list(found)
         self.condemned: list[str] = []
 
     async def _compare(self, *_: object) -> Comparison:
         return self.left.pop(0)
 
-    async def _condemn(self, found: Comparison, odd: DivergentReplica) -> None:
-        self.condemned.append(odd.node)
+    async def _condemn(self, found: Comparison, divergent: DivergentReplica) -> None:
+        self.condemned.append(divergent.node)
 
 
 VOTERS = Group(1, UUID, "n1", NODES[:3])
@@ -134,19 +134,19 @@ def comparisons() -> Iterator[Comparison]:
         yield Comparison(
             group=VOTERS,
             index=5,
-            held={node: {7: digest} for node, digest in said.items()},
+            digests={node: {7: digest} for node, digest in said.items()},
             skipped={node: "silent" for node in VOTERS.voters if node not in said},
         )
 
 
-def test_a_replica_goes_only_if_all_others_say_twice_that_it_alone_differs() -> None:
+def test_replica_is_condemned_only_after_two_unanimous_checks() -> None:
     async def inspect(inspector: Watched) -> Watched:
-        await inspector._inspect(1, AT_REST, (7,))  # type: ignore[arg-type]
+        await inspector._scrub(1, AT_REST, (7,))  # type: ignore[arg-type]
         return inspector
 
     async def cases() -> None:
         for first, second, heal in product([*comparisons()], [*comparisons()], (True, False)):
-            one, two = ({node: d[7] for node, d in c.held.items()} for c in (first, second))
+            one, two = ({node: d[7] for node, d in c.digests.items()} for c in (first, second))
             wrong = [n for n in expected(VOTERS.voters, one)[0]
                      if n in expected(VOTERS.voters, two)[0]]  # fmt: skip
             undecided = len(set(two.values())) > 1 and not expected(VOTERS.voters, two)[0]
@@ -163,16 +163,18 @@ def test_a_replica_goes_only_if_all_others_say_twice_that_it_alone_differs() -> 
     asyncio.run(cases())
 
 
-def test_of_five_voters_none_goes_while_another_one_is_silent() -> None:
+def test_no_replica_is_condemned_while_a_voter_is_unresponsive() -> None:
     """Three agree, so one is known wrong. But the silent one may be lost, and then it is needed."""
     five = Group(1, UUID, "n1", (*NODES, "n5"))
 
     async def condemned(*silent: str) -> list[str]:
         held = {node: {7: b"b" if node == "n2" else b"a"} for node in five.voters}
         held = {node: digests for node, digests in held.items() if node not in silent}
-        found = Comparison(group=five, index=5, held=held, skipped=dict.fromkeys(silent, "silent"))
+        found = Comparison(
+            group=five, index=5, digests=held, skipped=dict.fromkeys(silent, "silent")
+        )
         inspector = Watched(found, found)
-        await inspector._inspect(1, AT_REST, (7,))  # type: ignore[arg-type]
+        await inspector._scrub(1, AT_REST, (7,))  # type: ignore[arg-type]
         assert inspector.warnings
         return inspector.condemned
 
@@ -180,25 +182,25 @@ def test_of_five_voters_none_goes_while_another_one_is_silent() -> None:
     assert asyncio.run(condemned("n5")) == []
 
 
-def test_a_difference_is_forgotten_only_when_all_voters_are_alike() -> None:
+def test_divergence_clears_only_when_all_voters_agree() -> None:
     """Who is silent may be the one that differs."""
 
     async def cases() -> None:
         *_, differ = comparisons()
         for now in comparisons():
             inspector = Watched(differ, differ, now, now)
-            await inspector._inspect(1, AT_REST, (7,))  # type: ignore[arg-type]
+            await inspector._scrub(1, AT_REST, (7,))  # type: ignore[arg-type]
             assert inspector.warnings
-            await inspector._inspect(1, AT_REST, (7,))  # type: ignore[arg-type]
+            await inspector._scrub(1, AT_REST, (7,))  # type: ignore[arg-type]
 
-            alike = len(now.held) == 3 and len({d[7] for d in now.held.values()}) == 1
+            alike = len(now.digests) == 3 and len({d[7] for d in now.digests.values()}) == 1
             assert bool(inspector.warnings) != alike, now
 
     asyncio.run(cases())
 
 
 @pytest.mark.parametrize("changing", ["outgoing", "learners"])
-def test_nothing_is_compared_while_members_come_or_go(changing: str) -> None:
+def test_scrubbing_is_skipped_during_membership_change(changing: str) -> None:
     """Who comes is being filled, and is no witness."""
     replica: Any = SimpleNamespace(
         core=SimpleNamespace(
@@ -206,10 +208,10 @@ def test_nothing_is_compared_while_members_come_or_go(changing: str) -> None:
         )
     )
 
-    asyncio.run(Watched()._inspect(1, replica, (7,)))  # type: ignore[arg-type]
+    asyncio.run(Watched()._scrub(1, replica, (7,)))  # type: ignore[arg-type]
 
 
-def test_each_shard_has_its_turn() -> None:
+def test_shards_are_scrubbed_round_robin() -> None:
     """Also those of a group that lost some meanwhile; a group without shards is compared whole."""
     inspector = Watched()
     held = [2, 3, 5, 9]
@@ -217,13 +219,13 @@ def test_each_shard_has_its_turn() -> None:
     inspector._rng = SimpleNamespace(choice=max)  # type: ignore[assignment]
     turns = []
     for _ in range(9):
-        (shard,) = inspector._next(1)  # type: ignore[arg-type]
+        (shard,) = inspector._next_shard(1)  # type: ignore[arg-type]
         inspector._last[1] = shard  # type: ignore[index]
         turns.append(shard)
         held = [2, 3, 9] if len(turns) > 4 else held
 
     assert turns == [2, 3, 5, 9, 2, 3, 9, 2, 3]
-    assert inspector._next(0) == ()  # type: ignore[arg-type]
+    assert inspector._next_shard(0) == ()  # type: ignore[arg-type]
 
 
 # How the replicas are asked
@@ -246,8 +248,8 @@ def told(state: str, index: int = 5, term: int = 2) -> VerifyProgress:
 FINE = Node(tells=(told(WAITING, 0, 0), told(READING), told(DONE)))
 REPLICAS = (
     FINE,
-    Node(tells=(*[None] * (comparison.SILENT_MAX - 1), told(DONE))),
-    Node(tells=(None, told(READING), *[None] * (comparison.SILENT_MAX - 1), told(DONE))),
+    Node(tells=(*[None] * (comparison.TIMEOUTS_MAX - 1), told(DONE))),
+    Node(tells=(None, told(READING), *[None] * (comparison.TIMEOUTS_MAX - 1), told(DONE))),
     Node(tells=(None,), outcome="stopped responding"),
     Node(tells=(told(WAITING, 0, 0),), outcome="is lagging"),
     Node(tells=(told(READING),), outcome="timed out after reading"),
@@ -256,7 +258,7 @@ REPLICAS = (
     Node(tells=(told(DONE, term=3),), outcome="another"),
     Node(tells=(told(READING, index=4), told(DONE)), outcome="another"),
     Node(None, outcome="the node is not responding"),
-    Node(Refused("UNIMPLEMENTED", ""), outcome=comparison.OLDER),
+    Node(Refused("UNIMPLEMENTED", ""), outcome=comparison.UNSUPPORTED),
     Node(Refused("FAILED_PRECONDITION", "it has stopped"), outcome="it has stopped"),
 )
 
@@ -274,8 +276,8 @@ class Replicas:
         if method == BEGIN:
             assert admin.decode(Begin, body) == Begin(1, UUID, (), comparison.RATE_BYTES)
             answer = Begun(node.begins, 1) if type(node.begins) is int else node.begins
-        elif method == ASK:
-            assert admin.decode(Ask, body) == Ask(1)
+        elif method == PROGRESS:
+            assert admin.decode(ProgressQuery, body) == ProgressQuery(1)
             answer = node.tells[min(self.asked[to], len(node.tells) - 1)]
             self.asked[to] += 1
         else:
@@ -300,11 +302,11 @@ def test_only_states_at_the_leaders_mark_are_compared() -> None:
             found = await verifier.compare(VOTERS, deadline=loop.time() + 20)
 
             if leader.outcome != "held" or other.outcome == "another":
-                assert found.failure and not found.held, (leader, other)
+                assert found.failure and not found.digests, (leader, other)
                 continue
             fine = [node for node, one in nodes.items() if one.outcome == "held"]
             assert not found.failure and found.index == 5
-            assert found.held == {node: {7: b"a"} for node in fine}
+            assert found.digests == {node: {7: b"a"} for node in fine}
             assert list(found.skipped) == [node for node in nodes if node not in fine]
             assert all(nodes[node].outcome in why for node, why in found.skipped.items())
 
@@ -327,7 +329,7 @@ def status(node: str, *, term: int, commit: int, uuid: bytes = UUID, role: str =
     )  # fmt: skip
 
 
-def test_of_two_who_say_that_they_lead_the_later_term_does() -> None:
+def test_leader_with_higher_term_wins() -> None:
     for one, two in product((3, 4, 5), repeat=2):
         seen = {"n0": None, "n1": status("n1", term=one, commit=0)}
         seen["n2"] = status("n2", term=two, commit=0)
@@ -339,7 +341,7 @@ def test_of_two_who_say_that_they_lead_the_later_term_does() -> None:
         assert leader_of(2, seen) is None
 
 
-def test_data_goes_only_when_an_entry_that_came_later_is_committed() -> None:
+def test_data_is_dropped_only_after_a_later_entry_commits() -> None:
     """All that the others may say before the entry at 5 of term 2, and a second after it."""
     before = (None, status("n1", term=2, commit=4), status("n1", term=2, commit=4, uuid=b"x" * 16))
     after = (None, *[status("n1", term=t, commit=c) for t in (1, 2, 3) for c in (4, 5, 6)])
@@ -369,7 +371,7 @@ def test_data_goes_only_when_an_entry_that_came_later_is_committed() -> None:
     run(cases())
 
 
-def test_who_is_wrong_is_told_what_the_others_have_and_who_they_are() -> None:
+def test_condemn_request_carries_majority_digest_and_witnesses() -> None:
     """They are asked before its data goes; one that is silent now is no witness."""
     asked: list[tuple[Address, str, Condemn]] = []
 
@@ -379,10 +381,10 @@ def test_who_is_wrong_is_told_what_the_others_have_and_who_they_are() -> None:
 
     held = {"n1": {7: b"a", 8: b"c"}, "n2": {7: b"a"}, "n3": {7: b"b", 8: b"c"}, "n4": {7: b"a"}}
     found = Comparison(
-        group=Group(1, UUID, "n1", NODES), index=5, held=held, tickets={"n2": 2, "n3": 3}
+        group=Group(1, UUID, "n1", NODES), index=5, digests=held, tickets={"n2": 2, "n3": 3}
     )
     transport: Any = SimpleNamespace(call=call)
-    (odd,) = found.verdict.odd
+    (odd,) = found.verdict.divergent
 
     run(Verifier(transport, {node: f"{node}:1" for node in NODES}).condemn(found, odd))
 
@@ -390,7 +392,7 @@ def test_who_is_wrong_is_told_what_the_others_have_and_who_they_are() -> None:
     assert asked == [("n3:1", CONDEMN, question)]
 
 
-def test_every_row_of_a_state_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_digest_covers_every_row_regardless_of_slicing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Wherever the work is cut into slices. Any byte that differs gives another digest, also one
     that goes from a key to its value."""
     one, two = ({b"a": b"12", b"b": b"", b"c": b"3"}, {b"a1": b"2"})
@@ -409,7 +411,7 @@ def test_every_row_of_a_state_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(set(seen[0])) == len(states)
 
 
-def test_each_row_of_a_shard_counts_also_while_it_is_given_away() -> None:
+def test_digest_covers_every_row_of_a_migrating_shard() -> None:
     group = stores.Group(1)
     ours, theirs = stores.configures((1, 1, 1, 1), (2, 1, 1, 1))
     group.apply(ours)

@@ -16,15 +16,15 @@ from shardkv.protocol.verify import (
     DONE,
     READING,
     WAITING,
-    Ask,
     Begin,
     Condemn,
     Mark,
+    ProgressQuery,
     ShardDigest,
 )
 from shardkv.verify import digests, service
 from shardkv.verify.digests import Digest
-from shardkv.verify.service import IDLE_SECONDS, READINGS_MAX, VerifyService
+from shardkv.verify.service import IDLE_SECONDS, JOBS_MAX, VerifyService
 from tests.support.memory_rows import MemoryRows
 
 UUID = b"u" * 16
@@ -49,7 +49,7 @@ class Replica:
     def __init__(self) -> None:
         self.gid, self.id = CONTROLLER, 4
         self.record = SimpleNamespace(uuid=UUID)
-        self.stopped_because: str | None = None
+        self.stop_reason: str | None = None
         self.waiting: list[Callable[[Any], None]] = []
         self.placed: Any = None
 
@@ -71,7 +71,7 @@ class Replica:
         return self.placed
 
     def stop(self, reason: str) -> None:
-        self.stopped_because = reason
+        self.stop_reason = reason
 
 
 Story = Callable[[VerifyService, Replica], Coroutine[Any, Any, None]]
@@ -101,7 +101,9 @@ def play(story: Story, goes_on: Callable[..., Any] | None = None) -> list[GroupI
 BEGIN = Begin(0, UUID, (), 1_000_000)
 
 
-def test_a_state_is_told_when_all_of_it_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_digest_is_reported_after_rate_limited_read_completes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(digests, "SLICE_ROWS", 1)
     rows = {b"%d" % number: b"x" * 99 for number in range(10)}
     (whole,) = [one for one in digests.digests(MemoryRows(rows), CONTROLLER) if type(one) is Digest]
@@ -109,14 +111,14 @@ def test_a_state_is_told_when_all_of_it_is_read(monkeypatch: pytest.MonkeyPatch)
     async def story(verify: VerifyService, replica: Replica) -> None:
         loop = asyncio.get_running_loop()
         ticket = (await verify.begin(BEGIN._replace(bytes_per_second=100))).ticket
-        assert (await verify.ask(Ask(ticket)))[:4] == (WAITING, 0, 0, 0)
+        assert (await verify.progress(ProgressQuery(ticket)))[:4] == (WAITING, 0, 0, 0)
         begun = loop.time()
         (state,) = replica.apply_mark(rows)
         await asyncio.sleep(4.5)
-        assert await verify.ask(Ask(ticket)) == (READING, 9, 2, 500, ())
+        assert await verify.progress(ProgressQuery(ticket)) == (READING, 9, 2, 500, ())
         assert not state.closed
 
-        while (told := await verify.ask(Ask(ticket))).state != DONE:  # noqa: ASYNC110
+        while (told := await verify.progress(ProgressQuery(ticket))).state != DONE:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
         assert told == (DONE, 9, 2, 1_000, (ShardDigest(*whole),))
         assert 9.9 < loop.time() - begun < 10.5, "a second for each 100 bytes"
@@ -125,13 +127,13 @@ def test_a_state_is_told_when_all_of_it_is_read(monkeypatch: pytest.MonkeyPatch)
     play(story)
 
 
-def test_a_state_is_held_while_somebody_asks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_captured_state_is_released_when_polling_stops(monkeypatch: pytest.MonkeyPatch) -> None:
     """A comparison that was given up keeps no room, whether it waits, reads or is done."""
     monkeypatch.setattr(digests, "SLICE_ROWS", 1)
 
     async def story(verify: VerifyService, replica: Replica) -> None:
         slow = BEGIN._replace(bytes_per_second=1)
-        tickets = [(await verify.begin(slow)).ticket for _ in range(READINGS_MAX - 2)]
+        tickets = [(await verify.begin(slow)).ticket for _ in range(JOBS_MAX - 2)]
         states = replica.apply_mark({b"a": b"", b"b": b"x" * 10_000})
         tickets += [(await verify.begin(slow)).ticket for _ in range(2)]
         with pytest.raises(Refused) as full:
@@ -139,15 +141,15 @@ def test_a_state_is_held_while_somebody_asks(monkeypatch: pytest.MonkeyPatch) ->
         assert full.value.code == "RESOURCE_EXHAUSTED"
         for _ in range(5):
             await asyncio.sleep(IDLE_SECONDS - 1)
-            await verify.ask(Ask(tickets[0]))
-            await verify.ask(Ask(tickets[-1]))
+            await verify.progress(ProgressQuery(tickets[0]))
+            await verify.progress(ProgressQuery(tickets[-1]))
 
         assert [state.closed for state in states] == [0] + [1] * (len(states) - 1)
         assert len(replica.waiting) == 1
         for ticket in tickets[1:-1]:
             with pytest.raises(Refused):
-                await verify.ask(Ask(ticket))
-        again = [(await verify.begin(slow)).ticket for _ in range(READINGS_MAX - 2)]
+                await verify.progress(ProgressQuery(ticket))
+        again = [(await verify.begin(slow)).ticket for _ in range(JOBS_MAX - 2)]
         assert not {*again} & {*tickets}
         await verify.close()
         assert states[0].closed and not replica.waiting
@@ -173,19 +175,19 @@ def test_only_a_replica_that_differs_is_stopped(monkeypatch: pytest.MonkeyPatch)
             await verify.condemn(question)  # nobody knows yet
         replica.apply_mark({b"a": b"1"})
         await asyncio.sleep(1)
-        (mine,) = (await verify.ask(Ask(ticket))).digests
+        (mine,) = (await verify.progress(ProgressQuery(ticket))).digests
         with pytest.raises(Refused):
             await verify.condemn(question._replace(digest=mine.digest))
         with pytest.raises(Refused):
             await verify.condemn(question._replace(shard=5, digest=b""))  # it has nothing, too
         with pytest.raises(Refused):
             await verify.condemn(question._replace(ticket=ticket + 1))
-        assert replica.stopped_because is None and not asked
+        assert replica.stop_reason is None and not asked
 
         await verify.condemn(question)
         await verify.condemn(question)
-        assert replica.stopped_because is not None
-        assert replica.stopped_because.startswith(f"{service.DIFFERS}: n1, n2 agree")
+        assert replica.stop_reason is not None
+        assert replica.stop_reason.startswith(f"{service.DIVERGED_REASON}: n1, n2 agree")
         await asyncio.sleep(2.5 * service.DROP_SECONDS)
         assert len(asked) == 2, "one at a time"
         await asyncio.sleep(10 * service.DROP_SECONDS)
@@ -194,7 +196,7 @@ def test_only_a_replica_that_differs_is_stopped(monkeypatch: pytest.MonkeyPatch)
     assert play(story) == [CONTROLLER]
 
 
-def test_who_is_not_there_or_has_stopped_says_so() -> None:
+def test_missing_or_stopped_replica_refuses_verification() -> None:
     async def story(verify: VerifyService, replica: Replica) -> None:
         with pytest.raises(Refused) as nobody:
             await verify.mark(Mark(0, UUID))
@@ -207,7 +209,11 @@ def test_who_is_not_there_or_has_stopped_says_so() -> None:
                 await verify.begin(question)
             assert unknown.value.code == "NOT_FOUND"
         replica.stop("its disk is full")
-        for call in (verify.begin(BEGIN), verify.mark(Mark(0, UUID)), verify.ask(Ask(ticket))):
+        for call in (
+            verify.begin(BEGIN),
+            verify.mark(Mark(0, UUID)),
+            verify.progress(ProgressQuery(ticket)),
+        ):
             with pytest.raises(Refused, match="its disk is full") as stopped:
                 await call
             assert stopped.value.code == "FAILED_PRECONDITION"

@@ -3,10 +3,10 @@
 import pytest
 
 from shardctrler.types import ShardId
-from shardkv.client.engine.read_session import ReadSession, seal, unseal
+from shardkv.client.engine.read_session import ReadSession, seal_token, unseal_token
 from shardkv.errors import InvalidArgument
 from shardkv.limits import SLOTS
-from shardkv.protocol.causal_tokens import NOTHING, Mark
+from shardkv.protocol.causal_tokens import NO_MARK, Mark
 
 S1, S2 = ShardId(1), ShardId(2)
 CLUSTER = b"c" * 16
@@ -23,12 +23,14 @@ CLUSTER = b"c" * 16
         pytest.param(0, 10**6, False, id="a group that never had the shard"),
     ],
 )
-def test_what_covers_a_mark(epoch: int, applied: int, covered: bool) -> None:
+def test_mark_coverage_compares_epoch_and_applied_index(
+    epoch: int, applied: int, covered: bool
+) -> None:
     assert Mark(4, 100).is_covered_by(epoch, applied) is covered
-    assert NOTHING.is_covered_by(epoch, applied), "who has seen nothing may be shown anything"
+    assert NO_MARK.is_covered_by(epoch, applied), "who has seen nothing may be shown anything"
 
 
-def test_a_session_never_goes_back() -> None:
+def test_read_session_marks_are_monotonic() -> None:
     session = ReadSession(CLUSTER)
     session.note(S1, 4, 100)
     session.note(S1, 4, 90)
@@ -37,10 +39,10 @@ def test_a_session_never_goes_back() -> None:
 
     session.note(S1, 5, 7)
 
-    assert (session.mark(S1), session.mark(S2)) == (Mark(5, 7), NOTHING)
+    assert (session.mark(S1), session.mark(S2)) == (Mark(5, 7), NO_MARK)
 
 
-def test_a_token_is_the_session_again() -> None:
+def test_read_session_round_trips_through_token() -> None:
     session = ReadSession(CLUSTER)
     session.note(S1, 4, 100)
     session.note(S2, 5, 2**62)
@@ -49,10 +51,10 @@ def test_a_token_is_the_session_again() -> None:
 
     assert (again.mark(S1), again.mark(S2)) == (Mark(4, 100), Mark(5, 2**62))
     assert str(again) == str(session)
-    assert ReadSession(CLUSTER, str(ReadSession(CLUSTER))).mark(S1) == NOTHING
+    assert ReadSession(CLUSTER, str(ReadSession(CLUSTER))).mark(S1) == NO_MARK
 
 
-def test_a_token_of_every_shard_is_taken() -> None:
+def test_token_with_marks_for_every_shard_is_accepted() -> None:
     session = ReadSession(CLUSTER)
     for shard in range(SLOTS):
         session.note(ShardId(shard), 2**62, 2**62)
@@ -60,7 +62,7 @@ def test_a_token_of_every_shard_is_taken() -> None:
     assert ReadSession(CLUSTER, str(session)).mark(ShardId(SLOTS - 1)) == Mark(2**62, 2**62)
 
 
-def test_every_change_of_one_character_is_seen() -> None:
+def test_modified_or_truncated_token_is_rejected() -> None:
     session = ReadSession(CLUSTER)
     session.note(S1, 4, 100)
     token = str(session)
@@ -78,9 +80,9 @@ def test_every_change_of_one_character_is_seen() -> None:
     ["", "x", "=", "AAAA", "\u0661", "a b", "../..", "A" * (1024 * 1024 + 1), None, 7, b"AAAA"],
     ids=lambda token: repr(token)[:12],
 )
-def test_what_is_no_token_is_refused(token: object) -> None:
+def test_malformed_token_is_rejected(token: object) -> None:
     with pytest.raises(InvalidArgument):
-        unseal(token, "session token")
+        unseal_token(token, "session token")
 
 
 def test_a_token_of_another_cluster_is_refused() -> None:
@@ -95,6 +97,6 @@ def test_a_token_of_another_cluster_is_refused() -> None:
     [b"\xc0", b"\x93\x02\xc4\x00\x90", b"\x93\x01\xc4\x00\x91\x93\x01\xff\x01", b"\xc1", b"\x90"],
     ids=["no array", "another format", "a number below 0", "no msgpack", "no fields"],
 )
-def test_a_sealed_text_of_another_shape_is_refused(body: bytes) -> None:
+def test_token_with_unsupported_format_is_rejected(body: bytes) -> None:
     with pytest.raises(InvalidArgument, match="unsupported format version"):
-        ReadSession(b"", seal(body))
+        ReadSession(b"", seal_token(body))

@@ -12,9 +12,9 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.client.engine.link import LINGER_SECONDS, Router
+from shardkv.client.engine.link import LINGER_SECONDS, LinkCallbacks
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.client.engine.replica_link import PASSED_OVER_SECONDS, ReadPending, ReplicaLink
+from shardkv.client.engine.replica_link import SKIP_SECONDS, ReadPending, ReplicaLink
 from shardkv.consistency import reading
 from shardkv.errors import ShardKVError, TooStale
 from shardkv.protocol.causal_tokens import Mark
@@ -50,16 +50,16 @@ class Group:
             G,
             self,  # type: ignore[arg-type]
             Random("link"),
-            Router(
-                answered=self._answered,
-                failed=self._failed,
-                refused=lambda pending, why: pytest.fail(why),
-                rerouted=lambda gid, pending: False,
-                denied=lambda pending, error: pytest.fail(str(error)),
-                member_failed=self._in_vain,
+            LinkCallbacks(
+                on_result=self._answered,
+                on_error=self._failed,
+                on_invalid=lambda pending, why: pytest.fail(why),
+                try_reroute=lambda gid, pending: False,
+                on_denied=lambda pending, error: pytest.fail(str(error)),
+                on_round_failed=self._in_vain,
             ),
         )
-        self.link.members_are(MEMBERS, NUMBER)
+        self.link.set_members(MEMBERS, NUMBER)
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         frame = decode_read(body)
@@ -67,7 +67,7 @@ class Group:
         await asyncio.sleep(self.slow.get(to, 0.001))
         if to in self.dead:
             raise Unreachable("no connection")
-        results = tuple([self._says(to) for _ in frame.questions])
+        results = tuple([self._says(to) for _ in frame.reads])
         return encode_read_reply(ReadReply(Status.ANSWERED, NUMBER, 100, results))
 
     def _answered(self, gid: GroupId, pending: Any, result: Result) -> None:
@@ -85,7 +85,7 @@ class Group:
         future = asyncio.get_running_loop().create_future()
         pending = ReadPending(future, b"k", reading(consistency, max_age), marks)
         pending.shard = ShardId(3)
-        self.link.put(pending)
+        self.link.enqueue(pending)
         return future
 
 
@@ -100,7 +100,7 @@ def told(says: Callable[[str], Answered], story: Callable[[Group], Awaitable[Non
     run(main())
 
 
-def test_a_frame_holds_reads_of_one_kind() -> None:
+def test_frame_batches_only_reads_with_same_consistency() -> None:
     """What is said of a frame holds for each of its questions: how old an answer may be."""
 
     async def story(group: Group) -> None:
@@ -108,13 +108,13 @@ def test_a_frame_holds_reads_of_one_kind() -> None:
         rows = await asyncio.gather(*[group.ask(*kind) for kind in kinds])
 
         assert rows == [SERVED.row] * 4
-        asked = [(f.stale, f.age_ms_max, len(f.questions)) for _, f in group.frames]
+        asked = [(f.stale, f.age_ms_max, len(f.reads)) for _, f in group.frames]
         assert sorted(asked) == [(False, 0, 2), (True, 1000, 1), (True, 5000, 1)]
 
     told(lambda to: SERVED, story)
 
 
-def test_a_bound_that_no_member_keeps_is_told_after_each_was_asked_twice() -> None:
+def test_too_stale_is_raised_after_trying_each_member_twice() -> None:
     ages = dict(zip(MEMBERS, (9_000, 4_000, 6_000), strict=True))
 
     async def story(group: Group) -> None:
@@ -129,7 +129,7 @@ def test_a_bound_that_no_member_keeps_is_told_after_each_was_asked_twice() -> No
 
 
 @pytest.mark.parametrize("knows", ["a", "b", "c", "nobody"])
-def test_a_member_that_is_behind_is_not_the_group(knows: str) -> None:
+def test_stale_read_tries_other_members_if_one_lags(knows: str) -> None:
     """A stale read does not ask how far the replica has to be; what all say the group says."""
 
     async def story(group: Group) -> None:
@@ -148,7 +148,7 @@ def test_a_member_that_is_behind_is_not_the_group(knows: str) -> None:
         pytest.param("stale", Answer(Code.WRONG_GROUP, (NUMBER,)), id="it knows as much"),
     ],
 )
-def test_a_member_that_is_not_behind_speaks_for_its_group(consistency: str, answer: Answer) -> None:
+def test_answer_from_up_to_date_member_is_final(consistency: str, answer: Answer) -> None:
     async def story(group: Group) -> None:
         assert await group.ask(consistency) == answer
         assert len(group.frames) == 1
@@ -156,7 +156,7 @@ def test_a_member_that_is_not_behind_speaks_for_its_group(consistency: str, answ
     told(lambda to: answer, story)
 
 
-def test_what_a_session_was_shown_is_noted() -> None:
+def test_read_advances_the_session_mark() -> None:
     async def story(group: Group) -> None:
         session = ReadSession(bytes(16))
         await group.ask("spread", marks=session)
@@ -165,7 +165,7 @@ def test_what_a_session_was_shown_is_noted() -> None:
     told(lambda to: SERVED, story)
 
 
-def test_a_member_that_is_slow_gets_no_second_frame_meanwhile() -> None:
+def test_slow_member_gets_no_second_concurrent_frame() -> None:
     async def story(group: Group) -> None:
         group.slow = dict.fromkeys(MEMBERS, 1.0)
         first = group.ask("spread")
@@ -180,7 +180,7 @@ def test_a_member_that_is_slow_gets_no_second_frame_meanwhile() -> None:
     told(lambda to: SERVED, story)
 
 
-def test_a_member_that_did_not_answer_is_passed_over_for_a_while() -> None:
+def test_unresponsive_member_is_skipped_temporarily() -> None:
     async def story(group: Group) -> None:
         group.dead = ["a"]
         for _ in range(30):
@@ -188,7 +188,7 @@ def test_a_member_that_did_not_answer_is_passed_over_for_a_while() -> None:
         assert [to for to, _ in group.frames].count("a") == 1
 
         group.dead = []
-        await asyncio.sleep(PASSED_OVER_SECONDS)
+        await asyncio.sleep(SKIP_SECONDS)
         for _ in range(3):
             await group.ask("spread")
         assert {to for to, _ in group.frames[-3:]} == set(MEMBERS)
@@ -196,7 +196,7 @@ def test_a_member_that_did_not_answer_is_passed_over_for_a_while() -> None:
     told(lambda to: SERVED, story)
 
 
-def test_who_is_passed_over_is_asked_only_where_nobody_else_is() -> None:
+def test_skipped_member_is_used_only_as_last_resort() -> None:
     async def story(group: Group) -> None:
         group.dead = ["a"]
         for _ in range(3):
@@ -216,7 +216,7 @@ def test_who_is_passed_over_is_asked_only_where_nobody_else_is() -> None:
     told(lambda to: SERVED, story)
 
 
-def test_a_member_that_answered_is_passed_over_no_longer() -> None:
+def test_member_is_no_longer_skipped_after_it_responds() -> None:
     """Of several that were the first to answer again is asked before the others."""
 
     async def story(group: Group) -> None:

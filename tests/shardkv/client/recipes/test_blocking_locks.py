@@ -42,7 +42,7 @@ def test_a_counter_under_a_lock_loses_nothing(kv: shardkv.Store) -> None:
     assert kv.get("count") == b"20"
 
 
-def test_everything_can_be_written_through_it(kv: shardkv.Store) -> None:
+def test_held_lock_supports_every_write_operation(kv: shardkv.Store) -> None:
     with kv.lock("all", value="me") as held:
         assert kv.holder("all") == shardkv.Holder(b"me", held.token)
         assert held.sure
@@ -61,7 +61,7 @@ def test_everything_can_be_written_through_it(kv: shardkv.Store) -> None:
     assert kv.holder("all") is None
 
 
-def test_who_lost_it_hears_of_that(kv: shardkv.Store) -> None:
+def test_lost_lock_raises_on_next_call_and_on_exit(kv: shardkv.Store) -> None:
     """At the next call, and at the end."""
     with pytest.raises(LockLost), kv.lock("lost") as held:
         take_away(kv, "lost")
@@ -74,7 +74,7 @@ def test_who_lost_it_hears_of_that(kv: shardkv.Store) -> None:
     assert kv.get("lost/a") is None
 
 
-def test_a_function_writes_through_it(kv: shardkv.Store) -> None:
+def test_transact_through_lock_is_fenced(kv: shardkv.Store) -> None:
     kv.put("transact/n", "1")
     with pytest.raises(LockLost), kv.lock("transact") as held:
 
@@ -99,7 +99,7 @@ LONG = b"x" * 100_000
 
 
 @pytest.mark.parametrize("content", [b"short", LONG], ids=["short", "long"])
-def test_files_are_written_through_it(kv: shardkv.Store, content: bytes) -> None:
+def test_file_writes_through_lock_are_fenced(kv: shardkv.Store, content: bytes) -> None:
     with pytest.raises(LockLost), kv.lock("files") as held:
         with held.files.open("files/a", "wb") as file:
             file.write(content)
@@ -119,27 +119,27 @@ class Late(Exception):
 
 
 @pytest.mark.parametrize("strike", [KeyboardInterrupt, Late])
-def test_a_lock_that_comes_together_with_a_signal_is_left(
+def test_lock_is_released_if_signal_interrupts_acquisition(
     kv: shardkv.Store, strike: type[BaseException]
 ) -> None:
     """The caller has nothing to release it by, and goes on, as in a notebook."""
     asked = []
 
     def interrupted(*arguments: Any, **named: Any) -> Any:
-        asked.append(kv._ask(*arguments, **named))
+        asked.append(kv._on_loop(*arguments, **named))
         if len(asked) == 1:
             raise strike
         return asked[-1]
 
     lock = kv.lock("ctrl-c")
-    lock._ask = interrupted
+    lock._on_loop = interrupted
     with pytest.raises(strike), lock:
         raise AssertionError("it was interrupted")
     assert kv.holder("ctrl-c") is None
 
 
 @pytest.mark.parametrize("strike", [KeyboardInterrupt, Late])
-def test_what_a_signal_ends_before_it_was_left_is_left(
+def test_lock_and_lease_are_released_if_signal_interrupts_exit(
     kv: shardkv.Store, strike: type[BaseException]
 ) -> None:
     """A call that is given up before the loop has begun it does nothing at all."""
@@ -149,16 +149,16 @@ def test_what_a_signal_ends_before_it_was_left_is_left(
         if not struck:
             struck.append(True)
             raise strike
-        return kv._ask(*arguments, **named)
+        return kv._on_loop(*arguments, **named)
 
     lock, lease = kv.lock("left"), kv.lease()
     with pytest.raises(strike), lock:
-        lock._ask = interrupted
+        lock._on_loop = interrupted
     assert kv.holder("left") is None
     struck.clear()
     with pytest.raises(strike), lease:
         lease.put("left/here", "1")
-        lease._ask = interrupted
+        lease._on_loop = interrupted
     assert kv.get("left/here") is None
 
 
@@ -169,7 +169,7 @@ def test_an_error_in_the_block_is_not_hidden(kv: shardkv.Store) -> None:
         assert held.release()
 
 
-def test_who_waits_for_its_own_lock_is_told_at_once(kv: shardkv.Store) -> None:
+def test_self_deadlock_fails_fast(kv: shardkv.Store) -> None:
     """It waited for ever, without a word."""
     with kv.lock("own") as held:
         with pytest.raises(LockTimeout, match="would wait forever"), kv.lock("own"):
@@ -183,7 +183,7 @@ def test_who_waits_for_its_own_lock_is_told_at_once(kv: shardkv.Store) -> None:
         pass
 
 
-def test_a_lock_that_others_leave_is_waited_for_by_the_thread_that_took_it(
+def test_lock_released_by_another_thread_is_not_a_self_deadlock(
     kv: shardkv.Store,
 ) -> None:
     """As FastAPI calls the halves of a dependency, each from any thread of a pool."""
@@ -199,7 +199,7 @@ def test_a_lock_that_others_leave_is_waited_for_by_the_thread_that_took_it(
             other.submit(second.__exit__, None, None, None).result(20)
 
 
-def test_a_generator_that_waits_for_its_own_lock_is_told_in_the_end(
+def test_self_deadlock_in_generator_warns_then_fails(
     kv: shardkv.Store, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It may be another thread that leaves the block; nobody knows but time."""
@@ -232,7 +232,7 @@ def test_the_lock_of_another_thread_is_waited_for(kv: shardkv.Store) -> None:
     assert kv.get("handed") == b"on"
 
 
-def test_a_lock_without_its_block_says_what_is_missing(kv: shardkv.Store) -> None:
+def test_lock_used_outside_with_block_raises_helpful_error(kv: shardkv.Store) -> None:
     lock: Any = kv.lock("forgotten")
     with pytest.raises(AttributeError, match="`with kv"):
         lock.put("a", "b")

@@ -43,7 +43,7 @@ def kv(tmp_path_factory: pytest.TempPathFactory) -> Iterator[shardkv.Store]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES)
-def test_what_is_written_is_read(kv: shardkv.Store, size: int) -> None:
+def test_file_round_trips_with_seek_and_partial_reads(kv: shardkv.Store, size: int) -> None:
     data, name = os.urandom(size), f"sizes/{size}"
     with kv.files.open(name, "wb") as out:
         shutil.copyfileobj(io.BytesIO(data), out, 100_001)
@@ -71,7 +71,7 @@ def test_the_same_bytes_have_the_same_etag(kv: shardkv.Store) -> None:
     assert tags[0] == tags[1] != tags[2]
 
 
-def test_a_key_is_a_value_or_a_file(kv: shardkv.Store) -> None:
+def test_value_and_file_operations_do_not_mix_on_one_key(kv: shardkv.Store) -> None:
     with kv.files.open("f", "wb") as f:
         f.write(LONG)
     kv.put("v", "value")
@@ -97,7 +97,7 @@ def test_a_key_is_a_value_or_a_file(kv: shardkv.Store) -> None:
     assert "f" not in kv
 
 
-def test_what_a_list_shows_of_a_file_is_not_put_elsewhere(kv: shardkv.Store) -> None:
+def test_listed_file_head_cannot_be_written_to_another_key(kv: shardkv.Store) -> None:
     """It would be a second name for its chunks, and they end with the first."""
     with kv.files.open("named once", "wb") as f:
         f.write(LONG)
@@ -148,7 +148,7 @@ def test_lists_and_watches_show_files_and_not_their_chunks(kv: shardkv.Store) ->
     assert highest > HIDDEN_END
 
 
-def test_a_block_that_fails_leaves_what_was_there(kv: shardkv.Store) -> None:
+def test_failed_upload_keeps_previous_file(kv: shardkv.Store) -> None:
     with kv.files.open("kept", "wb") as f:
         f.write(OTHER)
     with pytest.raises(ZeroDivisionError), kv.files.open("kept", "wb") as f:
@@ -172,7 +172,7 @@ class Clean:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.cleaners: list[FileGarbageCollector] = []
         monkeypatch.setattr(file_gc, "GRACE_SECONDS", 0.0)
-        monkeypatch.setattr(file_gc, "KEPT_SECONDS", 1.0)
+        monkeypatch.setattr(file_gc, "CHUNK_RETENTION_SECONDS", 1.0)
         monkeypatch.setattr(file_gc, "PAUSE_SECONDS", 0.0)
         make = FileGarbageCollector.__init__
 
@@ -184,7 +184,7 @@ class Clean:
 
     async def rounds(self, count: int = 2) -> None:
         for _ in range(count):
-            await self.cleaners[0].clean()
+            await self.cleaners[0].collect()
 
     async def until_gone(self, kv: Clerk) -> None:
         """Nothing is left of any file."""
@@ -223,17 +223,17 @@ class Died(Exception):
     pass
 
 
-STEPS = ("_touch", pytest.param("_live", marks=pytest.mark.release), "_one_a_group")
+STEPS = ("_touch_record", pytest.param("_live", marks=pytest.mark.release), "_one_chunk_per_group")
 OTHER_WAYS = ("put", "delete", "ttl", "files.delete")
 
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.patches
 @pytest.mark.parametrize("step", STEPS)
-def test_a_writer_that_dies_before_any_step_leaves_nothing(
+def test_writer_crash_at_any_step_leaks_no_chunks(
     tmp_path: Path, clean: Clean, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    monkeypatch.setattr(client, "WRITING_SECONDS", 3.0)
+    monkeypatch.setattr(client, "CHUNK_TTL_SECONDS", 3.0)
 
     async def die(*_: object, **__: object) -> None:
         raise Died
@@ -253,7 +253,7 @@ def test_a_writer_that_dies_before_any_step_leaves_nothing(
 
 
 @pytest.mark.patches
-def test_what_is_no_record_holds_up_no_cleaner(tmp_path: Path, clean: Clean) -> None:
+def test_file_gc_skips_malformed_records(tmp_path: Path, clean: Clean) -> None:
     async def story(kv: Clerk) -> None:
         strange = {record_key("0") + b"\xff": b"", record_key("0"): b"\x93\x01\x02\x03"}
         for key, value in strange.items():
@@ -275,10 +275,10 @@ def test_what_is_no_record_holds_up_no_cleaner(tmp_path: Path, clean: Clean) -> 
 @pytest.mark.parametrize(
     "how", ["file", *[pytest.param(how, marks=pytest.mark.release) for how in OTHER_WAYS]]
 )
-def test_who_reads_what_was_replaced_goes_on_and_then_it_ends(
+def test_replaced_file_stays_readable_until_collected(
     tmp_path: Path, clean: Clean, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
-    monkeypatch.setattr(client, "LOOK_SECONDS", 0.1)
+    monkeypatch.setattr(client, "REPLACED_CHECK_SECONDS", 0.1)
 
     async def story(kv: Clerk) -> None:
         await put(kv, "f", LONG)
@@ -313,19 +313,19 @@ def test_who_reads_what_was_replaced_goes_on_and_then_it_ends(
 
 
 @pytest.mark.patches
-def test_a_writer_that_stood_still_is_refused_and_what_it_made_stay_ends(
+def test_stalled_writer_is_fenced_and_its_chunks_collected(
     tmp_path: Path, clean: Clean, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one_a_group = FileWriter._one_a_group
+    one_a_group = FileWriter._one_chunk_per_group
 
     async def story(kv: Clerk) -> None:
         async def stand_still(writer: FileWriter) -> list[bytes]:
             keys = await one_a_group(writer)
             await clean.rounds(2)
-            await writer._live(0)  # late, and in vain
+            await writer._set_chunk_ttls(0)  # late, and in vain
             return keys
 
-        monkeypatch.setattr(FileWriter, "_one_a_group", stand_still)
+        monkeypatch.setattr(FileWriter, "_one_chunk_per_group", stand_still)
         with pytest.raises(FileNotWritten):
             await put(kv, "f", LONG)
         assert (await kv.get_row("f")).version == 0
@@ -336,7 +336,7 @@ def test_a_writer_that_stood_still_is_refused_and_what_it_made_stay_ends(
 
 @pytest.mark.patches
 @pytest.mark.parametrize("done", [True, False])
-def test_an_answer_that_is_lost_is_found_out(
+def test_writer_resolves_commit_after_lost_reply(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, done: bool
 ) -> None:
     txn = Clerk.txn
@@ -360,7 +360,7 @@ def test_an_answer_that_is_lost_is_found_out(
 
 
 @pytest.mark.patches
-def test_what_cannot_be_found_out_is_not_said_to_be_undone(
+def test_unresolvable_file_commit_raises_outcome_unknown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The answer is lost, and then the group, too."""
@@ -385,10 +385,10 @@ def test_what_cannot_be_found_out_is_not_said_to_be_undone(
 
 
 @pytest.mark.patches
-def test_a_renewal_on_its_way_does_not_end_what_was_made_to_stay(
+def test_in_flight_renewal_does_not_expire_committed_chunks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client, "WRITING_SECONDS", 2.0)
+    monkeypatch.setattr(client, "CHUNK_TTL_SECONDS", 2.0)
     set_ttls = Clerk.set_ttls
     held_up: list[asyncio.Task[Any]] = []
     renews = asyncio.Event()
@@ -437,7 +437,7 @@ def test_a_write_that_was_cancelled_fails_the_file(tmp_path: Path) -> None:
     played(tmp_path, story)
 
 
-def test_so_does_one_that_ctrl_c_kept_from_beginning(
+def test_write_interrupted_before_starting_fails_the_file(
     kv: shardkv.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(*_: object) -> None:
@@ -445,7 +445,7 @@ def test_so_does_one_that_ctrl_c_kept_from_beginning(
 
     file = kv.files.open("cut-off", "wb")
     with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt):
-        patched.setattr(file, "_ask", interrupted)
+        patched.setattr(file, "_on_loop", interrupted)
         file.write(LONG)
     with pytest.raises(FileNotWritten):
         file.close()
@@ -454,7 +454,7 @@ def test_so_does_one_that_ctrl_c_kept_from_beginning(
 
 
 @pytest.mark.slow
-def test_two_writers_of_one_name_write_one_whole_file(tmp_path: Path) -> None:
+def test_concurrent_writers_leave_one_complete_file(tmp_path: Path) -> None:
     async def story(kv: Clerk) -> None:
         for _ in range(5):
             await asyncio.gather(put(kv, "f", LONG), put(kv, "f", OTHER))
@@ -469,7 +469,7 @@ def test_two_writers_of_one_name_write_one_whole_file(tmp_path: Path) -> None:
     played(tmp_path, story)
 
 
-def test_damage_is_noticed(tmp_path: Path) -> None:
+def test_corrupt_or_missing_chunk_raises_file_damaged(tmp_path: Path) -> None:
     async def story(kv: Clerk) -> None:
         await put(kv, "f", LONG)
         async with kv.files.open("f") as f:
@@ -496,7 +496,7 @@ def test_a_chunk_that_cannot_be_written_fails_the_file(tmp_path: Path) -> None:
             raise Unavailable("no majority")
 
         f = await kv.files.open("f", "wb")
-        f._put_once = refuse  # type: ignore[method-assign, assignment]
+        f._put_if_absent = refuse  # type: ignore[method-assign, assignment]
         with pytest.raises(Unavailable):
             for _ in range(IN_FLIGHT_MIN + 1):
                 await f.write(LONG)
@@ -509,22 +509,22 @@ def test_a_chunk_that_cannot_be_written_fails_the_file(tmp_path: Path) -> None:
     played(tmp_path, story)
 
 
-def test_a_writer_sends_more_only_where_that_is_faster() -> None:
+def test_upload_window_grows_only_if_throughput_improves() -> None:
     """On a disk that takes a chunk each 10 ms, others wait behind no more than a few."""
     pace = UploadWindow(12)
     rooms = []
     for _ in range(500):
-        pace.took(0.005 + 0.010 * pace.room)
-        rooms.append(pace.room)
+        pace.record_latency(0.005 + 0.010 * pace.size)
+        rooms.append(pace.size)
     assert max(rooms) <= 3
     rooms = []
     for _ in range(500):
-        pace.took(0.020)
-        rooms.append(pace.room)
+        pace.record_latency(0.020)
+        rooms.append(pace.size)
     assert max(rooms) >= 10, "where they are taken side by side"
 
 
-def test_a_read_that_failed_is_tried_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_file_read_can_be_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def away(*_: object) -> None:
         raise Unavailable("no leader")
 

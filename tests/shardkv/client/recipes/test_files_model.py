@@ -184,7 +184,7 @@ class Keys:
 
     # As a group's replica
 
-    def passed(self, shard: int, key: bytes) -> TtlElapsed | None:
+    def elapsed_ttl(self, shard: int, key: bytes) -> TtlElapsed | None:
         life = self.lives[key] if self.now(key).version and key[-1] % 2 == shard else None
         if life is None or life.ttl is None or life.due is None:
             return None
@@ -206,7 +206,7 @@ class Keys:
 
         store = SimpleNamespace(reader=SimpleNamespace(range=span_rows))
         return SimpleNamespace(
-            rsm=SimpleNamespace(leads=True, listen=lambda _: None),
+            rsm=SimpleNamespace(is_leader=True, listen=lambda _: None),
             machine=SimpleNamespace(nshards=2, spans=spans, serves=lambda _: True),
             replica=SimpleNamespace(
                 store=store, core=SimpleNamespace(term=self.rng.randrange(1_000))
@@ -368,18 +368,18 @@ def draw(seed: int, patch: pytest.MonkeyPatch) -> None:
     rng = Random(f"files' bounds/{seed}")
     patch.setattr(client, "CHUNK_BYTES", 10)
     patch.setattr(client, "INLINE_BYTES_MAX", 4)
-    patch.setattr(client, "STAY_AT_ONCE", rng.choice((1, 3, 2_048)))
-    patch.setattr(client, "ROUND", 1)
+    patch.setattr(client, "TTL_BATCH_KEYS", rng.choice((1, 3, 2_048)))
+    patch.setattr(client, "ROUND_CHUNKS", 1)
     patch.setattr(client, "IN_FLIGHT_MAX", rng.choice((2, 3, 12)))
-    patch.setattr(file_gc, "LOOK_SECONDS", 55.0)
-    patch.setattr(file_gc, "CHUNKS_AT_ONCE", rng.choice((1, 3, 8)))
-    patch.setattr(file_gc, "RECORDS_AT_ONCE", rng.choice((1, 100)))
-    patch.setattr(file_gc, "CHUNKS_A_LOOK", rng.choice((4, 8_192)))
+    patch.setattr(file_gc, "SCAN_INTERVAL_SECONDS", 55.0)
+    patch.setattr(file_gc, "CHUNK_CONCURRENCY", rng.choice((1, 3, 8)))
+    patch.setattr(file_gc, "RECORD_BATCH_SIZE", rng.choice((1, 100)))
+    patch.setattr(file_gc, "CHUNKS_PER_SCAN", rng.choice((4, 8_192)))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", some(range(0, 60, 15)))
-def test_files_are_whole_and_nothing_else_is_left(
+def test_files_stay_complete_and_leak_no_chunks_under_faults(
     first: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written = seen = 0
@@ -410,9 +410,7 @@ async def written(files: Files, data: bytes) -> int:
 
 
 @pytest.mark.parametrize("call", range(1, 8))
-def test_a_file_appears_between_any_two_steps_of_a_cleaner(
-    call: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_file_commit_racing_any_gc_step_is_safe(call: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its head waits on the way until the cleaner makes this call. Either is too late then."""
     draw(0, monkeypatch)
 
@@ -468,7 +466,7 @@ def test_clients_are_served_between_slow_searches(monkeypatch: pytest.MonkeyPatc
         server = world.keys.server()
         server.machine.nshards, server.replica.store.reader.range = 32, slow_search
         cleaner = FileGarbageCollector(server, world.clerk)
-        cleaning = asyncio.ensure_future(cleaner.clean())
+        cleaning = asyncio.ensure_future(cleaner.collect())
         for _ in range(10):
             await asyncio.sleep(0)
         assert searches == 1
@@ -479,11 +477,11 @@ def test_clients_are_served_between_slow_searches(monkeypatch: pytest.MonkeyPatc
     run(main(), seed=0)
 
 
-def test_a_slow_writer_is_not_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_gc_spares_slow_writer(monkeypatch: pytest.MonkeyPatch) -> None:
     """It touches its record while it lets chunks stay. Its last step takes most of a minute."""
     draw(0, monkeypatch)
-    monkeypatch.setattr(client, "STAY_AT_ONCE", 1)
-    monkeypatch.setattr(file_gc, "LOOK_SECONDS", 20.0)
+    monkeypatch.setattr(client, "TTL_BATCH_KEYS", 1)
+    monkeypatch.setattr(file_gc, "SCAN_INTERVAL_SECONDS", 20.0)
 
     async def main() -> None:
         world = World(0, failure_rate=0.0)
@@ -504,12 +502,12 @@ def test_a_slow_writer_is_not_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     run(main(), seed=0)
 
 
-def test_a_record_that_names_chunks_without_end_holds_up_no_other_file(
+def test_record_with_huge_chunk_count_does_not_block_file_gc(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Whoever may write one file can make such a record. The other file takes several looks."""
     draw(0, monkeypatch)
-    monkeypatch.setattr(file_gc, "CHUNKS_A_LOOK", 3)
+    monkeypatch.setattr(file_gc, "CHUNKS_PER_SCAN", 3)
 
     async def main() -> None:
         world = World(0, failure_rate=0.0)

@@ -18,27 +18,27 @@ from tests.shardkv.client.recipes.test_files_model import Keys
 TTL = 20.0
 
 
-def test_a_key_is_lost_only_if_the_lease_has_not_written_it_since() -> None:
+def test_key_is_lost_only_if_lease_has_not_rewritten_it() -> None:
     """It was renewed at version 5, and was not found so."""
     for now, writing in product((None, 4, 5, 6), (0, 1, 2)):
         held = HeldKeys()
-        held.wrote(b"other", Version(1))
+        held.record_write(b"other", Version(1))
         if now is not None:
-            held.wrote(b"a", Version(now))
+            held.record_write(b"a", Version(now))
         for _ in range(writing + 1):
-            held.begin(b"a")
-        held.end(b"a")
+            held.begin_write(b"a")
+        held.end_write(b"a")
 
-        lost = held.lost({b"a": Version(5), b"other": Version(1)}, [b"a"])
+        lost = held.remove_lost({b"a": Version(5), b"other": Version(1)}, [b"a"])
 
         assert lost == ([b"a"] if now == 5 and not writing else []), (now, writing)
         assert set(held.versions) == {b"other"} | ({b"a"} if now and not lost else set())
 
 
-def test_of_two_writes_at_once_the_later_one_counts() -> None:
+def test_lease_tracks_highest_version_of_concurrent_writes() -> None:
     held = HeldKeys()
     for version in (3, 7, 5):
-        held.wrote(b"a", Version(version))
+        held.record_write(b"a", Version(version))
 
     assert held.versions == {b"a": 7}
 
@@ -102,7 +102,7 @@ def test_keys_live_through_outages_shorter_than_their_ttl(monkeypatch: pytest.Mo
     run(main(), seed=1)
 
 
-def test_a_key_that_the_lease_writes_all_the_time_is_its_own() -> None:
+def test_continuously_rewritten_key_is_not_reported_lost() -> None:
     async def main() -> None:
         clerk = Clerk()
         async with Lease(clerk, TTL) as lease:  # type: ignore[arg-type]

@@ -5,7 +5,12 @@ from itertools import permutations, product
 import pytest
 
 from shardkv.client.listing import pinned_shard
-from shardkv.client.recipes.lock_queue import NAME_BYTES_MAX, ClaimValidity, claim_prefix, queue
+from shardkv.client.recipes.lock_queue import (
+    NAME_BYTES_MAX,
+    ClaimValidity,
+    claim_prefix,
+    sort_claims,
+)
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.lists import Listed
 from shardkv.routing import SlotRouting
@@ -14,7 +19,7 @@ from shardkv.types import Version
 TTL = 20.0
 
 
-def test_a_holder_is_sure_and_loses_it_by_when_it_sent_what_was_answered() -> None:
+def test_claim_validity_is_measured_from_renewal_send_time() -> None:
     """Up to three renewals, answered in any order, and it looks at the clock in between."""
     times = (0, 6, 12, 18)
     for sent in product(times, repeat=3):
@@ -25,31 +30,31 @@ def test_a_holder_is_sure_and_loses_it_by_when_it_sent_what_was_answered() -> No
             for now, at in zip(heard, sent, strict=True):
                 is_lost = is_lost or now - last >= 0.9 * TTL
                 last = last if is_lost else max(last, at)
-                tenure.renewed(at, now)
+                tenure.record_renewal(at, now)
 
             for now in (heard[-1], last + 15, last + 15.1, last + 17.9, last + 18, last + 30):
                 if now < heard[-1]:
                     continue
                 assert tenure.is_sure(now) == (not is_lost and now - last <= 15), (sent, heard)
-                assert is_lost or tenure.left(now) == pytest.approx(last + 18 - now)
+                assert is_lost or tenure.remaining(now) == pytest.approx(last + 18 - now)
                 is_lost = is_lost or now - last >= 18
                 assert tenure.is_lost(now) == is_lost, (sent, heard, now)
             assert tenure.is_lost(0), "it stays so, whatever a clock says"
 
 
-def test_what_is_known_to_be_gone_is_lost_at_once() -> None:
+def test_lost_claim_is_not_revived_by_renewal() -> None:
     tenure = ClaimValidity(TTL, 5)
-    tenure.lose()
-    tenure.renewed(6, 6)
+    tenure.mark_lost()
+    tenure.record_renewal(6, 6)
 
     assert tenure.is_lost(6) and not tenure.is_sure(6)
 
 
-def test_who_came_first_holds_it_wherever_its_key_stands() -> None:
+def test_lock_queue_is_ordered_by_version_not_key() -> None:
     claims = [Listed(key, Version(version)) for key, version in ((b"a", 9), (b"b", 7), (b"c", 8))]
 
     for some in permutations(claims):
-        assert [claim.key for claim in queue(some)] == [b"b", b"c", b"a"]
+        assert [claim.key for claim in sort_claims(some)] == [b"b", b"c", b"a"]
 
 
 @pytest.mark.parametrize(
@@ -74,6 +79,6 @@ def test_all_claims_of_a_lock_share_a_shard(name: bytes, place: bytes) -> None:
 
 
 @pytest.mark.parametrize("name", [b"", b"}", b"}a", b"n" * (NAME_BYTES_MAX + 1)])
-def test_what_is_no_name_is_refused(name: bytes) -> None:
+def test_invalid_lock_name_is_rejected(name: bytes) -> None:
     with pytest.raises(InvalidArgument):
         claim_prefix(name)

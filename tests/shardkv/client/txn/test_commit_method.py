@@ -32,8 +32,8 @@ def test_commit_steps_use_the_engines_feature_level_but_at_least_level_3(
         engine = Transactions(
             FakeStore(), SilentController(), rng=Random(1), method=method, link=TransactionLink
         )
-        for control in (engine._coordination().edge, engine._keepalive_engine()):
-            assert (control.method, control._link_kind) == (expected, ControlLink)
+        for control in (engine._get_runner().engine, engine._keepalive_engine()):
+            assert (control.method, control._link_class) == (expected, ControlLink)
         await engine.close()
 
     run(main())

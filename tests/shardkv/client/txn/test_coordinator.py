@@ -27,7 +27,6 @@ from shardkv.client.txn.coordinator import (
     Coordinator,
     Decide,
     FinishAll,
-    Forgettable,
     Locate,
     Pause,
     PrepareAll,
@@ -36,6 +35,7 @@ from shardkv.client.txn.coordinator import (
     Release,
     ReportResult,
     RunInBackground,
+    ScheduleForget,
 )
 from shardkv.client.txn.snapshots import LockedSnapshot
 from shardkv.client.txn.transaction import split_by_shard
@@ -276,7 +276,7 @@ class World:
         while not self.calm:
             steps, before = await one(5), self.saw["snapshot"]
             is_still = True
-            still = steps.still(
+            still = steps.home_lock(
                 SHARDS, lambda: one(self.rng.choice((0.02, 1))),
                 clock=self.loop.time, deadline=self.loop.time() + 5, rng=self.rng,
             )  # fmt: skip
@@ -367,7 +367,7 @@ class Client:
                     for at in shards
                 ]
                 return all(heard)
-            case Forgettable(transaction):
+            case ScheduleForget(transaction):
                 await world.ask(lambda: world.forget(transaction), 1.0)
             case RunInBackground():
                 self.begin(self.carry_out(step.steps, told))
@@ -433,7 +433,7 @@ async def play(seed: int) -> Counter[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", some([range(at, at + 15) for at in range(0, 600, 15)]))
-def test_all_or_nothing_whatever_is_lost_or_dies(seeds: range) -> None:
+def test_transactions_are_atomic_under_message_loss_and_crashes(seeds: range) -> None:
     saw: Counter[str] = Counter()
     for seed in seeds:
         try:
@@ -455,7 +455,7 @@ def test_all_or_nothing_whatever_is_lost_or_dies(seeds: range) -> None:
     assert reached | {"CheckFailed", "OutcomeUnknown", "Unavailable"} <= set(saw)
 
 
-def test_a_shard_that_did_not_answer_leaves_no_doubt_of_what_was_never_decided() -> None:
+def test_prepare_timeout_before_commit_fails_definitely() -> None:
     """The error said: the write may have been applied: nothing was done."""
     now = 0.0
     writes = [BatchWrite(Op.PUT, b"a0", b"x"), BatchWrite(Op.PUT, b"a1", b"x")]
@@ -481,7 +481,7 @@ def test_a_shard_that_did_not_answer_leaves_no_doubt_of_what_was_never_decided()
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_a_check_that_failed_is_told_though_another_shard_did_not_answer(order: int) -> None:
+def test_failed_check_is_reported_despite_unresponsive_shard(order: int) -> None:
     checks = [Check(CheckKind.AT_LEAST, key, 1) for key in (b"a0", b"a1", b"a2")]
     asking = Coordinator(
         split_by_shard(checks, (), shard_of), (), clock=lambda: 0.0, deadline=1.0, rng=Random(1)

@@ -24,7 +24,6 @@ from shardkv.client.txn.coordinator import (
     Coordinator,
     Decide,
     FinishAll,
-    Forgettable,
     Locate,
     Pause,
     PrepareAll,
@@ -33,6 +32,7 @@ from shardkv.client.txn.coordinator import (
     Release,
     ReportResult,
     RunInBackground,
+    ScheduleForget,
 )
 from shardkv.client.txn.transaction import split_by_shard
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
@@ -56,8 +56,8 @@ from shardkv.protocol.commands import (
     Settle,
     TransactionId,
 )
-from shardkv.statemachine.phases import SERVES
-from shardkv.statemachine.rows import DATA, decode_row, prefix_of
+from shardkv.statemachine.phases import SERVING_PHASES
+from shardkv.statemachine.rows import DATA, copy_prefix, decode_row
 from shardkv.transactions import Done
 from shardkv.types import LOCKED, Answer, Code, SessionId
 from simulator.commit_checker import State, Write
@@ -143,7 +143,7 @@ class Fair(World):
 
     # What the judge asks, and tells
 
-    def broke(self, invariant: str, text: str) -> None:
+    def fail(self, invariant: str, text: str) -> None:
         raise AssertionError(f"{invariant}: {text}")
 
     def probe(self, name: str) -> None:
@@ -153,15 +153,17 @@ class Fair(World):
         return self.states.get(key, (None, 0))
 
     def serves(self, gid: GroupId, shard: ShardId) -> bool:
-        return self.phase(gid, shard) in SERVES
+        return self.phase(gid, shard) in SERVING_PHASES
 
     def first_answer(self, request: Request) -> Answer | None:
         return self.first.get(request)
 
-    def answered(self, request: Request, answer: Answer, gid: GroupId, index: Index) -> None:
+    def record_answer(self, request: Request, answer: Answer, gid: GroupId, index: Index) -> None:
         self.first[request] = answer
 
-    def makes(self, gid: GroupId, index: Index, made: Sequence[tuple[Write, State]]) -> None:
+    def record_writes(
+        self, gid: GroupId, index: Index, made: Sequence[tuple[Write, State]]
+    ) -> None:
         for write, state in made:
             self.states[write.key] = state
 
@@ -180,7 +182,7 @@ class Fair(World):
                 before = self.rows(replica, keys, overlay)
                 answer = self.apply(replica, command, overlay)
                 after = self.rows(replica, keys, overlay)
-                self.judge.applied(
+                self.judge.check_applied(
                     replica.gid, Index(replica.index), command, answer, before, after
                 )
             case Mutation():
@@ -200,7 +202,7 @@ class Fair(World):
     ) -> dict[bytes, State]:
         found: dict[bytes, State] = {}
         for shard, names in keys.items():
-            prefix = prefix_of(shard, replica.machine.record(shard).generation) + DATA
+            prefix = copy_prefix(shard, replica.machine.record(shard).generation) + DATA
             for name in names:
                 row = overlay.get(prefix + name)
                 value, version = (None, 0) if row is None else decode_row(prefix + name, row)
@@ -223,10 +225,10 @@ class Fair(World):
             assert answer == first or answer.code is not Code.OK, ("C5", command, answer, first)
         elif answer == LOCKED:
             assert before == after, ("X4", command)
-            locked = self.judge.map.locked(command.key, writes=True)
+            locked = self.judge.map.lock_holder(command.key, writes=True)
             assert locked is not None, ("X4", "nobody has locked it", command)
         elif answer.code is Code.OK:
-            self.judge.map.written(command.key, command)
+            self.judge.map.check_unlocked(command.key, command)
             assert before[command.key] == self.state_of(command.key), ("X2", command)
             self.first[request] = answer
             self.states[command.key] = after[command.key]
@@ -312,7 +314,7 @@ class Fair(World):
     def knows(self, command: Command) -> GroupId:
         """Where a client sends it: mostly to who serves the shard."""
         shard = getattr(command, "shard", SHARDS[0])
-        serving = [gid for gid in GIDS if self.phase(gid, shard) in SERVES]
+        serving = [gid for gid in GIDS if self.phase(gid, shard) in SERVING_PHASES]
         sure = serving and (self.calm or self.rng.random() < 0.9)
         return serving[0] if sure else self.rng.choice(GIDS)
 
@@ -324,10 +326,10 @@ class Fair(World):
             if self.groups[gid].committed.machine.level < 3:
                 self.bag.append(Proposal(gid, Raise(3)))
         machine = self.groups[self.rng.choice(GIDS)].committed.machine
-        parts = list(machine.parts())
+        parts = list(machine.prepared_parts())
         if parts and self.rng.random() < 0.6:
             self.begin(self.resolve(*self.rng.choice(parts)), 0.05)
-        outcomes = list(machine.outcomes())
+        outcomes = list(machine.commit_records())
         if outcomes and self.rng.random() < 0.5:
             self.begin(self.collect(*self.rng.choice(outcomes)), 0.05)
 
@@ -362,9 +364,9 @@ class Fair(World):
             if turn % 3 == 0:
                 self.sweep()
             resting = not (self.tasks or self.letters or self.replies)
-            if resting and not self.judge.map.left():
+            if resting and not self.judge.map.leftovers():
                 return
-        raise AssertionError(("X5", self.judge.map.left(), len(self.tasks), len(self.letters)))
+        raise AssertionError(("X5", self.judge.map.leftovers(), len(self.tasks), len(self.letters)))
 
     def check_end(self) -> None:
         super().check_end()
@@ -473,7 +475,7 @@ class Client:
         found: dict[bytes, State] = {}
         for key in keys:
             for _ in range(9):
-                serving = [gid for gid in GIDS if world.phase(gid, shard_of(key)) in SERVES]
+                serving = [gid for gid in GIDS if world.phase(gid, shard_of(key)) in SERVING_PHASES]
                 if serving:
                     group = world.groups[serving[0]].committed
                     row = group.machine.get(group.rows, shard_of(key), key)
@@ -580,7 +582,7 @@ class Client:
                 case FinishAll(id_, shards, done):
                     ends = yield from asked([Finish(shard, id_, done) for shard in shards], 3)
                     answer = all(end.code is Code.OK for end in ends)
-                case Forgettable(id_):
+                case ScheduleForget(id_):
                     yield from asked([Forget(id_.home, (id_,))], 2)
                 case RunInBackground(more):
                     world.begin(self.carry_out(more, []), 0.05)
@@ -661,7 +663,7 @@ def test_transactions_over_groups_are_done_whole_and_once(seeds: Sequence[int]) 
     assert [what for what in SEEN if not seen.get(what)] == [], seen
 
 
-def test_a_commit_that_met_a_lock_is_never_done() -> None:
+def test_commit_rejected_by_a_lock_never_applies_on_retry() -> None:
     """Its client has let all else go by then, and a copy of it may come at any time."""
     bank = Bank()
     commit = bank.commit(1)
@@ -677,7 +679,7 @@ def test_a_commit_that_met_a_lock_is_never_done() -> None:
     assert bank.b.apply(Settle(*commit.id, 1)) == ok(0)
 
 
-def test_who_plans_anew_settles_the_old_number_first() -> None:
+def test_replanning_settles_previous_transaction_id_first() -> None:
     """W3: a shard of a one-group plan has left. It may come back, and then the old commit may be
     done after all: so nothing else goes out before that can never be."""
     writes = [BatchWrite(Op.PUT, key, b"x") for key in (b"0a", b"3a")]
@@ -693,7 +695,7 @@ def test_who_plans_anew_settles_the_old_number_first() -> None:
     commit = steps.send(number)
     assert isinstance(commit, Decide) and len(commit.parts) == 2
     asks = steps.send(Answer(Code.ELSEWHERE, (0,)))
-    assert isinstance(asks, QueryOutcome) and asks.number == number
+    assert isinstance(asks, QueryOutcome) and asks.allocated == number
     told = []
     step = steps.send(ok(0))
     while not isinstance(step, AllocateId):

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from labrpc.sim.loop import run
-from shardkv.client.txn.key_queues import PASSED_MAX, KeyQueues
+from shardkv.client.txn.key_queues import OVERTAKEN_MAX, KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy, Transaction, transact
 from shardkv.errors import CheckFailed, Unavailable
 from shardkv.transactions import Checked, Done, Written
@@ -16,78 +16,77 @@ from shardkv.transactions import Version as checked_version
 from shardkv.types import Put, Row, Version
 
 
-def test_callers_with_other_keys_go_on_and_those_with_the_same_wait() -> None:
+def test_only_callers_with_overlapping_keys_wait() -> None:
     async def main() -> None:
         turns = KeyQueues()
-        assert not turns.is_wanted([b"a"])
-        first = await turns.enter([b"a", b"b", b"a"])
-        second = asyncio.ensure_future(turns.enter([b"b", b"c"]))
-        third = await turns.enter([b"c", b"d"])
-        assert turns.is_wanted([b"x", b"a"])
+        assert not turns.is_contended([b"a"])
+        first = await turns.acquire([b"a", b"b", b"a"])
+        second = asyncio.ensure_future(turns.acquire([b"b", b"c"]))
+        third = await turns.acquire([b"c", b"d"])
+        assert turns.is_contended([b"x", b"a"])
         assert not second.done()
 
-        turns.leave(third)
-        turns.leave(first)
-        turns.leave(await second)
+        turns.release(third)
+        turns.release(first)
+        turns.release(await second)
 
-        assert not turns.is_wanted([b"a", b"b", b"c", b"d"])
+        assert not turns.is_contended([b"a", b"b", b"c", b"d"])
 
     run(main(), seed=1)
 
 
-def test_who_was_passed_often_has_its_turn_next() -> None:
+def test_repeatedly_bypassed_caller_goes_next() -> None:
     async def main() -> None:
         turns = KeyQueues()
-        held = await turns.enter([b"a"])
-        both = asyncio.ensure_future(turns.enter([b"a", b"b"]))
+        held = await turns.acquire([b"a"])
+        both = asyncio.ensure_future(turns.acquire([b"a", b"b"]))
         await asyncio.sleep(0)
-        for _ in range(PASSED_MAX):
-            turns.leave(await turns.enter([b"b"]))
-        late = asyncio.ensure_future(turns.enter([b"b"]))
+        for _ in range(OVERTAKEN_MAX):
+            turns.release(await turns.acquire([b"b"]))
+        late = asyncio.ensure_future(turns.acquire([b"b"]))
         await asyncio.sleep(0)
         assert not late.done(), "though its key is free"
 
-        turns.leave(held)
+        turns.release(held)
 
-        turns.leave(await both)
-        turns.leave(await late)
+        turns.release(await both)
+        turns.release(await late)
 
     run(main(), seed=1)
 
 
-def test_who_gives_up_as_its_turn_comes_breaks_nobody_and_blocks_nothing() -> None:
-    """The holder's `leave` raised InvalidStateError, after its write was done. From then on the key
-    was taken by somebody who was not there."""
+def test_cancellation_racing_with_grant_leaks_no_keys() -> None:
+    """A waiter that is cancelled just as it is granted a key must not keep the key."""
 
     async def main() -> None:
         turns = KeyQueues()
-        held = await turns.enter([b"a"])
-        waiting = asyncio.ensure_future(turns.enter([b"a"]))
+        held = await turns.acquire([b"a"])
+        waiting = asyncio.ensure_future(turns.acquire([b"a"]))
         await asyncio.sleep(0)
 
         waiting.cancel()
-        turns.leave(held)  # before the other task has woken
+        turns.release(held)  # before the other task has woken
 
-        assert not turns.is_wanted([b"a"])
+        assert not turns.is_contended([b"a"])
         with pytest.raises(asyncio.CancelledError):
             await waiting
         async with asyncio.timeout(1):
-            turns.leave(await turns.enter([b"a"]))
+            turns.release(await turns.acquire([b"a"]))
 
     run(main(), seed=1)
 
 
-def test_who_gives_up_keeps_its_keys_from_nobody_any_more() -> None:
+def test_cancelled_waiter_releases_its_reserved_keys() -> None:
     """They stayed kept until somebody else left."""
 
     async def main() -> None:
         turns = KeyQueues()
-        await turns.enter([b"a"])
-        both = asyncio.ensure_future(turns.enter([b"a", b"b"]))
+        await turns.acquire([b"a"])
+        both = asyncio.ensure_future(turns.acquire([b"a", b"b"]))
         await asyncio.sleep(0)
-        for _ in range(PASSED_MAX):
-            turns.leave(await turns.enter([b"b"]))
-        late = asyncio.ensure_future(turns.enter([b"b"]))
+        for _ in range(OVERTAKEN_MAX):
+            turns.release(await turns.acquire([b"b"]))
+        late = asyncio.ensure_future(turns.acquire([b"b"]))
         await asyncio.sleep(0)
 
         both.cancel()
@@ -137,7 +136,7 @@ class _Row(_Clerk):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
-def test_each_is_told_what_became_of_its_write_however_many_give_up(seed: int) -> None:
+def test_reported_outcomes_match_writes_under_many_timeouts(seed: int) -> None:
     async def add(t: Transaction) -> None:
         t[b"n"] = b"%d" % (int(await t[b"n"] or 0) + 1)
 
@@ -160,7 +159,7 @@ def test_each_is_told_what_became_of_its_write_however_many_give_up(seed: int) -
         assert told["done"] == int(store.row.value or 0)
         assert told["done"] + told["not done"] == 400
         assert told["not done"], "or nothing was tried"
-        assert not store.turns.are_taken
+        assert not store.turns.has_holders
 
     run(main(), seed=seed)
 
@@ -177,11 +176,11 @@ class _Changing(_Clerk):
         raise CheckFailed(0, Version(2))
 
 
-def test_a_function_that_waits_in_vain_for_more_keys_takes_nobody_elses_turn() -> None:
+def test_timeout_waiting_for_more_keys_keeps_other_callers_turn() -> None:
     async def main() -> None:
         store, keys = _Changing(Random(1)), [b"a"]
         turns = store.turns
-        held = await turns.enter([b"b"])
+        held = await turns.acquire([b"b"])
 
         async def function(t: Transaction) -> None:
             for key in keys:
@@ -192,34 +191,34 @@ def test_a_function_that_waits_in_vain_for_more_keys_takes_nobody_elses_turn() -
         asking = asyncio.ensure_future(transact(store, function, 1.0))  # type: ignore[arg-type]
         await asyncio.sleep(0.5)
         assert len(keys) == 3, "it gave its turn at the first key back"
-        other = await turns.enter([b"a"])
+        other = await turns.acquire([b"a"])
 
         with pytest.raises(Unavailable):
             await asking
 
-        assert turns.is_wanted([b"a"]), "the other one has its turn still"
-        turns.leave(other)
-        turns.leave(held)
+        assert turns.is_contended([b"a"]), "the other one has its turn still"
+        turns.release(other)
+        turns.release(held)
 
     run(main(), seed=1)
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_no_two_have_a_key_whoever_leaves_while_waiting(seed: int) -> None:
+def test_keys_stay_exclusive_when_waiters_are_cancelled(seed: int) -> None:
     async def main() -> None:
         rng, turns, busy = Random(seed), KeyQueues(), set[bytes]()
         done = 0
 
         async def call(keys: Sequence[bytes]) -> None:
             nonlocal done
-            turn = await turns.enter(keys)
+            turn = await turns.acquire(keys)
             try:
                 assert not busy & set(turn)
                 busy.update(turn)
                 await asyncio.sleep(rng.random())
             finally:
                 busy.difference_update(turn)
-                turns.leave(turn)
+                turns.release(turn)
             done += 1
 
         tasks = []
@@ -232,6 +231,6 @@ def test_no_two_have_a_key_whoever_leaves_while_waiting(seed: int) -> None:
         ended = await asyncio.gather(*tasks, return_exceptions=True)
         gone = sum(isinstance(one, asyncio.CancelledError) for one in ended)
         assert done + gone == 100, ended
-        assert not turns.is_wanted([b"%d" % number for number in range(6)])
+        assert not turns.is_contended([b"%d" % number for number in range(6)])
 
     run(main(), seed=seed)

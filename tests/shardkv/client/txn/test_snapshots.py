@@ -14,7 +14,7 @@ from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.types import ConfigNumber, Directory, GroupInfo, ShardConfig, ShardId, View
 from shardkv.client.engine.group_calls import Network
 from shardkv.client.txn.optimistic import Transaction
-from shardkv.client.txn.snapshots import IncompleteReason, read_together
+from shardkv.client.txn.snapshots import IncompleteReason, read_in_one_frame
 from shardkv.protocol.kv import FailureReason, Leader, Reply, Status, decode_frame, encode_reply
 from shardkv.types import LOCKED, Answer, Code, Row, Version
 
@@ -59,7 +59,7 @@ def read(group: Group, *owners: GroupId, seconds: float = 1.0) -> list[Row] | In
             lambda _: None,  # type: ignore[arg-type]
         )
         until = asyncio.get_running_loop().time() + seconds
-        return await read_together(network, lambda key: ShardId(int(key)), KEYS, until)
+        return await read_in_one_frame(network, lambda key: ShardId(int(key)), KEYS, until)
 
     return run(main(), seed=1)
 
@@ -68,7 +68,7 @@ def answered(*results: Any) -> Reply:
     return Reply(Status.ANSWERED, 3, None, results)
 
 
-def test_all_rows_come_from_one_answer() -> None:
+def test_snapshot_rows_come_from_a_single_reply() -> None:
     """Whatever was in one that lacked some."""
     for first in product((row(1), LOCKED), repeat=2):
         whole = LOCKED not in first
@@ -81,26 +81,28 @@ def test_all_rows_come_from_one_answer() -> None:
 @pytest.mark.parametrize(
     ("replies", "why"),
     [
-        ([answered(row(1), FailureReason.REPLY_FULL)], IncompleteReason.APART),
-        ([answered(LOCKED, FailureReason.REPLY_FULL)], IncompleteReason.APART),
-        ([answered(row(1), FailureReason.BUSY)], IncompleteReason.LATER),
-        ([answered(row(1), Answer(Code.WRONG_GROUP, (4, 2)))], IncompleteReason.LATER),
-        ([answered(row(1), LOCKED)], IncompleteReason.LATER),
-        ([Reply(Status.NOT_LEADER)], IncompleteReason.LATER),
-        ([Reply(Status.NOT_LEADER, 0, Leader(NodeId("n1"), "n1"))], IncompleteReason.LATER),
-        ([None], IncompleteReason.LATER),
+        ([answered(row(1), FailureReason.REPLY_FULL)], IncompleteReason.NEEDS_SPLIT),
+        ([answered(LOCKED, FailureReason.REPLY_FULL)], IncompleteReason.NEEDS_SPLIT),
+        ([answered(row(1), FailureReason.BUSY)], IncompleteReason.TRANSIENT),
+        ([answered(row(1), Answer(Code.WRONG_GROUP, (4, 2)))], IncompleteReason.TRANSIENT),
+        ([answered(row(1), LOCKED)], IncompleteReason.TRANSIENT),
+        ([Reply(Status.NOT_LEADER)], IncompleteReason.TRANSIENT),
+        ([Reply(Status.NOT_LEADER, 0, Leader(NodeId("n1"), "n1"))], IncompleteReason.TRANSIENT),
+        ([None], IncompleteReason.TRANSIENT),
     ],
 )
-def test_it_says_why_there_are_none(replies: list[Reply | None], why: IncompleteReason) -> None:
+def test_incomplete_snapshot_reports_its_reason(
+    replies: list[Reply | None], why: IncompleteReason
+) -> None:
     assert read(Group(*replies), G, G) is why
 
 
-def test_it_goes_to_who_leads_and_to_one_group_alone() -> None:
+def test_snapshot_read_follows_leader_and_needs_a_single_group() -> None:
     group = Group(Reply(Status.NOT_LEADER, 0, Leader(NodeId("n2"), "n2")), answered(row(1), row(2)))
 
     assert read(group, G, G) == [row(1), row(2)]
     assert group.asked == MEMBERS
-    assert read(group, G, GroupId(2)) is IncompleteReason.APART
+    assert read(group, G, GroupId(2)) is IncompleteReason.NEEDS_SPLIT
     assert group.asked == MEMBERS
 
 

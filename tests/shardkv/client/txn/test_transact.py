@@ -11,7 +11,7 @@ import pytest
 import shardkv
 from shardkv import Row, aio
 from shardkv.client.blocking import transact
-from shardkv.client.txn.optimistic import next_turn
+from shardkv.client.txn.optimistic import wait_for_turn
 
 T = TypeVar("T")
 
@@ -22,7 +22,7 @@ def kv(tmp_path_factory: pytest.TempPathFactory) -> Iterator[shardkv.Store]:
         yield store
 
 
-def test_a_function_sees_its_own_writes_and_all_of_them_are_done(kv: shardkv.Store) -> None:
+def test_transact_reads_its_own_writes_and_commits_all(kv: shardkv.Store) -> None:
     kv.put("own a", "95")
 
     def move(t: Any) -> int:
@@ -36,7 +36,7 @@ def test_a_function_sees_its_own_writes_and_all_of_them_are_done(kv: shardkv.Sto
     assert kv.get_many(["own a", "own b"]) == {"own a": b"90", "own b": b"5"}
 
 
-def test_it_runs_again_if_somebody_was_faster(kv: shardkv.Store) -> None:
+def test_transact_retries_on_conflict(kv: shardkv.Store) -> None:
     kv.put("raced", "1")
     runs: list[bytes] = []
 
@@ -75,7 +75,7 @@ def waits_for_its_turn(kv: shardkv.Store, strikes: Callable[[str], BaseException
     runs: list[bytes] = []
 
     def ask(work: Callable[..., Awaitable[T]], /, *arguments: Any, **named: Any) -> T:
-        answer = kv._ask(work, *arguments, **named)
+        answer = kv._on_loop(work, *arguments, **named)
         if error := strikes(getattr(work, "__name__", "")):
             raise error
         return answer
@@ -87,11 +87,11 @@ def waits_for_its_turn(kv: shardkv.Store, strikes: Callable[[str], BaseException
         t["waited"] = "b"
         return b"done"
 
-    return transact(ask, kv._own, change, 5)
+    return transact(ask, kv._wrapped, change, 5)
 
 
-@pytest.mark.parametrize("when", ["next_turn", "try_commit", "leave_turn"])
-def test_who_is_interrupted_leaves_its_turn_to_others(kv: shardkv.Store, when: str) -> None:
+@pytest.mark.parametrize("when", ["wait_for_turn", "try_commit", "release_turn"])
+def test_interrupted_transact_releases_its_keys(kv: shardkv.Store, when: str) -> None:
     """Ctrl-C between the loop's answer and the caller: its keys stayed taken for good."""
     left = [when]
 
@@ -104,18 +104,18 @@ def test_who_is_interrupted_leaves_its_turn_to_others(kv: shardkv.Store, when: s
     with pytest.raises(KeyboardInterrupt):
         waits_for_its_turn(kv, strikes)
 
-    assert not kv._own.turns.are_taken
+    assert not kv._wrapped.turns.has_holders
 
 
-def test_a_store_that_is_closed_after_the_write_takes_nothing_back(kv: shardkv.Store) -> None:
+def test_close_after_commit_does_not_fail_transact(kv: shardkv.Store) -> None:
     def strikes(work: str) -> BaseException | None:
-        return shardkv.Closed() if work == "leave_turn" else None
+        return shardkv.Closed() if work == "release_turn" else None
 
     assert waits_for_its_turn(kv, strikes) == b"done"
     assert kv.get("waited") == b"b"
 
 
-def test_an_error_of_the_function_is_raised_and_nothing_is_done(kv: shardkv.Store) -> None:
+def test_exception_in_function_propagates_and_writes_nothing(kv: shardkv.Store) -> None:
     def fail(t: Any) -> None:
         t["unwritten"] = "1"
         raise KeyError(t["missing"])
@@ -125,7 +125,7 @@ def test_an_error_of_the_function_is_raised_and_nothing_is_done(kv: shardkv.Stor
     assert kv.get("unwritten") is None
 
 
-def test_an_error_that_rows_of_two_moments_caused_is_none(kv: shardkv.Store) -> None:
+def test_exception_caused_by_inconsistent_reads_is_retried(kv: shardkv.Store) -> None:
     """Both halves are always written together, so no function may ever see them differ."""
     kv.batch([shardkv.Put("half 1", "0"), shardkv.Put("half 2", "0")])
     runs: list[int] = []
@@ -143,7 +143,7 @@ def test_an_error_that_rows_of_two_moments_caused_is_none(kv: shardkv.Store) -> 
     assert len(runs) == 2
 
 
-def test_who_loses_each_time_is_told_so_in_time(kv: shardkv.Store) -> None:
+def test_transact_times_out_after_repeated_conflicts(kv: shardkv.Store) -> None:
     def late(t: Any) -> None:
         seen = t["busy"]
         kv.put("busy", "x")
@@ -151,13 +151,13 @@ def test_who_loses_each_time_is_told_so_in_time(kv: shardkv.Store) -> None:
 
     def take_40_seconds_per_attempt(work: Any, *arguments: Any, **named: Any) -> Any:
         """A real deadline could pass during a read or a commit, which fail with other errors."""
-        if work is next_turn:
+        if work is wait_for_turn:
             arguments[-1]._deadline -= 40
         return ask(work, *arguments, **named)
 
-    ask = kv._ask
+    ask = kv._on_loop
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(shardkv.Store, "_ask", staticmethod(take_40_seconds_per_attempt))
+        patch.setattr(shardkv.Store, "_on_loop", staticmethod(take_40_seconds_per_attempt))
         with pytest.raises(
             shardkv.Unavailable,
             match="after 3 attempts that conflicted with other writes: nothing was done",
@@ -166,7 +166,7 @@ def test_who_loses_each_time_is_told_so_in_time(kv: shardkv.Store) -> None:
     assert kv.get("busy") == b"x"
 
 
-def test_a_transaction_is_used_by_its_own_function_alone(kv: shardkv.Store) -> None:
+def test_transaction_rejects_other_threads_and_use_after_finish(kv: shardkv.Store) -> None:
     kept: list[Any] = []
     told: list[str] = []
 
@@ -190,7 +190,7 @@ def test_a_transaction_is_used_by_its_own_function_alone(kv: shardkv.Store) -> N
         kept[0]["a"] = "1"
 
 
-def test_a_snapshot_names_each_key_as_it_was_asked_for(kv: shardkv.Store) -> None:
+def test_snapshot_returns_keys_as_passed(kv: shardkv.Store) -> None:
     version = kv.put("there", "1")
 
     assert kv.snapshot(["there", b"not there"]) == {
@@ -204,7 +204,7 @@ def test_a_snapshot_names_each_key_as_it_was_asked_for(kv: shardkv.Store) -> Non
         kv.snapshot("there")
 
 
-def test_a_snapshot_of_large_values_is_whole_too(kv: shardkv.Store) -> None:
+def test_snapshot_larger_than_one_reply_is_complete(kv: shardkv.Store) -> None:
     """They do not fit into one reply."""
     keys = [f"large {number}" for number in range(5)]
     for key in keys:
@@ -213,7 +213,7 @@ def test_a_snapshot_of_large_values_is_whole_too(kv: shardkv.Store) -> None:
     assert {len(row.value or b"") for row in kv.snapshot(keys).values()} == {1_000_000}
 
 
-def test_asyncio_has_the_same(tmp_path: Path) -> None:
+def test_transact_and_snapshot_work_with_asyncio(tmp_path: Path) -> None:
     async def move(t: Any) -> int:
         left, right = await asyncio.gather(t["a"], t.get("b", b"0"))
         t["a"], t["b"] = str(int(left or 0) - 1), str(int(right) + 1)
@@ -231,7 +231,7 @@ def test_asyncio_has_the_same(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_a_function_of_the_other_kind_is_told_so(kv: shardkv.Store, tmp_path: Path) -> None:
+def test_transact_rejects_sync_async_function_mismatch(kv: shardkv.Store, tmp_path: Path) -> None:
     """An async function did nothing, and its caller heard nothing; a plain one got a TypeError
     about NoneType."""
 

@@ -19,7 +19,7 @@ from shardkv.server.config_feed import WATCH_SECONDS, ConfigFeed
 from tests.support.controllers import ControllerWorld, group
 
 SHOWN = Credential("web", b"w" * 32)
-OPS = User("ops", operates=True, certificates=("ops.example",))
+OPS = User("ops", is_operator=True, certificates=("ops.example",))
 WEB = User("web", secrets=(StoredSecret(SecretKind.TOKEN, digest_of(SHOWN.secret)),))
 WITHOUT = encode_table(UserTable(bytes(16), (User(ANYBODY), OPS)))
 WITH = encode_table(UserTable(bytes(16), (User(ANYBODY), OPS, WEB)))
@@ -50,7 +50,7 @@ class Hearing:
     async def until_heard(self, version: int) -> float:
         began = asyncio.get_running_loop().time()
         await self.world.until(
-            lambda: self.authenticator.is_heard and self.authenticator.users.version == version
+            lambda: self.authenticator.has_table and self.authenticator.users.version == version
         )
         return asyncio.get_running_loop().time() - began
 
@@ -63,7 +63,7 @@ class Hearing:
         self.world.network.isolate(here, [Address(name) for name in self.world.nodes])
 
 
-def test_new_rights_are_heard_at_once_and_outlive_the_node(tmp_path: Path) -> None:
+def test_permission_changes_propagate_quickly_and_are_persisted(tmp_path: Path) -> None:
     async def main() -> None:
         world = ControllerWorld(1)
         await world.start()
@@ -78,12 +78,12 @@ def test_new_rights_are_heard_at_once_and_outlive_the_node(tmp_path: Path) -> No
 
         assert (tmp_path / access_file.FILE).stat().st_mode & 0o777 == 0o600
         again = Hearing(world, tmp_path)  # and the controller is silent
-        assert await again.authenticator.who(SHOWN) == WEB
+        assert await again.authenticator.authenticate(SHOWN) == WEB
 
     run(main())
 
 
-def test_a_user_is_known_before_the_node_has_heard_of_the_change(tmp_path: Path) -> None:
+def test_unknown_login_triggers_rate_limited_table_refresh(tmp_path: Path) -> None:
     """It asks before it refuses; but not for each wrong secret, or guesses would load the
     controller."""
 
@@ -96,10 +96,12 @@ def test_a_user_is_known_before_the_node_has_heard_of_the_change(tmp_path: Path)
         await node.feed.close()  # no news any more
 
         await world.client().set_access(WITH, expected=first.version)
-        assert await node.authenticator.who(SHOWN) == WEB
+        assert await node.authenticator.authenticate(SHOWN) == WEB
 
         before, began = world.network.counts.calls, asyncio.get_running_loop().time()
-        wrong = [node.authenticator.who(Credential("web", bytes([n] * 32))) for n in range(100)]
+        wrong = [
+            node.authenticator.authenticate(Credential("web", bytes([n] * 32))) for n in range(100)
+        ]
         refused = await asyncio.gather(*wrong, return_exceptions=True)
         assert {type(error) for error in refused} == {WrongLogin}
         assert world.network.counts.calls - before < 5
@@ -117,7 +119,7 @@ def test_a_user_is_known_before_the_node_has_heard_of_the_change(tmp_path: Path)
     ],
     ids=["of an older version", "new", "damaged"],
 )
-def test_who_has_yet_to_hear_lets_nobody_in(
+def test_node_without_user_table_rejects_all_logins(
     written: bytes | None, heard: bool, tmp_path: Path
 ) -> None:
     async def main() -> None:
@@ -127,20 +129,20 @@ def test_who_has_yet_to_hear_lets_nobody_in(
         await world.start()
         node = Hearing(world, tmp_path)
 
-        assert node.authenticator.is_heard is heard
-        node.access.is_signed()  # there were users: the file was lost
+        assert node.authenticator.has_table is heard
+        node.access.expect_user_table()  # there were users: the file was lost
         with pytest.raises(Unavailable, match="not received the user table"):
-            await node.authenticator.who(None)
+            await node.authenticator.authenticate(None)
 
         version = (await world.client().set_access(WITH, expected=0)).version
         node.start()
         await node.until_heard(version)
-        assert await node.authenticator.who(SHOWN) == WEB
+        assert await node.authenticator.authenticate(SHOWN) == WEB
 
     run(main())
 
 
-def test_one_flipped_bit_is_no_other_table(tmp_path: Path) -> None:
+def test_access_file_detects_single_bit_flips(tmp_path: Path) -> None:
     access_file.write(tmp_path, Access(7, WITH))
     file = tmp_path / access_file.FILE
     whole = file.read_bytes()
@@ -151,7 +153,7 @@ def test_one_flipped_bit_is_no_other_table(tmp_path: Path) -> None:
         assert access_file.read(tmp_path) is None
 
 
-def test_a_new_node_is_open_to_whoever_founds_the_cluster(tmp_path: Path) -> None:
+def test_new_node_is_open_until_first_configuration(tmp_path: Path) -> None:
     """Until there is a configuration: from then on it may hold keys."""
 
     async def main() -> None:
@@ -176,15 +178,15 @@ def test_a_new_node_is_open_to_whoever_founds_the_cluster(tmp_path: Path) -> Non
     run(main())
 
 
-def test_a_cluster_that_is_to_be_born_protected_is_never_open(tmp_path: Path) -> None:
+def test_cluster_bootstrapped_with_auth_is_never_open(tmp_path: Path) -> None:
     async def main() -> None:
         (tmp_path / access_file.FILE).touch()
         (tmp_path / node_directory.NEW_FILE).touch()
         world = ControllerWorld(7)
         await world.start()
-        node = Hearing(world, tmp_path, born_protected=True).start()
+        node = Hearing(world, tmp_path, starts_protected=True).start()
         await asyncio.sleep(10)
-        assert not node.authenticator.is_bootstrapping and not node.authenticator.is_heard
+        assert not node.authenticator.is_bootstrapping and not node.authenticator.has_table
 
         await node.until_heard((await world.client().set_access(WITH, expected=0)).version)
         assert node.authenticator.users.is_protected
@@ -192,7 +194,7 @@ def test_a_cluster_that_is_to_be_born_protected_is_never_open(tmp_path: Path) ->
     run(main())
 
 
-def test_wrong_logins_do_not_make_the_users_too_old(tmp_path: Path) -> None:
+def test_failed_logins_do_not_make_user_table_stale(tmp_path: Path) -> None:
     """While the controller is asked because of one, its last sign of life still counts."""
 
     async def main() -> None:
@@ -203,7 +205,7 @@ def test_wrong_logins_do_not_make_the_users_too_old(tmp_path: Path) -> None:
         await node.until_heard(version)
         await asyncio.sleep(100)
 
-        wrong = asyncio.ensure_future(node.authenticator.who(Credential("web", bytes(32))))
+        wrong = asyncio.ensure_future(node.authenticator.authenticate(Credential("web", bytes(32))))
         while not wrong.done():
             assert node.access.age < 5
             await asyncio.sleep(0.0001)
@@ -213,7 +215,7 @@ def test_wrong_logins_do_not_make_the_users_too_old(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_that_is_cut_off_for_too_long_lets_nobody_in(tmp_path: Path) -> None:
+def test_long_partitioned_node_rejects_all_logins(tmp_path: Path) -> None:
     async def main() -> None:
         world = ControllerWorld(5)
         await world.start()
@@ -222,15 +224,15 @@ def test_a_node_that_is_cut_off_for_too_long_lets_nobody_in(tmp_path: Path) -> N
         await node.until_heard(version)
         await asyncio.sleep(300)
         assert node.access.age < 5
-        assert await node.authenticator.who(SHOWN) == WEB
+        assert await node.authenticator.authenticate(SHOWN) == WEB
 
         node.cut_off()
         await asyncio.sleep(50)
-        assert await node.authenticator.who(SHOWN) == WEB
+        assert await node.authenticator.authenticate(SHOWN) == WEB
         await asyncio.sleep(20)
         assert node.access.age > 60
         with pytest.raises(Unavailable):
-            await node.authenticator.who(SHOWN)
+            await node.authenticator.authenticate(SHOWN)
 
         world.network.heal()
         assert await node.until_heard(version) < 5
@@ -238,7 +240,7 @@ def test_a_node_that_is_cut_off_for_too_long_lets_nobody_in(tmp_path: Path) -> N
     run(main())
 
 
-def test_a_controller_that_lost_its_last_users_takes_nobodys_rights_back(tmp_path: Path) -> None:
+def test_user_table_version_never_goes_backward(tmp_path: Path) -> None:
     """The version never falls: who was removed would be a user again."""
 
     async def main() -> None:
@@ -250,7 +252,7 @@ def test_a_controller_that_lost_its_last_users_takes_nobodys_rights_back(tmp_pat
         await asyncio.sleep(5)
 
         with pytest.raises(WrongLogin):
-            await node.authenticator.who(SHOWN)
+            await node.authenticator.authenticate(SHOWN)
 
     run(main())
 
@@ -267,19 +269,17 @@ def test_an_update_is_retried_after_the_file_could_not_be_written(tmp_path: Path
         reported: list[dict[str, Any]] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, said: reported.append(said))
 
-        node.access._aside = full
+        node.access._run_in_thread = full
         table = await world.client().set_access(WITH, expected=0)
         await world.until(lambda: bool(reported))
-        node.access._aside = aside
+        node.access._run_in_thread = aside
         assert await node.until_heard(table.version) < 5
 
     run(main())
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_users_are_heard_from_the_new_leader_when_the_old_one_hangs(
-    seed: int, tmp_path: Path
-) -> None:
+def test_user_table_arrives_from_new_leader_if_old_one_hangs(seed: int, tmp_path: Path) -> None:
     async def main() -> None:
         world = ControllerWorld(seed)
         await world.start()

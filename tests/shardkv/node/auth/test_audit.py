@@ -14,10 +14,17 @@ from labrpc.errors import Refused
 from labrpc.grpc.authorization import PeerInfo
 from labrpc.sim.loop import run
 from shardctrler import protocol as ctrl
-from shardctrler.commands import Answer, Code, Request, SetAccess, encode_answer, encode_command
+from shardctrler.commands import (
+    Code,
+    CommandResult,
+    Request,
+    SetAccess,
+    encode_command,
+    encode_result,
+)
 from shardkv.access.table import UserIndex, encode_table
 from shardkv.access.tokens import Credential
-from shardkv.node.auth.audit import FOLD_SECONDS, KINDS_MAX, AuditEvent, AuditLog
+from shardkv.node.auth.audit import AGGREGATION_SECONDS, KINDS_MAX, AuditEvent, AuditLog
 from shardkv.node.auth.audited_calls import AuditedCalls
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.rpc_authorizer import RpcAuthorizer
@@ -42,16 +49,16 @@ class Lines(list[dict[str, Any]]):
         return [tuple(line[field] for field in fields) for line in self]
 
 
-def test_refusals_alike_are_one_line_a_minute_and_none_goes_uncounted() -> None:
+def test_repeated_denials_are_aggregated_per_minute() -> None:
     async def main() -> None:
         lines = Lines()
         for number in range(500):
-            lines.audit.refusal(WEB, f"key {number}")
-        lines.audit.refusal(WEB._replace(address="10.0.0.8"), "another")
+            lines.audit.record_rejection(WEB, f"key {number}")
+        lines.audit.record_rejection(WEB._replace(address="10.0.0.8"), "another")
         assert lines.of("outcome", "count") == [("key 0", 1), ("another", 1)]
 
-        await asyncio.sleep(FOLD_SECONDS + 1)
-        lines.audit.refusal(WEB, "late")
+        await asyncio.sleep(AGGREGATION_SECONDS + 1)
+        lines.audit.record_rejection(WEB, "late")
         assert lines.of("outcome", "count")[2:] == [("key 499", 499)]
 
         lines.audit.close()
@@ -61,11 +68,11 @@ def test_refusals_alike_are_one_line_a_minute_and_none_goes_uncounted() -> None:
     run(main())
 
 
-def test_a_flood_from_many_addresses_is_folded_too_and_hides_no_change() -> None:
+def test_denial_flood_is_aggregated_without_hiding_changes() -> None:
     async def main() -> None:
         lines = Lines()
         for number in range(3 * KINDS_MAX):
-            lines.audit.refusal(WEB._replace(address=str(number)), "no")
+            lines.audit.record_rejection(WEB._replace(address=str(number)), "no")
         lines.audit.done("change", WEB._replace(what="leave 2\n{}"), "ok")
         lines.audit.close()
 
@@ -75,7 +82,7 @@ def test_a_flood_from_many_addresses_is_folded_too_and_hides_no_change() -> None
     run(main())
 
 
-def test_a_disk_that_takes_nothing_holds_nobody_up(tmp_path: Path) -> None:
+def test_blocked_audit_file_does_not_block_callers(tmp_path: Path) -> None:
     """The file is a pipe that nobody reads."""
     os.mkfifo(file := tmp_path / "audit.log")
     reading = os.open(file, os.O_RDONLY | os.O_NONBLOCK)
@@ -99,7 +106,7 @@ def test_a_disk_that_takes_nothing_holds_nobody_up(tmp_path: Path) -> None:
             writer.close(SOON)
 
 
-def test_lines_that_found_no_file_are_counted_in_it_once_there_is_one(tmp_path: Path) -> None:
+def test_lost_lines_are_counted_once_file_is_writable(tmp_path: Path) -> None:
     file = tmp_path / "not yet" / "audit.log"
     writer = logs.audit_writer(file, bytes_max=2**30, files=1)
     audit = AuditLog(writer.put)
@@ -114,7 +121,7 @@ def test_lines_that_found_no_file_are_counted_in_it_once_there_is_one(tmp_path: 
     assert [(line["event"], line["count"]) for line in lines] == [("lost", 1), ("backup", 1)]
 
 
-def test_http_tells_of_logins_refusals_and_actions_and_of_no_allowed_key(tmp_path: Path) -> None:
+def test_http_audits_logins_denials_and_admin_actions_only(tmp_path: Path) -> None:
     lines = Lines()
 
     async def story(world: World) -> None:
@@ -144,12 +151,14 @@ def test_http_tells_of_logins_refusals_and_actions_and_of_no_allowed_key(tmp_pat
     assert PASSWORD not in str(lines)
 
 
-def test_our_protocol_tells_of_the_same_and_of_what_became_of_the_users() -> None:
+def test_native_protocol_audits_logins_denials_and_user_changes() -> None:
     def peer(shown: Credential) -> PeerInfo:
-        return PeerInfo("clerk", "n1:7400", 2, shown.shown, (), "ipv6:%5B::1%5D:9")
+        return PeerInfo("clerk", "n1:7400", 2, shown.wire_form, (), "ipv6:%5B::1%5D:9")
 
     async def done(_: bytes) -> bytes:
-        return ctrl.encode_reply(ctrl.Reply(ctrl.Status.OK, encode_answer(Answer(Code.OK, (2,)))))
+        return ctrl.encode_reply(
+            ctrl.Reply(ctrl.Status.OK, encode_result(CommandResult(Code.OK, (2,))))
+        )
 
     async def elsewhere(_: bytes) -> bytes:
         return ctrl.encode_reply(ctrl.Reply(ctrl.Status.NOT_LEADER))
@@ -165,15 +174,18 @@ def test_our_protocol_tells_of_the_same_and_of_what_became_of_the_users() -> Non
         change = encode_command(Request(1, 1, 0, SetAccess(1, encode_table(table))))
 
         with pytest.raises(Refused):
-            await judge.meet(peer(Credential("ops", bytes(32))))
-        await judge.meet(peer(secret("ops")))
-        ops, writer = judge.caller(peer(secret("ops"))), judge.caller(peer(secret("writer")))
+            await judge.authenticate(peer(Credential("ops", bytes(32))))
+        await judge.authenticate(peer(secret("ops")))
+        ops, writer = (
+            judge.policy_for(peer(secret("ops"))),
+            judge.policy_for(peer(secret("writer"))),
+        )
         assert ops is not None and writer is not None
-        assert ops.handler("kv", b"", echo) is echo
+        assert ops.authorize_call("kv", b"", echo) is echo
         with pytest.raises(Refused):
-            writer.handler(ctrl.CHANGE, change, done)
+            writer.authorize_call(ctrl.CHANGE, change, done)
         for controller in (elsewhere, done):
-            await ops.handler(ctrl.CHANGE, change, controller)(change)
+            await ops.authorize_call(ctrl.CHANGE, change, controller)(change)
         lines.audit.close()
 
         said = "users: change credentials of writer; add new (write all, read 'a/'); remove other"

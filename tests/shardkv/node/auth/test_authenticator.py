@@ -12,7 +12,7 @@ from shardkv.node.auth.authenticator import AnonymousCallers, Authenticator
 from shardkv.protocol.access import CALLERS_MAX, REMEMBERED_SECONDS
 
 WEB = User("web", secrets=(StoredSecret(SecretKind.TOKEN, digest_of(bytes(32))),))
-OPS = User("ops", operates=True, certificates=("ops.example",))
+OPS = User("ops", is_operator=True, certificates=("ops.example",))
 TABLE = UserTable(bytes(16), (User(ANYBODY), OPS, WEB))
 SHOWN = Credential("web", bytes(32))
 
@@ -29,41 +29,41 @@ def test_a_new_user_is_known_at_once() -> None:
 
     authenticator = Authenticator(UserIndex(1, TABLE.without_user("web")), ask)
 
-    assert run(authenticator.who(SHOWN)) == WEB
+    assert run(authenticator.authenticate(SHOWN)) == WEB
 
 
 def test_a_wrong_secret_is_refused_even_beside_a_good_certificate() -> None:
     authenticator = Authenticator(UserIndex(1, TABLE), silent)
 
-    assert run(authenticator.who(None, ["ops.example"])) == OPS
+    assert run(authenticator.authenticate(None, ["ops.example"])) == OPS
     with pytest.raises(WrongLogin):
-        run(authenticator.who(Credential("web", b"\1" * 32), ["ops.example"]))
+        run(authenticator.authenticate(Credential("web", b"\1" * 32), ["ops.example"]))
 
 
-def test_programs_have_their_tokens_before_they_are_asked() -> None:
+def test_open_cluster_accepts_unknown_tokens() -> None:
     authenticator = Authenticator(UserIndex(0, OPEN), silent)
 
-    assert run(authenticator.who(SHOWN)).operates
+    assert run(authenticator.authenticate(SHOWN)).is_operator
 
 
-def test_nobody_comes_in_before_the_users_are_heard() -> None:
+def test_logins_are_unavailable_until_user_table_arrives() -> None:
     authenticator = Authenticator(None, silent)
 
     with pytest.raises(Unavailable, match="not received the user table"):
-        run(authenticator.who(None))
+        run(authenticator.authenticate(None))
 
 
-def test_who_comes_just_after_the_founding_waits_for_the_table() -> None:
+def test_login_just_after_bootstrap_waits_for_user_table() -> None:
     async def ask() -> None:
         authenticator.replace(UserIndex(0, OPEN))
 
     authenticator = Authenticator(None, ask, bootstrapping=True)
     authenticator.end_bootstrap()
 
-    assert run(authenticator.who(None)).operates
+    assert run(authenticator.authenticate(None)).is_operator
 
 
-def test_all_doors_hear_of_new_rights_in_one_turn() -> None:
+def test_listeners_are_notified_synchronously_of_new_table() -> None:
     authenticator, heard = Authenticator(UserIndex(1, TABLE), silent), list[int]()
     end = authenticator.listen(lambda: heard.append(authenticator.users.version))
 
@@ -74,16 +74,16 @@ def test_all_doors_hear_of_new_rights_in_one_turn() -> None:
     assert heard == [2]
 
 
-def test_who_showed_nothing_is_remembered_for_a_while_and_only_so_many() -> None:
+def test_anonymous_caller_list_is_bounded_and_expires() -> None:
     nameless, monitor = AnonymousCallers(), AuditEvent(ANYBODY, "10.0.0.7", "http", "GET /metrics")
     for now in (0, 60, 120):
-        nameless.note(monitor, now)
+        nameless.record(monitor, now)
 
-    assert nameless.lately(130) == [(ANYBODY, "10.0.0.7", "http: GET /metrics", 130, 0)]
-    assert nameless.lately(120 + REMEMBERED_SECONDS) == []
+    assert nameless.recent(130) == [(ANYBODY, "10.0.0.7", "http: GET /metrics", 130, 0)]
+    assert nameless.recent(120 + REMEMBERED_SECONDS) == []
 
     for number in range(2 * CALLERS_MAX):
-        nameless.note(monitor._replace(address=f"host-{number}"), 500)
-        nameless.note(monitor, 500)
-    assert len(nameless.lately(510)) == CALLERS_MAX
-    assert nameless.lately(510)[-1].seconds == 10, "it begins anew after a pause"
+        nameless.record(monitor._replace(address=f"host-{number}"), 500)
+        nameless.record(monitor, 500)
+    assert len(nameless.recent(510)) == CALLERS_MAX
+    assert nameless.recent(510)[-1].seconds == 10, "it begins anew after a pause"

@@ -61,26 +61,26 @@ def methods(kind: type) -> set[str]:
     return {name for name in dir(kind) if not name.startswith("_")}
 
 
-def test_each_method_of_a_clerk_has_its_line_or_is_not_offered() -> None:
+def test_every_clerk_method_is_authorized_or_excluded() -> None:
     assert (
         methods(Clerk) | {"turns", "rng", "clock"}
-        == (methods(AuthorizedClerk) - {"expect", "still"}) | NOT_OFFERED
+        == (methods(AuthorizedClerk) - {"require", "reauthorize"}) | NOT_OFFERED
     )
     assert methods(Files) - methods(AuthorizedFiles) == {"stat", "delete", "names"}
 
 
-def test_rights_that_go_end_what_lasts() -> None:
+def test_revoked_permission_ends_open_watch() -> None:
     clerk = cast(Any, SimpleNamespace(watch=lambda *_, **__: "a watch"))
     store = AuthorizedClerk(clerk, KeyPermissions("web", (b"web/", b"shared/"), (b"web/",)))
     assert store.watch("shared/") == "a watch"
 
-    store.reach = KeyPermissions("web", (b"shared/a",), ())
+    store.permissions = KeyPermissions("web", (b"shared/a",), ())
 
     with pytest.raises(NotAllowed, match="list keys with prefix 'shared/'"):
-        store.still()
+        store.reauthorize()
 
 
-def test_nothing_of_a_transaction_is_sent_if_one_key_is_not_allowed() -> None:
+def test_transaction_with_one_forbidden_key_is_not_sent() -> None:
     """Neither half of it is done, nor does its check tell what another's key holds."""
     store = AuthorizedClerk(cast(Any, None), KeyPermissions("web", (b"web/",), (b"web/",)))
     for checks, writes in (

@@ -97,7 +97,7 @@ async def port(directory: Path, table: Any = TABLE) -> AsyncIterator[Port]:
 
 
 @pytest.mark.slow
-def test_each_call_is_for_those_who_have_its_right(tmp_path: Path) -> None:
+def test_every_grpc_call_enforces_its_permission(tmp_path: Path) -> None:
     """What has no rule here fails: somebody has to say who may make it."""
 
     async def main() -> None:
@@ -120,7 +120,7 @@ def test_each_call_is_for_those_who_have_its_right(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_everybody_learns_how_to_log_in_and_users_more(tmp_path: Path) -> None:
+def test_status_shows_only_login_info_to_anonymous_callers(tmp_path: Path) -> None:
     async def main() -> None:
         async with port(tmp_path) as asked:
             request = kv.StatusRequest()
@@ -134,7 +134,7 @@ def test_everybody_learns_how_to_log_in_and_users_more(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_a_stream_of_an_open_cluster_goes_on_if_its_user_has_the_right(tmp_path: Path) -> None:
+def test_enabling_auth_keeps_only_authorized_streams_open(tmp_path: Path) -> None:
     async def main() -> None:
         async with port(tmp_path, OPEN) as asked:
             own, others = [asked.call("Watch", READS["Watch"], one) for one in (READER, OTHER)]
@@ -165,7 +165,7 @@ def test_a_stream_ends_when_its_user_is_removed(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_a_quiet_stream_ends_too(tmp_path: Path) -> None:
+def test_idle_stream_ends_when_its_user_is_removed(tmp_path: Path) -> None:
     async def main() -> None:
         async with port(tmp_path) as asked:
             watch = asked.call("Watch", READS["Watch"], WRITER)

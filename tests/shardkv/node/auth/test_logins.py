@@ -50,7 +50,7 @@ class Door:
     async def ask(self, password: str = PASSWORD, address: str = HERE, name: str = "ops") -> str:
         """Who it is; or why not."""
         try:
-            return (await self.logins.password(name, password, address)).name
+            return (await self.logins.verify_login(name, password, address)).name
         except (WrongLogin, Overloaded) as error:
             return type(error).__name__
 
@@ -76,12 +76,12 @@ def test_secrets_from_a_file_with_a_bom_and_crlf_are_accepted() -> None:
         assert await door.ask(f"\ufeff{PASSWORD}\r") == "ops"
         assert await door.ask(f"\ufeff{WRONG}\r") == "WrongLogin"
         header = f"Bearer \ufeff{RIGHT.token}".encode()
-        assert (await door.logins.who([header], HERE)).name == "ops"
+        assert (await door.logins.authenticate([header], HERE)).name == "ops"
 
     story(play)
 
 
-def test_a_program_pays_for_its_password_once() -> None:
+def test_password_is_hashed_once_and_cached() -> None:
     async def play() -> None:
         door = Door()
         assert await asyncio.gather(*[door.ask() for _ in range(100)]) == ["ops"] * 100
@@ -94,7 +94,7 @@ def test_a_program_pays_for_its_password_once() -> None:
     story(play)
 
 
-def test_guessing_a_password_is_slow_and_harms_nobody_else() -> None:
+def test_password_guesses_are_throttled_per_source() -> None:
     async def play() -> None:
         door = Door()
         assert await door.ask() == "ops"
@@ -114,7 +114,7 @@ def test_guessing_a_password_is_slow_and_harms_nobody_else() -> None:
     story(play)
 
 
-def test_guesses_at_a_time_are_no_more_than_one_after_the_other() -> None:
+def test_concurrent_guesses_do_not_bypass_the_throttle() -> None:
     async def play() -> None:
         door = Door()
         guesses = [door.ask(f"{WRONG} {number}") for number in range(WAITING_MAX)]
@@ -126,7 +126,7 @@ def test_guesses_at_a_time_are_no_more_than_one_after_the_other() -> None:
     story(play)
 
 
-def test_a_flood_of_logins_fills_no_queue() -> None:
+def test_login_queue_is_bounded_under_a_flood() -> None:
     async def play() -> None:
         door = Door()
         flood = [door.ask(WRONG, f"10.0.1.{number}", f"user{number}") for number in range(100)]
@@ -136,7 +136,7 @@ def test_a_flood_of_logins_fills_no_queue() -> None:
     story(play)
 
 
-def test_a_customer_s_ipv6_addresses_guess_together() -> None:
+def test_ipv6_addresses_in_one_prefix_share_a_throttle() -> None:
     async def play() -> None:
         door = Door()
         for number in range(GUESSES_MAX):
@@ -147,7 +147,7 @@ def test_a_customer_s_ipv6_addresses_guess_together() -> None:
     story(play)
 
 
-def test_a_header_says_who_it_is_in_two_ways() -> None:
+def test_basic_and_bearer_authorization_headers_are_accepted() -> None:
     def basic(text: str) -> list[bytes]:
         return [b"Basic " + b64encode(text.encode())]
 
@@ -159,20 +159,20 @@ def test_a_header_says_who_it_is_in_two_ways() -> None:
             basic(f"ops:{PASSWORD}"),
             basic(f"ops:{token}"),
         ):
-            assert (await door.logins.who(shown, HERE)).name == "ops"
+            assert (await door.logins.authenticate(shown, HERE)).name == "ops"
         wrong = (basic(f"web:{token}"), basic("ops"), [b"Basic ?"], [b"Bearer x"], basic("A b:x"))
         for shown in wrong:
             with pytest.raises(WrongLogin):
-                await door.logins.who(shown, THERE)
+                await door.logins.authenticate(shown, THERE)
         with pytest.raises(NotLoggedIn):
-            await door.logins.who([b"Digest x"], HERE)
+            await door.logins.authenticate([b"Digest x"], HERE)
         with pytest.raises(InvalidArgument):
-            await door.logins.who(basic(f"ops:{PASSWORD}") * 2, HERE)
+            await door.logins.authenticate(basic(f"ops:{PASSWORD}") * 2, HERE)
 
     story(play)
 
 
-def test_no_password_is_computed_where_nobody_has_one() -> None:
+def test_open_cluster_hashes_no_passwords() -> None:
     async def play() -> None:
         door = Door(UserIndex(0, OPEN))
         assert (await door.ask(WRONG), door.computed) == ("anybody", 0)
@@ -180,7 +180,7 @@ def test_no_password_is_computed_where_nobody_has_one() -> None:
     story(play)
 
 
-def test_the_refusal_says_when_to_come_again() -> None:
+def test_throttle_error_includes_retry_delay() -> None:
     error = TooManyLogins("ops", HERE, 6.0)
 
     assert str(error) == "too many wrong passwords for ops from 10.0.0.7; retry in 6 s"
@@ -194,14 +194,14 @@ def test_a_cached_password_is_refused_while_its_address_is_throttled() -> None:
     async def play() -> None:
         door = Door()
         for address in (HERE, THERE):
-            assert (await door.logins.who(header(), address)).name == "ops"
+            assert (await door.logins.authenticate(header(), address)).name == "ops"
         for guess in range(GUESSES_MAX):
             with pytest.raises(WrongLogin):
-                await door.logins.who(header(f"{WRONG} {guess}"), HERE)
+                await door.logins.authenticate(header(f"{WRONG} {guess}"), HERE)
 
         with pytest.raises(TooManyLogins):
-            await door.logins.who(header(), HERE)
-        assert (await door.logins.who(header(), THERE)).name == "ops"
+            await door.logins.authenticate(header(), HERE)
+        assert (await door.logins.authenticate(header(), THERE)).name == "ops"
 
     story(play)
 
@@ -210,14 +210,14 @@ def test_a_cached_password_is_refused_while_its_address_is_throttled() -> None:
 def test_a_cached_login_follows_every_change_of_the_users(shown: list[bytes]) -> None:
     async def play() -> None:
         door = Door()
-        assert (await door.logins.who(shown, HERE)).operates
+        assert (await door.logins.authenticate(shown, HERE)).is_operator
 
-        demoted = with_password(OPS)._replace(operates=False)
+        demoted = with_password(OPS)._replace(is_operator=False)
         door.authenticator.replace(UserIndex(2, TABLE.with_user(demoted)))
-        assert not (await door.logins.who(shown, HERE)).operates
+        assert not (await door.logins.authenticate(shown, HERE)).is_operator
 
         door.authenticator.replace(UserIndex(3, TABLE.without_user("ops")))
         with pytest.raises(WrongLogin):
-            await door.logins.who(shown, HERE)
+            await door.logins.authenticate(shown, HERE)
 
     story(play)

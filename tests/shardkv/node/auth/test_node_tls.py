@@ -10,14 +10,14 @@ import pytest
 
 from shardkv.node.auth.node_tls import NodeTls
 from shardkv.settings.table import ConfigError
-from shardkv.settings.tls import LOOK_SECONDS, CertificateReloader, TlsFiles, of_environment
+from shardkv.settings.tls import RELOAD_CHECK_SECONDS, CertificateReloader, TlsFiles, of_environment
 from tests.support.certs import Authority
 from tests.support.wire import SOON, run
 
 pytestmark = pytest.mark.retryable
 
 
-def test_a_node_looks_again_at_its_files_and_keeps_what_fits(
+def test_certificate_reload_ignores_half_rotated_key_pair(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A pair that is half exchanged is not used: it will be whole a moment later."""
@@ -30,16 +30,16 @@ def test_a_node_looks_again_at_its_files_and_keeps_what_fits(
     was = watched.current()
 
     copy(TlsFiles(first.ca, second.certificate), used)
-    now += LOOK_SECONDS
+    now += RELOAD_CHECK_SECONDS
     assert watched.current() is was
     assert "the new certificates were not loaded: tls_key" in caplog.text
 
     copy(TlsFiles(first.ca, None, second.key), used)
-    now += LOOK_SECONDS
+    now += RELOAD_CHECK_SECONDS
     assert watched.current().certificate == Path(str(second.certificate)).read_bytes()
 
 
-def test_a_client_that_changes_its_directory_still_finds_its_files(
+def test_certificate_reload_works_after_chdir(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It went on with what it had read first, until that had expired."""
@@ -51,7 +51,7 @@ def test_a_client_that_changes_its_directory_still_finds_its_files(
     monkeypatch.chdir("/")
 
     copy(TlsFiles(second.certificate), TlsFiles(tmp_path / "ca.crt"), ca=True)
-    now += LOOK_SECONDS
+    now += RELOAD_CHECK_SECONDS
 
     assert tls.current().ca == second.certificate.read_bytes()
 
@@ -65,13 +65,11 @@ def copy(source: TlsFiles, target: TlsFiles, *, ca: bool = False) -> None:
 
 
 @pytest.mark.parametrize(("days", "flaw"), [(1, ""), (-1, "the local certificate has expired")])
-def test_a_certificate_that_others_will_refuse_is_seen_at_home(
-    days: int, flaw: str, tmp_path: Path
-) -> None:
+def test_own_expired_certificate_is_detected(days: int, flaw: str, tmp_path: Path) -> None:
     assert Authority(tmp_path).sign("n1", ("n1",), days=days).flaw() == flaw
 
 
-def test_a_certificate_of_another_ca_than_the_one_trusted_is_seen_at_home(tmp_path: Path) -> None:
+def test_own_certificate_from_untrusted_ca_is_detected(tmp_path: Path) -> None:
     mine = Authority(tmp_path / "a").sign("n1", ("n1",))
     other = Authority(tmp_path / "b", "other")
 
@@ -86,12 +84,12 @@ def test_a_clients_certificates_come_from_the_environment(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_only_the_http_port_speaks_of_http_when_a_handshake_fails(
+def test_only_http_port_logs_plain_http_handshake_hint(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     files = Authority(tmp_path).sign("n1", ("n1",))
     node = NodeTls(files, ask_clients=True, known=None, clock=time.monotonic)
-    assert node.peers.port_context is not None
+    assert node.peers.server_context is not None
 
     async def says_hello_in_the_clear(to: ssl.SSLContext) -> None:
         listener = await asyncio.start_server(lambda *_: None, "127.0.0.1", 0, ssl=to)
@@ -102,15 +100,15 @@ def test_only_the_http_port_speaks_of_http_when_a_handshake_fails(
         writer.close()
         listener.close()
 
-    run(says_hello_in_the_clear(node.peers.port_context()))
+    run(says_hello_in_the_clear(node.peers.server_context()))
     assert "HTTP" not in caplog.text
-    run(says_hello_in_the_clear(node.http()))
+    run(says_hello_in_the_clear(node.http_context()))
     assert "HTTP: rejected a connection: the client sent plain HTTP" in caplog.text
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_who_is_no_longer_trusted_does_not_resume_what_it_had(
+def test_tls_session_is_not_resumed_after_ca_rotation(
     version: ssl.TLSVersion, tmp_path: Path
 ) -> None:
     """A session that is resumed asks for no certificate: it must end with the CA that it is of."""
@@ -119,7 +117,7 @@ def test_who_is_no_longer_trusted_does_not_resume_what_it_had(
     client = old.sign("client", ("client",))
     used = TlsFiles(tmp_path / "ca.crt", tmp_path / "tls.crt", tmp_path / "tls.key")
     copy(old.sign("n1", ("n1",)), used, ca=True)
-    port = NodeTls(used, ask_clients=True, known=None, clock=lambda: now).http()
+    port = NodeTls(used, ask_clients=True, known=None, clock=lambda: now).http_context()
     dials = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     dials.check_hostname, dials.verify_mode = False, ssl.CERT_NONE
     dials.maximum_version = version
@@ -127,7 +125,7 @@ def test_who_is_no_longer_trusted_does_not_resume_what_it_had(
     had = met(port, dials)
 
     copy(new.sign("n1", ("n1",)), used, ca=True)
-    now += LOOK_SECONDS
+    now += RELOAD_CHECK_SECONDS
 
     with pytest.raises(ssl.SSLCertVerificationError):
         met(port, dials, had)
@@ -149,7 +147,7 @@ def met(
     return client.session
 
 
-def test_a_key_that_nobody_else_may_read_any_more_is_used(
+def test_key_is_reloaded_after_its_permissions_are_fixed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The log says `chmod 600`; whoever does that has changed nothing else of the file."""
@@ -160,20 +158,18 @@ def test_a_key_that_nobody_else_may_read_any_more_is_used(
     first = watched.current()
     ca.sign("n1", ("n1",))
     Path(str(files.key)).chmod(0o644)
-    now += LOOK_SECONDS
+    now += RELOAD_CHECK_SECONDS
     assert watched.current() is first
     assert "chmod 600" in caplog.text
 
     Path(str(files.key)).chmod(0o600)
-    now += LOOK_SECONDS
+    now += RELOAD_CHECK_SECONDS
 
     assert watched.current() != first
 
 
 @pytest.mark.parametrize(("days", "said"), [(-1, "has expired"), (1, "expires in 1 days")])
-def test_whoever_asks_after_a_node_hears_when_its_certificate_ends(
-    days: int, said: str, tmp_path: Path
-) -> None:
+def test_node_warns_of_certificate_expiry(days: int, said: str, tmp_path: Path) -> None:
     """Connections that stand outlive it: all is well until nodes dial each other again."""
     files = Authority(tmp_path).sign("n1", ("n1",), days=days)
     node = NodeTls(files, ask_clients=False, known=None, clock=time.monotonic)
@@ -183,7 +179,7 @@ def test_whoever_asks_after_a_node_hears_when_its_certificate_ends(
     assert node.warnings(time.time() - 30 * 86_400) == ()
 
 
-def test_whoever_asks_after_a_node_is_answered_whatever_became_of_its_files(tmp_path: Path) -> None:
+def test_expiry_warning_survives_missing_or_mismatched_files(tmp_path: Path) -> None:
     """Its probes would fail else: one CA is there already, and the certificate is of the other."""
     mine = Authority(tmp_path / "a").sign("n1", ("n1",), days=3)
     other = Authority(tmp_path / "b", "other")
@@ -200,7 +196,7 @@ def test_whoever_asks_after_a_node_is_answered_whatever_became_of_its_files(tmp_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["has expired", "is not valid yet"])
-def test_a_certificate_out_of_its_time_does_not_take_the_place_of_a_good_one(
+def test_reload_keeps_valid_certificate_over_out_of_date_one(
     fault: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A renewal that copied last year's files: who dials this node next would be sent away."""
@@ -213,22 +209,22 @@ def test_a_certificate_out_of_its_time_does_not_take_the_place_of_a_good_one(
 
     bad = ca.sign("bad", ("n1",), days=-1)
     copy(bad if fault == "has expired" else ca.sign_for_later(bad), used)
-    now += LOOK_SECONDS
+    now += RELOAD_CHECK_SECONDS
 
     assert node.peers.current() is good
     (warning,) = node.warnings(time.time())
     assert f"{fault}; the previous certificate stays in use" in warning
     assert warning in caplog.text
-    assert node.peers.flaw() == ""
+    assert node.peers.certificate_problem() == ""
 
     copy(ca.sign("new", ("n1",)), used)
-    now += LOOK_SECONDS
+    now += RELOAD_CHECK_SECONDS
 
     assert node.peers.current().certificate == Path(str(used.certificate)).read_bytes()
     assert node.warnings(time.time()) == ()
 
 
-def test_a_new_ca_counts_at_once(tmp_path: Path) -> None:
+def test_new_ca_takes_effect_immediately(tmp_path: Path) -> None:
     """Whoever takes the old one away wants its certificates refused, this node's own too."""
     now = 0.0
     old, new = Authority(tmp_path / "old"), Authority(tmp_path / "new")
@@ -237,13 +233,13 @@ def test_a_new_ca_counts_at_once(tmp_path: Path) -> None:
     watched = CertificateReloader(used, lambda: now)
 
     copy(TlsFiles(new.certificate), TlsFiles(used.ca), ca=True)
-    now += LOOK_SECONDS
+    now += RELOAD_CHECK_SECONDS
 
     assert watched.current().ca == new.certificate.read_bytes()
     assert "was not signed by the trusted CA" in watched.flaw()
 
 
-def test_addresses_that_the_certificate_does_not_name_are_told(
+def test_node_warns_of_addresses_missing_from_certificate(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The node itself is well, and nobody can connect to it."""

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from labrpc.grpc.tls import NOT_YET
+from labrpc.grpc.tls import MEMBERS_UNKNOWN
 from raft.types import GroupId, NodeId
 from shardctrler import protocol as ctrl
 from shardctrler.commands import (
@@ -19,8 +19,8 @@ from shardctrler.commands import (
 )
 from shardctrler.types import NodeAddresses
 from shardkv.node.auth.peer_admission import (
-    NEW_SECONDS,
     REGISTERING_SECONDS,
+    STARTUP_GRACE_SECONDS,
     KnownNodes,
     NodeGuard,
     name_mismatch,
@@ -49,13 +49,13 @@ from shardkv.protocol.kv import KV
         pytest.param([], ["kv-2.kv"], False, id="no names"),
     ],
 )
-def test_a_node_is_who_its_certificate_names(
+def test_peer_certificate_must_name_the_node_or_its_host(
     names: list[str], hosts: list[str], admitted: bool
 ) -> None:
     assert (name_mismatch("n2", names, hosts) is None) is admitted
 
 
-def test_who_is_not_admitted_is_told_both_names_on_one_line() -> None:
+def test_name_mismatch_message_is_one_line_with_both_names() -> None:
     reason = name_mismatch("n2\n\x1b[31m", ["a\nb"], ["h"])
 
     assert reason == "the certificate is valid for a\\nb, but for neither node n2\\n\\x1b[31m nor h"
@@ -78,11 +78,11 @@ def known(
         lambda node: [address for name, address in members if name == node],
         clock or (lambda: float(next(times))),
     )
-    found.controller_answers = lambda: answers
+    found.is_controller_reachable = lambda: answers
     return found
 
 
-def test_a_client_is_no_node_whatever_it_calls_itself(tmp_path: Path) -> None:
+def test_client_certificate_cannot_impersonate_a_node(tmp_path: Path) -> None:
     """Its certificate is of the same CA, and names it."""
     nodes = known(tmp_path, [("n2", "10.0.0.2:7401")])
 
@@ -92,10 +92,10 @@ def test_a_client_is_no_node_whatever_it_calls_itself(tmp_path: Path) -> None:
     )
 
 
-def test_who_is_registered_or_a_member_or_at_a_seed_may_speak(tmp_path: Path) -> None:
+def test_registered_member_and_seed_nodes_are_admitted(tmp_path: Path) -> None:
     nodes = known(tmp_path, [("n2", "10.0.0.2:7401")])
-    nodes.remember([("n3", ("10.0.0.3:7400", "10.0.0.3:7401", ""))])
-    nodes.meet("n4", "10.0.0.4:7400")
+    nodes.update_registered([("n3", ("10.0.0.3:7400", "10.0.0.3:7401", ""))])
+    nodes.record_seed("n4", "10.0.0.4:7400")
 
     for number in (1, 2, 3, 4):
         node, host = f"n{number}", f"10.0.0.{number}"
@@ -105,14 +105,14 @@ def test_who_is_registered_or_a_member_or_at_a_seed_may_speak(tmp_path: Path) ->
     assert rejection_reason("n5", ["n5"], nodes) is not None
 
 
-def test_who_was_registered_is_known_after_a_restart(tmp_path: Path) -> None:
+def test_registered_peers_are_remembered_across_restart(tmp_path: Path) -> None:
     """Its group may need this node's vote before the controller answers again."""
-    known(tmp_path).remember([("n3", ("kv-3:7400",))])
+    known(tmp_path).update_registered([("n3", ("kv-3:7400",))])
 
     assert rejection_reason("n3", ["kv-3"], known(tmp_path, answers=False)) is None
 
 
-def test_while_the_controller_is_silent_a_nodes_certificate_is_enough_for_a_new_name(
+def test_node_certificate_admits_new_peer_if_controller_is_down(
     tmp_path: Path,
 ) -> None:
     """One certificate for all pods: a member that came while this node was away can be elected."""
@@ -123,16 +123,16 @@ def test_while_the_controller_is_silent_a_nodes_certificate_is_enough_for_a_new_
     assert rejection_reason("n4", ["10.0.0.1"], known(tmp_path)) is not None
 
 
-def test_a_node_that_has_just_started_asks_strangers_to_come_again(tmp_path: Path) -> None:
+def test_starting_node_asks_unknown_peers_to_retry(tmp_path: Path) -> None:
     """Its own groups are not loaded yet, or the cluster is being founded: that is no warning."""
     now = 0.0
     nodes = known(tmp_path, answers=False, clock=lambda: now)
 
-    assert rejection_reason("n4", ["n4"], nodes) == NOT_YET
-    now = NEW_SECONDS
+    assert rejection_reason("n4", ["n4"], nodes) == MEMBERS_UNKNOWN
+    now = STARTUP_GRACE_SECONDS
     assert "add its address to this node's seeds" in str(rejection_reason("n4", ["n4"], nodes))
-    nodes.remember([])  # the controller is born at last, and nodes begin to register
-    assert rejection_reason("n4", ["n4"], nodes) == NOT_YET
+    nodes.update_registered([])  # the controller is born at last, and nodes begin to register
+    assert rejection_reason("n4", ["n4"], nodes) == MEMBERS_UNKNOWN
     now += REGISTERING_SECONDS
     assert "add its address to this node's seeds" in str(rejection_reason("n4", ["n4"], nodes))
 
@@ -141,13 +141,13 @@ def change(change: Change) -> bytes:
     return encode_command(Request(1, 1, 1, change))
 
 
-def test_what_only_nodes_do_at_the_clients_port_only_nodes_may(tmp_path: Path) -> None:
+def test_node_only_rpcs_on_client_port_reject_clients(tmp_path: Path) -> None:
     nodes = known(tmp_path, [("n2", "10.0.0.2:7401")])
     node = NodeGuard("n2", ["10.0.0.2"], nodes)
     client = NodeGuard("app", ["app"], nodes)
     members = change(UpdateMembers(GroupId(1), 1, ()))
 
-    for method, body in ((migration.PULL, b""), (migration.SETTLED, b""), (ctrl.CHANGE, members)):
+    for method, body in ((migration.PULL, b""), (migration.TAKEOVER, b""), (ctrl.CHANGE, members)):
         assert node(method, body) is None
         assert "unknown node app:" in str(client(method, body))
     for method, body in (
@@ -159,7 +159,7 @@ def test_what_only_nodes_do_at_the_clients_port_only_nodes_may(tmp_path: Path) -
         assert client(method, body) is None
 
 
-def test_a_node_registers_itself_where_its_certificate_says(tmp_path: Path) -> None:
+def test_node_registers_only_itself_at_certified_addresses(tmp_path: Path) -> None:
     def register(node: str, host: str) -> bytes:
         addresses = NodeAddresses(f"{host}:7400", f"{host}:7401")
         return change(RegisterNode(NodeId(node), addresses))
@@ -171,12 +171,12 @@ def test_a_node_registers_itself_where_its_certificate_says(tmp_path: Path) -> N
     assert "can register only itself" in str(guard(ctrl.CHANGE, register("n2", "10.0.0.5")))
 
 
-def test_the_name_of_a_node_that_answers_cannot_be_taken(tmp_path: Path) -> None:
+def test_name_of_responding_node_cannot_be_taken_over(tmp_path: Path) -> None:
     """A client whose certificate names its own host could else have the others speak to it."""
     living: list[str] = ["n2"]
     nodes = known(tmp_path)
-    nodes.remember([("n2", ("10.0.0.2:7400",))])
-    nodes.answers = lambda node: node in living
+    nodes.update_registered([("n2", ("10.0.0.2:7400",))])
+    nodes.is_responding = lambda node: node in living
     moves = change(RegisterNode(NodeId("n2"), NodeAddresses("10.0.0.9:7400", "10.0.0.9:7401")))
 
     assert NodeGuard("n2", ["10.0.0.9", "n2"], nodes)(ctrl.CHANGE, moves) is None

@@ -42,7 +42,7 @@ from shardkv.protocol import (
     reads,
     usage,
 )
-from shardkv.protocol.causal_tokens import NOTHING
+from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Commit, Mutation, Op, Part, RenewTtls
 from shardkv.settings import sources
@@ -73,7 +73,7 @@ def test_each_method_that_a_node_serves_has_a_rule(tmp_path: Path) -> None:
             wire = node._client_transport.server._wire
             return {
                 *wire.call_handlers,
-                *wire._authorizer.own(PeerInfo("", "", 2, b"", (), ""), ()),
+                *wire._authorizer.peer_handlers(PeerInfo("", "", 2, b"", (), ""), ()),
             }
         finally:
             await node.stop(hand_over=False)
@@ -85,9 +85,9 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
     """Of each method with keys: questions that read this key of shard 0, and those that write."""
     commit = encode(Commit(0, 9, 1, 1, (Part(0, (), (BatchWrite(Op.PUT, key, b"1"),)),)))
     page = lists.ListFrame(
-        gid, 0, False, 0, key, True, 9, 999, (lists.ShardCursor(0, None, NOTHING),)
+        gid, 0, False, 0, key, True, 9, 999, (lists.ShardCursor(0, None, NO_MARK),)
     )
-    read = reads.ReadFrame(gid, 0, False, 0, (reads.KeyRead(key, NOTHING),))
+    read = reads.ReadFrame(gid, 0, False, 0, (reads.KeyRead(key, NO_MARK),))
     watch = change_feed.ChangeFeedRequest(
         gid, 0, 0, key, True, (change_feed.WatchPosition((0,), None),)
     )
@@ -105,13 +105,13 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
             usage.ScanRequest(gid, 0, usage.ScanOptions(key, b"/", 1, 9), ((0, b""),))
         ),
         usage.HOT: admin.encode(usage.HotRequest(key, 9)),
-        locks.QUEUE: locks.encode_queue(locks.QueueQuestion(gid, 0, 0, key, key)),
-        hinted_handoff.KEEP: hinted_handoff.encode_question(
-            hinted_handoff.Question(hinted_handoff.HintedOp.GET, key, None, 1000)
+        locks.QUEUE: locks.encode_queue(locks.QueueRequest(gid, 0, 0, key, key)),
+        hinted_handoff.HINT: hinted_handoff.encode_hinted_request(
+            hinted_handoff.HintedRequest(hinted_handoff.HintedOp.GET, key, None, 1000)
         ),
-        hinted_handoff.KEEP_2: hinted_handoff.encode_question(
-            hinted_handoff.Question(hinted_handoff.HintedOp.PEEK, key, None, 1),
-            hinted_handoff.KEEP_2,
+        hinted_handoff.HINT_2: hinted_handoff.encode_hinted_request(
+            hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PEEK, key, None, 1),
+            hinted_handoff.HINT_2,
         ),
     }
     writing = {
@@ -120,18 +120,18 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
         kv.KV_3: kv.encode_frame(gid, 0, [encode(RenewTtls(0, ((key, 1),)))]),
         kv.KV_4: kv.encode_frame(gid, 0, [commit]),
         kv.KV_6: kv.encode_frame(gid, 0, [commit]),
-        hinted_handoff.KEEP: hinted_handoff.encode_question(
-            hinted_handoff.Question(hinted_handoff.HintedOp.PUT, key, b"1", 1000)
+        hinted_handoff.HINT: hinted_handoff.encode_hinted_request(
+            hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PUT, key, b"1", 1000)
         ),
-        hinted_handoff.KEEP_2: hinted_handoff.encode_question(
-            hinted_handoff.Question(hinted_handoff.HintedOp.PUT, key, b"1", 1),
-            hinted_handoff.KEEP_2,
+        hinted_handoff.HINT_2: hinted_handoff.encode_hinted_request(
+            hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PUT, key, b"1", 1),
+            hinted_handoff.HINT_2,
         ),
     }
     return reading, writing
 
 
-def test_each_method_is_for_those_who_have_its_right() -> None:
+def test_every_rpc_enforces_its_permission() -> None:
     """One that has no rule is an operator's."""
 
     async def story(world: Judged) -> None:
@@ -311,7 +311,9 @@ async def by_typed(door: TypedAuthenticator, step: Step) -> object:
     shown = (bearer(TWIN)["authorization"].encode(),)
     asking = SimpleNamespace(authorization=shown, address="127.0.0.1", names=())
     try:
-        said = await getattr(await door.admitted(name, cast(Any, asking)), name.lower())(request, 9)
+        said = await getattr(await door.authorize(name, cast(Any, asking)), name.lower())(
+            request, 9
+        )
     except Refused as refused:
         if refused.code == "PERMISSION_DENIED":
             return No(frozenset({refused.message}))
@@ -328,7 +330,7 @@ async def by_typed(door: TypedAuthenticator, step: Step) -> object:
 
 
 @pytest.mark.parametrize("seed", some(range(6)))
-def test_a_limited_user_finds_each_door_as_the_model(seed: int, tmp_path: Path) -> None:
+def test_limited_user_matches_model_on_every_endpoint(seed: int, tmp_path: Path) -> None:
     """Refusals are the same of keys that are there and of those that are not."""
 
     async def story(world: World) -> None:

@@ -29,7 +29,7 @@ def user(shown: Credential, **rights: Any) -> User:
 
 PROTECTED = UserIndex(
     1,
-    UserTable(bytes(16), (User(ANYBODY), user(OPS, operates=True), user(WEB, writes=(ALL,)))),
+    UserTable(bytes(16), (User(ANYBODY), user(OPS, is_operator=True), user(WEB, writes=(ALL,)))),
 )
 
 
@@ -51,19 +51,19 @@ def refusal(ask: Callable[[], object]) -> str:
     return f"{caught.value.code}: {caught.value.message:.36}"
 
 
-def test_no_call_is_looked_at_of_those_who_may_do_everything() -> None:
+def test_unrestricted_callers_skip_per_call_checks() -> None:
     node = node_proof(SECRET, CLUSTER, "n2", "n1:7400")
 
-    assert callers(UserIndex(0, OPEN)).caller(peer()) is None
-    assert callers(UserIndex(1, OPEN)).caller(peer(WEB.shown)) is None
+    assert callers(UserIndex(0, OPEN)).policy_for(peer()) is None
+    assert callers(UserIndex(1, OPEN)).policy_for(peer(WEB.wire_form)) is None
     with_users = PROTECTED.table.with_user(OPEN.anybody)
-    assert callers(UserIndex(1, with_users)).caller(peer(WEB.shown)) is None
-    assert callers().caller(peer(OPS.shown)) is None
-    assert callers().caller(peer(node, sender="n2")) is None
-    assert callers(None).caller(peer(node, sender="n2")) is None
+    assert callers(UserIndex(1, with_users)).policy_for(peer(WEB.wire_form)) is None
+    assert callers().policy_for(peer(OPS.wire_form)) is None
+    assert callers().policy_for(peer(node, sender="n2")) is None
+    assert callers(None).policy_for(peer(node, sender="n2")) is None
 
 
-def test_whoever_shows_nothing_or_something_wrong_is_sent_away() -> None:
+def test_missing_or_wrong_credentials_are_rejected() -> None:
     node = node_proof(SECRET, CLUSTER, "n2", "n1:7400")
     stored = digest_of(WEB.secret)  # it opens nothing: planted bug 9
 
@@ -78,59 +78,61 @@ def test_whoever_shows_nothing_or_something_wrong_is_sent_away() -> None:
             "PERMISSION_DENIED: 'n2' failed to authenticate as a nod"
         ),
         peer(b"t" + b"web"): wrong,
-        peer(Credential("web", stored).shown): wrong,
-        peer(Credential("nobody", WEB.secret).shown): wrong,
+        peer(Credential("web", stored).wire_form): wrong,
+        peer(Credential("nobody", WEB.secret).wire_form): wrong,
     }
     for stranger, said in cases.items():
-        assert refusal(lambda stranger=stranger: callers().caller(stranger)) == said
+        assert refusal(lambda stranger=stranger: callers().policy_for(stranger)) == said
     older = peer()._replace(version=1)
-    assert refusal(lambda: callers().caller(older)).startswith("PERMISSION_DENIED: this cluster")
-    assert refusal(lambda: callers(None).caller(peer(OPS.shown))).startswith("UNAVAILABLE")
+    assert refusal(lambda: callers().policy_for(older)).startswith(
+        "PERMISSION_DENIED: this cluster"
+    )
+    assert refusal(lambda: callers(None).policy_for(peer(OPS.wire_form))).startswith("UNAVAILABLE")
 
 
-def test_at_the_peers_port_only_nodes_speak_once_there_are_users() -> None:
+def test_peer_port_admits_only_nodes_once_users_exist() -> None:
     node = peer(node_proof(SECRET, CLUSTER, "n2", "n1:7400"), sender="n2")
     for users in (UserIndex(0, OPEN), UserIndex(1, OPEN), PROTECTED, None):
-        assert callers(users, only_nodes=True).caller(node) is None
+        assert callers(users, only_nodes=True).policy_for(node) is None
 
-    callers(UserIndex(0, OPEN), only_nodes=True).caller(peer(sender="n2"))
-    for stranger in (peer(sender="n2"), peer(OPS.shown)):
+    callers(UserIndex(0, OPEN), only_nodes=True).policy_for(peer(sender="n2"))
+    for stranger in (peer(sender="n2"), peer(OPS.wire_form)):
         for users in (UserIndex(1, OPEN), PROTECTED, None):
-            said = refusal(lambda: callers(users, only_nodes=True).caller(stranger))  # noqa: B023
+            said = refusal(lambda: callers(users, only_nodes=True).policy_for(stranger))  # noqa: B023
             assert said.startswith("PERMISSION_DENIED"), said
 
 
-@pytest.mark.parametrize("backs_up", [False, True])
-def test_users_ask_for_what_they_have_a_right_to(backs_up: bool) -> None:
+@pytest.mark.parametrize("can_back_up", [False, True])
+def test_user_may_call_only_permitted_rpcs(can_back_up: bool) -> None:
     """What has no rule is refused."""
-    table = PROTECTED.table.with_user(user(WEB, writes=(ALL,), backs_up=backs_up))
-    limited = callers(UserIndex(2, table)).caller(peer(WEB.shown))
+    table = PROTECTED.table.with_user(user(WEB, writes=(ALL,), can_back_up=can_back_up))
+    limited = callers(UserIndex(2, table)).policy_for(peer(WEB.wire_form))
     assert limited is not None
 
     def answered(method: str) -> bool:
         try:
-            return limited.handler(method, b"", echo) is not None
+            return limited.authorize_call(method, b"", echo) is not None
         except Refused as refused:
             what = "back up" if METHODS.get(method) is AccessRule.BACKUP else "operate"
             assert refused.message.startswith(f"user web may not {what} this cluster")
             return False
 
     allowed = {method for method in (*METHODS, "new.method") if answered(method)}
-    denied = {AccessRule.OPERATE} if backs_up else {AccessRule.OPERATE, AccessRule.BACKUP}
+    denied = {AccessRule.OPERATE} if can_back_up else {AccessRule.OPERATE, AccessRule.BACKUP}
     assert allowed == {method for method, rule in METHODS.items() if rule not in denied}
 
 
-def test_a_certificate_of_a_node_or_a_user_says_who_it_is(tmp_path: Path) -> None:
+def test_certificate_authenticates_node_or_user(tmp_path: Path) -> None:
     known = KnownNodes("n1", ("10.0.0.1:7400",), tmp_path / "nodes", lambda _: (), lambda: 0.0)
-    known.remember([("n2", ("10.0.0.2:7400",))])
+    known.update_registered([("n2", ("10.0.0.2:7400",))])
     nightly = User("nightly", reads=(ALL,), certificates=("nightly.example",))
     table = PROTECTED.table.with_user(nightly)
     judge = RpcAuthorizer(Authenticator(UserIndex(2, table), asks_nobody), CLUSTER, b"", known)
 
-    assert isinstance(judge.caller(peer(b"", "10.0.0.2", sender="n2")), NodeGuard)
-    assert isinstance(judge.caller(peer(b"", "n2", sender="n2")), NodeGuard)
-    limited = judge.caller(peer(b"", "nightly.example"))
+    assert isinstance(judge.policy_for(peer(b"", "10.0.0.2", sender="n2")), NodeGuard)
+    assert isinstance(judge.policy_for(peer(b"", "n2", sender="n2")), NodeGuard)
+    limited = judge.policy_for(peer(b"", "nightly.example"))
     assert limited is not None and not isinstance(limited, NodeGuard)
     # A secret decides alone.
-    assert "no user has" in refusal(lambda: judge.caller(peer(b"tx", "10.0.0.2", sender="n2")))
-    assert "asks who" in refusal(lambda: judge.caller(peer(b"", "app.example")))
+    assert "no user has" in refusal(lambda: judge.policy_for(peer(b"tx", "10.0.0.2", sender="n2")))
+    assert "asks who" in refusal(lambda: judge.policy_for(peer(b"", "app.example")))

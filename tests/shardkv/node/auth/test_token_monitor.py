@@ -45,11 +45,11 @@ def test_a_cached_login_ends_when_its_token_expires(tmp_path: Path) -> None:
     async def main() -> None:
         async with node(tmp_path) as logins:
             await asyncio.sleep(149.99)
-            assert (await logins.who(HEADER, "host")).name == WRITER.name
+            assert (await logins.authenticate(HEADER, "host")).name == WRITER.name
             await asyncio.sleep(0.02)
             with pytest.raises(TokenExpired):
-                await logins.who(HEADER, "host")
-            assert logins.authenticator.known(secret(OPS.name)) == OPS
+                await logins.authenticate(HEADER, "host")
+            assert logins.authenticator.authenticate_locally(secret(OPS.name)) == OPS
             assert logins.authenticator.last_used[TOKEN.id] < EXPIRES
 
     run(main())
@@ -58,24 +58,24 @@ def test_a_cached_login_ends_when_its_token_expires(tmp_path: Path) -> None:
 def test_a_step_of_the_clock_is_noticed(tmp_path: Path) -> None:
     async def main() -> None:
         async with node(tmp_path) as logins:
-            await logins.who(HEADER, "host")
+            await logins.authenticate(HEADER, "host")
             await asyncio.sleep(0.1)
             logins.authenticator.wall_clock = lambda: EXPIRES
             await asyncio.sleep(CLOCK_SECONDS)
             with pytest.raises(TokenExpired):
-                await logins.who(HEADER, "host")
+                await logins.authenticate(HEADER, "host")
 
     run(main())
 
 
-def test_an_expired_token_is_treated_like_a_revoked_one_but_only_its_holder_learns_why() -> None:
+def test_only_holder_of_expired_token_learns_it_expired() -> None:
     authenticator = Authenticator(UserIndex(1, EXPIRING), silent, wall_clock=lambda: EXPIRES)
 
     with pytest.raises(WrongLogin) as wrong:
-        authenticator.known(secret(WRITER.name)._replace(secret=bytes(32)))
+        authenticator.authenticate_locally(secret(WRITER.name)._replace(secret=bytes(32)))
     assert type(wrong.value) is WrongLogin
     authenticator.replace(UserIndex(2, EXPIRING.with_user(OPEN.anybody)))
-    assert authenticator.known(secret(WRITER.name)) == OPEN.anybody
+    assert authenticator.authenticate_locally(secret(WRITER.name)) == OPEN.anybody
 
 
 def test_cached_logins_and_open_connections_count_as_use_and_are_saved(tmp_path: Path) -> None:
@@ -84,11 +84,11 @@ def test_cached_logins_and_open_connections_count_as_use_and_are_saved(tmp_path:
             authenticator = logins.authenticator
 
             def open_connection() -> None:
-                authenticator.known(secret(OPS.name))
+                authenticator.authenticate_locally(secret(OPS.name))
 
             authenticator.listen(open_connection)
             for _ in range(125):
-                await logins.who(HEADER, "host")
+                await logins.authenticate(HEADER, "host")
                 await asyncio.sleep(1)
             after_a_crash = token_usage_file.read(tmp_path)
             assert after_a_crash[OPS.tokens[0].id] == START + 2 * USAGE_SECONDS
