@@ -106,7 +106,7 @@ async def _not_ready(_: Launcher) -> int:
     return 1
 
 
-def _start_demo(*, base_port: int, keep: Path, say: object) -> int:
+def _start_demo(*, base_port: int, keep: Path, report: object) -> int:
     with suppress(Started):
         asyncio.run(demo.Cluster(keep, base_port).start())
     return 0
