@@ -138,8 +138,8 @@ def part_forgets_the_ttl(patch: pytest.MonkeyPatch) -> None:
     """What a transaction writes in another group stays for good."""
     do = store_machine._apply_prepared_write
 
-    def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, late: bool) -> None:
-        do(held, write._replace(ttl=0, due=0), rows, late=late)
+    def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, ttl_starts_now: bool) -> None:
+        do(held, write._replace(ttl=0, due=0), rows, ttl_starts_now=ttl_starts_now)
 
     patch.setattr(store_machine, "_apply_prepared_write", broken)
 
@@ -148,8 +148,8 @@ def late_part_has_lived_meanwhile(patch: pytest.MonkeyPatch) -> None:
     """A key may then end before anybody could see it."""
     do = store_machine._apply_prepared_write
 
-    def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, late: bool) -> None:
-        do(held, write, rows, late=False)
+    def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, ttl_starts_now: bool) -> None:
+        do(held, write, rows, ttl_starts_now=False)
 
     patch.setattr(store_machine, "_apply_prepared_write", broken)
 

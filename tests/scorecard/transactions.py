@@ -245,8 +245,8 @@ def gets_pass_write_locks(patch: pytest.MonkeyPatch) -> None:
 def versions_are_given_at_the_finish(patch: pytest.MonkeyPatch) -> None:
     do = store_machine._apply_prepared_write
 
-    def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, late: bool) -> None:
-        do(held, write._replace(version=held.highest + 1), rows, late=late)
+    def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, ttl_starts_now: bool) -> None:
+        do(held, write._replace(version=held.highest + 1), rows, ttl_starts_now=ttl_starts_now)
 
     patch.setattr(store_machine, "_apply_prepared_write", broken)
 
@@ -261,12 +261,12 @@ def locks_stay_behind_when_a_shard_moves(patch: pytest.MonkeyPatch) -> None:
 
 def forgotten_before_the_finish(patch: pytest.MonkeyPatch) -> None:
     def broken(
-        transaction: TransactionId, away: Sequence[ShardPart], *, done: bool
+        transaction: TransactionId, away: Sequence[ShardPart], *, committed: bool
     ) -> Generator[Any, Any, None]:
-        if away and done:
+        if away and committed:
             yield ScheduleForget(transaction)
         if away:
-            yield FinishAll(transaction, tuple([one.part.shard for one in away]), done, 10.0)
+            yield FinishAll(transaction, tuple([one.part.shard for one in away]), committed, 10.0)
 
     patch.setattr(coordinator, "_finish_participants", broken)
 
