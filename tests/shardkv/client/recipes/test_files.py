@@ -223,7 +223,11 @@ class Died(Exception):
     pass
 
 
-STEPS = ("_touch_record", pytest.param("_live", marks=pytest.mark.release), "_one_chunk_per_group")
+STEPS = (
+    "_touch_record",
+    pytest.param("_set_chunk_ttls", marks=pytest.mark.release),
+    "_one_chunk_per_group",
+)
 OTHER_WAYS = ("put", "delete", "ttl", "files.delete")
 
 
