@@ -23,18 +23,18 @@ if TYPE_CHECKING:
 
 REAL = ("tests/processes/", "tests/shardkv/http/test_real_node.py")
 LONG = ("tests/simulation/", "tests/labs/")
-"""What has files that take long comes first, so that at the end short ones are left to share."""
+"""Directories with slow files. They run first, which leaves short files to balance the end."""
 REAL_WORKERS = ("gw0", "gw1")
 NICE = 3
-"""Of every further worker: it takes what the others leave of the cores, and makes nobody late."""
+"""The niceness of every other worker, so that it does not make real processes time out."""
 
 
-@pytest.hookimpl(trylast=True)  # once there is something to write to
+@pytest.hookimpl(trylast=True)  # The terminal reporter must exist first.
 def pytest_configure(config: pytest.Config) -> None:
-    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell leaves it in the background
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # A shell does this to background jobs.
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    # Where Python is told to keep nothing that it compiled, as in many containers, each node and
-    # each command of a test compiles all sources anew: half of what it costs to start one.
+    # Many containers disable the bytecode cache. Every node and command that a test starts would
+    # then compile all sources again, which doubles its start-up time.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     sys.dont_write_bytecode = False
     # The imported modules and collected tests are millions of objects that live as long as the run.
@@ -49,19 +49,22 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection(session: pytest.Session) -> None:
-    """Each worker imports all files, and what one has compiled the others find on the disk. So
-    each begins with a share of its own, or in a new checkout all would compile all."""
+    """Let each worker compile a different share of the test files first.
+
+    Every worker imports all files, and reuses the bytecode that the others have cached. Without
+    this, every worker would compile every file in a new checkout.
+    """
     config = session.config
     if "workerinput" not in vars(config):
         return
     files = sorted(file for tests in config.args for file in Path(tests).rglob("test_*.py"))
     share = int(config.workerinput["workerid"][2:])
     for file in files[share :: config.workerinput["workercount"]]:
-        with suppress(Exception, pytest.skip.Exception):  # it is imported again, and then told
+        with suppress(Exception, pytest.skip.Exception):  # Collection reports the error again.
             importlib.import_module(".".join(file.with_suffix("").parts))
 
 
-@pytest.hookimpl(tryfirst=True)  # before the markers choose
+@pytest.hookimpl(tryfirst=True)  # The markers must be set before `-m` selects tests.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark the tests of real processes `retryable` and, except for the `smoke` tests, `slow`.
 
@@ -80,17 +83,17 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         return
     for item in items:
         if "monkeypatch" in getattr(item, "fixturenames", ()) or item.get_closest_marker("patches"):
-            item.add_marker(pytest.mark.skip(reason="puts something into the parts"))
+            item.add_marker(pytest.mark.skip(reason="compiled modules cannot be patched"))
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> "LoadFileScheduling | None":
-    """Files of real processes are the first worker's, all others are the other workers'. Whoever
-    has none of its own left takes from what is left; of real processes never more than two.
+    """Assign real-process test files to the first worker, and all other files to the rest.
 
-    A test of real processes starts three to six of them, and mostly waits. Two such tests at once
-    want more cores than two at their starts, where they are late then, and leave both idle at other
-    times. Beside one that only computes each has a core.
+    A worker that runs out of its own files takes any that remain, but at most two workers run real
+    processes. Such a test starts three to six processes and then mostly waits. Two of them at once
+    overload two cores while they start, and leave both idle later. Pairing one with a CPU-bound
+    test gives each a core.
     """
     if config.getoption("dist") != "loadfile":
         return None

@@ -1,6 +1,6 @@
 """Tests that enforce the package layering by reading the sources, without importing them.
 
-`test_a_breach_is_found` verifies each check by giving it a source file that violates the rule.
+Each check also has a test that gives it a source file that violates the rule.
 """
 
 import ast
@@ -25,8 +25,7 @@ MAY_IMPORT: Final[Mapping[str, frozenset[str]]] = {
     "simulator": frozenset({"raft", "labrpc", "shardctrler", "shardkv"}),
     "labs": frozenset({"raft", "labrpc", "shardctrler", "shardkv", "simulator"}),
 }
-"""Data flows one way: raft and labrpc (strangers) -> shardctrler -> shardkv -> simulator -> labs.
-"""
+"""The packages that each package may import. `raft` and `labrpc` are independent of each other."""
 
 ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
     "plyvel": ("raft/disk/leveldb*.py",),
@@ -63,12 +62,12 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
         "labs/*",
     ),
 }
-"""A library that only one room knows can be exchanged there."""
+"""The files that may import each library. Confining a library keeps it replaceable."""
 
 NOWHERE: Final = frozenset({"pickle", "marshal", "shelve", "dill"})
-"""Nothing is ever unpickled: bytes from a peer or a disk must not be able to run."""
+"""Banned everywhere: decoding bytes from a peer or a disk must never execute code."""
 
-EDGE: Final = (
+NOT_SIMULATED: Final = (
     "raft/disk/*",
     "labrpc/clock.py",
     "labrpc/grpc/*",
@@ -105,8 +104,8 @@ EDGE: Final = (
     "labs/cli/*",
     "labs/mapreduce/*",
 )
-"""Where the world is touched. All else is the simulated path: time and chance are handed in there,
-so that a seed repeats a run byte for byte."""
+"""The files that may use the real clock, randomness and I/O. All other code runs in the simulator,
+and receives its clock and RNG as arguments, so that a seed reproduces a run exactly."""
 
 FORBIDDEN_CALLS: Final = frozenset(
     {
@@ -122,8 +121,8 @@ FORBIDDEN_MODULES_ON_SIMULATED_PATH: Final = frozenset({"secrets", "uuid"})
 FORBIDDEN_BUILTINS: Final = frozenset({"eval", "exec", "id", "hash", "print", "input"})
 
 
-FLOORS: Final = (
-    ("errors", "types", "limits", "routing", "util"),  # and the other single modules
+LAYERS: Final = (
+    ("errors", "types", "limits", "routing", "util"),  # and the other top-level modules
     ("protocol", "settings"),
     ("access", "diagnosis", "interchange"),
     ("client", "statemachine"),
@@ -131,30 +130,30 @@ FLOORS: Final = (
     ("admin", "migration"),
     ("backup", "healing", "hinted_handoff", "recovery", "verify"),
     ("node",),
-    ("http", "redis", "face"),  # what users import: `shardkv`, `shardkv.aio`, `shardkv.sync`
+    ("http", "redis", "api"),  # "api" is `shardkv`, `shardkv.aio`, `shardkv.sync` and the like
     ("process",),
     ("cli",),
 )
-"""The rooms of `shardkv/`. Each may import from the floors below its own, and nothing else."""
-NO_CLIENT_S: Final = (
+"""The subpackages of `shardkv/`, lowest layer first. Each may import only from lower layers."""
+SERVER_ONLY: Final = (
     "shardkv/node/",
     "labrpc/grpc/server.py",
     "shardkv/settings/yaml_file.py",
     "shardkv/datadir/cluster_file.py",
 )
-"""What the client's modules import only to run a store, to open a port, or to read settings."""
+"""Modules that the client imports only to embed a store, listen on a port or read settings."""
 FUNCTION_LINES_MAX: Final = 70
-"""Without the docstring: what a reader keeps in mind at once is a function. Classes have no limit:
-one that is cut into storeys to keep it has to be put together again by each reader."""
-LONG: Final = frozenset({"kv_service"})
-"""Functions from before the limit. The list only gets shorter."""
-FACES: Final = {"__main__": "cli", "testing": "process"} | dict.fromkeys(
-    ("__init__", "aio", "client_environment", "filesystem", "public_api", "sync", "tls"), "face"
+"""The docstring does not count. Classes have no limit, because a class that is split into base
+classes only to meet one is harder to read."""
+LONG_FUNCTIONS: Final = frozenset({"kv_service"})
+"""Functions that are exempt from the limit. Do not add to this set."""
+PACKAGE_OF_MODULE: Final = {"__main__": "cli", "testing": "process"} | dict.fromkeys(
+    ("__init__", "aio", "client_environment", "filesystem", "public_api", "sync", "tls"), "api"
 )
 
 
 def sources(*packages: str) -> list[str]:
-    """Every Python file of these packages, as paths from the root, in order."""
+    """Return the sorted paths of these packages' Python files, relative to the repository root."""
     return sorted(
         path.relative_to(ROOT).as_posix()
         for package in packages
@@ -163,7 +162,7 @@ def sources(*packages: str) -> list[str]:
     )
 
 
-OURS: Final = tuple(sources(*MAY_IMPORT))
+SOURCES: Final = tuple(sources(*MAY_IMPORT))
 
 
 def matches(path: str, patterns: Iterable[str]) -> bool:
@@ -172,20 +171,20 @@ def matches(path: str, patterns: Iterable[str]) -> bool:
 
 @cache
 def nodes(source: str) -> tuple[ast.AST, ...]:
-    """Everything in a source, parsed once for all checks."""
+    """Return all syntax nodes of a source file, which is parsed once for all checks."""
     return tuple(ast.walk(ast.parse(source)))
 
 
 @pytest.fixture(scope="module", autouse=True)
 def free_syntax_trees() -> Iterator[None]:
-    """They have a million nodes, which would slow down every later garbage collection."""
+    """Drop the cached trees, whose million nodes would slow down every later garbage collection."""
     yield
     nodes.cache_clear()
 
 
 @cache
 def imports(source: str, path: str) -> tuple[tuple[str, int], ...]:
-    """Full names of the modules a source imports, wherever it does (lazily too), with the line."""
+    """Return the full name and line number of every imported module, including lazy imports."""
     package = path.removesuffix(".py").split("/")[:-1]
     found: list[tuple[str, int]] = []
     for node in nodes(source):
@@ -199,8 +198,8 @@ def imports(source: str, path: str) -> tuple[tuple[str, int], ...]:
     return tuple(found)
 
 
-def wall_breaches(source: str, path: str) -> list[str]:
-    """Imports that run against the one way, or of a library that is another room's."""
+def forbidden_imports(source: str, path: str) -> list[str]:
+    """Return the imports that violate `MAY_IMPORT`, `ONLY_IN` or `NOWHERE`."""
     own = path.split("/")[0]
     found = []
     for name, line in imports(source, path):
@@ -214,18 +213,18 @@ def wall_breaches(source: str, path: str) -> list[str]:
     return found
 
 
-def floor(path: str) -> tuple[int, str]:
-    """On which floor a file of `shardkv/` lies, and in which room."""
+def layer_of(path: str) -> tuple[int, str]:
+    """Return the layer number and the subpackage of a file in `shardkv/`."""
     parts = path.removesuffix(".py").split("/")
-    room = FACES.get(parts[1], parts[1])
-    found = [at for at, rooms in enumerate(FLOORS) if room in rooms]
+    package = PACKAGE_OF_MODULE.get(parts[1], parts[1])
+    found = [at for at, packages in enumerate(LAYERS) if package in packages]
     single = len(parts) == 2 and not found
-    assert found or single, f"{path}: {room} has no floor"
-    return (0, "") if single or found == [0] else (found[0], room)
+    assert found or single, f"{path}: {package} has no layer"
+    return (0, "") if single or found == [0] else (found[0], package)
 
 
-def for_types(source: str) -> set[int]:
-    """The lines that only the type checker reads."""
+def type_checking_lines(source: str) -> set[int]:
+    """Return the line numbers inside `if TYPE_CHECKING` blocks."""
     return {
         line
         for node in nodes(source)
@@ -234,22 +233,22 @@ def for_types(source: str) -> set[int]:
     }
 
 
-def climbing(source: str, path: str) -> list[str]:
-    """Imports within `shardkv/` that run upwards, or between two rooms of one floor."""
-    here, room = floor(path)
+def upward_imports(source: str, path: str) -> list[str]:
+    """Return the imports from a higher layer of `shardkv/`, or from a sibling in the same layer."""
+    here, package = layer_of(path)
     found = []
-    ignored = for_types(source)
+    ignored = type_checking_lines(source)
     for name, line in imports(source, path):
         file = f"{name.replace('.', '/')}.py"
         if name.startswith("shardkv.") and line not in ignored and (ROOT / file).exists():
-            there, other = floor(file)
-            if there > here or (there == here and other != room):
+            there, other = layer_of(file)
+            if there > here or (there == here and other != package):
                 found.append(f"{path}:{line} imports {name}")
     return found
 
 
 def dotted(node: ast.expr) -> str:
-    """`a.b.c` of an attribute chain, or "" when it is something else."""
+    """Return an attribute chain as `a.b.c`, or "" for any other expression."""
     if isinstance(node, ast.Name):
         return node.id
     if isinstance(node, ast.Attribute):
@@ -264,9 +263,9 @@ def is_bare_set(node: ast.expr) -> bool:
     )
 
 
-def chance_breaches(source: str, path: str) -> list[str]:
-    """Time, chance or order that a seed would not repeat."""
-    aliases: dict[str, str] = {}  # what a name of this module stands for
+def nondeterminism(source: str, path: str) -> list[str]:
+    """Return the uses of time, randomness or set order that a seed would not reproduce."""
+    aliases: dict[str, str] = {}  # Maps each imported name to its full name.
     for node in nodes(source):
         if isinstance(node, ast.Import):
             for alias in node.names:
@@ -300,18 +299,18 @@ def chance_breaches(source: str, path: str) -> list[str]:
 
 @pytest.mark.slow
 def test_imports_respect_package_layers() -> None:
-    """And each library stays in its room."""
-    found = [b for path in OURS for b in wall_breaches((ROOT / path).read_text(), path)]
+    """This also checks that each library is imported only where it is allowed."""
+    found = [b for path in SOURCES for b in forbidden_imports((ROOT / path).read_text(), path)]
 
     assert found == []
 
 
 @pytest.mark.slow
 def test_packages_import_only_from_lower_layers() -> None:
-    """Within `shardkv/`, so that each room can be read without those above it."""
-    rooms = [path for path in OURS if path.startswith("shardkv/")]
+    """Each subpackage of `shardkv/` can be read without the layers above it."""
+    packages = [path for path in SOURCES if path.startswith("shardkv/")]
 
-    assert [b for path in rooms for b in climbing((ROOT / path).read_text(), path)] == []
+    assert [b for path in packages for b in upward_imports((ROOT / path).read_text(), path)] == []
 
 
 @pytest.mark.parametrize(
@@ -319,26 +318,27 @@ def test_packages_import_only_from_lower_layers() -> None:
 )
 def test_a_client_loads_no_server(names: str, modules_max: int) -> None:
     """The usual names are cheap to load. All names add the recipes and TLS, but no server."""
-    told = f"from shardkv import {names}; import sys; print(*sys.modules)"
-    done = subprocess.run([sys.executable, "-c", told], cwd=ROOT, capture_output=True, check=True)
+    program = f"from shardkv import {names}; import sys; print(*sys.modules)"
+    done = subprocess.run(
+        [sys.executable, "-c", program], cwd=ROOT, capture_output=True, check=True
+    )
     modules = [
         name for name in done.stdout.decode().split() if name.partition(".")[0] in MAY_IMPORT
     ]
 
-    rooms = {".".join(name.split(".")[:2]) for name in modules}
-    assert "shardkv.client" in rooms
-    assert not rooms & {"shardkv.statemachine", "shardkv.server", "shardkv.node", "raft.disk"}
-    assert len(modules) <= modules_max, "`import shardkv` is to stay quick"
+    packages = {".".join(name.split(".")[:2]) for name in modules}
+    assert "shardkv.client" in packages
+    assert not packages & {"shardkv.statemachine", "shardkv.server", "shardkv.node", "raft.disk"}
+    assert len(modules) <= modules_max, "`import shardkv` must stay fast"
 
 
-def reached(*files: str) -> set[str]:
-    """These files and whatever they import in the end, lazily too, but for what a client never
-    asks for."""
+def import_closure(*files: str) -> set[str]:
+    """Return these files and their transitive imports, lazy ones included, except `SERVER_ONLY`."""
     found: set[str] = set()
     todo = list(files)
     while todo:
         path = todo.pop()
-        if path in found or path.startswith(NO_CLIENT_S) or not (ROOT / path).is_file():
+        if path in found or path.startswith(SERVER_ONLY) or not (ROOT / path).is_file():
             continue
         found.add(path)
         source = (ROOT / path).read_text()
@@ -351,22 +351,22 @@ def reached(*files: str) -> set[str]:
 
 @pytest.mark.slow
 def test_the_client_needs_nothing_of_the_server() -> None:
-    """`client/` installs it alone, with three libraries."""
-    files = reached("shardkv/__init__.py", "shardkv/tls.py")
+    """The distribution in `client/` contains only the client, and depends on three libraries."""
+    files = import_closure("shardkv/__init__.py", "shardkv/tls.py")
     libraries = {
         name.partition(".")[0]
         for path in files
         for name, line in imports((ROOT / path).read_text(), path)
-        if line not in for_types((ROOT / path).read_text())
+        if line not in type_checking_lines((ROOT / path).read_text())
     } - {*sys.stdlib_module_names, *MAY_IMPORT}
-    rooms = {path.rpartition("/")[0] for path in files}
+    packages = {path.rpartition("/")[0] for path in files}
 
-    assert libraries == {"grpc", "google", "msgpack", "opentelemetry"}  # the last if it is there
-    assert not rooms & {"raft/disk", "shardkv/statemachine", "shardkv/server", "shardkv/http"}
-    assert "shardkv/client" in rooms and "raft/core/raft.py" not in files
+    assert libraries == {"grpc", "google", "msgpack", "opentelemetry"}  # The last is optional.
+    assert not packages & {"raft/disk", "shardkv/statemachine", "shardkv/server", "shardkv/http"}
+    assert "shardkv/client" in packages and "raft/core/raft.py" not in files
 
 
-def gateway_breaches(source: str, path: str) -> list[str]:
+def gateway_violations(source: str, path: str) -> list[str]:
     """Return a gateway module's imports that cross its boundary, including type-only imports."""
     allowed = {"access", "interchange", "protocol", "redis", "settings", ""}  # "" is layer 0.
     if path == "shardkv/redis/store_client.py":
@@ -374,8 +374,8 @@ def gateway_breaches(source: str, path: str) -> list[str]:
     found = []
     for name, line in imports(source, path):
         stem = name.replace(".", "/")
-        files = [file for file in (f"{stem}.py", f"{stem}/__init__.py") if file in OURS]
-        if files and files[0].startswith("shardkv/") and floor(files[0])[1] not in allowed:
+        files = [file for file in (f"{stem}.py", f"{stem}/__init__.py") if file in SOURCES]
+        if files and files[0].startswith("shardkv/") and layer_of(files[0])[1] not in allowed:
             found.append(f"{path}:{line} imports {name}")
     return found
 
@@ -396,7 +396,7 @@ def import_cycle(texts: Mapping[str, str]) -> list[str]:
 def test_the_gateway_uses_the_client_through_one_module_and_has_no_import_cycle() -> None:
     texts = {path: (ROOT / path).read_text() for path in sources("shardkv/redis")}
 
-    assert [b for path, source in texts.items() for b in gateway_breaches(source, path)] == []
+    assert [b for path, source in texts.items() for b in gateway_violations(source, path)] == []
     assert import_cycle(texts) == []
 
 
@@ -410,7 +410,7 @@ def test_the_gateway_uses_the_client_through_one_module_and_has_no_import_cycle(
     ],
 )
 def test_an_import_across_the_gateway_boundary_is_found(module: str, source: str) -> None:
-    assert gateway_breaches(source, f"shardkv/redis/{module}.py") != []
+    assert gateway_violations(source, f"shardkv/redis/{module}.py") != []
 
 
 def test_a_cycle_through_a_type_only_import_is_found() -> None:
@@ -420,7 +420,7 @@ def test_a_cycle_through_a_type_only_import_is_found() -> None:
 
 
 def long_functions(source: str) -> set[str]:
-    """Names of the functions that take more lines than one should."""
+    """Return the names of the functions that exceed `FUNCTION_LINES_MAX`."""
     return {
         node.name
         for node in nodes(source)
@@ -431,22 +431,21 @@ def long_functions(source: str) -> set[str]:
 
 def docstring_lines(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     first = node.body[0]
-    has_one = ast.get_docstring(node, clean=False) is not None
-    return (first.end_lineno or 0) - first.lineno + 1 if has_one else 0
+    has_docstring = ast.get_docstring(node, clean=False) is not None
+    return (first.end_lineno or 0) - first.lineno + 1 if has_docstring else 0
 
 
 @pytest.mark.slow
 def test_no_product_function_exceeds_the_length_limit() -> None:
-    """In the product."""
     product = sources(*(package for package in MAY_IMPORT if package not in {"simulator", "labs"}))
 
     found = set[str]().union(*(long_functions((ROOT / path).read_text()) for path in product))
 
-    assert found == LONG
+    assert found == LONG_FUNCTIONS
 
 
 def test_function_one_line_over_the_limit_is_detected() -> None:
-    head = 'def f():\n    """Told in\n    two lines."""\n'
+    head = 'def f():\n    """Written on\n    two lines."""\n'
     body = "    a = 1\n" * (FUNCTION_LINES_MAX - 1)
 
     assert long_functions(head + body) == set()
@@ -455,24 +454,24 @@ def test_function_one_line_over_the_limit_is_detected() -> None:
 
 @pytest.mark.slow
 def test_simulated_code_uses_injected_clock_and_rng() -> None:
-    """On the simulated path: nothing that a seed would not repeat."""
-    simulated = [path for path in OURS if not matches(path, EDGE)]
-    found = [b for path in simulated for b in chance_breaches((ROOT / path).read_text(), path)]
+    simulated = [path for path in SOURCES if not matches(path, NOT_SIMULATED)]
+    found = [b for path in simulated for b in nondeterminism((ROOT / path).read_text(), path)]
 
     assert found == []
 
 
 def run_time_imports(source: str, path: str) -> set[str]:
-    """What a module loads, at once or later. What it only names for its types is no dependence."""
-    unread = for_types(source)
-    return {name for name, line in imports(source, path) if line not in unread}
+    """Return the modules that are imported at run time, eagerly or lazily."""
+    type_only = type_checking_lines(source)
+    return {name for name, line in imports(source, path) if line not in type_only}
 
 
 @pytest.mark.slow
 def test_there_are_no_import_cycles() -> None:
     """Each module can be loaded after those it imports."""
     modules = {
-        path.removesuffix(".py").removesuffix("/__init__").replace("/", "."): path for path in OURS
+        path.removesuffix(".py").removesuffix("/__init__").replace("/", "."): path
+        for path in SOURCES
     }
     graph = {
         module: sorted(
@@ -502,11 +501,11 @@ def test_type_checking_imports_are_not_runtime_imports() -> None:
 
 @pytest.mark.slow
 def test_only_the_configuration_reads_the_environment() -> None:
-    """Nothing below `shardkv/settings/` does, but for a setting of gRPC that must be made before
-    gRPC is imported; the labs' tests take a seed from it."""
+    """The exceptions are process start-up, a gRPC option that must be set before gRPC is imported,
+    and the labs' test harness."""
     readers = [
         path
-        for path in OURS
+        for path in SOURCES
         for node in nodes((ROOT / path).read_text())
         if isinstance(node, ast.Attribute) and dotted(node) in {"os.environ", "os.getenv"}
     ]
@@ -527,13 +526,13 @@ def test_every_package_is_typed_and_tests_have_no_init_files() -> None:
 @pytest.mark.parametrize(
     ("path", "source"),
     [
-        pytest.param("raft/core/raft.py", "import labrpc.errors", id="raft knows no transport"),
-        pytest.param("labrpc/sim/loop.py", "from raft import types", id="labrpc knows no raft"),
+        pytest.param("raft/core/raft.py", "import labrpc.errors", id="raft imports labrpc"),
+        pytest.param("labrpc/sim/loop.py", "from raft import types", id="labrpc imports raft"),
         pytest.param(
             "shardkv/client/clerk.py", "def f():\n import labs.raft", id="a lazy import counts"
         ),
         pytest.param("raft/core/log.py", "import plyvel", id="plyvel outside its module"),
-        pytest.param("shardkv/server/group.py", "import grpc.aio", id="grpc outside its room"),
+        pytest.param("shardkv/server/group.py", "import grpc.aio", id="grpc outside its package"),
         pytest.param("raft/core/codec.py", "from pickle import loads", id="unpickling"),
         pytest.param(
             "raft/core/raft.py", "from ...shardkv import types", id="a relative import counts"
@@ -541,7 +540,7 @@ def test_every_package_is_typed_and_tests_have_no_init_files() -> None:
     ],
 )
 def test_forbidden_package_import_is_detected(path: str, source: str) -> None:
-    assert wall_breaches(source, path) != []
+    assert forbidden_imports(source, path) != []
 
 
 @pytest.mark.parametrize(
@@ -554,7 +553,7 @@ def test_forbidden_package_import_is_detected(path: str, source: str) -> None:
     ],
 )
 def test_import_from_a_higher_layer_is_detected(path: str, source: str) -> None:
-    assert climbing(source, path) != []
+    assert upward_imports(source, path) != []
 
 
 @pytest.mark.parametrize(
@@ -574,7 +573,7 @@ def test_import_from_a_higher_layer_is_detected(path: str, source: str) -> None:
     ],
 )
 def test_use_of_real_time_or_global_randomness_is_detected(source: str) -> None:
-    assert chance_breaches(source, "raft/core/raft.py") != []
+    assert nondeterminism(source, "raft/core/raft.py") != []
 
 
 def test_injected_clock_and_rng_are_allowed() -> None:
@@ -586,4 +585,4 @@ def test_injected_clock_and_rng_are_allowed() -> None:
         "    return asyncio.get_running_loop().time()\n"
     )
 
-    assert chance_breaches(source, "raft/core/raft.py") == []
+    assert nondeterminism(source, "raft/core/raft.py") == []

@@ -18,7 +18,7 @@ for word; do case " $FAILS " in *" $word "*) exit 1 ;; esac; done
 
 
 def play(directory: Path, *shift: str, fails: str = "") -> tuple[int, dict[str, str]]:
-    """Its exit status, and the result of each part by the table at its end."""
+    """Return the exit status, and the result of each part from the summary table."""
     tools = (
         "make",
         "apt-get",
@@ -79,7 +79,7 @@ def test_ci_continues_after_a_failure_and_exits_1(tmp_path: Path, fails: str) ->
 
 
 def test_job_that_passes_on_retry_succeeds_and_is_reported(tmp_path: Path) -> None:
-    """A busy machine makes tests of real processes late."""
+    """Tests of real processes can time out on a busy machine."""
     status, played = play(tmp_path, "all", fails="test")
 
     assert (status, played["test"]) == (0, "ok after a retry")

@@ -20,38 +20,45 @@ WAITS: Final = (ast.Await, ast.Yield, ast.YieldFrom, ast.AsyncWith, ast.AsyncFor
 
 
 def compiled() -> list[Path]:
-    """The files that `hatch_build.py` names. It needs hatchling, so it is read, not imported."""
+    """Return the files that `hatch_build.py` lists. Importing it would need hatchling."""
     for node in ast.parse((ROOT / "hatch_build.py").read_text()).body:
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "COMPILED":
             return [ROOT / path for path in ast.literal_eval(node.value)]
     raise AssertionError("hatch_build.py names nothing")
 
 
-def _here(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
-    """These and all in them, but for what is in functions of their own."""
+def _walk_own_scope(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
+    """Walk these nodes and their descendants, without entering nested functions."""
     for node in nodes:
         if not isinstance(node, FUNCTIONS):
             yield node
-            yield from _here(ast.iter_child_nodes(node))
+            yield from _walk_own_scope(ast.iter_child_nodes(node))
 
 
-def waits_while_handling(source: str) -> list[int]:
-    """Lines that wait in an `except` or a `finally`: meanwhile every other coroutine of the loop
-    sees the exception that is handled, and what is raised there is chained to it."""
+def awaits_in_handlers(source: str) -> list[int]:
+    """Find awaits inside `except` or `finally`.
+
+    During such an await, every other coroutine on the loop sees the exception that is being
+    handled, and its own exceptions are chained to it.
+    """
     tries = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Try)]
     bodies = [handler.body for node in tries for handler in node.handlers]
     bodies += [node.finalbody for node in tries]
-    return [node.lineno for body in bodies for node in _here(body) if isinstance(node, WAITS)]
+    return [
+        node.lineno for body in bodies for node in _walk_own_scope(body) if isinstance(node, WAITS)
+    ]
 
 
-def names_of_two_errors(source: str) -> list[int]:
-    """Lines of `except ... as name` where a coroutine had another type under that name before: it
-    keeps the first one, and the second ends in a TypeError."""
+def reused_exception_names(source: str) -> list[int]:
+    """Find `except ... as name` where the coroutine has used the name for another type.
+
+    mypyc keeps the first type, so the second assignment raises `TypeError`.
+    """
     found = []
     for function in ast.walk(ast.parse(source)):
         if isinstance(function, (ast.FunctionDef, ast.AsyncFunctionDef)):
             first: dict[str, str] = {}
-            for node in _here(function.body):
+            for node in _walk_own_scope(function.body):
                 if isinstance(node, ast.ExceptHandler) and node.name and node.type is not None:
                     kind = ast.unparse(node.type)
                     if first.setdefault(node.name, kind) != kind:
@@ -59,18 +66,26 @@ def names_of_two_errors(source: str) -> list[int]:
     return found
 
 
-def nothing_in_the_end(source: str) -> list[int]:
-    """Lines that ask in a `finally` whether something is None: where the `try` gives it a value and
-    an error may leave it None, mypyc takes the value for granted, and ends in a TypeError."""
+def none_checks_in_finally(source: str) -> list[int]:
+    """Find comparisons with None inside `finally`.
+
+    If the `try` block assigns the variable, mypyc assumes that it is set, and raises `TypeError`
+    when an error has left it None.
+    """
     bodies = [node.finalbody for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Try)]
-    asked = (node for body in bodies for node in _here(body) if isinstance(node, ast.Compare))
+    asked = (
+        node for body in bodies for node in _walk_own_scope(body) if isinstance(node, ast.Compare)
+    )
     local = (node for node in asked if isinstance(node.left, ast.Name))
     return [node.lineno for node in local if isinstance(node.ops[0], (ast.Is, ast.IsNot))]
 
 
 def generators_that_are_lists(source: str) -> list[int]:
-    """Lines that hand out a generator expression: compiled, it is a list, and whoever wanted the
-    first row of a store reads all of them. A function that yields is none."""
+    """Find generator expressions that leave their function.
+
+    mypyc turns them into lists, so a caller that wants the first row of a store would read all
+    rows. Generator functions are not affected.
+    """
     found = []
     for node in ast.walk(ast.parse(source)):
         gives = isinstance(node, ast.Return) and [node.value]
@@ -82,7 +97,7 @@ def generators_that_are_lists(source: str) -> list[int]:
 
 
 RULES: Final = (
-    waits_while_handling, names_of_two_errors, nothing_in_the_end, generators_that_are_lists
+    awaits_in_handlers, reused_exception_names, none_checks_in_finally, generators_that_are_lists
 )  # fmt: skip
 
 
@@ -96,12 +111,14 @@ def test_compiled_modules_follow_each_mypyc_rule(rule: Callable[[str], list[int]
     assert {file: lines for file, lines in breaches.items() if lines} == {}
 
 
-def heirs(sources: Mapping[str, str], compiled: Container[str]) -> list[str]:
-    """Interpreted classes that are made of a compiled one without its leave, by modules and their
-    sources: whoever makes such an object gets a TypeError."""
+def forbidden_subclasses(sources: Mapping[str, str], compiled: Container[str]) -> list[str]:
+    """Find interpreted subclasses of compiled classes that do not allow them.
+
+    Creating an instance of such a subclass raises `TypeError`.
+    """
     trees = {module: ast.parse(source) for module, source in sources.items()}
     bases: dict[str, list[str]] = {}
-    closed: set[str] = set()  # to interpreted heirs
+    closed: set[str] = set()  # The classes that do not allow interpreted subclasses.
     for module, tree in trees.items():
         names = {
             alias.asname or alias.name: f"{node.module}.{alias.name}"
@@ -121,7 +138,7 @@ def heirs(sources: Mapping[str, str], compiled: Container[str]) -> list[str]:
                     closed.add(name)
 
     def is_native(name: str) -> bool:
-        """mypyc makes an ordinary class of an error, an enumeration or a named tuple."""
+        """mypyc compiles exceptions, enums and named tuples to ordinary Python classes."""
         return name == "typing.Generic" or (name in bases and all(map(is_native, bases[name])))
 
     return [
@@ -134,14 +151,14 @@ def heirs(sources: Mapping[str, str], compiled: Container[str]) -> list[str]:
 
 @pytest.mark.slow
 def test_interpreted_subclasses_of_compiled_classes_are_opted_in() -> None:
-    """Keys with a ttl could not be written where the hot path was compiled."""
+    """Such a subclass works in the default build, and fails only in the compiled one."""
     product = sources(*MAY_IMPORT)
     modules = {
         path.removesuffix(".py").replace("/", "."): (ROOT / path).read_text() for path in product
     }
     names = {str(file.relative_to(ROOT).with_suffix("")).replace("/", ".") for file in compiled()}
 
-    assert heirs(modules, names) == []
+    assert forbidden_subclasses(modules, names) == []
 
 
 def errors_with_attributes(source: str) -> list[str]:
@@ -213,7 +230,7 @@ def test_subclass_without_opt_in_is_detected() -> None:
         f"class My{name}({name}): pass\n" for name in ("Open", "Closed", "Pair")
     )
 
-    assert heirs({"fast": fast, "slow": slow}, {"fast"}) == ["slow.MyClosed"]
+    assert forbidden_subclasses({"fast": fast, "slow": slow}, {"fast"}) == ["slow.MyClosed"]
 
 
 def test_rule_violations_are_detected() -> None:
@@ -247,8 +264,8 @@ def read():
         if stream is not None:
             stream.close()
 """
-    assert waits_while_handling(waits) == [6, 10]
-    assert names_of_two_errors(names) == [7]
-    assert nothing_in_the_end(ends) == [7]
+    assert awaits_in_handlers(waits) == [6, 10]
+    assert reused_exception_names(names) == [7]
+    assert none_checks_in_finally(ends) == [7]
     assert generators_that_are_lists("def rows():\n  return (row for row in disk)") == [2]
     assert generators_that_are_lists("first = next(row for row in disk)") == [1]

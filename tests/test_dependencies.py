@@ -14,7 +14,7 @@ PROJECT = Path(__file__).parents[1] / "pyproject.toml"
 def test_libraries_whose_internals_we_use_are_capped_at_the_tested_version(
     library: str,
 ) -> None:
-    """A newer one might keep all nodes from starting after an installation anew."""
+    """A newer version could prevent every node from starting after a reinstall."""
     wanted = tomllib.loads(PROJECT.read_text())["project"]["dependencies"]
     (bound,) = (re.search(r"<(\d+)\.(\d+)$", one) for one in wanted if one.startswith(library))
     major, minor, *_ = version(library).split(".")

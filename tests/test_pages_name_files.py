@@ -7,7 +7,7 @@ from typing import Final
 
 import pytest
 
-from tests.test_architecture import FLOORS, MAY_IMPORT, sources
+from tests.test_architecture import LAYERS, MAY_IMPORT, sources
 
 ROOT: Final = Path(__file__).parents[1]
 PAGES: Final = sorted(
@@ -26,13 +26,13 @@ NAMES: Final = frozenset(Path(file).name for file in FILES)
 PRODUCT: Final = [package for package in MAY_IMPORT if package not in {"simulator", "labs"}]
 TOP: Final = "|".join(sorted(re.escape(folder) for folder in FOLDERS if "/" not in folder))
 KEY: Final = re.compile(r"web/(?!src\b|test\b|e2e\b)[\w/*-]*")
-"""In examples of rights, keys begin as the sources of the web page do."""
+"""Key prefixes in permission examples that look like paths of the web UI's sources."""
 
 
 def missing(text: str) -> list[str]:
-    """The files and folders of this project that a page names and that do not exist.
+    """Return the files and directories that a page names and that do not exist.
 
-    A name is looked at where it stands as `code`: from the root, or, of a source alone, by itself.
+    Only code spans are checked: paths from the repository root, and bare names of source files.
     """
     found = []
     for code in re.findall(r"`([^`\n]+)`", re.sub(r"(?ms)^```.*?^```$", "", text)):
@@ -52,9 +52,8 @@ def test_each_file_that_a_page_names_exists(page: Path) -> None:
     assert missing(page.read_text()) == []
 
 
-def strangers(text: str) -> list[str]:
-    """The names that a text gives by their full path, such as `package.module.name`, and that are
-    not there."""
+def unknown_names(text: str) -> list[str]:
+    """Return the dotted names in a text, such as `package.module.name`, that do not exist."""
     found = []
     for name in re.findall(rf"`((?:{TOP})\.\w+\.\w+(?:\.\w+)*)`", text):
         parts = name.split(".")
@@ -70,9 +69,9 @@ def strangers(text: str) -> list[str]:
 
 
 def test_files_and_names_cited_in_sources_exist() -> None:
-    """Readers follow these names; those of files and functions that were moved led nowhere."""
+    """Readers follow these names, so they must be updated when code moves."""
     texts = {path: (ROOT / path).read_text() for path in sources(*PRODUCT)}
-    found = {path: missing(text) + strangers(text) for path, text in texts.items()}
+    found = {path: missing(text) + unknown_names(text) for path, text in texts.items()}
 
     assert {path: names for path, names in found.items() if names} == {}
 
@@ -80,7 +79,7 @@ def test_files_and_names_cited_in_sources_exist() -> None:
 def test_missing_python_name_is_detected() -> None:
     text = "`raft.core.raft.Raft`, `raft.core.raft.gone`, `raft.gone.Raft`, `shardkv.connect`"
 
-    assert strangers(text) == ["raft.core.raft.gone", "raft.gone.Raft"]
+    assert unknown_names(text) == ["raft.core.raft.gone", "raft.gone.Raft"]
 
 
 def test_missing_file_is_detected() -> None:
@@ -92,11 +91,11 @@ def test_missing_file_is_detected() -> None:
 def test_package_layers_match_the_architecture_page() -> None:
     page = (ROOT / "docs" / "architecture.md").read_text()
     drawn = {
-        int(floor): set(re.findall(r"`(\w+)`", rooms))
-        for floor, rooms in re.findall(r"(?m)^\| (\d+) \| ([^|]+) \|", page)
+        int(layer): set(re.findall(r"`(\w+)`", packages))
+        for layer, packages in re.findall(r"(?m)^\| (\d+) \| ([^|]+) \|", page)
     }
 
-    assert sorted(drawn) == list(range(1, len(FLOORS) + 1))
-    for floor, rooms in enumerate(FLOORS, start=1):
-        there = {room for room in rooms if (ROOT / "shardkv" / room).is_dir()}
-        assert floor == 1 or drawn[floor] == there
+    assert sorted(drawn) == list(range(1, len(LAYERS) + 1))
+    for layer, packages in enumerate(LAYERS, start=1):
+        there = {package for package in packages if (ROOT / "shardkv" / package).is_dir()}
+        assert layer == 1 or drawn[layer] == there

@@ -110,7 +110,7 @@ def test_the_readme_has_the_figures_that_were_measured() -> None:
 
 
 def test_version_is_the_same_everywhere() -> None:
-    """By it `shardkv status` tells upgraded nodes from others."""
+    """`shardkv status` uses the version to show which nodes have been upgraded."""
     places = {
         "pyproject.toml": r'^version = "(.+)"$',
         "client/pyproject.toml": r'^version = "(.+)"$',
@@ -133,7 +133,7 @@ def test_the_demo_has_six_nodes() -> None:
 
 
 def test_make_installs_only_into_the_venv() -> None:
-    """Every `pip` and `npm` of the Makefile is the venv's, or told to stay in the directory."""
+    """Every `pip` in the Makefile belongs to the venv, and every `npm` installs locally."""
     installs = [
         line.strip()
         for line in (ROOT / "Makefile").read_text().splitlines()
@@ -151,7 +151,7 @@ def test_make_installs_only_into_the_venv() -> None:
 
 
 def headings(page: Path) -> set[str]:
-    """The anchors of a page's headings, as they are made on the way to a browser."""
+    """Return the anchors that a Markdown renderer generates for a page's headings."""
     text = re.sub(r"(?ms)^```.*?^```$", "", page.read_text())
     return {
         re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")

@@ -48,8 +48,7 @@ def test_each_error_code_maps_to_its_exception_and_policy(
 
 @pytest.mark.parametrize("code", [code for code in Code if code is not Code.OK])
 def test_errors_survive_pickling(code: Code) -> None:
-    """It said "the key is at version the key is at version 7" there; or it failed to be made, and a
-    `ProcessPoolExecutor` was broken by it, a `multiprocessing.Pool` waited for ever."""
+    """Process pools pickle errors. One that cannot be rebuilt breaks or hangs the pool."""
     error = error_of(Answer(code, (7, 1, 3)), shard=SHARD, group=GROUP)
     assert error is not None
 
@@ -61,7 +60,7 @@ def test_errors_survive_pickling(code: Code) -> None:
 
 
 def test_operation_errors_are_exported_and_documented() -> None:
-    """Who caught what the guide named met others, and found them nowhere in `shardkv`."""
+    """A program must be able to import every error that it may have to catch."""
     refusals = [Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG, Code.NAME_REUSED, Code.NAMES_FULL]
     answers = [error_of(Answer(code, (7,)), shard=SHARD, group=GROUP) for code in refusals]
     guide = (Path(__file__).parents[2] / "docs/python.md").read_text()
@@ -84,14 +83,14 @@ def test_every_code_except_ok_maps_to_an_error() -> None:
 
 
 def test_outcome_unknown_is_distinct_and_not_retriable() -> None:
-    """Repeating it under a new number might do it twice: it is never retriable."""
+    """A retry with a new sequence number could apply the write twice."""
     assert not errors.OutcomeUnknown.retriable
     assert errors.OutcomeUnknown.__bases__ == (ShardKVError,)
     assert errors.Unavailable.retriable
 
 
 def test_codes_keep_their_numbers() -> None:
-    """They lie in sessions on disk and travel to clients: numbers are only ever added."""
+    """Codes are stored in sessions and sent to clients, so their values must never change."""
     assert {code.name: code.value for code in Code} == {
         "OK": 0,
         "VERSION_MISMATCH": 1,

@@ -137,7 +137,7 @@ Opened = Callable[[ShardKVFileSystem, dict[str, str]], Any]
 def test_exception_in_with_block_discards_the_write(
     fs: ShardKVFileSystem, options: dict[str, str], opened: Opened
 ) -> None:
-    """Those wrappers close the file as if it was whole."""
+    """These wrappers close the file normally even after an error."""
     fs.pipe_file("f", b"old")
 
     for transaction in (False, True):
@@ -189,7 +189,7 @@ def test_compressed_file_is_committed_on_close(fs: ShardKVFileSystem, kind: str)
 
 
 def test_unclosed_file_is_committed_on_garbage_collection(fs: ShardKVFileSystem) -> None:
-    """As with files on a disk. Many programs count on it."""
+    """Local files behave this way, and many programs rely on it."""
     pickle.dump([1, 2], fs.open("pickled", "wb"))
 
     assert pickle.load(fs.open("pickled")) == [1, 2]
@@ -203,7 +203,7 @@ def test_appending_keeps_what_is_there(fs: ShardKVFileSystem) -> None:
         file.write(b"2")
         with fs.open("log", "ab") as other:
             other.write(b"3")
-        with pytest.raises(shardkv.VersionMismatch):  # or what the other has written would be lost
+        with pytest.raises(shardkv.VersionMismatch):  # It would lose the other writer's data.
             file.close()
 
     assert fs.cat_file("log") == b"1" * 1_100_000 + b"3"
@@ -265,7 +265,7 @@ def test_existing_local_name_is_not_treated_as_a_glob(
 def test_top_level_names_are_copied_into_target_directory(
     fs: ShardKVFileSystem, tmp_path: Path
 ) -> None:
-    """fsspec takes them for the directory."""
+    """fsspec would mistake them for the directory itself."""
     fs.pipe({"top.txt": b"1", "into/x": b"2", "from/y": b"3"})
 
     fs.copy("top.txt", "into")
@@ -393,7 +393,7 @@ def test_threads_share_a_store_and_a_closed_one_is_not_handed_out(
 def test_fork_while_another_thread_holds_lock_does_not_hang(
     fs: ShardKVFileSystem,
 ) -> None:
-    """As the workers of a data loader are forked."""
+    """Data loaders fork their workers in this way."""
     begins, forked = threading.Event(), threading.Event()
 
     def begin() -> None:
@@ -418,7 +418,7 @@ def test_fork_while_another_thread_holds_lock_does_not_hang(
 
 
 def test_an_option_that_is_not_known_is_refused(tmp_path: Path) -> None:
-    """It used to connect in the clear."""
+    """Ignoring the option would connect without TLS."""
     with pytest.raises(TypeError, match="no option 'tsl'"):
         ShardKVFileSystem(endpoints="127.0.0.1:1", tsl="ca.pem")
     with pytest.raises(ConfigError, match=r"ca\.pem"):

@@ -31,7 +31,7 @@ def kv(tmp_path_factory: pytest.TempPathFactory) -> Iterator[shardkv.Store]:
 
 
 def server(kv: shardkv.Store) -> Flask:
-    """One of several servers of the same site."""
+    """One of several application servers that serve the same site."""
     app = Flask("site")
     app.session_interface = example("flask_sessions").StoredSessions(kv)
 

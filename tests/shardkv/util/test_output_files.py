@@ -69,7 +69,7 @@ def test_failed_write_keeps_the_old_file(tmp_path: Path, prepare: Callable[[Path
 
 
 def test_devices_and_pipes_are_written_in_place(tmp_path: Path) -> None:
-    """The device is a terminal: nobody can put a file in its place, should this ever fail."""
+    """The test uses a terminal, which even a faulty implementation cannot replace with a file."""
     read: list[bytes] = []
     pipe, link = tmp_path / "pipe", tmp_path / "link"
     os.mkfifo(pipe)

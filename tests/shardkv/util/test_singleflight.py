@@ -9,7 +9,7 @@ from shardkv.util.singleflight import SingleFlight
 
 
 class Calls:
-    """Each takes a second, and is answered with its number."""
+    """Each call takes one second and returns its sequence number."""
 
     def __init__(self, *, failing: bool = False) -> None:
         self.begun = 0

@@ -11,7 +11,7 @@ ODD = ("\\", "\n", "\x1b", "\x85", "\u00a0", "\u202e", "\U000e0001", "é", "я",
 
 
 def test_escaped_bytes_round_trip() -> None:
-    """`\\x85` stood for a byte and for a character that has two."""
+    """`\\x85` must not stand for both a byte and the two-byte character U+0085."""
     rng = Random("shown")
     for _ in range(2_000):
         characters = "".join(rng.choices(ODD, k=rng.randrange(1, 9))).encode()
@@ -30,7 +30,7 @@ def test_invalid_escaped_text_is_rejected(text: str) -> None:
 
 
 def test_one_line_redacts_private_keys() -> None:
-    """A shell split it, or it was given where something else belongs."""
+    """A key can reach an error message if a shell splits it or it is given to the wrong option."""
     quotation = "'-----BEGIN PRIVATE KEY-----\\nMIGHAg...' must be a number"
 
     assert one_line(f"--timeout: {quotation}", 200) == (
