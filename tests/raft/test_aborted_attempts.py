@@ -23,7 +23,7 @@ STEP_SECONDS = 0.005
 
 
 class Cost(NamedTuple):
-    """What an attempt took."""
+    """The cost of one attempt."""
 
     campaigns: int
     entries: int
@@ -31,7 +31,7 @@ class Cost(NamedTuple):
 
 
 class Steady(Random):
-    """No chance: each message, and each save, takes the same time."""
+    """Replaces the RNG, so that every message and every save takes a fixed time."""
 
     def random(self) -> float:
         return 0.5
@@ -41,7 +41,7 @@ class Steady(Random):
 
 
 class Story(Cluster):
-    """Three replicas on a good network, one of which leads."""
+    """Three replicas on a reliable network, with an elected leader."""
 
     def __init__(self, *, disturbed: bool) -> None:
         small = RaftConfig(append_bytes_max=1, inflight_messages_max=WINDOW)
@@ -72,7 +72,7 @@ class Story(Cluster):
         image.entries = [entry for entry in image.entries if entry.index > index]
 
     def attempt(self, seconds: float = 2.0, *, mended: bool = True) -> Cost:
-        """Let what is due be done, beside old messages or not."""
+        """Run one attempt, replaying old messages if `disturbed` is set, and return its cost."""
         if mended:
             self.cut.clear()
         before = self._spent()
@@ -93,8 +93,8 @@ class Story(Cluster):
 
 
 def catching_up(story: Story) -> Cost:
-    """A follower that was away needs entries. It had refused some, and got others, when it was cut
-    off again."""
+    """A lagging follower needs entries. In an earlier attempt, it rejected some and accepted others
+    before it was partitioned again."""
     for seconds in (0.11, 0.12, 0.13):
         story.cut_off(story.follower)
         story.write(20)
@@ -106,7 +106,7 @@ def catching_up(story: Story) -> Cost:
 
 
 def a_snapshot(story: Story) -> Cost:
-    """One that is lost on its way, and what comes in its place."""
+    """A snapshot is lost in transit, and a newer one replaces it."""
     story.cut_off(story.follower)
     story.write(20)
     story.run(0.3)
@@ -121,7 +121,7 @@ def a_snapshot(story: Story) -> Cost:
 
 
 def a_campaign(story: Story) -> Cost:
-    """The leader is gone; before that another replica had asked for votes in vain."""
+    """The leader is gone, and another replica has already campaigned without success."""
     story.cut_off(story.follower, 3.0)
     story.attempt()
     story.cut_off(story.leader().id, 0.0)
@@ -135,14 +135,14 @@ def test_stale_messages_do_not_disturb_a_newer_attempt(
 ) -> None:
     alone, disturbed = tried(Story(disturbed=False)), tried(Story(disturbed=True))
 
-    assert any(alone), "nothing was tried"
-    # An old message may be refused just like one that is under way: that one goes twice.
+    assert any(alone), "the attempt did nothing"
+    # The rejection of an old append can look like that of one in flight, which is then resent.
     assert disturbed._replace(entries=alone.entries) == alone
     assert disturbed.entries <= alone.entries + WINDOW
 
 
 def test_stale_pre_vote_rejection_does_not_fail_current_round() -> None:
-    """The voter heard its leader then, and does not now. Both rounds are of one term."""
+    """The voter rejected while it had a leader and now grants. Both rounds are in the same term."""
     replica = core(1, "1")
     replica.tick(replica.deadline)
 

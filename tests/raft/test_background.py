@@ -90,7 +90,7 @@ def test_long_running_task_restarts_with_backoff() -> None:
 
 
 def test_cancel_and_wait_waits_for_task_cleanup() -> None:
-    """Also one that has to put something away first, and one that failed by itself."""
+    """This includes a task that must clean up first, and one that has already failed."""
 
     async def main() -> list[str]:
         over: list[str] = []

@@ -24,7 +24,7 @@ async def three(seed: int) -> World:
 
 
 def test_replicas_capture_the_same_index_under_writes() -> None:
-    """Entries are applied in slices of hundreds, so the one after the mark would be in it."""
+    """Entries are applied in batches of hundreds, which must stop at the marker entry."""
 
     async def main() -> None:
         world = await three(7)
@@ -42,7 +42,7 @@ def test_replicas_capture_the_same_index_under_writes() -> None:
         for number in range(300):
             writes.append(leader.rsm.submit(b"%d" % number))
             if number == 150:
-                await asyncio.sleep(0)  # what came so far is one entry
+                await asyncio.sleep(0)  # the commands so far form one entry
                 mark = leader.replica.propose(NO_COMMANDS)
             if number % 10 == 0:
                 await asyncio.sleep(0)
@@ -54,7 +54,7 @@ def test_replicas_capture_the_same_index_under_writes() -> None:
         assert 0 < len(state[1]) < 300 == len(ledger(leader.replica))
         leader.replica.propose(NO_COMMANDS)
         await world.until(lambda: leader.replica.applied > state[0].index)
-        assert len(held) == 3, "each was asked for once"
+        assert len(held) == 3, "each capture must be delivered once"
 
     run(main())
 

@@ -64,7 +64,7 @@ def test_message_round_trip(message: AnyMessage) -> None:
 
 
 def test_samples_cover_every_message_type() -> None:
-    """A kind added to the union without a row here would escape the tests below."""
+    """A message type that is added to the union without a sample would escape the tests below."""
     assert {type(message) for message in MESSAGES} == set(AnyMessage.__args__)
 
 
@@ -75,7 +75,7 @@ def test_membership_round_trip() -> None:
 
 
 def test_entry_payload_is_not_copied() -> None:
-    """No copy, no second encoding: the very object that was proposed."""
+    """The payload is the same object that was proposed, without a copy or a second encoding."""
     data = b"x" * 1000
     sent = Entry(Index(5), T3, EntryKind.COMMAND, data)
 
@@ -91,7 +91,7 @@ HOSTILE: list[Any] = [
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
 def test_each_field_out_of_type_or_range_is_refused_or_harmless(message: AnyMessage) -> None:
-    """Every field of every kind, replaced by everything: BadMessage, or a value in range."""
+    """Replacing any field with any bad value gives `BadMessage` or a value that is in range."""
     fields = there_and_back(encode_message(message))
     for place in range(len(fields)):
         for hostile in HOSTILE:
@@ -175,7 +175,7 @@ def test_random_arrays_decode_to_a_plausible_message_or_bad_message(
 @settings(max_examples=500, deadline=None)
 @given(st.binary(max_size=60))
 def test_random_bytes_decode_to_valid_membership_or_bad_message(data: bytes) -> None:
-    """Lengths that claim gigabytes are refused before anything is allocated."""
+    """A declared length of gigabytes is rejected before anything is allocated."""
     try:
         decoded = decode_membership(data)
     except BadMessage:
@@ -210,7 +210,7 @@ def test_huge_declared_length_is_rejected_without_allocation() -> None:
 
 
 def plausible(message: AnyMessage) -> None:
-    """In range, of the right types, and it encodes to the same bytes again."""
+    """Check that the fields have valid types and ranges, and encode to the same bytes again."""
     assert 0 < message.source < NUMBER_MAX and 0 < message.target < NUMBER_MAX
     assert type(message.term) is int and 0 <= message.term < NUMBER_MAX
     for field in message:

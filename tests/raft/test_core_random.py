@@ -16,7 +16,7 @@ BUSY = {"busy": 0.3, "slow_apply": 0.3}
 
 
 def test_random_configs_vary_every_limit() -> None:
-    """What happens at a bound, and for the rest of a leadership after it, no other test may see."""
+    """No other test may reach a limit and then run for the rest of that leadership."""
     drawn = [draw_config(Random(seed), Mode.LAB) for seed in range(60)]
     usual = RaftConfig()
 
@@ -44,7 +44,7 @@ def test_core_keeps_its_invariants_and_converges(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(200, 212), 4), ids=lambda seed: f"seed{seed}")
 def test_stable_leader_converges_with_small_limits(seed: int) -> None:
-    """Nobody dies and no link is cut, so one leader sees to nearly all of it."""
+    """Without crashes or partitions, a single leader handles almost the whole run."""
     cluster = Cluster(
         seed, size=3, faults=Faults(**BUSY, loss=0.1, repeat=0.1, late=0.1, outages=False)
     )
@@ -58,7 +58,7 @@ def test_stable_leader_converges_with_small_limits(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(100, 110), 4), ids=lambda seed: f"seed{seed}")
 def test_members_change_under_faults(seed: int) -> None:
-    """Joint changes with learners, crossed by crashes and leader changes, finish or are undone."""
+    """Joint changes with learners complete or roll back, despite crashes and leader changes."""
     faults = Faults(**BUSY, loss=0.05, repeat=0.05, late=0.02, members_change=True)
     cluster = Cluster(seed, size=3, faults=faults, spare=4)
 
@@ -70,7 +70,7 @@ def test_members_change_under_faults(seed: int) -> None:
 
 @pytest.mark.slow
 def test_random_runs_reach_the_rare_branches() -> None:
-    """Probes: a simulator that never visits the hard states proves nothing."""
+    """Check the probes, because a simulator that never reaches the hard states proves nothing."""
     cluster = Cluster(4711, size=5, faults=Faults(**BUSY, loss=0.1, repeat=0.1, late=0.1))
 
     cluster.harass(60.0)

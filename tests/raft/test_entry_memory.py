@@ -15,7 +15,7 @@ SIZE = DATA + ENTRY_OVERHEAD_BYTES
 
 
 class Kept:
-    """A log with a list for a disk."""
+    """A log whose disk is a list."""
 
     def __init__(self, memory: EntryCache) -> None:
         self.disk: list[Entry] = []
@@ -39,7 +39,7 @@ class Kept:
 
     @property
     def entries(self) -> int:
-        """How many it keeps in memory."""
+        """The number of entries in memory."""
         return self.log.cached_bytes // SIZE
 
 
@@ -64,7 +64,7 @@ def test_least_recently_appended_log_is_evicted_first() -> None:
     busy.grow(1)
 
     assert idle.entries + busy.entries == int(30 * EVICTION_TARGET)
-    assert busy.entries == 21, "the idle one has enough to forget"
+    assert busy.entries == 21, "evicting from the idle log must be enough"
     busy.grow(30)
     assert idle.entries == 0
 
@@ -88,7 +88,7 @@ def test_oldest_entries_are_evicted_first_and_read_from_disk() -> None:
     reads = log.disk_reads
 
     assert log.slice(Index(10), Index(12), 10**6) == tuple(kept.disk[9:11])
-    assert log.disk_reads == reads, "the last ones are in memory"
+    assert log.disk_reads == reads, "the newest entries must stay in memory"
     assert log.slice(Index(1), Index(3), 10**6) == tuple(kept.disk[:2])
     assert log.disk_reads == reads + 1
 
@@ -142,7 +142,7 @@ def test_released_log_uses_no_cache_and_stays_readable() -> None:
 
 
 def test_entries_larger_than_cache_are_always_evicted() -> None:
-    """No entry fits: each one goes when it is durable."""
+    """No entry fits in the cache, so each is evicted as soon as it is durable."""
     kept = Kept(EntryCache(SIZE // 2))
 
     for _ in range(3):

@@ -49,7 +49,7 @@ NOTICED = (AssertionError, SimulationError, LookupError, ValueError, TypeError, 
 
 
 def small_terms_say_nothing(patch: Patch) -> None:
-    """A request of a low term is ignored, and a pre-vote is granted in the voter's own term."""
+    """Ignore requests with a lower term, and grant pre-votes in the voter's own term."""
     answer = raft.core.election.handle_vote_request
 
     def broken(state: State, request: RequestVote, now: float) -> None:
@@ -106,7 +106,7 @@ def everybody_must_agree(patch: Patch) -> None:
 
 
 def a_blank_node_gets_its_old_name(patch: Patch) -> None:
-    """An operator, or a start script, makes the replica anew that was there."""
+    """Re-create a wiped node's replica under its old ID, as an operator or start script might."""
     start = ChaosNode.start
 
     async def broken(self: ChaosNode, *, create: bool = False) -> Any:
@@ -218,7 +218,7 @@ class Bug:
     breaks: Callable[[Patch], None]
     arguments: tuple[Any, ...] = ()
     tries: Sequence[tuple[Any, ...]] = ()
-    """Instead of `arguments`: seeds of which one must notice."""
+    """Alternatives to `arguments`, usually seeds. At least one must detect the bug."""
 
     def __str__(self) -> str:
         return f"{self.scenario.__name__.removeprefix('test_')}-{self.breaks.__name__}"
@@ -323,7 +323,7 @@ TABLE = (
     ),
     Bug(
         snapshots.test_redisraft_52_no_divergence_after_crashes_and_partitions,
-        safeguards.append_without_sync,  # lost ones
+        safeguards.append_without_sync,  # lost elements
         tries=[(n,) for n in range(6)],
     ),
     Bug(
@@ -399,7 +399,7 @@ def test_every_scenario_is_in_the_table() -> None:
 
 
 def test_field_bugs_page_lists_exactly_the_scenarios() -> None:
-    """tests/raft/field-bugs.md; a `::name` without a file is of the one before it."""
+    """In tests/raft/field-bugs.md, a `::name` without a file refers to the preceding file."""
     page = (ROOT / "tests/raft/field-bugs.md").read_text()
     named: dict[str, list[str]] = {}
     for row in page.splitlines():

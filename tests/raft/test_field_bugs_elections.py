@@ -27,9 +27,9 @@ EIGHT = [
 
 
 def test_etcd_8243_low_term_node_does_not_block_election() -> None:
-    """etcd#8243 (2017, PreVote): C was cut off in term 1 while A and B went on to term 5. C came
-    back at the moment in which the leader B crashed. A ignored C's messages for their low term,
-    and C's term did not rise by A's pre-votes: no pre-vote ever succeeded, nobody led."""
+    """etcd#8243 (2017, PreVote): C was partitioned in term 1 while A and B advanced to term 5. C
+    returned just as the leader B crashed. A ignored C's messages because of their low term, and A's
+    pre-votes did not raise C's term. No pre-vote ever succeeded, so no leader was elected."""
     cluster = Scripted(3)
     cluster.led()
     cut_off = next(n for n in (1, 2, 3) if cluster.node(n) is not cluster.leading()[-1])
@@ -49,14 +49,14 @@ def test_etcd_8243_low_term_node_does_not_block_election() -> None:
     cluster.reconnect()
     cluster.crash(left)
 
-    assert cluster.led().id not in (left.id, cut_off), "only the third can win: it has the log"
+    assert cluster.led().id not in (left.id, cut_off), "only the third node has the log to win"
     cluster.commits(b"after")
 
 
 def test_etcd_8501_node_with_high_term_and_short_log_rejoins() -> None:
-    """etcd#8501 (2017): while replicas were restarted with PreVote, one was left in a higher term
-    with a shorter log. It could win no vote, and dropped its leader's messages for their low term
-    without a word: it was out for ever, and with a second one so was the group."""
+    """etcd#8501 (2017): a restart of the replicas with PreVote left one with a higher term and a
+    shorter log. It could not win a vote, and silently dropped its leader's messages because of
+    their lower term. It never rejoined, and a second such replica made the group unavailable."""
     cluster = Scripted(3)
     first = cluster.commits(b"before")
     follower = next(n for n in cluster.nodes.values() if n not in cluster.leading())
@@ -74,10 +74,10 @@ def test_etcd_8501_node_with_high_term_and_short_log_rejoins() -> None:
 
 
 def test_hashicorp_695_higher_term_heartbeat_cannot_race_with_append() -> None:
-    """hashicorp/raft#695 (2026): heartbeats were handled on the thread of the transport. One of a
-    higher term, between the leader's look at its term and its append, made the leader write and
-    send its client's entry in a term that another node led: logs differed under one (index, term),
-    committed entries were lost."""
+    """hashicorp/raft#695 (2026): heartbeats were handled on the transport's thread. A higher-term
+    heartbeat could arrive between the leader's term check and its append. The leader then wrote and
+    sent a client's entry in a term that another node led. Logs differed at the same (index, term),
+    and committed entries were lost."""
     old = leader(1)
     term = old.term
     placed = old.propose(b"the client's")
@@ -93,9 +93,9 @@ def test_hashicorp_695_higher_term_heartbeat_cannot_race_with_append() -> None:
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_hashicorp_695_partitions_that_heal_while_clients_write(seed: int) -> None:
-    """hashicorp/raft#695, as Antithesis came upon it: the old leader of a partition that heals
-    hears its successor's heartbeats while it serves clients. R3, R5, R6 and R17 are checked at
-    every step."""
+    """hashicorp/raft#695, as Antithesis found it: when a partition heals, the old leader receives
+    its successor's heartbeats while it serves clients. R3, R5, R6 and R17 are checked at every
+    step."""
     cluster = Scripted(3, seed=seed)
     for cycle in range(12):
         cluster.led()
@@ -103,7 +103,7 @@ def test_hashicorp_695_partitions_that_heal_while_clients_write(seed: int) -> No
         cluster.cut_off(old.id)
         cluster.until(lambda o=old: cluster.leading()[-1] is not o, 20 * E, "L1")  # type: ignore[misc]
         cluster.reconnect()
-        for beat in range(25):  # both believe to lead for a moment, and both are asked
+        for beat in range(25):  # both briefly act as leader, and both get requests
             for node in cluster.nodes.values():
                 cluster.propose(node, b"%d/%d/%d" % (cycle, beat, node.id))
             cluster.run(0.004)
@@ -111,16 +111,16 @@ def test_hashicorp_695_partitions_that_heal_while_clients_write(seed: int) -> No
 
 
 def test_scylladb_10618_outgoing_voter_votes_for_itself() -> None:
-    """scylladb#10618 (2022): A was the only voter and appended the joint membership that makes B
-    the voter in its place; the link broke, A gave up its leadership, and B had not the entry. A
-    alone could win, and did not vote for itself because it was no voter of the new membership:
-    leaderless for ever, also when the link was mended."""
+    """scylladb#10618 (2022): A, the only voter, appended a joint membership that replaced it with
+    B. The link failed and A stepped down before B had the entry. Only A could win, but it did not
+    vote for itself because it was not a voter in the new membership. The group stayed leaderless
+    even after the link was restored."""
     cluster = Scripted(1, spare=1)
     a = cluster.led()
     assert a.core is not None
     cluster.commits(b"before")
     core = a.core
-    cluster.lost = lambda message: bool(core.membership.outgoing)  # the link breaks then
+    cluster.lost = lambda message: bool(core.membership.outgoing)  # the link fails then
     core.change_members(add=[(NodeId("n2"), "n2:1")], remove=[N1])
     cluster.turn(a)
     cluster.until(lambda: bool(core.membership.outgoing), 10, "no joint membership")
@@ -134,9 +134,10 @@ def test_scylladb_10618_outgoing_voter_votes_for_itself() -> None:
 
 
 def test_howard_2020_leader_is_stable_under_partial_connectivity() -> None:
-    """Howard and Abraham 2020, and six hours of Cloudflare's outage: 1, 2 and 3 see each other, 4
-    sees only 2 and 5 only 3. Without PreVote and CheckQuorum 4 and 5, which hear no leader, drive
-    the terms up and depose each: none lasts. Here one does, from 20 E on."""
+    """Howard and Abraham 2020, and a six-hour outage at Cloudflare: 1, 2 and 3 are connected, 4
+    reaches only 2, and 5 reaches only 3. Without PreVote and CheckQuorum, 4 and 5 hear from no
+    leader, keep raising the term and depose every leader. Here the leader must be stable from 20 E
+    on."""
     cluster = Scripted(5)
     cluster.led()
     cluster.only_links((1, 2), (1, 3), (2, 3), (2, 4), (3, 5))
@@ -157,10 +158,10 @@ def test_howard_2020_leader_is_stable_under_partial_connectivity() -> None:
 def test_three_nodes_make_progress_under_asymmetric_partition(
     victim: str, sends: bool, peers: str
 ) -> None:
-    """All cases of three nodes, after TigerBeetle's scripts: the leader or a follower can only
-    send, or only receive, with regard to both others or to one (of a follower: the leader). An
-    up-to-date voter has a majority both ways in each, so commands go through; an isolated leader
-    is followed by one other at most, and an isolated follower disturbs nobody."""
+    """All cases for three nodes, based on TigerBeetle's scripts. The leader or a follower can only
+    send, or only receive, on its links to both peers or to one (for a follower, the leader). In
+    each case an up-to-date voter can exchange messages with a majority, so commands must commit. An
+    isolated leader is replaced at most once, and an isolated follower causes no election."""
     cluster = Scripted(3)
     cluster.commits(b"before")
     cluster.run(5 * E)
@@ -178,17 +179,19 @@ def test_three_nodes_make_progress_under_asymmetric_partition(
         cluster.commits(b"during %d" % number)
         cluster.run(2 * E)
 
-    assert cluster.elections - elections <= (victim == "leader"), "L9: it disturbs the others"
+    assert cluster.elections - elections <= (victim == "leader"), (
+        "L9: the isolated node caused extra elections"
+    )
     cluster.reconnect()
     cluster.commits(b"after")
     cluster.agree((1, 2, 3))
 
 
 def test_rethinkdb_wiped_node_does_not_vote_and_rejoins_with_new_id() -> None:
-    """RethinkDB 2.2.3 (2016): a node was removed and added again, its log erased, under the name
-    that the others knew. It voted as if it had promised nothing: two leaders, and what one of them
-    had acknowledged was gone. Here n3 holds half of a majority for a write that n2 has missed, and
-    loses its disk: with n1 away, n2 and n3 must not get along without that write."""
+    """RethinkDB 2.2.3 (2016): a node was removed and added again with an erased log, under its old
+    identity. It voted as if it had promised nothing, which produced two leaders and lost
+    acknowledged writes. Here n3 is part of the majority for a write that n2 missed, and then loses
+    its disk. While n1 is down, n2 and n3 must not make progress without that write."""
 
     async def main() -> None:
         world = ChaosWorld(3, Knobs(size=3, faults=(), config=QUICK, compaction=LONG_LOGS))
@@ -203,7 +206,7 @@ def test_rethinkdb_wiped_node_does_not_vote_and_rejoins_with_new_id() -> None:
         n3.power_up()
         await asyncio.sleep(0.1)
         refused = [story for story in world.oracle.violations if "DataUnusable" in story]
-        assert len(refused) == 1, "its promise tells that it has lost what it had"
+        assert len(refused) == 1, "the promise file must reveal the data loss"
         world.oracle.violations.remove(refused[0])
 
         n3.power_cut()
@@ -214,12 +217,12 @@ def test_rethinkdb_wiped_node_does_not_vote_and_rejoins_with_new_id() -> None:
         n1.power_cut()
         for _ in range(100):
             await asyncio.sleep(0.03)
-            assert world.leading() is None, "R8: n2 and a blank n3 are no majority"
-            assert not n3.has_replica, "R1: messages for the old replica make no new one"
+            assert world.leading() is None, "R8: n2 and a blank n3 must not form a majority"
+            assert not n3.has_replica, "R1: messages for the old replica must not create a new one"
 
         n1.power_up()
         await world.until(lambda: n1.up and world.leading() is n1)
-        await world.submit(n1, b"of its own term")  # until then it takes no change
+        await world.submit(n1, b"of its own term")  # required before a membership change
         (lost,) = [m for m in n1.replica.core.membership.voters if m.node == n3.name]
         n1.replica.change_members(add=[(NodeId(n3.name), n3.address)], remove=[lost.id])
         added = n1.replica.core.membership.learners[-1]
@@ -234,14 +237,14 @@ def test_rethinkdb_wiped_node_does_not_vote_and_rejoins_with_new_id() -> None:
 
 
 def blank(node: ChaosNode) -> None:
-    """A new disk in the old node."""
+    """Give the node a new, empty disk."""
     for what in ("log", "data", "promise.0", "promise.1"):
         node.drive.wipe(what)
     node.made = False
 
 
 def agree(world: ChaosWorld) -> bool:
-    """All three are voters, the change is over, and they show the same."""
+    """Whether all three are voters, the change is complete, and their states match."""
     nodes = [node for node in world.all if node.has_replica]
     if len(nodes) < 3 or not all(node.replica.core.membership.voters for node in nodes):
         return False

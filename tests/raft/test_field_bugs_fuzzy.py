@@ -21,12 +21,12 @@ pytestmark = pytest.mark.slow
 
 SEEDS = range(5)
 SLOW_SECONDS = 0.8
-"""Most of an election time-out."""
+"""Most of an election timeout."""
 
 
 @pytest.mark.parametrize("seed", some(SEEDS, 2))
 def test_hashicorp_fuzzy_leader_partitions(seed: int) -> None:
-    """`TestRaft_FuzzyLeaderPartitions`: again and again a side of random size holds the leader."""
+    """`TestRaft_FuzzyLeaderPartitions`: the leader is repeatedly in a partition of random size."""
     cluster = Scripted(5, seed=seed)
     for cycle in range(10):
         leader = cluster.led()
@@ -48,8 +48,8 @@ def test_hashicorp_fuzzy_leader_partitions(seed: int) -> None:
 @pytest.mark.parametrize("what", [RequestVote, VoteReply], ids=["sends", "hears"])
 @pytest.mark.parametrize("seed", some(SEEDS, 2))
 def test_hashicorp_fuzzy_slow_votes(seed: int, what: type, mode: Mode) -> None:
-    """`TestRaft_FuzzySlowSendVote` and `...SlowRecvVote`: one node's requests for votes leave
-    late, or its votes do, while the others elect one leader after the other."""
+    """`TestRaft_FuzzySlowSendVote` and `...SlowRecvVote`: one node's vote requests or its votes are
+    delayed, while the others elect a series of leaders."""
     cluster = Scripted(5, seed=seed, mode=mode)
     slow = cluster.rng.choice(cluster.numbers())
 
@@ -70,8 +70,8 @@ def test_hashicorp_fuzzy_slow_votes(seed: int, what: type, mode: Mode) -> None:
 
 @pytest.mark.parametrize("seed", some(SEEDS, 2))
 def test_hashicorp_fuzzy_add_and_remove_members(seed: int) -> None:
-    """`TestRaft_FuzzyAddRemoveNodes`: members come and go while clients write, and the network
-    loses and repeats. `live` ends with the equality of all members' states."""
+    """`TestRaft_FuzzyAddRemoveNodes`: members are added and removed while clients write and the
+    network drops and duplicates messages. `live` finally compares the states of all members."""
     oracle = live(
         seed,
         Knobs(
@@ -84,11 +84,11 @@ def test_hashicorp_fuzzy_add_and_remove_members(seed: int) -> None:
         ),
     )
 
-    assert oracle.probes["changes of members"] > 0, "nobody came or went"
+    assert oracle.probes["changes of members"] > 0, "no member was added or removed"
 
 
 def end(cluster: Scripted) -> None:
-    """All links whole: the same log and the same state everywhere, with a fresh command in it."""
+    """Heal all links, commit a new command, and check that all logs and states match."""
     cluster.delayed = lambda message: 0.0
     cluster.converge()
     logs = {

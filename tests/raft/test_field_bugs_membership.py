@@ -27,7 +27,7 @@ def core_of(node: Node) -> Raft:
 def change(
     cluster: Scripted, node: Node, *, add: tuple[int, ...] = (), remove: tuple[int, ...] = ()
 ) -> None:
-    """Ask a leader for a change; added replicas get the next ids, so name those."""
+    """Request a membership change. `add` must list the IDs that the leader assigns next."""
     core = core_of(node)
     assert [core.membership.next_id + at for at in range(len(add))] == list(add)
     core.change_members(
@@ -42,7 +42,7 @@ def voters_of(membership: Membership) -> list[int]:
 
 
 def settled(cluster: Scripted, voters: list[int], seconds: float = 40 * E) -> None:
-    """Until the leader's membership is this one, committed, with no change under way."""
+    """Run until the leader has committed this membership and no change is in progress."""
 
     def so() -> bool:
         lead = cluster.leading()
@@ -59,7 +59,7 @@ def settled(cluster: Scripted, voters: list[int], seconds: float = 40 * E) -> No
 
 
 def led_by(cluster: Scripted, number: int) -> Node:
-    """Let this one lead."""
+    """Make this replica the leader."""
     node = cluster.node(number)
     for _ in range(30):
         lead = cluster.led()
@@ -76,7 +76,7 @@ def led_by(cluster: Scripted, number: int) -> Node:
 
 
 def membership_appends_to(*targets: int) -> Callable[[AnyMessage], bool]:
-    """Whether a message brings a change of members to one of these."""
+    """Whether a message carries a membership entry to one of these replicas."""
 
     def brings(message: AnyMessage) -> bool:
         return (
@@ -92,10 +92,10 @@ def membership_appends_to(*targets: int) -> Callable[[AnyMessage], bool]:
 
 
 def test_redpanda_17675_back_to_back_replacements_under_partition() -> None:
-    """redpanda#17675 (2024): a leader that was cut off from two of its three voters took two
-    changes, one after the other, before the first was committed. The voters that they added were
-    on its side of the partition, so it counted them to a majority, while the other two voters
-    elected a leader of their own: two leaders that both committed."""
+    """redpanda#17675 (2024): a leader that was partitioned from two of its three voters accepted a
+    second membership change before the first was committed. The added voters were on its side of
+    the partition and gave it a majority, while the other two voters elected their own leader. Both
+    leaders committed entries."""
     cluster = Scripted(3, spare=2)
     one = led_by(cluster, 1)
     cluster.cut_off(2, [1, 4, 5])
@@ -104,7 +104,7 @@ def test_redpanda_17675_back_to_back_replacements_under_partition() -> None:
     change(cluster, one, add=(4,), remove=(2,))
     with pytest.raises(MembershipBusy, match="not committed yet"):
         change(cluster, one, add=(5,), remove=(3,))
-    for _ in range(30):  # and again and again, while it believes that it leads
+    for _ in range(30):  # keep trying while it believes that it leads
         cluster.run(0.05)
         try:
             change(cluster, one, add=(5,), remove=(3,))
@@ -114,13 +114,15 @@ def test_redpanda_17675_back_to_back_replacements_under_partition() -> None:
     other = cluster.commits(b"by the other side")
 
     assert other.id in (2, 3)
-    assert core_of(one).role is not Role.LEADER, "no majority answered it"
-    assert core_of(one).commit < core_of(one).log.membership_index, "nothing of it was committed"
+    assert core_of(one).role is not Role.LEADER, "a leader without a quorum must step down"
+    assert core_of(one).commit < core_of(one).log.membership_index, (
+        "the change must not be committed"
+    )
     cluster.reconnect()
     cluster.agree((1, 2, 3))
     assert voters_of(core_of(one).membership) == [1, 2, 3], "the change was undone"
 
-    # One after the other, each when the one before is done, it is no trouble at all.
+    # The same changes succeed if each waits for the previous one to complete.
     change(cluster, led_by(cluster, 1), add=(4,), remove=(2,))
     settled(cluster, [1, 3, 4])
     change(cluster, cluster.led(), add=(5,), remove=(3,))
@@ -130,8 +132,9 @@ def test_redpanda_17675_back_to_back_replacements_under_partition() -> None:
 
 @pytest.mark.parametrize("until_joint", [False, True], ids=["as learners", "in the joint change"])
 def test_replacing_two_of_three_voters_is_safe_under_partition(until_joint: bool) -> None:
-    """The same replacement as one change: {1, 2, 3} to {1, 4, 5}. While it is joint, 1, 4 and 5
-    are a majority of the new voters only, 2 and 3 of the old ones only: neither is enough."""
+    """The same replacement as a single change, from {1, 2, 3} to {1, 4, 5}. In the joint
+    membership, 1, 4 and 5 are a majority of only the new voters, and 2 and 3 of only the old
+    voters. Neither side has a quorum."""
     cluster = Scripted(3, spare=2)
     one = led_by(cluster, 1)
     change(cluster, one, add=(4, 5), remove=(2, 3))
@@ -174,11 +177,11 @@ def test_replacing_two_of_three_voters_is_safe_under_partition(until_joint: bool
 def test_ongaro_2015_no_change_before_commit_in_current_term(
     first: dict[str, tuple[int, ...]], second: dict[str, tuple[int, ...]]
 ) -> None:
-    """The bug of single-server changes (raft-dev, July 2015). S1 of four appends a change and
-    reaches nobody. S2 leads the next term from the log before it and changes the members too; with
-    a majority that S1's need not meet. S1 then leads again and commits its own: two disjoint
-    majorities, and a committed change is overwritten. The rule: S2 waits until an entry of its own
-    term is committed, after which S1 can win no election."""
+    """The bug in single-server changes (raft-dev, July 2015). S1, one of four servers, appends a
+    change that reaches no follower. S2 leads the next term without that entry and commits another
+    change, with a majority that need not intersect S1's. S1 then leads again and commits its own
+    change. The majorities are disjoint, and a committed change is overwritten. To prevent this, S2
+    must first commit an entry in its own term, after which S1 cannot win an election."""
     cluster = Scripted(4, spare=2)
     s1 = led_by(cluster, 1)
     cluster.lost = membership_appends_to(2, 3, 4, 5, 6)
@@ -198,14 +201,14 @@ def test_ongaro_2015_no_change_before_commit_in_current_term(
     change(cluster, s2, **second)
     committed = core_of(s2).log.id_at(core_of(s2).commit)
     refusers = [n for n in (2, 3, 4) if cluster.node(n).image.holds(committed)]
-    assert len(refusers) >= 2, "two of these three refuse: S1 has no majority of four"
+    assert len(refusers) >= 2, "two of these three must refuse, denying S1 a majority of four"
     for number in refusers:
         assert not lonely.is_up_to_date_with(cluster.node(number).image.last())
     cluster.reconnect()
     cluster.run(5 * E)
     wanted = {1, 2, 3, 4, *second.get("add", ())} - {*second.get("remove", ())}
     settled(cluster, sorted(wanted))
-    assert not core_of(s1).log.matches(lonely), "what was never committed is gone"
+    assert not core_of(s1).log.matches(lonely), "the uncommitted change must be gone"
     cluster.commits(b"after")
 
 
@@ -213,11 +216,11 @@ def test_ongaro_2015_no_change_before_commit_in_current_term(
 
 
 def test_openraft_1808_snapshot_replaces_uncommitted_membership() -> None:
-    """openraft#1808 (2026): B, leader for a moment, appended a membership that was never committed.
-    The others went on without it and cut their logs. The snapshot that B got then ended past that
-    entry, but its own membership had a lower index, and so B took its stale one for the newer:
-    it believed in voters that there were not, won an election by them, and overwrote what the
-    real majority had committed."""
+    """openraft#1808 (2026): B briefly led and appended a membership that was never committed. The
+    others continued without it and compacted their logs. B then received a snapshot that ended past
+    that entry, but whose membership had a lower index, so B kept its stale membership. It won an
+    election with the votes of replicas that were not voters, and overwrote entries that the real
+    majority had committed."""
     cluster = Scripted(3, spare=2)
     b = led_by(cluster, 1)
     cluster.cut_off(1, [2, 3])
@@ -240,11 +243,11 @@ def test_openraft_1808_snapshot_replaces_uncommitted_membership() -> None:
 
     cluster.reconnect()
     cluster.agree((1, 2, 3))
-    assert cluster.snapshots_installed >= 1, "it needed the snapshot"
+    assert cluster.snapshots_installed >= 1, "B must have needed a snapshot"
     assert core_of(b).membership == core_of(cluster.node(2)).membership
     assert voters_of(core_of(b).membership) == [1, 2, 3]
 
-    # Alone with those that it once believed to be voters, it leads nobody.
+    # Partitioned with the voters of its stale membership, B must not become leader.
     cluster.cut_off(1, [2, 3])
     before = cluster.elections
     cluster.run(10 * E)
@@ -257,10 +260,10 @@ def test_openraft_1808_snapshot_replaces_uncommitted_membership() -> None:
 
 
 def test_openraft_1796_six_voters_elect_leader_in_joint_config() -> None:
-    """openraft#1796 (2026): a leader of six voters began to remove the sixth. The joint entry
-    reached half of them, which so had the longest log; the other half had a candidate, and so the
-    highest term. With PreVote the first half was refused for its term, and never heard of the
-    higher one; the second for its log. Nobody ever led again."""
+    """openraft#1796 (2026): the leader of six voters began to remove the sixth. The joint entry
+    reached half of them, which then had the longest log. The other half had a candidate, and so the
+    highest term. With PreVote, the first half was rejected for its term but never learned the
+    higher one, and the second half was rejected for its log. No leader was ever elected again."""
     cluster = Scripted(6)
     leader = led_by(cluster, 1)
     cluster.lost = membership_appends_to(4, 5, 6)
@@ -274,23 +277,27 @@ def test_openraft_1796_six_voters_elect_leader_in_joint_config() -> None:
         cluster.cut_off(number, [1, 2, 3])
     term = core_of(leader).term
     four = cluster.node(4)
-    core_of(four).step(TimeoutNow(leader.id, four.id, term), cluster.now)  # it was on its way
+    core_of(four).step(TimeoutNow(leader.id, four.id, term), cluster.now)  # it was in flight
     cluster.turn(four)
     cluster.run(3 * E)
     assert not cluster.leading(), "neither half is a majority of six"
-    assert all(core_of(cluster.node(n)).term > term for n in (4, 5, 6)), "the highest term"
-    assert all(core_of(cluster.node(n)).term == term for n in (2, 3)), "the longest log"
+    assert all(core_of(cluster.node(n)).term > term for n in (4, 5, 6)), (
+        "4, 5 and 6 have the highest term"
+    )
+    assert all(core_of(cluster.node(n)).term == term for n in (2, 3)), (
+        "2 and 3, with the longest log, stay in the old term"
+    )
 
     cluster.lost = lambda m: False
     cluster.reconnect()
     cluster.led(seconds=12 * E)
     cluster.commits(b"after")
     lead = cluster.led()
-    assert lead.id in (1, 2, 3), "only they can win"
+    assert lead.id in (1, 2, 3), "only a replica with the longest log can win"
     settled(cluster, [1, 2, 3, 4, 5])
 
 
-# A leader that dies around its change
+# Leader crashes during a membership change
 
 
 def _appended(core: Raft) -> bool:
@@ -321,9 +328,10 @@ def _committed(core: Raft) -> bool:
 def test_leader_crash_at_each_step_of_membership_change(
     point: tuple[str, Callable[[Raft], bool]], seed: int, comes_back: bool
 ) -> None:
-    """G1 of the fault matrix: n4 for n2, and the leader dies before and after each append and each
-    commit of it. Whoever leads next carries the wish on if it is in its log, and else it never was:
-    then the operator asks again. Never two truths, never a change that hangs."""
+    """G1 of the fault matrix: n4 replaces n2, and the leader crashes before and after each append
+    and each commit of the change. The next leader continues the change if it is in its log.
+    Otherwise the change never happened, and the operator requests it again. The replicas must never
+    disagree about the membership, and the change must never hang."""
     cluster = Scripted(3, spare=1, seed=seed)
     one = led_by(cluster, 1)
     change(cluster, one, add=(4,), remove=(2,))
@@ -345,7 +353,7 @@ def test_leader_crash_at_each_step_of_membership_change(
     lead = cluster.led()
     now = core_of(lead).membership
     if voters_of(now) == [1, 2, 3] and not is_change_in_progress(now):
-        assert core_of(lead).membership.next_id == 4, "the id was not given"
+        assert core_of(lead).membership.next_id == 4, "the new ID must still be unused"
         change(cluster, lead, add=(4,), remove=(2,))
     settled(cluster, [1, 3, 4])
     cluster.commits(b"after")
@@ -354,13 +362,14 @@ def test_leader_crash_at_each_step_of_membership_change(
     cluster.agree((1, 3, 4))
 
 
-# A leader that is removed while it is away
+# A leader that is removed while it is partitioned
 
 
 @pytest.mark.parametrize("away", [2, 25], ids=["while it is still told", "long after"])
 def test_leader_removed_while_partitioned_does_not_disrupt(away: int) -> None:
-    """G4: it is a voter, and a leader, by its own log. Back again it must depose nobody and lead
-    nobody; while its former group still tells it, it learns that it is out, and falls silent."""
+    """G4: by its own log, the removed replica is still a voter and the leader. When it reconnects,
+    it must neither depose the new leader nor lead. If the group is still sending to it, it learns
+    of its removal and stops campaigning."""
     cluster = Scripted(3)
     one = led_by(cluster, 1)
     cluster.cut_off(1)
@@ -373,13 +382,15 @@ def test_leader_removed_while_partitioned_does_not_disrupt(away: int) -> None:
     change(cluster, other, remove=(1,))
     settled(cluster, [2, 3])
     cluster.run(away * E)
-    assert core_of(one).role is not Role.LEADER, "no majority answered it"
+    assert core_of(one).role is not Role.LEADER, "a leader without a quorum must step down"
     term, elections = core_of(other).term, cluster.elections
 
     cluster.reconnect()
     cluster.run(15 * E)
 
-    assert (core_of(other).term, cluster.elections) == (term, elections), "L9: it disturbs nobody"
+    assert (core_of(other).term, cluster.elections) == (term, elections), (
+        "L9: the removed replica caused an election"
+    )
     assert core_of(other).role is Role.LEADER
     assert core_of(one).role is not Role.LEADER
     assert all(entry.data != b"nobody hears it" for entry in other.applied)
@@ -395,9 +406,9 @@ def test_leader_removed_while_partitioned_does_not_disrupt(away: int) -> None:
 @pytest.mark.quick_cases(8)
 @pytest.mark.parametrize("seed", range(24))
 def test_concurrent_transfer_membership_change_and_crash(seed: int) -> None:
-    """G9: n4 for n2 under way, the leadership handed to 3 in the middle of it, and one of the two
-    dies at some moment. R16: a hand-over ends within E; L5: the change comes to its end, by
-    whoever leads then."""
+    """G9: while n4 is replacing n2, leadership is transferred to 3, and the old or new leader
+    crashes at some point. The transfer must end within E (R16), and the next leader must complete
+    the change (L5)."""
     cluster = Scripted(3, spare=1, seed=seed)
     one = led_by(cluster, 1)
     change(cluster, one, add=(4,), remove=(2,))
@@ -410,7 +421,7 @@ def test_concurrent_transfer_membership_change_and_crash(seed: int) -> None:
     cluster.crash(victim)
     cluster.run(2 * E)
     for lead in cluster.leading():
-        assert core_of(lead).transfer_target == 0, "R16: a hand-over outlives E"
+        assert core_of(lead).transfer_target == 0, "R16: a transfer lasted longer than E"
     cluster.commits(b"meanwhile")
     cluster.start(victim)
     lead = cluster.led()
@@ -425,8 +436,9 @@ def test_concurrent_transfer_membership_change_and_crash(seed: int) -> None:
 
 
 def test_incoming_voters_alone_cannot_elect_in_joint_config() -> None:
-    """async-raft#62 (2020): one count over both sets of voters. Here 1, 4 and 5 would be three of
-    five, and lead while 2 and 3, who know nothing of the change, lead too."""
+    """async-raft#62 (2020): votes were counted over the union of both voter sets. Here 1, 4 and 5
+    would be three of five and elect a leader, while 2 and 3, unaware of the change, elect
+    another."""
     cluster = Scripted(3, spare=2)
     one = led_by(cluster, 1)
     change(cluster, one, add=(4, 5), remove=(2, 3))
@@ -446,5 +458,5 @@ def test_incoming_voters_alone_cannot_elect_in_joint_config() -> None:
     )
     cluster.run(20 * E)
 
-    assert granted, "they do vote for each other"
+    assert granted, "the new voters must have voted for each other"
     assert all(node.id in (2, 3) for node in cluster.leading())

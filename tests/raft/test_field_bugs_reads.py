@@ -40,10 +40,10 @@ def world_of(seed: int, size: int = 3, *, plain: bool = False) -> ChaosWorld:
 
 @pytest.mark.slow
 def test_etcd_7331_new_leader_serves_no_read_at_stale_commit_index() -> None:
-    """etcd#7331 (2017): ReadIndex took the commit index of a new leader, which may be behind what
-    its predecessor had acknowledged until an entry of its own term is committed. Here the old
-    leader dies in the very moment in which it acknowledges a write, so that nobody else knows the
-    write to be committed; reads at the new one begin in its first moment (R14)."""
+    """etcd#7331 (2017): ReadIndex used a new leader's commit index, which may lag behind its
+    predecessor's acknowledged writes until it commits an entry in its own term. Here the old leader
+    crashes just as it acknowledges a write, so no other replica knows that the write is committed.
+    Reads start as soon as the new leader is elected (R14)."""
 
     async def main() -> None:
         for seed in range(12):
@@ -55,7 +55,7 @@ def test_etcd_7331_new_leader_serves_no_read_at_stale_commit_index() -> None:
             await world.submit(old, b"acknowledged")
             old.power_cut()
             for node in others(world, old):
-                node.drive.sync_seconds = 0.02  # its empty entry takes longer than a heartbeat
+                node.drive.sync_seconds = 0.02  # the no-op entry takes longer than a heartbeat
             await world.until(partial(is_led, world))
             new = await led(world)
             await world.read(new)
@@ -65,9 +65,9 @@ def test_etcd_7331_new_leader_serves_no_read_at_stale_commit_index() -> None:
 
 
 def test_tikv_6340_follower_read_waits_for_leaders_first_commit() -> None:
-    """TiKV#6340 (2020): with follower reads a replica asked its new leader for a read index before
-    that one had applied to its term, and was given an old one. The question waits, as the leader's
-    own would."""
+    """TiKV#6340 (2020): with follower reads, a replica requested a read index before its new leader
+    had applied an entry of its own term, and received a stale index. The request must wait, like a
+    read on the leader."""
     lead = core(1, "1 1")
     elect(lead)
     lead.step(ReadRequest(N2, N1, lead.term, b"r"), NOW + 10)
@@ -75,7 +75,7 @@ def test_tikv_6340_follower_read_waits_for_leaders_first_commit() -> None:
     for beat in beats(effects(lead)):
         lead.step(beat_reply(int(beat.target), lead, beat.token, 2), NOW + 10)
     early = [m for m in effects(lead).messages if isinstance(m, ReadReply)]
-    assert early == [], "its commit index is not known to be the group's"
+    assert early == [], "the leader's commit index may still be stale"
 
     lead.step(ack(2, lead, 3), NOW + 10)
     beat = beats(effects(lead))[0]
@@ -86,9 +86,9 @@ def test_tikv_6340_follower_read_waits_for_leaders_first_commit() -> None:
 
 
 def test_etcd_12680_read_before_first_commit_is_queued() -> None:
-    """etcd#12680 (2021): a leader that had committed nothing in its term dropped the requests for
-    a read index, and whoever asked waited for his time-out, seconds later. Here the read waits, and
-    is answered as soon as the first entry is committed, without being asked again."""
+    """etcd#12680 (2021): a leader that had not yet committed in its term dropped read index
+    requests, so callers waited seconds for a timeout. Here the read is queued and answered as soon
+    as the first entry is committed, without a retry."""
 
     async def main() -> None:
         world = world_of(3)
@@ -101,7 +101,9 @@ def test_etcd_12680_read_before_first_commit_is_queued() -> None:
         await world.until(partial(is_led, world))
         new = await led(world)
         core = new.replica.core
-        assert core.log.term(core.commit) < core.term, "nothing of its term is committed"
+        assert core.log.term(core.commit) < core.term, (
+            "no entry of the current term is committed yet"
+        )
 
         async with asyncio.timeout(0.25):
             await new.rsm.read()
@@ -113,10 +115,10 @@ def test_etcd_12680_read_before_first_commit_is_queued() -> None:
 
 
 def test_etcd_20418_acks_from_before_pause_confirm_no_later_read() -> None:
-    """etcd#20418 (2025): a leader's process stood still while the others elected another one and
-    acknowledged writes. When it went on, answers to its heartbeats of before the pause still lay in
-    its sockets: they confirmed reads that clients asked for only now, with the old value. And a
-    lease counted in ticks had not run out, because ticks stand still too."""
+    """etcd#20418 (2025): a leader's process was paused while the others elected a new leader and
+    acknowledged writes. When it resumed, replies to heartbeats from before the pause were still in
+    its sockets. They confirmed new reads, which returned the old value. A lease measured in ticks
+    had not expired either, because ticks also stop during a pause."""
     lead = leader(1, "1")
     lead.read_index(b"before the pause")
     beat = beats(effects(lead))[0]
@@ -134,13 +136,13 @@ def test_etcd_20418_acks_from_before_pause_confirm_no_later_read() -> None:
     lead.read_index(b"before the pause")
     effects(lead)
     lead.tick(wakes)
-    assert lead.role is not Role.LEADER, "by the clock it has heard nobody for long"
+    assert lead.role is not Role.LEADER, "by the clock, the leader has long been without a quorum"
     assert effects(lead, wakes).reads == (ReadState(b"before the pause", Index(0)),)
 
 
 def test_etcd_20418_late_read_reply_does_not_match_newer_request() -> None:
-    """The follower's side of etcd#20418: the paused leader's answer to an old question came after
-    a newer question had been asked, and was taken for an answer to it."""
+    """The follower's side of etcd#20418: the paused leader's reply to an old request arrived after
+    a newer request had been sent, and was mistaken for its reply."""
     follower = core(2, "1 1")
     follower.step(Heartbeat(N1, N2, Term(1)), NOW)
     follower.read_index(b"boot 1, 1")
@@ -149,7 +151,9 @@ def test_etcd_20418_late_read_reply_does_not_match_newer_request() -> None:
     follower.step(AppendEntries(N1, N2, Term(2), id_of(2, 1), entries("2", after=2)), NOW + 1)
     follower.read_index(b"boot 1, 2")
     refused = effects(follower, NOW + 1).reads
-    assert refused == (ReadState(b"boot 1, 1", Index(0)),), "its leader is gone"
+    assert refused == (ReadState(b"boot 1, 1", Index(0)),), (
+        "the read must fail when its leader is gone"
+    )
 
     follower.step(ReadReply(N1, N2, Term(2), b"boot 1, 1", Index(1)), NOW + 1)
     follower.step(ReadReply(N1, N2, Term(1), b"boot 1, 2", Index(1)), NOW + 1)
@@ -158,8 +162,8 @@ def test_etcd_20418_late_read_reply_does_not_match_newer_request() -> None:
 
 
 def test_redisraft_18_restarted_minority_serves_no_reads() -> None:
-    """RedisRaft#18 (2020): all nodes were killed and started, and then a majority of them killed.
-    A node of the minority, with nothing applied yet, answered a read with an empty list."""
+    """RedisRaft#18 (2020): all nodes were killed and restarted, and then a majority was killed. A
+    minority node that had applied nothing yet answered a read with an empty list."""
 
     async def main() -> None:
         world = world_of(4, size=5)
@@ -190,9 +194,9 @@ def test_redisraft_18_restarted_minority_serves_no_reads() -> None:
 
 
 def test_redisraft_19_deposed_leader_serves_no_stale_reads() -> None:
-    """RedisRaft#19 (2020): with processes that pause reads missed what had been acknowledged 0.7
-    seconds before. An old leader of plain Raft, which no CheckQuorum ends, is asked for reads all
-    the time while another one acknowledges writes."""
+    """RedisRaft#19 (2020): with process pauses, reads missed writes that had been acknowledged 0.7
+    seconds earlier. Here an old leader without CheckQuorum continuously receives reads, while a new
+    leader acknowledges writes."""
 
     async def main() -> None:
         world = world_of(5, plain=True)
@@ -208,14 +212,17 @@ def test_redisraft_19_deposed_leader_serves_no_stale_reads() -> None:
             await world.submit(new, b"newer %d" % number)
             await must_not_be_stale(world, old)
 
-        assert old.replica.core.role is Role.LEADER, "it does not know, and says nothing wrong"
+        assert old.replica.core.role is Role.LEADER, (
+            "the old leader must still believe that it leads"
+        )
         world.oracle.check()
 
     run(main())
 
 
 async def must_not_be_stale(world: ChaosWorld, node: ChaosNode) -> None:
-    """A read here fails or is fresh; who cannot say waits, and we wait a little for it."""
+    """Check that a read is fresh or fails. A replica that cannot confirm it may block, so wait only
+    briefly."""
     acknowledged = max(world.oracle.acknowledged.values(), default=0)
     rsm = node.rsm
     try:

@@ -32,14 +32,15 @@ from tests.support.scripted import E, Scripted
 
 
 def test_figure_8_old_term_entry_on_majority_is_not_committed() -> None:
-    """Raft (extended), section 5.4.2; LogCabin#44 (2013) and every second course solution: a
-    leader that commits an earlier term's entry by counting replicas sees it overwritten later."""
+    """Raft (extended), section 5.4.2; LogCabin#44 (2013) and many course solutions: if a leader
+    commits an entry from an earlier term by counting replicas, the entry can be overwritten
+    later."""
     figure_8()
 
 
 def test_figure_8_with_disks_and_elections() -> None:
-    """The same as a run: leaders come and go so that each leaves an entry that few have, and what
-    was once applied stays (R5, R6, R10 at every step)."""
+    """Figure 8 as a full run: each successive leader leaves an entry that few replicas have.
+    Applied entries must never change (R5, R6 and R10 are checked at every step)."""
     cluster = Scripted(5)
     for cycle in range(25):
         lead = cluster.led()
@@ -57,14 +58,14 @@ def test_figure_8_with_disks_and_elections() -> None:
 
 
 def test_etcd_raft_76f1249_a_compacted_term_matches_nothing() -> None:
-    """etcd-io/raft 76f1249 (2014): the term of an entry that was compacted, or never there, read
-    as 0. A message whose `prev` had no term either then "matched", and entries were appended where
-    the logs did not agree; a leader sent such a `prev` instead of a snapshot."""
+    """etcd-io/raft 76f1249 (2014): the term of a compacted or missing entry was read as 0. A
+    message whose `prev` also had no term then matched, and entries were appended where the logs
+    disagreed. A leader sent such a `prev` instead of a snapshot."""
     follower = core(2, log=log_of("2 2", snapshot(5, 1, membership(1, 2, 3))))
     gap = AppendEntries(N1, N2, Term(2), id_of(9, 0), entries("2", after=9))
     follower.step(gap, NOW)
     (reply,) = [m for m in said(follower) if isinstance(m, AppendReply)]
-    assert reply.rejected == 9, "there is no entry 9, and nothing is 0"
+    assert reply.rejected == 9, "the missing entry 9 must not match term 0"
 
     lead = leader(1, "1 1 1 1 1 1")
     lead.compact(Index(4))
@@ -80,9 +81,9 @@ def test_etcd_raft_76f1249_a_compacted_term_matches_nothing() -> None:
 
 
 def test_etcd_raft_8ecce32_paginated_apply_skips_no_entries() -> None:
-    """etcd-io/raft 8ecce32: what is committed was handed out in pages of bounded size, and then
-    all of it was marked as applied: the rest of it was never seen by the state machine. Here pages
-    hold three entries, and a follower comes back to sixty."""
+    """etcd-io/raft 8ecce32: committed entries were returned in pages of bounded size, but all of
+    them were marked as applied, so the state machine never saw the rest. Here a page holds three
+    entries, and a returning follower has sixty to apply."""
     cluster = Scripted(3)
     cluster.commits(b"before")
     follower = next(n for n in cluster.nodes.values() if n not in cluster.leading())
@@ -99,10 +100,10 @@ def test_etcd_raft_8ecce32_paginated_apply_skips_no_entries() -> None:
 
 
 def test_openraft_1501_late_rejection_is_not_treated_as_log_loss() -> None:
-    """openraft#1501 (2025): a heartbeat's check failed at a follower that was behind; its answer
-    came late, when the follower had long caught up. The leader took it for a follower whose log
-    had gone back, and panicked; with reversion allowed it started again from the beginning
-    (etcd#1366 is its ancestor)."""
+    """openraft#1501 (2025): a lagging follower failed a heartbeat's consistency check, and its
+    reply arrived long after it had caught up. The leader concluded that the follower's log had
+    reverted, and panicked. If reversion was allowed, it replicated from the beginning instead.
+    etcd#1366 is an earlier form of this bug."""
     lead = leader(1, "1 1 1 1", settled=False)
     early = AppendReply(N2, N1, lead.term, rejected=Index(4), hint=id_of(2, 1))
     lead.step(early, NOW + 10)
@@ -126,10 +127,10 @@ def test_openraft_1501_late_rejection_is_not_treated_as_log_loss() -> None:
 
 @pytest.mark.slow
 def test_tikv_994_acknowledged_entry_survives_power_loss() -> None:
-    """TiKV#994 (2016): a follower acknowledged entry 10 before its log was on disk, and its machine
-    lost power. It came back with 9 entries, the leader's heartbeat said that 10 was committed, and
-    it panicked; the leader counted it for what it had not. Here power goes at every twentieth of a
-    millisecond after the entry was sent (R9 is checked at every message, R10 at every commit)."""
+    """TiKV#994 (2016): a follower acknowledged entry 10 before it was durable, and then lost power.
+    It restarted with 9 entries and panicked when a heartbeat said that 10 was committed. The leader
+    had counted it for an entry that it did not have. Here power fails at every 0.05 ms step after
+    the entry is sent. R9 is checked at every message, and R10 at every commit."""
     for step in range(60):
         cluster = Scripted(3, seed=step)
         cluster.commits(b"before")
@@ -147,8 +148,8 @@ def test_tikv_994_acknowledged_entry_survives_power_loss() -> None:
 
 def test_camunda_60086_recovered_joint_config_commits_before_leave() -> None:
     """camunda#60086 (2026): a leader that found an uncommitted joint membership in its log appended
-    the final one at once. In force from the moment it was appended, it made the new members decide
-    alone: 1 and 2 scale down to 1, and 2's removal was committed without 2."""
+    the final membership at once. That takes effect when appended, so the new members decided alone.
+    When 1 and 2 scaled down to 1, the removal of 2 was committed without 2."""
     joint = membership(1, outgoing=(1, 2))._replace(next_id=membership(1, 2).next_id)
     held = [*entries("1"), membership_entry(2, 1, joint)]
     log = log_of("1", at=membership(1, 2))
@@ -161,7 +162,7 @@ def test_camunda_60086_recovered_joint_config_commits_before_leave() -> None:
     done = effects(recovered)
 
     assert recovered.role is Role.LEADER and recovered.membership == joint
-    assert not settled_by(done.entries) and recovered.commit == 0, "2 has not said a word"
+    assert not settled_by(done.entries) and recovered.commit == 0, "replica 2 has not replied yet"
 
     recovered.step(ack(2, recovered, recovered.log.last.index), NOW + 10)
     assert [m.voters for m in settled_by(effects(recovered).entries)] == [membership(1).voters]

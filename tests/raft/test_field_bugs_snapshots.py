@@ -18,7 +18,7 @@ from tests.support.chaos import ChaosNode, ChaosWorld, Knobs, live
 from tests.support.hosts import ledger
 
 TIGHT = CompactionConfig(log_entries_max=100_000, keep_entries=0)
-"""Cut when told to, and then whole."""
+"""Compact only on request, and then keep no entries."""
 STEP_SECONDS = 0.00005
 """A quarter of a sync."""
 
@@ -28,7 +28,7 @@ def world_of(seed: int = 5, size: int = 3, compaction: CompactionConfig = TIGHT)
 
 
 async def settled(world: ChaosWorld) -> ChaosNode:
-    """The leader, once all show what it shows."""
+    """Return the leader once every replica's state matches its own."""
     await world.until(lambda: world.leading() is not None)
     leader = await led(world)
     await world.until(lambda: all(n.has_replica and same(n, leader) for n in world.all))
@@ -40,14 +40,15 @@ def same(one: ChaosNode, other: ChaosNode) -> bool:
 
 
 async def with_a_tail(world: ChaosWorld, count: int) -> tuple[ChaosNode, ChaosNode]:
-    """A deposed leader that is cut off with so many entries that nobody else has; and the leader
-    that has committed others in their first places and cut its log behind them."""
+    """Return a partitioned, deposed leader with `count` entries that no other replica has, and the
+    new leader. The new leader has committed other entries at the first of those indexes and
+    compacted them."""
     old = await settled(world)
     world.network.isolate(old.address, [node.address for node in world.all])
     lost = []
     for number in range(count):
         lost.append(old.rsm.submit(b"nobody else has it %d" % number))
-        await asyncio.sleep(HOLD_SECONDS)  # an entry of its own
+        await asyncio.sleep(HOLD_SECONDS)  # one entry per command
     await world.until(lambda: world.leading() is not old)
     new = await led(world)
     for number in range(count // 2):
@@ -61,10 +62,10 @@ async def with_a_tail(world: ChaosWorld, count: int) -> tuple[ChaosNode, ChaosNo
 
 
 def test_hashicorp_697_snapshot_discards_conflicting_log_tail() -> None:
-    """hashicorp/raft#697 (2026): a follower with uncommitted entries of its own got a snapshot that
-    ended among them, restored it and kept the entries. The entry at the snapshot's end had another
-    term than the snapshot: every append was refused, and the snapshot sent again, for ever, while
-    the follower's log grew (L11)."""
+    """hashicorp/raft#697 (2026): a follower with uncommitted entries received a snapshot that ended
+    among them, restored it, and kept the entries. Its entry at the snapshot's index had a different
+    term, so it rejected every append. The snapshot was resent forever, while the follower's log
+    grew (L11)."""
 
     async def main() -> None:
         world = world_of()
@@ -78,7 +79,9 @@ def test_hashicorp_697_snapshot_discards_conflicting_log_tail() -> None:
         for number in range(10):
             await world.submit(new, b"behind it %d" % number)
         await world.until(lambda: same(old, new), seconds=2)
-        assert world.oracle.probes["installed"] - installs <= 2, "L11: sent again and again"
+        assert world.oracle.probes["installed"] - installs <= 2, (
+            "L11: the snapshot was sent repeatedly"
+        )
         assert old.replica.core.log.last == new.replica.core.log.last
         world.look_for_silent()
         world.oracle.check()
@@ -87,9 +90,9 @@ def test_hashicorp_697_snapshot_discards_conflicting_log_tail() -> None:
 
 
 def test_scylladb_9551_snapshot_membership_overrides_log() -> None:
-    """scylladb#9551 (2021): a server with an uncommitted change of members in its log got a
-    snapshot from a leader that had never seen that change, kept its own entries behind the
-    snapshot, and went by the members that it had read there: two disjoint majorities."""
+    """scylladb#9551 (2021): a server with an uncommitted membership change received a snapshot from
+    a leader that had never seen the change. It kept its entries after the snapshot and used the
+    membership in them, which allowed two disjoint majorities."""
 
     async def main() -> None:
         world = world_of(seed=7)
@@ -130,10 +133,9 @@ def test_scylladb_9551_snapshot_membership_overrides_log() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("gentle", [False, True], ids=["power cut", "process ended"])
 def test_redisraft_43_no_gap_between_the_snapshot_and_the_log(gentle: bool) -> None:
-    """RedisRaft#43 (2020): nodes did not start any more: their logs began behind the end of their
-    snapshots. The log was cut when the snapshot was not safe yet. Here each node in turn is ended
-    in the middle of a compaction, each time a little later; each must come back with all of it
-    (R8, R18)."""
+    """RedisRaft#43 (2020): nodes failed to start because of a gap between the snapshot and the log,
+    which had been compacted before the snapshot was durable. Here each node in turn crashes during
+    a compaction, a little later each time, and must recover all its data (R8, R18)."""
 
     async def main() -> None:
         world = world_of(seed=8)
@@ -161,10 +163,10 @@ def test_redisraft_43_no_gap_between_the_snapshot_and_the_log(gentle: bool) -> N
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_redisraft_52_no_divergence_after_crashes_and_partitions(seed: int) -> None:
-    """RedisRaft#52 (2020): after crashes and partitions operations that reads had seen were gone,
-    others were there twice, and nodes told two histories of one key. Crashes at every kind of
-    moment, partitions and snapshots of a few entries; at the end all show one history, in which
-    each acknowledged command is once (R6, C3, C4)."""
+    """RedisRaft#52 (2020): after crashes and partitions, operations that reads had seen were lost,
+    others were duplicated, and nodes had different histories for one key. This test combines
+    crashes at any point, partitions, and snapshots every few entries. All nodes must end with the
+    same history, with each acknowledged command exactly once (R6, C3, C4)."""
     oracle = live(
         seed,
         Knobs(
@@ -181,10 +183,10 @@ def test_redisraft_52_no_divergence_after_crashes_and_partitions(seed: int) -> N
 
 
 def test_rqlite_2759_failed_restore_stops_only_that_replica() -> None:
-    """rqlite#2759 (2026): restoring a snapshot failed half-way; the node logged that and went on,
-    applied entries on top of what it had, showed rows twice, was elected leader and gave its state
-    to the others. Here the replica stops: it neither votes nor leads, the others go on, and a new
-    start of the node restores it whole."""
+    """rqlite#2759 (2026): a snapshot restore failed halfway. The node logged the error, applied
+    entries on top of the partial state, returned duplicate rows, became leader, and spread its
+    state to the others. Here the replica must stop and neither vote nor lead. The others continue,
+    and restarting the node restores the replica completely."""
 
     async def main() -> None:
         world = world_of(seed=9)
@@ -196,7 +198,7 @@ def test_rqlite_2759_failed_restore_stops_only_that_replica() -> None:
             if victim.replica.stop_reason is not None:
                 break
             await asyncio.sleep(0.02)
-        assert victim.replica.stop_reason is not None, "R13: half restored, it goes on"
+        assert victim.replica.stop_reason is not None, "R13: a half-restored replica kept running"
         for number in range(5):
             await world.submit(leader, b"without it %d" % number)
 
@@ -204,7 +206,7 @@ def test_rqlite_2759_failed_restore_stops_only_that_replica() -> None:
         leader.power_cut()
         for _ in range(60):
             await asyncio.sleep(0.02)
-            assert world.leading() is None, "R1: a half restored replica votes"
+            assert world.leading() is None, "R1: a half-restored replica voted"
         leader.power_up()
         victim.power_cut()
         victim.power_up()
@@ -212,7 +214,7 @@ def test_rqlite_2759_failed_restore_stops_only_that_replica() -> None:
         await world.until(lambda: world.leading() is not None)
         await world.until(lambda: same(victim, third) and same(leader, third), seconds=10)
         rows = ledger(victim.replica)
-        assert len(rows) == len(set(rows)), "rows twice"
+        assert len(rows) == len(set(rows)), "rows are duplicated"
         world.look_for_silent()
         world.oracle.check()
 
@@ -220,7 +222,7 @@ def test_rqlite_2759_failed_restore_stops_only_that_replica() -> None:
 
 
 def breaks_in_the_middle(victim: ChaosNode) -> None:
-    """The machine fails to read what an installation has put there."""
+    """Make the state machine fail to load an installed snapshot."""
 
     def reload(_: object) -> None:
         raise OSError("half of it is there")

@@ -24,7 +24,7 @@ def world_of(seed: int) -> ChaosWorld:
 
 
 async def ended_while_it_applies(flushes: bool) -> None:
-    """A follower's power goes while it applies a write, each time a little later.
+    """Cut a follower's power while it applies a write, a little later each time.
 
     Args:
         flushes: Whether its data database is being flushed meanwhile, as for a compaction.
@@ -57,7 +57,7 @@ async def ended_while_it_applies(flushes: bool) -> None:
         )
     for node in world.all:
         rows = ledger(node.replica)
-        assert len(rows) == len(set(rows)) == 60, f"{node.name}: a write twice, or none"
+        assert len(rows) == len(set(rows)) == 60, f"{node.name}: a write was duplicated or lost"
         world.oracle.state_is_canonical(node.name, node.replica)
     world.look_for_silent()
     world.oracle.check()
@@ -65,25 +65,25 @@ async def ended_while_it_applies(flushes: bool) -> None:
 
 @pytest.mark.slow
 def test_etcd_13766_applied_index_and_data_commit_atomically() -> None:
-    """etcd#13766 (2022): the index of what was applied was written, by a timer, in another
-    transaction than the data. A crash between the two, under high load, and a member had an index
-    without its data: it skipped entries for ever, and differed from the others in silence."""
+    """etcd#13766 (2022): a timer wrote the applied index in a different transaction from the data.
+    Under high load, a crash between the two left a member with the index but not the data. It
+    skipped those entries permanently and diverged silently."""
     run(ended_while_it_applies(flushes=False))
 
 
 @pytest.mark.slow
 def test_etcd_14685_background_flush_does_not_split_an_entry() -> None:
-    """etcd#14685 (2022): a defragmentation committed the open transaction while an entry was being
-    applied: its index was on disk, half of what it did was not. A crash then, and the member had
-    another history than the others. Here the data database is flushed at every moment of an
-    apply, and power goes at every moment of the flush."""
+    """etcd#14685 (2022): defragmentation committed the open transaction while an entry was being
+    applied, persisting its index but only half of its effects. After a crash, the member's history
+    differed from the others'. Here the data database is flushed at every point of an apply, and
+    power fails at every point of the flush."""
     run(ended_while_it_applies(flushes=True))
 
 
 @pytest.mark.parametrize("sync_seconds", [0.05, 0.5])
 def test_tikv_994_power_loss_during_log_sync(sync_seconds: float) -> None:
-    """TiKV#994 (2016), with real parts: what a follower says must be on its disk (R9 at every
-    message), also when the disk takes long, and when power goes before it has done."""
+    """TiKV#994 (2016), with real components: whatever a follower acknowledges must be durable (R9
+    at every message), even if the disk is slow and power fails during the sync."""
 
     async def main() -> None:
         world = world_of(12)

@@ -11,9 +11,10 @@ from tests.support.scripted import E, Scripted
 
 
 def test_hashicorp_696_aborted_transfer_does_not_block_later_term() -> None:
-    """hashicorp/raft#696 (2026): A was handing over to B and waited for B to catch up when it lost
-    its leadership to C. The transfer's goroutine waited for ever, and its flag "in progress" stayed
-    set. Much later A was elected again, and refused every command, without a word and for good."""
+    """hashicorp/raft#696 (2026): A was waiting for B to catch up for a leadership transfer when it
+    lost leadership to C. The transfer's goroutine blocked forever, and its "in progress" flag
+    stayed set. When A was elected again much later, it silently and permanently rejected every
+    command."""
     cluster = Scripted(3)
     a = cluster.commits(b"before")
     cluster.run(2 * E)
@@ -23,20 +24,20 @@ def test_hashicorp_696_aborted_transfer_does_not_block_later_term() -> None:
     cluster.propose(a, b"b has it not")
     cluster.run(0.05)
     cluster.cut_off(a.id)
-    cluster.run(0.9 * E)  # it still believes to lead
+    cluster.run(0.9 * E)  # it still believes that it leads
     assert a.core is not None
     a.core.transfer_leadership(b.id)
     cluster.turn(a)
-    assert not cluster.propose(a, b"during the transfer"), "it waits for b"
+    assert not cluster.propose(a, b"during the transfer"), "the transfer is still waiting for b"
     cluster.lost = lambda m: False
     cluster.run(0.5 * E)
-    assert a.core.role is not Role.LEADER, "before the transfer's time is over"
+    assert a.core.role is not Role.LEADER, "a must step down before the transfer times out"
     cluster.commits(b"c leads")
     cluster.reconnect()
     cluster.agree((1, 2, 3))
     hand_over_to(cluster, a)
 
-    assert cluster.propose(a, b"much later"), "it leads, and refuses what it is asked"
+    assert cluster.propose(a, b"much later"), "the re-elected leader rejected a proposal"
     cluster.commits(b"much later", seconds=E)
 
 
@@ -54,13 +55,13 @@ def test_hashicorp_493_leader_resumes_after_failed_transfer() -> None:
 
     cluster.run(RaftConfig().election_seconds_max + 0.3)
 
-    assert cluster.leading() == [a], "nobody else could win"
-    assert cluster.propose(a, b"after"), "R16: a transfer lasts one E at most"
+    assert cluster.leading() == [a], "no other replica can win"
+    assert cluster.propose(a, b"after"), "R16: a transfer must end within E"
     cluster.commits(b"after", seconds=E)
 
 
 def hand_over_to(cluster: Scripted, node: Node) -> None:
-    """Whoever leads hands over to this one, and tries again if the election goes otherwise."""
+    """Transfer leadership to this replica, and retry if another one wins the election."""
     for _ in range(20):
         lead = cluster.led()
         if lead is node:

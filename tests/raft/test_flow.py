@@ -52,7 +52,7 @@ def propose(replica: Raft, *numbers: int) -> Ready:
 
 
 def beat(replica: Raft) -> int:
-    """Let it send heartbeats; the token of the one for replica 2."""
+    """Trigger heartbeats, and return the token of the one for replica 2."""
     replica.tick(replica.deadline)
     done = effects(replica)
     return next(m.token for m in done.early_messages if isinstance(m, Heartbeat) and m.target == N2)
@@ -68,7 +68,7 @@ def test_appends_are_pipelined_to_up_to_date_follower() -> None:
 
 
 def test_only_one_probe_is_in_flight() -> None:
-    """Where the logs agree is not known yet: one message, not a flood of wrong ones."""
+    """Until the match point is known, the leader sends one probe instead of many wrong appends."""
     replica = core(1, voters=TWO)
     first = elect(replica)
     assert len(appends(first)) == 1
@@ -90,7 +90,7 @@ def test_lost_probe_is_resent_empty_after_heartbeat_reply() -> None:
     assert (repeated.prev, repeated.entries) == (id_of(0, 0), ())
 
     replica.step(ack(2, replica, 0), NOW + 10)
-    assert len(sent(effects(replica))) == 1, "then the entries, once more"
+    assert len(sent(effects(replica))) == 1, "the entries are resent after the reply"
 
 
 def test_stale_heartbeat_reply_does_not_resend_probe() -> None:
@@ -109,7 +109,9 @@ def test_lost_append_is_detected_by_empty_append_and_resent() -> None:
 
     replica.step(beat_reply(2, replica, token, 1), NOW + 10)
     (recheck,) = appends(effects(replica))
-    assert (recheck.prev, recheck.entries) == (id_of(3, 1), ()), "is it lost, or only slow?"
+    assert (recheck.prev, recheck.entries) == (id_of(3, 1), ()), (
+        "an empty append must check for the loss"
+    )
 
     lost = AppendReply(N2, N1, T1, rejected=Index(3), hint=id_of(1, 1))
     replica.step(lost, NOW + 10)
@@ -134,7 +136,7 @@ def test_a_slow_append_is_not_sent_again() -> None:
 
 
 def test_burst_of_rejections_triggers_one_resend() -> None:
-    """Of a burst behind a lost message each is rejected; only the first moves anything."""
+    """Every append after a lost one is rejected. Only the first rejection may trigger a resend."""
     replica = leader(1, voters=TWO)
     for n in (2, 3, 4, 5):
         propose(replica, n)
@@ -149,7 +151,7 @@ def test_burst_of_rejections_triggers_one_resend() -> None:
 
 
 def test_stale_rejection_is_ignored() -> None:
-    """Long reordering: it was answered long ago, and following it would send all again."""
+    """A long-delayed rejection is obsolete, and acting on it would resend everything."""
     replica = leader(1, voters=TWO)
     propose(replica, 2, 3)
     replica.step(ack(2, replica, 3), NOW + 10)
@@ -176,7 +178,8 @@ def test_rejection_keeps_next_index_above_match_index() -> None:
 
 
 def test_rejection_at_match_index_triggers_no_resend() -> None:
-    """Late, or of a replica that lost data: either way not a message for a message for ever."""
+    """The rejection is late or comes from a replica that lost data. Answering it with another
+    append would loop forever."""
     replica = leader(1, voters=TWO)
     propose(replica, 2)
     propose(replica, 3)
@@ -199,7 +202,9 @@ def test_the_window_bounds_messages_in_flight() -> None:
     assert got == [1, 1, 0, 0]
 
     replica.step(ack(2, replica, 2), NOW + 10)
-    assert sent(effects(replica)) == list(entries("1 1", after=3)), "what gathered goes together"
+    assert sent(effects(replica)) == list(entries("1 1", after=3)), (
+        "queued entries are sent together"
+    )
 
 
 def test_the_window_bounds_bytes_in_flight() -> None:
@@ -208,7 +213,7 @@ def test_the_window_bounds_bytes_in_flight() -> None:
     for _ in range(5):
         replica.propose(b"x" * 60)
 
-    assert len(sent(effects(replica))) == 2, "the one that passes the bound is the last"
+    assert len(sent(effects(replica))) == 2, "the append that exceeds the limit is the last"
 
     replica.step(ack(2, replica, 3), NOW + 10)
     assert len(sent(effects(replica))) == 2
@@ -222,11 +227,11 @@ def test_an_append_is_bounded_by_bytes_or_one_entry() -> None:
 
     got = [[len(e.data) for e in append.entries] for append in appends(effects(replica))]
 
-    assert got == [[100], [100], [1000], [10]], "a counted entry is its data and 64 bytes"
+    assert got == [[100], [100], [1000], [10]], "each entry counts as its data plus 64 bytes"
 
 
 def test_followers_at_same_index_share_one_slice() -> None:
-    """The same tuple object: the codec and the log do the work once."""
+    """They share the same tuple object, so the log and the codec do their work once."""
     replica = leader(1)
 
     done = propose(replica, 2)
@@ -260,14 +265,14 @@ def test_each_entry_is_sent_once_per_follower_without_loss() -> None:
 
     assert leads.commit == 11
     assert bytes_sent == 2 * 10 * 5000
-    assert messages_sent == 2 * 10, "a raised commit index rides on what is sent anyway"
+    assert messages_sent == 2 * 10, "a new commit index must piggyback on other messages"
 
 
-# Bounds of memory
+# Memory limits
 
 
 def test_proposals_over_uncommitted_limit_are_rejected() -> None:
-    """Invariant B2: back to 0 when all is committed."""
+    """Invariant B2: the uncommitted size returns to 0 once everything is committed."""
     replica = leader(1, voters=TWO, config=replace(PRODUCTION, uncommitted_bytes_max=100))
     replica.propose(b"x" * 60)
     replica.propose(b"x" * 40)
@@ -277,7 +282,7 @@ def test_proposals_over_uncommitted_limit_are_rejected() -> None:
 
     replica.step(ack(2, replica, 3), NOW + 10)
 
-    assert replica.propose(b"x" * 1000) is not None, "one alone is always taken"
+    assert replica.propose(b"x" * 1000) is not None, "a single proposal is always accepted"
     with pytest.raises(Overloaded):
         replica.propose(b"x")
 
@@ -298,7 +303,7 @@ def test_committed_entries_are_held_while_state_machine_lags() -> None:
 
 
 def test_paused_apply_hands_out_at_most_one_page() -> None:
-    """The bound is each group's: of hundreds on one node it is none."""
+    """The usual limit is per group, so it does not bound a node with hundreds of groups."""
     replica = leader(1, config=replace(PRODUCTION, append_bytes_max=1))
     propose(replica, 2, 3, 4)
     replica.throttle_apply(on=True)
@@ -311,7 +316,7 @@ def test_paused_apply_hands_out_at_most_one_page() -> None:
 
 
 def test_committed_entry_pagination_skips_nothing() -> None:
-    """Safeguard B20 (etcd-io/raft 8ecce32): applied := commit though one page was applied."""
+    """Safeguard B20 (etcd-io/raft 8ecce32): `applied` must not jump to `commit` after one page."""
     replica = core(1, "1 1 1 1 1", voters=TWO, config=replace(PRODUCTION, append_bytes_max=150))
     replica.step(Heartbeat(N2, N1, T1, Index(5)), NOW)
 

@@ -55,7 +55,7 @@ def test_frame_carries_senders_current_disk_space_flag() -> None:
 
 
 def test_any_bit_flip_is_detected() -> None:
-    """Fault N12. Without the checksum a term, an index or a value would be another, unnoticed."""
+    """Fault N12. Without the checksum, a term, index or value could change undetected."""
     for bit in range(8 * len(FRAME)):
         damaged = bytearray(FRAME)
         damaged[bit // 8] ^= 1 << bit % 8

@@ -20,7 +20,7 @@ def test_age_is_infinite_before_first_read_index() -> None:
 
 
 def test_age_is_measured_from_request_not_reply() -> None:
-    """However long the answer took: what was told between the two may be missing."""
+    """Writes that were acknowledged between the request and the reply may be missing."""
     freshness = Staleness()
     freshness.record_request(A, 10.0)
 
@@ -39,7 +39,7 @@ def test_reply_counts_only_once_its_index_is_applied() -> None:
     freshness.on_applied(Index(5))
 
     assert age_after(freshness, 11.0) == pytest.approx(1.0)
-    assert not freshness._confirmed, "it is looked at no more"
+    assert not freshness._confirmed, "an applied reply must be discarded"
 
 
 def test_rejected_request_does_not_reduce_age() -> None:
@@ -66,7 +66,9 @@ def test_piggybacked_requests_are_serial_and_rate_limited() -> None:
     freshness = Staleness()
     assert freshness.is_refresh_due(10.0)
     freshness.record_request(A, 10.0, piggybacked=True)
-    assert not freshness.is_refresh_due(10.0 + 2 * REFRESH_SECONDS), "the last one is not answered"
+    assert not freshness.is_refresh_due(10.0 + 2 * REFRESH_SECONDS), (
+        "the previous request is still unanswered"
+    )
 
     freshness.record_result(ReadState(A, Index(5)), applied=Index(5))
 

@@ -38,7 +38,8 @@ async def three(seed: int, compaction: CompactionConfig | None = None) -> World:
 
 
 async def submit(world: World, command: bytes) -> None:
-    """Until it is certainly in: a ledger shows doubles, so *unknown* is a failure here."""
+    """Retry until the command commits. The ledger would show a duplicate, so an unknown outcome
+    fails the test."""
     while True:
         leader = await world.leader()
         try:
@@ -80,8 +81,8 @@ def test_replicas_apply_same_commands_in_same_order() -> None:
 def test_step_down_answers_bounded_backlog_and_rest_is_unknown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """What waits to be applied may be a lot: that is why leaderships end. The rest is unknown to
-    those who wait, and is applied all the same."""
+    """A large apply backlog can be the reason for losing leadership, so only part of it is applied
+    at step-down. The other commands get an unknown outcome, but are still applied later."""
     monkeypatch.setattr(raft.host.replica, "APPLY_ENTRIES_MAX", 2)
     monkeypatch.setattr(raft.host.replica, "FINAL_BATCHES_MAX", 3)
 
@@ -93,7 +94,7 @@ def test_step_down_answers_bounded_backlog_and_rest_is_unknown(
             held_up.setattr(Replica, "should_apply", False)
             before = leader.replica.applied
             waiting = []
-            for command in commands:  # an entry each
+            for command in commands:  # one entry each
                 waiting.append(leader.rsm.submit(command))
                 await asyncio.sleep(HOLD_SECONDS)
             await world.until(lambda: len(leader.replica._committed) == len(commands))
@@ -162,7 +163,7 @@ def test_a_follower_far_behind_gets_a_snapshot_and_keeps_it_through_a_crash(seed
         await asyncio.sleep(2)
         start = (await world.leader()).replica.core.log.start.last.index
         await behind.start()
-        assert behind.replica.core.log.last.index < start, "without need of a snapshot: no test"
+        assert behind.replica.core.log.last.index < start, "the follower must need a snapshot"
         expected = [b"%d" % i for i in range(100)]
         await world.until(lambda: ledger(behind.replica) == expected)
         behind.crash()
@@ -203,8 +204,8 @@ def test_log_of_large_entries_is_compacted_rarely_to_half_limit() -> None:
 
 @pytest.mark.slow
 def test_entries_in_value_files_allow_a_longer_log() -> None:
-    """A follower that is away for some seconds while a file is written must not need a snapshot of
-    everything: these entries take no room of their own."""
+    """A follower that is down for a few seconds during a file upload must not need a full snapshot.
+    These entries share their value files, so they use no extra space."""
 
     async def main() -> None:
         compaction = CompactionConfig(log_bytes_max=1_000_000, keep_entries=1000)
@@ -224,7 +225,7 @@ def test_entries_in_value_files_allow_a_longer_log() -> None:
         for host in hosts:
             host.set_disk_space_check(lambda: False)
         await asyncio.sleep(5)
-        assert max(host.log_bytes(GID) for host in hosts) <= 1_000_000  # deletes give room back
+        assert max(host.log_bytes(GID) for host in hosts) <= 1_000_000  # deletes free the space
 
     run(main())
 
@@ -253,7 +254,7 @@ def test_read_barrier_on_any_replica_sees_acknowledged_writes() -> None:
 
 
 def test_reads_on_idle_group_do_not_wait_for_heartbeat() -> None:
-    """Nor does one that came in while others were confirmed."""
+    """This includes a read that arrives while others are being confirmed."""
 
     async def main() -> None:
         world = await three(3)
@@ -378,7 +379,7 @@ def test_voter_with_freed_disk_space_counts_toward_quorum_again() -> None:
 
         one, other = [node for node in world.nodes.values() if node is not leader]
         say(one, has_disk_space=False)
-        assert host.quorum_has_space(GID), "a majority has"
+        assert host.quorum_has_space(GID), "a majority has free space"
         say(other, has_disk_space=False)
         assert not host.quorum_has_space(GID)
         say(one, has_disk_space=True)
@@ -401,7 +402,7 @@ def test_dead_voter_does_not_count_toward_disk_space_quorum() -> None:
         full.host.set_disk_space_check(lambda: False)
 
         await asyncio.sleep(2)
-        assert host.quorum_has_space(GID), "the other two write"
+        assert host.quorum_has_space(GID), "the other two voters can write"
         dead.crash()
         await asyncio.sleep(2)
 
@@ -428,7 +429,7 @@ def test_a_replica_that_stopped_keeps_no_entries_in_memory() -> None:
 
 @pytest.mark.slow
 def test_follower_applies_under_continuous_load() -> None:
-    """Its disk is slower than entries come in: the next save begins with the end of the last."""
+    """Entries arrive faster than its disk saves them, so each save starts as the last one ends."""
 
     async def main() -> None:
         world = await three(9)
@@ -449,7 +450,7 @@ def test_follower_applies_under_continuous_load() -> None:
 
 
 def test_a_backlog_is_applied_without_waiting_for_heartbeats() -> None:
-    """More than the core hands out at once, and more than one slice."""
+    """The backlog exceeds both one page from the core and one apply batch."""
 
     async def main() -> None:
         config = replace(RaftConfig(), unapplied_bytes_max=1000, append_bytes_max=500)
@@ -465,7 +466,7 @@ def test_a_backlog_is_applied_without_waiting_for_heartbeats() -> None:
 
 
 def test_shutdown_keeps_target_of_in_flight_transfer() -> None:
-    """To another than it would choose now."""
+    """The transfer's target is not the successor that the leader would choose now."""
 
     async def main() -> None:
         world = await three(6)
@@ -485,7 +486,7 @@ def test_shutdown_keeps_target_of_in_flight_transfer() -> None:
 
 
 def test_dropped_frame_reasons_are_bounded() -> None:
-    """They may quote what a stranger sent."""
+    """A reason may quote text from an untrusted sender."""
 
     async def main() -> None:
         world = await three(6)
@@ -546,7 +547,7 @@ def test_reply_goes_to_sender_despite_uncommitted_membership() -> None:
 
 
 async def _add(world: World, leader: Node, name: str) -> Node:
-    """Add a replica on a node that is there, and wait until it votes."""
+    """Add a replica on an existing node, and wait until it is a voter."""
     node = world.nodes[name]
     assert node.host is not None
     leader.replica.change_members(add=[(NodeId(name), node.address)])
@@ -567,8 +568,8 @@ def _learners(node: Node) -> list[tuple[ReplicaId, str]]:
 
 
 def test_messages_impersonating_another_node_are_dropped() -> None:
-    """Its certificate says which node it is: a vote or an acknowledgement in another's name would
-    count as that one's."""
+    """The certificate identifies the sender. A vote or acknowledgement under another node's name
+    would otherwise count for that node."""
 
     async def main() -> None:
         world = await three(6)
@@ -578,7 +579,8 @@ def test_messages_impersonating_another_node_are_dropped() -> None:
         one, other = [node for node in world.nodes.values() if node is not leader]
 
         def say(frame_of: Node, replica: Node, speaker: str) -> int:
-            """How often it was refused, for having another's name."""
+            """Deliver a heartbeat reply, and return how often it was dropped for a sender
+            mismatch."""
             before = host.dropped[SENDER_MISMATCH]
             codec = FrameCodec(CLUSTER, NodeId(frame_of.name), frame_of.address)
             message = HeartbeatReply(
@@ -588,8 +590,8 @@ def test_messages_impersonating_another_node_are_dropped() -> None:
             return host.dropped[SENDER_MISMATCH] - before
 
         assert say(one, one, one.name) == 0
-        assert say(other, other, one.name) == 1, "the frame is of another node"
-        assert say(one, other, one.name) == 1, "what it holds is of another node's replica"
-        assert say(one, other, "") == 0, "nobody has looked who speaks"
+        assert say(other, other, one.name) == 1, "the frame names another node"
+        assert say(one, other, one.name) == 1, "the message names another node's replica"
+        assert say(one, other, "") == 0, "an unauthenticated sender is not checked"
 
     run(main())

@@ -41,14 +41,14 @@ def test_invariants_hold_under_random_faults(first: int) -> None:
 
 @pytest.mark.release
 def test_fault_schedules_reach_rare_states() -> None:
-    """A simulation that never visits the hard states proves nothing. Runs after the one above."""
+    """A simulation that never reaches the hard states proves nothing. Runs after the test above."""
     missed = [probe for probe in PROBES if not seen[probe]]
 
     assert missed == [] or len(seen) == 0 or SEEDS < DEFAULT
 
 
 def test_same_seed_reproduces_the_run() -> None:
-    """The same seed twice: the same messages, entries and answers."""
+    """Two runs with the same seed produce the same messages, entries and results."""
     first, again = live(3), live(3)
 
     assert first.canonical == again.canonical

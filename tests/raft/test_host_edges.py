@@ -60,7 +60,7 @@ def world_of(
 async def three(
     compaction: CompactionConfig | None = None, config: RaftConfig = QUICK
 ) -> tuple[ChaosWorld, ChaosNode]:
-    """A group of three, and its leader."""
+    """Return a group of three and its leader."""
     world = world_of(3, compaction, config)
     await world.grow()
     leader = world.leading()
@@ -78,11 +78,11 @@ async def fill(world: ChaosWorld, leader: ChaosNode, count: int = 30) -> None:
 
 
 async def behind(world: ChaosWorld, leader: ChaosNode) -> ChaosNode:
-    """A follower that is down and can only come back by a snapshot."""
+    """Return a follower that is down and needs a snapshot to catch up."""
     follower = others(world, leader)[0]
     follower.power_cut()
     last = leader.replica.core.log.last.index
-    if leader.replica.transfers.floor is not None:  # the one before is waited for a while
+    if leader.replica.transfers.floor is not None:  # wait for the previous stream to expire
         await asyncio.sleep(2 * CHUNK_ATTEMPTS_MAX * QUICK.snapshot_reply_seconds)
     await fill(world, leader)
     assert leader.host is not None
@@ -98,7 +98,8 @@ async def behind(world: ChaosWorld, leader: ChaosNode) -> ChaosNode:
 @pytest.mark.patches
 @pytest.mark.parametrize("gentle", [False, True], ids=["power cut", "process ended"])
 def test_replica_recovers_from_interrupted_snapshot_install(gentle: bool) -> None:
-    """Each time a little later, until it is over; each time the replica must come back."""
+    """The interruption comes a little later each time, until the installation completes. The
+    replica must recover every time."""
 
     async def main() -> int:
         world, leader = await three(SHORT_LOGS)
@@ -122,14 +123,14 @@ def test_replica_recovers_from_interrupted_snapshot_install(gentle: bool) -> Non
 
 
 async def begin_install(world: ChaosWorld, follower: ChaosNode) -> None:
-    """Return in the very turn in which the follower begins to install a snapshot."""
+    """Return in the same loop iteration in which the follower starts to install a snapshot."""
     follower.power_up()
     await world.until(lambda: follower.up)
     await watch_install(follower)
 
 
 async def all_is_sent(leader: ChaosNode, follower: ChaosNode) -> None:
-    """Return as soon as the leader knows that a follower has all of a snapshot."""
+    """Return as soon as the leader knows that the follower has received a whole snapshot."""
     progress = leader.replica.core.progress[_id_of(leader, follower)]
     for _ in range(100_000):
         if progress.staged_round:
@@ -139,7 +140,7 @@ async def all_is_sent(leader: ChaosNode, follower: ChaosNode) -> None:
 
 
 def watch_install(follower: ChaosNode) -> "asyncio.Future[Ready]":
-    """Done in the turn in which the follower begins to install a snapshot, with what says so."""
+    """Return a future that resolves to the `Ready` as the follower starts to install a snapshot."""
     begins: asyncio.Future[Ready] = asyncio.get_running_loop().create_future()
     install = follower.replica._install_snapshot
 
@@ -157,7 +158,7 @@ def _agrees(node: ChaosNode, leader: ChaosNode) -> bool:
 
 @pytest.mark.patches
 def test_install_switches_rows_and_machine_state_atomically() -> None:
-    """Whoever looks while a snapshot is being installed sees one state or the other."""
+    """A reader sees either the old or the new state while a snapshot is being installed."""
 
     async def main() -> None:
         world, leader = await three(SHORT_LOGS)
@@ -171,16 +172,16 @@ def test_install_switches_rows_and_machine_state_atomically() -> None:
             assert machine.count == len(ledger(follower.replica))
             counts.append(machine.count)
             await asyncio.sleep(STEP_SECONDS)
-        assert len(counts) > 100, "nobody looked in between"
+        assert len(counts) > 100, "too few reads ran during the installation"
 
     run(main())
 
 
 @pytest.mark.patches
 def test_entries_covered_by_snapshot_are_not_reapplied() -> None:
-    """A follower saves before it applies. So where its disk stands still, entries that are
-    committed wait for their turn; and a snapshot may come to take their place, because the leader
-    sends no more entries than it may, and cuts its log."""
+    """A follower saves before it applies, so committed entries queue up while its disk is stalled.
+    The leader fills its in-flight window and compacts its log, and then sends a snapshot that
+    covers the queued entries."""
 
     async def main() -> None:
         world, leader = await three(SHORT_LOGS, replace(QUICK, inflight_messages_max=2))
@@ -200,7 +201,7 @@ def test_entries_covered_by_snapshot_are_not_reapplied() -> None:
         assert leader.host is not None
         await leader.host.compact()
         await begins
-        assert replica._committed, "nothing is covered"
+        assert replica._committed, "the snapshot must cover queued entries"
 
         follower.drive.heal()
 
@@ -212,7 +213,7 @@ def test_entries_covered_by_snapshot_are_not_reapplied() -> None:
 
 
 class Behind:
-    """A node's data disk is far behind what was written, until `catch_up`."""
+    """Simulates backpressure from a node's data disk, until `catch_up` is called."""
 
     def __init__(self, node: ChaosNode) -> None:
         assert node.host is not None
@@ -264,7 +265,8 @@ def test_leader_under_prolonged_disk_backpressure_transfers() -> None:
 
 @pytest.mark.patches
 def test_replica_lag_is_independent_of_heartbeat_interval() -> None:
-    """A follower at rest asks by them, and seldom. Who has just led is not behind at all."""
+    """An idle follower refreshes its read index with heartbeats, which are rare here. Neither it
+    nor a leader that has just stepped down may report any lag."""
 
     async def main() -> None:
         slow = replace(
@@ -306,7 +308,7 @@ def test_snapshot_stream_respects_disk_backpressure() -> None:
 
 @pytest.mark.patches
 def test_hard_state_is_saved_in_order_during_snapshot_install() -> None:
-    """The snapshot tells of a term that was not heard of; while it is installed, another comes."""
+    """The snapshot carries a new term, and an even higher term arrives during its installation."""
 
     async def main() -> None:
         world, leader = await three(SHORT_LOGS)
@@ -334,7 +336,7 @@ def test_hard_state_is_saved_in_order_during_snapshot_install() -> None:
     run(main())
 
 
-# Snapshots on their way out
+# Outgoing snapshots
 
 
 def test_snapshot_stream_is_cancelled_on_step_down() -> None:
@@ -380,7 +382,7 @@ def test_snapshot_stream_blocks_compaction_past_its_index() -> None:
 
 
 def test_follower_needs_only_one_snapshot_under_writes() -> None:
-    """What the follower lacks behind it is there until it has fetched it, and no longer."""
+    """The leader keeps the entries after the snapshot exactly until the follower has them."""
 
     async def main() -> None:
         world, leader = await three(SHORT_LOGS)
@@ -426,8 +428,8 @@ def test_follower_crash_after_snapshot_unblocks_compaction() -> None:
 
 @pytest.mark.slow
 def test_slow_snapshot_stream_does_not_grow_log_without_bound() -> None:
-    """The follower takes no chunk, or hardly any, and the group writes on: past a bound the log is
-    cut all the same, and the follower gets a newer snapshot once it can take one."""
+    """The follower accepts few or no chunks while the group keeps writing. Past a limit, the leader
+    compacts its log anyway, and sends a newer snapshot once the follower can accept it."""
 
     async def main() -> None:
         world, leader = await three(
@@ -443,7 +445,9 @@ def test_slow_snapshot_stream_does_not_grow_log_without_bound() -> None:
         assert began is not None and leader.host is not None
         await fill(world, leader)
         await asyncio.sleep(2 * HOUSEKEEPING_SECONDS)
-        assert leader.replica.core.log.start.last.index <= began, "it is kept up to the bound"
+        assert leader.replica.core.log.start.last.index <= began, (
+            "the log must be kept up to the limit"
+        )
 
         await fill(world, leader, 200)
         await asyncio.sleep(3 * HOUSEKEEPING_SECONDS)
@@ -459,7 +463,8 @@ def test_slow_snapshot_stream_does_not_grow_log_without_bound() -> None:
 
 @pytest.mark.patches
 def test_no_flush_while_stream_blocks_compaction() -> None:
-    """To flush costs tables that are joined again; it is done where something can be cut."""
+    """Each flush creates tables that must be compacted, so flush only if the log can be
+    shortened."""
 
     async def main() -> None:
         world, leader = await three(SHORT_LOGS)
@@ -489,8 +494,8 @@ def test_no_flush_while_stream_blocks_compaction() -> None:
 
 @pytest.mark.patches
 def test_housekeeping_survives_step_down_during_snapshot_stream() -> None:
-    """Who steps down knows no more how far its follower was, only where the stream began; the log
-    may be cut past that by then."""
+    """After stepping down, a replica knows only where the stream began, and not the follower's
+    progress. The log may already be compacted past that index."""
 
     async def main() -> None:
         slow = replace(QUICK, append_bytes_max=100, inflight_messages_max=1)
@@ -504,25 +509,25 @@ def test_housekeeping_survives_step_down_during_snapshot_stream() -> None:
         id = _id_of(leader, follower)
         stream = replica.transfers.streams[id]
         while replica.core.progress[id].match < stream.floor + 60:
-            assert replica.transfers.streams.get(id) is stream, "it is still followed"
+            assert replica.transfers.streams.get(id) is stream, "the stream must still be tracked"
             await asyncio.sleep(0.0005)
         world.network.cut(leader.address, follower.address)
         writing.cancel()
         await asyncio.gather(writing, return_exceptions=True)
         await asyncio.sleep(HOUSEKEEPING_SECONDS)
-        assert replica.core.log.start.last.index > stream.floor, "it was cut"
+        assert replica.core.log.start.last.index > stream.floor, "the log must have been compacted"
 
         third = next(node for node in others(world, leader) if node is not follower)
         bound = host._limit_snapshot_backlog
 
         def deposed_before(one: Replica) -> None:
-            if one.is_leader:  # a turn later the replica has ended its streams
+            if one.is_leader:  # the replica cancels its streams one iteration later
                 news = AppendReply(third.replica.id, one.id, Term(one.core.term + 1))
                 one.receive(news, third.address)
             bound(one)
 
         host._limit_snapshot_backlog = deposed_before  # type: ignore[method-assign]
-        await asyncio.sleep(3 * HOUSEKEEPING_SECONDS)  # a chore that fails fails the run
+        await asyncio.sleep(3 * HOUSEKEEPING_SECONDS)  # a housekeeping error fails the run
 
     run(main())
 
@@ -536,7 +541,7 @@ def _id_of(leader: ChaosNode, node: ChaosNode) -> ReplicaId:
 
 
 def test_stopped_node_sends_no_messages_for_pending_saves() -> None:
-    """Saves are on their way when it stops: they may land, but nobody is told of them."""
+    """Saves that are in flight at shutdown may complete, but must not be acknowledged."""
 
     async def main() -> None:
         world, leader = await three()
@@ -553,7 +558,7 @@ def test_stopped_node_sends_no_messages_for_pending_saves() -> None:
         frames = _frames_of(follower)
         await asyncio.sleep(0.5)
 
-        assert follower.drive.syncs > sent[0], "the save did land"
+        assert follower.drive.syncs > sent[0], "the save must have completed"
         assert frames() == 0
         await doomed
 
@@ -561,7 +566,7 @@ def test_stopped_node_sends_no_messages_for_pending_saves() -> None:
 
 
 def _frames_of(node: ChaosNode) -> Callable[[], int]:
-    """Counts what a node's courier is given from here on."""
+    """Count the messages that the node posts from now on."""
     assert node.host is not None
     posted: list[object] = []
     node.host._sender.post = lambda *envelope: posted.append(envelope)  # type: ignore[method-assign]
@@ -569,7 +574,7 @@ def _frames_of(node: ChaosNode) -> Callable[[], int]:
 
 
 def test_store_closes_after_cancelled_bootstrap() -> None:
-    """The birth was cancelled while its save was on its way: it lands, and close waits for it."""
+    """A save that is in flight when bootstrap is cancelled completes, and close waits for it."""
 
     async def main() -> None:
         world = world_of(1)
@@ -616,13 +621,14 @@ def test_reads_and_commands_fail_when_node_stops() -> None:
     run(main())
 
 
-# Between the end of a save and the step in which the replica hears of it
+# Between the completion of a save and the step in which the replica learns of it
 
 
 @pytest.mark.patches
 def test_heartbeat_reply_never_reports_less_than_acknowledged() -> None:
-    """A follower that shows less has lost what it promised, and its leader counts it no more. So
-    nothing may be acknowledged too early: messages are read in this moment, too."""
+    """If a follower reports less than it acknowledged, its leader assumes data loss and stops
+    counting it. Messages are also handled just after a save completes, and must not be acknowledged
+    too early then."""
 
     async def main() -> None:
         world, leader = await three()
@@ -634,7 +640,7 @@ def test_heartbeat_reply_never_reports_less_than_acknowledged() -> None:
             gid: GroupId, state: HardState | None, entries: Sequence[Entry]
         ) -> "asyncio.Future[None]":
             saved = save(gid, state, entries)
-            saved.add_done_callback(ask)  # before the replica adds its own
+            saved.add_done_callback(ask)  # runs before the replica's own callback
             return saved
 
         def ask(_: "asyncio.Future[None]") -> None:
@@ -667,11 +673,11 @@ def test_heartbeat_reply_never_reports_less_than_acknowledged() -> None:
     run(main())
 
 
-# Reads where nothing else ever happens
+# Reads in an otherwise idle group
 
 
 def test_follower_read_does_not_wait_for_unrelated_save() -> None:
-    """A follower saves before it applies, unless somebody waits for what is applied."""
+    """A follower saves before it applies, unless a read is waiting for the apply."""
 
     async def main() -> None:
         world, leader = await three()
@@ -722,7 +728,7 @@ def test_read_on_partitioned_learner_fails() -> None:
 
 
 def test_a_blank_replica_refuses_reads_and_never_campaigns() -> None:
-    """Created, and not yet reached by its leader: it knows no member, not even itself."""
+    """A new replica that its leader has not yet reached knows no members, not even itself."""
 
     async def main() -> None:
         world = world_of(1)
@@ -743,7 +749,7 @@ def test_a_blank_replica_refuses_reads_and_never_campaigns() -> None:
     run(main())
 
 
-# Births, deaths, and births again
+# Creating, dropping and re-creating replicas
 
 
 @pytest.mark.parametrize("crash", ["none", "before it starts", "after it caught up"])
@@ -781,7 +787,7 @@ def test_recreated_replica_sees_no_data_of_its_predecessor(crash: str) -> None:
 
 
 def test_rows_of_a_dropped_replica_stay_until_the_drop_is_durable() -> None:
-    """Also where rows of others are being deleted: a crash might take the drop back."""
+    """A crash could undo the drop, so its rows stay even while other rows are being swept."""
 
     async def main() -> None:
         world, leader = await three()
@@ -829,7 +835,7 @@ def test_bootstrap_is_atomic_across_power_loss(turns: int) -> None:
         await world.until(lambda: node.up)
 
         assert node.host is not None
-        assert node.has_replica or not told, "a birth that was reported is gone"
+        assert node.has_replica or not told, "an acknowledged bootstrap was lost"
         if not node.has_replica:
             await node.host.bootstrap_group(GID, UUID, incarnation=2)
             await node.start_replica(GID)
@@ -841,7 +847,7 @@ def test_bootstrap_is_atomic_across_power_loss(turns: int) -> None:
 
 
 def test_snapshot_records_membership_at_applied_index() -> None:
-    """A snapshot of it says who is counted, and the log before it may be cut."""
+    """The log before a snapshot may be compacted, so the snapshot must record the voters."""
 
     async def main() -> None:
         world, _ = await three()
@@ -857,7 +863,7 @@ def test_snapshot_records_membership_at_applied_index() -> None:
 
 
 def test_read_contexts_are_unique_across_restarts() -> None:
-    """An answer that the life before had asked for may come late."""
+    """A reply to a request from before the restart may arrive late."""
 
     async def main() -> None:
         world, leader = await three()
@@ -873,7 +879,7 @@ def test_read_contexts_are_unique_across_restarts() -> None:
 
 
 def test_install_snapshot_message_from_network_is_dropped() -> None:
-    """Its own driver does, once it has all of it: a frame that says so is dropped."""
+    """Only the local driver may send this message, once it has staged the whole snapshot."""
 
     async def main() -> None:
         world, leader = await three()

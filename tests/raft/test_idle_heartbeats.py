@@ -35,7 +35,7 @@ BEAT = Heartbeat(N1, N2, T1, Index(2), 7)
 
 
 def follower() -> QuiescentRaft:
-    """Of replica 1, with two entries, both committed and applied, that has told everything."""
+    """Return a follower of replica 1 with two applied entries and no pending effects."""
     replica = core(2, "1 1", term=1)
     replica.step(Heartbeat(N1, N2, T1, Index(2), 6), NOW)
     effects(replica)
@@ -43,7 +43,7 @@ def follower() -> QuiescentRaft:
 
 
 def shape(replica: QuiescentRaft) -> dict[str, Any]:
-    """All that a heartbeat may touch."""
+    """Return all the state that a heartbeat may change."""
     state = replica._state
     followers = {
         progress.id: (progress.last_contact, progress.acked_round, progress.match, progress.next)
@@ -98,7 +98,7 @@ KNOWN = pytest.mark.parametrize(
         pytest.param(True, id="known to be at rest"),
     ],
 )
-"""What was found out at one heartbeat is taken for true at the next: until something happens."""
+"""The idle state found at one heartbeat is cached for the next, until an event invalidates it."""
 
 
 @KNOWN
@@ -127,11 +127,11 @@ def test_fast_heartbeat_reply_is_skipped_when_not_idle(
     before = shape(replica)
 
     assert replica.try_idle_heartbeat(beat, LATER) is None
-    assert shape(replica) == before, "refused, and yet something was done"
+    assert shape(replica) == before, "the fast path declined but changed the state"
 
 
 def resting_leader() -> QuiescentRaft:
-    """Everybody has its log and answered its first heartbeats."""
+    """Return a leader whose followers have its whole log and have answered its first heartbeats."""
     replica = leader(1, now=NOW + 10)
     replica.tick(replica.deadline)
     effects(replica)
@@ -193,7 +193,7 @@ def remove(replica: QuiescentRaft) -> float:
 
 
 def have_removed_one(replica: QuiescentRaft) -> float:
-    """It has the entry that says so, and may not know yet that this one is committed."""
+    """Remove a voter. It has the removal entry, but may not know yet that it is committed."""
     replica.change_members(remove=[N3])
     for _ in range(3):
         effects(replica)
@@ -237,7 +237,7 @@ def test_leader_with_unsaved_entries_skips_fast_path() -> None:
     replica = resting_leader()
     replica.propose(b"x")
     ready = replica.ready()
-    assert ready.entries, "handed to the disk, and not durable"
+    assert ready.entries, "the entries are being saved but are not durable"
 
     assert replica.try_idle_tick(replica.deadline) is None
 
@@ -281,7 +281,7 @@ def test_fast_reply_handling_is_skipped_when_not_idle(
 ) -> None:
     replica = resting_leader()
     beats = replica.try_idle_tick(replica.deadline)
-    assert beats is not None, "now it is known to be at rest"
+    assert beats is not None, "the idle state must now be cached"
     if not known:
         replica._idle = None
     reply = unrest(replica)
@@ -311,7 +311,7 @@ RESTFUL = ("ready", "release_cache", "is_active")
 
 @pytest.mark.parametrize("name", PUBLIC)
 def test_state_changing_calls_invalidate_idle_cache(name: str) -> None:
-    """Or a heartbeat would be answered by what was true before."""
+    """Otherwise a heartbeat would be answered from stale state."""
     replica = resting_leader()
     assert replica.try_idle_tick(replica.deadline) is not None and replica._idle is not None
 
@@ -323,7 +323,7 @@ def test_state_changing_calls_invalidate_idle_cache(name: str) -> None:
 
 
 def test_leader_steps_down_when_majority_lost_data() -> None:
-    """However well they are heard: they are no majority that it could count on."""
+    """Followers that lost data cannot form a quorum, even if they answer every heartbeat."""
     replica = resting_leader()
     for follower in (N2, N3):
         replica.progress[follower].lost_data = True
@@ -344,9 +344,9 @@ def test_leader_stays_when_one_follower_lost_data() -> None:
 
 @pytest.mark.parametrize("beats", [43, 81, 86, 91, 162])
 def test_heartbeat_deadline_advances_despite_float_rounding(beats: int) -> None:
-    """Also where a multiple of the interval, divided by it, is a little less than the number."""
+    """A multiple of the interval, divided by the interval, can round to just below the factor."""
     every = PRODUCTION.heartbeat_seconds
-    assert (beats * every) / every < beats, "nothing is shown"
+    assert (beats * every) / every < beats, "this value must provoke the rounding error"
 
     replica = leader(1, now=beats * every)
 
@@ -375,7 +375,7 @@ def test_earliest_deadline_for_a_key_wins() -> None:
     deadlines.schedule("a", 7.0)
 
     assert list(deadlines.pop_due(3.0)) == ["a"]
-    assert list(deadlines.pop_due(9.0)) == [], "the one that was overtaken is forgotten"
+    assert list(deadlines.pop_due(9.0)) == [], "the superseded deadline must be discarded"
 
 
 def test_superseded_deadline_does_not_fire_a_newer_one_early() -> None:

@@ -106,13 +106,13 @@ def test_compaction_records_membership_at_snapshot_index() -> None:
     assert start == snapshot(4, 2, membership(1, 2)) == log.start
     assert (log.membership, log.membership_index) == (membership(1), 5)
     assert [log.membership_at(at(n)) for n in (4, 5)] == [membership(1, 2), membership(1)]
-    assert log.compact(at(3)) == start, "what is gone already changes nothing"
+    assert log.compact(at(3)) == start, "compacting the same index again must change nothing"
     log.truncate(at(5))
     assert log.membership == membership(1, 2)
 
 
 def test_reset_discards_the_whole_log() -> None:
-    """hashicorp/raft#697: a tail kept behind an installed snapshot contradicts it."""
+    """hashicorp/raft#697: entries kept after an installed snapshot can contradict it."""
     log = log_of("1 1 1 1 1 1", at=THREE)
     log.append((membership_entry(7, 1, 9),))
 
@@ -148,12 +148,12 @@ def test_save_of_replaced_entries_counts_only_surviving_prefix() -> None:
     log.on_persisted(at(4), Term(1))
 
     assert log.durable == 2
-    assert log.take_unsaved() == (entry(3, 2),), "the replacement is saved from the cut on"
+    assert log.take_unsaved() == (entry(3, 2),), "saving must resume at the truncation point"
 
 
 def test_reappended_entry_is_durable_only_after_its_own_save() -> None:
-    """(2, 1) is saved, replaced by (2, 2), and comes back: when the first save ends the second
-    may still be on its way, and a crash would leave (2, 2) on the disk."""
+    """Entry (2, 1) is saved, replaced by (2, 2), and appended again. When the first save completes,
+    the second may still be in flight, and a crash would leave (2, 2) on disk."""
     log = log_of("1")
     log.append((entry(2, 1),))
     log.take_unsaved()
@@ -193,7 +193,7 @@ def test_persisted_covers_all_earlier_saves() -> None:
 
 
 def test_old_entries_leave_memory_and_are_read_back() -> None:
-    """Only durable ones leave: nobody else has the others."""
+    """Only durable entries are evicted, because the others exist nowhere else."""
     reads: list[tuple[int, int]] = []
     held = entries("1 " * 20)
 
@@ -229,7 +229,7 @@ def test_unexpected_entry_from_log_store_asserts() -> None:
 @pytest.mark.slow
 @given(st.data())
 def test_the_log_behaves_like_a_list(data: st.DataObject) -> None:
-    """Random appends, cuts, saves, compactions and resets, against a plain list of entries."""
+    """Compare random appends, truncations, saves, compactions and resets with a plain list."""
     disk: dict[int, Entry] = {}
 
     def read(lo: Index, hi: Index, bytes_max: int) -> list[Entry]:
@@ -270,7 +270,7 @@ def test_the_log_behaves_like_a_list(data: st.DataObject) -> None:
         assert log.last.index == first + len(model) - 1
         assert [log.term(e.index) for e in model] == [e.term for e in model]
         for index in range(first, log.durable + 1):
-            assert disk[index] == model[index - first], "durable means: this entry is on disk"
+            assert disk[index] == model[index - first], "a durable entry must be on disk"
         if model:
             page = log.slice(at(first), at(first + len(model)), BIG)
             assert page == tuple(model[: len(page)]) != ()

@@ -41,7 +41,9 @@ def test_every_replica_trims_an_idle_log_and_loses_nothing_in_a_crash() -> None:
         for node in world.nodes.values():
             trimmer = trimmer_of(node)
             await trimmer.trim()
-            assert log_bytes(node) > TRIM_BYTES_MIN, "one look cannot tell that a group is idle"
+            assert log_bytes(node) > TRIM_BYTES_MIN, (
+                "a single check cannot show that a group is idle"
+            )
             await trimmer.trim()
             assert len(COMMAND) < log_bytes(node) < TAIL_BYTES + 100
         await asyncio.sleep(1)

@@ -27,7 +27,7 @@ def test_added_replica_starts_as_learner_pending_promotion() -> None:
 
 
 def test_replaced_voter_leaves_together_with_promotion() -> None:
-    """One operator's wish, three entries: learner, joint, settled."""
+    """One request produces three entries: learner, joint and settled."""
     begun = begin_change(membership(1, 2, 3), add=[N4], remove=[ReplicaId(1)], promote=True)
     joint = enter_joint(begun)
     settled = leave_joint(joint)
@@ -44,7 +44,7 @@ def test_removal_enters_joint_config_immediately() -> None:
 
 
 def test_learner_changes_need_no_joint_config() -> None:
-    """They are not counted, so the electorate does not change."""
+    """Learners do not count toward a quorum, so the set of voters does not change."""
     added = begin_change(membership(1, 2, 3), add=[N4], remove=[], promote=False)
     removed = begin_change(added, add=[], remove=[ReplicaId(4)], promote=True)
 
@@ -59,7 +59,7 @@ def test_existing_learners_are_promoted_on_request() -> None:
 
 
 def test_replica_id_is_never_reused() -> None:
-    """A removed replica's id stays used: its log may be gone, its promises are not (E14)."""
+    """A removed replica's log may be gone, but its promises still bind its ID (E14)."""
     shrunk = leave_joint(
         begin_change(membership(1, 2, 3), add=[], remove=[ReplicaId(3)], promote=True)
     )
@@ -71,7 +71,7 @@ def test_replica_id_is_never_reused() -> None:
 
 
 def test_removing_pending_learner_cancels_the_change() -> None:
-    """Removing it cancels the whole change, the removal that waited for it too."""
+    """The whole change is cancelled, including the removal that was waiting for the learner."""
     begun = begin_change(membership(1, 2, 3), add=[N4], remove=[ReplicaId(1)], promote=True)
 
     cancelled = begin_change(begun, add=[], remove=[ReplicaId(4)], promote=True)
@@ -100,7 +100,7 @@ def test_invalid_changes_are_rejected_with_reason() -> None:
 
 
 def test_one_change_at_a_time() -> None:
-    """Invariant R11; redpanda#17675 is two leaders after doing without."""
+    """Invariant R11. Without this rule, redpanda#17675 produced two leaders."""
     for busy in (
         membership(1, 2, 3, learners=(4,), promote=(4,)),
         membership(2, 3, 4, outgoing=(1, 2, 3)),
@@ -129,7 +129,7 @@ def test_members_lists_each_replica_once_in_order() -> None:
 @pytest.mark.slow
 @given(st.data())
 def test_random_changes_preserve_membership_invariants(data: st.DataObject) -> None:
-    """Sorted places, nobody in two of them but old and new voter, ids that never come back."""
+    """Member lists stay sorted, only the old and new voters overlap, and IDs are never reused."""
     at = membership(1, 2, 3)
     given_ids = {1, 2, 3}
     for _ in range(data.draw(st.integers(1, 12))):

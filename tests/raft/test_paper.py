@@ -84,7 +84,9 @@ def test_a_higher_term_in_any_message_makes_a_follower(role: Role, message: AnyM
 
     assert (replica.role, replica.term) == (Role.FOLLOWER, 5)
     done = effects(replica)
-    assert done.hard_state is not None and done.hard_state.term == 5, "durable (safeguard A17)"
+    assert done.hard_state is not None and done.hard_state.term == 5, (
+        "the new term must be saved (safeguard A17)"
+    )
 
 
 def test_append_from_stale_leader_is_rejected_with_current_term() -> None:
@@ -151,8 +153,8 @@ def test_follower_campaigns_in_new_term_after_election_timeout() -> None:
 
 
 def test_vote_requests_and_self_vote_wait_for_durable_vote() -> None:
-    """Invariant R9, safeguard A01: they are `messages` of the Ready that saves term and vote,
-    and the candidate's own vote is one of them."""
+    """Invariant R9, safeguard A01: the requests, and the candidate's own vote, are `messages` of
+    the `Ready` that saves the term and vote."""
     replica = core(1, config=LAB)
 
     replica.tick(replica.deadline)
@@ -230,7 +232,7 @@ def test_a_majority_of_votes_wins(size: int, votes: dict[int, bool], role: Role)
 
 
 def test_duplicate_votes_are_counted_once() -> None:
-    """Safeguard A09: the network repeats messages."""
+    """Safeguard A09: the network may duplicate messages."""
     replica = core(1, voters=FIVE, config=LAB)
     campaign(replica)
 
@@ -313,7 +315,7 @@ def test_leader_message_or_granted_vote_resets_election_timer(message: AnyMessag
     ],
 )
 def test_other_messages_do_not_reset_election_timer(message: AnyMessage) -> None:
-    """Safeguard A14: a replica that cannot win must not keep those who can from trying."""
+    """Safeguard A14: a replica that cannot win must not stop the others from campaigning."""
     replica = core(1, "3 3")
     before = replica.deadline
 
@@ -345,14 +347,14 @@ def test_a_vote_is_given_only_to_a_log_at_least_as_up_to_date(
     replica.step(vote_request(2, 9, candidate_last), NOW)
 
     assert effects(replica).messages == (VoteReply(N1, N2, T9, granted),)
-    assert replica.term == 9, "its term is taken either way"
+    assert replica.term == 9, "the term is adopted in either case"
 
 
 # Section 5.3: log replication
 
 
 def test_leader_batches_proposals_into_one_append() -> None:
-    """Section 5.3; everything since the last `ready` travels together."""
+    """Section 5.3. All proposals since the last `ready` are sent together."""
     replica = leader(1)
 
     ids = [replica.propose(b"2/1"), replica.propose(b"3/1")]
@@ -374,8 +376,8 @@ def test_only_a_leader_takes_proposals() -> None:
 
 
 def test_leader_commits_on_majority_and_piggybacks_commit_index() -> None:
-    """Section 5.3: "keeps track of the highest index it knows to be committed, and includes
-    that index in future AppendEntries RPCs"; nothing is sent for its sake alone."""
+    """Section 5.3: "keeps track of the highest index it knows to be committed, and includes that
+    index in future AppendEntries RPCs". No message is sent just for the commit index."""
     replica = leader(1)
     replica.propose(b"2/1")
     effects(replica)
@@ -391,7 +393,7 @@ def test_leader_commits_on_majority_and_piggybacks_commit_index() -> None:
 
 
 def test_a_leader_counts_itself_only_once_its_own_disk_has_the_entry() -> None:
-    """Dissertation, section 10.2.1: it may even commit before, by the others; safeguard B03."""
+    """Dissertation, section 10.2.1; safeguard B03. The followers alone may commit it earlier."""
     replica = leader(1)
     replica.propose(b"2/1")
     ready = replica.ready()
@@ -405,7 +407,7 @@ def test_a_leader_counts_itself_only_once_its_own_disk_has_the_entry() -> None:
 
 
 def test_followers_can_commit_without_their_leaders_disk() -> None:
-    """Dissertation, section 10.2.1. The leader applies only what it has durable itself (H10)."""
+    """Dissertation, section 10.2.1. The leader applies only entries on its own disk (H10)."""
     replica = leader(1)
     replica.propose(b"2/1")
     ready = replica.ready()
@@ -420,7 +422,7 @@ def test_followers_can_commit_without_their_leaders_disk() -> None:
 
 
 def test_a_persisted_report_of_replaced_entries_does_not_count() -> None:
-    """Safeguard H09: the save of (2, term 1) ends after (2, term 2) took its place."""
+    """Safeguard H09: the save of (2, term 1) completes after (2, term 2) has replaced it."""
     replica = core(1, "1")
     replica.step(AppendEntries(N2, N1, T1, id_of(1, 1), (entry(2, 1),)), NOW)
     assert replica.ready().entries == (entry(2, 1),)
@@ -435,7 +437,7 @@ def test_a_persisted_report_of_replaced_entries_does_not_count() -> None:
 
 
 def test_entries_are_durable_before_they_are_acknowledged() -> None:
-    """Invariant R9, safeguard B04: entries and acknowledgement are one Ready, saved first."""
+    """Invariant R9, safeguard B04: one `Ready` has both, and its entries are saved first."""
     replica = core(1)
 
     replica.step(AppendEntries(N2, N1, T1, id_of(0, 0), entries("1 1")), NOW)
@@ -459,7 +461,7 @@ def test_entries_are_durable_before_they_are_acknowledged() -> None:
 def test_mismatched_append_is_rejected_with_conflict_hint(
     prev: EntryId, rejected: int, hint: EntryId
 ) -> None:
-    """Section 5.3: the consistency check, and the conflict's term for going back quickly."""
+    """Section 5.3: the consistency check, and the conflicting term for fast backtracking."""
     replica = core(1, "1 2 2", term=5)
 
     replica.step(AppendEntries(N2, N1, Term(5), prev, (entry(prev.index + 1, 5),)), NOW)
@@ -493,11 +495,11 @@ def test_follower_log_is_overwritten_to_match_leader(
     assert replica.log.slice(Index(1), Index(len(expected) + 1), 1 << 20) == expected
     assert done.messages == (AppendReply(N1, N2, T3, Index(prev.index + len(sent))),)
     if done.entries:
-        assert done.entries[-1] == expected[-1], "saved from the cut on"
+        assert done.entries[-1] == expected[-1], "saving must resume at the truncation point"
 
 
 def test_follower_commit_is_clamped_to_last_matched_index() -> None:
-    """Figure 2 step 5, and safeguard B06: the own tail may be another leader's."""
+    """Figure 2 step 5, and safeguard B06: the follower's tail may come from another leader."""
     replica = core(1, "1 1 1", term=2)
 
     replica.step(AppendEntries(N2, N1, T2, id_of(1, 1), (), Index(3)), NOW)
@@ -506,7 +508,7 @@ def test_follower_commit_is_clamped_to_last_matched_index() -> None:
 
 
 def test_a_committed_entry_is_never_touched_by_a_late_message() -> None:
-    """Leader Completeness lets a follower skip what it has committed; the place may be gone."""
+    """By Leader Completeness, a follower can skip committed entries, which may be compacted."""
     replica = core(1, "1 1 1", term=2)
     replica.step(AppendEntries(N2, N1, T2, id_of(3, 1), (entry(4, 2),), Index(4)), NOW)
     effects(replica)
@@ -520,7 +522,7 @@ def test_a_committed_entry_is_never_touched_by_a_late_message() -> None:
 
 
 def test_replacing_a_committed_entry_stops_the_replica() -> None:
-    """State Machine Safety: it would be a broken invariant, so it is an assertion."""
+    """State Machine Safety. This would violate an invariant, so it fails an assertion."""
     replica = core(1, "1 1")
     replica.step(AppendEntries(N2, N1, T1, id_of(2, 1), (), Index(1)), NOW)
 
@@ -537,8 +539,8 @@ def test_two_leaders_in_one_term_stop_the_replica() -> None:
 
 
 def test_leader_never_truncates_its_own_log() -> None:
-    """Leader Append-Only: messages that would cut a follower's log are another leader's, so it
-    is a follower by the time it cuts."""
+    """Leader Append-Only. Only another leader's message can truncate the log, and the replica
+    becomes a follower before it handles that message."""
     replica = leader(1, "1 1", settled=False)
     replica.propose(b"4/2")
 
@@ -553,7 +555,7 @@ def test_leader_never_truncates_its_own_log() -> None:
 
 
 def rejections(leader_log: str, follower_log: str) -> int:
-    """How many appends of a new leader one follower rejects until the logs are equal."""
+    """Return how many appends from a new leader a follower rejects before their logs match."""
     leads = core(1, leader_log, term=10)
     follows = core(2, follower_log, term=10)
     count = 0
@@ -590,8 +592,9 @@ def rejections(leader_log: str, follower_log: str) -> int:
 def test_logs_of_figure_7_agree_after_few_rejections(
     leader_log: str, follower_log: str, most: int
 ) -> None:
-    """Figure 7, and "one AppendEntries RPC will be required for each term with conflicting
-    entries, rather than one RPC per entry"; here both sides skip, so never more than two."""
+    """Figure 7, and "one AppendEntries RPC will be required for each term with conflicting entries,
+    rather than one RPC per entry". Here both sides skip terms, so at most two appends are
+    rejected."""
     assert rejections(leader_log, follower_log) <= most
 
 
@@ -609,12 +612,12 @@ def test_an_entry_of_an_earlier_term_is_never_committed_by_counting() -> None:
     assert replica.commit == 0
 
     replica.step(ack(2, replica, 3), NOW + 10)
-    assert replica.commit == 3, "with the first entry of its own term all before it is committed"
+    assert replica.commit == 3, "committing an entry of its own term commits all earlier ones"
 
 
 def test_figure_8() -> None:
-    """The schedule of figure 8: S1's entry of term 2 reaches a majority and is still lost; the
-    paper's (c) then (d), with a leader that counts replicas of old terms, would lose a commit."""
+    """The schedule of figure 8: S1's entry of term 2 reaches a majority and can still be lost. A
+    leader that counted replicas of old terms would commit it in (c) and lose it in (d)."""
     s1 = core(1, "1", voters=FIVE, config=LAB)
     elect(s1)
     assert s1.log.last == id_of(2, 2)  # (a) S1 leads term 2, its entry reaches S2 only
@@ -661,8 +664,8 @@ def test_new_leader_commits_earlier_terms_with_no_op_entry() -> None:
 
 
 def test_raft_lab_mode_appends_no_initial_no_op() -> None:
-    """With `empty_entry_at_start` off the first entry is the first command, and a new leader
-    still speaks at once."""
+    """With `empty_entry_at_start` off, the first entry is the first command. A new leader still
+    contacts its followers at once."""
     replica = core(1, config=replace(LAB, empty_entry_at_start=False))
     done = elect(replica)
 
@@ -674,11 +677,11 @@ def test_raft_lab_mode_appends_no_initial_no_op() -> None:
     assert replica.propose(b"first") == id_of(1, 1)
 
 
-# Stale and repeated answers
+# Stale and duplicate replies
 
 
 def test_acknowledgements_of_an_earlier_term_do_not_count() -> None:
-    """Safeguard B13 (openraft a80579ef): what was acknowledged to another leader may be gone."""
+    """Safeguard B13 (openraft a80579ef): entries acknowledged to an earlier leader may be gone."""
     replica = leader(1, "1")
     replica.propose(b"3/2")
     effects(replica)
@@ -689,7 +692,7 @@ def test_acknowledgements_of_an_earlier_term_do_not_count() -> None:
 
 
 def test_late_reply_never_lowers_match_index() -> None:
-    """etcd#1366: reordered answers."""
+    """etcd#1366: replies can be reordered."""
     replica = leader(1)
     for n in (2, 3, 4):
         replica.propose(b"%d/1" % n)

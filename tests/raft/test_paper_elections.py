@@ -88,7 +88,7 @@ def test_a_majority_of_pre_votes_starts_the_campaign() -> None:
 
 
 def test_a_pre_candidate_that_cannot_win_keeps_its_term() -> None:
-    """Section 9.6: a server that was partitioned away does not disturb when it comes back."""
+    """Section 9.6: a partitioned server does not disrupt the group when it reconnects."""
     replica = core(1, "1")
     for _ in range(5):
         replica.tick(replica.deadline)
@@ -101,7 +101,7 @@ def test_a_pre_candidate_that_cannot_win_keeps_its_term() -> None:
 
 
 def test_pre_votes_count_only_for_the_term_they_were_asked_for() -> None:
-    """A late grant of an earlier round, and a real vote, are not pre-votes of this round."""
+    """Neither a late grant from an earlier round nor a real vote counts in this round."""
     replica = core(1, "1", term=2)
     replica.tick(replica.deadline)
     effects(replica)
@@ -121,7 +121,7 @@ def test_a_pre_vote_is_refused_to_a_stale_log() -> None:
 
 
 def test_lower_term_pre_vote_is_rejected_with_current_term() -> None:
-    """openraft#1796: left unanswered, the higher term never spreads and nobody leads for ever."""
+    """openraft#1796: without a reply, the higher term never spreads and no leader is elected."""
     replica = core(1, "1", term=5)
 
     replica.step(pre_vote(2, 2, 1, 1), NOW)
@@ -141,7 +141,7 @@ def test_pre_candidate_adopts_higher_term_from_rejection() -> None:
 
 
 def test_pre_candidate_forgets_leader_and_grants_pre_votes() -> None:
-    """openraft#1796: two pre-candidates would refuse each other for ever."""
+    """openraft#1796: otherwise two pre-candidates would reject each other forever."""
     replica = core(1, "1")
     replica.step(Heartbeat(N3, N1, T1), NOW)
     assert replica.leader == N3
@@ -154,7 +154,7 @@ def test_pre_candidate_forgets_leader_and_grants_pre_votes() -> None:
     assert said(replica) == [VoteReply(N1, N2, T2, True, pre=True)]
 
 
-# Votes refused while a leader is heard
+# Rejecting votes while a leader is active
 
 
 @pytest.mark.parametrize("pre", [True, False], ids=["pre-vote", "vote"])
@@ -177,7 +177,8 @@ def test_vote_is_refused_while_leader_is_active(pre: bool) -> None:
 
 
 def test_a_leader_refuses_votes_as_long_as_it_leads() -> None:
-    """CheckQuorum ends a leadership that is none; until then a candidate only disturbs."""
+    """CheckQuorum deposes a leader that has lost its quorum. Until then, a candidate only
+    disrupts."""
     replica = leader(1)
 
     replica.step(RequestVote(N3, N1, Term(7), id_of(9, 6)), NOW + 10)
@@ -186,7 +187,7 @@ def test_a_leader_refuses_votes_as_long_as_it_leads() -> None:
 
 
 def test_leadership_transfer_bypasses_leader_stickiness() -> None:
-    """Section 4.2.3: the candidate says that it has permission, from a leadership transfer."""
+    """Section 4.2.3: the vote request states that it results from a leadership transfer."""
     replica = core(1, "1")
     replica.step(Heartbeat(N2, N1, T1), NOW)
     effects(replica)
@@ -197,7 +198,7 @@ def test_leadership_transfer_bypasses_leader_stickiness() -> None:
 
 
 def test_follower_with_known_leader_grants_no_vote_in_that_term() -> None:
-    """It may never have been asked for its own; a majority has given its votes to that leader."""
+    """The follower may not have voted itself, but a majority has already elected that leader."""
     replica = core(1, "1", config=LAB)
     replica.step(AppendEntries(N2, N1, T2, id_of(1, 1), (), Index(0)), NOW)
     effects(replica)
@@ -222,7 +223,7 @@ def test_only_first_vote_reply_per_voter_counts(first: bool, role: Role) -> None
 
 
 def test_lab_mode_has_no_leader_stickiness() -> None:
-    """Plain Raft: a heard leader does not keep a voter from a higher term."""
+    """In plain Raft, an active leader does not stop a voter from adopting a higher term."""
     replica = core(1, "1", config=LAB)
     replica.step(Heartbeat(N2, N1, T1), NOW)
     effects(replica)
@@ -233,8 +234,8 @@ def test_lab_mode_has_no_leader_stickiness() -> None:
 
 
 def test_a_follower_stuck_in_a_higher_term_makes_its_leader_step_down() -> None:
-    """etcd#8501: its leader refuses its votes and it refuses its leader's appends; the answer
-    with the higher term is the way out."""
+    """etcd#8501: the leader rejects the follower's vote requests, and the follower rejects the
+    leader's appends. Replying with the higher term breaks the deadlock."""
     replica = core(3, "1", term=6)
 
     replica.step(Heartbeat(N1, N3, T1), NOW)
@@ -247,8 +248,8 @@ def test_a_follower_stuck_in_a_higher_term_makes_its_leader_step_down() -> None:
 
 
 def test_pre_vote_protects_leader_under_partial_connectivity() -> None:
-    """Howard and Abraham 2020: with 4-2 and 5-3 as the only links to 4 and 5, PreVote keeps
-    those two from deposing a leader that the majority 1-2-3 hears."""
+    """Howard and Abraham 2020: if 4-2 and 5-3 are the only links to 4 and 5, PreVote stops those
+    two from deposing a leader that reaches the majority 1-2-3."""
     follower = core(2, "1", voters=membership(1, 2, 3, 4, 5))
     follower.step(Heartbeat(N1, N2, T1), NOW)
     effects(follower)
@@ -263,7 +264,7 @@ def test_pre_vote_protects_leader_under_partial_connectivity() -> None:
 
 
 def run_leader(replica_now: float, until: float, answers: bool) -> tuple[Role, float]:
-    """Let a leader's time pass, one of its two followers answering or not."""
+    """Advance a leader's time, with or without replies from one of its two followers."""
     replica = leader(1, now=replica_now)
     while replica.role is Role.LEADER and replica.deadline <= until:
         now = replica.deadline
@@ -318,11 +319,11 @@ def test_a_lab_leader_stays_without_a_quorum() -> None:
 
 
 def test_leader_with_stalled_disk_transfers_leadership() -> None:
-    """Gray failure: the followers' majority is ahead of the leader's disk. After 2 E it orders a
-    campaign; after 3 E, since the order was lost, it steps down whoever comes after it."""
+    """Gray failure: a majority of followers is ahead of the leader's disk. After 2 E, the leader
+    sends `TimeoutNow`. That message is lost, so after 3 E it steps down without a successor."""
     replica = leader(1)
     replica.propose(b"2/1")
-    assert replica.ready().entries, "saved, and never reported as durable"
+    assert replica.ready().entries, "the save starts but never completes"
     for follower in (2, 3):
         replica.step(ack(follower, replica, 2), NOW + 10)
 
@@ -349,7 +350,7 @@ def test_leader_with_stalled_disk_transfers_leadership() -> None:
 
 
 def test_heartbeats_of_all_groups_are_aligned() -> None:
-    """So a node wakes once for all of them, and their messages share frames."""
+    """Alignment lets a node wake once for all groups and send their heartbeats in shared frames."""
     every = PRODUCTION.heartbeat_seconds
     for began in (NOW + 10.01, NOW + 10.07, NOW + 10.0999):
         replica = leader(1, now=began)
@@ -359,7 +360,8 @@ def test_heartbeats_of_all_groups_are_aligned() -> None:
 
 
 def test_heartbeat_commit_is_clamped_to_match_index() -> None:
-    """The target's log may differ beyond; the paper's clamp needs `prev`, a heartbeat has none."""
+    """The follower's log may diverge after the match index. The paper's clamp needs `prev`, which a
+    heartbeat does not have."""
     replica = leader(1)
     replica.propose(b"2/1")
     effects(replica)
@@ -392,8 +394,8 @@ def test_follower_ignores_commit_index_beyond_its_log() -> None:
 
 
 def test_replica_that_lost_acked_entries_is_excluded_from_quorum() -> None:
-    """A restarted replica tells its last index; a leader that had a higher one
-    acknowledged by it in this term stops counting it."""
+    """A restarted replica reports its last index. If it acknowledged a higher index in this term,
+    the leader stops counting it."""
     replica = leader(1)
     for n in (2, 3):
         replica.propose(b"%d/1" % n)
@@ -409,13 +411,13 @@ def test_replica_that_lost_acked_entries_is_excluded_from_quorum() -> None:
     assert replica.propose(b"4/1") == id_of(4, 1)
     effects(replica)
     replica.step(ack(2, replica, 4), NOW + 11)
-    assert replica.commit == 3, "its word does not count in this term any more"
+    assert replica.commit == 3, "its acknowledgements no longer count in this term"
     replica.step(ack(3, replica, 4), NOW + 11)
     assert replica.commit == 4
 
 
 def test_late_heartbeat_reply_is_not_treated_as_data_loss() -> None:
-    """An answer that left before the acknowledgement tells of less, and lost nothing."""
+    """A reply sent before the acknowledgement reports a lower index, although nothing was lost."""
     replica = leader(1)
     replica.tick(replica.deadline)
     effects(replica)
@@ -428,7 +430,7 @@ def test_late_heartbeat_reply_is_not_treated_as_data_loss() -> None:
     assert replica.lost_replicas == ()
 
 
-# Who campaigns
+# Which replicas campaign
 
 
 def test_a_learner_never_campaigns_but_votes() -> None:
@@ -443,7 +445,7 @@ def test_a_learner_never_campaigns_but_votes() -> None:
 
 
 def test_the_only_voter_campaigns_at_once() -> None:
-    """It waits for nobody: a group is born with one voter."""
+    """A group is bootstrapped with one voter, which has no reason to wait."""
     assert core(1, voters=membership(1)).deadline == NOW
 
 

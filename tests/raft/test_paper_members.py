@@ -71,12 +71,12 @@ def everybody_acknowledges(replica: Raft, *but: int) -> Ready:
     return effects(replica)
 
 
-# The whole way
+# A complete change
 
 
 def test_a_new_server_is_a_learner_then_joint_then_a_voter() -> None:
-    """Section 6 and dissertation 4.2.1, in one go: three entries, each after the commit of the
-    one before, none of which the operator has to ask for."""
+    """Section 6 and dissertation 4.2.1: one request produces three entries automatically, each
+    after the previous one has committed."""
     replica = leader(1, voters=membership(1, 2, 3))
 
     replica.change_members(add=ADD_4)
@@ -90,11 +90,11 @@ def test_a_new_server_is_a_learner_then_joint_then_a_voter() -> None:
     assert memberships(done) == [membership(1, 2, 3, 4)]
     everybody_acknowledges(replica)
     assert (replica.membership, replica.commit) == (membership(1, 2, 3, 4), 4)
-    assert effects(replica) == Ready(), "and there it ends (etcd bd3c759 left many times)"
+    assert effects(replica) == Ready(), "the joint membership must be left only once (etcd bd3c759)"
 
 
 def test_a_learner_does_not_hold_up_commits() -> None:
-    """Dissertation, section 4.2.1: otherwise adding a server is a gap in availability."""
+    """Dissertation, section 4.2.1: otherwise adding a server would interrupt availability."""
     replica = leader(1, voters=membership(1, 2, 3))
     replica.change_members(add=ADD_4)
     replica.propose(b"3/1")
@@ -107,7 +107,7 @@ def test_a_learner_does_not_hold_up_commits() -> None:
 
 
 def test_learner_is_promoted_after_short_catch_up_round() -> None:
-    """Dissertation, section 4.2.1: rounds of catching up, the last within an election timeout."""
+    """Dissertation, section 4.2.1: the last catch-up round must fit in an election timeout."""
     replica = leader(1, voters=membership(1, 2, 3))
     replica.change_members(add=ADD_4)
     everybody_acknowledges(replica, 4)
@@ -116,15 +116,15 @@ def test_learner_is_promoted_after_short_catch_up_round() -> None:
     everybody_acknowledges(replica, 4)
 
     replica.step(ack(4, replica, 2), NOW + 15)
-    assert memberships(effects(replica)) == [], "a round of five seconds is no catching up"
+    assert memberships(effects(replica)) == [], "a round of five seconds is too slow for promotion"
 
     replica.step(ack(4, replica, 5), NOW + 15.1)
     assert memberships(effects(replica)) == [membership(1, 2, 3, 4, outgoing=(1, 2, 3))]
 
 
 def test_learner_that_died_after_catching_up_is_not_promoted() -> None:
-    """Or the group might have no majority any more, with all of its former voters alive. The change
-    goes on when it is back, though nothing is written meanwhile."""
+    """Promoting it could cost the group its quorum although all former voters are alive. The change
+    resumes when the learner returns, even without new writes."""
     replica = leader(1, voters=membership(1, 2, 3))
     newcomers = [(NodeId(f"n{n}"), f"n{n}:1") for n in (4, 5, 6)]
     replica.change_members(add=newcomers, remove=[N2, N3])
@@ -140,7 +140,7 @@ def test_learner_that_died_after_catching_up_is_not_promoted() -> None:
 
 
 def live(replica: Raft, answering: tuple[int, ...], now: float, seconds: float) -> float:
-    """Let time pass for a leader that some answer; returns when it is then."""
+    """Advance a leader's time while the `answering` replicas reply, and return the new time."""
     end = now + seconds
     while now < end:
         now = max(now, replica.deadline)
@@ -154,7 +154,7 @@ def live(replica: Raft, answering: tuple[int, ...], now: float, seconds: float) 
 
 
 def test_the_first_step_must_be_committed_before_the_next() -> None:
-    """A learner that caught up with an uncommitted membership is not promoted by it."""
+    """A learner that has caught up is not promoted while the entry that added it is uncommitted."""
     replica = leader(1, voters=membership(1, 2, 3))
     replica.change_members(add=ADD_4)
     effects(replica)
@@ -167,7 +167,7 @@ def test_the_first_step_must_be_committed_before_the_next() -> None:
 
 
 def test_change_waits_for_commit_in_current_term() -> None:
-    """A new leader may know that the step before is committed, and not what came after (Ongaro)."""
+    """A new leader may know that the previous step is committed, but not what followed (Ongaro)."""
     catching_up = membership(1, 2, 3, learners=(4,), promote=(4,))
     replica = leader(1, voters=catching_up, settled=False)
 
@@ -179,7 +179,7 @@ def test_change_waits_for_commit_in_current_term() -> None:
 
 
 def test_learner_that_lost_entries_is_not_promoted() -> None:
-    """It had caught up, and waited for another newcomer."""
+    """The learner had caught up, and was waiting for another learner."""
     two = membership(1, 2, 3, learners=(4, 5), promote=(4, 5))
     replica = leader(1, voters=two, settled=False)
     everybody_acknowledges(replica, 5)
@@ -195,7 +195,7 @@ def test_learner_that_lost_entries_is_not_promoted() -> None:
 
 
 def test_joint_entries_need_both_majorities() -> None:
-    """Section 6; two counters (safeguard E05, async-raft#62)."""
+    """Section 6: each voter set is counted separately (safeguard E05, async-raft#62)."""
     replica = leader(1, voters=membership(1, 2, 3))
     replica.change_members(add=[*ADD_4, (NodeId("n5"), "n5:1")], remove=[N2, N3])
     everybody_acknowledges(replica)
@@ -204,7 +204,7 @@ def test_joint_entries_need_both_majorities() -> None:
 
     for follower in (4, 5):
         replica.step(ack(follower, replica, joint_at), NOW + 10)
-    assert replica.commit < joint_at, "1, 4 and 5 are no majority of 1, 2, 3"
+    assert replica.commit < joint_at, "1, 4 and 5 are not a majority of 1, 2, 3"
 
     replica.step(ack(2, replica, joint_at), NOW + 10)
     assert replica.commit == joint_at
@@ -212,14 +212,14 @@ def test_joint_entries_need_both_majorities() -> None:
 
 
 def test_the_joint_membership_is_left_only_after_it_is_committed() -> None:
-    """camunda#60086 left it before."""
+    """In camunda#60086, the leader left it too early."""
     replica = leader(1, voters=membership(1, 2, 3))
     replica.change_members(remove=[N3])
     effects(replica)
     joint_at = replica.log.last.index
 
     replica.step(ack(3, replica, joint_at), NOW + 10)
-    assert memberships(effects(replica)) == [], "1 and 3 are no majority of 1, 2"
+    assert memberships(effects(replica)) == [], "1 and 3 are not a majority of 1, 2"
 
     replica.step(ack(2, replica, joint_at), NOW + 10)
     assert memberships(effects(replica)) == [
@@ -250,7 +250,7 @@ def test_joint_candidate_requests_each_vote_once() -> None:
     assert [m.target for m in said(replica)] == [2, 3, 4, 5, 6]
 
 
-# In force from the append, undone by truncation
+# A membership takes effect on append and is undone by truncation
 
 
 def test_membership_takes_effect_when_appended() -> None:
@@ -267,7 +267,7 @@ def test_membership_takes_effect_when_appended() -> None:
 
 
 def test_a_truncated_membership_is_undone() -> None:
-    """Section 6, and G2 of the fault matrix: the membership before is in force again."""
+    """Section 6, and G2 of the fault matrix: the previous membership applies again."""
     replica = core(2, "1", voters=membership(1, 2, 3))
     grown = membership(1, 2, 3, 4)
     replica.step(AppendEntries(N1, N2, T1, id_of(1, 1), (change(2, 1, grown),)), NOW)
@@ -288,7 +288,7 @@ def test_a_deposed_leader_forgets_the_learner_it_had_added() -> None:
     assert (replica.membership, replica.progress) == (membership(1, 2, 3), {})
 
 
-# A successor carries on
+# A new leader continues the change
 
 
 @pytest.mark.parametrize(
@@ -305,8 +305,8 @@ def test_a_deposed_leader_forgets_the_learner_it_had_added() -> None:
     ],
 )
 def test_new_leader_resumes_pending_membership_change(at: Membership, then: Membership) -> None:
-    """The wish travels in the log: it needs nobody to ask again. And only after an entry of the
-    new leader's own term is committed."""
+    """The request is stored in the log, so it need not be repeated. The change resumes only after
+    the new leader has committed an entry in its own term."""
     replica = core(2, "1", voters=membership(1, 2, 3))
     replica.step(AppendEntries(N1, N2, T1, id_of(1, 1), (change(2, 1, at),), Index(2)), NOW)
     effects(replica)
@@ -319,7 +319,7 @@ def test_new_leader_resumes_pending_membership_change(at: Membership, then: Memb
     assert memberships(done)[:1] == [then]
 
 
-# One at a time, after a commit in one's own term
+# One change at a time, and only after a commit in the current term
 
 
 def test_a_second_change_waits_for_the_first() -> None:
@@ -363,11 +363,11 @@ def ask(replica: Raft, kind: str, who: int) -> EntryId:
 
 @pytest.mark.parametrize(("first", "second"), ONGARO_CASES)
 def test_ongaro_2015_single_server_change_bug_is_prevented(first: str, second: str) -> None:
-    """The three cases of the 2015 bug. S1 appends a change, reaches nobody and is cut off. S2
-    leads the next term from the log before it. Without the rule it would start a change of its
-    own at once, commit it with a majority that S1's majority need not meet, and S1 could then
-    commit its own: two disjoint majorities. The rule: no change before an entry of one's own
-    term is committed, which makes S1's uncommitted entry impossible to commit first."""
+    """The three cases of the 2015 bug. S1 appends a change and is partitioned before any follower
+    receives it. S2 leads the next term without that entry. If S2 could start its own change at
+    once, it could commit it with a majority that need not intersect S1's, and S1 could then commit
+    its change with a disjoint majority. A leader must therefore first commit an entry in its own
+    term, which makes S1's entry impossible to commit."""
     four = membership(1, 2, 3, 4)
     s1 = leader(1, "1", voters=four)
     ask(s1, first, 4 if first == "remove" else 5)
@@ -385,7 +385,7 @@ def test_ongaro_2015_single_server_change_bug_is_prevented(first: str, second: s
     ask(s2, second, 3 if second == "remove" else 6)
     effects(s2)
 
-    # Whoever acknowledged S2's own entry refuses S1, so S1 wins no election and commits nothing.
+    # Every replica that acknowledged S2's entry rejects S1, so S1 cannot be elected or commit.
     s3 = core(3, "1", voters=four, term=3)
     s3.step(AppendEntries(N2, N3, Term(3), id_of(1, 1), (empty(2, 3),)), NOW)
     effects(s3)
@@ -410,7 +410,8 @@ def test_a_snapshot_replaces_an_uncommitted_membership() -> None:
 
 
 def test_removed_leader_transfers_after_its_removal_commits() -> None:
-    """Dissertation, section 4.2.2: it does not count itself, and steps down after the commit."""
+    """Dissertation, section 4.2.2: the leader does not count itself, and steps down after the
+    commit."""
     replica = leader(1, voters=membership(1, 2, 3))
     replica.change_members(remove=[N1])
     everybody_acknowledges(replica)
@@ -419,7 +420,7 @@ def test_removed_leader_transfers_after_its_removal_commits() -> None:
     assert (replica.role, replica.commit) == (Role.LEADER, removal - 1)
 
     replica.step(ack(2, replica, removal), NOW + 10)
-    assert replica.role is Role.LEADER, "2 alone is no majority of 2 and 3"
+    assert replica.role is Role.LEADER, "2 alone is not a majority of 2 and 3"
 
     replica.step(ack(3, replica, removal), NOW + 10)
     assert (replica.role, replica.commit, replica.deadline) == (
@@ -472,8 +473,8 @@ def test_replica_with_committed_removal_never_campaigns() -> None:
 
 
 def test_new_replica_is_not_removed_by_older_membership_entry() -> None:
-    """Its log tells of those who belonged before it was added, committed long ago; nobody had been
-    given its id by then. Its node deletes a replica that was removed, data and all."""
+    """Its log contains memberships that were committed before its ID was assigned. Mistaking one
+    for a removal would make the node delete the replica and its data."""
     newcomer = core(4, voters=Membership())
 
     newcomer.step(
@@ -491,7 +492,7 @@ def test_new_replica_is_not_removed_by_older_membership_entry() -> None:
 
 
 def test_new_replica_is_not_removed_by_older_snapshot() -> None:
-    """The leader may have taken it before the entry that adds the newcomer was applied."""
+    """The leader may have taken the snapshot before it applied the entry that adds the replica."""
     newcomer = core(4, voters=Membership())
     before = SnapshotMeta(id_of(7, 1), membership(1, 2, 3))
 
@@ -502,7 +503,7 @@ def test_new_replica_is_not_removed_by_older_snapshot() -> None:
 
 
 def test_removed_follower_learns_of_commit_and_is_then_dropped() -> None:
-    """It hears of the commit of its removal, so that it need not campaign to find out."""
+    """The follower is told that its removal is committed, so it need not campaign to find out."""
     replica = leader(1, voters=membership(1, 2, 3))
     replica.change_members(remove=[N3])
     everybody_acknowledges(replica)
@@ -572,7 +573,7 @@ def test_removing_the_target_of_a_transfer_is_refused_until_it_ends() -> None:
 
 
 def test_a_follower_applies_memberships_like_any_entry() -> None:
-    """The driver stores them; the core has followed them since they were appended."""
+    """The driver stores membership entries. The core has used them since they were appended."""
     replica = core(2, "1", voters=membership(1, 2, 3))
     grown = change(2, 1, membership(1, 2, 3, 4))
 

@@ -46,7 +46,7 @@ def reads(replica: Raft) -> tuple[ReadState, ...]:
 
 
 def test_read_waits_for_quorum_on_a_later_heartbeat() -> None:
-    """Step 3: a round of heartbeats that begins after the read came in (safeguard D01)."""
+    """Step 3: the heartbeat round must start after the read arrived (safeguard D01)."""
     replica = leader(1)
 
     replica.read_index(b"r")
@@ -74,7 +74,7 @@ def test_reply_to_earlier_heartbeat_does_not_confirm_read() -> None:
 
 
 def test_only_read_heartbeats_request_immediate_reply() -> None:
-    """The others' answers may travel with whatever goes that way next (`raft/host/sender.py`)."""
+    """Replies to other heartbeats may piggyback on the next frame (`raft/host/sender.py`)."""
     replica = leader(1)
     replica.tick(replica.deadline)
     assert [beat.urgent for beat in beats(effects(replica))] == [False, False]
@@ -105,7 +105,7 @@ def test_learners_and_non_members_do_not_confirm_reads() -> None:
 
 
 def test_no_read_before_an_entry_of_the_leaders_term_is_committed() -> None:
-    """Step 1 (safeguard D02; etcd#7331, TiKV#6340): its commit index may be behind."""
+    """Step 1 (safeguard D02; etcd#7331, TiKV#6340): a new leader's commit index may be stale."""
     replica = core(1, "1 1")
     elect(replica)
     replica.read_index(b"r")
@@ -115,7 +115,7 @@ def test_no_read_before_an_entry_of_the_leaders_term_is_committed() -> None:
     replica.tick(replica.deadline)
     (beat, _) = beats(effects(replica))
     replica.step(beat_reply(2, replica, beat.token, 2), NOW + 10)
-    assert reads(replica) == (), "that round does not count either: commit was not known"
+    assert reads(replica) == (), "a round that started before the commit must not count"
 
     replica.step(ack(2, replica, 3), NOW + 10)
     (beat, _) = beats(effects(replica))
@@ -124,7 +124,7 @@ def test_no_read_before_an_entry_of_the_leaders_term_is_committed() -> None:
 
 
 def test_one_heartbeat_round_confirms_all_queued_reads() -> None:
-    """What comes in while it is under way is the next round."""
+    """Reads that arrive during a round wait for the next round."""
     replica = leader(1)
     for context in (b"a", b"b"):
         replica.read_index(context)
@@ -179,7 +179,7 @@ def test_single_voter_confirms_reads_immediately() -> None:
 
 
 def test_replica_that_lost_acked_entries_does_not_confirm_reads() -> None:
-    """What it forgot may have been its vote for another leader."""
+    """The replica may also have lost its vote for another leader."""
     replica = leader(1)
     replica.step(beat_reply(2, replica, 0, 1), NOW + 10)
     replica.tick(replica.deadline)
@@ -211,8 +211,8 @@ def test_during_a_joint_change_both_majorities_confirm() -> None:
 
 
 def test_follower_forwards_read_index_to_leader() -> None:
-    """Section 6.4: followers help with reads; the leader does the confirming. Of five voters the
-    asker and the leader are two: one more must answer."""
+    """Section 6.4: followers can serve reads, but the leader confirms them. With five voters, the
+    requester and the leader are only two, so one more voter must reply."""
     five = membership(1, 2, 3, 4, 5)
     follower, leads = core(2, "1", voters=five), leader(1, voters=five)
     follower.step(Heartbeat(N1, N2, T1), NOW)
@@ -232,12 +232,15 @@ def test_follower_forwards_read_index_to_leader() -> None:
 
     follower.step(reply, NOW)
     follower.step(reply, NOW)
-    assert reads(follower) == (ReadState(b"r", Index(1)),), "once, however often it is told"
+    assert reads(follower) == (ReadState(b"r", Index(1)),), (
+        "a duplicate reply must not complete the read twice"
+    )
 
 
 def test_follower_request_completes_read_quorum_of_three() -> None:
-    """It is of this term, and was sent after the read came in; with the leader that is a majority.
-    So no other leader was elected before, and what he would have acknowledged came later."""
+    """The request is from this term and was sent after the read arrived, so its sender and the
+    leader form a majority. No other leader was elected before the read, and any write that a later
+    leader acknowledges comes after it."""
     leads = leader(1)
 
     leads.step(ReadRequest(N2, N1, T1, b"r"), NOW + 10)
@@ -247,8 +250,9 @@ def test_follower_request_completes_read_quorum_of_three() -> None:
 
 
 def test_request_from_learner_or_lossy_voter_is_no_confirmation() -> None:
-    """A learner's; one of a joint change that is no majority of both; one of a voter that lost what
-    it had acknowledged, and may have forgotten a vote too."""
+    """A request confirms nothing if it comes from a learner, if it does not complete both
+    majorities of a joint change, or if its sender lost acknowledged entries and so may have lost a
+    vote."""
     learner = leader(1, voters=membership(1, 2, 3, learners=(4,)))
     learner.step(ReadRequest(N4, N1, T1, b"r"), NOW + 10)
     assert beats(effects(learner)) != []
@@ -260,7 +264,7 @@ def test_request_from_learner_or_lossy_voter_is_no_confirmation() -> None:
 
 
 def test_follower_retries_unanswered_read_request() -> None:
-    """The request or its answer was lost: a read must not wait for the next election."""
+    """If the request or its reply is lost, the read must not wait for the next election."""
     replica = core(2, "1")
     replica.step(Heartbeat(N1, N2, T1), NOW)
     replica.read_index(b"r")
@@ -278,34 +282,36 @@ def test_follower_retries_unanswered_read_request() -> None:
 
 
 def piggyback_read(replica: Raft, token: int, question: bytes = b"q") -> None:
-    """Follower 2 of a leader asks, with its answer to a heartbeat."""
+    """Have follower 2 request a read index in its heartbeat reply."""
     replica.step(HeartbeatReply(N2, N1, T1, token, Index(1), read_context=question), NOW + 10)
 
 
 def next_beats(replica: Raft) -> tuple[Heartbeat, Heartbeat]:
-    """Those of the next round: to 2 and to 3."""
+    """Return the next round's heartbeats to replicas 2 and 3."""
     replica.tick(replica.deadline)
     (to_second, to_third) = beats(effects(replica))
     return to_second, to_third
 
 
 def test_piggybacked_read_uses_only_regular_heartbeats() -> None:
-    """`raft/host/staleness.py`: it costs no message, and is confirmed like any other."""
+    """Such a read (`raft/host/staleness.py`) costs no message, and is confirmed like any other."""
     replica = leader(1)
     piggyback_read(replica, 0)
-    assert beats(effects(replica)) == [], "it starts no round"
+    assert beats(effects(replica)) == [], "the read must not start a round"
 
     (beat, _) = next_beats(replica)
-    assert (beat.urgent, beat.read_context) == (False, b""), "nobody has answered a later heartbeat"
+    assert (beat.urgent, beat.read_context) == (False, b""), (
+        "no follower has answered a later heartbeat"
+    )
     replica.step(beat_reply(3, replica, beat.token, 1), NOW + 10)
     to_second, to_third = next_beats(replica)
 
     assert (to_second.read_context, to_second.read_index) == (b"q", Index(1))
-    assert to_third.read_context == b"", "who did not ask is told nothing"
+    assert to_third.read_context == b"", "only the requester must get the read context"
 
 
 def test_earlier_heartbeat_does_not_confirm_piggybacked_read() -> None:
-    """It may have been sent before the question: another leader may have come in between."""
+    """The heartbeat predates the request, and another leader may have been elected in between."""
     replica = leader(1)
     (earlier, _) = next_beats(replica)
     piggyback_read(replica, 0)
@@ -317,7 +323,8 @@ def test_earlier_heartbeat_does_not_confirm_piggybacked_read() -> None:
 
 
 def test_each_piggybacked_read_needs_its_own_round() -> None:
-    """What was committed before it came in is older than that round."""
+    """An earlier round's index would miss entries that were committed before the new read
+    arrived."""
     replica = leader(1)
     piggyback_read(replica, 0)
     (beat, _) = next_beats(replica)
@@ -349,12 +356,12 @@ def test_piggybacked_read_does_not_wait_for_uncommitted_entries() -> None:
 
 
 def test_piggybacked_read_waits_for_commit_in_current_term() -> None:
-    """As every read (dissertation, section 6.4, step 1)."""
+    """This applies to every read (dissertation, section 6.4, step 1)."""
     replica = leader(1, settled=False)
     piggyback_read(replica, 0)
     (beat, _) = next_beats(replica)
     replica.step(beat_reply(3, replica, beat.token, 0), NOW + 10)
-    assert next_beats(replica)[0].read_context == b"", "what is committed is not known yet"
+    assert next_beats(replica)[0].read_context == b"", "the commit index is not known yet"
 
     for follower in (2, 3):
         replica.step(ack(follower, replica, 1), NOW + 10)
@@ -383,7 +390,7 @@ def test_piggybacked_read_is_resent_until_answered() -> None:
 
 
 def test_reply_with_other_read_context_is_ignored() -> None:
-    """Of an earlier life of this replica, say: its names are never used again."""
+    """The reply may be for a request from before a restart. Read contexts are never reused."""
     replica = core(2, "1")
     replica.step(Heartbeat(N1, N2, T1, Index(1)), NOW)
     effects(replica)
@@ -429,7 +436,7 @@ def test_piggybacked_read_without_leader_is_rejected() -> None:
 
 
 def test_read_reply_advances_commit_up_to_matched_index() -> None:
-    """A read on a follower need not wait for the heartbeat that says so again."""
+    """A follower read need not wait for the next heartbeat to learn the commit index."""
     replica = core(2, "1")
     replica.step(AppendEntries(N1, N2, T1, id_of(1, 1), entries("1", after=1)), NOW)
     effects(replica)
@@ -438,11 +445,11 @@ def test_read_reply_advances_commit_up_to_matched_index() -> None:
 
     replica.step(ReadReply(N1, N2, T1, b"r", Index(3)), NOW)
 
-    assert replica.commit == 2, "and not 3, which this log does not hold"
+    assert replica.commit == 2, "entry 3 is not in this log"
 
 
 def test_read_reply_ignores_match_with_previous_leader() -> None:
-    """Also where another leader before it had shown that more of the log agreed with its own."""
+    """A previous leader had matched more of the log, which says nothing about this leader's log."""
     replica = core(2, "1 1 1")
     replica.step(AppendEntries(N3, N2, T1, id_of(3, 1)), NOW)
     replica.step(AppendEntries(N1, N2, T2, id_of(2, 1)), NOW)
@@ -456,7 +463,7 @@ def test_read_reply_ignores_match_with_previous_leader() -> None:
 
 
 def test_read_reply_does_not_commit_unmatched_entries() -> None:
-    """Safeguard B06 again: only what this term's leader sent is known to agree with its log."""
+    """Safeguard B06: only entries from this term's leader are known to match its log."""
     replica = core(2, "1 1 1")
     replica.step(Heartbeat(N1, N2, T2), NOW)
     replica.read_index(b"r")
@@ -542,7 +549,7 @@ def test_a_lab_leader_confirms_reads_the_same_way() -> None:
 
 
 def test_heartbeat_reply_with_unissued_token_is_ignored() -> None:
-    """A token that was never given confirms nothing."""
+    """A token that the leader never issued confirms nothing."""
     replica = leader(1, voters=membership(1, 2, 3, learners=(4,)))
     replica.step(beat_reply(2, replica, 99, 1), NOW + 10)
     replica.read_index(b"r")

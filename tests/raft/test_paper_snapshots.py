@@ -64,13 +64,15 @@ def test_a_snapshot_replaces_a_log_that_does_not_hold_its_last_entry(held: str) 
     ready = replica.ready()
 
     assert (ready.snapshot, ready.entries, ready.committed) == (meta, (), ())
-    assert ready.messages == (AppendReply(N1, N2, T3, Index(5)),), "once it is durable"
+    assert ready.messages == (AppendReply(N1, N2, T3, Index(5)),), (
+        "the reply is sent once the snapshot is durable"
+    )
     assert (replica.log.start, replica.log.last, replica.commit) == (meta, meta.last, 5)
     assert replica.membership == FOUR
 
 
 def test_snapshot_matching_log_only_advances_commit() -> None:
-    """Section 7: a prefix of the log; the entries behind it are kept and still valid."""
+    """Section 7: the snapshot covers a prefix of the log, so the later entries remain valid."""
     replica = core(1, "1 1 2 2", term=2)
 
     install(replica, 3, 2)
@@ -83,7 +85,7 @@ def test_snapshot_matching_log_only_advances_commit() -> None:
 
 
 def test_an_old_snapshot_changes_nothing() -> None:
-    """Safeguard C01: it would take the state machine back in time."""
+    """Safeguard C01: installing it would roll the state machine back."""
     replica = core(1, "1 1 2", term=2, applied=3)
 
     install(replica, 2, 1)
@@ -101,7 +103,8 @@ def test_snapshot_from_stale_leader_is_rejected_with_current_term() -> None:
 
 
 def test_no_append_ack_or_campaign_during_snapshot_install() -> None:
-    """The log is being replaced: it is silent until `on_persisted` says the snapshot is durable."""
+    """While its log is replaced, the replica is silent until `on_persisted` confirms the
+    snapshot."""
     replica = core(1, "1")
     meta = install(replica, 5, 3)
     replica.ready()
@@ -130,7 +133,7 @@ def test_replication_resumes_after_snapshot_install() -> None:
 
 
 def test_save_from_before_snapshot_does_not_advance_durable_index() -> None:
-    """An old save that ends late must not make entries durable that were dropped."""
+    """An old save that completes late must not mark discarded entries as durable."""
     replica = core(1, "1", term=1)
     replica.step(AppendEntries(N2, N1, T1, id_of(1, 1), entries("1 1 1 1 1 1", 1)), NOW)
     replica.ready()
@@ -169,7 +172,7 @@ def test_campaign_after_compaction_uses_correct_last_entry() -> None:
 
 
 def lagging() -> Raft:
-    """A leader whose follower 2 holds nothing, and whose log begins behind that."""
+    """Return a leader with a compacted log, whose follower 2 has no entries."""
     replica = leader(1, "1 1 1")
     replica.progress[N2].become_probe(Index(5))
     replica.progress[N2].match = Index(0)
@@ -181,7 +184,8 @@ def lagging() -> Raft:
 
 
 def test_a_follower_whose_next_entries_are_compacted_gets_a_snapshot() -> None:
-    """Section 7: "when the leader has already discarded the next log entry"; asked for once."""
+    """Section 7: "when the leader has already discarded the next log entry". The snapshot is
+    requested only once."""
     replica = lagging()
 
     done = effects(replica)
@@ -193,7 +197,7 @@ def test_a_follower_whose_next_entries_are_compacted_gets_a_snapshot() -> None:
         token = replica.progress[N2].acked_round + 1
         replica.step(beat_reply(2, replica, token, 0), now)
         done = effects(replica)
-        assert done.send_snapshot == (), "while one is on its way, no other (invariant L11)"
+        assert done.send_snapshot == (), "only one snapshot may be in flight (invariant L11)"
         assert not any(isinstance(m, AppendEntries) and m.target == N2 for m in done.early_messages)
 
 
@@ -220,7 +224,7 @@ def test_replication_resumes_after_snapshot_ack() -> None:
 
 
 def test_failed_snapshot_is_retried_after_heartbeat_reply() -> None:
-    """Not at once: a follower that cannot take it must not be flooded."""
+    """An immediate retry would flood a follower that cannot accept the snapshot."""
     replica = lagging()
     effects(replica)
 
@@ -242,7 +246,7 @@ def test_heartbeat_reply_recovers_from_lost_snapshot_ack() -> None:
         effects(replica)
         replica.report_snapshot(N2, True)
         replica.step(beat_reply(2, replica, replica.progress[N2].acked_round + 1, last), NOW + 10)
-        assert said(replica) == [], "that heartbeat left before the stream ended"
+        assert said(replica) == [], "that heartbeat was sent before the stream ended"
         replica.tick(replica.deadline)
         beat = next(m for m in said(replica) if isinstance(m, Heartbeat) and m.target == N2)
 
@@ -255,7 +259,7 @@ def test_heartbeat_reply_recovers_from_lost_snapshot_ack() -> None:
 
 
 def test_unexpected_snapshot_reports_are_ignored() -> None:
-    """Nor does a late one about a follower that needs no snapshot any more."""
+    """This includes a late report about a follower that no longer needs a snapshot."""
     replica = leader(1)
     replica.report_snapshot(N2, True)
     replica.report_snapshot(N2, False)

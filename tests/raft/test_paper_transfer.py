@@ -51,11 +51,11 @@ def test_a_target_that_lags_is_brought_up_to_date_first() -> None:
 
     replica.step(ack(2, replica, 2), NOW + 10)
     replica.step(ack(2, replica, 2), NOW + 10)
-    assert said(replica) == [TimeoutNow(N1, N2, T1)], "once"
+    assert said(replica) == [TimeoutNow(N1, N2, T1)], "TimeoutNow must be sent only once"
 
 
 def test_proposals_are_rejected_during_transfer() -> None:
-    """Section 3.10, step 1: or the target might never catch up."""
+    """Section 3.10, step 1: otherwise the target might never catch up."""
     replica = leader(1)
 
     replica.transfer_leadership(N2)
@@ -108,8 +108,8 @@ def test_transfer_aborts_after_election_timeout() -> None:
 
 
 def test_transfer_is_cleared_on_step_down() -> None:
-    """Safeguard D13 (hashicorp/raft#696): a flag that outlived the role refused proposals for
-    ever once the same replica led again."""
+    """Safeguard D13 (hashicorp/raft#696): a transfer flag that outlived the leadership would reject
+    all proposals once the same replica led again."""
     replica = leader(1)
     replica.transfer_leadership(N2)
     effects(replica)
@@ -176,13 +176,13 @@ def test_best_successor_is_most_up_to_date_voter() -> None:
     effects(replica)
     replica.step(ack(4, replica, 3), NOW + 10)
 
-    assert replica.best_successor() == N3, "a learner does not count, however much it holds"
+    assert replica.best_successor() == N3, "a learner is never chosen, however long its log"
     assert leader(1, voters=membership(1)).best_successor() is None
     assert core(1).best_successor() is None
 
 
 def test_reads_are_confirmed_during_transfer() -> None:
-    """Only proposals stop; it leads until it is deposed."""
+    """Only proposals stop. The replica remains leader until it is deposed."""
     replica = leader(1)
     replica.transfer_leadership(N2)
     replica.read_index(b"r")

@@ -27,7 +27,7 @@ def test_majority_commits(acked: list[int], committed: int) -> None:
 
 @given(st.lists(st.integers(0, 12), min_size=1, max_size=9))
 def test_committed_index_is_the_highest_that_a_strict_majority_holds(acked: list[int]) -> None:
-    """For one to nine voters: safeguards A11 (n // 2) and B02 (the highest match) break this."""
+    """Checks one to nine voters, and detects the mutations A11 (n // 2) and B02 (highest match)."""
     holders = [sum(a >= index for a in acked) for index in range(14)]
 
     expected = max(index for index in range(14) if 2 * holders[index] > len(acked))
@@ -37,7 +37,7 @@ def test_committed_index_is_the_highest_that_a_strict_majority_holds(acked: list
 
 @pytest.mark.parametrize("size", range(1, 8))
 def test_tally_is_won_or_lost_only_when_no_later_vote_could_change_it(size: int) -> None:
-    """Every combination of yes, no and silence of every electorate of up to seven."""
+    """Checks every combination of yes, no and missing votes, for up to seven voters."""
     voters = [ReplicaId(n) for n in range(1, size + 1)]
     for answers in product((True, False, None), repeat=size):
         votes = {v: a for v, a in zip(voters, answers, strict=True) if a is not None}
@@ -54,14 +54,14 @@ def test_tally_is_won_or_lost_only_when_no_later_vote_could_change_it(size: int)
 
 
 def test_votes_of_non_voters_do_not_count() -> None:
-    """Learners and strangers may answer; they are not voters (octo-im#43)."""
+    """Learners and non-members may reply, but they are not voters (octo-im#43)."""
     votes = {ReplicaId(n): True for n in (3, 4, 5, 6)}
 
     assert tally([ReplicaId(1), ReplicaId(2), ReplicaId(3)], votes) is VoteResult.PENDING
 
 
 def test_any_two_majorities_share_a_voter() -> None:
-    """What every safety argument of Raft rests on, enumerated up to seven voters."""
+    """Every safety argument of Raft relies on this. It is enumerated for up to seven voters."""
     for size in range(1, 8):
         voters = range(1, size + 1)
         majorities = [
@@ -74,8 +74,9 @@ def test_any_two_majorities_share_a_voter() -> None:
 
 
 def test_joint_decisions_need_separate_majorities() -> None:
-    """Raft (extended), section 6. Of {1,2,3} and {3,4,5}, the old majority 1,2,3 is a majority of
-    the union too: a single counter would let it decide alone (safeguard E05, async-raft#62)."""
+    """Raft (extended), section 6. With {1,2,3} and {3,4,5}, the old voters 1,2,3 are also a
+    majority of the union, so a single count would let them decide alone (safeguard E05,
+    async-raft#62)."""
     joint = VoterConfig.of(membership(3, 4, 5, outgoing=(1, 2, 3)))
     old = {ReplicaId(n): True for n in (1, 2, 3)}
 
@@ -104,7 +105,8 @@ def test_empty_voter_set_has_no_quorum() -> None:
 def test_joint_and_settled_quorums_intersect(
     old: set[int], new: set[int], some: set[int], others: set[int]
 ) -> None:
-    """Invariant R11: a quorum of the joint electorate meets each quorum before and after it."""
+    """Invariant R11: a joint quorum intersects every quorum of the memberships before and after
+    it."""
     joint = VoterConfig.of(membership(*sorted(new), outgoing=sorted(old)))
     before, after = (
         VoterConfig.of(membership(*sorted(old))),

@@ -25,7 +25,7 @@ OTHER = Member(ReplicaId(2), NodeId("n2"), "n2")
 
 
 class FakeReplica:
-    """Appends what is proposed and commits when told to."""
+    """Appends proposals, and commits them when the test says so."""
 
     def __init__(self, rsm: ReplicatedStateMachine, rows: MemoryRows) -> None:
         self.rsm, self.rows = rsm, rows
@@ -63,7 +63,7 @@ class FakeReplica:
 
 
 class Appender:
-    """Each command is appended to one row; its result is the row as it then is."""
+    """Appends each command to one row, and returns the row's new value."""
 
     def __init__(self) -> None:
         self.indexes: list[Index] = []
@@ -87,7 +87,7 @@ Scene = tuple[ReplicatedStateMachine, FakeReplica]
 
 
 def in_loop(test: Callable[[Scene], Awaitable[None]]) -> Callable[[], None]:
-    """Run a test on a loop of its own; at its end nothing waits for an answer any more."""
+    """Run a test on its own event loop, and check that no command is pending at the end."""
 
     async def scene() -> None:
         rsm = ReplicatedStateMachine(Appender(), entry_bytes_max=10, wait_seconds_max=LATE)
@@ -95,7 +95,7 @@ def in_loop(test: Callable[[Scene], Awaitable[None]]) -> Callable[[], None]:
         assert rsm.pending == 0
 
     def in_virtual_time() -> None:
-        run(scene())  # who waits for ever is found at once
+        run(scene())  # virtual time detects a hang at once
 
     return in_virtual_time
 
@@ -329,7 +329,7 @@ async def test_commands_are_shed_while_oldest_exceeds_wait_limit(scene: Scene) -
     with pytest.raises(Overloaded, match=r"the oldest command has waited 3\.0 s \(limit 2 s\)"):
         await rsm.submit(b"c")
 
-    assert len(replica.log) == 2, "nothing of it was proposed"
+    assert len(replica.log) == 2, "a rejected command must not be proposed"
     replica.commit()
     assert (await old, await younger) == (b"a", b"ab")
     newest = rsm.submit(b"d")
@@ -340,7 +340,7 @@ async def test_commands_are_shed_while_oldest_exceeds_wait_limit(scene: Scene) -
 
 @in_loop
 async def test_urgent_commands_bypass_load_shedding(scene: Scene) -> None:
-    """It goes before what was queued in the same turn, in an entry of its own."""
+    """Urgent commands get their own entry, ahead of those queued in the same loop iteration."""
     rsm, replica = scene
     old = rsm.submit(b"a")
     await asyncio.sleep(1.5 * LATE)
@@ -381,7 +381,7 @@ async def test_abandoned_commands_do_not_trigger_load_shedding(scene: Scene) -> 
 async def test_command_fails_once_other_term_entry_applies_at_its_index(
     scene: Scene,
 ) -> None:
-    """Scorecard B22: an answer belongs to an (index, term), not to an index."""
+    """Scorecard B22: a result belongs to an (index, term), not to an index."""
     rsm, replica = scene
     ours = rsm.submit(b"ours")
     await turn()
@@ -389,7 +389,7 @@ async def test_command_fails_once_other_term_entry_applies_at_its_index(
     replica.term = Term(2)
     replica.append(EntryKind.COMMAND, encode_entry([b"theirs"]))
     await turn()
-    assert not ours.done(), "what is only appended may be replaced again: figure 8"
+    assert not ours.done(), "an uncommitted entry may be replaced again (figure 8)"
 
     replica.commit()
 
@@ -484,7 +484,7 @@ async def test_stop_fails_all_pending_commands(scene: Scene) -> None:
 
 @in_loop
 async def test_cancelled_caller_does_not_affect_other_commands(scene: Scene) -> None:
-    """Bad input: what was proposed runs its course."""
+    """A command that has been proposed is applied even if its caller is cancelled."""
     rsm, replica = scene
 
     async def caller(command: bytes) -> object:
@@ -564,7 +564,7 @@ async def test_read_waits_for_read_barrier(scene: Scene) -> None:
 async def test_read_fails_if_replica_stops_as_barrier_completes(
     scene: Scene,
 ) -> None:
-    """Who reads goes on after the turn; what the machine keeps in memory may be half an entry's."""
+    """The reader resumes in a later iteration, when the cached state may reflect half an entry."""
     rsm, replica = scene
     barrier: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     replica.read_barrier = lambda: barrier  # type: ignore[method-assign]
@@ -613,14 +613,15 @@ async def test_outcomes_match_commands_when_frames_span_entries(
     entries = [decode_entry(entry) for entry in replica.log]
     for entry, following in pairwise(entries):
         size = sum(map(len, entry))
-        assert size <= 10 < size + len(following[0]), "full, and no fuller than it may be"
+        assert size <= 10 < size + len(following[0]), "the entry must be full but within the limit"
 
 
 @in_loop
 async def test_state_machine_receives_predecoded_commands(
     scene: Scene,
 ) -> None:
-    """However frames fall into entries, and with others between them that nobody has decoded."""
+    """This holds however frames are split into entries, and with undecoded commands between
+    them."""
     rsm, replica = scene
     one = rsm.submit_frame([b"aaaa", b"bbbb", b"cccc", b"dddd"], [b"A", b"B", b"C", b"D"])
     two, three = rsm.submit(b"e"), rsm.submit_frame([b"f", b"gggggggggg"], [b"F", b"G"])
@@ -639,7 +640,7 @@ async def test_state_machine_receives_predecoded_commands(
 
 @in_loop
 async def test_predecoded_commands_are_not_used_for_replaced_entry(scene: Scene) -> None:
-    """Another leader's entry took the place: its commands are applied, as its bytes say."""
+    """Another leader's entry replaced ours, so the commands must be decoded from its bytes."""
     rsm, replica = scene
     ours = rsm.submit_frame([b"a"], [b"A"])
     await turn()

@@ -72,7 +72,7 @@ ELECTIONS: Final = ("isolate", "partition", "crash", "transfer")
 
 @dataclass(frozen=True)
 class Safeguard:
-    """A row of the table. The first of `seeds` runs that fails must name one of `caught_by`."""
+    """A table row. The first of the `seeds` runs that fails must name a check in `caught_by`."""
 
     id: str
     what: str
@@ -80,7 +80,7 @@ class Safeguard:
     caught_by: tuple[str, ...]
     faults: tuple[str, ...] = (*ELECTIONS, "slow disk", "loss")
     seeds: int = 40
-    first: int = 0  # a seed that is known to find it; any soon does
+    first: int = 0  # a seed known to detect it; any other start does soon
     knobs: dict[str, Any] = field(default_factory=dict)
 
 
@@ -261,7 +261,7 @@ def two_batches(patch: pytest.MonkeyPatch) -> None:
 
 
 def answer_by_index(patch: pytest.MonkeyPatch) -> None:
-    """Two safeguards stand behind each other here; both are taken away."""
+    """Two safeguards back each other up here, so both are removed."""
     apply = ReplicatedStateMachine.apply
 
     def broken(self: ReplicatedStateMachine, entries: Sequence[Entry], rows: Any) -> None:
@@ -399,7 +399,7 @@ def one_counter_for_both(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(VoterConfig, "tally", tally)
 
 
-# H. Of this design
+# H. Specific to this design
 
 
 def promise_beside_the_sync(patch: pytest.MonkeyPatch) -> None:
@@ -655,13 +655,13 @@ def test_random_runs_detect_broken_safeguard(
 
 @pytest.mark.slow
 def test_random_runs_pass_without_mutation() -> None:
-    """The other canary: the runs that catch the broken ones find no fault with what is whole."""
+    """The control: the runs that detect the mutations must pass on unmodified code."""
     kinds = {(guard.faults, repr(guard.knobs)): guard for guard in TABLE}
     for guard in kinds.values():
         live(0, knobs(guard))
 
 
-# What chance brings about too seldom
+# Scripted scenarios that random runs reach too rarely
 
 
 @dataclass(frozen=True)
@@ -680,7 +680,7 @@ def check_no_quorum(patch: pytest.MonkeyPatch) -> None:
 
 
 async def a_leader_that_hears_nobody(world: ChaosWorld) -> None:
-    """It still sends, so nobody campaigns against it: it must step down by itself."""
+    """The leader can still send, so no follower campaigns. It must step down by itself."""
     leader = await led(world)
     for other in others(world, leader):
         world.network.cut(other.address, leader.address)
@@ -705,7 +705,7 @@ async def a_late_acknowledgement(world: ChaosWorld) -> None:
 
 
 async def a_damaged_entry(world: ChaosWorld) -> None:
-    """The node must refuse to start, rather than apply what nobody ever proposed."""
+    """The node must refuse to start, rather than apply a command that was never proposed."""
     leader = await led(world)
     for number in range(3):
         await world.submit(leader, b"an honest command, number %d" % number)
@@ -762,7 +762,7 @@ async def an_old_snapshot_comes_late(world: ChaosWorld) -> None:
 
 
 async def entries_replaced_while_they_are_saved(world: ChaosWorld) -> None:
-    """A follower's disk takes long; the leader of the other side replaces what it is writing."""
+    """A follower's disk is slow, and a new leader replaces the entries that it is still saving."""
     old = await led(world)
     follower, *rest = others(world, old)
     await world.until(lambda: all(n.replica.applied == old.replica.applied for n in world.all))

@@ -26,7 +26,7 @@ UNHURRIED = HeartbeatReply(N1, N2, T1, token=3)
 
 
 class Wire:
-    """Channels to everywhere that remember each frame, unpacked."""
+    """Fake channels to every peer, which record each frame in decoded form."""
 
     def __init__(self) -> None:
         self.codec = FrameCodec(b"c" * 16, NodeId("n1"), "here")
@@ -173,8 +173,8 @@ def test_deferred_flush_timer_is_rearmed() -> None:
 
 
 def test_recent_deferred_replies_are_not_flushed_early() -> None:
-    """Released with those that are late they would be a frame each time: the next heartbeats to
-    their node, which they can wait for, are due soon."""
+    """Flushing them with the overdue replies would cost an extra frame each time. They can wait for
+    the next heartbeats to their node, which are due soon."""
 
     async def main() -> None:
         wire = Wire()

@@ -112,7 +112,7 @@ def test_verdict_depends_on_floor_and_window(
 
 
 def test_floor_never_decreases(rows: MemoryRows, table: SessionTable) -> None:
-    """Scorecard H06: a late request with an old floor must not open what was closed."""
+    """Scorecard H06: a late request with an old floor must not reopen closed sequence numbers."""
     session = opened(rows, table, 5, floor=5)
 
     table.record(rows, session, 6, 2, PUT, b"")
@@ -183,8 +183,8 @@ def test_acknowledging_everything_still_counts_as_use(
 
 
 def test_table_state_is_fully_stored_in_rows(rows: MemoryRows, table: SessionTable) -> None:
-    """A table that moved, or came by a snapshot, goes on where it was (invariant S4), and one
-    replaced behind the back of its reader is read as it now is, once it is told."""
+    """A table that is migrated or installed from a snapshot keeps its state (invariant S4). If its
+    rows are replaced, a table reads the new ones after its cache is cleared."""
     session = opened(rows, table, 3, floor=2)
     moved = MemoryRows(rows.map)
     there = SessionTable(PREFIX, window=4, sessions_max=3)
@@ -200,7 +200,7 @@ def test_table_state_is_fully_stored_in_rows(rows: MemoryRows, table: SessionTab
 
 
 def test_session_cache_is_bounded_and_matches_rows(rows: MemoryRows) -> None:
-    """More sessions than are kept, in any order: a table that reads each anew says the same."""
+    """Use more sessions than the cache holds, in any order, and compare with an uncached table."""
     table = SessionTable(PREFIX, sessions_max=3 * sessions._CACHED_MAX)
     numbers = [opened(rows, table) for _ in range(2 * sessions._CACHED_MAX)]
     for seq, session in enumerate([*numbers, *reversed(numbers)]):
@@ -265,8 +265,8 @@ def test_digest_distinguishes_part_boundaries() -> None:
 
 
 def test_lazily_encoded_row_reflects_state_at_write_time(rows: MemoryRows) -> None:
-    """A disk is told of a session's row long after the command, and together with rows of the same
-    moment: whatever the session has done since must not show."""
+    """A session's row is encoded long after the command, and written with rows from the time of
+    that command. It must not reflect later changes to the session."""
     ours, theirs = SessionTable(PREFIX, window=4), SessionTable(PREFIX, window=4)
     late = LazyOverlay(MemoryRows())
     assert ours.open(rows) == theirs.open(late) == 1
@@ -283,8 +283,8 @@ def test_lazily_encoded_row_reflects_state_at_write_time(rows: MemoryRows) -> No
 
 
 class Histories(RuleBasedStateMachine):
-    """Two replicas, one of which loses its decoded forms at will, against a model that keeps
-    every answer ever given: nothing is ever applied twice, and a first answer never changes."""
+    """Compares two replicas, one of which drops its cache at random, with a model that keeps every
+    result. No command is applied twice, and its first result never changes."""
 
     sessions = Bundle("sessions")
 
@@ -296,7 +296,7 @@ class Histories(RuleBasedStateMachine):
         self.twin = SessionTable(PREFIX, window=window, sessions_max=4)
         self.opened = 0
         self.floors: dict[int, int] = {}
-        self.applied: dict[tuple[int, int], tuple[bytes, bytes]] = {}  # for ever
+        self.applied: dict[tuple[int, int], tuple[bytes, bytes]] = {}  # never pruned
 
     @rule(target=sessions)
     def open(self) -> object:

@@ -27,7 +27,8 @@ def test_commands_of_leadership_between_host_rounds_are_answered(entries: int) -
         assert follower.host is not None
         receive, held = follower.host.receive, list[bytes]()
 
-        # It is handed the leadership and asks for votes; then it is busy for a while.
+        # The follower receives a leadership transfer and requests votes. Then it is busy for a
+        # while.
         process = world.network.process(follower.address)
         assert process is not None
 
@@ -40,7 +41,7 @@ def test_commands_of_leadership_between_host_rounds_are_answered(entries: int) -
         await world.until(lambda: third.replica.is_leader or leader.replica.is_leader)
         await asyncio.sleep(0.1)
 
-        # One pass of its loop takes all that has come.
+        # One iteration of its loop handles all the frames that have arrived.
         futures = []
         for frame in held:
             was = core.role
@@ -63,7 +64,7 @@ def test_commands_of_leadership_between_host_rounds_are_answered(entries: int) -
             answer: object = await asyncio.wait_for(follower.rsm.submit(b"later"), 2)
         except RaftError as error:
             answer = error
-        assert isinstance(answer, int), f"the leader takes no command any more: {answer!r}"
+        assert isinstance(answer, int), f"the leader no longer accepts commands: {answer!r}"
         assert not waits, f"{len(waits)} futures were not resolved within 25 E"
         assert all(isinstance(outcome, RaftError) for outcome in await over)
 

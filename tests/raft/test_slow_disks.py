@@ -26,10 +26,11 @@ async def three() -> ChaosWorld:
 @pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.1, 0.25, 0.5])
 def test_leader_is_elected_when_votes_outlast_election_timeout(seconds: float) -> None:
-    """Each costs a sync at the candidate and one at the voter; a healthy group works with those."""
+    """A vote costs a sync on the candidate and one on the voter. A healthy group must still
+    work."""
 
     async def main() -> float:
-        """The share of a minute in which somebody leads."""
+        """Return the fraction of a minute during which the group has a leader."""
         world = await three()
         led = world.leading()
         assert led is not None and led.replica is not None
@@ -53,7 +54,7 @@ def test_candidate_waits_for_slow_votes_instead_of_new_term() -> None:
     early never receives a vote in time."""
 
     async def main() -> float:
-        """After how many seconds the two that are left have a leader."""
+        """Return how many seconds the two remaining nodes take to elect a leader."""
         world = await three()
         for node in world.all:
             node.drive.sync_seconds = 0.8
@@ -70,8 +71,8 @@ def test_candidate_waits_for_slow_votes_instead_of_new_term() -> None:
 
 @pytest.mark.slow
 def test_no_leadership_transfer_when_all_disks_are_slow() -> None:
-    """At any one moment some others are ahead of the leader's own disk: their syncs end at other
-    times. That is no reason to think them faster."""
+    """Syncs complete at different times, so some followers are always ahead of the leader's disk.
+    That does not mean that they are faster."""
 
     async def main() -> float:
         world = await three()
@@ -91,7 +92,7 @@ def test_no_leadership_transfer_when_all_disks_are_slow() -> None:
 
 
 def test_a_learner_on_a_slow_disk_becomes_a_voter() -> None:
-    """No round of it is as short as an election timeout, and no sync ends at the log's end."""
+    """Every catch-up round exceeds an election timeout, and no sync reaches the end of the log."""
 
     async def main() -> None:
         world = await three()
@@ -135,11 +136,12 @@ def test_abandoned_reads_on_stalled_follower_do_not_accumulate() -> None:
 
 
 def test_rejection_of_old_term_message_triggers_no_snapshot() -> None:
-    """It has a match of 0, where a snapshot begins. A late heartbeat of that term brings it."""
+    """A late heartbeat from an old term causes a reply with match 0, which could suggest a
+    snapshot."""
     leads = core(1, "1 1 1 1 1 1", term=1, applied=6)
     leads.compact(Index(5))
     elect(leads)
-    assert leads.progress[N2].next == 7, "nobody knows yet what it holds"
+    assert leads.progress[N2].next == 7, "the follower's log is still unknown"
 
     leads.step(AppendReply(N2, N1, leads.term), NOW + 10)
 
@@ -148,7 +150,7 @@ def test_rejection_of_old_term_message_triggers_no_snapshot() -> None:
 
 
 def test_entries_read_from_disk_are_sent_one_batch_at_a_time() -> None:
-    """Read and packed in one turn, it would stop the loop for longer than an election takes."""
+    """Reading and encoding them all at once would block the loop for longer than an election."""
     held = entries("1 " * 40)
     start = SnapshotMeta(EntryId(Index(0), Term(0)), membership(1, 2, 3))
     log = Log(start, lambda lo, hi, bytes_max: held[lo - 1 : min(hi - 1, lo + 1)], 800)
@@ -164,4 +166,4 @@ def test_entries_read_from_disk_are_sent_one_batch_at_a_time() -> None:
     assert [len(piece.entries) for piece in pieces] == [2]
 
     leads.step(ack(2, leads, 5), NOW + 10)
-    assert len(leads.ready().early_messages) == 1, "the next with its answer"
+    assert len(leads.ready().early_messages) == 1, "the next batch follows the acknowledgement"

@@ -24,11 +24,11 @@ def test_disk_wait_tracks_oldest_unsaved_entry() -> None:
     waited = [
         disk.measure(Index(durable), Index(last), now)
         for durable, last, now in [
-            (5, 5, 0.0),  # nothing waits
-            (5, 6, 0.1),  # 6 is seen to wait
-            (5, 9, 1.1),  # 7 to 9 too
-            (6, 9, 2.1),  # 6 is there
-            (8, 9, 3.1),  # 9 waits since it was seen, at 1.1
+            (5, 5, 0.0),  # nothing is waiting
+            (5, 6, 0.1),  # 6 starts to wait
+            (5, 9, 1.1),  # so do 7 to 9
+            (6, 9, 2.1),  # 6 is durable
+            (8, 9, 3.1),  # 9 has waited since it was first seen, at 1.1
             (9, 9, 4.1),
         ]
     ]
@@ -44,17 +44,20 @@ def test_truncation_resets_disk_wait() -> None:
 
 
 def test_disk_wait_tracking_uses_bounded_memory() -> None:
-    """Of one voter no others are ever ahead, and of three with one dead nobody gets further."""
+    """The wait may never end: a sole voter has no followers to be ahead, and with one of three
+    voters dead the others cannot advance."""
     disk = FollowerDiskWait(5.0)
     for beat in range(10_000):
         assert disk.measure(Index(0), Index(beat), beat / 10) <= 5.0
     assert len(disk._disk._samples) < 100
 
-    assert disk.measure(Index(10_000), Index(10_000), 1010.0) < 2.0, "and is soon forgotten"
+    assert disk.measure(Index(10_000), Index(10_000), 1010.0) < 2.0, (
+        "old samples must soon be discarded"
+    )
 
 
 class Slow:
-    """A leader whose saves do not end, with followers that answer as told."""
+    """A leader whose saves never complete, with followers whose replies the test controls."""
 
     def __init__(self) -> None:
         self.core: Raft = leader(1)
@@ -62,13 +65,14 @@ class Slow:
         self.now = START
 
     def run(self, seconds: float, acking: Iterable[int]) -> None:
-        """Let time pass; `acking` followers acknowledge all, the others answer heartbeats only."""
+        """Advance time. Followers in `acking` acknowledge everything; others only answer
+        heartbeats."""
         acking = tuple(acking)
         until = self.now + seconds
         while self.now < until and self.core.role is Role.LEADER:
             self.now = max(self.core.deadline, self.now + 0.001)
             self.core.tick(self.now)
-            while ready := self.core.ready():  # its disk does nothing
+            while ready := self.core.ready():  # no save completes
                 self.said += ready.early_messages + ready.messages
             for follower, progress in list(self.core.progress.items()):
                 if follower in acking:
@@ -90,11 +94,13 @@ def test_slow_disk_leader_transfers_to_caught_up_voter() -> None:
     slow.core.propose(b"x")
 
     slow.run(2 * E - 0.05, acking=(2, 3))
-    assert slow.told == [] and slow.core.slow_disk_at < 0, "patience: a long sync is no illness"
+    assert slow.told == [] and slow.core.slow_disk_at < 0, "one long sync must be tolerated"
     slow.run(0.3, acking=(2, 3))
 
     assert slow.told == [2]
-    assert slow.core.slow_disk_at == pytest.approx(slow.now, abs=0.2), "remembered for a while"
+    assert slow.core.slow_disk_at == pytest.approx(slow.now, abs=0.2), (
+        "the slow disk must be remembered for a while"
+    )
 
 
 def test_slow_disk_leader_steps_down_if_transfer_fails() -> None:
@@ -108,7 +114,7 @@ def test_slow_disk_leader_steps_down_if_transfer_fails() -> None:
 
 
 def test_slow_but_progressing_disk_is_detected() -> None:
-    """Each sync takes 1.5 E, a new one begins at once: no entry is durable within 2 E for long."""
+    """Syncs of 1.5 E run back to back, so an entry soon waits more than 2 E to become durable."""
     slow = Slow()
     for _ in range(4):
         slow.core.propose(b"x")
@@ -125,7 +131,8 @@ def test_slow_but_progressing_disk_is_detected() -> None:
 
 @pytest.mark.parametrize("acking", [(), (2,)], ids=["nobody", "one of two"])
 def test_leader_stays_when_followers_are_not_ahead(acking: tuple[int, ...]) -> None:
-    """All disks are slow, or no majority of the others has the entry: nothing would be gained."""
+    """A transfer gains nothing if all disks are slow, or if no majority of followers has the
+    entry."""
     slow = Slow()
     slow.core.propose(b"x")
 

@@ -32,7 +32,7 @@ class FakeStaging:
 
 
 class FakeStore:
-    """Remembers every staging that was begun."""
+    """Records every staging that is started."""
 
     def __init__(self) -> None:
         self.stagings: list[FakeStaging] = []
@@ -116,7 +116,7 @@ def test_late_chunk_of_older_stream_does_not_abort_newer_one(older: SnapshotChun
 
 
 def test_staging_is_aborted_when_log_reaches_snapshot_index() -> None:
-    """Else the rows of a stream that its sender gave up lie there until another one comes."""
+    """Otherwise the rows of an abandoned stream would remain until the next stream arrives."""
     store = FakeStore()
     receiver = SnapshotReceiver(store)  # type: ignore[arg-type]
     receiver.receive_chunk(chunk(0))
@@ -126,7 +126,7 @@ def test_staging_is_aborted_when_log_reaches_snapshot_index() -> None:
 
     receiver.abort_if_obsolete(META.last.index)
     assert store.stagings[0].aborted
-    assert receiver.receive_chunk(chunk(1)) == -1, "its sender is told, if it is still there"
+    assert receiver.receive_chunk(chunk(1)) == -1, "a sender that is still active must be rejected"
 
 
 def test_complete_staging_is_kept_when_log_reaches_its_index() -> None:
@@ -208,7 +208,7 @@ def test_sender_ignores_answers_to_earlier_chunks_and_streams() -> None:
             posted.append(sent.number)
             sender.handle_reply(ChunkReply(N2, N1, stream=9, next_chunk=sent.number + 1))
             sender.handle_reply(ChunkReply(N2, N1, stream=1, next_chunk=sent.number))
-            if posted.count(sent.number) > 1:  # so it was waited for
+            if posted.count(sent.number) > 1:  # the sender has waited and resent it
                 reply = ChunkReply(N2, N1, stream=1, next_chunk=sent.number + 1)
                 asyncio.get_running_loop().call_soon(sender.handle_reply, reply)
 

@@ -241,7 +241,7 @@ class Story:
         self.complete(number, ready)
 
     def complete(self, number: int, ready: Ready) -> None:
-        """The save is durable: the disk holds it, and the messages leave."""
+        """Complete a save: store it on the disk and send the messages that were waiting for it."""
         replica = self.cores[number]
         hard_state, start, entries = self.disks[number]
         if ready.snapshot is not None:

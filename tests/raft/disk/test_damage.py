@@ -27,11 +27,11 @@ LONG = bytes(1000)
 
 
 def ignore(error: BaseException) -> None:
-    """Where a process would end; the call raises `StorageFailed` too."""
+    """Replace the handler that exits the process. The failing call also raises `StorageFailed`."""
 
 
 class Node:
-    """A node's directory, opened for one life."""
+    """A node's directory, opened for one run of the node."""
 
     def __init__(self, path: Path, *, create: bool = False) -> None:
         self.worker = Worker("slots")
@@ -71,7 +71,7 @@ class Node:
 
 
 async def build(path: Path) -> None:
-    """A node with tables and a write-ahead log in both databases, closed cleanly."""
+    """Create a cleanly closed node with tables and a WAL in both databases."""
     async with Node(path, create=True) as (store, data):
         await store.create_replica(record(), SnapshotMeta(membership=ONE_VOTER))
         await reconcile(store, data, G1)
@@ -86,7 +86,7 @@ async def build(path: Path) -> None:
 
 
 async def start(path: Path) -> Index:
-    """Start the node and read everything; return how far its state had come."""
+    """Start the node, read everything, and return the index that its state had reached."""
     async with Node(path) as (store, data):
         await reconcile(store, data, G1)
         applied = data.applied.index
@@ -100,7 +100,7 @@ async def start(path: Path) -> Index:
 
 
 async def cut_log(path: Path) -> None:
-    """Start the node and cut its log up to what it had flushed."""
+    """Start the node and compact its log up to the last flushed index."""
     async with Node(path) as (store, data):
         await reconcile(store, data, G1)
         list(store.load(G1).entries)
@@ -121,7 +121,7 @@ def node(built: Path, tmp_path: Path) -> Path:
 
 
 def only(path: Path, pattern: str) -> Path:
-    """The one file of this kind that holds anything."""
+    """Return the only non-empty file that matches the pattern."""
     (found,) = [file for file in path.glob(pattern) if file.stat().st_size]
     return found
 
@@ -170,7 +170,7 @@ def test_an_undamaged_node_starts(node: Path) -> None:
 
 
 def each(patterns: Sequence[str], *, but: Callable[[str, Damage], bool]) -> list[object]:
-    """Every kind of file with every damage, but for those that another test judges."""
+    """Pair each file type with each kind of damage, except the pairs that another test covers."""
     return [
         pytest.param(pattern, how, id=f"{pattern} {how.__name__}")
         for pattern in patterns
@@ -187,7 +187,7 @@ def each(patterns: Sequence[str], *, but: Callable[[str, Damage], bool]) -> list
     ),
 )
 def test_a_damaged_log_database_is_refused(node: Path, pattern: str, how: Damage) -> None:
-    """LevelDB opens without a word after `*.log` was cut, emptied or deleted."""
+    """LevelDB reports no error on open after `*.log` was truncated, emptied or deleted."""
     how(only(node / "log", pattern))
     with pytest.raises((DataUnusable, StorageFailed)) as refused:
         asyncio.run(start(node))
@@ -212,8 +212,8 @@ def test_a_damaged_data_database_is_refused(node: Path, pattern: str, how: Damag
 
 @pytest.mark.parametrize("how", CUTS, ids=lambda how: how.__name__)
 def test_truncated_data_manifest_falls_back_to_earlier_flush(node: Path, how: Damage) -> None:
-    """LevelDB takes it for a torn write and opens as of the flush before, without a word. That is
-    sound while the raft log replays the rest, and refused once it was cut."""
+    """LevelDB treats the truncation as a torn write and silently opens at the previous flush. That
+    is safe while the Raft log can replay the rest, and must be refused once it is compacted."""
     cut = Path(shutil.copytree(node, node.with_name("cut")))
     how(only(node / "data", "MANIFEST-*"))
     assert asyncio.run(start(node)) == 0
@@ -248,7 +248,7 @@ def test_two_damaged_slots_are_refused(node: Path, how: Damage) -> None:
 
 
 def test_rolled_back_log_database_is_refused(built: Path, tmp_path: Path) -> None:
-    """The whole database rolled back beneath its promise."""
+    """The whole log database is rolled back to a state older than its promise file."""
     path = Path(shutil.copytree(built, tmp_path / "n1"))
     old = shutil.copytree(path / "log", tmp_path / "old")
 

@@ -53,7 +53,7 @@ def filled(count: int, size: int = 10) -> list[tuple[bytes, bytes | None]]:
 
 
 def state(drive: SimDrive, rows: int = 20, applied: int = 5) -> ReplicaData:
-    """A replica with rows."""
+    """Return a replica's data store that contains rows."""
     data = ReplicaData(drive.disk("data"), G1)
     data.bind_incarnation(7, ONE_VOTER)
     data.commit(filled(rows), entry_id(applied, 2), TWO_VOTERS)
@@ -68,7 +68,7 @@ def chunks(data: ReplicaData, bytes_max: int = 100) -> list[bytes]:
 
 
 def staged(data: ReplicaData, source: ReplicaData, bytes_max: int = 100) -> StagedSnapshot:
-    """All of another replica's state, staged."""
+    """Stage a complete snapshot of another replica's state."""
     staging = data.stage(SnapshotMeta(source.applied, source.membership))
     for chunk in chunks(source, bytes_max):
         staging.add(chunk)
@@ -83,7 +83,7 @@ def drives() -> tuple[SimDrive, SimDrive]:
 
 
 def test_rows_applied_index_and_membership_commit_atomically() -> None:
-    """Safeguards B21 and C09: whatever a crash keeps, the three belong together."""
+    """Safeguards B21 and C09: after any crash, the three are consistent with each other."""
 
     async def main() -> None:
         kept = set()
@@ -102,7 +102,7 @@ def test_rows_applied_index_and_membership_commit_atomically() -> None:
 
             data = ReplicaData(drive.disk("data"), G1)
             index = data.applied.index
-            assert index >= 2, "flushed"
+            assert index >= 2, "the flushed entries must survive"
             expected = {b"k%d" % number: b"v" for number in range(1, index + 1)}
             assert contents(data) == {**expected, b"last": b"%d" % index}
             assert data.membership == (TWO_VOTERS if index >= 3 else ONE_VOTER)
@@ -142,7 +142,7 @@ def test_groups_share_a_disk_and_see_only_their_own_rows() -> None:
 
 @pytest.mark.parametrize("applied", [entry_id(4, 2), entry_id(5, 1), entry_id(5, 3)])
 def test_applied_index_never_decreases(applied: EntryId) -> None:
-    """Invariant R7. Only deletes of garbage come without an entry of their own."""
+    """Invariant R7. Only garbage collection may commit without a new log entry."""
 
     async def main() -> None:
         data = state(SimDrive(Random(1)))
@@ -179,7 +179,7 @@ def test_installed_snapshot_matches_source_and_survives_crash(rows: int, bytes_m
         target.commit([(b"old", b"gone")], entry_id(1, 1), None)
 
         staging = staged(target, source, bytes_max)
-        assert contents(target) == {b"old": b"gone"}, "staged beside the live rows"
+        assert contents(target) == {b"old": b"gone"}, "staging must not affect the live rows"
         await staging.install()
 
         def check() -> None:
@@ -254,7 +254,7 @@ def test_mismatched_snapshot_chunks_are_rejected() -> None:
         for chunk in good[1:]:
             assert not staging.complete
             staging.add(chunk)
-        assert staging.complete, "a refused chunk changed nothing"
+        assert staging.complete, "a rejected chunk must not affect the staging"
         with pytest.raises(BadChunk):
             staging.add(good[-1])
 
@@ -279,7 +279,7 @@ def test_a_bit_flipped_anywhere_in_a_chunk_is_refused() -> None:
 
 @pytest.mark.parametrize("keys", [[b"b", b"a"], [b"a", b"a"]], ids=["falling", "twice"])
 def test_chunk_with_unsorted_keys_is_rejected(keys: list[bytes]) -> None:
-    """Also where checksum, count and digest are those of such a chunk."""
+    """The chunk's checksum, count and digest are valid, so only the order check can reject it."""
     body = msgpack.packb([field for key in keys for field in (key, b"v")])
     end = _CHUNK_END.pack(len(keys), _digest(_NO_DIGEST, body))
     rest = _CHUNK.pack(0, CHUNK_FORMAT, True, 5, 2, 0)[4:] + end + body
@@ -306,7 +306,8 @@ def test_truncated_or_spliced_snapshot_stream_is_rejected() -> None:
         with pytest.raises(AssertionError):
             await staging.install()
 
-        # Another state of the same index: as many rows before the last chunk, other values in it.
+        # Build another state at the same index. It has as many rows before the last chunk, but
+        # different values.
         other, _ = drives()
         twin = ReplicaData(other.disk("data"), G1)
         twin.bind_incarnation(7, ONE_VOTER)
@@ -336,7 +337,7 @@ def test_an_older_snapshot_is_never_installed() -> None:
 
 
 def test_install_numbers_are_never_reused() -> None:
-    """Safeguard H03: not after an abort, a crash, or a replica that is made anew."""
+    """Safeguard H03: not after an abort, a crash, or the re-creation of the replica."""
 
     async def main() -> None:
         for seed in range(40):
@@ -402,7 +403,7 @@ def test_gc_deletes_only_garbage_in_bounded_slices() -> None:
         assert len(contents(neighbour)) == 3
         target._disk.get = None  # type: ignore[method-assign, assignment]
         target._disk.range = None  # type: ignore[method-assign, assignment]
-        assert not target.collect_garbage(1000), "looking for none costs nothing"
+        assert not target.collect_garbage(1000), "without garbage, GC must not read the disk"
 
     run(main())
 
@@ -458,7 +459,7 @@ def test_gc_collects_garbage_from_before_restart() -> None:
 
 
 async def both(storage: Storage, terms: str, applied: int) -> tuple[LogStore, ReplicaData]:
-    """A log, and a state that has durably applied it up to an index."""
+    """Create a log, and a state that has durably applied it up to an index."""
     store = await one_group(storage, terms)
     data = storage.data()
     await reconcile(store, data, G1)
@@ -509,7 +510,8 @@ def test_state_behind_its_log_is_replayed() -> None:
     ],
 )
 def test_snapshot_install_interrupted_by_crash_completes_on_restart(snapshot: SnapshotMeta) -> None:
-    """The state flipped, the log did not restart: it does so at the next start."""
+    """The crash comes after the state is switched but before the log is reset. The next start must
+    reset the log."""
 
     async def main() -> None:
         storage = Storage()
@@ -550,7 +552,8 @@ def test_log_after_installed_snapshot_survives_restart() -> None:
 
 
 def test_log_missing_applied_entries_is_refused() -> None:
-    """Within the promise's tenth of a second the state is the witness."""
+    """The promise file may lag by 100 ms. In that window, only the applied state reveals the
+    loss."""
 
     async def main() -> None:
         storage = Storage()
@@ -571,7 +574,7 @@ def test_log_missing_applied_entries_is_refused() -> None:
 
 
 def test_state_behind_compacted_log_is_refused() -> None:
-    """Safeguard C08: a log cut before the rows were durable leaves a hole."""
+    """Safeguard C08: compacting the log before the rows are durable leaves a gap."""
 
     async def main() -> None:
         storage = Storage()
@@ -606,7 +609,7 @@ def test_recreated_replica_does_not_inherit_rows() -> None:
 
 
 def test_orphan_sweep_deletes_rows_in_slices_and_progress_last() -> None:
-    """While any are there the record keeps a new replica from taking them for its own."""
+    """While rows remain, the progress record prevents a new replica from inheriting them."""
 
     async def main() -> None:
         storage = Storage()
@@ -620,7 +623,7 @@ def test_orphan_sweep_deletes_rows_in_slices_and_progress_last() -> None:
             return [key[:1] for key, _ in disk.range(b"", b"z") if key[:1] in (PROGRESS, ROWS)]
 
         sweep = OrphanSweep(disk)
-        assert not sweep.delete_batch([G1], 1), "held again: it is that replica's to clean up"
+        assert not sweep.delete_batch([G1], 1), "the group's new replica must do the cleanup"
         assert kinds() == [PROGRESS] + [ROWS] * held
         assert sweep.delete_batch([], 1)
         assert kinds() == [PROGRESS] + [ROWS] * (held - 1)
@@ -632,8 +635,8 @@ def test_orphan_sweep_deletes_rows_in_slices_and_progress_last() -> None:
 
 
 def test_orphan_sweep_does_not_rescan_deleted_rows() -> None:
-    """A database keeps deleted rows until it compacts them: to pass them again each time would stop
-    the loop for longer with every slice."""
+    """LevelDB keeps tombstones until it compacts them. Rescanning them would block the event loop
+    for longer with every slice."""
 
     async def main() -> None:
         storage = Storage()

@@ -130,7 +130,7 @@ def test_a_table_that_holds_rows_and_their_tombstones_is_freed(tmp_path: Path) -
 
 
 def test_compaction_does_not_undo_concurrent_writes(tmp_path: Path) -> None:
-    """It writes the first key of each segment again."""
+    """Compaction rewrites the first key of each segment, so the test writes those keys."""
 
     async def main() -> None:
         disk = await filled(tmp_path)

@@ -13,7 +13,7 @@ from raft.ports import Write
 
 
 def nothing(lo: bytes, hi: bytes) -> int:
-    """A database that holds next to nothing."""
+    """Estimate the size of any range as zero, as for an almost empty database."""
     return 0
 
 
@@ -33,12 +33,12 @@ def test_long_delete_run_ends_after_a_pause() -> None:
 
     assert runs.end_idle(RUN_IDLE_SECONDS) == [], "the last delete was a moment ago"
     assert runs.end_idle(1.0 + RUN_IDLE_SECONDS) == [(key_of(1, 0), key_of(1, 19_999) + b"\0")]
-    assert runs.end_idle(9.0 + RUN_IDLE_SECONDS) == [], "short"
+    assert runs.end_idle(9.0 + RUN_IDLE_SECONDS) == [], "the second run is too short to report"
     assert not runs
 
 
 def test_interleaved_cleanups_are_tracked_as_separate_runs() -> None:
-    """Several groups give shards away at once, and clients delete meanwhile."""
+    """Several groups drop migrated shards at once, while clients also delete keys."""
     runs = DeleteRuns(nothing)
     for at in range(0, RUN_ROWS_MIN, 1000):
         for shard in (1, 2):
@@ -57,7 +57,7 @@ def test_run_is_split_at_row_limit() -> None:
 
 
 def test_descending_deletes_do_not_form_a_run() -> None:
-    """Or the range between its ends would be none of theirs."""
+    """Otherwise the range between the run's first and last key would not cover the deletes."""
     runs = DeleteRuns(nothing)
 
     assert runs.record(deletes(1, *reversed(range(RUN_ROWS_MIN + 1))), 0.0) == []
@@ -65,7 +65,7 @@ def test_descending_deletes_do_not_form_a_run() -> None:
 
 
 def test_active_run_is_not_evicted_by_other_deletes() -> None:
-    """Clients delete in all shards meanwhile."""
+    """Clients delete keys in all shards while the run is active."""
     runs = DeleteRuns(nothing)
     for at in range(0, RUN_ROWS_MIN, 500):
         runs.record(deletes(0, *range(at, at + 500)), 0.0)
@@ -82,11 +82,13 @@ def test_number_of_tracked_runs_is_bounded() -> None:
     ended = [runs.record(deletes(shard, 1), 0.0) for shard in range(1, RUNS_MAX + 2)]
 
     assert len(runs) == RUNS_MAX
-    assert [lo for each in ended for lo, _ in each] == [key_of(0, 0)], "it is not forgotten"
+    assert [lo for each in ended for lo, _ in each] == [key_of(0, 0)], (
+        "the evicted run must be reported"
+    )
 
 
 def test_few_deletes_of_large_values_form_a_run() -> None:
-    """A shard of large values has few rows: 10 GB of them may be ten thousand."""
+    """A shard of large values has few rows: 10 GB may be only ten thousand rows."""
     runs = DeleteRuns(lambda lo, hi: RUN_BYTES_MIN)
     runs.record(deletes(1, 1), 0.0)
     runs.record(deletes(2, 1, 2), 0.0)
@@ -95,8 +97,8 @@ def test_few_deletes_of_large_values_form_a_run() -> None:
 
 
 def test_scattered_client_deletes_do_not_form_a_run() -> None:
-    """Each comes with rows of its session and of versions. Else three of them would have a whole
-    shard written anew."""
+    """Each client delete comes with session and version rows. If such deletes formed a run, three
+    of them could cause a whole shard to be rewritten."""
     runs = DeleteRuns(lambda lo, hi: RUN_BYTES_MAX)
     beside: list[Write] = [(b"session", b"row"), (b"versions", b"row")]
     for number in (1, 500, 900):

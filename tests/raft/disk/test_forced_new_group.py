@@ -22,7 +22,7 @@ async def born_again(store: LogStore) -> None:
 
 
 def test_recreated_group_keeps_log_with_new_uuid_and_one_voter() -> None:
-    """All that it held is kept; the members are set by the entry that follows, in a later term."""
+    """All entries are kept. A new entry in a later term sets the membership."""
 
     async def main() -> None:
         storage = Storage()
@@ -60,7 +60,8 @@ def test_replica_ids_of_old_group_are_never_reused() -> None:
 
 @pytest.mark.parametrize("turns", range(12))
 def test_recreate_group_is_atomic_across_a_crash(turns: int) -> None:
-    """And the node starts again either way: no promise names what is not on disk."""
+    """The node must restart in both outcomes: the promise never refers to state that is not on
+    disk."""
     seen: list[bool] = []
 
     async def main() -> None:
@@ -87,7 +88,7 @@ def test_recreate_group_is_atomic_across_a_crash(turns: int) -> None:
 
 @pytest.mark.slow
 def test_in_flight_vote_is_promised_under_the_old_replica_id() -> None:
-    """Or a crash might leave a promise of the new id beside a log that knows the old one alone."""
+    """Otherwise a crash could leave a promise for the new ID and a log with only the old ID."""
     seen: dict[bool, int] = {True: 0, False: 0}
 
     async def main(seed: int, moments: int) -> None:
@@ -110,4 +111,4 @@ def test_in_flight_vote_is_promised_under_the_old_replica_id() -> None:
     for seed in range(16):
         for moments in range(1, 16):
             run(main(seed, moments), seed=seed)
-    assert all(seen.values()), "crashes before and after it"
+    assert all(seen.values()), "crashes must occur both before and after the re-creation"

@@ -39,7 +39,7 @@ from tests.support.descriptors import open_descriptors
 from tests.support.seeds import some
 
 SHORT = LevelDBOptions(write_buffer_bytes=64 * 1024, large_bytes=100)
-"""Values get files from 100 bytes on, so that a test may have many of them."""
+"""Store values of 100 bytes or more in files, so that a test can create many files."""
 
 
 def files(path: Path) -> list[Path]:
@@ -47,8 +47,8 @@ def files(path: Path) -> list[Path]:
 
 
 async def removed(disk: LevelDB) -> None:
-    """Return when the files are gone that nobody needs."""
-    await asyncio.sleep(0)  # whoever has closed a view tells the loop
+    """Wait until the unreferenced files have been removed."""
+    await asyncio.sleep(0)  # closing a view notifies the event loop
     if disk._large._remover is not None:
         disk._large._removals.put(None)
         await asyncio.to_thread(disk._large._remover.join)
@@ -59,7 +59,7 @@ async def removed(disk: LevelDB) -> None:
 @pytest.mark.parametrize("synced", [True, False], ids=["a log", "data"])
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_random_reads_and_writes_match_a_dict(tmp_path: Path, seed: int, synced: bool) -> None:
-    """Random writes beside a plain dictionary, with snapshots, flushes and new starts between."""
+    """Compare random writes with a plain dict, across snapshots, flushes and restarts."""
     rng = Random(seed)
     model: dict[bytes, bytes] = {}
     path = tmp_path / "db"
@@ -129,7 +129,7 @@ def test_random_reads_and_writes_match_a_dict(tmp_path: Path, seed: int, synced:
 
 
 class Watched:
-    """LevelDB, as the thread sees it: a batch must not refer to what is not on the disk."""
+    """Wraps LevelDB on the worker thread, to check that a batch refers only to durable files."""
 
     def __init__(self, db: Any, path: Path, synced: dict[int, int]) -> None:
         self._db, self._path, self._synced = db, path, synced
@@ -146,7 +146,7 @@ class Watched:
         file = self._path / DIRECTORY / f"{number:016x}"
         assert self._synced[file.stat().st_ino] == file.stat().st_size
         names = self._synced[(self._path / DIRECTORY).stat().st_ino]
-        assert names >= number, "its name was synced after it was made"
+        assert names >= number, "the directory must be synced after the file is created"
         self.references += 1
 
 
@@ -169,8 +169,8 @@ class WatchedBatch:
 
 @pytest.fixture
 def synced(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[int, int]]:
-    """For each inode: the size of the file, or the highest name in the directory, when it was
-    synced last."""
+    """Map each inode to its state at the last sync: the size of a file, or the highest file number
+    in a directory."""
     found: dict[int, int] = {}
     real = os.fsync
 
@@ -189,13 +189,14 @@ def synced(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[int, int]]:
 def test_value_file_is_durable_before_leveldb_references_it(
     tmp_path: Path, synced: dict[int, int]
 ) -> None:
-    """A power cut right after LevelDB was told of a row: the row's file must be there, whole."""
+    """Power may fail right after a row reaches LevelDB, so the row's file must be complete by
+    then."""
 
     async def main() -> None:
         written = RecentValueFiles()
         for name in ("log", "data"):
             await LevelDB.create(tmp_path / name).close()
-        told: list[BaseException] = []  # else the process would end here
+        told: list[BaseException] = []  # otherwise a failure would exit the process
         log, data = (
             LevelDB.open(path, trust_log=trust, written=written, on_failure=told.append)
             for path, trust in ((tmp_path / "log", True), (tmp_path / "data", False))
@@ -209,7 +210,7 @@ def test_value_file_is_durable_before_leveldb_references_it(
             value = rng.randbytes(LARGE_BYTES + number)
             await log.sync([(b"e%d" % number, b"an entry" + value + b"end")])
             data.write([(b"d%d" % number, b"a row" + value)])
-            data.write([(b"x%d" % number, rng.randbytes(LARGE_BYTES))])  # no log has it
+            data.write([(b"x%d" % number, rng.randbytes(LARGE_BYTES))])  # not in the log
             if number % 3 == 0:
                 await data.flush()
         await data.flush()
@@ -222,7 +223,7 @@ def test_value_file_is_durable_before_leveldb_references_it(
 
 
 def test_open_value_files_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that gets no file from the system must end, and a batch may hold hundreds."""
+    """A batch may hold hundreds of values, and a node that cannot open a file must exit."""
     real, most = os.fsync, 0
     before: set[tuple[str, str]] = set()
 
@@ -243,7 +244,7 @@ def test_open_value_files_are_bounded(tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 def test_data_store_hard_links_value_files_of_the_log(tmp_path: Path) -> None:
-    """Each byte is written once. The log's end of it takes nothing from the data."""
+    """Each byte is written once. Deleting the log's link does not affect the data store."""
 
     async def main() -> None:
         written = RecentValueFiles()
@@ -274,7 +275,7 @@ def test_data_store_hard_links_value_files_of_the_log(tmp_path: Path) -> None:
 
 
 def test_overwritten_value_file_is_kept_until_flush(tmp_path: Path) -> None:
-    """What no flush covers is undone by a crash: the row of before is read again."""
+    """A crash undoes unflushed writes, so the previous value must still be readable."""
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db", SHORT)
@@ -282,7 +283,7 @@ def test_overwritten_value_file_is_kept_until_flush(tmp_path: Path) -> None:
         await disk.flush()
         disk.write([(b"k", b"new")])
         disk._submit_buffer()
-        await disk.close()  # without a flush, as a crash
+        await disk.close()  # without a flush, as in a crash
         disk = LevelDB.open(tmp_path / "db", SHORT, trust_log=False)
         assert disk.get(b"k") == b"old" * 100
 
@@ -291,7 +292,7 @@ def test_overwritten_value_file_is_kept_until_flush(tmp_path: Path) -> None:
         rows = disk.range(b"", b"z")
         await disk.flush()
         await removed(disk)
-        assert len(files(tmp_path / "db")) == 1, "whoever looked at the row before may read it yet"
+        assert len(files(tmp_path / "db")) == 1, "an open reader may still need the old file"
         del rows
         before.close()
         await removed(disk)
@@ -363,7 +364,7 @@ def test_corrupt_value_file_is_detected_on_read(tmp_path: Path) -> None:
 
 
 def test_range_size_includes_value_files(tmp_path: Path) -> None:
-    """How much of a shard is left to copy is judged by it."""
+    """The size is used to estimate how much of a shard is left to transfer."""
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
@@ -385,7 +386,7 @@ def test_head_bytes_covers_row_overhead() -> None:
 
 
 def test_a_large_entry_is_read_in_both_formats() -> None:
-    """The chain covers the checksum of a large entry. Released versions hashed its bytes."""
+    """The hash chain covers the checksum of a large entry. Released versions hashed its bytes."""
     data = Random(1).randbytes(LARGE_BYTES)
     before = bytes(range(CHAIN_BYTES))
     large = Entry(Index(7), Term(3), EntryKind.COMMAND, data)
@@ -406,8 +407,8 @@ def test_a_large_entry_is_read_in_both_formats() -> None:
 def test_unreadable_index_does_not_delete_value_files(
     tmp_path: Path, part: int, trusted: bool
 ) -> None:
-    """plyvel's iterator ends silently if the last blocks cannot be read. All files whose rows lie
-    there would count as left over by a crash."""
+    """plyvel's iterator ends silently if the last blocks cannot be read. The files referenced by
+    those blocks must not be mistaken for leftovers from a crash."""
 
     async def main() -> None:
         options = replace(SHORT, block_bytes=1024)
@@ -435,8 +436,8 @@ def test_unreadable_index_does_not_delete_value_files(
 
 
 def test_stale_iterator_deletes_no_file_of_a_reopened_store(tmp_path: Path) -> None:
-    """Numbers of files are given again after a start, and a program may keep an iterator, in an
-    exception say, of a store that it has closed."""
+    """File numbers are reused after a restart, and a program may still hold an iterator of the
+    closed store, for example in an exception."""
 
     async def life(value: bytes | None) -> object:
         disk = (
@@ -471,7 +472,7 @@ def test_stale_iterator_deletes_no_file_of_a_reopened_store(tmp_path: Path) -> N
 
 
 def test_dropping_iterator_on_another_thread_releases_files(tmp_path: Path) -> None:
-    """It may be another thread: one that collects garbage."""
+    """The garbage collector may drop an iterator on any thread."""
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db", SHORT)
@@ -491,7 +492,7 @@ def test_dropping_iterator_on_another_thread_releases_files(tmp_path: Path) -> N
 
 
 def test_hard_link_does_not_pin_a_whole_batch_file(tmp_path: Path) -> None:
-    """The last value of a batch ends as the log's file does, which holds the whole batch."""
+    """The last value of a batch matches the end of the log's file, which holds the whole batch."""
 
     async def main() -> None:
         written = RecentValueFiles()
@@ -514,8 +515,8 @@ def test_hard_link_does_not_pin_a_whole_batch_file(tmp_path: Path) -> None:
 def test_link_lookup_is_cheap_for_values_with_same_suffix(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Records that are filled up with zeros: to read each file would take a second for each value.
-    So would a search for another file after a link was refused, by another disk say."""
+    """Zero-padded records look alike, and reading every candidate file would take a second per
+    value. So would searching for another file after a link fails, for example across disks."""
     size, count = LARGE_BYTES, 100
     real, looked = os.pread, 0
 
@@ -552,7 +553,7 @@ def test_link_lookup_is_cheap_for_values_with_same_suffix(
 
 
 def test_refused_database_reopens_after_repair(tmp_path: Path) -> None:
-    """In the same process, and while the error is still at hand."""
+    """The database is reopened in the same process, while the exception is still referenced."""
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db", SHORT)
@@ -577,7 +578,7 @@ def test_refused_database_reopens_after_repair(tmp_path: Path) -> None:
 def test_failed_store_leaks_no_file_descriptors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A program may open it again once there is room."""
+    """A program may reopen the store once disk space is available."""
 
     def full(_: int) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -599,7 +600,7 @@ def test_failed_store_leaks_no_file_descriptors(
 
 
 def test_repeated_short_opens_do_not_accumulate_files(tmp_path: Path) -> None:
-    """Each start writes anew what no flush has covered, since the Raft logs are replayed."""
+    """Each start replays the Raft logs, and so rewrites every value that was not flushed."""
 
     async def main() -> None:
         path = tmp_path / "db"
@@ -607,7 +608,7 @@ def test_repeated_short_opens_do_not_accumulate_files(tmp_path: Path) -> None:
         for _ in range(4):
             disk = LevelDB.open(path, SHORT, trust_log=False)
             disk.write([(b"%d" % number, b"v" * 100) for number in range(20)])
-            disk.snapshot().close()  # LevelDB is given the rows
+            disk.snapshot().close()  # hands the rows to LevelDB
             await disk.close()
             assert len(files(path)) == 20
 

@@ -20,26 +20,26 @@ Rows = dict[bytes, bytes]
 
 
 class Copy(NamedTuple):
-    """A database as a crash leaves it."""
+    """A copy of a database in the state that a crash would leave."""
 
     path: Path
     trusted: bool
     least: int
-    """It holds the rows as they were after this write, or a later one."""
+    """The copy must hold the rows as of this write or a later one."""
     after: str
 
 
 class Life:
-    """Two databases that share files, as those of a node, and copies of them at random steps."""
+    """Two databases that share files, as on a node, and copies of them taken at random steps."""
 
     def __init__(self, live: Path, rng: Random, patch: pytest.MonkeyPatch) -> None:
         self.live, self._rng = live, rng
         self.copies: list[Copy] = []
         self.states: dict[str, list[Rows]] = {"log": [{}], "data": [{}]}
-        """What each holds after each write."""
+        """The contents of each database after each write."""
         self.durable = {"log": 0, "data": 0}
-        self._names: dict[int, set[str]] = {}  # of each directory, when it was synced last
-        self._files: set[int] = set()  # which were synced
+        self._names: dict[int, set[str]] = {}  # each directory's names at its last sync
+        self._files: set[int] = set()  # the inodes of synced files
         self._fsync, self._link = os.fsync, os.link
         patch.setattr(os, "fsync", self.fsync)
         patch.setattr(os, "link", self.link)
@@ -60,7 +60,7 @@ class Life:
         self._look(f"{to} was linked")
 
     def _look(self, after: str) -> None:
-        """Now and then copy the database whose own thread this is: nobody else writes to it."""
+        """Occasionally copy the database that owns this thread. No other thread writes to it."""
         name = current_thread().name.removeprefix("leveldb-")
         if name not in self.states or self._rng.random() > 0.04:
             return
@@ -83,7 +83,7 @@ class Life:
         self.copies.append(Copy(copy, name == "log", least, after))
 
     async def run(self) -> None:
-        """From one start to the next. What no flush has covered is lost in between."""
+        """Run from one start to the next. Unflushed writes are lost at the restart."""
         rng, written = self._rng, RecentValueFiles()
         log = LevelDB.open(self.live / "log", SHORT, trust_log=True, written=written)
         data = LevelDB.open(self.live / "data", SHORT, trust_log=False, written=written)
@@ -98,7 +98,7 @@ class Life:
             datas.append(_after(datas[-1], batch))
             data.write(batch)
             if rng.random() < 0.3:
-                data.snapshot().close()  # LevelDB is given what gathered, and nothing is flushed
+                data.snapshot().close()  # hands buffered rows to LevelDB without a flush
             if rng.random() < 0.3:
                 flushed = len(datas) - 1
                 await data.flush()

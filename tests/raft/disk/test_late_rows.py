@@ -13,7 +13,7 @@ COMMANDS = [digest(b"command", b"%d" % number) for number in range(40)]
 
 
 class Command:
-    """A command that says only when it is asked by what it is known."""
+    """A command that provides its digest only on demand."""
 
     def __init__(self, number: int) -> None:
         self._number = number
@@ -24,7 +24,7 @@ class Command:
 
 
 def apply(data: ReplicaData, table: SessionTable, seq: int) -> None:
-    """One command, and the entry that it stands in: effect and session in one batch."""
+    """Apply an entry with one command, committing its effect and session in one batch."""
     rows = data.overlay()
     assert table.check(rows, 1, seq, max(1, seq - 4), Command(seq)) is Verdict.FRESH
     rows.put(b"last", b"%d" % seq)
@@ -33,8 +33,8 @@ def apply(data: ReplicaData, table: SessionTable, seq: int) -> None:
 
 
 def test_session_rows_persist_atomically_with_command_effects(tmp_path: Path) -> None:
-    """Whatever was done after the flush began, what a crash leaves is the state after one entry:
-    a command that took effect is answered from its session, the next one is fresh."""
+    """Whatever is applied after a flush starts, a crash leaves the state at an entry boundary. The
+    session answers a command that took effect, and treats the next one as new."""
 
     async def live() -> None:
         disk = LevelDB.create(tmp_path / "db")
@@ -46,7 +46,7 @@ def test_session_rows_persist_atomically_with_command_effects(tmp_path: Path) ->
         for seq in range(1, 20):
             apply(data, table, seq)
         flushed = asyncio.create_task(data.flush())
-        await asyncio.sleep(0)  # it has begun: what follows is not in it
+        await asyncio.sleep(0)  # the flush has started and excludes later writes
         for seq in range(20, 40):
             apply(data, table, seq)
         assert await flushed == 20

@@ -47,17 +47,17 @@ def files(path: Path) -> list[str]:
 
 
 async def idle(worker: Worker) -> None:
-    """Return when the thread has done what was submitted."""
+    """Wait until the worker thread has finished all submitted jobs."""
     done = asyncio.get_running_loop().create_future()
     worker.submit(lambda: None, done.set_result)
     await done
 
 
-# What was deleted
+# Reclaiming deleted rows
 
 
 def end_runs(disk: LevelDB) -> None:
-    """As if nothing had been deleted for a while."""
+    """End the delete runs, as if nothing had been deleted for a while."""
     for run in disk._reclaimer._runs._runs.values():
         run.last_delete_at = -1e9
     disk._reclaimer._end_runs()
@@ -66,7 +66,7 @@ def end_runs(disk: LevelDB) -> None:
 def size_of(path: Path) -> int:
     size = 0
     for file in path.glob("*.ldb"):
-        with contextlib.suppress(FileNotFoundError):  # merged away meanwhile
+        with contextlib.suppress(FileNotFoundError):  # removed by a compaction
             size += file.stat().st_size
     return size
 
@@ -119,7 +119,7 @@ def test_database_closes_during_space_reclamation(tmp_path: Path) -> None:
         disk.write([(key_of(1, n), None) for n in range(20_000)])
         end_runs(disk)
         await idle(disk._worker)
-        await asyncio.sleep(0)  # what the thread has told is heard
+        await asyncio.sleep(0)  # run the worker's completion callbacks
         assert disk._reclaimer._worker is not None
         await disk.close()
         disk = LevelDB.open(tmp_path, trust_log=False)
@@ -144,7 +144,7 @@ def test_no_reclamation_starts_after_close(tmp_path: Path) -> None:
 def test_reclamation_starts_after_deletes_reach_leveldb(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They gather in memory: compacted before them, the range would be as full as it was."""
+    """Deletes are buffered in memory. A compaction that ran before them would free nothing."""
     monkeypatch.setattr(delete_runs, "RUN_ROWS_MIN", 500)
     order: list[str] = []
 
@@ -175,7 +175,8 @@ def test_reclamation_starts_after_deletes_reach_leveldb(
 def test_scattered_deletes_are_reclaimed_when_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Deletes are small, and puts are refused then: nothing would ever make LevelDB compact."""
+    """On a full disk, puts are rejected and deletes are small, so LevelDB never compacts by
+    itself."""
     count = 3000
 
     async def main() -> None:
@@ -193,12 +194,12 @@ def test_scattered_deletes_are_reclaimed_when_disk_is_full(
 
         held = disk.snapshot()
         disk.reclaim()
-        assert not disk._reclaimer._reclaiming, "what a snapshot holds would be there twice"
+        assert not disk._reclaimer._reclaiming, "rows held by a snapshot would be stored twice"
         held.close()
         held.close()
         monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=full // 9))
         disk.reclaim()
-        assert not disk._reclaimer._reclaiming, "there must be room for what is written anew"
+        assert not disk._reclaimer._reclaiming, "the rewritten tables need free space"
         monkeypatch.undo()
         async with asyncio.timeout(30):
             while size_of(tmp_path) > full * 0.25:
@@ -227,7 +228,7 @@ def test_scattered_deletes_are_reclaimed_when_disk_is_full(
 
 
 def test_opening_creates_nothing(tmp_path: Path) -> None:
-    """Safeguard G01, bad inputs 31."""
+    """Safeguard G01: opening a missing or empty directory, or a file, fails and creates nothing."""
     with pytest.raises(DataUnusable, match="not initialized"):
         LevelDB.open(tmp_path / "new", trust_log=True)
     assert files(tmp_path) == []
@@ -241,7 +242,7 @@ def test_opening_creates_nothing(tmp_path: Path) -> None:
 
 
 def test_creating_overwrites_nothing(tmp_path: Path) -> None:
-    """Bad inputs 32, also when CURRENT was deleted and the tables are still there."""
+    """An existing database is refused, even if CURRENT was deleted and only the tables remain."""
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
@@ -263,7 +264,7 @@ def test_creating_overwrites_nothing(tmp_path: Path) -> None:
 
 
 def test_create_succeeds_after_interrupted_create(tmp_path: Path) -> None:
-    """Bad inputs 41."""
+    """The leftovers of an interrupted create must not block the next attempt."""
 
     async def main() -> None:
         path = tmp_path / "db"
@@ -278,7 +279,7 @@ def test_create_succeeds_after_interrupted_create(tmp_path: Path) -> None:
 
 
 def test_second_open_is_refused_and_keeps_the_lock(tmp_path: Path) -> None:
-    """Bad inputs 40: a second open in the owning process drops LevelDB's own lock (measured)."""
+    """A second open in the owning process releases LevelDB's own lock (measured)."""
     other = (
         "import sys; from pathlib import Path; from raft.disk.leveldb import LevelDB\n"
         "from raft.errors import DataInUse\n"
@@ -329,7 +330,7 @@ def test_failed_open_releases_the_lock(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["LOCK", "LOG", "LOG.old", LOCK_FILE])
 def test_open_tolerates_missing_auxiliary_files_and_strays(tmp_path: Path, name: str) -> None:
-    """Bad inputs 37; strays and a `lost` directory do no harm either."""
+    """Missing auxiliary files, stray files and a `lost` directory are all harmless."""
 
     async def main() -> None:
         path = tmp_path / "db"
@@ -346,7 +347,7 @@ def test_open_tolerates_missing_auxiliary_files_and_strays(tmp_path: Path, name:
     asyncio.run(main())
 
 
-# What is durable
+# Durability
 
 
 def image(source: Path, target: Path) -> Path:
@@ -394,7 +395,7 @@ def test_flushed_rows_survive_without_wal(tmp_path: Path) -> None:
 
 @pytest.mark.patches
 def test_leveldb_info_log_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that runs for years flushes again and again."""
+    """Every flush adds to the info log, and a node may run for years."""
     monkeypatch.setattr(leveldb_files, "INFO_LOG_BYTES_MAX", 10_000)
 
     async def main() -> None:
@@ -405,7 +406,9 @@ def test_leveldb_info_log_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyP
             await disk.flush()
             sizes.append((tmp_path / "db/LOG").stat().st_size)
         assert 1_000 < max(sizes) < 15_000, sizes
-        assert b"\0" not in (tmp_path / "db/LOG").read_bytes(), "it goes on behind a hole"
+        assert b"\0" not in (tmp_path / "db/LOG").read_bytes(), (
+            "logging must not resume after a hole"
+        )
         assert (tmp_path / "db/LOG.old").stat().st_size > 10_000
         await disk.close()
 
@@ -413,7 +416,7 @@ def test_leveldb_info_log_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_untrusted_wal_is_set_aside_on_open(tmp_path: Path) -> None:
-    """Safeguard H04: what no flush covered is gone at the next start, even if the file has it."""
+    """Safeguard H04: unflushed writes are gone at the next start, even if the WAL has them."""
 
     async def main() -> None:
         path = tmp_path / "db"
@@ -422,14 +425,14 @@ def test_untrusted_wal_is_set_aside_on_open(tmp_path: Path) -> None:
             disk.write([(b"flushed%d" % life, b"")])
             await disk.flush()
             disk.write([(b"loose%d" % life, b"")])
-            disk.snapshot().close()  # LevelDB is told of what it shows
+            disk.snapshot().close()  # hands the rows to LevelDB
             await disk.close()
             (log,) = path.glob("*.log")
             assert b"loose%d" % life in log.read_bytes()
 
             disk = LevelDB.open(path, trust_log=False)
             assert keys(disk) == [b"flushed%d" % number for number in range(life + 1)]
-            assert files(path / SET_ASIDE) == [log.name], "and the ones from before are dropped"
+            assert files(path / SET_ASIDE) == [log.name], "older set-aside WALs must be removed"
         await disk.close()
 
     asyncio.run(main())
@@ -449,7 +452,7 @@ def test_synced_rows_are_recovered_from_trusted_wal(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-# What gathers in memory
+# Write buffering
 
 
 @pytest.mark.quick_cases(2)
@@ -457,8 +460,8 @@ def test_synced_rows_are_recovered_from_trusted_wal(tmp_path: Path) -> None:
 def test_reads_are_consistent_across_buffers_and_leveldb(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    """Gathered, on their way to LevelDB or there: a reader cannot tell, nor can one that began
-    before the rows went on, nor one of a snapshot."""
+    """Reads are the same whether a row is buffered, being handed to LevelDB, or in LevelDB. That
+    also holds for snapshots and for iterators that were opened before the row moved."""
     monkeypatch.setattr(leveldb, "BUFFER_BYTES_MAX", 300)
     monkeypatch.setattr(leveldb, "RANGE_ROWS", 8)
     rng = Random(seed)
@@ -523,8 +526,8 @@ def test_reads_are_consistent_across_buffers_and_leveldb(
 def test_crash_recovers_a_prefix_of_write_batches(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Never a mixture, and at least what was flushed: each batch sets both rows. What lies between
-    them fills a table every 30 batches."""
+    """Each batch sets two rows, which must agree after a crash and be at least as new as the last
+    flush. The padding between them fills a table every 30 batches."""
     monkeypatch.setattr(leveldb, "BUFFER_BYTES_MAX", 400)
 
     async def main() -> None:
@@ -536,7 +539,7 @@ def test_crash_recovers_a_prefix_of_write_batches(
                 await disk.flush()
                 flushed = number
             if number % 400 == 0:
-                await idle(disk._worker)  # LevelDB was told of all, and has filled tables since
+                await idle(disk._worker)  # LevelDB has received every batch and filled tables
                 copied = image(tmp_path / "db", tmp_path / f"copy{number}")
                 found = LevelDB.open(copied, trust_log=False)
                 first, last = found.get(b"a"), found.get(b"z")
@@ -556,7 +559,7 @@ def test_crash_recovers_a_prefix_of_write_batches(
 
 @pytest.mark.patches
 def test_repeated_writes_to_a_row_are_coalesced(tmp_path: Path) -> None:
-    """However often it changed since the last flush."""
+    """LevelDB receives a row once, however often it changed since the last flush."""
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
@@ -581,8 +584,8 @@ def test_repeated_writes_to_a_row_are_coalesced(tmp_path: Path) -> None:
 def test_backpressure_when_writer_outruns_leveldb(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And is never held up: the loop that writes has elections to answer for. What gathers is
-    bounded where he does as he is asked."""
+    """Writes never block, because the writer's event loop must also handle elections. The buffer is
+    bounded as long as the writer respects the backpressure."""
     monkeypatch.setattr(leveldb, "BUFFER_BYTES_MAX", 1000)
     monkeypatch.setattr(leveldb, "QUEUED_BYTES_MAX", 4000)
 
@@ -595,7 +598,7 @@ def test_backpressure_when_writer_outruns_leveldb(
             disk.write([(b"%d" % written, bytes(100))])
             written += 1
         assert 30 < written < 60
-        disk.write([(b"more", b"")])  # who cannot wait need not
+        disk.write([(b"more", b"")])  # a writer may ignore the backpressure
         backpressure = disk.backpressure
         await asyncio.sleep(0.01)
         assert not backpressure.done()
@@ -637,7 +640,7 @@ def test_point_reads_trigger_no_compaction_during_writes(
 ) -> None:
     """LevelDB's `get` triggers seek compaction of a table after some hundred lookups that continue
     into a second table. With millions of keys, that would dominate a node's disk writes."""
-    # On a busy machine any miss may be slow, and then `get` is used on purpose: the next test.
+    # On a busy machine any miss may be slow, which selects `get` on purpose (see the next test).
     monkeypatch.setattr(leveldb, "SLOW_MISS_SECONDS", float("inf"))
 
     async def main() -> None:
@@ -648,18 +651,18 @@ def test_point_reads_trigger_no_compaction_during_writes(
         tables = [name for name in files(tmp_path / "db") if name.endswith(".ldb")]
         assert len(tables) == 2
 
-        disk._busy_at += 1000  # however long a busy machine takes for what follows
+        disk._busy_at += 1000  # stay in the busy state, however slow the machine is
         for number in [*range(2000)] * 10:
             assert disk.get(b"%05d" % number) == (None if number % 2 else b"new")
         await asyncio.sleep(0.1)
         assert [name for name in files(tmp_path / "db") if name.endswith(".ldb")] == tables
 
-        disk._busy_at -= 1000 + QUIET_SECONDS  # little was written for a while: now it is worth it
+        disk._busy_at -= 1000 + QUIET_SECONDS  # after a quiet period, compaction is worthwhile
         disk._window_start -= QUIET_SECONDS
         disk.write([(b"%05d" % number, b"") for number in range(3000, 3100)])
-        until = time.monotonic() + 60  # LevelDB's thread has the lowest claim to a processor
+        until = time.monotonic() + 60  # LevelDB's thread has the lowest CPU priority
         while [name for name in files(tmp_path / "db") if name.endswith(".ldb")] == tables:
-            assert time.monotonic() < until, "nothing was merged"
+            assert time.monotonic() < until, "no compaction ran"
             for number in range(2000):
                 assert disk.get(b"%05d" % number) == (None if number % 2 else b"new")
         await disk.close()
@@ -671,8 +674,8 @@ def test_point_reads_trigger_no_compaction_during_writes(
 def test_missing_key_lookups_do_not_rescan_tombstones(
     tmp_path: Path,
 ) -> None:
-    """An iterator does, from the key on to the next row that lives; on the loop, for each put of a
-    key that was deleted. Once is enough to find out."""
+    """An iterator scans tombstones from the key to the next live row. That would block the event
+    loop on every put of a deleted key. One slow lookup must be enough to detect this."""
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
@@ -684,13 +687,13 @@ def test_missing_key_lookups_do_not_rescan_tombstones(
         begun = time.thread_time()
         assert disk.get(keys[0]) is None
         first = time.thread_time() - begun
-        assert disk._reader_from > time.perf_counter() + 1, "nothing was walked over"
+        assert disk._reader_from > time.perf_counter() + 1, "the slow lookup was not detected"
         for key in keys[1:1001]:
             assert disk.get(key) is None
-        assert time.thread_time() - begun < 50 * first, "each of a thousand walked"
+        assert time.thread_time() - begun < 50 * first, "every lookup scanned the tombstones"
         disk._reader_from = 0.0
         assert disk.get(b"a") is None
-        assert disk._reader_from == 0.0, "there is nothing behind it"
+        assert disk._reader_from == 0.0, "no tombstones follow this key"
         await disk.close()
 
     asyncio.run(main())
@@ -716,14 +719,14 @@ def test_backpressure_counts_batches_handed_over_by_range_reads(
 
 
 def test_point_read_returns_latest_write_despite_cached_iterator(tmp_path: Path) -> None:
-    """The iterator that reads single rows is older than what was handed over meanwhile."""
+    """The cached iterator for point reads is older than the rows since handed to LevelDB."""
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
         for value in (b"1", b"2", b"3"):
             disk.write([(b"key", value)])
             assert disk.get(b"key") == value
-            assert disk.get(b"other") is None  # from LevelDB
+            assert disk.get(b"other") is None  # reads from LevelDB
             await disk.flush()
             assert disk.get(b"key") == value
         await disk.close()
@@ -737,7 +740,7 @@ def test_point_read_returns_latest_write_despite_cached_iterator(tmp_path: Path)
     asyncio.run(main())
 
 
-# Who waits for whom
+# Thread priorities
 
 BACKGROUND = """
 import asyncio, ctypes, os, sys
@@ -773,8 +776,8 @@ asyncio.run(main())
 @pytest.mark.parametrize("names", ["unnamed", "named"])
 @pytest.mark.skipif(sys.platform != "linux", reason="threads have priorities of their own on Linux")
 def test_only_compaction_thread_runs_at_low_priority(tmp_path: Path, names: str) -> None:
-    """And no other thread does: not those of ours that sync. From Python 3.14 on the system knows
-    their names, and a thread that one of them starts has its name."""
+    """Our sync threads must keep their priority. From Python 3.14, the OS knows their names, and a
+    thread that one of them starts inherits its name."""
     ours = os.getpriority(os.PRIO_PROCESS, 0)
     ran = subprocess.run(
         [sys.executable, "-c", BACKGROUND, tmp_path, names],
@@ -783,10 +786,10 @@ def test_only_compaction_thread_runs_at_low_priority(tmp_path: Path, names: str)
 
     nices = [int(word) for word in ran.stdout.split()]
     assert nices[-1] == max(BACKGROUND_NICE, ours)
-    assert set(nices[:-1]) == {ours} and len(nices) == 4, "the loop's, and two that sync"
+    assert set(nices[:-1]) == {ours} and len(nices) == 4, "expected the loop and two sync threads"
 
 
-# One batch, one sync
+# Batching syncs and flushes
 
 
 class Counted(LevelDB):
@@ -823,7 +826,7 @@ def test_flush_that_writes_no_table_fails(tmp_path: Path, monkeypatch: pytest.Mo
     would be compacted past rows that are in no table."""
     newest_log, spare = leveldb.newest_wal, 0
 
-    def looking(path: Path) -> Path | None:  # it needs a descriptor, and LevelDB shall have none
+    def looking(path: Path) -> Path | None:  # needs a descriptor; LevelDB must get none
         nonlocal spare
         os.close(spare)
         found = newest_log(path)
@@ -843,7 +846,7 @@ def test_flush_that_writes_no_table_fails(tmp_path: Path, monkeypatch: pytest.Mo
         resource.setrlimit(resource.RLIMIT_NOFILE, (held[0] + 9, hard))
         try:
             with contextlib.suppress(OSError):
-                while True:  # to the last descriptor
+                while True:  # use up every descriptor
                     held.append(os.open(os.devnull, os.O_RDONLY))
             spare = held.pop()
             with pytest.raises(StorageFailed, match="Too many open files"):
@@ -873,7 +876,7 @@ def test_pending_flushes_are_coalesced(tmp_path: Path) -> None:
         disk._flush_memtable = counted  # type: ignore[method-assign]
         disk.write([(b"k", b"v")])
         await asyncio.gather(*(disk.flush() for _ in range(10)))
-        assert compactions == 2, "the one that had begun may not cover the others"
+        assert compactions == 2, "a flush that has already started may not cover later ones"
         await disk.close()
 
     asyncio.run(main())
@@ -938,11 +941,11 @@ def test_write_during_pending_sync_is_rejected(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-# Failing
+# Failures
 
 
 class Report:
-    """Stands where the process would end."""
+    """Replaces the handler that would exit the process."""
 
     def __init__(self) -> None:
         self.errors: list[BaseException] = []
@@ -953,7 +956,7 @@ class Report:
 
 @pytest.mark.patches
 def test_failed_sync_fails_all_later_operations(tmp_path: Path) -> None:
-    """Safeguard B28: nothing is retried, and nothing after it is acknowledged."""
+    """Safeguard B28: a failed sync is not retried, and no later write is acknowledged."""
 
     async def main() -> None:
         report = Report()
@@ -972,7 +975,7 @@ def test_failed_sync_fails_all_later_operations(tmp_path: Path) -> None:
             with pytest.raises(StorageFailed, match="no space left"):
                 await future
         told = [str(error) for error in report.errors]
-        assert len(told) == 1, "the first failure is the last"
+        assert len(told) == 1, "only the first failure must be reported"
         assert "no space left on device" in told[0] and str(tmp_path / "db") in told[0]
         for call in (lambda: disk.sync([(b"c", b"")]), lambda: disk.write([(b"c", b"")])):
             with pytest.raises(StorageFailed, match="after an earlier failure"):
@@ -1048,7 +1051,8 @@ print("went on")
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("what", ["sync", "write", "flush", "slot"])
 def test_failed_write_exits_the_process(tmp_path: Path, what: str) -> None:
-    """A file size limit makes the real write fail. LevelDB reports none for a flush: we ask it."""
+    """A file size limit makes the real write fail. LevelDB does not report a failed flush, so the
+    adapter must check for it."""
     ran = subprocess.run(
         [sys.executable, "-c", FAILING, tmp_path, what],
         cwd=REPOSITORY, capture_output=True, text=True, check=False, timeout=60,
@@ -1061,7 +1065,7 @@ def test_failed_write_exits_the_process(tmp_path: Path, what: str) -> None:
 
 @pytest.mark.parametrize("bits", [0, 10])
 def test_with_a_bloom_filter_no_block_is_read_for_an_absent_key(tmp_path: Path, bits: int) -> None:
-    """The block is damaged, so whoever reads it finds that out."""
+    """The block is corrupted, so any read of it would fail."""
 
     async def main() -> None:
         path = tmp_path / "db"
@@ -1129,13 +1133,13 @@ def test_a_damaged_table_is_found_when_it_is_read(tmp_path: Path) -> None:
 def test_range_over_damaged_table_fails_instead_of_truncating(
     tmp_path: Path, which: int, kept: int, reverse: bool
 ) -> None:
-    """A table that cannot be opened must not look like the end of the rows, wherever it lies."""
+    """A table that cannot be opened must not look like the end of the range, in any position."""
 
     async def write() -> None:
         disk = LevelDB.create(tmp_path / "db")
         for first in range(3):
             disk.write([(b"%d/%04d" % (first, n), os.urandom(100)) for n in range(200)])
-            await disk.flush()  # a table each
+            await disk.flush()  # one table per flush
         await disk.close()
 
     async def read() -> int:
@@ -1194,7 +1198,7 @@ def test_close_releases_files_and_threads(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_open_tables_hold_no_file_descriptors(tmp_path: Path) -> None:
-    """So a thousand of them fit a process's usual 1,024 files: LevelDB maps them, and closes."""
+    """LevelDB maps each table and closes it, so 1,000 tables fit the usual limit of 1,024 files."""
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db", replace(DATA_OPTIONS, write_buffer_bytes=1 << 20))
@@ -1231,7 +1235,7 @@ asyncio.run(main())
 
 
 def test_flush_works_with_process_name_truncated_mid_character(tmp_path: Path) -> None:
-    """The kernel keeps 15 bytes of a process's name, by which LevelDB's thread is found."""
+    """LevelDB's thread is found by the process name, which the kernel truncates to 15 bytes."""
     program = tmp_path / "приложение"
     program.write_text(f"#!{sys.executable}\n{FLUSHES}", "utf-8")
     program.chmod(0o755)

@@ -16,7 +16,7 @@ from tests.support.storage import rows_in
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1_000, 10_000, 100_000, 3 * PREALLOCATE_BYTES])
 def test_writes_to_preallocated_wal_survive_reopen(tmp_path: Path, size: int) -> None:
-    """Past the end of the room, across blocks, into the next log: nothing is lost."""
+    """Writes cross the end of the preallocated space, block boundaries and a switch of WAL."""
     written = [(b"%06d" % number, os.urandom(size)) for number in range(20_000_000 // size // 10)]
 
     async def main() -> None:
@@ -33,7 +33,7 @@ def test_writes_to_preallocated_wal_survive_reopen(tmp_path: Path, size: int) ->
 
 @pytest.mark.slow
 def test_wal_file_is_extended_rarely(tmp_path: Path) -> None:
-    """Each time that it does the sync waits for the file system's journal."""
+    """Each extension makes the next sync wait for the file system's journal."""
     lengths: dict[int, None] = {}
 
     async def main() -> None:
@@ -50,14 +50,14 @@ def test_wal_file_is_extended_rarely(tmp_path: Path) -> None:
     assert 2 <= len(lengths) <= 5, lengths
     log = newest_wal(tmp_path)
     assert log is not None
-    assert log.read_bytes().endswith(b"v"), "a clean end gives back what was not used"
+    assert log.read_bytes().endswith(b"v"), "a clean close must release the unused space"
 
 
 @pytest.mark.parametrize(("flags", "works"), [(0, True), (os.O_APPEND, False)])
 def test_no_preallocation_for_wal_opened_in_append_mode(
     tmp_path: Path, flags: int, works: bool
 ) -> None:
-    """Behind the zeros its records would be lost."""
+    """In append mode, records would be written after the preallocated zeros and be lost."""
     log = tmp_path / "000003.log"
     handle = os.open(log, os.O_WRONLY | os.O_CREAT | flags)
     os.write(handle, b"record")
@@ -85,6 +85,6 @@ def test_preallocation_on_full_disk_does_not_fail(
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    with (tmp_path / "000003.log").open("wb"):  # as LevelDB has it
+    with (tmp_path / "000003.log").open("wb"):  # keep it open, as LevelDB does
         monkeypatch.setattr(preallocation.os, "pwrite", full)
         WalPreallocator(tmp_path).reserve(1)

@@ -48,7 +48,7 @@ EVERYTHING = 1 << 30
 SLOTS = ("promise.0", "promise.1")
 
 
-# What is saved is there
+# Saving and reading
 
 
 def test_new_store_has_identity_and_no_replicas() -> None:
@@ -111,7 +111,7 @@ def test_in_flight_entries_can_be_read_and_replaced() -> None:
         saves.append(store.save(G1, vote(3), entries(4, "3")))
         assert store.read(G1, Index(2), Index(5), EVERYTHING) == tuple(entries(2, "1 1 3"))
         assert store.term_at(G1, Index(4)) == 3
-        await asyncio.sleep(0)  # the first two are on their way to the disk now
+        await asyncio.sleep(0)  # the first two saves are now in flight
         saves.append(store.save(G1, None, entries(2, "3")))
         assert store.read(G1, Index(1), Index(3), EVERYTHING) == tuple(entries(1, "1 3"))
         await asyncio.gather(*saves)
@@ -139,7 +139,7 @@ def test_read_respects_byte_limit_but_returns_one_entry() -> None:
 
 
 def test_bytes_count_term_index_payload_and_hard_state() -> None:
-    """The labs' `PersistBytes`: no framing, no keys."""
+    """The count is the labs' `PersistBytes`, which excludes framing and keys."""
 
     async def main() -> None:
         storage = Storage()
@@ -158,7 +158,7 @@ def test_bytes_count_term_index_payload_and_hard_state() -> None:
 
 
 def test_floor_is_lowest_index_within_entry_and_byte_limits() -> None:
-    """By brute force over every bound, also behind a cut and in an empty log."""
+    """Compare with brute force for every limit, including after compaction and in an empty log."""
 
     async def main() -> None:
         store = await one_group(Storage())
@@ -185,7 +185,7 @@ def test_floor_is_lowest_index_within_entry_and_byte_limits() -> None:
     run(main())
 
 
-# Cut and reset
+# Compaction and reset
 
 
 def test_compacted_log_keeps_suffix_and_accepts_appends() -> None:
@@ -231,7 +231,7 @@ def test_compacted_entries_are_deleted_in_slices() -> None:
 
         await store.compact(G1, meta(990, 1))
         assert below() == 990 - 256
-        store = await storage.crash(store)  # it is found again
+        store = await storage.crash(store)  # the restart finds the remaining rows
         assert held(store)[0] == (991, 1)
         for index in range(1001, 1004):
             await store.save(G1, None, [entry(index, 1)])
@@ -258,7 +258,9 @@ def test_compacted_entries_of_idle_log_are_swept() -> None:
 
         assert store.sweep(200)
         await asyncio.sleep(0.01)
-        assert entry_rows(storage) == 2 * (400 - 256) - 200, "a slice, of whichever groups"
+        assert entry_rows(storage) == 2 * (400 - 256) - 200, (
+            "one slice is deleted, across all groups"
+        )
         assert store.sweep(200)
         assert not store.sweep(200)
         store = await storage.crash(await storage.reopen(store))
@@ -292,7 +294,7 @@ def test_a_reset_drops_the_whole_log(start: SnapshotMeta) -> None:
         store = await storage.crash(store)
         assert loaded(store) == entries(start.last.index + 1, "4 4")
         rows = [key for key in storage.drive.durable("log") if key[:1] == b"e"]
-        assert len(rows) == 2, "what the old log left is swept"
+        assert len(rows) == 2, "the old log's rows must be swept"
 
     run(main())
 
@@ -307,7 +309,7 @@ def test_reset_raises_term_to_snapshot_term() -> None:
         await store.reset(G1, meta(12, 5))
         await store.save(G1, vote(5, 2), [])
         await store.reset(G1, meta(15, 5))
-        assert store.hard_state(G1) == vote(5, 2), "a vote in that very term stands"
+        assert store.hard_state(G1) == vote(5, 2), "a vote in the same term must be kept"
 
     run(main())
 
@@ -388,7 +390,7 @@ def test_a_dropped_replica_leaves_a_tombstone() -> None:
 
 
 def test_a_dropped_log_is_swept_in_slices_across_crashes() -> None:
-    """One batch of a whole log would hold up every other group of the node."""
+    """Deleting a whole log in one batch would delay every other group on the node."""
 
     async def main() -> None:
         storage = Storage()
@@ -428,7 +430,7 @@ def test_drop_also_deletes_unswept_compacted_entries() -> None:
 
 
 def test_sweep_skips_index_gap_left_by_reset() -> None:
-    """A log that begins anew far behind its end has no rows in between."""
+    """A reset far beyond the end of the log leaves a gap in the indexes that has no rows."""
 
     async def main() -> None:
         storage = Storage()
@@ -457,7 +459,7 @@ def test_sweep_skips_index_gap_left_by_reset() -> None:
 
 
 def test_recreated_replica_does_not_inherit_entries() -> None:
-    """Its grave goes in the batch that makes the new one."""
+    """The old replica's tombstone is deleted in the batch that creates the new replica."""
 
     async def main() -> None:
         storage = Storage()
@@ -479,13 +481,13 @@ def entry_rows(storage: Storage) -> int:
 
 
 def test_crash_between_drop_and_promise_write_is_not_data_loss() -> None:
-    """The promise still names the replica; its tombstone says where it went."""
+    """The promise still lists the replica, and the tombstone shows that it was dropped."""
 
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, "1", term=3)
         store.drop_replica(G1)
-        await asyncio.sleep(0.0003)  # the log is synced, the promise is on its way
+        await asyncio.sleep(0.0003)  # the log is synced, and the promise write is in flight
         store = await storage.crash(store)
         assert store.replicas() == []
 
@@ -493,7 +495,7 @@ def test_crash_between_drop_and_promise_write_is_not_data_loss() -> None:
 
 
 def test_promise_omits_dropped_replicas() -> None:
-    """Or it would grow with every replica that a node ever held."""
+    """Otherwise the promise would grow with every replica that the node has ever held."""
 
     async def main() -> None:
         storage = Storage()
@@ -514,7 +516,7 @@ def test_promise_omits_dropped_replicas() -> None:
 
 
 def test_vote_waits_for_promise_write_but_entries_do_not() -> None:
-    """At every moment: what a future said is in the promise that a crash would leave."""
+    """Whenever a vote's future resolves, the promise that a crash would leave contains the vote."""
 
     async def main() -> None:
         storage = Storage()
@@ -531,7 +533,7 @@ def test_vote_waits_for_promise_write_but_entries_do_not() -> None:
         behind = store.save(G1, None, entries(2, "1"))
         await voted
         assert loop.time() - begun == pytest.approx(2 * sync)
-        assert behind.done(), "an entry behind a vote shows the vote's term, so it waits too"
+        assert behind.done(), "an entry after a vote reveals the vote's term, so it waits too"
 
     run(main())
 
@@ -593,7 +595,7 @@ def test_closing_writes_the_last_promise() -> None:
 
 
 def test_replacement_stays_readable_after_earlier_save_completes() -> None:
-    """The first save's end must not make the log forget what is on its way behind it."""
+    """Completing the first save must not discard the entries of a later save in flight."""
 
     async def main() -> None:
         store = await one_group(Storage(), term=1)
@@ -611,7 +613,7 @@ def test_replacement_stays_readable_after_earlier_save_completes() -> None:
 
 
 def test_promise_covers_sweep_writes() -> None:
-    """It is a write like any other: a log that lost its end lost that too."""
+    """A sweep is a write like any other, so a log that has lost it has lost its tail."""
 
     async def main() -> None:
         storage = Storage()
@@ -649,7 +651,7 @@ def test_close_promises_writes_synced_during_last_promise() -> None:
         voted = store.save(G1, vote(2, 1), [])
         await asyncio.sleep(0)
         store.save(G1, None, entries(1, "2"))
-        await voted  # its promise is on disk, and the entry was synced while that was written
+        await voted  # the promise is durable, and the entry was synced during its write
         await store.close()
         storage.drive.crash()
         promise = find_promise([storage.drive.slot(name) for name in SLOTS]).promise
@@ -661,7 +663,7 @@ def test_close_promises_writes_synced_during_last_promise() -> None:
 
 
 def test_truncation_does_not_look_like_loss() -> None:
-    """The write number rises where the last index rightly falls."""
+    """A legitimate truncation lowers the last index but still raises the write number."""
 
     async def main() -> None:
         storage = Storage()
@@ -728,7 +730,7 @@ def test_one_damaged_slot_is_repaired_from_the_other(damage: Damage, more: int) 
             whole = records_of(storage)[other]
             empty(other)(storage)
             store = await storage.open()
-            assert store.hard_state(G1) == vote(9, 1), "each of the two is good again"
+            assert store.hard_state(G1) == vote(9, 1), "both slots must be valid again"
             storage.cut(store)
             records_of(storage)[other] = whole
 
@@ -778,7 +780,7 @@ def test_rolled_back_log_is_refused() -> None:
     ],
 )
 def test_a_vote_missing_from_the_log_is_refused(left: HardState, said: str) -> None:
-    """The write number alone is no proof: each group's term and vote are compared too."""
+    """The write number is not sufficient, so each group's term and vote are compared too."""
 
     async def main() -> None:
         storage = Storage()
@@ -794,7 +796,7 @@ def test_a_vote_missing_from_the_log_is_refused(left: HardState, said: str) -> N
     run(main())
 
 
-# Refused at the start, each with the record's name
+# Validation at startup: each error names the record
 
 
 FLIPPED = b"flip"
@@ -868,7 +870,7 @@ def test_any_bit_flip_in_an_entry_is_detected() -> None:
 
 
 def test_entry_term_above_stored_term_is_refused() -> None:
-    """Its replica might vote a second time in the term of its own entries."""
+    """The replica could otherwise vote a second time in the term of its own entries."""
 
     async def main() -> None:
         storage = Storage()
@@ -882,7 +884,7 @@ def test_entry_term_above_stored_term_is_refused() -> None:
 
 
 def test_entry_that_breaks_hash_chain_is_refused() -> None:
-    """A row that is whole, but was written for other predecessors, breaks the chain."""
+    """The row is intact, but was written after different predecessors."""
 
     async def main() -> None:
         storage = Storage()
@@ -1064,7 +1066,7 @@ def test_smallest_and_largest_group_ids_work(gid: int) -> None:
 
 
 def test_a_failed_sync_reaches_every_waiter() -> None:
-    """What the driver sees if the process were still there: no save succeeds after it."""
+    """If the process did not exit, the driver would see every later save fail too."""
 
     class Failing:
         def __init__(self, disk: object) -> None:

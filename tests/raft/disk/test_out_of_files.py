@@ -27,7 +27,7 @@ def no_file_left() -> Iterator[None]:
     resource.setrlimit(resource.RLIMIT_NOFILE, (held[0] + 8, hard))
     try:
         try:
-            while True:  # to the last descriptor
+            while True:  # use up every descriptor
                 held.append(os.open(os.devnull, os.O_RDONLY))
         except OSError:
             yield
@@ -66,7 +66,7 @@ def test_descriptor_exhaustion_on_flush_is_not_reported_as_damage(tmp_path: Path
     asyncio.run(main())
     (error,) = told
     assert isinstance(error, OutOfFiles)
-    assert error.exit_status == 1, "so that it is started again"
+    assert error.exit_status == 1, "the node must be restarted"
     assert "Nothing is damaged" in str(error)
     assert REJOIN_ADVICE not in str(error)
 

@@ -20,11 +20,11 @@ from raft.types import SnapshotMeta
 from tests.support.storage import G1, G2, IDENTITY, ONE_VOTER, entry, record, vote
 
 BLOCK = 32 * 1024
-"""Of LevelDB's write-ahead log: what is lost with a damaged record is the rest of its block."""
+"""The block size of LevelDB's WAL. A damaged record loses the rest of its block."""
 
 
 class Life:
-    """A node's log database and promise on real files, for one life."""
+    """A node's log database and promise on real files, for one run of the node."""
 
     def __init__(self, path: Path, *, create: bool = False) -> None:
         self.path, self.create = path, create
@@ -62,12 +62,13 @@ def newest_log(path: Path) -> Path:
 
 
 def length(log: Path) -> int:
-    """Up to the end of its last record; behind it is room."""
+    """Return the length up to the end of the last record, excluding preallocated space."""
     return len(log.read_bytes().rstrip(b"\0"))
 
 
 async def drop_in_a_block_of_its_own(path: Path) -> tuple[int, int]:
-    """A node that has dropped group 2; returns where in the log its drop begins and ends."""
+    """Create a node that has dropped group 2. Return the WAL offsets where the drop starts and
+    ends."""
     async with Life(path, create=True) as store:
         for gid in (1, 2):
             await store.create_replica(record(gid), SnapshotMeta(membership=ONE_VOTER))
@@ -78,14 +79,14 @@ async def drop_in_a_block_of_its_own(path: Path) -> tuple[int, int]:
         before = length(wal)
         await store.drop_replica(G2)
         after = length(wal)
-        for index in range(3, 8):  # so that the damage is in the middle, and all else behind it
+        for index in range(3, 8):  # later records put the damage in the middle of the WAL
             await store.save(G1, None, [entry(index, 1, bytes(BLOCK))])
         await store.close()
     return before, after
 
 
 def test_bit_flip_does_not_resurrect_dropped_replica(tmp_path: Path) -> None:
-    """Safeguard G02: with its tombstone gone it would vote as if it had never left."""
+    """Safeguard G02: without its tombstone, the replica would vote as if it had never left."""
     path = tmp_path / "n1"
     path.mkdir()
     before, after = asyncio.run(drop_in_a_block_of_its_own(path))

@@ -75,7 +75,7 @@ Model = dict[GroupId, Replica]
 
 
 class Life:
-    """Random calls on a store, with what the logs should be after each of them."""
+    """Makes random calls on a store, and records the expected logs after each call."""
 
     def __init__(self, seed: object) -> None:
         self.rng = Random(f"calls/{seed}")
@@ -87,7 +87,7 @@ class Life:
         self.calls: Counter[str] = Counter()
 
     def call(self, store: LogStore) -> None:
-        """Make one call and note what it should do."""
+        """Make one call and record its expected effect."""
         rng, gid = self.rng, self.rng.choice(GIDS)
         replica = self.model.get(gid)
         if replica is None:
@@ -157,7 +157,7 @@ class Life:
         return store.reset(gid, replica.start)
 
     def recover(self, store: LogStore) -> None:
-        """Compare what the store holds with the history, and go on from there."""
+        """Compare the store's contents with the history, and continue from that state."""
         held: Model = {}
         for found in store.replicas():
             replica = held[found.gid] = Replica(found)
@@ -168,7 +168,7 @@ class Life:
             assert store.bytes(found.gid) == counted + 16
         since = self.history[self.acknowledged :]
         assert held in since, (
-            f"{held} is no state after {self.acknowledged} calls were acknowledged"
+            f"{held} is not a valid state after {self.acknowledged} acknowledged calls"
         )
         for gid in GIDS:
             dropped = store.tombstone(gid)
@@ -204,11 +204,12 @@ def test_acknowledged_writes_survive_power_failures(block: int) -> None:
     run(main())
 
 
-# A snapshot comes in, and the power fails somewhere on the way
+# Power failures during a snapshot installation
 
 
 async def install_and_cut(seed: int) -> str:
-    """The driver's order: rows, flip, flush, restart of the log. Cut anywhere, then start."""
+    """Follow the driver's order: stage, switch, flush, reset the log. Cut power at any point, then
+    restart."""
     rng, storage = Random(f"install/{seed}"), Storage(seed)
     source = ReplicaData(SimDrive(Random(0)).disk("data"), G1)
     source.bind_incarnation(1, ONE_VOTER)
@@ -254,7 +255,7 @@ async def install_and_cut(seed: int) -> str:
 
 @pytest.mark.slow
 def test_snapshot_install_is_atomic_across_power_failures() -> None:
-    """Safeguards C09 and C08: rows and applied index flip together, the log follows."""
+    """Safeguards C09 and C08: the rows and applied index switch together, and the log follows."""
 
     async def main() -> None:
         outcomes = Counter([await install_and_cut(seed) for seed in range(150)])
@@ -263,7 +264,7 @@ def test_snapshot_install_is_atomic_across_power_failures() -> None:
     run(main())
 
 
-# The same lives with a safeguard broken: they must notice
+# The same runs must detect a broken safeguard
 
 
 async def lives_until(error: type[BaseException], seeds: int = 40) -> None:
@@ -305,7 +306,7 @@ def test_detects_acknowledgement_before_sync(
 
 
 def test_detects_truncated_suffix_left_on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was cut off and its replacement are one batch; rows left over are found at the start."""
+    """Truncation and replacement must be one batch. Leftover rows are detected at startup."""
     sync = LogStore._sync
 
     def keep(self: LogStore, group, rows, *args, **more):  # type: ignore[no-untyped-def]
@@ -318,7 +319,7 @@ def test_detects_truncated_suffix_left_on_disk(monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.mark.slow
 def test_detects_overwriting_the_newest_promise_slot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The newest valid promise is never written over: a torn slot leaves the other one."""
+    """The newest valid promise must never be overwritten, so that it survives a torn write."""
     begin = PromiseWriter._start_write
 
     def same(self: PromiseWriter) -> None:

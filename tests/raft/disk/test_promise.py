@@ -98,7 +98,7 @@ def test_two_damaged_slots_yield_no_promise() -> None:
 
 
 def test_vote_during_promise_write_waits_for_next_write() -> None:
-    """What is being written does not name it."""
+    """The promise that is being written does not contain the new vote."""
 
     async def main() -> None:
         drive: SimDrive = Storage().drive

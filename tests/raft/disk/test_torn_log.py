@@ -21,13 +21,13 @@ SMALL = [(b"key %d" % n, os.urandom(100)) for n in range(5)]
 
 
 def size_of_log(path: Path) -> int:
-    """Up to the end of its last record; behind it is room."""
+    """Return the size up to the end of the last record, excluding preallocated space."""
     (log,) = path.glob("*.log")
     return len(log.read_bytes().rstrip(b"\0"))
 
 
 def life(path: Path, last: int) -> tuple[Path, int]:
-    """Five small rows, then one of `last` bytes; returns the log and where the last begins."""
+    """Write five small rows, then one of `last` bytes. Return the WAL and the last row's offset."""
 
     async def main() -> int:
         disk = LevelDB.create(path, LOG_OPTIONS)
@@ -52,20 +52,23 @@ def lose(log: Path, page: int) -> None:
 
 @pytest.mark.parametrize("lost", [[1], [3], [1, 2, 3, 4], [4], [2, 3, 9], [8], [24]])
 def test_hole_in_unsynced_record_loses_only_that_record(tmp_path: Path, lost: list[int]) -> None:
-    """Pages 8, 16 and 24 begin a block, and so a part of the record with a header of its own."""
+    """Pages 8, 16 and 24 each start a block, and so a fragment of the record with its own
+    header."""
     log, _ = life(tmp_path, 100_000)
     for page in lost:
         lose(log, page)
 
     assert rows_in(tmp_path) == SMALL
     assert rows_in(tmp_path) == SMALL
-    assert (tmp_path / SET_ASIDE / log.name).stat().st_size > 100_000, "kept, for whoever wonders"
+    assert (tmp_path / SET_ASIDE / log.name).stat().st_size > 100_000, (
+        "the WAL must be kept for inspection"
+    )
 
 
 def test_failed_tail_truncation_is_undone_without_rewriting_wal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Written whole, the log would be empty for a moment, with all that was synced."""
+    """Rewriting the WAL would briefly leave it empty, putting all synced records at risk."""
     log, _ = life(tmp_path, 20_000)
     lose(log, 2)
     damaged = log.read_bytes()
@@ -108,11 +111,11 @@ def test_a_damaged_record_that_had_been_synced_is_refused(
 
     with pytest.raises(DataUnusable, match=r"[Cc]orruption|checksum"):
         rows_in(tmp_path)
-    assert log.read_bytes() == damaged, "nothing was changed"
+    assert log.read_bytes() == damaged, "the WAL must be left unchanged"
 
 
 def test_hole_before_intact_record_is_not_a_torn_tail(tmp_path: Path) -> None:
-    """Its sync had returned when the next one was written: somebody was told that it is durable."""
+    """The damaged record was synced before the next was written, so it was reported as durable."""
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path, LOG_OPTIONS)
@@ -130,7 +133,8 @@ def test_hole_before_intact_record_is_not_a_torn_tail(tmp_path: Path) -> None:
 
 
 def test_record_missing_any_sector_is_a_torn_tail(tmp_path: Path) -> None:
-    """It was written over room ahead: the end of the file says nothing of it any more."""
+    """Records are written into preallocated space, so the file's length cannot reveal a torn
+    one."""
     log, before = life(tmp_path, 2_000)
     whole = log.read_bytes() + bytes(100_000)
     first = -(-before // SECTOR_BYTES)
@@ -144,7 +148,7 @@ def test_record_missing_any_sector_is_a_torn_tail(tmp_path: Path) -> None:
 
 
 def test_record_truncated_at_any_offset_is_a_torn_tail(tmp_path: Path) -> None:
-    """As if the process was killed while the kernel took it over, or the disk was full."""
+    """This happens if the process is killed during the write, or if the disk is full."""
     log, before = life(tmp_path, 2_000)
     whole = log.read_bytes()
 
@@ -157,7 +161,7 @@ def test_record_truncated_at_any_offset_is_a_torn_tail(tmp_path: Path) -> None:
 
 
 def test_bit_flip_in_last_synced_record_is_refused(tmp_path: Path) -> None:
-    """All of its sectors are there: no power cut flips a bit."""
+    """All of the record's sectors are present, and a power failure does not flip bits."""
     log, before = life(tmp_path, 2_000)
     data = bytearray(log.read_bytes())
     data[before + 1_000] ^= 1

@@ -8,7 +8,7 @@ from raft.disk.write_buffer import LAZY_ROW_BYTES, MISSING, WriteBuffer
 
 
 def test_byte_count_covers_latest_unfrozen_values() -> None:
-    """Each key once, with its last value; what is being handed over counts no more."""
+    """Each key counts once, with its latest value. Rows being handed to LevelDB no longer count."""
     buffer = WriteBuffer()
     buffer.put([(b"a", b"12345"), (b"b", b"1"), (b"a", b"12"), (b"b", None)])
     assert (buffer.bytes, len(buffer)) == (len(b"a12b"), 2)
@@ -21,7 +21,7 @@ def test_byte_count_covers_latest_unfrozen_values() -> None:
 
 
 class Late:
-    """A late row (`raft.ports.LazyRow`) that knows how often it was made."""
+    """A late row (`raft.ports.LazyRow`) that counts how often it is encoded."""
 
     def __init__(self, text: bytes) -> None:
         self.text, self.made = text, 0
