@@ -38,8 +38,8 @@ from tests.support.controllers import ControllerNode, ControllerWorld, group
 
 
 async def histories_agree(world: ControllerWorld) -> list[ShardConfig]:
-    """Invariant S6: every replica ends with one history, byte for byte; each page follows from
-    the one before it. Returns the history."""
+    """Check invariant S6 and return the history. All replicas must have byte-identical histories,
+    in which each configuration follows from the previous one."""
     await world.until(
         lambda: len({machine.config().number for machine in world.controllers()}) == 1
     )
@@ -97,7 +97,7 @@ def test_refusals_reach_the_client_with_their_reason() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_concurrent_changes_are_serialized_and_conflicts_reported(seed: int) -> None:
-    """Bad input: each change that was acknowledged made one page; each loser made none."""
+    """Each acknowledged change creates one configuration, and each rejected change creates none."""
 
     async def administrate(client: ControllerClient, first: int) -> int:
         made = 0
@@ -171,7 +171,7 @@ def test_clients_change_exactly_once_through_losses_and_crashes(seed: int) -> No
         )
 
         history = await histories_agree(world)
-        assert len(history) == 31, "one page a change: none lost, none doubled"
+        assert len(history) == 31, "each change must create exactly one configuration"
         assert set(history[-1].groups) == set(range(100, 110))
         assert Counter(history[-1].shards) == dict.fromkeys(range(100, 110), 1)
 
@@ -179,7 +179,7 @@ def test_clients_change_exactly_once_through_losses_and_crashes(seed: int) -> No
 
 
 def test_minority_serves_no_queries_and_commits_no_changes() -> None:
-    """Bad input: never two histories; a leader cut off answers no linearizable query."""
+    """The history must never fork, and a partitioned leader answers no linearizable query."""
 
     async def main() -> None:
         world = ControllerWorld(3)
@@ -241,8 +241,8 @@ def test_watch_returns_on_change_or_at_its_timeout() -> None:
 
 
 def test_unchanged_watch_reply_is_small_for_any_node_count() -> None:
-    """Every node asks all the time: the view is as long as there are nodes, so together they would
-    be sent the square of their number."""
+    """Every node watches continuously, and the view grows with the node count. Sending it each time
+    would make the total traffic quadratic."""
 
     async def main() -> None:
         world = ControllerWorld(14)
@@ -252,7 +252,7 @@ def test_unchanged_watch_reply_is_small_for_any_node_count() -> None:
             name = f"node{number}"
             await client.register_node(NodeId(name), NodeAddresses(f"{name}:1", f"{name}:2"))
         seen = await client.newest()
-        await client.watch(seen, seconds=0.5)  # it has found the leader by now
+        await client.watch(seen, seconds=0.5)  # this call finds the leader
         before = world.network.counts.call_bytes
 
         assert await client.watch(seen, seconds=2.0) == seen
@@ -263,7 +263,7 @@ def test_unchanged_watch_reply_is_small_for_any_node_count() -> None:
 
 
 def test_watch_falls_back_to_full_views_on_an_older_server() -> None:
-    """As nodes of an older version are, while a cluster is upgraded."""
+    """Older servers are present during a rolling upgrade."""
 
     async def main() -> None:
         world = ControllerWorld(15)
@@ -285,8 +285,8 @@ def test_watch_falls_back_to_full_views_on_an_older_server() -> None:
 
 
 def test_user_table_is_replaced_by_compare_and_set() -> None:
-    """Two operators at once: one is told, so that no user who was removed comes back unseen. Who
-    watches is woken, and is sent the table only if it is news."""
+    """Of two concurrent operators, one gets a conflict, so a removed user cannot silently return. A
+    watcher is woken, and receives the table only if it has changed."""
 
     async def main() -> None:
         world = ControllerWorld(16)
@@ -413,7 +413,7 @@ def test_failure_to_open_a_session_is_a_definite_failure() -> None:
         await world.start()
         client = world.client()
         for node in world.nodes:
-            world.network.cut(Address(node), Address("client1"))  # answers do not arrive
+            world.network.cut(Address(node), Address("client1"))  # replies are lost
 
         with pytest.raises(Unavailable, match="cannot open a controller session"):
             await client.join([group(1)], timeout=2.5)
@@ -422,7 +422,7 @@ def test_failure_to_open_a_session_is_a_definite_failure() -> None:
 
 
 def test_timed_out_change_is_not_applied_after_the_next_one() -> None:
-    """The next change's floor passes the one that was given up: it is stale from there on."""
+    """The next change raises the session floor past the abandoned one, which makes it stale."""
 
     async def main() -> None:
         world = ControllerWorld(9)
@@ -431,7 +431,7 @@ def test_timed_out_change_is_not_applied_after_the_next_one() -> None:
         await client.join([group(1), group(2)])
         everybody = [Address(name) for name in world.nodes]
         for node in everybody:
-            world.network.cut(node, Address("client1"))  # requests arrive, answers do not
+            world.network.cut(node, Address("client1"))  # requests arrive, replies do not
 
         with pytest.raises(OutcomeUnknown):
             await client.join([group(3)], timeout=2.5)
@@ -463,7 +463,9 @@ def test_a_closed_session_is_gone_and_an_idle_one_expires_in_time() -> None:
         await asyncio.sleep(130)
 
         assert leader.controller.session_activity() == {}
-        assert await idle.join([group(3)]) == 3, "it opens another: nothing of its was unanswered"
+        assert await idle.join([group(3)]) == 3, (
+            "with no request pending, the client opens a new session"
+        )
 
     try:
         run(main())

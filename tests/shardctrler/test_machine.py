@@ -61,7 +61,7 @@ def test_each_change_makes_exactly_one_configuration(controller: Controller) -> 
     assert controller.join(1) == ok(1)
     assert controller.join(2, 3) == ok(2)
     assert controller.leave(1, 3) == ok(3)
-    assert controller.move(0, 2) == ok(3), "to its own owner: done, and nothing to change"
+    assert controller.move(0, 2) == ok(3), "a move to the current owner succeeds without a change"
     assert controller.join(1) == ok(4)
     other = 3 - controller.shards[0]
     assert controller.move(0, other) == ok(5)
@@ -82,7 +82,7 @@ def test_join_rebalances_after_manual_moves(controller: Controller) -> None:
 
 
 def test_history_never_changes(controller: Controller) -> None:
-    """Invariant S6: a page is the same for ever, to every reader, also after a restart."""
+    """Invariant S6: every reader always sees the same configuration, even after a restart."""
     pages = [controller.machine.config()]
     steps: list[Callable[[], CommandResult]] = [
         lambda: controller.join(1),
@@ -114,8 +114,8 @@ def test_query_answers_the_newest_for_none_minus_one_and_beyond(
 
 
 def test_config_records_the_previous_owner_of_each_shard(controller: Controller) -> None:
-    """A shard given to nobody is parked where it is; the previous owner is the last one that was
-    somebody, and it stays findable after it left."""
+    """An unassigned shard is parked: it stays where it is. Its previous owner is the last real
+    group that owned it, which can still be looked up after it has left."""
     labs = Controller(last_may_leave=True)
     labs.join(1)
     labs.join(2)
@@ -131,13 +131,13 @@ def test_config_records_the_previous_owner_of_each_shard(controller: Controller)
     labs.join(3)
     third = labs.machine.config()
     assert third.shards == (3,) * NSHARDS
-    assert third.previous == second.shards, "not 0, who never held anything"
+    assert third.previous == second.shards, "group 0 never holds any data"
     departed = third.group(GroupId(1))
     assert departed is not None and departed.members == group(1).members
 
     labs.join(4)
     assert set(labs.machine.config().previous) == {3}
-    assert labs.machine.config().group(GroupId(1)) is None, "nothing leaves it any more"
+    assert labs.machine.config().group(GroupId(1)) is None, "no shard migrates from it any more"
 
 
 REFUSED: list[tuple[str, Change, CommandResult]] = [
@@ -213,7 +213,7 @@ REFUSED: list[tuple[str, Change, CommandResult]] = [
     ("change", "answer"), [pytest.param(*case[1:], id=case[0]) for case in REFUSED]
 )
 def test_rejected_change_modifies_only_the_session(change: Change, answer: CommandResult) -> None:
-    """Bad input: Nothing but the session that records the answer is written."""
+    """Only the session row that records the result is written."""
     controller = Controller(groups_max=4)
     controller.join(1, 2, 3)
     controller.leave(3)
@@ -247,7 +247,7 @@ def test_at_most_64_groups_take_part(controller: Controller) -> None:
 def test_second_change_with_the_same_expected_config_is_rejected(
     controller: Controller,
 ) -> None:
-    """Safeguard F31, bad input: compare and set by the configuration's number."""
+    """Safeguard F31: changes are a compare-and-set on the configuration number."""
     controller.join(1)
 
     assert controller.ask(Join((group(2),)), expect=1) == ok(2)
@@ -269,7 +269,7 @@ def test_retried_change_is_deduplicated(controller: Controller) -> None:
 
 
 def test_retry_of_a_rejected_change_is_rejected_again(controller: Controller) -> None:
-    """Scorecard H06: a repetition gets the first answer even if it would succeed by now."""
+    """Scorecard H06: a retry gets the original result, even if it would now succeed."""
     refused = Request(controller.session, 1, 1, Move(ShardId(0), GroupId(2)))
     assert controller.tell(refused) == CommandResult(Code.UNKNOWN_GROUP, (2,))
     other = controller.tell(OpenSession()).details[0]
@@ -346,10 +346,10 @@ def test_the_directory_follows_members_and_nodes_without_a_new_configuration(
     assert directory.version == 3
     assert directory.members(GroupId(1)) == (GroupMember(NodeId("s9"), "s9:2"), *moved[1:])
     assert directory.members(GroupId(2)) == ()
-    assert controller.machine.config() == config, "a page of the history never changes"
+    assert controller.machine.config() == config, "an existing configuration must never change"
     controller.join(2)
     now = controller.machine.config().groups[GroupId(1)].members
-    assert now == directory.members(GroupId(1)), "the next page knows"
+    assert now == directory.members(GroupId(1)), "the next configuration must have the new members"
 
 
 def test_retry_can_raise_the_session_floor(controller: Controller) -> None:
@@ -364,7 +364,7 @@ def test_retry_can_raise_the_session_floor(controller: Controller) -> None:
 
 
 def test_snapshot_install_replaces_cached_sessions() -> None:
-    """What this replica had read of them before is of rows that are no more."""
+    """The cached sessions were read from rows that the snapshot has replaced."""
     behind, ahead = Controller(), Controller()
     for controller in (behind, ahead):
         assert controller.join(1) == ok(1)
@@ -373,7 +373,7 @@ def test_snapshot_install_replaces_cached_sessions() -> None:
     behind.rows.write(list(ahead.rows.range(b"", b"\xff")))
     behind.machine.reload(behind.rows)
 
-    assert behind.join(2) == ok(2), "repeated: answered before, by what the snapshot says"
+    assert behind.join(2) == ok(2), "the retry must be answered from the snapshot's session"
     assert behind.machine.view == ahead.machine.view
 
 
@@ -387,11 +387,11 @@ def test_a_node_is_forgotten_once_no_group_has_a_member_there(controller: Contro
     assert controller.ask(ForgetNode(gone)) == ok(1)
     assert list(controller.machine.view.directory.nodes) == [here]
     version = controller.machine.view.directory.version
-    assert controller.ask(ForgetNode(gone)) == ok(1), "said again"
+    assert controller.ask(ForgetNode(gone)) == ok(1), "a repeated request must succeed"
     assert controller.machine.view.directory.version == version
     view = controller.machine.view
     controller.machine.reload(controller.rows)
-    assert controller.machine.view == view, "its row is gone too"
+    assert controller.machine.view == view, "the node's row must be deleted too"
 
 
 def test_redundant_update_keeps_the_directory_version(controller: Controller) -> None:
@@ -430,7 +430,7 @@ def test_on_change_fires_only_for_effective_changes(controller: Controller) -> N
 
 
 def test_configs_do_not_depend_on_the_order_of_groups() -> None:
-    """Scorecard F18: equal rows, byte for byte."""
+    """Scorecard F18: the rows must be byte-identical."""
     one, other = Controller(), Controller()
 
     for numbers in ((3, 1, 2), (5, 4)):

@@ -25,7 +25,8 @@ def gids(*numbers: int) -> list[GroupId]:
 
 
 def fewest_moves(shards: Sequence[GroupId], groups: Sequence[GroupId]) -> int:
-    """How many shards change their owner at least, by trying every balanced outcome's sizes."""
+    """Return the minimum number of shard moves, by trying the group sizes of every balanced
+    result."""
     if not groups:
         return sum(gid != NO_GROUP for gid in shards)
     each, more = divmod(len(shards), len(groups))
@@ -38,7 +39,7 @@ def fewest_moves(shards: Sequence[GroupId], groups: Sequence[GroupId]) -> int:
 
 
 def check(before: Sequence[GroupId], groups: Sequence[GroupId]) -> Shards:
-    """Balance, check everything that is promised, and return the outcome."""
+    """Rebalance, check every guarantee, and return the result."""
     after = balance(before, groups)
     assert len(after) == len(before)
     if groups:
@@ -67,10 +68,10 @@ def splits(total: int, parts: int) -> Iterator[tuple[int, ...]]:
 @pytest.mark.parametrize("groups", [1, 2, 3, 4, 5])
 @pytest.mark.parametrize("nshards", range(1, 17))
 def test_any_distribution_is_balanced_with_the_fewest_moves(nshards: int, groups: int) -> None:
-    """Every distribution of up to 16 shards over up to 5 groups and nobody.
+    """Check every distribution of up to 16 shards over up to 5 groups, including unassigned shards.
 
-    This covers whatever a sequence of joins, leaves and moves can lead to: how many shards move
-    depends only on how many each group holds, not on which.
+    This covers every state that joins, leaves and moves can reach, because the number of moves
+    depends only on how many shards each group holds, not on which.
     """
     taking_part = gids(*range(1, groups + 1))
     for held in splits(nshards, groups + 1):
@@ -79,8 +80,8 @@ def test_any_distribution_is_balanced_with_the_fewest_moves(nshards: int, groups
 
 
 def reachable(nshards: int, groups: int, changes: int) -> dict[tuple[Shards, frozenset[int]], int]:
-    """Every state that up to so many single joins and leaves lead to from the empty one, with each
-    step checked on the way; each state with the number of changes that it takes."""
+    """Map each state that a bounded number of single joins and leaves can reach from the empty
+    state to the number of changes that it takes. Every step is checked."""
     start = ((NO_GROUP,) * nshards, frozenset[int]())
     seen = {start: 0}
     newest = [start]
@@ -114,13 +115,13 @@ def test_every_sequence_of_joins_and_leaves_stays_balanced_by_fewest_moves(
 
     if states is not None:
         assert len(seen) == states
-        assert max(seen.values()) < changes, "nothing new is reached by more changes"
+        assert max(seen.values()) < changes, "more changes must not reach new states"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("nshards", [5, 12, 16])
 def test_multi_group_changes_are_balanced_with_the_fewest_moves(nshards: int) -> None:
-    """From every state of 5 groups within 4 changes to every other set of groups."""
+    """Go from every state that 5 groups reach within 4 changes to every other set of groups."""
     for shards, _ in reachable(nshards, 5, 4):
         for size in range(6):
             for then in combinations(gids(1, 2, 3, 4, 5), size):
@@ -128,8 +129,9 @@ def test_multi_group_changes_are_balanced_with_the_fewest_moves(nshards: int) ->
 
 
 def test_the_order_of_the_groups_changes_nothing() -> None:
-    """Scorecard F18. All orders, for every state of 5 groups within 3 changes; a set too, whose
-    order differs from process to process for texts and from insertion order for numbers."""
+    """Scorecard F18. Try all orders, for every state that 5 groups reach within 3 changes. Also try
+    a set, whose order varies between processes for strings and differs from insertion order for
+    numbers."""
     for shards, present in reachable(16, 5, 3):
         then = gids(*sorted(present | {4, 5}))
         expected = balance(shards, then)
@@ -174,7 +176,8 @@ def test_a_moved_shard_stays_where_it_is_while_balance_allows() -> None:
 
 @pytest.mark.parametrize("groups", [1, 10, 15, 64])
 def test_more_groups_than_shards_is_defined(groups: int) -> None:
-    """One group holds all; of more groups than shards, as many as there are shards hold one."""
+    """A single group holds all shards. With more groups than shards, each shard has its own
+    group."""
     after = balance((NO_GROUP,) * 10, gids(*range(100, 100 + groups)))
 
     held = sorted(Counter(after).values())
@@ -197,8 +200,8 @@ def test_many_shards_and_groups_take_less_than_a_second() -> None:
 
 @pytest.mark.parametrize("seed", some(range(300), 60))
 def test_parked_shard_returns_to_its_holder_if_balance_allows(seed: int) -> None:
-    """Balanced and with the fewest moves as ever; and of parked shards each group with rows of
-    them gets as many back as its share leaves room for."""
+    """The result is still balanced with the fewest moves. Each group also gets back as many of the
+    parked shards whose rows it holds as its share allows."""
     rng = Random(seed)
     groups = gids(*rng.sample(range(1, 6), rng.randint(1, 5)))
     everybody = gids(*range(1, 6))
@@ -223,7 +226,7 @@ def test_parked_shard_returns_to_its_holder_if_balance_allows(seed: int) -> None
 
 
 def test_parked_shards_return_when_their_groups_rejoin() -> None:
-    """The last group left and every shard was parked; the groups join again: nothing moves."""
+    """Every shard is parked when the last group leaves. If the groups rejoin, no data moves."""
     before = balance((NO_GROUP,) * 12, gids(1, 2, 3))
 
     assert balance((NO_GROUP,) * 12, gids(1, 2, 3), before) == before

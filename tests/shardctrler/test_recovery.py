@@ -55,7 +55,7 @@ def uuid(gid: int) -> GroupUuid:
 
 @pytest.fixture
 def controller() -> Controller:
-    """Groups 1 and 2 take part, in configuration 1."""
+    """Return a controller with groups 1 and 2 in configuration 1."""
     made = Controller()
     assert made.ask(Join((group(1), group(2)))) == ok(1)
     return made
@@ -79,7 +79,7 @@ def test_a_recovered_group_keeps_its_shards_under_another_uuid(controller: Contr
     assert after.shards == before.shards == after.previous
     assert (after.groups[G1].uuid, after.groups[G1].members) == (NEW, (HERE,))
     assert controller.machine.config(1) == before, "history never changes (S6)"
-    assert controller.ask(recover()) == ok(2), "said again: done"
+    assert controller.ask(recover()) == ok(2), "a repeated request must succeed"
     assert decode_config(encode_config(after)) == after
 
 
@@ -100,7 +100,7 @@ def test_of_two_recoveries_the_second_is_refused(controller: Controller) -> None
 
 
 def test_member_updates_from_the_old_uuid_are_rejected(controller: Controller) -> None:
-    """However far its lost log had come; and the new one's members count from the first on."""
+    """This holds however long the lost log was. Updates under the new UUID count from the start."""
     late = UpdateMembers(G1, 10**6, (HERE,), uuid(1))
     assert controller.ask(late).code is Code.OK
     controller.ask(recover())
@@ -120,7 +120,7 @@ def test_abandoned_groups_shards_are_marked_lost_and_reassigned(controller: Cont
     after = controller.machine.config()
     assert (after.abandoned, after.lost) == ((G1,), owned)
     assert set(after.shards) == {G2}
-    assert all(after.previous[shard] == NO_GROUP for shard in owned), "nobody is asked for rows"
+    assert all(after.previous[shard] == NO_GROUP for shard in owned), "a lost shard has no source"
     assert all(after.previous[shard] == G2 for shard in others)
     assert not after.departed
     assert decode_config(encode_config(after)) == after
@@ -129,11 +129,11 @@ def test_abandoned_groups_shards_are_marked_lost_and_reassigned(controller: Cont
     assert controller.ask(recover()) == CommandResult(Code.UNKNOWN_GROUP, (1,))
     assert controller.ask(Join((group(3),))) == ok(3)
     later = controller.machine.config()
-    assert (later.abandoned, later.lost) == ((), ()), "said once"
+    assert (later.abandoned, later.lost) == ((), ()), "only one configuration must report the loss"
 
 
 def test_abandoned_gid_cannot_be_rejoined_or_updated(controller: Controller) -> None:
-    """Not by the uuid that stands in the place of its own either, nor by members without one."""
+    """This also holds for requests with the placeholder UUID `RETIRED`, or without a UUID."""
     controller.ask(abandon())
     before = controller.machine.view
 
@@ -160,7 +160,7 @@ def test_abandon_keeps_a_shard_that_a_live_group_still_holds(controller: Control
 
 
 def test_group_that_already_left_can_be_abandoned(controller: Controller) -> None:
-    """Its shards were on their way from it."""
+    """Its shards were still migrating away from it."""
     controller.ask(Leave((G1,)))
 
     awaited = (ShardId(3), ShardId(1))
@@ -205,7 +205,7 @@ def test_rejected_recovery_command_changes_nothing(
 
 
 def test_last_group_cannot_be_abandoned(controller: Controller) -> None:
-    """Its shards would have nowhere to go: let another group join first."""
+    """Its shards would have no owner, so another group must join first."""
     controller.ask(abandon())
 
     last = Abandon(G2, uuid(2), (), ())
@@ -224,11 +224,11 @@ def test_recovery_commands_round_trip(controller: Controller) -> None:
         assert decode_command(encode_command(request)) == request
 
 
-# When the controller's own majority is lost
+# Recovery after the controller itself loses its quorum
 
 
 def behind(*lost: Change) -> tuple[Controller, Controller]:
-    """The controller as it was with entries that were lost, and its survivor without them."""
+    """Return the controller with the entries that were later lost, and a survivor without them."""
     was, survivor = Controller(), Controller()
     for controller in (was, survivor):
         assert controller.ask(Join((group(1), group(2)))) == ok(1)
@@ -247,7 +247,7 @@ def test_survivor_adopts_missing_configs_one_by_one() -> None:
     for number in (2, 3):
         page = Adopt(View(was.machine.config(number), known.directory))
         assert survivor.ask(page) == ok(number)
-        assert survivor.ask(page) == ok(number), "said again"
+        assert survivor.ask(page) == ok(number), "a repeated request must succeed"
 
     now = survivor.machine.view
     assert now.config == known.config
@@ -256,13 +256,15 @@ def test_survivor_adopts_missing_configs_one_by_one() -> None:
         known.directory.groups,
         known.directory.nodes,
     )
-    assert now.directory.version > known.directory.version + 1000, "some know versions after it"
+    assert now.directory.version > known.directory.version + 1000, (
+        "some nodes may have seen later versions"
+    )
     assert survivor.ask(Leave((G3,))) == ok(4)
     assert survivor.restarted().view == survivor.machine.view
 
 
 def test_survivor_adopts_the_directory_even_with_current_configs() -> None:
-    """Nodes believe no earlier version of it than the last that they heard."""
+    """Nodes ignore any directory version older than the last one that they have seen."""
     was, survivor = behind(RegisterNode(NodeId("n9"), NodeAddresses("a", "b")))
     known = was.machine.view
 
@@ -273,7 +275,7 @@ def test_survivor_adopts_the_directory_even_with_current_configs() -> None:
 
 
 def test_adopt_keeps_nodes_known_only_to_the_survivor() -> None:
-    """An entry that the lost majority had not heard of, and that is committed now."""
+    """The survivor has an entry that the lost majority never saw, and that is now committed."""
     was, survivor = behind()
     own = RegisterNode(NodeId("n8"), NodeAddresses("c", "d"))
     assert survivor.ask(own).code is Code.OK
@@ -299,17 +301,20 @@ def test_a_configuration_of_another_history_is_refused() -> None:
     def adopt(number: int) -> CommandResult:
         return survivor.ask(Adopt(View(was.machine.config(number), directory)))
 
-    assert adopt(3) == CommandResult(Code.CONFIG_CHANGED, (1,)), "one is missing between"
+    assert adopt(3) == CommandResult(Code.CONFIG_CHANGED, (1,)), (
+        "the previous configuration is missing"
+    )
     assert adopt(2) == ok(2)
     assert survivor.ask(Move(ShardId(4), G2)) == ok(3)
-    assert adopt(3) == CommandResult(Code.HISTORY_DIFFERS, (3,)), "that number was given again"
+    assert adopt(3) == CommandResult(Code.HISTORY_DIFFERS, (3,)), "that number was reused"
     before = survivor.machine.view
-    assert adopt(4) == CommandResult(Code.HISTORY_DIFFERS, (4,)), "it follows another"
+    assert adopt(4) == CommandResult(Code.HISTORY_DIFFERS, (4,)), "it follows a different history"
     assert survivor.machine.view == before
 
 
 def test_adopt_keeps_groups_missing_from_the_newer_directory() -> None:
-    """A gid means one group for ever: what the survivor knows, and what the page itself names."""
+    """A GID is never reused, so keep the groups that the survivor knows or the configuration
+    names."""
     was, survivor = behind(Join((group(3),)))
     assert survivor.ask(UpdateMembers(G2, 7, (HERE,))).code is Code.OK
     mine = survivor.machine.view.directory
@@ -320,7 +325,9 @@ def test_adopt_keeps_groups_missing_from_the_newer_directory() -> None:
     groups = survivor.machine.view.directory.groups
     assert (groups[G1], groups[G2]) == (mine.groups[G1], GroupRecord(uuid(2), 7, (HERE,)))
     info = was.machine.config(2).groups[G3]
-    assert groups[G3] == GroupRecord(info.uuid, 0, info.members), "of no version yet"
+    assert groups[G3] == GroupRecord(info.uuid, 0, info.members), (
+        "the group has no membership version yet"
+    )
 
 
 def test_adopting_a_config_with_another_shard_count_is_rejected() -> None:
@@ -338,7 +345,7 @@ def test_adopt_command_round_trips() -> None:
     assert decode_command(encode_command(request)) == request
 
 
-# Put back from a backup
+# Restoring from a backup
 
 
 def test_restored_controller_has_new_groups_and_keeps_its_history(
@@ -358,14 +365,14 @@ def test_restored_controller_has_new_groups_and_keeps_its_history(
 
     view = controller.machine.view
     assert (newest, view.config.number) == (view.config, before.config.number + 1)
-    assert view.config.shards == history[-1], "it only tells that all was put back"
-    assert view.directory.version > before.directory.version, "who watches hears of it"
+    assert view.config.shards == history[-1], "the restore must not move shards"
+    assert view.directory.version > before.directory.version, "watchers must be notified"
     assert dict(view.directory.nodes) == here
     assert dict(view.config.groups) == {G1: born}
     assert [controller.machine.config(n).shards for n in range(len(history))] == history
     assert view.directory.groups[G1] == GroupRecord(NEW, 0, (HERE,))
     gone = view.directory.groups[G2]
-    assert (gone.uuid, gone.members) == (RETIRED, ()), "nobody waits for a group that had left"
+    assert (gone.uuid, gone.members) == (RETIRED, ()), "a group that had left must be retired"
     assert controller.ask(Join((group(2),))).code is Code.UUID_DIFFERS
     assert controller.tell(OpenSession()) == ok(controller.session + SESSIONS_SKIPPED + 1)
     forgotten = Request(controller.session + 1, 1, 1, Leave((G1,)))

@@ -24,7 +24,7 @@ THREE = ReplicationFactors(3)
 
 @pytest.fixture
 def controller() -> Controller:
-    """Groups 1 and 2 take part, in configuration 1."""
+    """Return a controller with groups 1 and 2 in configuration 1."""
     made = Controller()
     assert made.join(1, 2) == ok(1)
     return made
@@ -65,7 +65,7 @@ def test_per_group_override_can_be_removed(controller: Controller) -> None:
 
 
 def test_stale_command_does_not_undo_a_concurrent_change(controller: Controller) -> None:
-    """The command holds the directory as it was read; meanwhile a node and a member have moved."""
+    """The command carries the directory as it was read. A node and a member have moved since."""
     read = controller.machine.view
     moved = NodeAddresses("elsewhere:1", "elsewhere:2")
     controller.ask(RegisterNode(NodeId("s1a"), moved))
@@ -76,16 +76,17 @@ def test_stale_command_does_not_undo_a_concurrent_change(controller: Controller)
     directory = controller.machine.view.directory
     assert directory.nodes[NodeId("s1a")] == moved
     assert directory.groups[GroupId(1)].members == members
-    assert wishes(controller) == THREE, "new records come in all the same"
+    assert wishes(controller) == THREE, "new records must still be added"
     controller.ask(set_replication_factors_command(read, ReplicationFactors(5)))
-    assert wishes(controller) == THREE, "one that is there stays: whoever asked looks again"
+    assert wishes(controller) == THREE, "an existing record is kept, and the caller must retry"
 
 
 def test_records_look_like_abandoned_groups_to_older_releases(
     controller: Controller,
 ) -> None:
-    """They know `RETIRED` records without members: they ask nobody for such a group, and let none
-    join, leave or be born under its gid. And no gid that a person can type is one of these."""
+    """Older releases understand `RETIRED` records without members. They never contact such a group,
+    and let no group join, leave or bootstrap under its GID. A user cannot enter any of these
+    GIDs."""
     controller.ask(
         set_replication_factors_command(
             controller.machine.view, ReplicationFactors(3, {0: 1, GID_MAX: 1})
@@ -103,7 +104,7 @@ def test_records_look_like_abandoned_groups_to_older_releases(
 
 
 def test_restore_clears_replication_factors(controller: Controller) -> None:
-    """It has other nodes, and whoever restores it says how many copies it gets there."""
+    """A restored cluster has different nodes, so the operator chooses its replication factor."""
     controller.ask(
         set_replication_factors_command(controller.machine.view, ReplicationFactors(5, {1: 1}))
     )
