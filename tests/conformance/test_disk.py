@@ -22,18 +22,18 @@ from raft.ports import Disk, Slot, SupportsLazyRows
 
 
 class Bench(Protocol):
-    """One place to store things, whatever it is made of."""
+    """A storage location for one disk adapter."""
 
     def run(self, main: Coroutine[Any, Any, None]) -> None:
         """Run a scenario on the kind of loop that this adapter needs."""
         ...
 
     def open(self) -> Disk:
-        """A handle on the map; the one before is closed."""
+        """Return a handle on the map, closing the previous one."""
         ...
 
     def slot(self) -> Slot:
-        """A handle on the record."""
+        """Return a handle on the slot's record."""
         ...
 
     def dispose(self) -> None: ...
@@ -74,7 +74,7 @@ class MemoryBench:
 
 
 class LevelDBBench:
-    """Real files. The map trusts its write-ahead log, as one whose writes are all synced may."""
+    """Uses real files. The map trusts its WAL, which is safe if all writes are synced."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -127,7 +127,7 @@ def test_write_is_readable_immediately(bench: Bench) -> None:
         disk.write([(b"k", b"1"), (b"l", b"")])
 
         assert disk.get(b"k") == b"1"
-        assert disk.get(b"l") == b"", "an empty value is not an absent one"
+        assert disk.get(b"l") == b"", "an empty value must differ from an absent one"
         assert disk.get(b"m") is None
         await disk.close()
 
@@ -135,7 +135,7 @@ def test_write_is_readable_immediately(bench: Bench) -> None:
 
 
 class Late:
-    """A row that makes its bytes when it is asked."""
+    """A row that is encoded on demand."""
 
     def __init__(self, value: bytes) -> None:
         self._value = value

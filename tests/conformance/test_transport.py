@@ -30,11 +30,11 @@ class Bench(Protocol):
     """A network on which a scenario can start processes."""
 
     async def start(self, setup: Setup = lambda _: None) -> tuple[Address, Transport]:
-        """Start a process that listens; `setup` is run before it does."""
+        """Start a listening process. `setup` runs before it listens."""
         ...
 
     def nowhere(self) -> Address:
-        """An address at which nobody listens."""
+        """Return an address without a listener."""
         ...
 
 
@@ -103,7 +103,7 @@ def echoes(transport: Transport) -> None:
 
 
 async def outcome(call: Coroutine[Any, Any, bytes]) -> bytes | type[RpcError] | str:
-    """The answer, the code of a refusal, or the type of the failure."""
+    """Return the response, the code of a rejection, or the type of the failure."""
     try:
         return await call
     except Refused as error:
@@ -298,7 +298,7 @@ def test_close_lets_in_flight_calls_finish(play: Play) -> None:
         call = asyncio.ensure_future(me.call(there, "brief", b"a", timeout=SOON))
         await begun.wait()
         await peer.close()
-        await peer.close()  # twice is once
+        await peer.close()  # closing is idempotent
 
         assert await call == b"a"
 
@@ -399,7 +399,7 @@ def test_oversized_or_excess_frames_are_dropped_and_the_queue_recovers(play: Pla
         assert not channel.send(bytes(BODY_BYTES_MAX + 1))
         frame = bytes(BODY_BYTES_MAX)
         sent = 0
-        while channel.send(frame):  # without a pause nothing can leave
+        while channel.send(frame):  # nothing is sent until the loop runs
             sent += 1
         assert sent * len(frame) <= CHANNEL_QUEUED_BYTES_MAX + len(frame)
         assert channel.queued_bytes <= CHANNEL_QUEUED_BYTES_MAX

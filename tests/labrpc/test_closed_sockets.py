@@ -11,7 +11,7 @@ from labrpc.grpc.direct import DirectConnection
 
 
 class Closed(asyncio.Transport):
-    """A transport between the loss of its socket and the call of `connection_lost`."""
+    """A transport whose socket is closed, before `connection_lost` is called."""
 
     def write(self, data: Any) -> None:
         pass

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.retryable
 
 
 class Reader:
-    """May not write, and sees no answer that was asked for when it might do more."""
+    """A policy that denies writes, and replaces responses to reads begun with wider permissions."""
 
     def authorize_call(self, method: str, body: bytes, default: CallHandler) -> CallHandler:
         if method == "write":
@@ -36,7 +36,7 @@ class Reader:
 
 
 class Judge:
-    """Knows what some credentials are good for; None: everything."""
+    """An authorizer that maps credentials to policies. None allows everything."""
 
     def __init__(self, **rights: CallPolicy | None) -> None:
         self.rights = rights
@@ -74,7 +74,7 @@ class Judge:
 
 @pytest.fixture(params=["in the clear", "by TLS"])
 def secured(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[Tls | None, Tls | None]:
-    """Of the port, and of who dials."""
+    """Return the TLS settings of the server and of the client."""
     if request.param == "in the clear":
         return None, None
     ca = Authority(tmp_path)
@@ -86,7 +86,7 @@ def secured(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[Tls | None,
 async def judged(
     judge: Judge, secured: tuple[Tls | None, Tls | None], *shown: str
 ) -> AsyncIterator[tuple[GrpcTransport, ...]]:
-    """A port, and who dials it with these credentials."""
+    """Yield a server, and a client for each of the given credentials."""
     port = GrpcTransport(
         CLUSTER, "n1", address=LOOPBACK, tls=secured[0], authorizer=judge, close_grace_seconds=0.2,
         credential=lambda _: b"the port's own",
@@ -187,7 +187,7 @@ def test_frames_from_a_removed_user_are_dropped() -> None:
 
 
 def test_only_the_dialing_side_sends_a_credential(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever is dialled may have taken a node's place, to be shown what opens the others."""
+    """The dialed peer could be impersonating a node to collect a credential for the other nodes."""
     said: list[wire.Hello] = []
     mismatch = Identity.mismatch
 

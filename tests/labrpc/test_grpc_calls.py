@@ -41,7 +41,7 @@ Run = Callable[[Coroutine[Any, Any, None]], None]
     params=["asyncio", "http2", pytest.param("uvloop", marks=pytest.mark.release)],
 )
 def go(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Run:
-    """Runs a scenario; `http2`: its clients dial without gRPC's library, as in a forked process."""
+    """Run a scenario. With `http2`, clients connect without the gRPC library, as after a fork."""
     if request.param == "http2":
         monkeypatch.setattr(tls, "can_use_grpcio", lambda: False)
     return lambda scenario: run(
@@ -83,7 +83,7 @@ def test_a_slow_call_delays_no_other(go: Run) -> None:
 
 @pytest.mark.slow
 def test_failed_call_releases_its_body_without_gc(go: Run) -> None:
-    """Bodies have megabytes, and a node's collector runs seldom."""
+    """Bodies can be megabytes in size, and a node's garbage collector rarely runs."""
 
     async def scenario() -> None:
         async with client() as me:
@@ -159,7 +159,7 @@ async def _awaits_what_is_cancelled(body: bytes) -> bytes:
 def test_handler_exception_is_logged_and_returned_as_an_error_id(
     handler: Callable[[bytes], Coroutine[Any, Any, bytes]], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A caller learns a number that the server's log has; never the exception's text."""
+    """The caller gets an ID that appears in the server's log, and never the exception's text."""
 
     async def scenario() -> None:
         async with server(ask=handler) as peer, client() as me:
@@ -185,7 +185,7 @@ def test_an_unknown_method_is_refused() -> None:
 
 @pytest.mark.slow
 def test_a_call_without_an_answer_is_unknown_at_its_deadline(go: Run) -> None:
-    """And the work goes on: nobody may conclude that it did not happen."""
+    """The handler keeps running, so the caller must not conclude that the call had no effect."""
 
     async def scenario() -> None:
         gate = Gate()
@@ -231,7 +231,7 @@ def test_a_port_that_never_speaks_is_unreachable_at_the_deadline(go: Run) -> Non
 
             assert await outcome(me.call(wire.address, "echo", b"", timeout=0.3)) is Unreachable
 
-            # The same connection attempt, or the next, serves once it can.
+            # Once the port responds, this connection attempt or the next one succeeds.
             wire.flow()
             assert await outcome(me.call(wire.address, "echo", b"a", timeout=SOON)) in (
                 b"a",
@@ -242,7 +242,8 @@ def test_a_port_that_never_speaks_is_unreachable_at_the_deadline(go: Run) -> Non
 
 
 def test_without_a_hello_nothing_is_sent() -> None:
-    """Unreachable is exact: the peer took the stream, and got no request before its hello."""
+    """`Unreachable` is accurate: the peer accepted the stream, but no request precedes its
+    hello."""
     seen: list[wire.Requests] = []
 
     async def silent(_: object, context: grpc.aio.ServicerContext[bytes, bytes]) -> None:
@@ -298,7 +299,7 @@ def test_a_connection_lost_after_sending_is_unknown_at_once(go: Run) -> None:
 
 
 def test_calls_queued_behind_a_full_window_are_unreachable() -> None:
-    """The peer takes in nothing more: what still waits here is unreachable, the rest unknown."""
+    """The peer stops reading. Calls still queued locally are unreachable, and the rest unknown."""
 
     async def scenario() -> None:
         async with server(echo=echo) as peer, Wire(peer.address) as wire, client() as me:
@@ -329,7 +330,7 @@ def test_a_peer_that_comes_back_is_reached_within_two_seconds(go: Run) -> None:
             while loop.time() - down < 1.5:  # long enough for the back-off to grow
                 ends.append(await outcome(me.call(peer.address, "echo", b"", timeout=1)))
                 await asyncio.sleep(0.05)
-            # The first may have been handed to a connection whose end was still unheard of here.
+            # The first call may have used a connection that was not yet known to be closed.
             assert ends[0] in (Unknown, Unreachable)
             assert set(ends[1:]) == {Unreachable}
             async with server(address=peer.address, echo=echo):
@@ -402,7 +403,7 @@ def test_close_finishes_running_calls_and_rejects_new_ones(go: Run) -> None:
             gate.open.set()
             await closing
 
-            assert refused is Unreachable  # not begun: safe to ask elsewhere
+            assert refused is Unreachable  # not started, so safe to retry elsewhere
             assert await running == b"last"
             assert gate.begun == 1
 

@@ -40,7 +40,7 @@ def test_frames_arrive_in_the_order_sent(go: Run) -> None:
         async with server() as peer, client() as me:
             peer.listen(got.append)
             channel = me.channel(peer.address)
-            # Of very different sizes, so that they are packed in many ways.
+            # The sizes vary widely, so that the frames are packed in many ways.
             frames = [number(n, 8 + n * 997 % 70_000) for n in range(2000)]
 
             for n, frame in enumerate(frames):
@@ -68,7 +68,8 @@ def test_the_same_arguments_give_the_same_channel() -> None:
 
 
 def test_stalled_peer_drops_frames_without_blocking_the_sender(go: Run) -> None:
-    """A stopped process: the queue fills up to its bound, then frames are dropped."""
+    """The peer acts like a stopped process. The queue fills to its limit, and then frames are
+    dropped."""
 
     async def scenario() -> None:
         got: list[bytes] = []
@@ -217,7 +218,7 @@ def test_frame_size_is_limited_to_4_mib() -> None:
 
 
 def test_bulk_frames_have_a_connection_of_their_own(go: Run) -> None:
-    """Calls and small frames share one; a bulk channel that stands still delays neither."""
+    """Calls and small frames share a connection, and a stalled bulk channel delays neither."""
 
     async def echo(body: bytes) -> bytes:
         return body
@@ -282,7 +283,8 @@ def test_frames_from_another_cluster_are_dropped(caplog: pytest.LogCaptureFixtur
 def test_peer_without_a_cluster_id_yet_logs_no_warning(
     caplog: pytest.LogCaptureFixture, here: bytes, there: bytes
 ) -> None:
-    """So it is at each founding: the first node has made the cluster, and the others are asked."""
+    """This happens at every bootstrap, when the first node has a cluster ID and the others do
+    not."""
 
     async def scenario() -> None:
         async with server(cluster=here) as peer, client(cluster=there) as me:
@@ -342,7 +344,8 @@ def test_after_closing_every_frame_is_dropped() -> None:
 def test_channel_reconnects_after_an_unexpected_local_error(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Nobody awaits what holds a channel: if it ended, the peer would hear nothing ever again."""
+    """Nothing awaits the task that maintains a channel. If it ended, the peer would never receive
+    another frame."""
 
     async def scenario() -> None:
         got: list[bytes] = []
@@ -370,7 +373,7 @@ def test_channel_reconnects_after_an_unexpected_local_error(
 def test_client_drops_unused_connections_to_dead_peers(
     go: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A client that lives long would dial each node that ever was, once a second."""
+    """Otherwise a long-lived client would dial every node that it ever knew, once a second."""
     monkeypatch.setattr(diagnosis, "CHECK_SECONDS", 0.01)
     monkeypatch.setattr(transport, "UNUSED_SECONDS", 0.1)
 
@@ -386,7 +389,7 @@ def test_client_drops_unused_connections_to_dead_peers(
 
 @pytest.mark.slow
 def test_unused_dead_peer_is_no_longer_dialed(go: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nodes leave for good; who was dialled once must not be dialled for ever."""
+    """Nodes can leave permanently, so a peer that was dialed once must not be dialed forever."""
     monkeypatch.setattr(diagnosis, "CHECK_SECONDS", 0.01)
     monkeypatch.setattr(transport, "UNUSED_SECONDS", 0.1)
 
@@ -402,13 +405,13 @@ def test_unused_dead_peer_is_no_longer_dialed(go: Run, monkeypatch: pytest.Monke
                 await me.call(away, "echo", b"", timeout=SOON)
 
             def let_go() -> bool:
-                me.channel(missed).send(b"a")  # which does not let it be
+                me.channel(missed).send(b"a")  # keeps this channel in use
                 return (away, False) not in me._connections and me._replaced == []
 
             await until(let_go)
 
             counts = me.frames
-            assert counts["dropped"] >= 2, "those of a channel that is no more count on"
+            assert counts["dropped"] >= 2, "the counts of a removed channel must be kept"
             assert set(me._channels) == {(peer.address, False), (missed, False)}
             assert away not in me._calls
             assert me.channel(peer.address) is channel and channel.connected

@@ -46,7 +46,7 @@ def go(request: pytest.FixtureRequest) -> Run:
 
 @pytest.fixture
 def taken(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The ports that were connected to directly."""
+    """Record the ports to which direct connections were made."""
     ports: list[int] = []
 
     async def counted(host: str, port: int, *more: Any, **options: Any) -> DirectConnection:
@@ -64,7 +64,7 @@ async def echo(body: bytes) -> bytes:
 
 @asynccontextmanager
 async def pair() -> AsyncIterator[tuple[DirectConnection, DirectConnection]]:
-    """Both ends of a direct connection: who dialled, and who was dialled."""
+    """Yield the dialing and the accepting end of a direct connection."""
     port = DirectPort(None)
     await port.open(HOST)
     offer = port.offer()
@@ -131,7 +131,7 @@ def test_messages_of_all_sizes_arrive_whole_and_in_order(go: Run) -> None:
 
 
 def test_unread_messages_apply_backpressure(go: Run) -> None:
-    """As a stream of gRPC has its window: what waits in memory has a bound."""
+    """Like a gRPC stream's flow control window, this bounds the unread data in memory."""
 
     async def scenario() -> None:
         async with pair() as (here, there):
@@ -167,7 +167,7 @@ def test_unread_messages_apply_backpressure(go: Run) -> None:
 def test_unread_empty_messages_are_bounded(go: Run) -> None:
     async def scenario() -> None:
         async with pair() as (here, there):
-            heads = bytes(4 * direct.UNREAD_BYTES_MAX)  # and nothing behind them
+            heads = bytes(4 * direct.UNREAD_BYTES_MAX)  # length prefixes of empty messages
             here._connection.write(heads)
 
             await until(lambda: there._paused)
@@ -177,7 +177,7 @@ def test_unread_empty_messages_are_bounded(go: Run) -> None:
 
 
 def test_write_buffer_is_bounded_when_the_peer_does_not_read(go: Run) -> None:
-    """What its kernel does not take waits in this process's memory."""
+    """Data that the kernel does not accept is buffered in this process's memory."""
 
     async def scenario() -> None:
         async with pair() as (here, _):
@@ -216,14 +216,14 @@ def test_connection_without_a_valid_key_is_dropped(said: bytes) -> None:
 
 
 def test_oversized_key_message_is_dropped_before_buffering(go: Run) -> None:
-    """A thousand of them could else have 4 GiB waited for."""
+    """Otherwise a thousand such connections could make the node buffer 4 GiB."""
 
     async def scenario() -> None:
         port = DirectPort(None)
         await port.open(HOST)
         reader, writer = await asyncio.open_connection(HOST, port.number)
 
-        writer.write((KEY_BYTES + 1).to_bytes(4, "big"))  # and none of the message
+        writer.write((KEY_BYTES + 1).to_bytes(4, "big"))  # only the length prefix
 
         async with asyncio.timeout(SOON / 2):
             assert await reader.read() == b""
@@ -251,7 +251,7 @@ def test_closing_the_port_drops_unauthenticated_connections(go: Run) -> None:
 
 
 def test_connect_to_a_silent_listener_times_out_and_closes(go: Run) -> None:
-    """Something else listens there, or a partner that stands still."""
+    """The listener is another program, or a stalled peer."""
 
     async def scenario() -> None:
         ended = asyncio.Event()
@@ -305,7 +305,7 @@ def test_oversized_message_closes_the_connection() -> None:
 def test_blocked_direct_port_falls_back_to_grpc(
     go: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A firewall between the two. The calls that wait are sent, and once."""
+    """A firewall blocks the direct port. Waiting calls must be sent exactly once."""
     caplog.set_level(logging.INFO)
     closed: list[int] = []
 
@@ -332,7 +332,7 @@ def test_blocked_direct_port_falls_back_to_grpc(
             await until(lambda: b"frame" in got)
 
             assert len(got) == 11
-            assert len(closed) == 2  # once a stream, and not again
+            assert len(closed) == 2  # one attempt per stream
 
     go(scenario())
     assert "falling back to gRPC: Connection refused" in caplog.text
@@ -341,7 +341,7 @@ def test_blocked_direct_port_falls_back_to_grpc(
 def test_failed_direct_connection_is_retried_later(
     go: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One lost packet is enough to miss it, and a stream lives for weeks."""
+    """One lost packet can fail the attempt, and a stream may last for weeks."""
     missed = 0
 
     async def lossy(*args: Any) -> DirectConnection:
@@ -380,7 +380,7 @@ def test_failed_direct_connection_is_retried_later(
 def test_peer_restart_during_dial_does_not_disable_direct_mode(
     go: Run, monkeypatch: pytest.MonkeyPatch, taken: list[int]
 ) -> None:
-    """That its port was closed by then says nothing of the way there."""
+    """A port that closed during a restart does not show that direct connections are blocked."""
 
     async def scenario() -> None:
         peer = await stack.enter_async_context(server(address=closed_port(), echo=echo))
@@ -417,7 +417,7 @@ def test_connections_over_the_direct_limit_fall_back_to_grpc(go: Run, taken: lis
             await until(lambda: got)
             assert len(taken) == 1
 
-        # What is over makes room.
+        # A closed connection frees its slot.
         async with server(limits=PortLimits(connections_max=1), echo=echo) as peer:
             for _ in range(2):
                 async with client() as me:
@@ -431,7 +431,7 @@ def test_connections_over_the_direct_limit_fall_back_to_grpc(go: Run, taken: lis
 def test_handshake_times_out_without_a_hello(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its machine may have given the connection up while the network was down."""
+    """The peer's machine may have dropped the connection while the network was down."""
     monkeypatch.setattr(dialer, "HELLO_SECONDS", 0.1)
 
     async def silent(_requests: object, _context: object) -> None:
@@ -448,7 +448,8 @@ def test_handshake_times_out_without_a_hello(
 def test_slow_peer_still_gets_a_direct_connection(
     go: Run, monkeypatch: pytest.MonkeyPatch, taken: list[int]
 ) -> None:
-    """A node that has just started, say. By gRPC it would be spoken to for as long as it runs."""
+    """A peer may be slow because it has just started. A fallback to gRPC would last for its
+    lifetime."""
     greet = DirectPort._authenticate
 
     async def late(self: DirectPort, connection: DirectConnection) -> None:
@@ -495,7 +496,7 @@ def test_wildcard_bind_accepts_ipv4_and_ipv6(
 
 
 def test_proxied_client_gets_no_direct_connection(taken: list[int]) -> None:
-    """It would go past the proxy, which somebody put there."""
+    """A direct connection would bypass the proxy that the operator configured."""
 
     async def scenario() -> None:
         async with server(echo=echo) as peer, Wire(peer.address) as wire, client() as me:
@@ -543,7 +544,7 @@ def test_an_empty_frame_that_waits_is_not_overtaken(go: Run) -> None:
 
 @pytest.fixture
 def made(monkeypatch: pytest.MonkeyPatch) -> list[DirectConnection]:
-    """The direct connections that were dialled."""
+    """Record the direct connections that were dialed."""
     connections: list[DirectConnection] = []
 
     async def kept(*values: Any, **options: Any) -> DirectConnection:
@@ -571,7 +572,7 @@ def test_every_frame_counts_as_sent_or_as_dropped(go: Run, made: list[DirectConn
 
 
 def test_a_call_to_a_broken_connection_was_not_sent(go: Run, made: list[DirectConnection]) -> None:
-    """It takes a while until the stream is over: gRPC is asked why."""
+    """The stream takes a moment to end, while the transport asks gRPC for the reason."""
 
     async def scenario() -> None:
         async with server(echo=echo) as peer, client() as me:
@@ -608,7 +609,7 @@ def test_broken_connection_ends_its_stream_and_next_call_redials(
 
 
 def test_closing_peer_delivers_pending_responses(go: Run) -> None:
-    """gRPC's stream says that it is over while the last answers are on their way beside it."""
+    """The gRPC stream can end while the last responses are in flight on the direct connection."""
 
     async def scenario() -> None:
         begun = asyncio.Event()

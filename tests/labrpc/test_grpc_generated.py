@@ -9,7 +9,7 @@ from labrpc.grpc import generate
 
 
 def test_generated_code_is_up_to_date(tmp_path: Path) -> None:
-    """`make proto` writes it anew."""
+    """Run `make proto` to regenerate it."""
     pytest.importorskip("grpc_tools", reason="grpcio-tools is not installed")
     if metadata.version("grpcio-tools") != generate.GENERATOR:
         pytest.skip(f"another generator than {generate.GENERATOR} writes other code")

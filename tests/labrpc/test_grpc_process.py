@@ -47,7 +47,7 @@ asyncio.run(main())
 
 
 class Peer:
-    """The process, killed at the end."""
+    """The peer's process, which is killed on exit."""
 
     def __init__(self, address: Address) -> None:
         self.address = address
@@ -111,7 +111,7 @@ def test_a_killed_process_makes_calls_unknown_at_once_and_is_found_again() -> No
             async with Peer(closed_port()) as peer:
                 await me.call(peer.address, "echo", b"", timeout=SOON)
                 call = asyncio.create_task(me.call(peer.address, "never", b"", timeout=SOON))
-                await me.call(peer.address, "echo", b"", timeout=SOON)  # so it was sent before
+                await me.call(peer.address, "echo", b"", timeout=SOON)  # so `call` has been sent
 
                 peer.signal(signal.SIGKILL)
 

@@ -159,7 +159,7 @@ def test_newer_peer_accepts_us_while_it_supports_our_version(
 
 
 def test_rejection_of_a_huge_hello_has_a_short_message() -> None:
-    """The text is a header of gRPC's, and those have a bound of their own."""
+    """The message is sent in a gRPC header, and headers have their own size limit."""
 
     async def scenario() -> None:
         async with server() as peer, grpc.aio.insecure_channel(peer.address) as channel:
@@ -176,7 +176,7 @@ def test_rejection_of_a_huge_hello_has_a_short_message() -> None:
 
 
 def test_client_rejects_an_incompatible_version_and_names_both() -> None:
-    """A server of another version may not check; we do, before anything is sent."""
+    """A server of another version may not check, so the client checks before it sends anything."""
 
     async def lax(_: object, context: grpc.aio.ServicerContext[bytes, bytes]) -> None:
         await context.read()
@@ -197,7 +197,8 @@ def test_client_rejects_an_incompatible_version_and_names_both() -> None:
 def test_client_limit_reserves_connections_for_nodes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Web workers are soon a thousand. Then nodes and operators read `Socket closed`, too."""
+    """A thousand web workers must not use up the connections and leave nodes and operators with
+    `Socket closed`."""
     monkeypatch.setattr(dialer, "OVERLOAD_BACKOFF_SECONDS", 0.05)
 
     async def scenario() -> None:
@@ -207,7 +208,7 @@ def test_client_limit_reserves_connections_for_nodes(
             node = GrpcTransport(CLUSTER, "n2")
             for clerk in clerks[:2]:
                 assert await clerk.call(peer.address, "echo", b"a", timeout=SOON) == b"a"
-            for _ in range(10):  # and however often it comes, it takes no room from others
+            for _ in range(10):  # repeated attempts must not use up the reserved connections
                 with pytest.raises(Refused, match="its limit of 2 clients"):
                     await clerks[2].call(peer.address, "echo", b"a", timeout=SOON)
                 await asyncio.sleep(0.02)
@@ -225,12 +226,12 @@ def test_client_limit_reserves_connections_for_nodes(
 
 @pytest.mark.parametrize(("port", "lent"), [(7400, False), (32767, False), (40_000, True)])
 def test_address_in_use_error_flags_ephemeral_ports(port: int, lent: bool) -> None:
-    """Nobody listened there, and the message said to stop whoever did."""
+    """An outgoing connection may hold an ephemeral port, so there may be no listener to stop."""
     assert ("outgoing connection" in str(AddressInUse(f"127.0.0.1:{port}"))) is lent
 
 
 def test_all_channel_options_exist_in_grpc() -> None:
-    """It says nothing about one whose name is wrong."""
+    """gRPC silently ignores an option whose name is misspelled."""
     library = Path(cygrpc.__file__).read_bytes()
     given = {name for name, _ in (*options.CLIENT, *options.server(PortLimits()))}
 
@@ -287,7 +288,7 @@ def test_garbage_closes_only_that_connection(garbage: bytes) -> None:
                     while await reader.read(4096):
                         pass
                 except ConnectionResetError:
-                    pass  # hung up, too
+                    pass  # a reset also counts as closed
             writer.close()
 
             assert await me.call(peer.address, "echo", b"a", timeout=SOON) == b"a"

@@ -26,7 +26,7 @@ Row = tuple[bytes, int]
 
 
 class Shelf(KvHandler):
-    """A store of one process, and what it is told to fail with."""
+    """An in-process store that fails with an error of the test's choice."""
 
     def __init__(self) -> None:
         self.rows: dict[bytes, Row] = {}
@@ -106,7 +106,7 @@ class Shelf(KvHandler):
 
 
 class Stub:
-    """What a generated client does."""
+    """Makes calls as a generated client does."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self._channel = channel
@@ -136,7 +136,7 @@ async def store(limits: PortLimits | None = None) -> AsyncIterator[tuple[Shelf, 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["PutFile", "GetFile"])
 def test_a_stream_without_progress_ends(way: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever sends nothing, or takes nothing, has a place that others wait for."""
+    """A client that neither sends nor receives occupies a slot that others are waiting for."""
     monkeypatch.setattr(typed, "STREAM_IDLE_SECONDS", 0.2)
     monkeypatch.setattr(typed, "STREAM_RATE_MIN", 1 << 30)
     ended: list[str] = []
@@ -234,21 +234,19 @@ def test_the_clients_deadline_reaches_the_handler() -> None:
             await ask(kv.GetRequest(key=b"k"), kv.GetReply, timeout=3600)
 
             assert 5 < shelf.timeouts[0] <= 7.0  # gRPC rounds
-            most = (
-                UNARY_SECONDS_MAX - DEADLINE_MARGIN_SECONDS
-            )  # there is time left to say what happened
+            most = UNARY_SECONDS_MAX - DEADLINE_MARGIN_SECONDS  # leaves time to report the outcome
             assert shelf.timeouts[1:] == [most, most]
 
     run(scenario())
 
 
 class Late:
-    """The context of a call whose deadline has passed on its way to us."""
+    """The context of a call whose deadline passed in transit."""
 
     code: grpc.StatusCode | None = None
 
     def time_remaining(self) -> float:
-        return 0.0  # what gRPC says then; None is for no deadline
+        return 0.0  # gRPC's value for an expired deadline; None means no deadline
 
     async def abort(self, code: grpc.StatusCode, details: str, metadata: object) -> None:
         self.code = code
@@ -256,7 +254,8 @@ class Late:
 
 
 def test_a_call_whose_deadline_has_passed_is_not_begun() -> None:
-    """A node that is late was given 30 s more for each such write, whose client had long left."""
+    """An expired deadline must not be treated as missing, which would give an abandoned write
+    another 30 s."""
 
     async def scenario() -> None:
         shelf, context = Shelf(), Late()

@@ -32,7 +32,7 @@ HERE = ("localhost", "IP:127.0.0.1")
 
 
 class Pki:
-    """A CA with a node and a client, another CA, and certificates that are no good."""
+    """A CA with a node and a client certificate, a second CA, and invalid certificates."""
 
     def __init__(self, directory: Path) -> None:
         self.ca = Authority(directory)
@@ -126,7 +126,7 @@ def test_direct_connection_without_a_tls_handshake_is_dropped(
 def test_half_rotated_certificate_falls_back_to_grpc(
     pki: Pki, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The new certificate is there and its key is not: what gRPC has read before is still good."""
+    """The new certificate is in place but its key is not. gRPC's earlier copy is still valid."""
     caplog.set_level(logging.INFO)
 
     def half() -> ssl.SSLContext:
@@ -212,7 +212,7 @@ def test_healthy_peer_has_no_diagnosis(pki: Pki) -> None:
         async with port(tls(pki.node)) as peer, port(None) as plain:
             assert await diagnose(peer.address, tls(pki.client)) == ""
             assert await diagnose(plain.address, None) == ""
-        assert await diagnose(plain.address, tls(pki.client)) == ""  # nobody listens any more
+        assert await diagnose(plain.address, tls(pki.client)) == ""  # the port is closed now
 
     run(scenario())
 
@@ -220,7 +220,7 @@ def test_healthy_peer_has_no_diagnosis(pki: Pki) -> None:
 def test_rejected_channel_logs_the_reason_once(
     pki: Pki, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """gRPC itself would wait for the connection without a word."""
+    """gRPC itself would wait for the connection silently."""
     monkeypatch.setattr(diagnosis, "CHECK_SECONDS", 0.01)
     caplog.set_level(logging.WARNING)
 
@@ -232,7 +232,7 @@ def test_rejected_channel_logs_the_reason_once(
                 return [m for m in caplog.messages if m.startswith("cannot connect")]
 
             await until(told)
-            await asyncio.sleep(0.1)  # looked at several times, and told once
+            await asyncio.sleep(0.1)  # checked several times, but logged once
             expected = f"cannot connect to {peer.address}: the local certificate"
             assert told() == [f"{expected} was not signed by the trusted CA"]
 
@@ -306,7 +306,7 @@ def test_frames_carry_the_authenticated_sender_name(pki: Pki) -> None:
 def test_node_logs_a_certificate_host_mismatch(
     pki: Pki, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Whoever waits for the answer tries the next node, and says nothing."""
+    """The caller silently tries the next node, so the transport must log the reason."""
     monkeypatch.setattr(diagnosis, "CHECK_SECONDS", 0.05)
 
     async def scenario() -> None:
@@ -325,8 +325,8 @@ def test_node_logs_a_certificate_host_mismatch(
 def test_rotated_certificates_are_used_without_a_restart(
     pki: Pki, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Both sides begin with certificates of an old CA; then those of a new one, and its CA beside
-    the old one, are put into the same files. What stands is not cut."""
+    """Both sides start with certificates from an old CA. The same files then receive certificates
+    from a new CA, and both CAs are trusted. Existing connections stay open."""
     monkeypatch.setattr("shardkv.settings.tls.RELOAD_CHECK_SECONDS", 0.0)
     old = Authority(tmp_path / "old", "old")
     new = Authority(tmp_path / "new", "new")
@@ -385,8 +385,8 @@ def test_rejected_peer_connects_after_certificate_rotation(
 def test_channel_recovers_from_a_half_rotated_certificate(
     pki: Pki, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Whoever puts a new certificate in place before its key leaves two that do not belong together
-    for a while: who waits for a connection then is told so, and is looked after nevertheless."""
+    """Replacing a certificate before its key leaves a mismatched pair for a while. A channel that
+    is waiting to connect must log the mismatch and keep retrying."""
     monkeypatch.setattr("shardkv.settings.tls.RELOAD_CHECK_SECONDS", 0.0)
     monkeypatch.setattr(diagnosis, "CHECK_SECONDS", 0.01)
     caplog.set_level(logging.WARNING)

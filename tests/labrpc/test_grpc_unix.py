@@ -43,11 +43,11 @@ def test_a_call_on_a_socket_in_the_working_directory(
         await transport.close()
 
     run(scenario())
-    assert not (tmp_path / "s").exists(), "who has closed leaves no socket behind"
+    assert not (tmp_path / "s").exists(), "closing must remove the socket file"
 
 
 def test_socket_with_a_live_listener_is_not_replaced(tmp_path: Path) -> None:
-    """gRPC alone would take it without a word."""
+    """gRPC by itself would silently replace the socket."""
     address = Address(f"unix:{tmp_path}/s")
 
     async def scenario() -> None:

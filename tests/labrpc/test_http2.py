@@ -43,7 +43,7 @@ def test_messages_larger_than_the_flow_control_window_arrive_intact() -> None:
         async with server(echo=echo, limits=limits) as peer, client(direct=False) as me:
             calls = (me.call(peer.address, "echo", body, timeout=SOON) for body in bodies)
             assert await asyncio.gather(*calls) == bodies
-            for n in range(200):  # more than a window in all
+            for n in range(200):  # more than one window in total
                 assert await me.call(peer.address, "echo", bytes(n * 300), timeout=SOON) is not None
 
     run(scenario())
@@ -66,7 +66,7 @@ def test_http2_client_supports_tls(tmp_path: Path) -> None:
 
 
 def test_call_cancelled_before_connecting_opens_no_stream() -> None:
-    """Nobody would ever end it."""
+    """Nothing would ever close that stream."""
 
     async def scenario() -> None:
         async with server(echo=echo) as peer, http2.Channel(peer.address, None) as channel:
@@ -90,7 +90,7 @@ def test_keepalive_drops_a_silent_peer(monkeypatch: pytest.MonkeyPatch) -> None:
             client(direct=False) as me,
         ):
             await me.call(wire.address, "echo", b"1", timeout=SOON)
-            await asyncio.sleep(0.6)  # it has asked, and been answered
+            await asyncio.sleep(0.6)  # a ping has been sent and answered
             assert wire.connections == 1
             wire.stall()
             await until(lambda: not me._calls[wire.address].is_active)
@@ -126,7 +126,7 @@ def test_protocol_violation_by_the_server_fails_the_call(said: bytes) -> None:
 
 
 def test_headers_are_decoded_per_rfc_7541() -> None:
-    """Appendix C.6.1 without Huffman's code, and a length of several bytes."""
+    """Uses appendix C.6.1 without Huffman coding, and a multi-byte length."""
     long = "x" * 1500
     block = (
         b"\x3f\xe1\x1f\x88"

@@ -31,7 +31,7 @@ def test_finished_calls_release_their_capacity() -> None:
 
 
 def test_server_stops_reading_when_responses_are_not_read() -> None:
-    """Also where each of them is a refusal, which takes no operation's place."""
+    """This must hold even if every response is a rejection, which uses no operation slot."""
 
     class Deaf:
         asked = 0
@@ -65,7 +65,7 @@ def test_server_stops_reading_when_responses_are_not_read() -> None:
 
 
 def test_unread_responses_are_bounded() -> None:
-    """A request of a few bytes may ask for megabytes, and all are admitted before any is there."""
+    """A tiny request may return megabytes, and all are admitted before any response exists."""
 
     class Deaf:
         is_writable = False
@@ -101,29 +101,29 @@ def test_unread_responses_are_bounded() -> None:
 
 
 def test_node_byte_limit_applies_across_connections() -> None:
-    """One connection's bound is no bound on a crowd of them."""
+    """A per-connection limit does not bound the total for many connections."""
     work = PortInFlight(PortLimits(node_bytes_max=100))
     shares = [ConnectionInFlight() for _ in range(3)]
 
     work.admit(shares[0], 60)
     with pytest.raises(Refused, match="100 in-flight bytes per node") as refused:
         work.admit(shares[1], 60)
-    assert refused.value.code == "RESOURCE_EXHAUSTED", "nothing of it was done"
+    assert refused.value.code == "RESOURCE_EXHAUSTED", "the call was not executed"
     work.admit(shares[1], 1)
     work.admit(shares[2], 1)
     with pytest.raises(Refused, match="100 in-flight bytes per node") as refused:
         work.reserve_response(shares[2], 60)
-    assert refused.value.code == "INTERNAL", "it was carried out"
+    assert refused.value.code == "INTERNAL", "the call was executed"
     work.reserve_response(shares[1], 30)
     for share, size in zip(shares, (60, 31, 1), strict=True):
         work.release(share, size)
 
     assert (work.operations, work.bytes) == (0, 0)
-    work.admit(shares[0], 101)  # alone it is never too much
+    work.admit(shares[0], 101)  # a single request is always admitted
 
 
 def test_client_that_reads_no_responses_is_disconnected() -> None:
-    """Or what they hold would be held for ever, and nobody else would get any room."""
+    """Otherwise its responses would hold their capacity forever and starve other clients."""
 
     class Deaf:
         is_writable = False

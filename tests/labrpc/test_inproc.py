@@ -13,7 +13,7 @@ HERE = Address("here")
 
 
 def test_handler_continues_after_its_caller_times_out_or_cancels() -> None:
-    """What it has proposed runs its course, as on a network."""
+    """A command that the handler has proposed completes, as it would over a network."""
 
     async def main() -> list[str]:
         transport = InprocTransport(HERE)
@@ -38,8 +38,8 @@ def test_handler_continues_after_its_caller_times_out_or_cancels() -> None:
 
 
 def test_a_caller_that_is_cancelled_together_with_its_handler_ends() -> None:
-    """As at the end of `asyncio.run`. It took that for a lost answer and asked again, and a program
-    that had forgotten to close its store never ended."""
+    """This happens at the end of `asyncio.run`. If the caller treated it as a lost reply and
+    retried, a program that forgot to close its store would never exit."""
 
     async def main() -> None:
         transport = InprocTransport(HERE)

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.retryable
 
 MIB = 1024 * 1024
 COMPUTES_SECONDS = 4.5
-"""Longer than a machine may be silent."""
+"""Longer than the keepalive timeout."""
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_unacked_data_is_read_from_the_kernel(
     here.setblocking(False)
     with pytest.raises(BlockingIOError):
         while True:
-            here.send(bytes(MIB))  # and nobody reads it
+            here.send(bytes(MIB))  # the peer never reads it
 
     sent = unacked_data(here)
     assert sent is not None
@@ -70,8 +70,8 @@ def test_unacked_data_is_read_from_the_kernel(
 
 @pytest.mark.slow
 def test_client_with_a_blocked_loop_still_gets_all_responses() -> None:
-    """Its loop read nothing for 4.5 s. The node took it for gone, and 13 of 14 calls, each of which
-    was done, ended as unknown."""
+    """The client's loop reads nothing for 4.5 s. If the node treated it as dead, calls that had
+    been executed would end with an unknown outcome."""
     asked = threading.Event()
     where: list[Address] = []
     over = threading.Event()
@@ -79,7 +79,7 @@ def test_client_with_a_blocked_loop_still_gets_all_responses() -> None:
     async def serve() -> None:
         async def large(_: bytes) -> bytes:
             asked.set()
-            await asyncio.sleep(0.3)  # the client computes by now
+            await asyncio.sleep(0.3)  # the client's loop is blocked by now
             return bytes(MIB)
 
         async with server(large=large) as node:

@@ -168,7 +168,7 @@ def test_unreliable() -> None:
             return answer is not None
 
         answered = sum(await asyncio.gather(*(client(number) for number in range(300))))
-        assert 200 < answered < 280, "nine in ten arrive, and nine in ten of the answers"
+        assert 200 < answered < 280, "90% of requests and 90% of replies must arrive"
         assert 255 < network.count(1000) < 290
 
     play(scenario)
@@ -240,7 +240,7 @@ def test_killed(seed: int, how: str) -> None:
 
 @pytest.mark.release
 def test_benchmark() -> None:
-    """100,000 calls, one after the other; 22 us each in the course's own network of 2016."""
+    """Makes 100,000 sequential calls, which took 22 us each on the course's network in 2016."""
 
     async def scenario(network: LabNetwork) -> None:
         network.add_server("s", JunkServer().server())
@@ -253,7 +253,7 @@ def test_benchmark() -> None:
 
 
 def test_long_delay_race() -> None:
-    """A switch of the long delays, during a call too, harms nobody."""
+    """Toggling long delays is safe, even during a call."""
 
     async def scenario(network: LabNetwork) -> None:
         network.add_server("s", JunkServer().server())
@@ -324,7 +324,8 @@ def test_long_reordering_delays_two_answers_in_three() -> None:
 
 
 def test_delayed_reply_arrives_after_its_server_is_deleted() -> None:
-    """No third look: this is what makes long reordering bring answers out of another age."""
+    """The server is not checked a third time, which lets long reordering deliver very stale
+    replies."""
 
     async def scenario(network: LabNetwork) -> None:
         network.long_reordering = True
@@ -345,7 +346,7 @@ def test_delayed_reply_arrives_after_its_server_is_deleted() -> None:
 @pytest.mark.parametrize("reordering", [False, True])
 @pytest.mark.parametrize("how", ["server", "end"])
 def test_call_fails_if_the_server_is_deleted_before_replying(reordering: bool, how: str) -> None:
-    """Also where its answer would have been a late one."""
+    """This also holds if long reordering would have delayed the reply."""
 
     async def scenario(network: LabNetwork) -> None:
         network.long_reordering = reordering
@@ -367,7 +368,7 @@ def test_call_fails_if_the_server_is_deleted_before_replying(reordering: bool, h
 
 
 def test_waiting_call_notices_server_deletion_at_the_next_poll() -> None:
-    """Every 100 ms from the moment in which the handler began."""
+    """The call polls every 100 ms from the start of the handler."""
 
     async def scenario(network: LabNetwork) -> None:
         network.add_server("s", JunkServer().server())

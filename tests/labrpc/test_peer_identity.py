@@ -54,7 +54,7 @@ class Record:
         record = self
 
         class Lazy:
-            """Resolves at its first stream, as a gRPC channel does."""
+            """Resolves the name at its first stream, as a gRPC channel does."""
 
             def __init__(self, dial: Any, *arguments: Any) -> None:
                 self._dial, self._arguments = dial, arguments
@@ -77,7 +77,7 @@ class Record:
         module = "labrpc.grpc.transport"
         monkeypatch.setattr(f"{module}.dial", lambda _, *more: Lazy(tls.dial, *more))
         monkeypatch.setattr(f"{module}.dial_with", lambda _, *more: Lazy(tls.dial_with, *more))
-        monkeypatch.setattr(diagnosis, "diagnose", no_reason)  # it would ask the real resolver
+        monkeypatch.setattr(diagnosis, "diagnose", no_reason)  # avoids the real resolver
 
 
 @pytest.fixture
@@ -89,7 +89,7 @@ def record(monkeypatch: pytest.MonkeyPatch) -> Record:
 def secured(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Tls | None]:
-    """No TLS, or one certificate for all nodes, by which TLS cannot tell them apart."""
+    """Use no TLS, or one certificate for all nodes, so that TLS cannot tell them apart."""
     if request.param == "plain":
         yield None
     else:

@@ -17,7 +17,7 @@ from labrpc.transport import Address
 
 
 def trace(seed: int) -> str:
-    """A digest of a run with four nodes that talk, store, fail and come back."""
+    """Return the digest of a run in which four nodes communicate, write, crash and restart."""
     lines: list[str] = []
 
     async def node(network: SimNetwork, drive: SimDrive, name: str, peers: list[str]) -> None:

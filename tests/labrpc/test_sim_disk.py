@@ -19,7 +19,7 @@ def all_rows(disk: SimDisk) -> dict[bytes, bytes]:
 
 
 def every_end(scenario: "type[Any] | Any", seeds: int = 100) -> list[Any]:
-    """The distinct results of a scenario over many seeds, in order of first sight."""
+    """Return the distinct results of a scenario over many seeds, in order of first occurrence."""
     seen: list[Any] = []
     for seed in range(seeds):
         result = run(scenario(SimDrive(Random(seed))), seed=seed)
@@ -53,7 +53,7 @@ def test_crash_keeps_a_prefix_of_in_flight_syncs() -> None:
 
 @pytest.mark.parametrize("end", ["flush", "crash"])
 def test_mutating_a_lazily_encoded_row_after_write_is_detected(end: str) -> None:
-    """LevelDB would hold what became of it: there late rows are made when they are handed on."""
+    """LevelDB would store the changed value, because late rows are encoded when handed to it."""
 
     class Late:
         data = b"1"
@@ -89,8 +89,8 @@ def test_sync_not_yet_submitted_is_lost_in_a_crash() -> None:
 
 
 def test_sync_does_not_persist_earlier_unsynced_writes() -> None:
-    """LevelDB syncs only its newest log file: a synced put kept the applied index and lost the
-    rows written before it, with paranoid checks on."""
+    """LevelDB syncs only its newest WAL file. A synced put can keep the applied index while earlier
+    rows are lost, even with paranoid checks on."""
 
     async def scenario(drive: SimDrive) -> dict[bytes, bytes]:
         disk = drive.disk("data")
@@ -182,7 +182,7 @@ def test_a_failed_sync_ends_the_node_and_resolves_nothing() -> None:
         drive.fail_next()
         future = drive.disk("log").sync([(A, b"1")])
         await asyncio.sleep(1.0)
-        await drive.disk("log").sync([(A, b"2")])  # the next life finds a working disk
+        await drive.disk("log").sync([(A, b"2")])  # the disk works after the restart
         return failures, future.done()
 
     assert run(main()) == (["input/output error"], False)
@@ -244,7 +244,8 @@ def test_restoring_an_image_restores_disks_and_slots() -> None:
 
 
 def test_watched_batches_add_up_to_the_durable_state() -> None:
-    """What they are told adds up to what a new process finds, whatever the crash left."""
+    """The batches reported to watchers add up to the state after a restart, for any crash
+    outcome."""
 
     async def scenario(drive: SimDrive) -> bool:
         shadow: dict[bytes, bytes] = {}
@@ -281,7 +282,7 @@ def test_sync_takes_the_configured_time() -> None:
 
 
 def test_weigh_does_not_trigger_read_faults() -> None:
-    """Whoever watches a disk must not be the reader at whose read the node ends."""
+    """Measuring a disk must not consume a read fault that is meant for the node."""
 
     async def main() -> None:
         drive = SimDrive(Random(1))
@@ -297,7 +298,7 @@ def test_weigh_does_not_trigger_read_faults() -> None:
 
 
 def test_cached_sizes_track_every_write() -> None:
-    """As a count of all rows would say, whatever is put, replaced, deleted and put again."""
+    """The cached sizes match a full count after any sequence of puts, overwrites and deletes."""
 
     async def main() -> None:
         rng, drive = Random(4711), SimDrive(Random(1))

@@ -89,7 +89,7 @@ def test_cancelled_timers_are_purged_without_reordering_others() -> None:
 
 
 def test_clock_equals_the_deadline_when_a_timer_fires() -> None:
-    """Adding the difference instead could round to just before it, and turn once more."""
+    """Adding the difference could round to just before the deadline and cost an extra iteration."""
 
     async def main() -> list[float]:
         loop = asyncio.get_running_loop()
@@ -225,7 +225,7 @@ def test_threads_are_refused() -> None:
 
 
 def test_tasks_are_numbered_by_their_loop() -> None:
-    """The default names count over all loops of a process, which would leak into traces."""
+    """Default task names are numbered across all loops of a process, which would affect traces."""
 
     async def main() -> str:
         task = asyncio.current_task()
@@ -299,7 +299,7 @@ def test_clock_skew_affects_only_its_own_process() -> None:
 
     (own, true), here, now = run(main())
 
-    assert own >= 11.0, "a timer never rings before its time by its own clock"
+    assert own >= 11.0, "a timer must never fire early by its own clock"
     assert own == pytest.approx(11.0, abs=1e-6)
     assert true == pytest.approx(10.0, abs=1e-6)
     assert here == now == pytest.approx(11.0, abs=1e-6)

@@ -19,7 +19,7 @@ async def echo(body: bytes) -> bytes:
 
 
 def pair(network: SimNetwork) -> tuple[SimTransport, SimTransport, list[bytes]]:
-    """Two processes; the second echoes calls and keeps frames."""
+    """Create two processes. The second echoes calls and records frames."""
     got: list[bytes] = []
     a, b = network.transport(A), network.transport(B)
     b.serve("echo", echo)
@@ -90,7 +90,7 @@ def test_a_one_way_cut_loses_answers_but_not_requests() -> None:
 
 
 def test_a_cut_request_is_unreachable_or_unknown_and_never_answered() -> None:
-    """Whether the caller could tell depends on whether it had a connection: both are met."""
+    """The outcome depends on whether the caller had a connection. Both cases must occur."""
 
     async def main() -> set[object]:
         network = SimNetwork(Chance(1))
@@ -127,7 +127,7 @@ def test_a_partition_cuts_between_its_sides_only() -> None:
 
 
 def frames_through(faults: Faults, count: int = 1000) -> list[int]:
-    """What arrives of `count` numbered frames, a millisecond apart."""
+    """Send `count` numbered frames a millisecond apart, and return those that arrive."""
 
     async def main() -> list[int]:
         network = SimNetwork(Chance(7), faults)
@@ -194,7 +194,7 @@ def test_per_link_faults_override_global_faults_until_healed() -> None:
         network.set_faults(HEALTHY.with_(loss=1.0))
         a.channel(B).send(b"lost")
         await asyncio.sleep(1.0)
-        assert got == [], "it is like any other link again"
+        assert got == [], "the link must follow the global faults again"
         network.set_faults(HEALTHY)
         with pytest.raises(ValueError, match="both ends"):
             network.set_faults(HEALTHY, A)
@@ -222,7 +222,9 @@ def test_a_crash_breaks_calls_and_cancels_handlers() -> None:
         network.crash(B)
 
         assert await call is Unknown
-        assert asyncio.get_running_loop().time() < 0.02, "the reset is news, not a time-out"
+        assert asyncio.get_running_loop().time() < 0.02, (
+            "the caller must see a reset, not a timeout"
+        )
         assert cancelled == [True]
         assert await ask(a) is Unreachable
 
@@ -259,7 +261,7 @@ def test_a_channel_dials_again_after_a_pause() -> None:
         got: list[bytes] = []
         assert a.channel(B).send(b"1")
         await asyncio.sleep(0.01)
-        assert not a.channel(B).send(b"2"), "nobody listened, and the next dial is not due"
+        assert not a.channel(B).send(b"2"), "the dial failed, and the next one is not due"
         network.transport(B).listen(got.append)
         await asyncio.sleep(0.1)
         assert a.channel(B).send(b"3")
@@ -290,7 +292,7 @@ def test_counters_track_calls_frames_and_bytes() -> None:
 def trace(
     seed: int, act: Callable[[SimNetwork], None] = lambda _: None
 ) -> list[tuple[float, bytes]]:
-    """When each frame from a arrived at b, over a bad link."""
+    """Return the arrival time of each frame from a to b, over a faulty link."""
 
     async def main() -> list[tuple[float, bytes]]:
         loop = asyncio.get_running_loop()
@@ -309,7 +311,7 @@ def trace(
 
 
 def test_each_link_has_its_own_rng_stream() -> None:
-    """What another link carries moves nothing here."""
+    """Traffic on another link does not affect this link's random draws."""
 
     def chatter(network: SimNetwork) -> None:
         other = network.transport(C)
@@ -321,7 +323,7 @@ def test_each_link_has_its_own_rng_stream() -> None:
 
 
 def test_cutting_a_link_does_not_shift_later_random_draws() -> None:
-    """Or a run without it would be another run altogether."""
+    """Otherwise removing one fault from a run would change the whole run."""
 
     async def main(*, cut: bool) -> list[tuple[float, bytes]]:
         network = SimNetwork(Chance(1), HEALTHY.with_(loss=0.3))
@@ -347,7 +349,7 @@ def test_oversized_frame_is_accepted_by_an_empty_queue() -> None:
         a, _, got = pair(SimNetwork(Chance(1), faults))
         channel = a.channel(B)
         assert channel.send(bytes(2000))
-        assert not channel.send(b"x"), "no room behind it"
+        assert not channel.send(b"x"), "the queue must now be full"
         await asyncio.sleep(1.0)
         assert channel.send(b"y")
         await asyncio.sleep(1.0)
@@ -357,7 +359,7 @@ def test_oversized_frame_is_accepted_by_an_empty_queue() -> None:
 
 
 def test_corruption_changes_bytes_of_frames_and_of_nothing_else() -> None:
-    """Fault N12; what calls carry is not touched, nor how many frames there are."""
+    """Fault N12. Corruption affects neither call payloads nor the number of frames."""
 
     async def main() -> tuple[list[bytes], object]:
         a, _, got = pair(SimNetwork(Chance(5), Faults(corruption=1.0)))
@@ -383,7 +385,7 @@ def test_disconnect_discards_queued_frames() -> None:
         channel = a.channel(B)
         for n in range(3):
             assert channel.send(bytes([n]) * 400)
-        await asyncio.sleep(0.5)  # the first one is on its way, the others wait for the wire
+        await asyncio.sleep(0.5)  # the first frame is in flight, and the others are queued
         channel.on_disconnected()
         assert channel.send(b"later")
         await asyncio.sleep(3.0)

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.retryable
 
 class Echo(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
+        self.transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
 
     def data_received(self, data: bytes) -> None:
         self.transport.write(data)
@@ -49,7 +49,7 @@ async def says(number: int, context: ssl.SSLContext, what: bytes) -> bytes:
 def test_idle_handshakes_are_bounded_and_do_not_block_clients(
     runner: asyncio.Runner, tmp_path: Path
 ) -> None:
-    """They were seen only once their handshake was over: each of hundreds cost a socket."""
+    """Each connection costs a socket, so it must be counted before its handshake completes."""
 
     async def main() -> None:
         port, number, context = await listening(tmp_path, 4)
@@ -108,7 +108,7 @@ def test_slow_handshake_is_disconnected(
 def test_one_handshake_starts_per_loop_iteration(
     runner: asyncio.Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All at once they held the loop up for longer than an election takes."""
+    """Starting all of them at once would block the loop for longer than an election takes."""
     monkeypatch.setattr(tls_port, "HANDSHAKE_SECONDS", 120.0)  # a busy machine needs longer
 
     async def main() -> None:
