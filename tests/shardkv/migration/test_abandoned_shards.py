@@ -22,7 +22,7 @@ from tests.support.stores import S0, A, B, C, History, group_info
 
 
 class Feed:
-    """The history of one shard, by its owners; the last configuration gives `lost` up."""
+    """The history of one shard, as a list of owners. The last configuration abandons `lost`."""
 
     def __init__(self, *owners: int, lost: tuple[GroupId, ...]) -> None:
         made = History(1)
@@ -44,7 +44,7 @@ class Feed:
 
 
 def due(feed: Feed, number: int, stands: Mapping[GroupId, int]) -> Abandoned | None:
-    """What C proposes, at configuration `number`, of the shard that was to come to it from B."""
+    """Return what C proposes, at configuration `number`, for the shard that it expects from B."""
     asked: list[GroupId] = []
 
     async def at_config(gid: GroupId) -> int:
@@ -55,14 +55,15 @@ def due(feed: Feed, number: int, stands: Mapping[GroupId, int]) -> Abandoned | N
     proposed = asyncio.run(
         plan_abandon(C, ConfigNumber(number), [(S0, record)], feed, at_config)  # type: ignore[arg-type]
     )
-    assert asked == list(stands), "nobody else is asked"
+    assert asked == list(stands), "no other group may be queried"
     return proposed
 
 
 @pytest.mark.parametrize(("stands", "begins"), [(1, False), (2, False), (3, True), (9, True)])
 def test_reset_waits_for_the_owner_before_the_lost_group(stands: int, begins: bool) -> None:
-    """It serves the shard until it takes configuration 2, by which the lost one should have it; and
-    what it has settled by 3 it serves no more. Whether it takes part any more does not matter."""
+    """That owner serves the shard until it applies configuration 2, which assigns it to the lost
+    group. Once it has reached configuration 3, it no longer serves it. This holds even if it has
+    since left."""
     feed = Feed(A, B, C, C, lost=(B,))
     assert A not in feed.view.config.departed, "the newest configuration does not name it"
 
@@ -71,7 +72,7 @@ def test_reset_waits_for_the_owner_before_the_lost_group(stands: int, begins: bo
 
 def test_reset_skips_back_over_several_lost_owners() -> None:
     feed = Feed(A, B, C, B, C, C, lost=(B,))
-    assert due(feed, 5, {}) is not None, "C itself had it before: it stands where it stands"
+    assert due(feed, 5, {}) is not None, "C was the earlier owner, so no query is needed"
 
     two = Feed(C, A, B, C, C, lost=(A, B))
     assert due(two, 4, {}) is not None

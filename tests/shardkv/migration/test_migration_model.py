@@ -77,7 +77,7 @@ ELSEWHERE = (Code.WRONG_GROUP, Code.NOT_READY)
 
 
 class Session:
-    """What the model knows of a session: the rules of RIFL, in a dict."""
+    """The model of a session: the rules of RIFL, in a dict."""
 
     def __init__(self) -> None:
         self.floor = 1
@@ -93,7 +93,7 @@ class Session:
 
 
 class Model:
-    """One shard as clients see it, wherever it is."""
+    """One shard as clients see it, regardless of its owner."""
 
     def __init__(self) -> None:
         self.data: dict[bytes, Row] = {}
@@ -123,10 +123,10 @@ class Model:
     def once(
         self, command: Any, do: Callable[[], Answer], not_final: Collection[Code] = ()
     ) -> Answer:
-        """Do a command unless its number was answered before.
+        """Apply a command, unless its sequence number already has a result.
 
         Args:
-            not_final: After these answers it counts as never done.
+            not_final: Result codes that are not recorded, so that a retry counts as new.
         """
         session = self.sessions.get(command.session)
         if session is None:
@@ -145,7 +145,7 @@ class Model:
         return session.answers[command.seq]
 
     def _write_all(self, batch: Batch) -> Answer:
-        """On a copy, which counts only if nothing is refused."""
+        """Apply all writes of a batch, and roll back if any is rejected."""
         before = dict(self.data), self.highest, self.highest_deleted
         versions: list[int] = []
         for at, write in enumerate(batch.writes):
@@ -182,7 +182,7 @@ class Proposal(NamedTuple):
 
 
 class Replicas:
-    """A group: its log, a replica that applies it at once, and one that does when it likes."""
+    """A group: its log, a replica that applies it at once, and one that lags at random."""
 
     def __init__(self, gid: GroupId) -> None:
         self.gid = gid
@@ -202,15 +202,15 @@ class World:
         self.groups = {gid: Replicas(gid) for gid in GIDS}
         self.models = {shard: Model() for shard in SHARDS}
         self.bag: list[Proposal] = []
-        self.done: list[Proposal] = []  # what was committed, to come again
+        self.done: list[Proposal] = []  # committed proposals, for replay
         self.frozen: dict[ShardId, dict[bytes, bytes]] = {}
         self.takers: dict[ShardId, list[tuple[int, GroupId]]] = {shard: [] for shard in SHARDS}
-        self.seqs: dict[tuple[ShardId, int], int] = {}  # the highest used by the clients
+        self.seqs: dict[tuple[ShardId, int], int] = {}  # the highest that clients have used
         self.floors: dict[tuple[ShardId, int], int] = {}
-        self.homes: dict[tuple[ShardId, int, int], GroupId] = {}  # who answered last
+        self.homes: dict[tuple[ShardId, int, int], GroupId] = {}  # the group that answered last
         self.seen: dict[str, int] = {}
 
-    # What may happen
+    # Events
 
     def new_config(self) -> None:
         if len(self.history.configs) <= CONFIGS_MAX:
@@ -220,7 +220,7 @@ class World:
             self.history.then(*owners)
 
     def lead(self) -> None:
-        """A replica that takes itself for the leader does some of what it finds due."""
+        """Let a replica that believes that it leads perform some of its due steps."""
         group = self.groups[self.rng.choice(GIDS)]
         replica = self.replica(group.gid)
         for step in self.due(replica):
@@ -238,14 +238,14 @@ class World:
         )
 
     def pull_ahead(self, gid: GroupId, replica: Group, chunk: Chunk) -> None:
-        """Somebody asks for what follows a chunk that is not staged yet."""
+        """Pull the chunk that follows one that is not staged yet."""
         peer = replica.machine.record(chunk.shard).peer
         if peer:
             ahead = Pull(chunk.shard, chunk.number, peer, chunk.copy_id, chunk.next_cursor)
             self.bag += [Proposal(gid, command) for command in self.carry_out(ahead)]
 
     def rush(self) -> None:
-        """Somebody proposes a step without looking whether it is due."""
+        """Propose a step without checking whether it is due."""
         rng, gid = self.rng, self.rng.choice(GIDS)
         for shard, record in self.replica(gid).machine.migrating:
             copy = (shard, record.number, record.copy_id)
@@ -259,7 +259,8 @@ class World:
             self.bag.append(Proposal(gid, configure(self.history.configs[number])))
 
     def carry_out(self, step: MigrationStep) -> list[Command]:
-        """What a step proposes in its own group; a wish to freeze goes to the source's."""
+        """Return the commands that a step proposes in its own group. A freeze request goes to the
+        source."""
         match step:
             case AdvanceConfig(number):
                 late = number >= len(self.history.configs)
@@ -291,11 +292,11 @@ class World:
         return [command for command in (chunk, last) if command is not None]
 
     def ask(self) -> None:
-        """A client sends something new to a group that may have the shard."""
+        """Send a new client command to a group that may own the shard."""
         shard = self.rng.choice(SHARDS)
         model = self.models[shard]
         gid = self.rng.choice(GIDS)
-        if self.rng.random() < 0.8:  # it knows; or it has heard of a configuration to come
+        if self.rng.random() < 0.8:  # the client knows the owner, or a future configuration
             serving = [g for g in GIDS if self.phase(g, shard) in SERVING_PHASES]
             gid = serving[0] if serving else self.history.configs[-1].shards[shard] or gid
         if model.counter == 0 or self.rng.random() < 0.02:
@@ -327,7 +328,7 @@ class World:
         return BatchWrite(op, self.rng.choice(KEYS), b"" if op is Op.DELETE else value, version)
 
     def repeat(self) -> None:
-        """What was committed before comes again: a client's at any group, a step at its own."""
+        """Replay a committed command: a client command at any group, or a step at its own group."""
         if self.done:
             gid, command = self.rng.choice(self.done[-100:])
             if isinstance(command, Mutation | Batch):
@@ -336,7 +337,7 @@ class World:
             self.bag.append(Proposal(gid, command))
 
     def deliver(self) -> None:
-        """Some of the bag is committed: one to three commands of one group in one entry."""
+        """Commit one to three pending proposals of one group in a single entry."""
         if not self.bag:
             return
         gid = self.rng.choice(self.bag).gid
@@ -363,7 +364,7 @@ class World:
         group = self.groups[gid]
         return self.rng.choice((group.committed, group.lagging))
 
-    # What must hold
+    # Invariants
 
     def commit(self, gid: GroupId, commands: tuple[Command, ...]) -> None:
         group = self.groups[gid]
@@ -447,7 +448,8 @@ class World:
             assert taken, ("S8", shard, record)
 
     def owners(self, shard: ShardId) -> list[tuple[int, GroupId]]:
-        """Who takes the shard over, and under which configuration, as the history has it."""
+        """Return each group that takes over the shard in the history, with its configuration
+        number."""
         owners = [config.shards[shard] for config in self.history.configs]
         return [
             (number, owner)
@@ -461,10 +463,11 @@ class World:
     def saw(self, what: str) -> None:
         self.seen[what] = self.seen.get(what, 0) + 1
 
-    # How it ends
+    # Final convergence
 
     def settle(self) -> None:
-        """No more configurations and faults: every group gets everything done (L4, L12)."""
+        """Stop configuration changes and faults. Every group must then finish its work (L4,
+        L12)."""
         while self.bag:
             self.deliver()
         newest = ConfigNumber(len(self.history.configs) - 1)
@@ -477,7 +480,7 @@ class World:
                 for step in self.due(group.committed):
                     for command in self.carry_out(step):
                         self.commit(group.gid, (command,))
-                while self.bag:  # wishes to freeze
+                while self.bag:  # freeze requests
                     self.deliver()
         raise AssertionError("the hand-overs do not end")
 
@@ -507,7 +510,7 @@ W = TypeVar("W", bound=World)
 
 
 def play(world: W, happenings: Mapping[Callable[[], None], int], events: int) -> W:
-    """Let so many events happen, each kind as often as its number says; then all comes to rest."""
+    """Run the given number of random events, chosen by weight, and then let the groups settle."""
     bag = [happening for happening, times in happenings.items() for _ in range(times)]
     for _ in range(events):
         world.rng.choice(bag)()
@@ -517,7 +520,7 @@ def play(world: W, happenings: Mapping[Callable[[], None], int], events: int) ->
 
 
 def moves(world: World) -> dict[Callable[[], None], int]:
-    """What happens while shards move."""
+    """Return the events that occur while shards migrate, with their weights."""
     return {
         world.ask: 30,
         world.deliver: 45,
@@ -537,7 +540,7 @@ def run(seed: str, events: int = 2000) -> World:
 
 
 def seen_in(worlds: Iterable[World]) -> dict[str, int]:
-    """What they came to, and how often."""
+    """Return the states that the runs reached, and how often."""
     seen: dict[str, int] = {}
     for world in worlds:
         for what, times in world.seen.items():
@@ -547,11 +550,12 @@ def seen_in(worlds: Iterable[World]) -> dict[str, int]:
 
 @pytest.mark.parametrize("seed", some(range(40), 10))
 def test_shards_move_under_random_schedules(seed: int) -> None:
-    """S1 to S5, S7 to S9, S12, C3, C5, and mirrors equal to the rows after every crash."""
+    """Checks S1 to S5, S7 to S9, S12, C3 and C5, and that cached state matches the rows after a
+    crash."""
     run(f"hand-over {seed}")
 
 
-# Shortcuts that somebody might take: each is seen to be wrong, and where
+# Injected bugs, each of which the model must detect with the expected invariant
 
 
 def no_change_row(patch: pytest.MonkeyPatch, skipped: Callable[[bytes, int], bool]) -> None:
@@ -577,7 +581,7 @@ def no_change_row_for_the_versions_of_batches(patch: pytest.MonkeyPatch) -> None
 
 
 def half_a_batch(patch: pytest.MonkeyPatch) -> None:
-    """Its writes are done one by one, until one is refused."""
+    """Apply a batch's writes one by one, until one is rejected."""
 
     def broken(self: StoreMachine, held: Any, writes: tuple[BatchWrite, ...], rows: Rows) -> Answer:
         versions: list[int] = []
@@ -596,7 +600,7 @@ def no_change_row_for_the_versions(patch: pytest.MonkeyPatch) -> None:
 
 
 def noted_once_for_ever(patch: pytest.MonkeyPatch) -> None:
-    """Not once an entry."""
+    """Log a row's change only once in total, instead of once per entry."""
 
     def broken(self: ChangeLog, rows: Rows, index: Index) -> ChangeTrackingRows:
         return ChangeTrackingRows(rows, self)
@@ -614,7 +618,7 @@ def an_install_at_any_cursor(patch: pytest.MonkeyPatch) -> None:
 
 
 def an_install_before_the_freeze(patch: pytest.MonkeyPatch) -> None:
-    """The end is told of a shard that is not frozen."""
+    """Report the end of the transfer for a shard that is not frozen."""
     pull = chunks.pull
 
     def broken(rows: Reader, source: chunks.OutgoingShard, *args: Any) -> chunks.PullResult:
@@ -677,7 +681,7 @@ def a_restart_under_the_same_copy_id(patch: pytest.MonkeyPatch) -> None:
 
 
 def change_rows_lost_by_a_restart(patch: pytest.MonkeyPatch) -> None:
-    """The old change rows are garbage at once, and the copy id stays."""
+    """Discard the old change records on a restart, but keep the transfer ID."""
     a_restart_under_the_same_copy_id(patch)
     refresh = HeldShard.refresh
 
@@ -700,7 +704,7 @@ def writes_after_the_freeze(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_copy_without_end(patch: pytest.MonkeyPatch) -> None:
-    """Nobody ever grants the wish to freeze."""
+    """Never grant a freeze request."""
     patch.setattr(transitions, "freeze", lambda record, step: transitions.OUT_OF_STEP)
 
 

@@ -64,14 +64,14 @@ def test_each_migrating_shard_has_an_independent_next_step() -> None:
 
 
 def test_lagging_transfer_restarts_and_finally_freezes() -> None:
-    """L4: however fast the shard is written, it comes to an end."""
+    """L4: the transfer finishes however fast the shard is written."""
     moving = ShardRecord(Phase.MOVING, N2, generation=GENERATION, peer=B, copy_id=CopyId(5))
     tired = moving._replace(restarts=RESTARTS_MAX)
 
     assert todo(N2, ((S0, moving),), changes=100) == ()
     (again,) = todo(N2, ((S0, moving),), changes=101)
     (last,) = todo(N2, ((S0, tired),), changes=101)
-    # By type too: commands with equal fields are equal tuples.
+    # Compare types too, because commands with equal fields are equal tuples.
     assert (type(again), again) == (Restart, (S0, N2, CopyId(5)))
     assert (type(last), last) == (Freeze, (S0, N2, CopyId(5)))
 

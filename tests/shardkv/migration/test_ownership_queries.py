@@ -39,14 +39,14 @@ N2 = ConfigNumber(2)
 DEAD = None
 
 
-pytestmark = pytest.mark.patches  # `CopySource` stands for a compiled class
+pytestmark = pytest.mark.patches  # `CopySource` replaces a compiled class
 
 
 class CopySource:
-    """Group A, led here: it has frozen shard 0, which belongs to B, and then to `later`.
+    """The leader of group A, which has frozen shard 0. The shard goes to B, and then to `later`.
 
     Args:
-        answers: What each member of the other groups says when it is asked, `DEAD` if nothing.
+        answers: The reply of each member of the other groups, or `DEAD` for no reply.
     """
 
     def __init__(self, answers: dict[str, TakeoverReply | None], *later: GroupId) -> None:
@@ -76,7 +76,7 @@ class CopySource:
         return self.group.apply(command)
 
     def listen(self, listener: object) -> None:
-        """Nothing here becomes due by itself."""
+        """Ignore the listener, because no step becomes due by itself here."""
 
     # The controller
 
@@ -89,7 +89,7 @@ class CopySource:
         return View(self.configs[-1], Directory(1, records))
 
     def _members(self, gid: int) -> tuple[GroupMember, ...]:
-        """Those whose names begin with the group's number."""
+        """Return the members whose names start with the group's number."""
         names = [name for name in self.answers if name.startswith(str(gid))]
         return tuple(GroupMember(NodeId(f"n-{name}"), name) for name in names)
 
@@ -113,7 +113,7 @@ class CopySource:
         return encode_takeover_reply(answer)
 
     async def stands_of(self, gid: GroupId, times: int) -> list[int]:
-        """Which configuration a group is said to have come to, asked so often."""
+        """Query a group's applied configuration `times` times, and return the replies."""
         feed = ConfigFeed(self, Random(1))
         feed.start()
         await asyncio.sleep(0.01)
@@ -157,12 +157,12 @@ def test_members_of_the_next_owner_are_queried_in_turn(
     run(giver.live())
 
     assert giver.is_dropped, giver.asked
-    assert giver.asked[:2] == ["2a", "2b"], "in turn, or where the first one says"
+    assert giver.asked[:2] == ["2a", "2b"], "members are queried in turn or by leader hint"
 
 
 def test_each_group_has_its_own_member_rotation() -> None:
-    """Both were asked about the shard each time, and took turns together: of two members each it
-    was always the same one."""
+    """Both groups are queried in every round. With two members each, a shared rotation would always
+    pick the same member of a group."""
     giver = CopySource({"2a": NOT_IN, "2b": IN, "3a": NOT_IN, "3b": NOT_IN}, C)
 
     run(giver.live())
@@ -179,7 +179,7 @@ def test_leader_hint_is_queried_next() -> None:
 
 
 def test_later_owner_confirms_takeover_if_the_next_one_is_gone() -> None:
-    """B had the shard, handed it on to C, and is no more: C says that it is in."""
+    """B received the shard, passed it to C, and is gone. C confirms that it has installed it."""
     giver = CopySource({"3a": IN}, C)
 
     run(giver.live())
@@ -188,8 +188,9 @@ def test_later_owner_confirms_takeover_if_the_next_one_is_gone() -> None:
 
 
 def test_history_is_not_scanned_while_the_next_owner_is_behind() -> None:
-    """Nobody after it can have the shard. Where the controller is hundreds of configurations ahead,
-    as after a script that moves shards, each question asked it for all of them again."""
+    """No later owner can have the shard yet. The controller may be hundreds of configurations
+    ahead, for example after a script has moved shards, and each query would fetch them all
+    again."""
     giver = CopySource({"2a": NOT_IN._replace(leader="2a"), "3a": NOT_IN}, *[C, B] * 20, C)
 
     run(giver.live())
@@ -199,8 +200,8 @@ def test_history_is_not_scanned_while_the_next_owner_is_behind() -> None:
 
 
 def test_history_is_scanned_once_while_the_next_owner_is_down() -> None:
-    """A node keeps so many configurations and no more: of a longer history it asked the controller
-    for all of them several times a second, for each shard, as long as that group was down."""
+    """A node caches a limited number of configurations. It must not fetch a longer history from the
+    controller several times a second, for each shard, for as long as that group is down."""
     giver = CopySource({"2a": DEAD, "3a": NOT_IN}, *[C, B] * CONFIGS_MAX)
 
     run(giver.live())
@@ -210,8 +211,8 @@ def test_history_is_scanned_once_while_the_next_owner_is_down() -> None:
 
 
 def test_next_owner_without_replicas_falls_back_to_the_history() -> None:
-    """B had the shard and handed it on to C, from where it goes back to B; its nodes hold no
-    replica any more."""
+    """B received the shard and passed it to C, from which it returns to B. B's nodes no longer have
+    a replica."""
     giver = CopySource({"2a": TakeoverReply(False, 0), "3a": IN}, C, B)
 
     run(giver.live())
@@ -229,8 +230,8 @@ def test_shard_is_not_dropped_until_a_takeover_is_confirmed() -> None:
 
 
 def test_query_moves_on_from_a_stopped_member() -> None:
-    """Whoever waits for a group that was given up asks how far the owner before it has come. One
-    replica of that owner had stopped while it led, and named itself: nobody else was ever asked."""
+    """A group that waits for an abandoned group queries the progress of the previous owner. One
+    replica of that owner stopped while it led and still names itself, so the query must move on."""
     stopped, lives = TakeoverReply(False, 1), TakeoverReply(False, 7, leader="3b")
     giver = CopySource({"2a": IN, "3a": stopped, "3b": lives})
 

@@ -23,11 +23,11 @@ from shardkv.util.backoff import TransferThrottle
 
 DEAD, ALIVE, LEADS = (Address(name) for name in ("dead", "alive", "leads"))
 NUMBER = ConfigNumber(5)
-pytestmark = pytest.mark.patches  # what stands around the hand-over is none of the compiled parts
+pytestmark = pytest.mark.patches  # the stand-ins around the driver replace compiled classes
 
 
 class Members:
-    """Of any other group: one is dead, and the others know who leads."""
+    """The members of any other group. One is dead, and the others know the leader."""
 
     def __init__(self) -> None:
         self.asked: list[Address] = []
@@ -45,7 +45,7 @@ class Members:
 
 
 def driver(members: Members, records: Sequence[ShardRecord], *, leads: bool) -> MigrationDriver:
-    """Of a group that has these shards on their way."""
+    """Return the migration driver of a group that is migrating these shards."""
     unsettled = tuple((ShardId(number), record) for number, record in enumerate(records))
     machine = SimpleNamespace(
         gid=1,
@@ -95,8 +95,8 @@ def test_queries_to_a_down_group_do_not_scale_with_shard_count() -> None:
 
 
 def test_one_dead_destination_member_does_not_restart_a_transfer() -> None:
-    """A copy would begin again, and all that was staged be thrown away. Where nobody takes it, it
-    does begin again: frozen, the shard would be served by nobody."""
+    """A restart would discard everything that was staged. If no member is receiving the transfer,
+    it must restart, because no group would serve the frozen shard."""
 
     async def main() -> None:
         moving = ShardRecord(
@@ -109,7 +109,7 @@ def test_one_dead_destination_member_does_not_restart_a_transfer() -> None:
         assert isinstance(await asks._freeze_or_restart(freeze), Freeze)
         asks._peers._leaders[GroupId(2)] = DEAD
         assert isinstance(await asks._freeze_or_restart(freeze), Freeze)
-        members.staged = CopyId(0)  # it copies other shards first
+        members.staged = CopyId(0)  # the destination transfers other shards first
         assert isinstance(await asks._freeze_or_restart(freeze), Restart)
         members.staged, members.all_dead = CopyId(7), True
         assert isinstance(await asks._freeze_or_restart(freeze), Restart)

@@ -68,7 +68,7 @@ def test_another_format_is_refused() -> None:
 
 
 def test_corrupt_message_raises_only_bad_admin() -> None:
-    """Any byte changed or cut: `BadAdmin`, or another well-formed status."""
+    """Changing or truncating any byte gives `BadAdmin` or another well-formed status."""
     good, rng = admin.encode(STATUS), Random(7)
     for _ in range(2000):
         damaged = bytearray(good[: rng.randrange(1, len(good) + 1)])

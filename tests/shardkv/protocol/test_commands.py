@@ -96,7 +96,7 @@ def test_command_round_trips(command: Command) -> None:
 
 
 def test_command_encoding_is_stable() -> None:
-    """They lie in logs on disk: a change here needs a new format number."""
+    """Commands are stored in logs on disk, so a change here needs a new format number."""
     assert encode(put(3, 2, b"k", b"v", if_version=5)).hex() == "99010100030201c4016bc4017605"
     assert encode(Drop(S3, ConfigNumber(4))).hex() == "9401170304"
     written = (BatchWrite(Op.PUT, b"k", b"v"), BatchWrite(Op.DELETE, b"l", b"", Version(5)))
@@ -315,7 +315,7 @@ def test_value_and_version_limits() -> None:
 
 
 def test_batch_limits() -> None:
-    """Each error about one operation names it; each other one the limit."""
+    """An error about one operation identifies that operation. Other errors state the limit."""
     good = BatchWrite(Op.PUT, b"k", b"v")
     check_batch([good])
     check_batch([good] * 128)
@@ -395,7 +395,7 @@ def test_answers_round_trip_within_size_limit(answer: Answer) -> None:
 
 
 def test_long_answer_round_trips() -> None:
-    """A transaction's, which no session records."""
+    """A transaction's result can be long, and no session records it."""
     answer = Answer(Code.OK, (MAX,) * limits.FACTS_MAX)
 
     assert decode_answer(answer.encode()) == answer

@@ -118,7 +118,7 @@ def test_newer_commands_require_a_newer_rpc_method() -> None:
 
 
 def said(data: bytes) -> object:
-    """What it reads as, to the type of each field; or the error."""
+    """Return the decoded command's repr, which shows each field's type, or the error."""
     try:
         return repr(decode(data))
     except (InvalidArgument, StopReplica) as error:
@@ -126,7 +126,7 @@ def said(data: bytes) -> object:
 
 
 def spoiled(value: Any, rng: Random) -> Any:
-    """It, or one thing in it, is another."""
+    """Replace the value, or one of its nested elements, with another value."""
     if type(value) is list and value and rng.random() < 0.8:
         return changed(value, at := rng.randrange(len(value)), spoiled(value[at], rng))
     others = [None, 0, 1, -1, 2, 3, 9, 16384, 2**63, True, 1.0, 9.0, "k", b"", b"k" * 4097, []]
@@ -140,7 +140,7 @@ def spoiled(value: Any, rng: Random) -> Any:
 def test_fast_decode_path_matches_slow_path(
     fields: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Most transactions are read at a glance. A replica that did not would agree."""
+    """Most transactions use the fast path. A replica that used the slow path must agree."""
     rng = Random(7)
     samples = [msgpack.packb(fields)]
     for _ in range(3000):

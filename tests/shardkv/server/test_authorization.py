@@ -59,7 +59,7 @@ from tests.support.users import OPS, OTHER, READER, WATCHER, WRITER, user
 WEB = KeyPermissions("web", (b"web/", b"\xff", b"\0"), (b"web/", b"\xff", b"\0"))
 EXPIRED = Answer(Code.SESSION_EXPIRED)
 DATA = Random(1).randbytes(600_000)
-"""Two chunks."""
+"""Enough data for two chunks."""
 EVERY_SHARD = [key_in(shard, b"web/") for shard in range(SHARDS)]
 
 # Which keys a prefix covers
@@ -146,9 +146,9 @@ def test_hash_tag_prefix_covers_no_derived_keys_of_other_names(reach: KeyPermiss
         for key in (
             channel_prefix(name) + b":",
             channel_prefix(name) + b"t",
-        ):  # its subscribers hear these
+        ):  # the name's subscribers receive these
             assert reach.may_write(key) is is_own, key
-        # Without its braces a key may begin with the prefix, whatever follows.
+        # With its braces removed, a key may start with the prefix, whatever follows.
         place = homes_prefix(name)
         if reach.may_write(place + b"0") and not is_own:
             assert reach.may_write(place[: -len(b"/list/")] + b"/"), name
@@ -235,7 +235,7 @@ def test_denied_operation_does_not_fail_the_rest_of_the_frame() -> None:
 
 
 def test_an_older_client_has_its_whole_frame_refused() -> None:
-    """It does not know the result that refuses one operation."""
+    """An older client cannot decode the result that denies a single operation."""
 
     async def story(world: Judged) -> None:
         older = world.clerk(WRITER, version=1)
@@ -298,7 +298,7 @@ def test_a_range_or_count_must_lie_within_a_readable_prefix() -> None:
     with_users(story)
 
 
-# Two users at one shard
+# Two users on one shard
 
 
 async def session_of(world: Judged, one: User, shard: int) -> Any:
@@ -320,7 +320,8 @@ async def elect(world: Judged, shard: int) -> None:
 
 
 def test_session_ownership_survives_elections_and_migration() -> None:
-    """Its owner's repetition is done once, and nobody else hears its answer or takes its number."""
+    """The owner's retry is applied once. No other user can read its result or use its sequence
+    number."""
 
     async def story(world: Judged) -> None:
         mine, theirs = key_in(0, b"web/"), key_in(0, b"other/")
@@ -346,7 +347,7 @@ def test_session_ownership_survives_elections_and_migration() -> None:
 @pytest.mark.release
 @pytest.mark.parametrize("seed", range(2))
 def test_restricted_user_gets_outcomes_despite_crashes_and_moves(seed: int) -> None:
-    """As one who may do everything: its sessions and transactions stay its own."""
+    """As for an unrestricted user, its sessions and transactions remain its own."""
 
     async def story(world: Judged) -> None:
         rng, over = Random(seed), asyncio.Event()
@@ -396,7 +397,7 @@ def test_user_cannot_resolve_another_users_transaction() -> None:
             commit._replace(parts=its),
         ):
             assert await world.ask(OTHER, command) == EXPIRED, command
-        # A part that is left lying makes its leader settle the number, and raise the floor.
+        # An abandoned participant makes its leader settle that sequence number and raise the floor.
         check = Check(CheckKind.VERSION, key_in(away, b"other/"), 0)
         lure = Prepare(away, others, 1, 1, id_._replace(seq=99), 99, (check,), ())
         assert await world.ask(OTHER, lure) == Answer(Code.GONE)
@@ -410,7 +411,7 @@ def test_user_cannot_resolve_another_users_transaction() -> None:
 
 
 def test_node_without_a_replica_asks_the_home_for_the_session_owner() -> None:
-    """Where it has no replica of that group."""
+    """The node has no replica of the home shard's group."""
 
     async def story(world: Judged) -> None:
         session = (0, await session_of(world, WRITER, 0))
@@ -442,7 +443,7 @@ def test_session_owner_is_unforgeable_and_deleted_with_the_session() -> None:
 
 
 def test_client_keeps_working_when_authentication_is_enabled() -> None:
-    """The sessions that it opened before are nobody's."""
+    """Sessions that the client opened earlier have no owner."""
 
     async def story(world: Judged) -> None:
         web = world.clerk(WRITER)
@@ -501,7 +502,7 @@ def test_knowing_a_file_id_does_not_allow_modifying_the_file() -> None:
 
 
 def test_forged_file_head_cannot_read_another_users_file() -> None:
-    """There the node's own clerk reads the chunks."""
+    """On this path, the node's own clerk reads the chunks."""
 
     async def story(world: Judged) -> None:
         await write_file(world.ops, b"web/file")
@@ -529,8 +530,8 @@ def test_listing_keys_with_siblings_needs_sibling_read_permission() -> None:
 
 
 def test_download_fails_when_read_permission_is_revoked() -> None:
-    """A chunk of no file is absent, as after the cleaner: its reader is told that it was
-    replaced."""
+    """A chunk that belongs to no file reads as absent, as it does after cleanup, so its reader is
+    told that the file was replaced."""
 
     async def story(world: Judged) -> None:
         await write_file(world.ops, b"web/file")
@@ -561,7 +562,7 @@ def test_download_fails_when_read_permission_is_revoked() -> None:
 
 
 def test_a_slow_writer_keeps_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may give them no other end, so it renews them; and it touches its record."""
+    """The writer may not change its chunks' TTL, so it renews them. It also touches its record."""
     monkeypatch.setattr(files, "CHUNK_TTL_SECONDS", 2.0)
     monkeypatch.setattr(files, "TOUCH_SECONDS", 0.0)
 
@@ -575,7 +576,7 @@ def test_a_slow_writer_keeps_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None
     with_users(story)
 
 
-# The clock
+# Permission changes over time
 
 
 def test_waiting_requests_are_reauthorized_before_the_reply() -> None:
@@ -721,7 +722,7 @@ def test_hinted_writes_are_authorized_by_key() -> None:
             writer.request(HintedOp.PUT, b"billing", b"1", 5),
             writer.request(
                 HintedOp.PUT, b"{web}/lock", b"1", 5
-            ),  # its copy would be a claim to that lock
+            ),  # its sibling would be a claim on that lock
         ):
             with pytest.raises(NotAllowed):
                 await asked

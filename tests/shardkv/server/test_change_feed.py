@@ -109,7 +109,7 @@ def test_recent_changes_keep_the_last_change_of_each_key() -> None:
 
 
 def test_full_reply_ends_at_an_entry_boundary(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever asks next asks for what came behind it."""
+    """The next request resumes after the last reported entry, so no entry may be split."""
     memory = RecentChanges(Index(10))
     memory.record(Index(11), [(S, b"a"), (S, b"b")])
     memory.record(Index(12), [(S, b"c")])
@@ -133,7 +133,7 @@ def test_eviction_advances_the_start_of_the_history() -> None:
         memory.record(Index(at), [(S, key)])
 
     assert keys(memory, 12) == [b"c", b"a"]
-    assert memory.since == 12  # b changed last with that entry
+    assert memory.since == 12  # b last changed in that entry
 
 
 def test_recent_changes_are_limited_by_bytes() -> None:

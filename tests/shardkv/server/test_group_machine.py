@@ -14,7 +14,7 @@ from tests.support.memory_rows import MemoryRows
 
 
 class Slow:
-    """A store whose commands take as many seconds as they say; ending keys takes one."""
+    """A store in which each command is its own duration in seconds. An expiry takes one second."""
 
     now = 0.0
 
@@ -24,7 +24,7 @@ class Slow:
 
 
 def test_expiry_timing_excludes_other_commands_in_the_entry() -> None:
-    """Else few keys would end while much is written, and more would come than go."""
+    """Otherwise few keys would expire under heavy writes, and expiry would fall behind."""
 
     async def main() -> None:
         machine = Slow()
@@ -35,7 +35,7 @@ def test_expiry_timing_excludes_other_commands_in_the_entry() -> None:
         entry = [20.0, end, 30.0, end]
 
         assert rsm._apply_commands(Index(1), entry, MemoryRows()) == entry
-        assert rsm.expiry_seconds == 0  # nobody wants to know
+        assert rsm.expiry_seconds == 0  # measurement is off
         rsm.measures_expiry = True
         assert rsm._apply_commands(Index(2), entry, MemoryRows()) == entry
         assert rsm.expiry_seconds == 2

@@ -57,7 +57,7 @@ def test_expire_command_deletes_a_key_once_it_is_due() -> None:
     assert group.get(b"k") == row(None, 0)  # type: ignore[arg-type]
 
     again = Commit(S0, session, 2, 1, (Part(S0, (), (BatchWrite(Op.APPEND, b"k", b"w"),)),))
-    assert group.apply(again) == ok(2), "above every version that the key ever had"
+    assert group.apply(again) == ok(2), "the version must exceed all of the key's earlier ones"
 
 
 def test_each_write_replaces_the_ttl() -> None:
@@ -76,7 +76,7 @@ def test_each_write_replaces_the_ttl() -> None:
     assert expire(group, 9_499) == 0
     assert expire(group, 9_500) == 1
     assert [key[1:] for key in group.copy(S0) if key[:1] == b"d"] == [b"append", b"deleted", b"put"]
-    assert not [key for key in group.copy(S0) if key[:1] in (b"l", b"x")], "nothing is left"
+    assert not [key for key in group.copy(S0) if key[:1] in (b"l", b"x")], "no TTL rows may remain"
 
 
 def test_renewal_keeps_the_version_and_reports_mismatched_keys() -> None:
@@ -90,7 +90,7 @@ def test_renewal_keeps_the_version_and_reports_mismatched_keys() -> None:
     )
 
     assert group.apply(at(900, renewal)) == ok(1, 2)
-    assert expire(group, 1_899) == 1, "c"
+    assert expire(group, 1_899) == 1, "only c expires"
     assert group.get(b"a") == row(b"v", 1)
     assert expire(group, 1_900) == 1
 
@@ -126,7 +126,7 @@ def test_setting_a_ttl_keeps_value_and_version() -> None:
             ends[key[1:]] = time
     assert ends == {b"shorter": 2_000, b"plain": 3_000, b"renewed": 6_000, b"longer": 10_000}
     assert group.get(b"stays") == row(b"v", 4)
-    assert not [key for key in group.copy(S0) if key[:1] in (b"l", b"x")], "nothing is left"
+    assert not [key for key in group.copy(S0) if key[:1] in (b"l", b"x")], "no TTL rows may remain"
 
 
 def test_retried_ttl_change_does_not_undo_a_newer_one() -> None:
@@ -190,7 +190,9 @@ def test_ttls_and_shard_clock_migrate_with_the_shard() -> None:
     target.machine.clocks_loaded.clear()
     target.entry(last.chunk, Install(S0, rows.chunk.number, rows.chunk.copy_id, last.end))
 
-    assert list(target.machine.clocks_loaded) == [S0], "its clock begins here, where the log has it"
+    assert list(target.machine.clocks_loaded) == [S0], (
+        "the shard's clock must resume from the time in the log"
+    )
     lives = target.machine.ttl_table(S0)
     assert lives is not None and (lives.time, lives.next_check) == (8_000, 8_500)
     assert expire(target, 8_499) == 0
@@ -218,7 +220,7 @@ def test_at_command_wraps_only_commands_that_need_the_time() -> None:
 
 
 def test_every_replica_expires_the_same_keys() -> None:
-    """One remembers where the first place lies, the other begins anew before each look."""
+    """One replica caches the start of the expiry index, and the other reloads before each check."""
     groups = serving(), serving()
     sessions = [group.open() for group in groups]
     ended = 0

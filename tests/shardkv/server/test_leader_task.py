@@ -11,7 +11,7 @@ from shardkv.statemachine.store_machine import StoreMachine
 
 
 class Rounds:
-    """Work that goes its round once a second, and notes it."""
+    """A task that runs one round per second and records it."""
 
     def __init__(self, fails_at: int = -1) -> None:
         self.rsm = GroupStateMachine(StoreMachine(GroupId(1), 4))
@@ -46,7 +46,7 @@ def test_task_runs_only_while_leading_and_restarts_each_term() -> None:
         assert not work.lines, "a follower does nothing"
         for _ in range(2):
             work.rsm.on_leadership_change(True)
-            work.rsm.notify_listeners()  # as it often does meanwhile
+            work.rsm.notify_listeners()  # a notification without a role change
             await asyncio.sleep(1.5)
             work.rsm.on_leadership_change(False)
             await asyncio.sleep(5.0)
@@ -63,7 +63,7 @@ def test_losing_and_regaining_leadership_at_once_restarts_the_task() -> None:
     async def main() -> list[str]:
         work = Rounds()
         work.rsm.on_leadership_change(True)
-        task = work.begin()  # by a replica that leads already
+        task = work.begin()  # the replica already leads
         await asyncio.sleep(0.5)
         work.rsm.on_leadership_change(False)
         work.rsm.on_leadership_change(True)
@@ -113,7 +113,7 @@ def test_task_stops_with_its_replica() -> None:
 
 
 def test_closed_task_does_not_restart_on_election() -> None:
-    """A node closes what runs above its replicas first, and these go on for a moment."""
+    """A node closes its background tasks before its replicas, which keep running briefly."""
 
     async def main() -> list[str]:
         work = Rounds()

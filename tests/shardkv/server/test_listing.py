@@ -31,7 +31,7 @@ MANY = 10**9
 
 
 class Store:
-    """Rows of some shards on a disk of the simulation; each shard's lie below its number."""
+    """Rows of several shards on a simulated disk, each prefixed with its shard's number."""
 
     def __init__(self, keys: Sequence[bytes], rng: Random, value_bytes: int = 10) -> None:
         self.disk = SimDrive(Random(1)).disk("data")
@@ -64,12 +64,14 @@ def test_merge_returns_the_smallest_keys_of_all_shards_in_order(seed: int) -> No
 
     assert list(taken) == store.all[:wanted]
     if len(store.all) <= wanted:
-        assert not any(least.has_more(shard) for shard in range(SHARDS)), "all was taken"
+        assert not any(least.has_more(shard) for shard in range(SHARDS)), (
+            "every row must have been returned"
+        )
 
 
 @pytest.mark.parametrize("seed", range(10))
 def test_every_shard_with_remaining_rows_reports_more(seed: int) -> None:
-    """What follows the last row in a shard without more would be lost."""
+    """Otherwise the client would skip the rest of that shard's rows."""
     rng = Random(seed)
     store = Store(keys(rng, 60), rng)
     least = store.least(20)
@@ -81,7 +83,7 @@ def test_every_shard_with_remaining_rows_reports_more(seed: int) -> None:
 
 
 def test_one_shard_can_fill_a_whole_page() -> None:
-    """Far more than its share: it is read again until the page is full."""
+    """The shard has far more than its share of rows, so it is read again until the page is full."""
     store = Store([], Random(1))
     for number in range(300):
         store.disk.write([(b"\3key/%06d" % number, encode_row(1, b"v"))])
@@ -107,7 +109,7 @@ def test_page_respects_the_byte_limit_but_has_at_least_one_row() -> None:
 
 
 def test_scan_budget_leaves_shards_with_large_rows_unread(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was not looked at is told apart: its next row may be the least of all."""
+    """An unread shard is reported as such, because its next row may be the smallest of all."""
     monkeypatch.setattr(server_lists, "SCAN_BYTES_MAX", 1000)
     store = Store([], Random(3))
     for shard in range(SHARDS):
@@ -125,8 +127,8 @@ def test_scan_budget_leaves_shards_with_large_rows_unread(monkeypatch: pytest.Mo
 
 @pytest.mark.parametrize("seed", range(20))
 def test_small_scan_budget_skips_no_rows(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    """Of the shards that were looked at: who goes on in them after the last key of a page would
-    never come to it. Of the others nothing was said."""
+    """The client resumes each shard that was read after the page's last key, so a skipped row would
+    never be listed. The page makes no claim about unread shards."""
     rng = Random(seed)
     monkeypatch.setattr(server_lists, "SCAN_BYTES_MAX", rng.randrange(1, 3000))
     store = Store(keys(rng, 200), rng, value_bytes=100)
@@ -140,7 +142,7 @@ def test_small_scan_budget_skips_no_rows(monkeypatch: pytest.MonkeyPatch, seed: 
 
 
 def answered(group: Group, **asked: Any) -> ListReply:
-    """What a replica that is young enough says."""
+    """Return the reply of a replica that is fresh enough for a stale read."""
     replica = SimpleNamespace(
         age=0.0, applied=group.index, store=SimpleNamespace(reader=group.rows)
     )
@@ -214,7 +216,7 @@ def by_range(disk: Disk, ranges: Sequence[tuple[bytes, bytes]], rows_max: int) -
 
 
 def test_leveldb_heads_match_range_scans(tmp_path: Path) -> None:
-    """In tables, handed over, and not yet: what was written last counts, and deletes do."""
+    """Rows may be in tables, handed to LevelDB, or buffered. The latest write or delete wins."""
 
     async def scenario() -> None:
         rng = Random(4)
@@ -248,6 +250,8 @@ def test_simulated_disk_heads_match_range_scans() -> None:
         store = Store(keys(Random(5), 40), Random(5))
         ranges = [(b"%c" % n, b"%c" % (n + 1)) for n in range(SHARDS)]
         assert heads(store.disk, ranges, 3, MANY) == by_range(store.disk, ranges, 3)
-        assert len(heads(store.disk, ranges, 3, 1)) == 1, "the first one passes the bound"
+        assert len(heads(store.disk, ranges, 3, 1)) == 1, (
+            "the first range already exceeds the limit"
+        )
 
     run(scenario())

@@ -42,7 +42,7 @@ def test_page_ends_before_the_first_write_locked_key(seed: int) -> None:
         reply = answered(group, cursors=starts, rows_max=rng.choice((1, 4, 1000)))
         keys = [row.key for row in reply.rows]
         assert keys == sorted(keys)
-        assert not locked.keys() & set(keys), "nobody knows yet which value it has"
+        assert not locked.keys() & set(keys), "the value of a locked key is still undecided"
         for shard, part in zip(list(after), reply.parts, strict=True):
             before = after[shard] or b""
             if part == LOCKED:

@@ -45,7 +45,7 @@ from shardkv.types import ABSENT, Answer, Code, Row, Version
 
 G, S = GroupId(1), ShardId(3)
 
-# The wire
+# Wire format
 
 
 def test_read_request_and_reply_round_trip() -> None:
@@ -153,7 +153,7 @@ class FakeReplica:
 
 
 class FakeServer:
-    """A replica that holds shard 3 under epoch 4, and whose leader confirms or does not."""
+    """A replica with shard 3 at epoch 4, whose read barrier the test lets succeed or fail."""
 
     def __init__(
         self, *, age: float = 1.0, epoch: int = 4, confirms: bool = True, stops: bool = False
@@ -197,7 +197,7 @@ def test_stale_read_within_max_age_needs_no_read_barrier() -> None:
 
 
 def test_stopped_replica_rejects_stale_reads() -> None:
-    """It may have stopped in the middle of what it holds."""
+    """It may have stopped partway through an update of its state."""
     server = FakeServer(age=0.0)
     server.stop_reason = "RowDamaged"
     assert confirm(server, stale=True, age_ms=1000) == Refusal(ReadFailureReason.UNCONFIRMED)
@@ -241,11 +241,11 @@ def test_session_read_ahead_of_the_replica_waits_for_a_barrier() -> None:
     assert confirm(server, stale=True, age_ms=5000, mark=Mark(4, 100)) is None
     assert server.barriers == 0
     assert confirm(server, stale=True, age_ms=5000, mark=Mark(4, 101)) is None
-    assert server.barriers == 1, "what it has to hold may be on its way"
+    assert server.barriers == 1, "the required entries may still be in flight"
 
 
 def test_reads_beyond_the_reply_size_limit_get_reply_full() -> None:
-    """The first value always has room."""
+    """The first value always fits."""
     large = Row(bytes(VALUE_BYTES_MAX), Version(1))
 
     class Large(FakeServer):
@@ -253,7 +253,7 @@ def test_reads_beyond_the_reply_size_limit_get_reply_full() -> None:
         incoming = config_number = store = reader = None
 
         def refresh_config(self, number: int) -> None:
-            """It is no news."""
+            """Ignore the hint, because the configuration is current."""
 
         def get(self, rows: object, shard: ShardId, key: bytes) -> Row:
             return large
@@ -264,20 +264,20 @@ def test_reads_beyond_the_reply_size_limit_get_reply_full() -> None:
     frame = ReadFrame(G, 0, True, 5000, questions)
     reply = run(ReplicaReads(server).serve(frame))  # type: ignore[arg-type]
 
-    full = -(-REPLY_BYTES_MAX // VALUE_BYTES_MAX)  # the one that passes the bound has room yet
+    full = -(-REPLY_BYTES_MAX // VALUE_BYTES_MAX)  # the value that exceeds the limit still fits
     assert reply.results[:full] == (ServedRow(large, 4),) * full
     assert reply.results[full:] == (Refusal(ReadFailureReason.REPLY_FULL),) * (9 - full)
 
 
 def test_read_of_an_incoming_shard_waits_for_the_install() -> None:
-    """As a client's frame at the leader does: the shard is here in a moment."""
+    """The shard is about to arrive, so the read waits, as a client's frame does on the leader."""
 
     class Arriving(FakeServer):
         routing = staticmethod(lambda key: S)
         config_number = store = reader = None
 
         def refresh_config(self, number: int) -> None:
-            """It is no news."""
+            """Ignore the hint, because the configuration is current."""
 
         def get(self, rows: object, shard: ShardId, key: bytes) -> Row:
             return Row(b"in", Version(1)) if not self.incoming else ABSENT

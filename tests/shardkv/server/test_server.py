@@ -23,7 +23,7 @@ OURS, SUCCESSOR = GroupUuid(b"a" * 16), GroupUuid(b"b" * 16)
 def says(
     machine: StoreMachine, heard: GroupUuid | None, stopped: str | None = None
 ) -> TakeoverReply:
-    """What it says of the shard, where the controller's word of its gid is `heard`."""
+    """Return the takeover reply of a replica whose directory has the UUID `heard` for its group."""
     directory = Directory(1, {A: GroupRecord(heard, 1, ())} if heard is not None else {})
     view = SimpleNamespace(directory=directory)
     feed = SimpleNamespace(
@@ -60,19 +60,20 @@ def says(
 def test_takeover_is_confirmed_only_by_the_same_group_uuid(
     heard: GroupUuid | None, settled: bool
 ) -> None:
-    """A successor may have forgotten that it took the shard: then the copy is the last one."""
+    """A recovered group may have lost the install, which makes the source's data the last copy."""
     assert says(owner(), heard).taken_over is settled
 
 
 @pytest.mark.patches
 def test_a_replica_that_has_stopped_names_no_leader() -> None:
-    """It would name the last one for ever, itself perhaps, and whoever asks would ask on there."""
+    """It would name its last known leader forever, perhaps itself, and callers would keep going
+    there."""
     assert says(owner(), OURS).leader == "n1:1"
     assert says(owner(), OURS, stopped="a damaged row").leader == ""
 
 
 def owner() -> StoreMachine:
-    """Of a group that has every shard."""
+    """Return the state machine of a group that owns every shard."""
     group = Group(A)
     (first,) = configures([A] * 4)
     assert group.apply(first) == DONE

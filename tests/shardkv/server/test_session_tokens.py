@@ -25,8 +25,8 @@ NSHARDS = 4
 
 @pytest.mark.patches
 def test_session_mark_uses_the_epoch_of_the_log_with_the_write() -> None:
-    """The group was recovered, so its epoch says more than when it took the shard over. A read in
-    the same frame is confirmed late, and the shard has gone by then."""
+    """The group was recovered, so its epoch is later than its takeover of the shard. A read in the
+    same frame is confirmed late, after the shard has migrated away."""
     routing = SlotRouting(NSHARDS)
     key = next(key for key in (b"%d" % n for n in range(99)) if routing(key) == S0)
     history, group = History(), Group(A)
@@ -36,7 +36,7 @@ def test_session_mark_uses_the_epoch_of_the_log_with_the_write() -> None:
     group.apply(configure(renamed(history.configs[-1])))
     history.configs.append(renamed(history.configs[-1]))
     session = group.open(S0)
-    lagging = group.machine.epoch(S0), group.index  # a follower that hears nothing from here on
+    lagging = group.machine.epoch(S0), group.index  # a follower that receives nothing more
 
     async def main() -> Reply:
         loop = asyncio.get_running_loop()
@@ -77,4 +77,6 @@ def test_session_mark_uses_the_epoch_of_the_log_with_the_write() -> None:
     reply = run(main())
     assert cast(Any, reply.results[1]).code == 0
     mark = Mark(reply.epochs[1], reply.applied)
-    assert not mark.is_covered_by(*lagging), "it has not the write, and would show what was before"
+    assert not mark.is_covered_by(*lagging), (
+        "the follower lacks the write and would serve stale data"
+    )

@@ -18,7 +18,7 @@ S0 = ShardId(0)
 
 
 class Careless(ShardClocks):
-    """Keeps its own reading where the log sets it back."""
+    """A mutant that keeps its own reading when the log sets the clock back."""
 
     def anchor_recorded(self, times: dict[ShardId, int]) -> None:  # type: ignore[override]
         steady = self._steady.read()
@@ -29,7 +29,7 @@ class Careless(ShardClocks):
 
 
 class Restless(ShardClocks):
-    """A leader that anchors at its own commands."""
+    """A mutant whose leader re-anchors the clock at each of its own commands."""
 
     def anchor_recorded(self, times: dict[ShardId, int]) -> None:  # type: ignore[override]
         super().anchor_recorded(times)
@@ -58,7 +58,7 @@ class Entry:
 
 
 class World:
-    """The log of one shard, and the replicas that lead it by turns."""
+    """The log of one shard, and the replicas that take turns as its leader."""
 
     def __init__(self, seed: int, make: Callable[[SteadyClock], ShardClocks], mistake: str) -> None:
         self.rng = Random(seed)
@@ -67,7 +67,7 @@ class World:
         self.often = [30, 1][seed % 2]
         self.now = 0.0
         self.log: list[Entry] = []
-        self.times: list[int] = []  # the shard's, after each entry
+        self.times: list[int] = []  # the shard's time after each entry
         self.due: dict[int, tuple[int, int, float]] = {}
         self.early, self.late = 0, []
         self.jumps: list[float] = []
@@ -97,7 +97,7 @@ class World:
         self.until = self.now + self.rng.expovariate(1 / self.elections)
 
     def pass_seconds(self, seconds: float) -> None:
-        """Each steady clock looks four times a second."""
+        """Advance time, reading each steady clock four times a second."""
         end = self.now + seconds
         while self.now < end:
             self.now = min(end, self.now + 0.25)
@@ -215,7 +215,7 @@ def test_model_detects_injected_bugs(
 
 @pytest.mark.slow
 def test_reanchoring_the_clock_at_each_command_delays_expiry() -> None:
-    """Each costs it the time to its commit, here up to seconds."""
+    """Each command loses its commit latency, which is up to several seconds here."""
 
     def lateness(make: Callable[[SteadyClock], ShardClocks]) -> float:
         late = sorted(each for seed in (0, 2, 8) for each in played(seed, make).late)
@@ -229,7 +229,7 @@ def test_hour_long_pause_advances_the_clock_by_half_a_second() -> None:
     steady = SteadyClock(lambda: now)
     clocks = ShardClocks(steady)
     clocks.anchor_loaded({S0: 5_000})
-    assert clocks.read(S0) is None, "it does not lead"
+    assert clocks.read(S0) is None, "the replica is not the leader"
     clocks.become_leader()
 
     now += 0.25

@@ -38,7 +38,7 @@ async def no_ttls(shard: int) -> None:
 
 
 class Source:
-    """Group A, which gives shard 0 to B, with what a giver needs of its replica."""
+    """Group A, which transfers shard 0 to B, with the parts of a replica that a source needs."""
 
     def __init__(self) -> None:
         self.group = Group(A)
@@ -151,7 +151,8 @@ def test_source_sends_a_chunk_without_freezing_when_much_is_left() -> None:
 
 
 def test_source_that_stops_during_freeze_reports_no_end() -> None:
-    """Its mirrors say that the shard is frozen, and where its copy ends; the rows do not."""
+    """Its in-memory state says that the shard is frozen and where the transfer ends. Its rows do
+    not."""
 
     async def story(source: Source) -> None:
         source.stops = True
@@ -176,7 +177,7 @@ def test_failed_freeze_is_retried() -> None:
 
 
 async def rounds_until_frozen(source: Source) -> int:
-    """While as much is written as is copied."""
+    """Count the rounds until the freeze, while writes arrive as fast as they are transferred."""
     rounds = 0
     while source.phase is Phase.MOVING:
         source.write(range(2 + 10 * rounds, 12 + 10 * rounds))
@@ -186,7 +187,7 @@ async def rounds_until_frozen(source: Source) -> int:
 
 
 def test_stalled_transfer_is_eventually_frozen(monkeypatch: pytest.MonkeyPatch) -> None:
-    """L4: with any number of change rows left."""
+    """L4: this holds for any number of remaining change records."""
     monkeypatch.setattr(transfer_source, "FREEZE_BYTES", 1)
     monkeypatch.setattr(transfer_source, "CHUNK_BYTES_MAX", 1)
 
@@ -221,30 +222,32 @@ def test_transfers_are_throttled_only_under_client_load() -> None:
         pace = TransferThrottle(lambda: answered)
         assert (pace.pause_after_commit(5.0), pace.charge_read(0.01)) == (0.0, 0.0)
         await asyncio.sleep(60)
-        answered += 10  # of late, or over the minute: the first look cannot tell
+        answered += 10  # the first sample cannot tell recent load from load over the minute
         assert pace.pause_after_commit(0.02) == pytest.approx(0.02)
         await asyncio.sleep(0.25)
         answered += 1000
         assert pace.pause_after_commit(0.0) == 0.0
         assert pace.pause_after_commit(0.005) == pytest.approx(0.00625), (
-            "as long as it took on calm disks"
+            "on calm disks, the pause is about as long as the commit"
         )
-        assert pace.pause_after_commit(0.04) == pytest.approx(0.12), "longer where they are not"
+        assert pace.pause_after_commit(0.04) == pytest.approx(0.12), "busy disks get a longer pause"
         assert pace.pause_after_commit(5.0) == 0.5
-        assert pace.charge_read(0.01) == pytest.approx(0.05), "a fifth of the time is for copies"
-        assert pace.charge_read(0.01) == pytest.approx(0.1), "of all of them together"
-        assert pace.charge_read(900.0) == 0.5, "less than an asker waits"
+        assert pace.charge_read(0.01) == pytest.approx(0.05), (
+            "transfers may use a fifth of the time"
+        )
+        assert pace.charge_read(0.01) == pytest.approx(0.1), "all transfers share that budget"
+        assert pace.charge_read(900.0) == 0.5, "the pause must stay below the requester's timeout"
         await asyncio.sleep(60)
         assert (pace.pause_after_commit(5.0), pace.charge_read(0.01), answered) == (
             0.0,
             0.0,
             1010,
-        ), "without debts"
+        ), "no pause may carry over"
 
     run(main())
 
 
-# Slowing down
+# Throttling writers
 
 
 def test_writers_are_throttled_more_as_rounds_stall() -> None:
@@ -256,7 +259,7 @@ def test_writers_are_throttled_more_as_rounds_stall() -> None:
         pace.record_round(*at)
     assert pace.throttle_level == 1
     for _ in range(ROUNDS_UNTIL_SLOWER):
-        pace.record_round(*at)  # the same place again: nothing was copied
+        pace.record_round(*at)  # same position, so nothing was transferred
     assert pace.throttle_level == 2
     pace.record_round(at[0] + 100, at[1])
 
@@ -265,8 +268,9 @@ def test_writers_are_throttled_more_as_rounds_stall() -> None:
 
 
 def test_large_transfer_that_progresses_is_never_forced_to_freeze() -> None:
-    """A hundred chunks of change rows, and each finds fewer. They were counted against the copy:
-    the shard was frozen after 24 of them, with all the others still to go."""
+    """The transfer needs a hundred chunks of change records, and the backlog shrinks with each.
+    Such rounds must not count as stalled, or the shard would be frozen with most of the backlog
+    left."""
     pace, left, counter = TransferProgress(), 400_000, 0
     total = left
     while counter < total:
@@ -277,7 +281,8 @@ def test_large_transfer_that_progresses_is_never_forced_to_freeze() -> None:
 
 
 def test_large_transfer_tolerates_occasional_slow_rounds() -> None:
-    """On any disk one in ten is: that has no more to do with whether the copy ends."""
+    """About one round in ten is slow on any disk, which does not mean that the transfer cannot
+    finish."""
     pace, counter, total, rounds = TransferProgress(), 0, 1_200_000, 0
     while counter < total:
         pace.record_round(counter, total)
@@ -308,7 +313,7 @@ def test_writer_delay_is_proportional_to_bytes_and_capped() -> None:
     assert waits[4] == HOLD_SECONDS
     assert pace.charge(cost, 0, now=9.0) == pytest.approx(0.05, abs=1e-3)
     assert TransferProgress().charge(cost, 1, now=0.0) == pytest.approx(0.025, abs=1e-3), (
-        "a restart counts"
+        "a restart must count toward the delay"
     )
 
 
@@ -324,7 +329,7 @@ def test_only_writers_of_the_migrating_shard_are_delayed() -> None:
     told(story)
 
 
-# Holding
+# Requests that wait for an incoming shard
 
 
 def test_requests_wait_until_the_shard_is_installed() -> None:
@@ -369,7 +374,7 @@ def test_end_all_releases_all_waiting_requests() -> None:
     assert told(story) == pytest.approx(0.01)
 
 
-# What people see
+# Progress reporting
 
 
 def test_progress_meter_reports_transfer_phase_and_rate() -> None:
@@ -387,7 +392,7 @@ def test_progress_meter_reports_transfer_phase_and_rate() -> None:
         changes = await source.pull(ROWS_DONE, freeze=False)
         meter.record_chunk(800, changes._replace(changes_left=3))
         assert meter.progress(ROWS_DONE, 12.0) == Progress("changes", 200, 900)
-        assert meter.progress(ROWS_DONE, 100.0).bytes_per_second == 20, "it stands still"
+        assert meter.progress(ROWS_DONE, 100.0).bytes_per_second == 20, "the transfer has stalled"
 
     told(story)
 

@@ -18,7 +18,7 @@ CHUNK_BYTES = 40
 
 
 class Move:
-    """Shard 0 is on its way from A to B."""
+    """A migration of shard 0 from A to B."""
 
     def __init__(self) -> None:
         self.source, self.target = Group(A), Group(B)
@@ -37,7 +37,7 @@ class Move:
         self.past.append((group, command))
 
     def copy(self, chunks: int | None, past: list[tuple[Group, Command]]) -> int:
-        """Stage so many chunks, or all and install them; returns how many there were."""
+        """Stage `chunks` chunks or, if None, stage all and install. Return the number staged."""
         cursor, copied = b"", 0
         copy_id = self.source.machine.record(S0).copy_id
         while chunks is None or copied < chunks:

@@ -49,11 +49,11 @@ def batch(
 
 
 def data(group: Group) -> dict[bytes, bytes]:
-    """All rows but sessions': what a batch that is refused leaves as they are."""
+    """Return all rows except session rows. A rejected batch must leave them unchanged."""
     return {key: value for key, value in group.copy(S0).items() if key[:1] not in b"tb"}
 
 
-# In order
+# Ordering
 
 
 def test_batch_write_sees_earlier_writes_of_the_batch(group: Group) -> None:
@@ -97,7 +97,7 @@ def test_batch_of_maximum_size_is_applied_and_deduplicated(group: Group) -> None
     assert group.apply(batch(1, 1, *writes)) == ok(*versions)
 
 
-# All or nothing
+# Atomicity
 
 REFUSED = [
     pytest.param(
@@ -144,12 +144,12 @@ def test_rejected_batch_has_no_effect(
 
     assert data(group) == before
     assert group.machine.change_count(S0) == (1 if moving else 0), (
-        "the session's row, which records it"
+        "only the session row, which records the rejection, may change"
     )
-    group.restart()  # mirrors as the rows: the highest versions above all
+    group.restart()  # checks that cached state, especially the highest versions, matches the rows
     assert group.apply(put(1, 5, b"new", b"", if_version=0)) == ok(1)
     assert group.apply(put(1, 6, b"new", b"")) == ok(4)
-    assert group.apply(batch(1, 4, *writes)) == refusal, "recorded, and it stays refused"
+    assert group.apply(batch(1, 4, *writes)) == refusal, "a retry must get the recorded rejection"
     assert data(group)[b"da"] == before[b"da"]
 
 
@@ -164,7 +164,7 @@ def test_rejected_batch_keeps_earlier_writes_of_the_same_entry(group: Group) -> 
     assert (group.get(b"a"), group.get(b"b")) == (row(b"13", 2), row(b"13", 3))
 
 
-# Once
+# Deduplication
 
 
 @pytest.mark.parametrize("restart", [False, True], ids=["in one life", "over a restart"])
@@ -200,7 +200,7 @@ def test_reusing_a_batch_sequence_number_is_rejected(group: Group, other: Any) -
 
 
 def test_acknowledged_batch_results_are_discarded(group: Group) -> None:
-    """The row of a session's batches is never longer than its window."""
+    """A session's row of batch results never holds more than the session window."""
     sizes = []
     for seq in range(1, 3 * SESSION_WINDOW):
         floor = max(1, seq - SESSION_WINDOW + 1)
@@ -224,7 +224,7 @@ def test_batch_results_are_deleted_when_the_session_expires(group: Group) -> Non
 
 
 def test_idempotent_batch_is_applied_once_across_sessions(group: Group) -> None:
-    """With its versions, by whatever session it comes again; and a name is of one request."""
+    """A retry from any session gets the original versions. Another request cannot reuse the key."""
     name = IdempotencyKey(b"\xff" * TOKEN_BYTES)
     asked = batch(1, 1, write(APPEND, b"a", b"x"), write(APPEND, b"b", b"x"))._replace(once=name)
     second = group.open()
@@ -232,7 +232,9 @@ def test_idempotent_batch_is_applied_once_across_sessions(group: Group) -> None:
     group.apply(put(1, 2, b"a", b"later"))
 
     assert group.apply(asked._replace(session=second)) == ok(1, 1)
-    assert group.apply(asked._replace(session=second)) == ok(1, 1), "by its session now"
+    assert group.apply(asked._replace(session=second)) == ok(1, 1), (
+        "the session now deduplicates the retry"
+    )
     other = batch(second, 2, write(APPEND, b"a", b"x"))._replace(once=name)
     assert group.apply(other) == Answer(Code.NAME_REUSED)
     assert group.get(b"a") == row(b"later", 2)
@@ -250,7 +252,7 @@ def test_a_damaged_row_stops_the_replica(group: Group) -> None:
             group.apply(asked)
 
 
-# Where the shard is
+# Shard ownership and migration
 
 
 def test_batch_for_an_unowned_shard_changes_nothing(group: Group) -> None:
@@ -266,8 +268,8 @@ def test_batch_for_an_unowned_shard_changes_nothing(group: Group) -> None:
 
 
 def test_batches_stay_atomic_and_deduplicated_across_migration() -> None:
-    """A batch before the move, one among its change rows, and one let in before the freeze that is
-    applied after it."""
+    """One batch precedes the migration, one is carried by change records, and one is proposed
+    before the freeze but applied after it."""
     here, there = Group(A), Group(B)
     first, second = configures([A, A, A, A], [B, A, A, A])
     for group in (here, there):
@@ -303,13 +305,16 @@ def test_batch_logs_one_change_record_per_key(group: Group) -> None:
 
     group.apply(batch(1, 1, *[write(APPEND, b"k", b"x")] * 5, write(PUT, b"l", b"x")))
 
-    assert group.machine.change_count(S0) == 5, "k, l, the versions, the session, its batches"
+    assert group.machine.change_count(S0) == 5, (
+        "expected k, l, the versions, the session and its batches"
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_batch_result_cache_matches_stored_rows(seed: int) -> None:
-    """One replica starts anew again and again; both write the same rows, and answer alike."""
+    """One replica restarts repeatedly. Both must write the same rows and return the same
+    results."""
     rng = Random(seed)
     ours, theirs = MemoryRows(), MemoryRows()
     lasting, forgetful = batches.BatchResults(b"x"), batches.BatchResults(b"x")
@@ -338,11 +343,11 @@ def test_batch_result_cache_matches_stored_rows(seed: int) -> None:
         assert ours.map == theirs.map
 
 
-# The tests can fail
+# Mutation tests
 
 
 def _partial(self: StoreMachine, held: HeldShard, writes: Any, rows: Rows) -> Answer:
-    """The obvious way: each write as it comes."""
+    """A naive implementation that applies each write immediately."""
     versions: list[int] = []
     for at, each in enumerate(writes):
         code, facts = self._write(held, *each[:4], rows)
@@ -382,7 +387,8 @@ def test_recalling_an_unrecorded_batch_fails_an_assertion() -> None:
 
 @pytest.mark.patches
 def test_proposal_filter_rejects_a_key_sent_to_the_wrong_shard() -> None:
-    """No machine knows the routing: it would lie there, and nobody would ever find it."""
+    """The state machine does not know the routing, so it would store the key where no read finds
+    it."""
     group = Group(A)
     group.apply(configures([A, A, A, A])[0])
     door = object.__new__(ProposalFilter)

@@ -25,11 +25,11 @@ from tests.support.seeds import some
 
 Log = Sequence[Sequence[Command]]
 Outcome = tuple[list[bytes], list[tuple[bytes, bytes | None]]]
-"""Answers, and rows."""
+"""A replica's results and final rows."""
 
 
 class LateRows:
-    """Rows that are put into bytes when somebody reads them, or at the end."""
+    """Rows that are encoded only when they are read, or at the end."""
 
     def __init__(self) -> None:
         self.map: dict[bytes, bytes | LazyRow] = {}
@@ -54,7 +54,7 @@ class LateRows:
 
 
 def applied(gid: GroupId, log: Log, *, is_fresh: bool) -> Outcome:
-    """By one that runs all the time, or starts anew after each entry."""
+    """Apply the log on a replica that runs continuously, or that restarts after each entry."""
     machine, rows, answers = StoreMachine(gid, NSHARDS), MemoryRows(), []
     for index, commands in enumerate(log, 1):
         overlay = Overlay(rows)
@@ -67,7 +67,7 @@ def applied(gid: GroupId, log: Log, *, is_fresh: bool) -> Outcome:
 
 
 def led(gid: GroupId, log: Log, rng: Random) -> Outcome:
-    """By one that leads, and is overtaken now and then."""
+    """Apply the log as a leader does, with an occasional reload as after a snapshot."""
     machine, rows, answers = StoreMachine(gid, NSHARDS), LateRows(), []
     for index, commands in enumerate(log, 1):
         overlay = LazyOverlay(rows)

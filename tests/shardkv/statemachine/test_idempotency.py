@@ -33,14 +33,14 @@ def named(command: Mutation, name: int | bytes) -> Mutation:
 
 
 def pass_time(group: Group, ms: int) -> None:
-    """As a leader says it, an hour at a time at most."""
+    """Advance the shard's clock as a leader does, by at most an hour per command."""
     while ms:
         assert group.apply(PassTime(S0, min(ms, PASS_TIME_MS_MAX))) == DONE
         ms -= min(ms, PASS_TIME_MS_MAX)
 
 
 def names(group: Group) -> tuple[int, int]:
-    """How many names the shard says that it knows, and how many rows they have."""
+    """Return the shard's reported number of idempotency keys, and the number of their rows."""
     known = group.machine.idempotency_stats(group.rows, S0)
     assert known is not None
     return known.records, sum(key[:1] in (b"i", b"j") for key in group.copy(S0))
@@ -54,7 +54,8 @@ def serving(**limits: int) -> Group:
 
 
 def test_idempotency_key_deduplicates_across_sessions_and_restart() -> None:
-    """Another clerk, so another session and sequence; and through a restart in between."""
+    """The retry comes from another clerk, with a different session and sequence, after a
+    restart."""
     group = serving()
     first, second = group.open(), group.open()
 
@@ -64,8 +65,8 @@ def test_idempotency_key_deduplicates_across_sessions_and_restart() -> None:
     assert group.apply(named(append(second, 1, b"k", b"x"), 1)) == ok(1)
 
     assert group.get(b"k") == row(b"x", 1)
-    assert group.apply(named(append(second, 2, b"k", b"x"), 2)) == ok(2), "another name"
-    assert group.apply(append(second, 3, b"k", b"x")) == ok(3), "no name"
+    assert group.apply(named(append(second, 2, b"k", b"x"), 2)) == ok(2), "another idempotency key"
+    assert group.apply(append(second, 3, b"k", b"x")) == ok(3), "no idempotency key"
     assert group.get(b"k") == row(b"xxx", 3)
 
 
@@ -91,7 +92,9 @@ def test_rejection_is_recorded_under_the_idempotency_key() -> None:
         group.apply(put(session, seq, b"k", b"w"))
 
     again = named(put(session, 9, b"k", b"v", if_version=7), 1)
-    assert group.apply(again) == refused, "at version 7 now, and still the answer of then"
+    assert group.apply(again) == refused, (
+        "the retry must get the original rejection, even at version 7"
+    )
 
 
 def test_reusing_an_idempotency_key_for_another_request_is_rejected() -> None:
@@ -120,7 +123,7 @@ def test_idempotency_key_expires_and_is_deleted_after_a_day() -> None:
     assert names(group) == (100, 200)
     pass_time(group, RETENTION_MS - 1)
     late = named(append(session, 101, b"k", b"x", floor=101), 5)
-    assert group.apply(late) == Answer(Code.NAME_REUSED), "a millisecond before"
+    assert group.apply(late) == Answer(Code.NAME_REUSED), "the record expires a millisecond later"
     assert names(group) == (100, 200)
     assert group.apply(PassTime(S0, 1)) == DONE
     assert names(group) == (0, 0)
@@ -153,11 +156,13 @@ def test_expired_idempotency_keys_are_ignored_and_deleted_in_batches() -> None:
     assert names(group) == (300, 600)
     assert group.machine.has_expired_records(group.rows, S0, RETENTION_MS)
 
-    last = count - 1  # the youngest: still a row, and past its day
+    last = count - 1  # the newest record, which is expired but still stored
     again = named(append(session, count + 1, b"k", b"x", floor=count + 1), last)
     assert group.apply(again) == ok(count + 1)
-    assert names(group) == (298, 596), "two that are old went for it, and its own row was old"
-    assert group.apply(again._replace(seq=count + 2)) == ok(count + 1), "and is known anew"
+    assert names(group) == (298, 596), "the write deletes two expired records and replaces its own"
+    assert group.apply(again._replace(seq=count + 2)) == ok(count + 1), (
+        "the key must be recorded again"
+    )
     assert group.apply(PassTime(S0, 0)) == DONE
     assert names(group) == (1, 2)
     assert not group.machine.has_expired_records(group.rows, S0, RETENTION_MS)
@@ -166,7 +171,7 @@ def test_expired_idempotency_keys_are_ignored_and_deleted_in_batches() -> None:
 def test_expiry_scan_skips_already_deleted_records(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """LevelDB walks over what was deleted, and a shard forgets a hundred thousand a day."""
+    """LevelDB scans over tombstones, and a shard expires a hundred thousand records a day."""
     group = serving()
     session = group.open()
     for name in range(20):
@@ -183,16 +188,16 @@ def test_expiry_scan_skips_already_deleted_records(
     monkeypatch.setattr(type(group.rows), "range", watched)
     for name in range(20, 40):
         group.apply(named(put(session, name + 1, b"k", b"v", floor=name + 1), name))
-    assert begins == [], "nothing has grown old since"
+    assert begins == [], "no record has expired since"
     pass_time(group, PASS_TIME_MS_MAX)
     assert len(begins) == 1 and begins[0] > prefix + bytes(8)
     group.restart()
     pass_time(group, PASS_TIME_MS_MAX)
-    assert begins[-1] == prefix, "nobody remembers"
+    assert begins[-1] == prefix, "after a restart, the scan starts from the beginning"
 
 
 def test_full_idempotency_table_rejects_only_new_keys() -> None:
-    """The old ones are still answered; the same request is done once there is room."""
+    """Known keys are still answered. A rejected request succeeds once there is capacity."""
     group = serving(idempotency_keys_max=3)
     session, other = group.open(), group.open()
     for name in range(3):
@@ -203,10 +208,10 @@ def test_full_idempotency_table_rejects_only_new_keys() -> None:
     fourth = named(append(session, 4, b"k", b"x"), 4)
     assert group.apply(fourth) == full
     assert group.copy(S0) == before
-    assert group.apply(named(append(other, 1, b"k", b"x"), 0)) == ok(1), "a name that is known"
-    assert group.apply(append(other, 2, b"k", b"y")) == ok(4), "and what has no name"
+    assert group.apply(named(append(other, 1, b"k", b"x"), 0)) == ok(1), "a known idempotency key"
+    assert group.apply(append(other, 2, b"k", b"y")) == ok(4), "no idempotency key"
     pass_time(group, RETENTION_MS)
-    assert group.apply(fourth) == ok(5), "the session recorded no refusal"
+    assert group.apply(fourth) == ok(5), "the session must not record the rejection"
     assert group.get(b"k") == row(b"xxxyx", 5)
 
 
@@ -222,7 +227,7 @@ def test_pass_time_is_rejected_for_an_unserved_shard() -> None:
 
 
 def test_idempotency_keys_migrate_with_their_shard() -> None:
-    """What the source remembered, the destination answers; a name given meanwhile too."""
+    """The destination deduplicates the source's keys, including one used during the transfer."""
     source, target = serving(), Group(2)
     for command in configures((1, 1, 1, 1), (2, 1, 1, 1)):
         target.apply(command)
@@ -230,9 +235,13 @@ def test_idempotency_keys_migrate_with_their_shard() -> None:
     assert source.apply(named(append(session, 1, b"k", b"x"), 1)) == ok(1)
     source.apply(configures((1, 1, 1, 1), (2, 1, 1, 1))[1])
     pass_time(source, 1000)
-    assert source.apply(named(append(session, 2, b"k", b"y"), 2)) == ok(2), "while it is copied"
+    assert source.apply(named(append(session, 2, b"k", b"y"), 2)) == ok(2), (
+        "a write during the transfer"
+    )
     _move(source, target)
-    assert target.machine.idempotency_stats(target.rows, S0) == (1000, 2), "as old as it was"
+    assert target.machine.idempotency_stats(target.rows, S0) == (1000, 2), (
+        "the shard's clock must be preserved"
+    )
 
     other = target.open()
     assert target.apply(named(append(other, 1, b"k", b"x"), 1)) == ok(1)
@@ -242,7 +251,7 @@ def test_idempotency_keys_migrate_with_their_shard() -> None:
 
 
 def _move(source: Group, target: Group) -> None:
-    """The end of a hand-over: what lies there, what changed since, freeze, install."""
+    """Finish a migration: transfer the rows and later changes, freeze, and install."""
     number, copy_id = ConfigNumber(2), source.machine.record(S0).copy_id
     cursor = b""
     assert source.apply(Freeze(S0, number, copy_id)) == DONE

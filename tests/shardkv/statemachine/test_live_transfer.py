@@ -37,7 +37,8 @@ FIRST, SECOND, THIRD = configures([A, A, A, A], [B, A, A, A], [A, A, A, A])
 
 
 class Pair:
-    """Shard 0 goes from A to B in configuration 2, and A has `lagging`, a replica behind."""
+    """Shard 0 migrates from A to B in configuration 2. `lagging` is a replica of A that is
+    behind."""
 
     def __init__(self) -> None:
         self.a, self.b, self.lagging = Group(A), Group(B), Group(A)
@@ -56,7 +57,7 @@ class Pair:
         return self.a.machine.record(S0).copy_id
 
     def write(self, *commands: Command) -> list[Answer]:
-        """An entry of A's log; its lagging replica does not see it yet."""
+        """Apply an entry on A. The lagging replica does not see it yet."""
         self._log.append(commands)
         return self.a.entry(*commands)
 
@@ -67,7 +68,7 @@ class Pair:
     def stage(
         self, cursor: bytes = b"", *, source: Group | None = None, limit: int = 9999
     ) -> bytes:
-        """The next chunk from A; returns the cursor it leaves behind."""
+        """Stage the next chunk from A, and return the next cursor."""
         chunk = (source or self.a).pull(S0, 2, cursor, bytes_max=limit)
         assert self.b.apply(chunk) == DONE
         return chunk.next_cursor
@@ -76,7 +77,7 @@ class Pair:
         return self.write(Freeze(S0, N2, self.copy_id))[0]
 
     def install(self, cursor: bytes) -> Answer:
-        """What is left, and the install."""
+        """Stage the last chunk, if any, and install the shard."""
         pulled = self.a.pulled(S0, 2, cursor)
         assert pulled.end is not None
         if pulled.chunk is not None:
@@ -84,7 +85,7 @@ class Pair:
         return self.b.apply(Install(S0, N2, self.copy_id, pulled.end))
 
     def check_equal(self) -> None:
-        """S3, S4."""
+        """Check that source and destination hold the same shard (S3, S4)."""
         assert self.b.copy(S0) == self.a.copy(S0)
 
 
@@ -94,15 +95,15 @@ def pair() -> Pair:
 
 
 def noted(group: Group) -> list[bytes]:
-    """The change rows of the group, in their order."""
+    """Return the group's change records in order."""
     return [key for _, key in group.rows.range(*CHANGES)]
 
 
-# What is noted
+# Change tracking
 
 
 def test_source_serves_shard_during_transfer(pair: Pair) -> None:
-    """S1, S11: the source answers as before, and the destination does not."""
+    """S1, S11: the source keeps serving the shard, and the destination does not serve it."""
     pair.stage()
 
     assert pair.write(append(1, 4, b"a", b"!")) == [ok(2)]
@@ -149,7 +150,7 @@ def test_each_put_or_delete_logs_a_change_record(
     found = [key[:1] + b"%d" % key[-1] if key[:1] == b"t" else key for key in noted(pair.a)]
     assert found == rows
     assert pair.a.machine.change_count(S0) == len(rows)
-    pair.a.restart()  # the count is read off the rows
+    pair.a.restart()  # the count is rebuilt from the rows
 
 
 def test_repeated_writes_in_one_entry_log_one_change_record(pair: Pair) -> None:
@@ -171,7 +172,7 @@ def test_shard_that_is_not_migrating_logs_no_changes() -> None:
     assert noted(group) == [] and group.machine.change_count(S0) == 0
 
 
-# A fuzzy copy
+# Fuzzy transfers
 
 
 def test_writes_behind_the_cursor_are_sent_as_changes(pair: Pair) -> None:
@@ -205,12 +206,13 @@ def test_delete_of_a_staged_row_reaches_the_destination(pair: Pair) -> None:
 
 
 def test_transfer_can_mix_lagging_and_current_source_replicas(pair: Pair) -> None:
-    """Rows from a replica that is behind, changes from one that is not."""
+    """Rows come from a lagging replica, and changes from a current one."""
     pair.write(put(1, 4, b"a", b"later"), delete(1, 5, b"gone"))
     cursor = pair.stage(source=pair.lagging, limit=1)
     while cursor < ROWS_DONE:
         cursor = pair.stage(cursor, source=pair.lagging, limit=1)
-    assert pair.lagging.pulled(S0, 2, cursor) == chunks.PullResult(None, None, 0)  # it has no more
+    # It has nothing more to send.
+    assert pair.lagging.pulled(S0, 2, cursor) == chunks.PullResult(None, None, 0)
     cursor = pair.stage(cursor)
     pair.catch_up()
     pair.write(put(1, 6, b"b", b"last"))
@@ -239,7 +241,7 @@ def test_changes_are_coalesced_and_sent_in_bounded_chunks(
     for seq in range(4, 20):
         pair.write(append(1, seq, b"a", b"x"))
 
-    pair.a.restart()  # it has forgotten which change rows have later ones
+    pair.a.restart()  # it forgets which change records are superseded
     first = pair.a.pull(S0, 2, cursor)
     pulled = pair.a.pulled(S0, 2, first.next_cursor)
 
@@ -250,8 +252,8 @@ def test_changes_are_coalesced_and_sent_in_bounded_chunks(
 
 
 def test_rewritten_row_is_sent_with_its_last_change(pair: Pair) -> None:
-    """Whoever knows of the later change row sends nothing for the earlier one, though it is behind
-    and so would send an older row; whoever does not, does."""
+    """A replica that knows of a later change record skips the earlier one. A replica that lags and
+    does not know of it sends its older version of the row."""
     cursor = pair.stage()
     pair.write(append(1, 4, b"a", b"x"))
     pair.write(append(1, 5, b"b", b"x"))
@@ -284,8 +286,8 @@ def test_change_chunks_respect_the_requested_size(pair: Pair) -> None:
         pair.b.restart()
         cursor = chunk.next_cursor
 
-    # A row more than asked for is never given, and of each entry one is its session's row, and one
-    # the highest versions.
+    # A chunk never has an extra row. Each entry also changes its session's row and the row of
+    # highest versions.
     assert sum(sizes) == 10 and max(sizes) <= 4
     pair.freeze()
     assert pair.install(cursor) == DONE
@@ -296,7 +298,7 @@ def test_change_chunks_respect_the_requested_size(pair: Pair) -> None:
 
 
 def test_only_a_frozen_shard_reports_its_end_and_rejects_writes(pair: Pair) -> None:
-    """S1, S9: what was let in before the freeze and comes after it is refused."""
+    """S1, S9: a write that is proposed before the freeze but applied after it is rejected."""
     cursor = pair.stage()
     pair.write(put(1, 4, b"a", b"noted"))
     assert pair.a.pulled(S0, 2, cursor).end is None
@@ -310,7 +312,7 @@ def test_only_a_frozen_shard_reports_its_end_and_rejects_writes(pair: Pair) -> N
     assert pair.a.pulled(S0, 2, cursor).end == 6
     assert pair.lagging.pulled(S0, 2, cursor).end is None  # it has not applied the freeze
     before = dict(pair.a.rows.map)
-    assert pair.freeze() == DONE  # repeated
+    assert pair.freeze() == DONE  # a retry
     assert (
         pair.write(OpenSession(S0), ExpireSessions(S0, ((SessionId(1), 5),)))
         == [Answer(Code.WRONG_GROUP, (2,))] * 2
@@ -320,7 +322,7 @@ def test_only_a_frozen_shard_reports_its_end_and_rejects_writes(pair: Pair) -> N
 
 @pytest.mark.parametrize("end", [0, 2, 4, 5])
 def test_install_is_rejected_until_all_changes_are_staged(pair: Pair, end: int) -> None:
-    """Safeguard H14: what is not staged yet would be lost."""
+    """Safeguard H14: changes that are not yet staged would be lost."""
     pair.write(put(1, 4, b"a", b"noted"))
     cursor = pair.stage(pair.stage())
     pair.freeze()
@@ -352,7 +354,7 @@ def test_change_records_are_garbage_collected_after_drop(pair: Pair) -> None:
     pair.install(pair.stage())
     assert pair.a.apply(Drop(S0, N2)) == DONE
     assert len(noted(pair.a)) == 3
-    pair.a.restart()  # it finds them again
+    pair.a.restart()  # the restart finds the remaining records
 
     while deletes := pair.a.machine.find_garbage(pair.a.rows, 2):
         assert len(deletes) <= 2
@@ -362,11 +364,11 @@ def test_change_records_are_garbage_collected_after_drop(pair: Pair) -> None:
     pair.a.restart()
 
 
-# A copy that begins again
+# Restarted transfers
 
 
 def test_restarted_transfer_discards_previously_staged_rows(pair: Pair) -> None:
-    """Safeguard H02: a row that the first copy had and the second has not must not stay."""
+    """Safeguard H02: a row that is in the first transfer but not the second must not remain."""
     cursor = pair.stage()
     first_id, generation = pair.copy_id, pair.b.machine.record(S0).generation
     late = pair.a.pull(S0, 2)
@@ -397,10 +399,10 @@ def test_transfer_can_restart_any_number_of_times_until_frozen(pair: Pair) -> No
         assert pair.write(Restart(S0, N2, pair.copy_id)) == [DONE]
     before = pair.a.machine.record(S0)
 
-    assert before.restarts == RESTARTS_MAX, "it slows writers, and no more than that"
+    assert before.restarts == RESTARTS_MAX, "the count is capped and only throttles writers"
     assert pair.write(Freeze(S0, N2, CopyId(before.copy_id - 1))) == [OUT_OF_STEP]
     assert pair.freeze() == DONE
-    assert pair.write(Restart(S0, N2, pair.copy_id)) == [OUT_OF_STEP], "frozen for ever"
+    assert pair.write(Restart(S0, N2, pair.copy_id)) == [OUT_OF_STEP], "a freeze is permanent"
 
 
 def test_one_entry_never_reuses_a_transfer_id_or_generation(pair: Pair) -> None:
@@ -418,7 +420,8 @@ def test_one_entry_never_reuses_a_transfer_id_or_generation(pair: Pair) -> None:
 
 
 def test_write_during_transfer_is_deduplicated_at_the_destination(pair: Pair) -> None:
-    """C5 over the move: a write answered while its shard was copied is answered again, alike."""
+    """C5 across a migration: a retry at the destination gets the result that the source
+    returned."""
     cursor = pair.stage()
     late = append(1, 4, b"b", b"+", floor=2)
     assert pair.write(late) == [ok(3)]

@@ -62,9 +62,9 @@ def test_a_put_is_read_with_its_version(group: Group) -> None:
 def test_put_takes_the_next_shard_version_without_reading_the_key(
     group: Group, restart: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Among millions of keys a look costs as much as all the rest of a put."""
+    """With millions of keys, a lookup costs as much as the rest of a put."""
     group.entry(put(1, 1, b"k", b"v"), put(1, 2, b"k", b"v"), put(1, 3, b"l", b"v", if_version=0))
-    group.apply(append(1, 4, b"k", b"w"))  # these two know the key's own version
+    group.apply(append(1, 4, b"k", b"w"))  # conditional puts and appends use the key's own version
     if restart:
         group.restart()
     looked: list[bytes] = []
@@ -99,7 +99,7 @@ def test_two_appends_of_one_key_in_one_entry_see_each_other(group: Group) -> Non
 def test_exhausting_an_epochs_versions_is_consistent_after_restart(
     group: Group, figure: int
 ) -> None:
-    """It takes a year of writes. A replica that restarts then answers as the others do."""
+    """This takes a year of writes. A replica that then restarts must answer like the others."""
     group.apply(put(1, 1, b"cold", b""))
     key = next(key for key in group.rows.map if key[-1:] == b"v" and len(key) == 12)
     group.rows.put(key, encode_versions(figure, 0, 0))
@@ -136,11 +136,11 @@ def test_delete_removes_the_key_and_is_idempotent(group: Group) -> None:
 
 @pytest.mark.parametrize("restart", [False, True], ids=["in one life", "over a restart"])
 def test_recreated_key_starts_above_all_deleted_versions(group: Group, restart: bool) -> None:
-    """Safeguard H08: or `if_version` would take another value for the one that was read."""
+    """Safeguard H08: otherwise `if_version` could mistake a new value for the one that was read."""
     for seq in (1, 2, 3):
         group.apply(put(1, seq, b"k", b"v"))
     group.apply(delete(1, 4, b"k"))
-    group.apply(put(1, 5, b"low", b"v"))  # also above: one figure a shard
+    group.apply(put(1, 5, b"low", b"v"))  # also above, as the floor is per shard
     group.apply(delete(1, 6, b"low"))
     if restart:
         group.restart()
@@ -189,7 +189,8 @@ def test_if_version_applies_to_appends_and_deletes(group: Group, op: Op) -> None
 
 @pytest.mark.parametrize("more", [-1, 0, 1])
 def test_append_is_accepted_up_to_the_value_limit(group: Group, more: int) -> None:
-    """Bad input: refused where it is applied, alike on all replicas, and the old value is kept."""
+    """The append is rejected at apply time, identically on all replicas, and the old value
+    stays."""
     group.apply(put(1, 1, b"k", b"v" * (MIB - 10)))
 
     answer = group.apply(append(1, 2, b"k", b"x" * (10 + more)))
@@ -216,7 +217,7 @@ def test_the_second_of_two_appends_in_one_entry_meets_the_limit(group: Group) ->
     "key", [b"\x00", b"\xff" * 10, b"..", b"/", b"%2e", b"\n", b"c", b"r\x00\x00", b"s", b"t", b"v"]
 )
 def test_user_keys_never_collide_with_internal_rows(group: Group, key: bytes) -> None:
-    """Bad input: keys that look like internal ones live among the users' keys."""
+    """User keys that look like internal keys are stored with the other user keys."""
     before = dict(group.rows.map)
 
     group.apply(put(1, 1, key, b"v"))
@@ -224,7 +225,9 @@ def test_user_keys_never_collide_with_internal_rows(group: Group, key: bytes) ->
     assert group.get(key) == row(b"v", 1)
     assert group.get(key + b"\x00") == ABSENT
     sessions = [k for k in before if group.rows.map[k] != before[k]]
-    assert len(sessions) == 1 and len(group.rows.map) == len(before) + 2, "its own, the versions"
+    assert len(sessions) == 1 and len(group.rows.map) == len(before) + 2, (
+        "only the key's row and the versions row may be added"
+    )
     group.apply(delete(1, 2, key))
     group.restart()
 
@@ -241,7 +244,7 @@ def test_shards_do_not_share_keys(group: Group) -> None:
 
 
 def test_retry_returns_the_original_result_without_effect(group: Group) -> None:
-    """C3, C5: whatever came in between, also when the first answer was a refusal."""
+    """C3, C5: this holds whatever happened in between, even if the first result was a rejection."""
     put_once, refused = put(1, 1, b"k", b"a"), put(1, 2, b"k", b"b", if_version=7)
     first = group.entry(put_once, refused)
     group.apply(put(1, 3, b"k", b"c"))
@@ -252,7 +255,7 @@ def test_retry_returns_the_original_result_without_effect(group: Group) -> None:
 
 
 def test_retry_of_an_oversized_append_stays_rejected_after_shrinking(group: Group) -> None:
-    """Safeguard H06: a refusal is an answer; were it forgotten, the late copy would be done."""
+    """Safeguard H06: a rejection is recorded. Otherwise a late duplicate would be applied."""
     group.apply(put(1, 1, b"k", b"v" * MIB))
     late = append(1, 2, b"k", b"x")
     refused = group.apply(late)
@@ -278,7 +281,7 @@ def test_retry_can_raise_the_session_floor(group: Group) -> None:
 
 
 def test_reusing_a_sequence_number_is_rejected(group: Group) -> None:
-    """Bad input: request id reused, not applied."""
+    """A different command with the same request ID must not be applied."""
     group.apply(put(1, 1, b"k", b"a"))
 
     assert group.apply(put(1, 1, b"k", b"b")) == Answer(Code.SEQUENCE_REUSED)
@@ -310,7 +313,7 @@ def test_idle_session_expires_permanently_and_active_one_survives(group: Group) 
 
     assert group.apply(put(2, 1, b"k", b"v")) == Answer(Code.SESSION_EXPIRED)
     assert group.apply(put(1, 3, b"k", b"v")) == ok(3)
-    assert group.open() == 3  # never 2 again
+    assert group.open() == 3  # ID 2 is never reused
 
 
 def test_full_session_table_rejects_open_session() -> None:
@@ -325,11 +328,12 @@ def test_full_session_table_rejects_open_session() -> None:
     assert group.open(S1) == 1
 
 
-# Not here
+# Shards that the group does not serve
 
 
 def test_a_shard_of_another_group_is_refused_and_nothing_is_touched(group: Group) -> None:
-    """S9 at apply: the door may have let it in before the configuration was known."""
+    """S9 at apply time: the proposal filter may have admitted it before the configuration was
+    known."""
     before = dict(group.rows.map)
     wrong = Answer(Code.WRONG_GROUP, (1,))
 
@@ -353,7 +357,7 @@ def test_before_the_first_configuration_nothing_is_served() -> None:
     assert Group(A).get(b"k") == Answer(Code.WRONG_GROUP, (0,))
 
 
-# What no leader of this version lets in
+# Commands that no leader of this version proposes
 
 
 NO_SHARD = ShardId(4)
@@ -402,8 +406,8 @@ def test_unsupported_command_stops_the_replica(group: Group, command: Command | 
 
 
 def test_config_with_another_shard_count_stops_the_replica() -> None:
-    """It refused each configuration and went on, so it served nothing, and was never the same as
-    the others again."""
+    """If it rejected each configuration and kept running, it would serve nothing and diverge from
+    the other replicas permanently."""
     group = Group(A)
 
     with pytest.raises(StopReplica, match="has 5 shards, but this node expects 4"):
@@ -457,7 +461,8 @@ def test_constructor_rejects_invalid_gid_or_shard_count(gid: int, nshards: int, 
 
 
 def test_a_configuration_of_another_history_is_refused(group: Group) -> None:
-    """It says that nobody ever had a shard that lies here: a second group would make it anew."""
+    """It claims that a shard stored here never had an owner, so a second group would re-create
+    it."""
     (_, stranger) = configures([B, B, B, B], [B, B, B, B])
 
     assert group.apply(stranger) == Answer(Code.BAD_COMMAND)

@@ -52,7 +52,7 @@ OLD, NEW = GroupUuid(bytes([A]) * 16), GroupUuid(b"n" * 16)
 
 
 def renamed(config: ShardConfig) -> ShardConfig:
-    """The configuration after `config`, by which group A is another one."""
+    """Return the configuration after `config`, in which group A has a new UUID."""
     return replace(
         config,
         number=ConfigNumber(config.number + 1),
@@ -62,7 +62,8 @@ def renamed(config: ShardConfig) -> ShardConfig:
 
 
 def test_recovered_group_serves_only_once_a_config_has_its_uuid() -> None:
-    """And applies all the same what the group it was had let in: those writes were acknowledged."""
+    """It still applies the writes that were accepted before the recovery, as they were
+    acknowledged."""
     history = History()
     group = Group(A)
     group.machine.set_uuid(OLD)
@@ -71,23 +72,27 @@ def test_recovered_group_serves_only_once_a_config_has_its_uuid() -> None:
     assert group.apply(put(session, 1, b"k", b"v")) == ok(1)
 
     group.machine.set_uuid(NEW)
-    assert group.apply(append(session, 2, b"k", b"w")) == ok(2), "let in before"
+    assert group.apply(append(session, 2, b"k", b"w")) == ok(2), "accepted before the recovery"
     assert group.get(b"k") == Answer(Code.WRONG_GROUP, (1,))
     assert group.machine.check_ownership(S0) == Answer(Code.WRONG_GROUP, (1,))
     assert group.machine.spans([S0], [None], b"") == [Answer(Code.WRONG_GROUP, (1,))]
     assert list(group.machine.scan_sessions(group.rows, S0)) == [], (
-        "it forgets nobody's session either"
+        "no session may be expired either"
     )
     group.machine.reload(group.rows)
-    assert group.get(b"k") == Answer(Code.WRONG_GROUP, (1,)), "nor behind an installed snapshot"
+    assert group.get(b"k") == Answer(Code.WRONG_GROUP, (1,)), "a snapshot must not lift the block"
     group.apply(configure(renamed(history.configs[-1])))
 
     assert group.get(b"k") == row(b"vw", 2)
     assert group.machine.check_ownership(S0) is None
-    assert group.open(S0) == session + SESSIONS_SKIPPED + 1, "one may have been opened meanwhile"
-    assert group.apply(append(session, 2, b"k", b"w")) == ok(2), "and what was answered stays so"
+    assert group.open(S0) == session + SESSIONS_SKIPPED + 1, (
+        "a lost entry may have opened a session"
+    )
+    assert group.apply(append(session, 2, b"k", b"w")) == ok(2), "recorded results must be kept"
     begins = 2 * CONFIG_SPAN
-    assert group.apply(append(session, 3, b"k", b"x")) == ok(begins + 1), "3 may have been read"
+    assert group.apply(append(session, 3, b"k", b"x")) == ok(begins + 1), (
+        "version 3 may have been read"
+    )
     assert group.apply(append(session, 4, b"other", b"y")) == ok(begins + 1)
     assert group.apply(put(session, 5, b"k", b"z")) == ok(begins + 2)
     group.restart()
@@ -107,8 +112,8 @@ def test_replica_with_the_old_uuid_stops_serving_after_recovery() -> None:
 
 
 def given_up(config: ShardConfig, gone: GroupId, **kept: GroupId) -> ShardConfig:
-    """The configuration after `config` that gives a group up; `s0=1`: shard 0 is kept by group 1,
-    and all else goes to C."""
+    """Return the configuration after `config` that abandons a group. With `s0=1`, group 1 keeps
+    shard 0. The other shards go to C."""
     holders = {int(name[1:]): gid for name, gid in kept.items()}
     shards, previous, lost = list[GroupId](), list[GroupId](), list[ShardId]()
     for number, owner in enumerate(config.shards):
@@ -138,7 +143,7 @@ def abandoned(config: ShardConfig, *, arriving: bool) -> Abandoned:
 
 
 def on_its_way(frozen: bool) -> tuple[Group, History]:
-    """Group A, whose shard 0 goes to B by configuration 2; with a key in it."""
+    """Return group A, whose shard 0 holds a key and migrates to B in configuration 2."""
     history = History()
     group = Group(A)
     group.apply(configure(history.then(A, A, B, B)))
@@ -163,10 +168,10 @@ def test_shard_migrating_to_an_abandoned_group_stays_at_the_source(frozen: bool)
     assert phase is (Phase.PARKED if frozen else Phase.SERVING)
     assert group.machine.migrating == ()
     assert group.apply(configure(config)).code is Code.OK
-    assert group.get(b"k") == row(b"v", 1), "all that it had"
+    assert group.get(b"k") == row(b"v", 1), "the shard must keep its data"
     assert group.machine.record(S0).phase is Phase.SERVING
     group.restart()
-    # Of one that was frozen the lost group may have opened sessions, and written over the key.
+    # If the shard was frozen, the lost group may have opened sessions and overwritten the key.
     version = config.number * CONFIG_SPAN + 1 if frozen else 2
     assert group.open(S0) == (SESSIONS_SKIPPED + 2 if frozen else 2)
     assert group.apply(put(1, 2, b"k", b"w")) == ok(version)
@@ -175,8 +180,8 @@ def test_shard_migrating_to_an_abandoned_group_stays_at_the_source(frozen: bool)
 @pytest.mark.parametrize("frozen", [False, True], ids=["still served", "frozen"])
 @pytest.mark.parametrize("back", [False, True], ids=["for the lost one", "and back from it"])
 def test_shard_stays_at_the_source_despite_intermediate_configs(frozen: bool, back: bool) -> None:
-    """Configurations that this group has yet to take say that the lost group has the shard, one
-    even that it shall come back from there. They change nothing about it any more."""
+    """Configurations that this group has yet to apply assign the shard to the lost group, and one
+    even moves it back from there. They must no longer affect the shard."""
     group, history = on_its_way(frozen)
     history.then(B, A, C, B)
     if back:
@@ -191,14 +196,14 @@ def test_shard_stays_at_the_source_despite_intermediate_configs(frozen: bool, ba
     group.restart()
     assert group.apply(configure(config)).code is Code.OK
 
-    assert group.get(b"k") == row(b"v", 1), "all that it had"
+    assert group.get(b"k") == row(b"v", 1), "the shard must keep its data"
     assert group.machine.record(S0).phase is Phase.SERVING
     group.restart()
 
 
 @pytest.mark.parametrize("frozen", [False, True], ids=["still served", "frozen"])
 def test_shard_reassigned_from_an_abandoned_group_is_dropped(frozen: bool) -> None:
-    """The history has it elsewhere by now; whoever owns it begins anew."""
+    """The history has since assigned the shard elsewhere, and its owner starts it empty."""
     group, history = on_its_way(frozen)
     history.then(C, A, B, B)
     config = given_up(history.configs[-1], B)
@@ -212,7 +217,7 @@ def test_shard_reassigned_from_an_abandoned_group_is_dropped(frozen: bool) -> No
 
 
 def test_shard_migrating_from_an_abandoned_group_restarts_empty() -> None:
-    """Empty; with session numbers and versions that it cannot have given before."""
+    """The new shard uses session IDs and versions that cannot have been issued before."""
     history = History()
     group = Group(A)
     group.apply(configure(history.then(A, A, B, B)))
@@ -221,13 +226,13 @@ def test_shard_migrating_from_an_abandoned_group_restarts_empty() -> None:
     assert group.machine.record(shard).phase is Phase.ARRIVING
     config = given_up(history.configs[-1], B)
     assert group.apply(abandoned(config, arriving=False)).code is Code.OK
-    assert group.machine.record(shard).phase is Phase.ARRIVING, "only when it is said"
+    assert group.machine.record(shard).phase is Phase.ARRIVING, "the reset requires `arriving=True`"
 
     assert group.apply(abandoned(config, arriving=True)).code is Code.OK
 
     assert group.machine.record(shard).phase is Phase.SERVING
     group.restart()
-    assert group.get(b"k", shard) == Answer(Code.WRONG_GROUP, (2,)), "not before `config`"
+    assert group.get(b"k", shard) == Answer(Code.WRONG_GROUP, (2,)), "not served before `config`"
     assert group.apply(OpenSession(shard)) == Answer(Code.WRONG_GROUP, (2,))
     assert group.apply(configure(config)).code is Code.OK
     assert group.get(b"k", shard) is ABSENT
@@ -239,8 +244,8 @@ def test_shard_migrating_from_an_abandoned_group_restarts_empty() -> None:
 
 
 def test_shard_that_a_later_config_resets_is_not_served_meanwhile() -> None:
-    """On its way to the configuration that gives B up this group has the shard from B, is to give
-    it to B, and has it from B again; and that configuration makes it anew."""
+    """Before the configuration that abandons B, this group receives the shard from B, must return
+    it, and receives it again. That configuration then resets the shard."""
     history, shard = History(), ShardId(2)
     group = Group(A)
     group.apply(configure(history.then(A, A, B, B)))
@@ -265,7 +270,8 @@ def test_shard_that_a_later_config_resets_is_not_served_meanwhile() -> None:
 
 
 def test_next_owner_of_a_reset_shard_waits_for_the_same_config() -> None:
-    """C has the shard from B, and gives it to A: both are behind the one that gives B up."""
+    """C receives the shard from B and passes it to A, before either applies the abandonment of
+    B."""
     history, shard = History(), ShardId(2)
     source, group = Group(C), Group(A)
     for owner in (B, C, A):
@@ -315,8 +321,8 @@ def test_abandoning_an_unrelated_group_changes_nothing() -> None:
 
 
 def test_recovered_group_that_had_left_waits_for_its_new_uuid() -> None:
-    """It keeps a shard that a lost group was to have. On its way to the configuration that says so
-    it passes one that knows it not at all."""
+    """The group keeps a shard that was migrating to a lost group. Before the configuration that
+    says so, it applies one that does not list the group at all."""
     history, group = History(), Group(A)
     group.machine.set_uuid(OLD)
     group.apply(configure(history.then(A, B, B, B)))
@@ -332,7 +338,7 @@ def test_recovered_group_that_had_left_waits_for_its_new_uuid() -> None:
         departed={A: GroupInfo(OLD, ())},
     )
     assert group.apply(abandoned(last, arriving=False)).code is Code.OK
-    assert group.machine.check_ownership(S0) is None, "the group that it was goes on"
+    assert group.machine.check_ownership(S0) is None, "the group still serves under its old UUID"
 
     group.machine.set_uuid(NEW)
     assert group.machine.check_ownership(S0) == Answer(Code.WRONG_GROUP, (2,))
@@ -344,12 +350,12 @@ def test_recovered_group_that_had_left_waits_for_its_new_uuid() -> None:
         group.machine.reload(group.rows)
 
 
-# A group that was recovered from a survivor without the newest entries
+# A group recovered from a survivor that lacks the newest entries
 
 
 def forgotten(*later: Command) -> tuple[Group, Group, History]:
-    """Group A as it is born again after configuration 2, by which shard 0 goes to B, and as it was:
-    with entries that the survivor lacks."""
+    """Return group A as recovered after configuration 2, which moves shard 0 to B, and as it was
+    before, with entries that the survivor lacks."""
     history = History()
     survivor, was = Group(A), Group(A)
     first = configure(history.then(A, A, B, B))
@@ -375,8 +381,8 @@ def target(history: History) -> Group:
 
 
 def test_transfer_from_a_recovered_group_restarts_from_the_survivor() -> None:
-    """The target has staged rows, and come to change rows, that the survivor lacks; the survivor's
-    own change rows would have the same counters."""
+    """The destination has staged rows and change records that the survivor lacks. The survivor's
+    own change records would reuse the same counters."""
     lost = (append(1, 2, b"k", b"lost"), put(1, 3, b"other", b"lost"), OpenSession(S0))
     survivor, was, history = forgotten(*lost)
     to = target(history)
@@ -386,10 +392,10 @@ def test_transfer_from_a_recovered_group_restarts_from_the_survivor() -> None:
         cursor = chunk.next_cursor
 
     behind = Answer(Code.OUT_OF_STEP)
-    assert survivor.asked(S0, N2, b"") == behind, "not before it is renewed"
+    assert survivor.asked(S0, N2, b"") == behind, "no pull before the transfer is renewed"
     frozen_too = Freeze(S0, N2, to.machine.record(S0).copy_id)
     assert survivor.apply(frozen_too) == DONE
-    assert survivor.asked(S0, N2, cursor) == behind, "nor frozen"
+    assert survivor.asked(S0, N2, cursor) == behind, "not even if the shard is frozen"
     step = Renew(S0, N2, ConfigNumber(3), arriving=False)
     assert (
         due_steps(N2, survivor.machine.migrating, survivor.machine.change_count, recovered=N3)[0]
@@ -398,7 +404,7 @@ def test_transfer_from_a_recovered_group_restarts_from_the_survivor() -> None:
     assert survivor.apply(step) == DONE
     record = survivor.machine.record(S0)
     assert survivor.apply(step) == DONE
-    assert survivor.machine.record(S0) == record, "once"
+    assert survivor.machine.record(S0) == record, "a repeated renewal must change nothing"
 
     assert record.phase is Phase.LEAVING
     assert survivor.apply(append(1, 2, b"k", b"x")).code is Code.WRONG_GROUP
@@ -407,11 +413,13 @@ def test_transfer_from_a_recovered_group_restarts_from_the_survivor() -> None:
     assert to.apply(pulled.chunk) == DONE
     assert to.apply(Install(S0, N2, record.copy_id, 0)) == DONE
     assert to.copy(S0) == survivor.copy(S0)
-    assert to.get(b"k") == Answer(Code.WRONG_GROUP, (2,)), "not before the group is named"
+    assert to.get(b"k") == Answer(Code.WRONG_GROUP, (2,)), (
+        "not served before the recovery's configuration"
+    )
     to.apply(configure(renamed(history.configs[-1])))
     assert to.get(b"k") == row(b"v", 1)
-    assert to.open() > SESSIONS_SKIPPED, "one that was lost was opened for somebody"
-    assert to.apply(put(1, 4, b"k", b"w")) == ok(3 * CONFIG_SPAN + 1), "2 was another value"
+    assert to.open() > SESSIONS_SKIPPED, "a lost entry had opened a session"
+    assert to.apply(put(1, 4, b"k", b"w")) == ok(3 * CONFIG_SPAN + 1), "version 2 had another value"
     assert due_steps(
         N2, survivor.machine.migrating, survivor.machine.change_count, recovered=N3
     ) == (ConfirmTakeover(S0, N2, B),)
@@ -420,8 +428,8 @@ def test_transfer_from_a_recovered_group_restarts_from_the_survivor() -> None:
 
 
 def test_ttls_are_announced_only_once_the_shard_is_served() -> None:
-    """The target has the shard, and waits for the configuration that names its source. Whoever ends
-    keys may have looked before that, or have begun anew."""
+    """The destination has the shard, and waits for the configuration with its source's new UUID.
+    The key expirer may have checked the shard before then, or may have restarted."""
     survivor, _, history = forgotten()
     to = target(history)
     for group in (survivor, to):
@@ -447,8 +455,8 @@ def test_ttls_are_announced_only_once_the_shard_is_served() -> None:
 
 
 def test_recovered_leaving_group_does_not_serve_unfrozen_shards() -> None:
-    """It takes part no more, so the configuration names it only as one that shards come from: they
-    may be in elsewhere, by a freeze that the survivor lacks (S1)."""
+    """The group has left, so the configuration lists it only as a source of shards. Those may
+    already be installed elsewhere, after a freeze that the survivor lacks (S1)."""
     history = History()
     survivor = Group(A)
     survivor.machine.set_uuid(OLD)
@@ -457,7 +465,7 @@ def test_recovered_leaving_group_does_not_serve_unfrozen_shards() -> None:
     survivor.apply(put(1, 1, b"k", b"v"))
     survivor.apply(configure(history.then(B, B, B, B)))
     assert survivor.machine.record(S0).phase is Phase.MOVING
-    assert survivor.get(b"k") == row(b"v", 1), "it is served, by the group that it was"
+    assert survivor.get(b"k") == row(b"v", 1), "the shard is served under the old UUID"
 
     survivor.machine.set_uuid(NEW)
 
@@ -480,7 +488,7 @@ def test_transfer_ids_increase_across_recoveries() -> None:
 
 
 def test_shard_whose_install_was_lost_in_recovery_restarts_empty() -> None:
-    """The source has dropped it, and says so; before that it says nothing of the kind."""
+    """The source reports that it has dropped the shard, and never does so before the drop."""
     history = History()
     group, source = Group(A), Group(B)
     group.machine.set_uuid(OLD)
@@ -504,7 +512,9 @@ def test_shard_whose_install_was_lost_in_recovery_restarts_empty() -> None:
     assert group.apply(step).code is Code.OUT_OF_STEP
 
     assert group.machine.record(shard).phase is Phase.SERVING
-    assert group.get(b"k", shard) == Answer(Code.WRONG_GROUP, (2,)), "nobody is let in before"
+    assert group.get(b"k", shard) == Answer(Code.WRONG_GROUP, (2,)), (
+        "not served before the recovery's configuration"
+    )
     assert group.machine.has_taken_over(shard, N2)
     group.apply(configure(renamed(history.configs[-1])))
     assert group.get(b"k", shard) is ABSENT
@@ -522,8 +532,8 @@ def test_unrecovered_group_renews_no_transfers() -> None:
 
 
 def test_versions_increase_if_a_shard_returns_during_recovery() -> None:
-    """Renewed for configuration 4 it goes to B, which does not serve it before, and comes back;
-    then the group is named, by configuration 4."""
+    """The transfer is renewed for configuration 4. The shard moves to B, which must not serve it
+    before then, and returns. Configuration 4 then records the group's new UUID."""
     survivor, _, history = forgotten()
     to = target(history)
     survivor.apply(Renew(S0, N2, ConfigNumber(4), arriving=False))
@@ -550,8 +560,8 @@ def test_versions_increase_if_a_shard_returns_during_recovery() -> None:
 
 
 def test_restored_group_reuses_no_session_id_or_version() -> None:
-    """One may have been opened since the backup: its client is told that it expired (C3). One may
-    have been read: by it nothing else is written over (`if_version`)."""
+    """A session opened after the backup must be reported as expired (C3). A version read after the
+    backup must not match another value in `if_version`."""
     history = History()
     group = Group(A)
     group.apply(configure(history.then(A, A, B, B)))
@@ -582,12 +592,12 @@ def test_restored_group_reuses_no_session_id_or_version() -> None:
     assert group.apply(put(session, 4, b"k", b"x")) == ok(begins + 2)
     group.restart()
     assert group.machine.record(ShardId(2)).phase is Phase.ABSENT
-    assert group.copy(ShardId(2)) == {}, "nothing is made for what lies elsewhere"
+    assert group.copy(ShardId(2)) == {}, "no rows may be created for other groups' shards"
 
 
 def test_two_restores_start_from_different_versions() -> None:
-    """Yesterday's and today's have the same configuration. Who has read from the first cluster must
-    not write over what he never saw in the second."""
+    """Yesterday's and today's restore have the same configuration. A client that read from the
+    first cluster must not overwrite a value in the second that it never saw."""
     history, begins = History(), []
     group = Group(A)
     group.apply(configure(history.then(A, A, B, B)))

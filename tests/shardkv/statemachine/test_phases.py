@@ -51,8 +51,8 @@ def test_every_other_transition_is_refused(phase: Phase, event: Event) -> None:
 
 
 def test_frozen_shard_never_returns_to_serving() -> None:
-    """Invariant S1: once it is given out, only forgetting is left; or, if its taker is given up, to
-    lie where it is until a later configuration gives it out again."""
+    """Invariant S1: a frozen shard can only be dropped or, if its destination is abandoned, be
+    parked until a later configuration assigns it again."""
     after = {
         event: after for (before, event), after in TRANSITIONS.items() if before is Phase.LEAVING
     }
@@ -66,8 +66,8 @@ def test_frozen_shard_never_returns_to_serving() -> None:
 
 
 def test_shard_is_served_only_before_freeze_and_after_install() -> None:
-    """Invariant S1: from a phase that serves nothing leads to one that gives out a frozen copy but
-    the freeze, and nothing but the install ends the waiting."""
+    """Invariant S1: only the freeze leads from a serving phase to one that hands out a frozen
+    shard, and only the install or an abandonment ends the destination's wait."""
     assert SERVING_PHASES == (Phase.SERVING, Phase.MOVING)
     for (before, event), after in TRANSITIONS.items():
         if after is Phase.LEAVING:
@@ -77,7 +77,7 @@ def test_shard_is_served_only_before_freeze_and_after_install() -> None:
 
 
 def test_config_events_apply_only_to_settled_shards() -> None:
-    """Invariant S5: a step of a copy ends each phase in which a configuration must wait."""
+    """Invariant S5: only a migration step can end a phase in which a configuration must wait."""
     by_config = (
         Event.CREATED,
         Event.ASSIGNED,

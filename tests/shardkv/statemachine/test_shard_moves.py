@@ -46,7 +46,8 @@ N1, N2, N3, N4 = (ConfigNumber(n) for n in (1, 2, 3, 4))
 
 
 class Cluster:
-    """Groups A, B and C and a history; each takes the next configuration when told to."""
+    """Groups A, B and C and a history. Each applies the next configuration when the test says
+    so."""
 
     def __init__(self, *rows: Sequence[int]) -> None:
         self.history: list[Configure] = configures(*rows)
@@ -62,8 +63,8 @@ class Cluster:
     def copy(
         self, shard: ShardId, number: int, source: Group, target: Group, **limits: int
     ) -> Install:
-        """Freeze the shard, and stage the whole of it at the target, chunk by chunk; returns the
-        install that is due."""
+        """Freeze the shard and stage all its chunks at the destination. Return the `Install`
+        command."""
         copy_id = source.machine.record(shard).copy_id
         assert source.apply(Freeze(shard, ConfigNumber(number), copy_id)) == DONE
         cursor = b""
@@ -78,7 +79,7 @@ class Cluster:
             assert self[gid].apply(Freeze(shard, record.number, record.copy_id)) == DONE
 
     def hand_over(self, shard: ShardId, number: int, source: GroupId, target: GroupId) -> None:
-        """The whole of it, to the drop."""
+        """Run a whole migration, including the drop."""
         assert self[target].apply(self.copy(shard, number, self[source], self[target])) == DONE
         assert self[target].machine.has_taken_over(shard, ConfigNumber(number))
         assert self[source].apply(Drop(shard, ConfigNumber(number))) == DONE
@@ -90,9 +91,9 @@ def phase(group: Group, shard: ShardId = S0) -> Phase:
 
 @pytest.fixture
 def cluster() -> Cluster:
-    """Shard 0 is A's in configuration 1 and B's in 2; it holds rows, versions and sessions.
+    """Shard 0 belongs to A in configuration 1 and to B in 2, and has rows, versions and sessions.
 
-    All have taken configuration 2, and A has frozen the shard; nothing is copied yet.
+    All groups have applied configuration 2. A has frozen the shard, and nothing is transferred yet.
     """
     cluster = Cluster([A, A, B, B], [B, A, B, B], [B, A, C, B], [A, A, B, B])
     cluster.configure(1)
@@ -109,26 +110,26 @@ def cluster() -> Cluster:
     return cluster
 
 
-# One whole hand-over
+# A complete migration
 
 
 def test_installed_shard_equals_the_frozen_shard(cluster: Cluster) -> None:
-    """S3, S4: data, versions, recorded answers, floors and the counter."""
+    """S3, S4: this covers data, versions, recorded results, session floors and the counter."""
     frozen = cluster[A].copy(S0)
 
     cluster.hand_over(S0, 2, A, B)
 
     assert cluster[B].copy(S0) == frozen
     assert cluster[B].get(b"a") == row(b"1", 1)
-    assert cluster[B].apply(append(1, 2, b"b", b"2")) == ok(1)  # C5: the answer A gave
+    assert cluster[B].apply(append(1, 2, b"b", b"2")) == ok(1)  # C5: the result that A returned
     assert cluster[B].apply(put(2, 3, b"a", b"late")) == Answer(Code.SEQUENCE_STALE)
     gone = put(2, 7, b"gone", b"new", if_version=0, floor=4)
-    assert cluster[B].apply(gone) == ok(3)  # above the deleted one
+    assert cluster[B].apply(gone) == ok(3)  # above the deleted version
     assert cluster[B].open() == 3
 
 
 def test_each_phase_returns_the_right_redirect(cluster: Cluster) -> None:
-    """S1: the phase alone decides who serves; the other shards are served throughout."""
+    """S1: the phase alone decides which group serves the shard. Other shards are always served."""
     a, b = cluster[A], cluster[B]
     install = cluster.copy(S0, 2, a, b)
     assert (phase(a), phase(b)) == (Phase.LEAVING, Phase.ARRIVING)
@@ -144,7 +145,7 @@ def test_each_phase_returns_the_right_redirect(cluster: Cluster) -> None:
 
 
 def test_write_applied_after_freeze_is_rejected_and_retryable(cluster: Cluster) -> None:
-    """S9; and it stays fresh, so that it can be done once where the shard goes (S4)."""
+    """S9. The rejection is not recorded, so the new owner can apply the write once (S4)."""
     late = append(1, 3, b"b", b"!")
     frozen = cluster[A].copy(S0)
 
@@ -176,7 +177,7 @@ def test_a_write_and_the_freeze_in_one_entry_are_taken_in_order() -> None:
 
     assert answers == [ok(1), DONE, ok(2), DONE, Answer(Code.WRONG_GROUP, (2,))]
     assert a.copy(S0)[b"dk"].endswith(b"in time")
-    assert a.machine.change_count(S0) == 3  # the highest version, the row and the session's
+    assert a.machine.change_count(S0) == 3  # the highest version, the row and the session
 
 
 def test_previously_unowned_shard_is_served_at_once() -> None:
@@ -199,7 +200,7 @@ def test_configurations_are_taken_one_by_one_and_in_order(cluster: Cluster) -> N
     before = dict(c.rows.map)
 
     assert c.apply(cluster.history[3]) == Answer(Code.NOT_NEXT, (2,))
-    assert c.apply(cluster.history[1]) == DONE  # repeated
+    assert c.apply(cluster.history[1]) == DONE  # a retry
     assert c.apply(cluster.history[0]) == Answer(Code.OLD, (2,))
 
     assert c.rows.map == before
@@ -207,7 +208,8 @@ def test_configurations_are_taken_one_by_one_and_in_order(cluster: Cluster) -> N
 
 @pytest.mark.parametrize("gid", [A, B])
 def test_next_config_waits_for_migrating_shards(cluster: Cluster, gid: GroupId) -> None:
-    """S5: the source until it has dropped, the target until it has installed."""
+    """S5: the source waits until it has dropped the shard, the destination until it has installed
+    it."""
     group, third = cluster[gid], cluster.history[2]
     unsettled = Answer(Code.UNSETTLED, (2,))
 
@@ -239,9 +241,9 @@ def test_each_chunk_resumes_at_the_previous_cursor(cluster: Cluster) -> None:
     cursors = [b""]
     while True:
         chunk = a.pull(S0, 2, cursors[-1], bytes_max=1)
-        assert len(chunk.rows) == 1  # never more than asked for, unless one row is
+        assert len(chunk.rows) == 1  # only a single row may exceed the requested size
         assert b.apply(chunk) == DONE
-        b.restart()  # a snapshot, a crash or a new leader in between: the cursor is a row
+        b.restart()  # the cursor is stored, so it survives a snapshot, a crash or a new leader
         cursors.append(chunk.next_cursor)
         assert b.machine.record(S0).cursor == chunk.next_cursor
         if chunk.next_cursor == ROWS_DONE:
@@ -292,12 +294,12 @@ def test_chunk_must_match_the_cursor_and_transfer_id(cluster: Cluster) -> None:
     first = a.pull(S0, 2, bytes_max=1)
     second = a.pull(S0, 2, first.next_cursor, bytes_max=1)
     third = a.pull(S0, 2, second.next_cursor, bytes_max=1)
-    assert b.apply(second) == OUT_OF_STEP  # before the first
+    assert b.apply(second) == OUT_OF_STEP  # before the first chunk
     assert b.apply(first) == DONE
     assert b.apply(second) == DONE
     staged = dict(b.rows.map)
 
-    assert b.apply(first) == DONE  # repeated: done before
+    assert b.apply(first) == DONE  # a retry of a staged chunk
     other, older = CopyId(first.copy_id + 1), CopyId(first.copy_id - 1)
     for wrong in (
         third._replace(copy_id=other),
@@ -337,11 +339,11 @@ def test_only_an_outgoing_shard_can_be_pulled(cluster: Cluster) -> None:
         return cluster[group].asked(shard, number)
 
     assert a.record(S0).phase is Phase.LEAVING and b.record(S0).phase is Phase.ARRIVING
-    assert pulled(A, S1, 2) == OUT_OF_STEP  # serves
+    assert pulled(A, S1, 2) == OUT_OF_STEP  # serving
     assert pulled(A, S0, 3) == OUT_OF_STEP  # not yet frozen for 3
     assert pulled(A, S0, 1) == Answer(Code.OLD, (2,))
-    assert pulled(A, S3, 2) == OUT_OF_STEP  # never had it
-    assert pulled(B, S0, 2) == OUT_OF_STEP  # on its way there
+    assert pulled(A, S3, 2) == OUT_OF_STEP  # never owned
+    assert pulled(B, S0, 2) == OUT_OF_STEP  # still arriving
     assert pulled(A, ShardId(99), 2) == Answer(Code.BAD_COMMAND)
     cluster.hand_over(S0, 2, A, B)
     assert pulled(A, S0, 2) == Answer(Code.OLD, (2,))  # dropped: the target has it
@@ -379,11 +381,11 @@ def test_drop_requires_a_frozen_shard_and_matching_config(cluster: Cluster) -> N
     """S7, S8."""
     a = cluster[A]
     before = dict(a.rows.map)
-    assert a.apply(Drop(S1, N1)) == OUT_OF_STEP  # serves
-    assert a.apply(Drop(S0, N3)) == OUT_OF_STEP  # a configuration to come
-    assert a.apply(Drop(S3, N2)) == OUT_OF_STEP  # never had it
+    assert a.apply(Drop(S1, N1)) == OUT_OF_STEP  # serving
+    assert a.apply(Drop(S0, N3)) == OUT_OF_STEP  # a future configuration
+    assert a.apply(Drop(S3, N2)) == OUT_OF_STEP  # never owned
     assert a.apply(Drop(S0, N1)) == Answer(Code.OLD, (2,))
-    assert cluster[B].apply(Drop(S0, N2)) == OUT_OF_STEP  # on its way there
+    assert cluster[B].apply(Drop(S0, N2)) == OUT_OF_STEP  # still arriving
     assert a.rows.map == before
 
     cluster.hand_over(S0, 2, A, B)
@@ -395,7 +397,7 @@ def test_drop_requires_a_frozen_shard_and_matching_config(cluster: Cluster) -> N
 
 
 def test_takeover_stays_confirmed_after_the_shard_moves_again(cluster: Cluster) -> None:
-    """S8: so a source that was away for long hears it from an owner that has it no more."""
+    """S8: a source that was down for long gets its confirmation even from a former owner."""
     a, b, c = (cluster[gid].machine for gid in (A, B, C))
     assert not b.has_taken_over(S0, N2)
     install = cluster.copy(S0, 2, cluster[A], cluster[B])
@@ -408,7 +410,7 @@ def test_takeover_stays_confirmed_after_the_shard_moves_again(cluster: Cluster) 
     cluster.configure(3, A, B)
     cluster.configure(4, A)
 
-    # B waits for C to take shard 2; then it takes 4 and gives shard 0 away.
+    # B waits for C to take over shard 2. It then applies configuration 4 and gives shard 0 away.
     cluster.configure(3, C)
     cluster.hand_over(ShardId(2), 3, B, C)
     cluster.configure(4, B)
@@ -425,7 +427,8 @@ def test_takeover_stays_confirmed_after_the_shard_moves_again(cluster: Cluster) 
 
 
 def test_late_steps_do_not_affect_a_shard_that_moved_back() -> None:
-    """A to B to A (S8): a late drop, chunk or install of the first move changes nothing."""
+    """From A to B and back (S8): a late drop, chunk or install of the first move changes
+    nothing."""
     cluster = Cluster([A, A, A, A], [B, A, A, A], [A, A, A, A], [B, A, A, A])
     cluster.configure(1)
     a, b = cluster[A], cluster[B]
@@ -455,7 +458,7 @@ def test_late_steps_do_not_affect_a_shard_that_moved_back() -> None:
 
 
 def test_groups_swap_shards_without_deadlock() -> None:
-    """L12, safeguard F21: neither's answers wait for its own copies."""
+    """L12, safeguard F21: neither group's replies wait for its own incoming transfers."""
     cluster = Cluster([A, B, A, B], [B, A, A, B])
     cluster.configure(1)
     a, b = cluster[A], cluster[B]
@@ -477,7 +480,7 @@ def test_groups_swap_shards_without_deadlock() -> None:
 
 
 def test_parked_shard_migrates_from_its_last_owner() -> None:
-    """The previous owner is the last one other than nobody; it may have left all the same."""
+    """The previous owner is the last real group that owned the shard, even if it has left."""
     cluster = Cluster([A, A, A, A], [0, A, A, A], [0, C, C, C], [B, C, C, C])
     cluster.configure(1)
     a = cluster[A]
@@ -524,7 +527,7 @@ def test_parked_shard_returns_to_its_owner_without_a_transfer() -> None:
     assert cluster[B].get(b"d") == row(b"", 3)
 
 
-# Garbage and mirrors
+# Garbage collection and cached state
 
 
 def test_gc_deletes_only_dropped_generations_in_batches(cluster: Cluster) -> None:
@@ -533,7 +536,7 @@ def test_gc_deletes_only_dropped_generations_in_batches(cluster: Cluster) -> Non
     assert a.machine.find_garbage(a.rows, 100) == []
     cluster.hand_over(S0, 2, A, B)
     alive = {key: value for key, value in a.rows.map.items() if key[:1] != b"s"}
-    a.restart()  # it finds them again
+    a.restart()  # the restart finds the remaining rows
 
     slices = []
     while deletes := a.machine.find_garbage(a.rows, 2):
@@ -549,7 +552,7 @@ def test_gc_deletes_only_dropped_generations_in_batches(cluster: Cluster) -> Non
 
 
 def test_large_rows_are_deleted_a_few_at_a_time() -> None:
-    """To delete them is to read them, and the loop stands still meanwhile."""
+    """Deleting rows requires reading them, which blocks the event loop."""
     cluster = Cluster([A, A, B, B], [B, A, B, B])
     cluster.configure(1)
     a = cluster[A]

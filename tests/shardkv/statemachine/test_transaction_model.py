@@ -52,11 +52,11 @@ from tests.support.seeds import some
 from tests.support.stores import Group
 
 COUNTER = b"n"
-"""A key of each shard whose value is a number, as a rule."""
+"""A key in each shard whose value is usually a number."""
 
 
 def number_of(row: Row) -> int | None:
-    """Written otherwise than the machine's, on purpose."""
+    """Parse a number, deliberately with a different implementation from the state machine's."""
     text = "0" if row.value is None else row.value.decode("latin-1")
     digits = text[1:] if text.startswith("-") else text
     plain = digits != "" and len(digits) <= 19 and all("0" <= each <= "9" for each in digits)
@@ -74,7 +74,7 @@ def is_true(check: Check, row: Row) -> bool:
 
 
 class Shop(World):
-    """The world of the hand-over, with clients who write to several shards at once."""
+    """The migration model, extended with clients that write to several shards at once."""
 
     def ask(self) -> None:
         if self.rng.random() < 0.05:
@@ -109,7 +109,7 @@ class Shop(World):
 
     def check_of(self, shard: ShardId) -> Check:
         key = self.rng.choice((*KEYS, COUNTER))
-        row = self.models[shard].data.get(key, ABSENT)  # most are true when they are made
+        row = self.models[shard].data.get(key, ABSENT)  # most checks hold when they are created
         kind = self.rng.choice(tuple(CheckKind))
         if kind is CheckKind.VALUE and row.value is not None:
             return Check(kind, key, row.value)
@@ -156,7 +156,7 @@ class Shop(World):
         assert not changed, ("a refusal that is not final leaves no trace", command, answer)
 
     def transact(self, command: Commit, served: dict[ShardId, bool]) -> Answer:
-        """What the model makes of it."""
+        """Apply a transaction to the model."""
         model = self.models[command.shard]
         session = model.sessions.get(command.session)
         if session is not None and command.seq in session.answers:
@@ -227,11 +227,11 @@ def test_transactions_are_atomic_and_exactly_once_during_migration(seeds: Sequen
     assert [what for what in SEEN if not seen.get(what)] == [], seen
 
 
-# Shortcuts that somebody might take: each is seen to be wrong
+# Injected bugs, each of which the model must detect
 
 
 def elsewhere_is_final(patch: pytest.MonkeyPatch) -> None:
-    """A transaction that met a shard elsewhere counts as answered."""
+    """Record a final result for a transaction that involves a shard of another group."""
     commit = StoreMachine._commit
 
     def broken(self: StoreMachine, home: object, command: Commit, rows: Rows) -> Answer:
@@ -264,7 +264,7 @@ def only_the_home_is_asked_whether_it_serves(patch: pytest.MonkeyPatch) -> None:
 
 
 def what_another_shard_gets_is_not_copied(patch: pytest.MonkeyPatch) -> None:
-    """Rows are handed on without a change row."""
+    """Write rows to another shard without a change record."""
     apply_buffered_writes = store_machine.apply_buffered_writes
 
     def broken(unseen: Overlay, rows: Rows) -> None:
@@ -278,7 +278,7 @@ def checks_are_taken_for_true(patch: pytest.MonkeyPatch) -> None:
 
 
 def refusals_keep_the_versions_in_memory(patch: pytest.MonkeyPatch) -> None:
-    """Of a refused transaction the highest versions stay as the tried writes left them."""
+    """Keep the highest versions that the writes of a rejected transaction left in memory."""
     transact = StoreMachine._transact
 
     def broken(self: StoreMachine, parts: tuple[Part, ...], rows: Rows) -> Answer:

@@ -32,8 +32,8 @@ def test_restart_assigns_a_new_transfer_id() -> None:
     ],
 )
 def test_out_of_step_restart_changes_nothing(record: ShardRecord, copy_id: int) -> None:
-    """A frozen copy that began again would be open to writes that its destination never gets, and
-    a step that no phase allows would stop every replica of the group."""
+    """Restarting a frozen transfer would allow writes that the destination never receives. A step
+    that no phase allows would stop every replica of the group."""
     step = Restart(ShardId(3), ConfigNumber(4), CopyId(copy_id))
 
     assert transitions.restart(record, step, Index(30)) == transitions.OUT_OF_STEP
@@ -50,7 +50,7 @@ def test_out_of_step_restart_changes_nothing(record: ShardRecord, copy_id: int) 
 def test_abandon_keeps_a_shard_only_if_no_other_group_can_have_it(
     previous: GroupId, lost: bool, phase: Phase
 ) -> None:
-    """A configuration between may name another owner, who then serves it too (S1)."""
+    """An intermediate configuration may name another owner, which would also serve it (S1)."""
     after = transitions.abandon(MOVING, G1, previous, lost, ConfigNumber(9), Index(40))
 
     assert after.phase is phase

@@ -15,7 +15,7 @@ PREFIX, DATA = b"s", b"sd"
 
 
 class Store:
-    """A copy of a shard with its rows, and what must be true of them."""
+    """A shard's rows, and their expected state."""
 
     def __init__(self, seed: int, make: Callable[[bytes, bytes], TtlTable] = TtlTable) -> None:
         self.rng = Random(seed)
@@ -23,7 +23,7 @@ class Store:
         self.rows = MemoryRows()
         self.lives = make(PREFIX, DATA)
         self.now = self.highest = 0
-        self.ends: dict[bytes, int | None] = {}  # when each key that is there must end
+        self.ends: dict[bytes, int | None] = {}  # the expiry time of each existing key
         self.locked: set[bytes] = set()
 
     def put(self, key: bytes, ttl: int | None = None) -> int:
@@ -54,14 +54,15 @@ class Store:
     def expire(self, most: int = 256, named: tuple[bytes, ...] = ()) -> int:
         def delete(key: bytes, version: int) -> None:
             end = self.ends.pop(key)
-            assert end is not None and end <= self.now, f"{key!r} ended too early"
+            assert end is not None and end <= self.now, f"{key!r} expired too early"
             self.rows.delete(DATA + key)
 
         self.lives.advance_clock(self.rows, self.now)
         return self.lives.expire(self.rows, most, named, self.locked.__contains__, delete)
 
     def check(self) -> None:
-        """K3: a key with a life has one place, and nothing else has one."""
+        """K3: each key with a TTL has exactly one row in the expiry index, and no other key has
+        any."""
         places = [key[10:] for key in self.rows.map if key.startswith(PREFIX + b"x")]
         lives = [key[2:] for key in self.rows.map if key.startswith(PREFIX + b"l")]
         assert sorted(places) == sorted(lives)
@@ -70,7 +71,7 @@ class Store:
 
 
 def play(seed: int, make: Callable[[bytes, bytes], TtlTable] = TtlTable) -> int:
-    """A long life of five keys; returns how many ended."""
+    """Run many random operations on five keys, and return the number of expiries."""
     store, ended = Store(seed, make), 0
     for _ in range(3_000):
         store.now += store.rng.choice((1, 5, 50)) if store.rng.random() < 0.99 else 5_000
@@ -84,16 +85,16 @@ def play(seed: int, make: Callable[[bytes, bytes], TtlTable] = TtlTable) -> int:
         elif what < 0.8:
             store.renew(key, 500)
         elif what < 0.82:
-            store.lives = make(PREFIX, DATA)  # a replica starts anew
+            store.lives = make(PREFIX, DATA)  # the replica restarts
             store.lives.load(store.rows)
         else:
             most = store.rng.choice((1, 2, 256))
             ended += store.expire(most, (key,) if store.rng.random() < 0.3 else ())
             if most == 256:
-                while store.lives.next_check <= store.now:  # it may read so many bytes at once
+                while store.lives.next_check <= store.now:  # each call has a read budget
                     ended += store.expire()
                 late = [end for end in store.ends.values() if end is not None and end <= store.now]
-                assert not late, "what is due ends"
+                assert not late, "every due key must expire"
         store.check()
     return ended
 
@@ -132,7 +133,7 @@ def test_lock_claim_cache_evicts_the_least_recently_renewed(
 
 
 def test_released_lock_claims_are_evicted_at_their_expiry_time() -> None:
-    """A busy lock's would soon be thousands, and a look at the locks would hold up their leader."""
+    """A busy lock would soon have thousands of claims, and listing locks would stall the leader."""
     store = Store(1)
     for number in range(100):
         store.put(b"{a}/lock/%d" % number, 15_000)
@@ -193,7 +194,7 @@ def test_expiry_of_a_locked_key_is_retried_later() -> None:
     store.locked.clear()
     store.now = 20 + LOCKED_RETRY_MS
     assert store.expire() == 1
-    assert set(store.rows.map) == {PREFIX + CLOCK_KEY}, "nothing is left but the clock"
+    assert set(store.rows.map) == {PREFIX + CLOCK_KEY}, "only the clock may remain"
 
 
 def test_listed_due_key_expires_ahead_of_the_index_order() -> None:

@@ -57,7 +57,8 @@ GONE, TAKEN = Answer(Code.GONE), Answer(Code.TAKEN)
 
 
 class Bank:
-    """Group A has shard 0, group B has shard 2, the home of each transaction."""
+    """Group A owns shard 0. Group B owns shard 2, the home shard (coordinator) of each
+    transaction."""
 
     def __init__(self) -> None:
         self.history = History()
@@ -97,16 +98,18 @@ def test_transaction_runs_from_prepare_to_forget() -> None:
     assert a.apply(Finish(S0, bank.id(1), True)) == DONE == a.apply(Finish(S0, bank.id(1), False))
 
     assert (a.get(b"a"), a.get(b"na")) == (row(b"beforex", 2), row(b"5", 1))
-    assert a.apply(append(bank.in_a, 10, b"a", b"!")) == ok(3), "it was fresh all the while"
+    assert a.apply(append(bank.in_a, 10, b"a", b"!")) == ok(3), (
+        "the blocked write must not have been recorded"
+    )
     assert b.apply(Forget(S2, (bank.id(1),))) == DONE
     assert list(b.machine.commit_records()) == list(a.machine.prepared_parts()) == []
-    assert b.apply(Settle(S2, bank.in_b, 1, 1)) == ok(1), "while its session remembers"
+    assert b.apply(Settle(S2, bank.in_b, 1, 1)) == ok(1), "the session still has the result"
     assert b.apply(put(bank.in_b, 3, b"d", b"", shard=S2, floor=3)) == ok(2)
     assert b.apply(Settle(S2, bank.in_b, 1, 1)) == GONE
 
 
 def test_commit_with_an_unknown_participant_shard_is_rejected() -> None:
-    """Its leader would ask that shard for ever whether it has finished."""
+    """The leader would otherwise ask that shard forever whether it has finished."""
     bank = Bank()
 
     refused = bank.b.apply(bank.commit(1)._replace(participants=(S0, ShardId(4))))
@@ -119,7 +122,7 @@ def test_commit_with_an_unknown_participant_shard_is_rejected() -> None:
 def test_renewing_a_key_with_a_prepared_write_returns_locked(
     has_number: bool,
 ) -> None:
-    """The client has heard from the home that it was done; the other shard has yet to write it."""
+    """The home shard has reported the commit, but the other shard has yet to apply the write."""
     bank = Bank()
     assert bank.a.apply(put(bank.in_a, 9, b"k", b"before")) == ok(1)
     write = BatchWrite(Op.PUT, b"k", b"v", None, 5000)
@@ -152,7 +155,8 @@ def test_locked_key_does_not_block_renewal_of_other_keys() -> None:
 
 
 def test_recovered_home_rejects_a_late_commit_from_an_old_session() -> None:
-    """It was recovered from a survivor that lacks the `Settle`; then the late `Commit` comes."""
+    """The home is recovered from a survivor that lacks the `Settle`, and then the `Commit`
+    arrives."""
     history = History()
     survivor = Group(A)
     survivor.machine.set_uuid(OLD)
@@ -170,14 +174,16 @@ def test_recovered_home_rejects_a_late_commit_from_an_old_session() -> None:
     prepare = Prepare(S0, session, 3, 1, TransactionId(S2, session, 1), 1, (), part.writes)
     assert survivor.apply(prepare) == Answer(Code.SESSION_EXPIRED)
 
-    assert survivor.apply(put(session, 1, b"k", b"v")) == ok(1), "what was answered stays so"
-    assert survivor.apply(late._replace(participants=())).code is Code.OK, "alone it needs nobody"
+    assert survivor.apply(put(session, 1, b"k", b"v")) == ok(1), "recorded results must be kept"
+    assert survivor.apply(late._replace(participants=())).code is Code.OK, (
+        "a commit without participants is allowed"
+    )
     newer = survivor.open(S0)
     assert survivor.apply(late._replace(session=newer)).code is Code.OK
 
 
 def test_reset_home_shard_reports_its_transactions_as_gone() -> None:
-    """Its group was given up, and with it what it had decided. The others drop their parts."""
+    """The home's group was abandoned, and its decisions are lost. The participants must abort."""
     bank = Bank()
     assert bank.a.apply(bank.prepare(1)).code is Code.OK
     assert bank.b.apply(bank.commit(1)).code is Code.OK
@@ -203,7 +209,7 @@ def test_expired_session_cannot_commit_but_keeps_its_outcomes() -> None:
     assert bank.b.apply(ExpireSessions(S2, ((bank.in_b, 1),))) == ok(1)
     assert bank.a.apply(ExpireSessions(S0, ((bank.in_a, 2),))) == ok(1)
 
-    assert bank.b.apply(Settle(*bank.id(1), 1)) == ok(1), "the outcome does not go with it"
+    assert bank.b.apply(Settle(*bank.id(1), 1)) == ok(1), "the outcome must outlive the session"
     assert bank.b.apply(Settle(*bank.id(2), 1)) == GONE
     assert bank.b.apply(bank.commit(2)) == Answer(Code.SESSION_EXPIRED)
     assert [id_ for _, id_, _ in bank.a.machine.prepared_parts()] == [bank.id(1), bank.id(2)]
@@ -220,11 +226,11 @@ def test_prepared_parts_and_outcomes_are_bounded(monkeypatch: pytest.MonkeyPatch
     assert bank.b.apply(bank.commit(2)) == TAKEN == bank.b.apply(bank.commit(2))
 
     bank.a.apply(Finish(S0, bank.id(1), True))
-    assert bank.a.apply(bank.prepare(3, b"3")) == TAKEN, "that was its answer"
+    assert bank.a.apply(bank.prepare(3, b"3")) == TAKEN, "a retry must get the recorded rejection"
     assert bank.a.apply(bank.prepare(4, b"4")).code is Code.OK
     prefix = bank.a.machine._shards[S0].prefix
     slots = [key[len(prefix) :] for key, _ in bank.a.rows.range(prefix + b"p", prefix + b"q")]
-    assert slots == [b"p\0\0", b"p\0\1"], "the lowest free one is taken"
+    assert slots == [b"p\0\0", b"p\0\1"], "the lowest free slot must be reused"
 
 
 def test_prepare_with_an_unresolvable_transaction_id_is_rejected() -> None:
@@ -240,7 +246,7 @@ def test_prepare_with_an_unresolvable_transaction_id_is_rejected() -> None:
 
 
 def test_idempotent_commit_is_deduplicated_across_sessions() -> None:
-    """Not to its number: who comes again with the same name has another session."""
+    """A retry with the same idempotency key has another session, and so another transaction ID."""
     bank = Bank()
     name = IdempotencyKey.named(b"order 4711")
     part = Part(S2, (), (Addition(b"n", 1),))
@@ -256,7 +262,7 @@ def test_idempotent_commit_is_deduplicated_across_sessions() -> None:
 
 @pytest.mark.patches
 def test_prepared_transaction_adds_no_calls_for_other_shards() -> None:
-    """What they cost is counted: a call more on the hot path would be seen here."""
+    """The test counts function calls, so it detects any extra call on the hot path."""
     bank = Bank()
     beside = bank.a.open(S1)
     rows = Overlay(bank.a.rows)
@@ -302,7 +308,7 @@ def test_prepared_transaction_adds_no_calls_for_other_shards() -> None:
 
 
 def test_two_phase_commit_is_rejected_below_its_feature_level() -> None:
-    """They could not read what it would leave in the log."""
+    """Older replicas could not decode the log entries that it would write."""
     group = Group(A)
     group.apply(configure(History().then(A, A, B, B)))
     session, id_ = group.open(), TransactionId(S2, SessionId(5), 1)
@@ -318,8 +324,8 @@ def test_two_phase_commit_is_rejected_below_its_feature_level() -> None:
 
 
 def test_locks_can_be_queried_before_proposing() -> None:
-    """Writes wait at the door, lists say which key they wait for, and what was answered once gets
-    that answer from the log."""
+    """The proposal filter holds back writes to locked keys, and listings report the key that blocks
+    them. A retry of an answered command gets its original result through the log."""
     bank = Bank()
     machine, rows = bank.a.machine, bank.a.rows
     done = put(bank.in_a, 9, b"other", b"")

@@ -61,14 +61,14 @@ NOT_FINAL = (*ELSEWHERE, Code.ELSEWHERE, Code.TOO_EARLY, Code.SEQUENCE_OVER_WIND
 
 
 class Held(NamedTuple):
-    """A part, as the map knows it: what was checked, and how each key will be."""
+    """The model of a prepared participant: its checks, and the new row of each key."""
 
     checks: tuple[Check, ...]
     after: dict[bytes, Row]
 
 
 class Locking(Model):
-    """A shard with parts."""
+    """The model of a shard with prepared participants."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -97,7 +97,7 @@ class Locking(Model):
         return super().mutate(command)
 
     def share(self, checks: Sequence[Check], writes: Sequence[Any]) -> Answer:
-        """Do a part of a transaction here, or nothing."""
+        """Apply this shard's part of a transaction atomically."""
         before = dict(self.data), self.highest, self.highest_deleted
         for at, check in enumerate(checks):
             row = self.data.get(check.key, ABSENT)
@@ -126,17 +126,17 @@ class Trade:
 
 
 class Bank(Shop):
-    """The shop, with trades over several groups."""
+    """Extends `Shop` with transactions over several groups."""
 
     def __init__(self, seed: str) -> None:
         super().__init__(seed)
         self.models: dict[ShardId, Locking] = {shard: Locking() for shard in SHARDS}  # type: ignore[assignment]
         self.trades: list[Trade] = []
         self.heard: dict[Command, Answer] = {}
-        self.said: dict[TransactionId, bool] = {}  # what became of each, as anybody was told
+        self.said: dict[TransactionId, bool] = {}  # each transaction's reported outcome
         self.calm = False
 
-    # What may happen
+    # Events
 
     def ask(self) -> None:
         if self.rng.random() < 0.05:
@@ -144,7 +144,7 @@ class Bank(Shop):
         super().ask()
 
     def number(self, shard: ShardId) -> tuple[SessionId, int, int] | None:
-        """A number of some session, and the session's floor; None: there is no session yet."""
+        """Return a sequence number of some session and its floor, or None if no session exists."""
         counter = self.models[shard].counter
         if not counter:
             return None
@@ -179,7 +179,7 @@ class Bank(Shop):
         self.trades.append(Trade(commit, tuple(prepares)))
 
     def share(self, shard: ShardId, value: bytes) -> Part:
-        """Of one shard; it is seldom refused."""
+        """Generate one shard's part of a transaction. It is rarely rejected."""
         rng = self.rng
         if rng.random() < 0.2:
             return self.part(shard, value)
@@ -190,7 +190,7 @@ class Bank(Shop):
         return Part(shard, tuple(checks), tuple(writes))
 
     def drive(self) -> None:
-        """A client goes on by what it has heard, or dies."""
+        """Let a client take its next step based on the replies that it has received, or crash."""
         if not self.trades:
             return
         trade = self.rng.choice(self.trades)
@@ -211,7 +211,7 @@ class Bank(Shop):
             elif commit in heard:
                 trade.told = heard[commit]
                 if trade.told.code in (Code.SEQUENCE_STALE, Code.SESSION_EXPIRED):
-                    self.trades.remove(trade)  # only the home can say what became of it
+                    self.trades.remove(trade)  # only the home shard knows the outcome
                     return
             else:
                 self.send(commit)
@@ -234,7 +234,7 @@ class Bank(Shop):
             )
 
     def settle_one(self) -> None:
-        """A leader looks after what lies about, however young it is."""
+        """Let a leader resolve an unfinished transaction, however recent it is."""
         machine = self.replica(self.rng.choice(GIDS)).machine
         for shard, id_, floor in list(machine.prepared_parts()):
             asked = Settle(*id_, floor)
@@ -262,13 +262,13 @@ class Bank(Shop):
                 else:
                     assert found == model.data.get(key, ABSENT), ("X4", shard, key, found)
 
-    # What must hold
+    # Invariants
 
     def commit(self, gid: GroupId, commands: tuple[Command, ...]) -> None:
         level = self.groups[gid].committed.machine.level
         needed = max([c.level for c in commands if isinstance(c, Chunk)], default=0)
         if needed > level and (self.calm or self.rng.random() < 0.8):
-            super().commit(gid, (Raise(needed),))  # as its leader does before it stages them
+            super().commit(gid, (Raise(needed),))  # as a leader does before it stages the chunks
         super().commit(gid, commands)
 
     def check(self, replica: Group, command: Command, overlay: Overlay) -> None:
@@ -384,13 +384,13 @@ class Bank(Shop):
                 self.models[command.shard].outcomes[command.id] = command.participants
         return answer
 
-    # How it ends
+    # Final convergence
 
     def settle(self) -> None:
         self.calm = True
         self.trades.clear()
         owners = [gid or self.rng.choice(GIDS) for gid in self.history.configs[-1].shards]
-        self.history.then(*owners)  # a home that nobody serves could not be asked
+        self.history.then(*owners)  # an unowned home shard could not be queried
         super().settle()
         for gid in GIDS:
             self.commit(gid, (Raise(3),))
@@ -440,11 +440,11 @@ def test_cross_group_transactions_are_atomic_and_exactly_once(seeds: Sequence[in
     assert [what for what in SEEN if not any(each.startswith(what) for each in seen)] == [], seen
 
 
-# Shortcuts that somebody might take: each is seen to be wrong
+# Injected bugs, each of which the model must detect
 
 
 def silence_is_taken_for_no(patch: pytest.MonkeyPatch) -> None:
-    """`Settle` records nothing, so a late `Commit` is done, and its parts are gone."""
+    """`Settle` records nothing, so a late `Commit` succeeds after its participants have aborted."""
     settle = StoreMachine._settle
 
     def broken(self: StoreMachine, home: HeldShard, command: Settle, rows: Any) -> Answer:
@@ -479,7 +479,7 @@ def parts_have_no_change_rows(patch: pytest.MonkeyPatch) -> None:
 
 
 def reserved_versions_are_not_stored(patch: pytest.MonkeyPatch) -> None:
-    """A replica that starts anew would give them to other values."""
+    """A replica that restarts would reuse the reserved versions for other values."""
     keep = StoreMachine._prepare_part
 
     def broken(self: StoreMachine, held: HeldShard, command: Prepare, rows: Any) -> Answer:
