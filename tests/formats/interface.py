@@ -30,20 +30,20 @@ from tests.support.http import World, with_world
 
 ROOT: Final = Path(__file__).parents[2]
 MODULES: Final = {"shardkv": None, "shardkv.aio": None, "shardkv.tls": ("TlsFiles",)}
-"""What the pages tell programs to import; None: all that the module lists, or defines."""
+"""The documented imports by module. None means everything that the module exports or defines."""
 WORDS_MAX: Final = 4
 METHODS: Final = ("get", "put", "post", "patch", "delete", "head", "options")
 LABS: Final = ("list", "run", "simulate")
 
 
 def facts() -> list[str]:
-    """Everything, in order."""
+    """Return all facts in order."""
     parts = (python(), public_api(), commands(), labs(), routes(), settings(), loggers(), metrics())
     return sorted({fact for part in parts for fact in part})
 
 
 def python() -> Iterator[str]:
-    """What is imported."""
+    """Yield the facts about the Python API."""
     for name, told in MODULES.items():
         module = importlib.import_module(name)
         listed = told or getattr(module, "__all__", None) or [
@@ -102,7 +102,7 @@ def _of_value(name: str, value: Any) -> Iterator[str]:
 
 
 def _is_inherited(kind: type, name: str) -> bool:
-    """Whether a built-in type has it, such as a tuple's `count`."""
+    """Return whether a built-in type provides the member, such as a tuple's `count`."""
     return any(hasattr(base, name) for base in kind.__mro__ if base.__module__ == "builtins")
 
 
@@ -127,7 +127,7 @@ def _of_call(name: str, value: Any) -> Iterator[str]:
 
 
 def commands() -> Iterator[str]:
-    """`shardkv` and its commands."""
+    """Yield the facts about `shardkv` and its subcommands."""
     with click.Context(program, info_name="shardkv") as context:
         yield from _of_command("shardkv", program, context)
 
@@ -160,7 +160,7 @@ def _of_command(name: str, command: click.Command, context: click.Context) -> It
 
 
 def labs() -> Iterator[str]:
-    """`python -m labs`."""
+    """Yield the facts about `python -m labs`."""
     for word in LABS:
         said = io.StringIO()
         with contextlib.redirect_stdout(said), contextlib.suppress(SystemExit):
@@ -170,7 +170,7 @@ def labs() -> Iterator[str]:
 
 
 def routes() -> Iterator[str]:
-    """The front door, by its own document."""
+    """Yield the HTTP routes, from the API's own description."""
     made = build_document(ROUTES)
     for path, methods in made["paths"].items():
         for method in METHODS:
@@ -204,7 +204,7 @@ def _of_schema(name: str, schema: Mapping[str, Any]) -> Iterator[str]:
 
 
 def settings() -> Iterator[str]:
-    """Of a node, with their defaults, variables and flags."""
+    """Yield a node's settings with their defaults, environment variables and flags."""
     text = (ROOT / "config.example.yaml").read_text()
     for key, value in re.findall(r"^#?([a-z_]+): (.*)$", text, re.MULTILINE):
         yield f"setting {key}, else {value}"
@@ -213,7 +213,7 @@ def settings() -> Iterator[str]:
 
 
 def loggers() -> Iterator[str]:
-    """Their names: operators set levels by them, and search for them."""
+    """Yield the logger names, which operators use to set levels and to search logs."""
     for room in ("raft", "labrpc", "shardctrler", "shardkv"):
         for path in (ROOT / room).rglob("*.py"):
             own = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
@@ -222,7 +222,7 @@ def loggers() -> Iterator[str]:
 
 
 def metrics() -> Iterator[str]:
-    """What Prometheus reads, with the labels."""
+    """Yield the Prometheus metrics with their labels."""
 
     async def story(world: World) -> str:
         await world.http.put("/kv/k", "v")

@@ -30,12 +30,12 @@ from tests.formats.samples import samples
 HERE = Path(__file__).parent
 SHARDS = 4
 NUMBER = 7
-"""Of the directory that the present version writes."""
+"""The format number of the directory that the current version writes."""
 YEARS = 9 * 365 * 86_400.0
 
 
 async def fill(clerk: Clerk, name: str) -> dict[str, tuple[str, int]]:
-    """Keys of every shape; returns what each holds, hashed, and its version (0: deleted)."""
+    """Write keys of every kind, and return each one's value hash and version (0 if deleted)."""
     held: dict[str, tuple[str, int]] = {}
 
     async def note(key: bytes) -> None:
@@ -79,7 +79,8 @@ async def fill(clerk: Clerk, name: str) -> dict[str, tuple[str, int]]:
 
 
 async def make(directory: Path) -> dict[str, tuple[str, int]]:
-    """A store whose first half is in tables behind a cut log, and whose second is in its log."""
+    """Create a store with half of its data in tables behind a compacted log, and half in the
+    log."""
     usual, often = raft.host.host.CompactionConfig, raft.host.host.HOUSEKEEPING_SECONDS
     eager = partial(usual, log_entries_max=1, keep_entries=2)
     vars(raft.host.host).update(CompactionConfig=eager, HOUSEKEEPING_SECONDS=0.05)
@@ -111,7 +112,7 @@ def main() -> None:
         held = asyncio.run(make(directory))
         for left in ("node.log", "LOCK", "log/LOG.old", "data/LOG.old", "log/LOG", "data/LOG"):
             (directory / left).unlink(missing_ok=True)
-        with tarfile.open(archive, "w:gz", dereference=True) as tar:  # links as files
+        with tarfile.open(archive, "w:gz", dereference=True) as tar:  # store links as files
             for path in sorted(directory.rglob("*")):
                 info = tar.gettarinfo(path, arcname=os.fspath(path.relative_to(temporary)))
                 info.uid = info.gid = info.mtime = 0

@@ -77,7 +77,7 @@ from tests.formats import redis_samples
 from tests.support.memory_rows import MemoryRows
 
 Sample = tuple[bytes, Callable[[bytes], Any], Any]
-"""What a value is written as, what reads it, and the value."""
+"""A sample: the encoded bytes, their decoder, and the expected value."""
 
 EFFECTS: dict[str, tuple[list[Any], list[Any]]] = {
     "hash": (
@@ -109,7 +109,7 @@ EFFECTS: dict[str, tuple[list[Any], list[Any]]] = {
         ],
     ),
 }  # fmt: skip
-"""Each kind with all its verbs, and the fewest that make the same."""
+"""Each type with all of its operations, and the shortest sequence with the same result."""
 
 BASE, STAMP = store.Base(Version(7)), store.Stamp(0xABCDEF, 2)
 KEPT_WRITES = {
@@ -146,7 +146,7 @@ NO_LONGER_WRITTEN: dict[str, tuple[Callable[[bytes], Any], Any]] = {
         KeyHints(head=Hint(b"tea", store.NO_BASE), sibling=bytes(range(8))),
     ),
 }
-"""Formats that are only read: how, and what they are converted to."""
+"""Formats that are only read, each with its decoder and the value that it converts to."""
 HINTED: tuple[store.Command, ...] = (
     store.HintedWrite(ShardId(3), SessionId(8), 5, 4, b"cart/7", b"tea", BASE, STAMP),
     store.HintedWrite(ShardId(3), SessionId(8), 6, 4, b"cart/7", None, None, store.NO_STAMP),
@@ -368,7 +368,7 @@ OWNED = store.OpenSessionFor(ShardId(3), "web")
 
 
 def samples() -> dict[str, Sample]:
-    """By what they are."""
+    """Return all samples by name."""
     found: dict[str, Sample] = {}
     frames = FrameCodec(CLUSTER, NodeId("n1"), "127.0.0.1:7401")
     for number, message in enumerate(MESSAGES, 1):

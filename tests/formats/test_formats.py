@@ -44,7 +44,7 @@ KEPT = {
 def test_encoding_matches_the_golden_samples(name: str) -> None:
     raw, _, _ = SAMPLES[name]
 
-    assert name in KEPT, "a new kind: python -m tests.formats.make"
+    assert name in KEPT, "new sample type; run python -m tests.formats.make"
     assert raw.hex() == KEPT[name].hex()
 
 
@@ -77,12 +77,15 @@ def test_every_command_and_message_type_has_a_golden_sample(
 @pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("archive", sorted(HERE.glob("store-*.tar.gz")), ids=lambda path: path.name)
 def test_golden_data_directory_opens_and_accepts_writes(archive: Path, tmp_path: Path) -> None:
-    """Half of it lies in tables behind a log that was cut, half in the log. Versions go on."""
+    """Half of the data is in tables behind a compacted log, and half in the log.
+
+    Versions continue.
+    """
     listed = json.loads(archive.with_name(archive.name.replace(".tar.gz", ".json")).read_text())
     with tarfile.open(archive) as tar:
         extract(tar, tmp_path)
     cut = sorted(path.name for path in (tmp_path / "store").rglob("*.ldb"))
-    assert cut, "without a table it says nothing of tables"
+    assert cut, "the golden store must contain a table"
 
     async def check() -> None:
         async with open_store(tmp_path / "store", shards=listed["shards"]) as clerk:

@@ -13,7 +13,7 @@ RAFT = "tests/labs/raft/test_3b_log.py::"
 
 
 def test_catalog_lists_all_official_tests() -> None:
-    """As the course has them: 108 rows of 2024, 114 of 2025, 173 names in all."""
+    """The course has 108 tests in 2024 and 114 in 2025, with 173 distinct names."""
     by_edition = {
         edition: sum(official.edition in ("both", edition) for official in OFFICIAL)
         for edition in ("2024", "2025")
@@ -123,7 +123,7 @@ def test_the_table_puts_our_seconds_beside_those_of_the_official_suite() -> None
 
 
 def test_every_official_test_has_a_counterpart_here() -> None:
-    """The pages say that all of them run here."""
+    """The documentation states that all official tests are ported."""
     places = {ROOT / official.where for official in OFFICIAL}
     files = {
         file for place in places for file in (place.glob("*.py") if place.is_dir() else [place])

@@ -40,7 +40,7 @@ def test_report_includes_the_earlier_root_cause() -> None:
     )
 
     assert lines[1] == "earlier, at 2.500 s: servers 0 and 2 both lead term 3"
-    assert "at most once per term" in lines[2], "the hint is about the beginning"
+    assert "at most once per term" in lines[2], "the hint must address the root cause"
 
 
 @pytest.mark.parametrize(
@@ -79,8 +79,10 @@ def test_exception_in_student_code_is_reported_with_its_line() -> None:
 
 
 def test_message_storm_aborts_the_run_and_names_its_source() -> None:
-    """A refused call that is repeated at once, by two tasks each time: they double every
-    millisecond, and the clock hardly moves."""
+    """Two tasks immediately retry each rejected call.
+
+    The calls double every millisecond, so the clock hardly advances.
+    """
     made: list[LabNetwork] = []
 
     async def main() -> None:
@@ -137,7 +139,7 @@ def test_a_storm_of_retries_points_at_their_cause(caller: str, advice: str) -> N
 
 
 def test_every_check_of_the_raft_labs_tester_has_a_hint() -> None:
-    """As they are written in the harness and in the tests, with something in their places."""
+    """The messages are those of the harness and the tests, with sample values filled in."""
     for text in (
         "servers 1 and 2 both lead term 3",
         "expected one leader, got none",
@@ -186,7 +188,7 @@ def test_lint_reports_calls_incompatible_with_virtual_time(source: str, told: st
 
 
 def test_lint_accepts_the_injected_clock_and_rng() -> None:
-    """Nor is a name that only looks like one."""
+    """The linter also accepts a local name that merely looks like a forbidden call."""
     source = "import random\nr = random.Random(1)\nr.random()\nself.rng.uniform(1, 2)\nloop.time()"
     assert lint_source(source) == []
     assert lint_source("def time(): ...\ntime()") == []

@@ -12,7 +12,7 @@ RAFT = ROOT / "docs" / "examples" / "compact_raft.py"
 
 
 def python(*words: str, at: Path) -> subprocess.CompletedProcess[str]:
-    """Python in somebody's directory, which finds ours by its path, as an installed package is."""
+    """Run Python in a student's directory, with our packages on its path as if installed."""
     environment = {"PYTHONPATH": str(ROOT), "PATH": ""}
     return subprocess.run(
         [sys.executable, *words], cwd=at, env=environment, capture_output=True, text=True,
@@ -36,7 +36,7 @@ def test_shadowed_package_error_names_the_shadowing_file(name: str, tmp_path: Pa
 
 @pytest.mark.release
 def test_labs_can_run_an_implementation_named_raft_py(tmp_path: Path) -> None:
-    """From its own directory, also if another file there imports it."""
+    """It runs from its own directory, even if another file there imports it."""
     shutil.copy(RAFT, tmp_path / "raft.py")
     (tmp_path / "mine.py").write_text("from raft import CompactRaft\nMine = CompactRaft\n")
 

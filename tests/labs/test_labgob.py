@@ -11,7 +11,7 @@ from labs.raft import decode_command, encode_command
 
 
 def test_gob() -> None:
-    """Nested values of any kind survive, each apart from what it was made of."""
+    """Nested values of any type survive a round trip, as copies independent of the originals."""
     pair = {"int": 1, "text": "6.5840"}
     value = [0, 1, pair, {"pairs": [pair, dict(pair)]}, {"99": [1, 2, "x", "y"]}, ["kind", 999]]
 
@@ -26,7 +26,7 @@ def test_gob() -> None:
 
 
 def test_capital() -> None:
-    """What cannot travel is refused each time, not dropped and reported once."""
+    """An unencodable value is rejected every time, rather than dropped and reported once."""
 
     class Hidden:
         visible, hidden = 1, 2
@@ -37,7 +37,7 @@ def test_capital() -> None:
 
 
 def test_default() -> None:
-    """A zero travels like any value, and a value decoded earlier leaves no trace in a later one."""
+    """Zero is encoded like any other value, and an earlier decode does not affect a later one."""
     used = decode_command(encode_command({"x": 99, "y": 1}))
     later = decode_command(encode_command({"x": 0}))
 

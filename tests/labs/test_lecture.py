@@ -19,7 +19,7 @@ COMMANDS = [
 
 
 def played(command: Command, folder: Path) -> "subprocess.CompletedProcess[str]":
-    """From a directory of its own: pages are left where one is."""
+    """Run a command in its own directory, because reports are written to the current one."""
     line = command.line.replace("python ", f"{sys.executable} ", 1)
     clean = {name: value for name, value in os.environ.items() if not name.startswith("LAB_")}
     return subprocess.run(
@@ -42,7 +42,7 @@ def test_lecture_command_prints_what_the_page_shows(command: Command, tmp_path: 
 
 @pytest.mark.slow
 def test_skeleton_runs_and_fails_only_for_lack_of_a_leader(tmp_path: Path) -> None:
-    """It is a beginning: nothing fails in it but what the first part is about."""
+    """The skeleton is a starting point: it lacks only the election that the first part is about."""
     run = played(
         Command(
             "python -m labs run 3A initial --edition 2025 "

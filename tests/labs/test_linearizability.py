@@ -16,8 +16,10 @@ KEY = b"k"
 
 
 def history(*lines: str) -> list[Operation]:
-    """Operations from text: `client kind value began-ended`, an end of ? for unknown, ! for one
-    that certainly did not happen; a value of - is absent."""
+    """Parse operations written as `client kind value began-ended`.
+
+    An end of `?` means an unknown outcome, and `!` a definite failure. A value of `-` means absent.
+    """
     operations = []
     for line in lines:
         client, kind, value, span = line.split()
@@ -92,7 +94,7 @@ def test_read_before_its_write_is_detected_without_a_search() -> None:
 
 
 def test_unknown_write_may_rewrite_the_initial_value() -> None:
-    """The value was read before that write was even asked for."""
+    """The same value was already read before that write was invoked."""
     check_register(
         history("0 get a 0-1", "0 put b 2-3", "1 put a 4-?", "0 get b 5-6", "0 get a 7-8"),
         start=b"a",
@@ -122,7 +124,8 @@ def test_two_concurrent_unknown_deletes_may_both_take_effect() -> None:
 
 
 def simulated(rng: Random, clients: int, count: int) -> list[Operation]:
-    """What clients of a correct register see: each operation takes effect at a drawn instant."""
+    """Generate a history of a correct register, with a random instant for each operation's
+    effect."""
     operations: list[tuple[float, Operation]] = []
     for client in range(clients):
         now = 0.0
@@ -134,7 +137,7 @@ def simulated(rng: Random, clients: int, count: int) -> list[Operation]:
             value = b"%d.%d" % (client, number) if kind is Kind.PUT else None
             unknown = kind is not Kind.GET and rng.random() < 0.05
             if unknown and rng.random() < 0.5:
-                instant = inf  # never done
+                instant = inf  # never applied
             operation = Operation(client, kind, KEY, value, began, inf if unknown else now)
             operation.happened = None if unknown else True
             operations.append((instant, operation))

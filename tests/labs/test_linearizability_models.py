@@ -24,11 +24,11 @@ from simulator.linearizability import (
     check_register,
 )
 
-# Registers: an operation is written as what it did, and from when to when
+# Registers: each operation is given by its effect, start time and end time
 
 
 def put(value: bytes, began: float, ended: float = inf) -> Operation:
-    """Without an end nobody knows whether it was done."""
+    """Build a put. Without an end time, its outcome is unknown."""
     return operation(Kind.PUT, value, began, ended)
 
 
@@ -42,7 +42,7 @@ def operation(kind: Kind, value: bytes | None, began: float, ended: float) -> Op
 
 
 def test_the_smallest_window_is_shown() -> None:
-    """The story ends at the first answer that cannot be, and leaves out what has no part in it."""
+    """The report ends at the first impossible response, and omits irrelevant operations."""
     before = [put(b"old %d" % number, number, number + 0.5) for number in range(50)]
     bad = [put(b"new", 100, 110), get(b"new", 101, 102), get(b"old 49", 103, 104)]
     idle = [get(b"old 49", 100, 109), get(b"new", 101, 108)]
@@ -59,20 +59,22 @@ def test_the_smallest_window_is_shown() -> None:
 
 
 def test_stale_read_report_names_the_earliest_overwrite() -> None:
-    """Without a search: of the writes that began after the one that was read, any will do."""
+    """No search is needed: any write that began after the one that was read can be the evidence."""
     with pytest.raises(NotLinearizable, match="had been overwritten") as violation:
         check_register([put(b"a", 0, 1), put(b"slow", 2, 10), put(b"quick", 3, 4), get(b"a", 5, 6)])
 
     assert "b'quick'" in str(violation.value) and "b'slow'" not in str(violation.value)
 
 
-# Against every order there is
+# Comparison with a brute-force search
 
 
 @dataclass(frozen=True)
 class Step:
-    """An operation on a counter that wraps at 3: a read says what it saw, an add what was there
-    before it."""
+    """An operation on a counter that wraps at 3.
+
+    A read returns the value, and an add the old one.
+    """
 
     kind: str
     saw: int
@@ -98,8 +100,10 @@ class Counter:
 
 @pytest.mark.parametrize("first", ["set", "add"])
 def test_search_keeps_equal_states_reached_by_different_writes(first: str) -> None:
-    """Of two that nobody knows of either may have made the 1; only if the other is left is there a
-    2 later."""
+    """Either of two unknown writes may have produced the 1.
+
+    The later 2 is possible only if the other write is still pending.
+    """
     unknown = {"set": Step("set", 1, 1, inf), "add": Step("add", 0, 1, inf)}
     history = [replace(unknown.pop(first), began=0), *unknown.values()]
 
@@ -107,7 +111,7 @@ def test_search_keeps_equal_states_reached_by_different_writes(first: str) -> No
 
 
 def try_every_order(history: Sequence[Step]) -> bool:
-    """Whether some order of all that was answered, and of some that was not, is legal."""
+    """Return whether some order of all completed operations and some unknown ones is legal."""
     certain = [step for step in history if step.ended < inf]
     unknown = [step for step in history if step.ended == inf and step.kind != "read"]
     for chosen in range(2 ** len(unknown)):
@@ -122,7 +126,7 @@ def is_legal(order: Sequence[Step]) -> bool:
     latest = -inf
     for step in order:
         if step.ended < latest:
-            return False  # it ended before one that stands ahead of it began
+            return False  # it ended before an operation that is ordered earlier began
         latest = max(latest, step.began)
         assert isinstance(state, int)
         state = Counter().step(state, step)
@@ -155,7 +159,7 @@ def test_the_search_agrees_with_trying_every_order() -> None:
 
 @pytest.mark.slow
 def test_blind_write_pruning_does_not_change_the_verdict() -> None:
-    """What a register's search leaves out makes no difference to what it finds."""
+    """The pruning in a register's search must not affect its result."""
     rng = Random(4712)
 
     class Careful(Register):
@@ -187,7 +191,7 @@ def is_judged_legal(history: list[Operation], model: Register) -> bool:
 
 
 def simulated(clients: int, operations: int, seed: int) -> list[Operation]:
-    """What clients of a right register saw: each operation takes effect within its interval."""
+    """Generate a history of a correct register. Each operation takes effect within its interval."""
     rng = Random(seed)
     free = [0.0] * clients
     moments = []
@@ -214,7 +218,7 @@ def test_long_histories_are_decided(clients: int) -> None:
     check_register(history)
 
     read = max((one for one in history if one.kind is Kind.GET), key=lambda one: one.began)
-    read.value = next(one.value for one in history if one.kind is Kind.PUT)  # the first of all
+    read.value = next(one.value for one in history if one.kind is Kind.PUT)  # the oldest value
     with pytest.raises(NotLinearizable):
         check_register(history)
 
@@ -378,7 +382,7 @@ def judge_as(edition: Edition, legal: bool, calls: list[Call]) -> None:
 
 
 def test_many_concurrent_appends_are_decided() -> None:
-    """Fifty appends and one read of them all: orders that lead elsewhere are not walked."""
+    """With fifty appends and one read of them all, orders that contradict the read are pruned."""
     calls = [
         asked(APPEND, f"<{client}.{number}>", at=(number * 20 + client, number * 20 + client + 18))
         for number in range(10)

@@ -16,7 +16,7 @@ L, R = b"left", b"right"
 
 
 class Story:
-    """Operations by hand."""
+    """A builder for scripted histories."""
 
     def __init__(self) -> None:
         self.history = History()
@@ -52,7 +52,7 @@ def test_atomic_batch_history_is_accepted() -> None:
     story.get(R, 4, 5, b"1")
     story.batch(6, 9, b"2")
     story.get(R, 7, 8, b"2")
-    story.get(L, 7, 8, b"1")  # at the same time: before the batch
+    story.get(L, 7, 8, b"1")  # concurrent, so it is ordered before the batch
     story.batch(10, 11, None)
     story.get(R, 12, 13, None)
 
@@ -60,7 +60,7 @@ def test_atomic_batch_history_is_accepted() -> None:
 
 
 def test_torn_batch_is_caught_although_each_key_is_linearizable() -> None:
-    """New on the left, and then old on the right, while the batch is on its way."""
+    """While the batch is in flight, a read sees the new left value and then the old right one."""
     story = Story()
     story.batch(0, 1, b"1")
     story.batch(2, 9, b"2")
@@ -93,7 +93,7 @@ def test_batch_with_unknown_outcome_must_be_all_or_nothing(halves: tuple[bytes, 
 
     story.get(R, 14, 15, b"2" if halves[1] == b"1" else b"1")
     if halves[1] == b"1":
-        story.judge()  # it may be done late
+        story.judge()  # the batch may be applied late
     else:
         with pytest.raises(NotLinearizable):
             story.judge()
@@ -120,7 +120,7 @@ def test_write_outside_a_batch_is_a_workload_error() -> None:
 
 @pytest.mark.parametrize("seed", range(30))
 def test_random_histories_pass_and_a_forged_read_is_caught(seed: int) -> None:
-    """Each operation takes effect at an instant drawn within it; then one read is made a lie."""
+    """Each operation takes effect at a random instant of its interval. One read is then forged."""
     rng = Random(f"pairs {seed}")
     instants = sorted(rng.uniform(0, 30) for _ in range(40))
     story, value = Story(), b""

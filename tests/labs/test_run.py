@@ -26,7 +26,7 @@ WRONG_KV = "docs/examples/forgetful_kv.py:ForgetfulKv"
 
 
 LONGEST_SECONDS = 600
-"""Two minutes of two cores, where others have half of them."""
+"""The timeout for two minutes of work on two cores, half of which other tests may be using."""
 
 
 def labs(*arguments: str) -> "subprocess.CompletedProcess[str]":
@@ -46,7 +46,7 @@ def python(*arguments: str, **variables: str) -> "subprocess.CompletedProcess[st
 
 
 def verdicts(out: str) -> dict[str, list[str]]:
-    """Of each official test, what its runs came to."""
+    """Return the results of each official test's runs."""
     found: dict[str, list[str]] = {}
     for verdict, name in re.findall(r"^(ok|FAILED) +\d{4} +\w+ +(\w+)", out, re.MULTILINE):
         found.setdefault(name, []).append(verdict)
@@ -55,8 +55,10 @@ def verdicts(out: str) -> dict[str, list[str]]:
 
 @pytest.mark.slow
 def test_run_prints_one_line_per_test() -> None:
-    """Seconds simulated and real, peers, RPCs, bytes, agreements. `raft/test_replay.py`: the same
-    from the same seed."""
+    """Each line has the simulated and real seconds, peers, RPCs, bytes and agreements.
+
+    `raft/test_replay.py` checks that the same seed gives the same figures.
+    """
     run = labs("run", "3B", "basic", "--edition", "2024")
 
     assert run.returncode == 0, run.stderr
@@ -78,7 +80,7 @@ def test_repeat_uses_different_seeds_across_processes() -> None:
     assert run.returncode == 0, run.stderr
     assert verdicts(run.stdout) == {"TestInitialElection3A": ["ok"] * 6}
     sent = re.findall(r"^ok +2024 .* (\d+) +(\d+) +\d+$", run.stdout, re.MULTILINE)
-    assert len(sent) == 3 and len(set(sent)) > 1, "RPCs and bytes of three seeds"
+    assert len(sent) == 3 and len(set(sent)) > 1, "three seeds must differ in RPCs or bytes"
 
 
 @pytest.mark.release
@@ -154,17 +156,17 @@ class Deaf(CompactRaft):
     some(
         [
             ("Twice", "TestBasicAgree3B", ["applied index 1 after index 1: each command must be"]),
-            # A list that is saved once would be changed with the server's own.
+            # A saved list would keep changing along with the server's own.
             ("Sharing", "TestBasicAgree3B", ["persister.save() requires bytes, not list"]),
-            # asyncio says nothing of a task that has failed and is cancelled afterwards.
+            # asyncio does not report a task that fails and is canceled afterwards.
             (
                 "Deaf",
                 "TestInitialElection3A",
                 ["no attribute 'ask_for_votes'", "printed: campaigning"],
             ),
-            # Commits by counting, which only figure 8's own schedule is sure to find.
+            # Commits old entries by counting, which only the scripted figure 8 is sure to detect.
             ("Counting", "TestFigure83C", ["index 2 is "]),
-            # A crash gives nobody the time to save.
+            # A crash leaves no time to save.
             ("Late", "TestPersist13C", []),
         ],
         3,
@@ -203,7 +205,7 @@ def test_servers_that_never_await_are_all_stopped(clock: list[str], tmp_path: Pa
     [("onepartition", ["2024 4A", "2025 4B"]), ("snapshotrpc", ["2024 4B", "2025 4C"])],
 )
 def test_correct_third_party_kv_server_passes_both_editions(named: str, parts: list[str]) -> None:
-    """Of the 45 tests those that end soon; `labs run kvraft --impl` runs them all, in minutes."""
+    """Run only the quick ones of the 45 tests. `labs run kvraft --impl` takes minutes for all."""
     run = labs("run", "kvraft", named, "--impl", RIGHT_KV)
 
     assert run.returncode == 0, run.stdout
@@ -431,7 +433,7 @@ def test_an_id_is_shown_as_plain_pytest_knows_it(marked: str, plain: str) -> Non
 
 @pytest.mark.slow
 def test_an_installed_package_says_that_the_tests_are_in_the_sources(tmp_path: Path) -> None:
-    """It asked for pytest first, by a path that is none there, and then had no tests for it."""
+    """The error must not ask for pytest first, since an installed package has no tests to run."""
     shutil.copytree(ROOT / "labs", tmp_path / "labs", ignore=shutil.ignore_patterns("__pycache__"))
     ended = subprocess.run(
         [sys.executable, "-m", "labs", "list"],
@@ -445,7 +447,7 @@ def test_an_installed_package_says_that_the_tests_are_in_the_sources(tmp_path: P
 
 @pytest.mark.release
 def test_list_exits_141_silently_on_a_closed_pipe() -> None:
-    """`labs list | head -1` was a traceback."""
+    """`labs list | head -1` must not print a traceback."""
     line = '"$0" -m labs list 3A | true; exit ${PIPESTATUS[0]}'
     ended = subprocess.run(
         ["bash", "-c", line, sys.executable], cwd=ROOT, capture_output=True, text=True, check=False

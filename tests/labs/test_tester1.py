@@ -18,7 +18,7 @@ METHOD = "Counter.Get"
 
 
 class CountingServer:
-    """Counts the calls that it answers, and notices its end."""
+    """A server that counts the calls that it handles, and records when it is killed."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -58,7 +58,7 @@ async def make_counting(
 
 
 async def one_server(seed: str) -> tuple[ServerGroup[CountingServer], LabEnd]:
-    """A group of one, and a clerk's end to it."""
+    """Start a group of one server, and return it with a clerk's endpoint to it."""
     chance = Chance(seed)
     network = LabNetwork(chance.rng("network"))
     group = ServerGroup(make_counting, 1, network, chance, maxraftstate=NEVER)
@@ -82,7 +82,8 @@ def test_basic() -> None:
 
 
 def test_shutdown_server() -> None:
-    """The service is killed, and nobody reaches it any more, nor what was there before."""
+    """A shutdown kills the service, and no call reaches that instance again, even after a
+    restart."""
     seed = seed_of("test_shutdown_server", EDITION)
 
     async def main() -> None:

@@ -9,7 +9,10 @@ from tests.support.processes import Cluster, running
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three nodes and two groups. Each test has keys and locks of its own there, and leaves all
-    nodes running. Who needs another cluster has a fixture of this name."""
+    """Three nodes and two groups.
+
+    Each test uses its own keys and locks, and leaves all nodes running. A file that needs a
+    different cluster overrides this fixture.
+    """
     with running(tmp_path_factory.mktemp("cluster"), groups=2) as cluster:
         yield cluster

@@ -54,7 +54,10 @@ def password_file(directory: Path) -> dict[str, str]:
 
 
 def ask(client: str, method: str, path: str, headers: dict[str, str], body: bytes = b"") -> Any:
-    """Status and body of a request to the node with this address for clients; 0: nobody listens."""
+    """Send a request to the node with this client address, and return the status and body.
+
+    The status is 0 if nothing listens.
+    """
     port = int(client.rpartition(":")[2]) + 2
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=SOON)
     try:
@@ -79,7 +82,7 @@ def audited(cluster: Cluster) -> list[dict[str, Any]]:
 def spellings(secret: bytes) -> Iterator[bytes]:
     yield from (secret, secret.hex().encode(), repr(secret)[2:-1].encode())
     for encoded in (base64.b64encode, base64.urlsafe_b64encode):
-        for shift in range(3):  # it may stand anywhere in what was encoded
+        for shift in range(3):  # the secret may start at any offset of the encoded data
             yield encoded(bytes(shift) + secret)[4:-4]
 
 
@@ -175,7 +178,7 @@ def hunt(cluster: Cluster, spans: list[bytes]) -> None:
         return [(name, secret) for name in where for word, secret in words if word in where[name]]
 
     assert found(places) == []
-    assert found({"its file": file.read_bytes()}), "the search would find a token"
+    assert found({"its file": file.read_bytes()}), "the search must be able to find a token"
     lines = audited(cluster)
     seen = {(line["event"], line["door"], line["user"]) for line in lines}
     assert seen >= {
@@ -194,7 +197,7 @@ def hunt(cluster: Cluster, spans: list[bytes]) -> None:
 
 @contextmanager
 def autos(directory: Path) -> Iterator[Any]:
-    """What starts `shardkv auto` for the node with a number; the first is the only seed."""
+    """Provide a function that starts node N with `shardkv auto`. The first is the only seed."""
     port, started = free_base_port(3), []
 
     def start(number: int, **env: str) -> tuple[subprocess.Popen[bytes], str]:
@@ -224,7 +227,7 @@ def test_cluster_bootstraps_with_auth_and_admits_nodes_with_its_secret(
         _, here = start(0, **own)
         said: set[int] = set()
         wait_for(lambda: said.add(ask(here, "GET", "/status", {})[0]) or 401 in said, "users")
-        assert said <= {0, 503, 401}, "at no moment is a stranger let in"
+        assert said <= {0, 503, 401}, "an unauthenticated client must never be admitted"
         asks = {"SHARDKV_ENDPOINTS": here, "XDG_CONFIG_HOME": str(tmp_path)}
         assert run_program("put", "a", "1", "--timeout", "20", **asks, **ADMIN).status == 0
 
@@ -261,7 +264,7 @@ def test_users_survive_a_restore_and_quorum_loss_recovery(tmp_path: Path) -> Non
             shutil.rmtree(cluster.nodes[name].data)
         as_ops(cluster, "ctl", "recover", "plan", "0")
         cluster.kill("n1")
-        os.utime(n1 / "access", (0, 0))  # so long ago the controller was heard
+        os.utime(n1 / "access", (0, 0))  # backdate the last contact with the controller
         cluster.settings["SHARDKV_RIGHTS_AGE_MAX_SECONDS"] = "600"
         cluster.restart("n1")
         wait_for(lambda: "unreachable for longer" in (n1 / "node.log").read_text(), "old rights")
@@ -284,7 +287,7 @@ def test_users_survive_a_restore_and_quorum_loss_recovery(tmp_path: Path) -> Non
         flags = ("--data", str(restored.data), "--base-port", str(restored.base_port))
         assert "2 users with the permissions" in cluster.cli("restore", str(backup), *flags).err
     try:
-        alone = restored.start_node(restored.data / "n2")  # it cannot hear the controller
+        alone = restored.start_node(restored.data / "n2")  # it cannot reach the controller
         there = f"127.0.0.1:{restored.base_port + 10}"
         assert wait_for(lambda: ask(there, "GET", "/status", {})[0], "n2", 60) == 401
         alone.send_signal(signal.SIGINT)

@@ -70,7 +70,7 @@ def refused(done: Ended, status: int, *words: str) -> None:
 
 @pytest.fixture(scope="module")
 def backup(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A backup of it, made once."""
+    """A backup of the shared cluster, taken once."""
     directory = tmp_path_factory.mktemp("made") / "backup"
     done = cluster.cli("backup", str(directory))
     assert done.status == 0, done
@@ -79,7 +79,7 @@ def backup(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def restored(backup: Path, directory: Path, *flags: str) -> Cluster:
-    """A new cluster from a backup, not started yet."""
+    """Restore a backup into a new cluster, without starting it."""
     directory.mkdir(exist_ok=True)
     new = Cluster(directory, groups=2, shards=SHARDS)
     port = ("--base-port", str(free_base_port(4)))
@@ -89,14 +89,14 @@ def restored(backup: Path, directory: Path, *flags: str) -> Cluster:
 
 
 def start(new: Cluster) -> None:
-    """`up`, which first copies every group to all its nodes."""
+    """Run `up`, which first replicates every group to all of its nodes."""
     new.begin("--nodes", "3")
     wait_for(lambda: "ready" in new.lines() or new.up.poll() is not None, "all copied", 90)
     new.wait_ready()
 
 
 async def ask(cluster: Cluster, command: Mutation | OpenSession) -> Answer:
-    """What the group that serves the shard answers, whoever asks: no clerk is between."""
+    """Send a raw request to the group that serves the shard, bypassing the clerk."""
     transport = GrpcTransport(cluster.cluster, "raw")
     try:
         async with asyncio.timeout(20):
@@ -116,8 +116,11 @@ async def ask(cluster: Cluster, command: Mutation | OpenSession) -> Answer:
 @pytest.mark.release
 @pytest.mark.timeout(180)
 def test_a_cluster_is_backed_up_under_load_and_restored(cluster: Cluster, tmp_path: Path) -> None:
-    """Every key that was acknowledged before is there; the new cluster has an id of its own, grows
-    to all its voters, and neither nodes nor clients of the two take each other for their own."""
+    """The restored cluster has every key that was acknowledged before the backup.
+
+    It gets a new cluster ID and grows to all its voters. Nodes and clients of either cluster reject
+    the other.
+    """
 
     async def under_load() -> int:
         async with Load(cluster.endpoints, clients=4) as load:
@@ -145,13 +148,13 @@ def test_a_cluster_is_backed_up_under_load_and_restored(cluster: Cluster, tmp_pa
             for key, value in KEYS.items():
                 assert kv.get(key) == value
             key, value = next(iter(KEYS.items()))
-            assert kv.put(key, value, if_version=1) > EPOCH_SIZE, "2 may have been given meanwhile"
+            assert kv.put(key, value, if_version=1) > EPOCH_SIZE, "version 2 may already be in use"
             kv.put("after", "the restore")
         run(grown(new))
         assert not (new.data / "growing").exists()
         run(strangers(cluster, new))
         assert new.interrupt() == 0
-        start(new)  # and is found again
+        start(new)  # it must be reachable after a restart
         with shardkv.connect(new.endpoints) as kv:
             assert kv.get("after") == b"the restore"
     finally:
@@ -172,7 +175,7 @@ async def grown(new: Cluster) -> None:
 
 
 async def strangers(old: Cluster, new: Cluster) -> None:
-    """A process of one cluster is told so by the other, whoever asks."""
+    """Check that each cluster rejects a process of the other, whichever side connects."""
     for mine, theirs in ((old, new), (new, old)):
         transport = GrpcTransport(mine.cluster, "stranger")
         try:
@@ -187,8 +190,10 @@ async def strangers(old: Cluster, new: Cluster) -> None:
 @pytest.mark.release
 @pytest.mark.timeout(120)
 def test_an_old_clients_retry_is_not_applied_twice(cluster: Cluster, tmp_path: Path) -> None:
-    """What the backup holds is answered from it, by the name that a client gave it too; a session
-    that was opened after it is unknown for ever, and no stranger's."""
+    """A retry of a write in the backup gets its original result, also by idempotency key.
+
+    A session opened after the backup stays unknown, and its ID is never given to another client.
+    """
     key, shard = b"counted", ROUTING(b"counted")
     name = IdempotencyKey(b"n" * TOKEN_BYTES)
 
@@ -208,7 +213,7 @@ def test_an_old_clients_retry_is_not_applied_twice(cluster: Cluster, tmp_path: P
 
     async def after() -> None:
         again = await ask(new, append(old, 1, b"one "))
-        assert (again.code, again.facts) == (Code.OK, (1,)), "the answer that it had at first"
+        assert (again.code, again.facts) == (Code.OK, (1,)), "expected the original result"
         assert (await ask(new, append(late, 1, b"lost "))).code is Code.SESSION_EXPIRED
         other = (await ask(new, OpenSession(shard))).facts[0]
         assert other > late + 2**31
@@ -228,7 +233,7 @@ def test_an_old_clients_retry_is_not_applied_twice(cluster: Cluster, tmp_path: P
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("led", [0, 1], ids=["of the controller", "of a group"])
 def test_node_kill_during_a_backup_never_yields_a_partial_backup(tmp_path: Path, led: int) -> None:
-    """Another replica is read, or it fails for certain; never half of it."""
+    """The backup reads another replica or fails definitely, and is never incomplete."""
     with running(tmp_path / "c", groups=2, shards=SHARDS) as cluster:
         run(fill(cluster))
 
@@ -237,7 +242,7 @@ def test_node_kill_during_a_backup_never_yields_a_partial_backup(tmp_path: Path,
                 return await eyes.leader(led)
 
         leader = run(leads())
-        assert cluster.cli("status").status == 0  # the process that forks is warm
+        assert cluster.cli("status").status == 0  # warm up the forking process
         warm = cluster._warm
         assert warm is not None
         nodes = ",".join(cluster.endpoints)
@@ -253,8 +258,10 @@ def test_node_kill_during_a_backup_never_yields_a_partial_backup(tmp_path: Path,
 def test_killed_backup_leaves_a_partial_directory_that_the_next_removes(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    """kill -9 of the backup itself: what lies there says by its name and by lacking a manifest that
-    it is none, and the next one clears it away."""
+    """A backup killed with kill -9 leaves a directory that is recognizably incomplete.
+
+    Its name marks it as partial and it has no manifest. The next backup removes it.
+    """
     process = subprocess.Popen(
         [*PROGRAM, "backup", str(tmp_path / "b"), "--rate", "1"],
         env=environment(SHARDKV_ENDPOINTS=",".join(cluster.endpoints)),
@@ -281,7 +288,7 @@ def test_killed_backup_leaves_a_partial_directory_that_the_next_removes(
 
 
 def test_invalid_backup_destination_is_rejected(cluster: Cluster, tmp_path: Path) -> None:
-    """Refused at once, and nothing is left."""
+    """The command fails immediately and leaves nothing behind."""
     (tmp_path / "file").write_text("mine")
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "mine").touch()
@@ -311,7 +318,7 @@ def test_invalid_backup_destination_is_rejected(cluster: Cluster, tmp_path: Path
 
 
 def test_full_disk_leaves_no_partial_backup(cluster: Cluster, tmp_path: Path) -> None:
-    """A limit on the size of files stands for the disk: a write fails half-way."""
+    """A file size limit simulates the full disk, so that a write fails midway."""
     done = subprocess.run(
         ["bash", "-c", 'ulimit -f 4; trap "" XFSZ; exec "$@"', "-", *PROGRAM, "backup",
          str(tmp_path / "b")],
@@ -327,7 +334,7 @@ def test_full_disk_leaves_no_partial_backup(cluster: Cluster, tmp_path: Path) ->
 
 @pytest.mark.release
 def test_restore_that_fills_the_disk_cleans_up(backup: Path, tmp_path: Path) -> None:
-    """It is no node that fails there, which would have to end at once and keep its files."""
+    """Unlike a node, which must exit immediately and keep its files, a restore can clean up."""
     done = subprocess.run(
         ["bash", "-c", 'ulimit -f 500; trap "" XFSZ; exec "$@"', "-", *PROGRAM, "restore",
          str(backup), "--data", str(tmp_path / "new")],
@@ -438,7 +445,7 @@ def test_a_damaged_backup_is_refused_before_anything_is_written(
 def test_invalid_restore_destination_is_rejected(
     cluster: Cluster, backup: Path, tmp_path: Path
 ) -> None:
-    """Data that is there is never touched."""
+    """Existing data is never modified."""
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "mine").touch()
 
@@ -460,10 +467,9 @@ def test_invalid_restore_destination_is_rejected(
 def test_node_of_another_cluster_cannot_join_a_restored_one(
     cluster: Cluster, backup: Path, tmp_path: Path
 ) -> None:
-    """A directory of the old cluster put into the new one's place is found by
-    its promise, before anything is opened."""
+    """The promise file exposes a directory of another cluster before any database is opened."""
     new = restored(backup, tmp_path / "new")
-    other = restored(backup, tmp_path / "other")  # of the same backup, and yet a stranger
+    other = restored(backup, tmp_path / "other")  # same backup, but a different cluster
     shutil.rmtree(new.data / "n2")
     shutil.copytree(other.data / "n2", new.data / "n2")
 

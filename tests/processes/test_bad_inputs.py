@@ -68,17 +68,17 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-# What holds besides, for every refusal
+# Checks that apply to every rejection
 
 
 @dataclass(frozen=True)
 class Facts:
-    """What a refusal leaves as it was."""
+    """The state that a rejected request must not change."""
 
     pids: tuple[int, ...]
     boots: tuple[int, ...]
     config: int
-    commits: dict[int, int]  # of the store's groups: the controller's has entries of its own
+    commits: dict[int, int]  # data groups only; the controller logs entries on its own
     replicas: tuple[tuple[str, int, str], ...]
 
 
@@ -100,16 +100,18 @@ async def facts_of(cluster: Cluster) -> Facts:
 
 
 def resident(cluster: Cluster) -> int:
-    """Resident bytes of all nodes."""
+    """Return the resident memory of all nodes, in bytes."""
     statms = [Path(f"/proc/{node.pid}/statm").read_text() for node in cluster.nodes.values()]
     return sum(int(statm.split()[1]) * 4096 for statm in statms)
 
 
 @asynccontextmanager
 async def nothing_happens(cluster: Cluster, *, logged: bool = False) -> AsyncIterator[None]:
-    """What is inside changes nothing: the same processes, configuration, replicas and, unless it
-    is refused only when it is applied (`logged`), not one entry in any log; nothing grows, and
-    the cluster serves."""
+    """Check that the block changes nothing, and that the cluster still serves requests.
+
+    Processes, configuration and replicas stay the same, and memory does not grow. No log gains an
+    entry, unless the request is rejected only when it is applied (`logged`).
+    """
     before = await facts_of(cluster)
     memory = resident(cluster)
     yield
@@ -117,17 +119,17 @@ async def nothing_happens(cluster: Cluster, *, logged: bool = False) -> AsyncIte
     assert (after.pids, after.boots, after.config) == (before.pids, before.boots, before.config)
     assert after.replicas == before.replicas
     if not logged:
-        assert after.commits == before.commits, "a refusal was logged"
+        assert after.commits == before.commits, "a rejected request was logged"
     wait_for(lambda: not cluster.left_connections(), "connections closed again")
     grown = resident(cluster) - memory
-    assert grown <= GROWTH_BYTES_MAX, f"{grown} bytes more are resident"
+    assert grown <= GROWTH_BYTES_MAX, f"resident memory grew by {grown} bytes"
 
 
 # D: keys and values, on the client and again on the server
 
 
 class Hand:
-    """Makes frames by hand, as a client would that checks nothing."""
+    """Builds raw frames, like a client that does no validation."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -165,7 +167,7 @@ class Hand:
         gid: int = -1,
         number: int = 1,
     ) -> Reply:
-        """A frame about a key to the leader of its group, or wherever."""
+        """Send a frame for a key to the leader of its group, or to another given node."""
         node = self._cluster.nodes[to or self.leader(key)]
         group = GroupId(self.group(key) if gid < 0 else gid)
         frame = encode_frame(group, number, operations)
@@ -181,7 +183,7 @@ class Hand:
         return SessionId(answer.facts[0])
 
     def put(self, key: bytes, value: bytes, session: int = 1) -> bytes:
-        """The first put of a session."""
+        """Send the first put of a session."""
         return encode(Mutation(Op.PUT, self.shard(key), SessionId(session), 1, 1, key, value))
 
 
@@ -237,8 +239,11 @@ def test_limits_hold_on_the_client_and_again_on_the_server(cluster: Cluster) -> 
 
 
 def test_batch_limits_are_enforced_on_client_and_server(cluster: Cluster) -> None:
-    """0, 1, 128 and 129 operations; 1 MiB of keys and values; keys of two groups, with a name;
-    one key twice, which is defined: in order."""
+    """Check each batch limit.
+
+    The cases are 0, 1, 128 and 129 operations, 1 MiB of keys and values, keys of two groups with an
+    idempotency key, and a repeated key, whose writes apply in order.
+    """
     tagged = [b"{batch}%d" % number for number in range(129)]
 
     async def scenario() -> None:
@@ -343,9 +348,10 @@ def test_oversized_and_malformed_frames_are_rejected(cluster: Cluster) -> None:
 
 
 ODD_KEYS = [
-    *(b"\x00", b"\xff" * 10, b"\n", b"a\r\nb", b" ", b"\xc3", b"-", b"--"),  # no text, or no word
+    # Not text, or not a word.
+    *(b"\x00", b"\xff" * 10, b"\n", b"a\r\nb", b" ", b"\xc3", b"-", b"--"),
     *(b"..", b"/", b"a/../b", b"%2e%2e"),  # paths
-    *("\u00e9".encode(), "e\u0301".encode(), "\u202ekey".encode()),  # alike, or turned
+    *("\u00e9".encode(), "e\u0301".encode(), "\u202ekey".encode()),  # lookalikes, and reversed text
     *("\U0001f40d".encode(), b"\xed\xa0\x80"),  # four bytes; a surrogate
     *(b"\x00raft", b"meta/shards", b"a\x00\x00", b"d\x00\x00\x00", b"session/1"),  # internal?
     *(b"{tag}", b"{tag}x", b"{}", b"{", b"}{"),  # hash tags
@@ -370,7 +376,7 @@ def test_unusual_keys_are_treated_as_opaque_bytes(cluster: Cluster) -> None:
 
 
 def test_an_append_past_the_limit_is_refused_when_it_is_applied(cluster: Cluster) -> None:
-    """Of two at once that fit one by one and not together, one is done and one is not."""
+    """Of two concurrent appends that each fit alone but not together, exactly one succeeds."""
 
     async def scenario() -> None:
         room = 10
@@ -390,7 +396,9 @@ def test_an_append_past_the_limit_is_refused_when_it_is_applied(cluster: Cluster
                 async with nothing_happens(cluster, logged=True):
                     with pytest.raises(ValueTooLong):
                         await one.append(key, b"12345")
-                assert await two.append(key, b"1234") == first + 2, "to the last byte"
+                assert await two.append(key, b"1234") == first + 2, (
+                    "the value may fill the limit exactly"
+                )
                 row = await one.get_row(key)
                 assert row.value is not None
                 assert len(row.value) == VALUE_BYTES_MAX and row.version == first + 2
@@ -418,7 +426,7 @@ def test_conditional_put_edge_cases(cluster: Cluster) -> None:
             await clerk.delete(key)
             with pytest.raises(VersionMismatch, match="absent"):
                 await clerk.put(key, "x", if_version=first)
-            assert await clerk.put(key, "b", if_version=0) > first, "no version comes twice"
+            assert await clerk.put(key, "b", if_version=0) > first, "a version must not be reused"
 
     run(scenario())
 
@@ -439,7 +447,9 @@ def test_session_applies_each_sequence_number_once(cluster: Cluster) -> None:
 
             first = (await put(b"a", 1)).facts[0]
             async with nothing_happens(cluster, logged=True):
-                assert await put(b"a", 1) == Answer(Code.OK, (first,)), "the recorded answer"
+                assert await put(b"a", 1) == Answer(Code.OK, (first,)), (
+                    "expected the recorded result"
+                )
                 assert (await put(b"b", 1)).code is Code.SEQUENCE_REUSED
                 assert (await put(b"b", 1 + 64)).code is Code.SEQUENCE_OVER_WINDOW
                 assert (await put(b"b", 1, by=session + 1000)).code is not Code.OK
@@ -472,7 +482,7 @@ def test_zero_or_invalid_timeout_fails_without_effect(cluster: Cluster, seconds:
 
 
 def test_tiny_timeout_succeeds_or_times_out_promptly(cluster: Cluster) -> None:
-    """Deadlines are kept to a tick, so an answer may come in time."""
+    """Deadlines have the granularity of one tick, so a response may still arrive in time."""
 
     async def scenario() -> None:
         async with aio.connect(cluster.endpoints) as clerk:
@@ -517,13 +527,13 @@ def test_wrong_replica_redirects_and_serves_nothing(cluster: Cluster) -> None:
                 for gid in (0, 3, 2**31 - 1):
                     reply = await hand.send(key, Get(key), gid=gid)
                     assert reply.status is Status.NO_SUCH_GROUP
-                for number in (0, 1, 99, 2**63 - 1):  # a hint, never a reason to refuse
+                for number in (0, 1, 99, 2**63 - 1):  # only a hint, so it is never rejected
                     reply = await hand.send(key, Get(key), number=number)
                     assert reply.results == (Row(b"here", version),)
                 elsewhere = encode(Mutation(Op.PUT, ShardId((hand.shard(key) + 2) % SHARDS),
                                             SessionId(1), 1, 1, key, b"x"))  # fmt: skip
                 (answer,) = (await hand.send(key, elsewhere)).results
-                assert answer == Answer(Code.BAD_COMMAND), "a shard that is not the key's"
+                assert answer == Answer(Code.BAD_COMMAND), "the key does not belong to that shard"
 
     run(scenario())
 
@@ -559,7 +569,7 @@ def test_client_of_another_cluster_is_rejected(cluster: Cluster, tmp_path: Path)
         assert process.wait(10) == 0
 
 
-# A: the command line, where it takes a cluster to tell
+# A: command-line errors that need a cluster to detect
 
 
 def test_dead_and_duplicate_endpoints_are_tolerated(cluster: Cluster) -> None:
@@ -573,7 +583,7 @@ def test_dead_and_duplicate_endpoints_are_tolerated(cluster: Cluster) -> None:
         assert (ended.status, ended.out, ended.err) == (0, b"1", ""), ended
 
 
-# H: impossible administration
+# H: invalid admin operations
 
 ADMINISTRATION: list[tuple[list[str], int, str]] = [
     (["join", "1=n1,n2"], 1, "group 1 already exists on"),
@@ -616,7 +626,7 @@ def test_invalid_admin_commands_change_nothing(cluster: Cluster) -> None:
 
 
 def test_rerunning_a_committed_admin_change_is_a_no_op(cluster: Cluster) -> None:
-    """Each command may be cut off anywhere, and finished by running it again."""
+    """A command that is interrupted at any point can be completed by running it again."""
     number = cluster.cli("ctl", "query", "--json").out.split(b",")[0].split()[-1]
 
     for words in (["1=n1,n2,n3"], ["1=n3,n2,n1", "2=n1,n2,n3"]):
@@ -659,7 +669,7 @@ def test_invalid_member_removal_is_rejected(cluster: Cluster) -> None:
 
 
 def test_concurrent_admin_changes_are_serialized(cluster: Cluster) -> None:
-    """Each change makes one configuration; none is lost and none is made twice."""
+    """Each change creates exactly one configuration."""
 
     async def scenario() -> None:
         transport = GrpcTransport(cluster.cluster, "operators")

@@ -20,7 +20,7 @@ CLIENTS = 6
 
 
 async def some(clients: BankWorkload, transactions: int, seconds: float = 30.0) -> None:
-    """Until so many more have ended: the cluster serves."""
+    """Wait until this many more transfers have finished, which shows that the cluster serves."""
     goal = len(clients.steps) + transactions
     async with asyncio.timeout(seconds):
         while len(clients.steps) < goal:  # noqa: ASYNC110 - nothing announces it
@@ -49,7 +49,7 @@ def test_transfers_keep_their_sum_while_leaders_die_and_shards_move(tmp_path: Pa
                 await operator.settle()
 
             await some(clients, 60)
-            cluster.crash()  # all at once, in the midst of transfers
+            cluster.crash()  # all nodes at once, during transfers
             await asyncio.to_thread(cluster.start, "--nodes", "3")
             await some(clients, 60)
             clients.stop()

@@ -80,7 +80,7 @@ with shardkv.connect(endpoints, timeout=20) as kv:
 
 
 class Programs:
-    """Some that run, and the diaries of all that ever did."""
+    """The running client programs, and the logs of all that ever ran."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -111,13 +111,14 @@ class Programs:
         return [about for verb, about in notes if verb == what]
 
     def go_on(self) -> None:
-        """Wait until they have got something done: one had the lock that did not have it before."""
+        """Wait until the programs make progress, that is, until a different one has held the
+        lock."""
         done, counted = len(self.said("done")), len(self.said("counted"))
         wait_for(lambda: len(self.said("done")) >= done + 10, "ten transfers", 60)
         wait_for(lambda: len(self.said("counted")) > counted, "a count", 60)
 
     def put_to_sleep(self) -> str:
-        """Stop one that has the lock, and has read what it is about to write."""
+        """Pause a program that holds the lock, between its read and its write."""
         slept = Counter(self.said("sleeps"))
         (self._cluster.directory / "bed").touch()
         wait_for(lambda: Counter(self.said("sleeps")) != slept, "one asleep", 60)
@@ -127,7 +128,7 @@ class Programs:
 
 @pytest.mark.real
 def test_killed_or_paused_clients_leave_no_partial_updates(tmp_path: Path) -> None:
-    """Whoever sleeps wakes when its lock has passed on."""
+    """A paused client resumes after its lock has passed to another."""
     rng = Random(5)
     with running(tmp_path, groups=2) as cluster, shardkv.connect(cluster.endpoints) as kv:
         kv.put_many({f"account/{n}": str(EACH) for n in range(ACCOUNTS)} | {"counter": "0"})
@@ -156,7 +157,7 @@ def test_killed_or_paused_clients_leave_no_partial_updates(tmp_path: Path) -> No
 
 
 def judge(kv: shardkv.Store, programs: Programs) -> None:
-    """Nobody saw half of a transfer, each was done once or not at all, and no count is lost."""
+    """Check that each transfer was atomic and applied at most once, and no increment was lost."""
     assert set(programs.said("sum")) == {ACCOUNTS * EACH}
     orders = {
         row.key.decode()[6:]: json.loads(row.value or b"") for row in kv.list("order/", values=True)
@@ -171,5 +172,5 @@ def judge(kv: shardkv.Store, programs: Programs) -> None:
     assert {key: int(row.value or 0) for key, row in rows.items()} == dict(balances)
 
     counted = programs.said("counted")
-    assert len(set(counted)) == len(counted), "two programs counted the same"
+    assert len(set(counted)) == len(counted), "two programs read the same counter value"
     assert int(kv.get("counter") or 0) >= max(counted)

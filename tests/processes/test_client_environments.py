@@ -138,18 +138,21 @@ def said(program: str, *arguments: str, begin: str = BEGIN) -> tuple[Any, str]:
 
 @pytest.mark.release
 def test_forked_children_that_ignore_the_client_exit_cleanly(endpoint: str) -> None:
-    """Up to 42 of 100 crashed."""
+    """A child that never uses the inherited client must not crash.
+
+    Such crashes are intermittent.
+    """
     assert said(HAVE_NOTHING_TO_DO_WITH_IT, endpoint) == ([{"0": 300}, {"0": 30}], "")
 
 
 @pytest.mark.release
 def test_process_pool_does_not_hang(endpoint: str) -> None:
-    """One in three stood still for ever."""
+    """Forking a pool's workers must not deadlock. Such hangs are intermittent, so 15 pools run."""
     assert said(A_POOL, endpoint)[0] == [285] * 15
 
 
 def test_a_client_made_before_a_fork_works_in_each_child(endpoint: str) -> None:
-    """As under `gunicorn --preload`, Celery and uWSGI. What the parent holds stays the parent's."""
+    """This is how `gunicorn --preload`, Celery and uWSGI run. The parent keeps what it holds."""
     (ends, *rest), _ = said(USE_THE_PARENT_S, endpoint)
 
     assert ends == {"0": 5}
@@ -196,11 +199,11 @@ job.delay("b", "a")
 
 @contextmanager
 def two_workers_meet(endpoint: str, home: Path, program: str, *words: str) -> Iterator[None]:
-    """Runs `python -m WORDS` on the module `meeting`. The block gives its workers their jobs."""
+    """Run `python -m WORDS` on the module `meeting`. The block submits jobs to its workers."""
     (home / "meeting.py").write_text(MEETING + program)
     log, prefix = home / "log", f"{words[0]}/"
     env = environment(STORE=endpoint, PREFIX=prefix, HOME=str(home), XDG_RUNTIME_DIR=str(home))
-    env["PYTHONWARNINGS"] = "ignore"  # theirs are not our errors
+    env["PYTHONWARNINGS"] = "ignore"  # ignore warnings from third-party code
     with (
         shardkv.connect(endpoint, timeout=60) as kv,
         log.open("wb") as out,
@@ -272,7 +275,7 @@ with shardkv.connect(sys.argv[1], timeout=60) as stays, ThreadPoolExecutor(4) as
 
 
 def test_short_lived_clients_share_one_loop_and_print_nothing(endpoint: str) -> None:
-    """While any client is open, gRPC keeps each loop that it was used on, and may still call it."""
+    """While any client is open, gRPC keeps every loop that it has run on, and may still call it."""
     assert said(COME_AND_GO, endpoint) == ({"threads": 1, "loops": 1, "guests": 40}, "")
 
 
@@ -319,7 +322,7 @@ with shardkv.connect(sys.argv[1]) as kv, kv.watch("green/") as changes:
 
 @pytest.mark.parametrize("kind", ["gevent", pytest.param("eventlet", marks=pytest.mark.release)])
 def test_green_threads_share_a_client_without_blocking_each_other(endpoint: str, kind: str) -> None:
-    """The whole process stood still."""
+    """A blocking call must suspend only its own green thread, and not the whole process."""
     (count, others_went_on, refusal), _ = said(GREEN, endpoint, kind, begin="")
 
     assert (count, others_went_on) == (50, True)
@@ -327,7 +330,7 @@ def test_green_threads_share_a_client_without_blocking_each_other(endpoint: str,
 
 
 NEEDED = ("grpc", "google", "msgpack", "typing_extensions")
-"""What the libraries that the client depends on install."""
+"""The packages that the client's dependencies install."""
 ALONE = """
 import sys, shardkv
 from shardkv import Add, AtLeast
@@ -350,7 +353,7 @@ except ModuleNotFoundError as error:
 
 
 def test_the_client_is_installed_without_the_server(endpoint: str, tmp_path: Path) -> None:
-    """And works with three libraries. The wheel is made from the sdist, as by `python -m build`."""
+    """The client needs only three libraries. The wheel is built from the sdist, as `build` does."""
     from hatchling.builders.sdist import SdistBuilder
 
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "env"], check=True)

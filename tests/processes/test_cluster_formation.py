@@ -45,7 +45,7 @@ def start_all(pods: Pods) -> None:
     for name in pods.names:
         pods.start(name)
     pods.wait_ready()
-    # A node that holds nothing yet is ready, too: the founding may be on its way.
+    # A node without replicas is ready too, so the bootstrap may still be in progress.
     wait_for(lambda: "2 groups" in pods.command("ctl", "query"), "the founding", pause=ASK_SECONDS)
 
 
@@ -53,15 +53,17 @@ def start_all(pods: Pods) -> None:
 def test_rolling_restart_with_new_addresses_under_load_loses_nothing(
     pods: Pods, tmp_path: Path
 ) -> None:
-    """One pod after the other is stopped, gets another address (where pods have any), and is
-    started again; the next one only when it is ready, as a StatefulSet does. With TLS, by one
-    certificate for all pods' names, as the chart has it."""
+    """Each pod is stopped, gets a new address (if pods have their own), and is restarted.
+
+    As in a StatefulSet, the next pod follows only when this one is ready. TLS uses one certificate
+    for all pod names, as in the chart.
+    """
     authority = Authority(tmp_path / "ca")
     pods.settings |= variables(authority.sign("pods", (*pods.names, "localhost")))
     del pods.settings["SHARDKV_INSECURE_LISTEN"]
     start_all(pods)
     assert len(pods.cluster_ids()) == 1
-    assert " WARNING " not in pods.logs(), "a founding that went well"
+    assert " WARNING " not in pods.logs(), "a clean bootstrap must log no warnings"
     if pods.isolated:
         check_confined(pods)
     else:
@@ -86,7 +88,7 @@ def test_rolling_restart_with_new_addresses_under_load_loses_nothing(
 
 
 def check_confined(pods: Pods) -> None:
-    """A pod has no capability, and nothing that it may write but its volume."""
+    """Check that a pod has no capabilities, and can write only to its volume."""
     for process in pods.processes.values():
         mounts = Path(f"/proc/{process.pid}/mountinfo").read_text().splitlines()
         roots = [line.split()[5] for line in mounts if line.split()[4] == "/"]
@@ -96,12 +98,14 @@ def check_confined(pods: Pods) -> None:
 
 @pytest.mark.release
 def test_nodes_killed_during_bootstrap_form_one_cluster(pods: Pods) -> None:
-    """The first seed is killed again and again, sooner and later after its start, and so are the
-    others; in the end there is one cluster, and all are of it."""
+    """The first seed and the other nodes are killed repeatedly, at varying times after startup.
+
+    In the end, all nodes must belong to a single cluster.
+    """
     for delay in (0.4, 0.8, 1.2, 1.8):
         for name in pods.names:
             pods.start(name)
-        time.sleep(delay)  # where it is then is not known, and need not be
+        time.sleep(delay)  # the exact bootstrap step that this hits does not matter
         for name in pods.names:
             pods.kill(name)
         assert len(pods.cluster_ids()) <= 1
@@ -115,8 +119,7 @@ def test_nodes_killed_during_bootstrap_form_one_cluster(pods: Pods) -> None:
 
 @pytest.mark.release
 def test_stopping_node_is_unready_before_it_transfers_leadership(tmp_path: Path) -> None:
-    """The others stand still, so nobody takes its leadership over and it waits for them: what it
-    says meanwhile can be looked at."""
+    """The other nodes are paused, so the transfer stalls and the node's state can be observed."""
     cluster = Cluster(tmp_path)
     try:
         cluster.start()
@@ -155,8 +158,11 @@ def readiness(url: str) -> tuple[int, list[str]]:
 
 @pytest.mark.release
 def test_pod_that_lost_its_volume_rejoins_with_new_replicas(pods: Pods) -> None:
-    """Under its old name, and with new replicas: its old ones never vote again. It is not ready
-    before the groups have made them, so nobody stops the next one meanwhile."""
+    """The pod returns under its old name, and its old replicas never vote again.
+
+    It is not ready until the groups have created its new replicas, so the next pod is not stopped
+    meanwhile.
+    """
     start_all(pods)
     before = {name: voters(pods, name) for name in ("kv-0", "kv-1")}
     pods.command("put", "a", "one")
@@ -174,15 +180,18 @@ def test_pod_that_lost_its_volume_rejoins_with_new_replicas(pods: Pods) -> None:
     after = voters(pods, "kv-0")
     assert set(after) == set(before["kv-0"]) == {"controller", "1", "2"}
     assert len(pods.cluster_ids()) == 1
-    pods.kill("kv-1")  # so the new replicas are needed for a majority
+    pods.kill("kv-1")  # now the new replicas are needed for a quorum
     assert pods.command("get", "a") == "one"
     pods.command("put", "a", "two")
 
 
 @pytest.mark.release
 def test_replica_count_grows_as_nodes_join(pods: Pods) -> None:
-    """One node founds the cluster by itself, and others join it: it has three copies then, as by
-    default, and says until then that it has not. Any node may be lost after that."""
+    """One node bootstraps the cluster, which grows to the default three replicas as others join.
+
+    Until then, it reports that it is under-replicated. Afterwards, it tolerates the loss of any
+    node.
+    """
     seeds = {"SHARDKV_SEEDS": pods.client_of("kv-0")}
     pods.start("kv-0", **seeds)
     lacking = "group 1 has 1 of 3 replicas: add 2 nodes"
@@ -212,7 +221,7 @@ def test_replica_count_grows_as_nodes_join(pods: Pods) -> None:
 
 
 def voters(pods: Pods, name: str) -> dict[str, list[str]]:
-    """Of each group, by `status`."""
+    """Return each group's voters according to `status`."""
     seen = json.loads(pods.command("status", "--json", "--endpoints", pods.client_of(name)))
     return {
         "controller" if group["gid"] == 0 else str(group["gid"]): group["voters"]
@@ -222,7 +231,7 @@ def voters(pods: Pods, name: str) -> dict[str, list[str]]:
 
 @pytest.mark.release
 def test_blank_node_is_live_and_reports_what_it_waits_for(pods: Pods) -> None:
-    """Who is silent may hold a cluster: the first seed waits for it."""
+    """An unresponsive seed may already hold a cluster, so the first seed must wait for it."""
     pods.start("kv-0")
     pods.start("kv-1")
     wait_for(lambda: pods.probe("kv-0", "live") == 0, "kv-0 alive", pause=ASK_SECONDS)
@@ -234,7 +243,7 @@ def test_blank_node_is_live_and_reports_what_it_waits_for(pods: Pods) -> None:
         pause=ASK_SECONDS,
     )
     assert pods.cluster_ids() == set()
-    assert pods.terminate("kv-0") == 0  # a stop is obeyed here, too
+    assert pods.terminate("kv-0") == 0  # it must stop cleanly in this state too
 
     pods.start("kv-0")
     pods.start("kv-2")
@@ -287,7 +296,7 @@ def test_auto_supervises_several_nodes_and_restarts_dead_ones(tmp_path: Path) ->
 
         def pids() -> dict[str, int]:
             said = pods.ask("status", "--json", SHARDKV_ENDPOINTS=pods.seeds).out
-            nodes = json.loads(said)["nodes"]  # also while one is dead, which is the status 1
+            nodes = json.loads(said)["nodes"]  # also printed when a dead node makes the status 1
             return {node["node"]: node["pid"] for node in nodes if node["state"] == "running"}
 
         wait_for(lambda: len(pids()) == 3, "three nodes", pause=ASK_SECONDS)

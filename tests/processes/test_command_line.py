@@ -22,7 +22,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def typed(cluster: Cluster, line: str, **more: str) -> tuple[int, str, str]:
-    """What a shell makes of a line with `shardkv` in it."""
+    """Run a shell line that contains `shardkv`, and return its status and output."""
     program = f'shardkv() {{ {shlex.join(PROGRAM)} "$@"; }}; '
     done = subprocess.run(
         ["bash", "-c", program + line],
@@ -34,7 +34,10 @@ def typed(cluster: Cluster, line: str, **more: str) -> tuple[int, str, str]:
 
 @pytest.mark.parametrize("encoding", some(["ascii", "latin-1"]))
 def test_batch_and_list_succeed_in_any_output_encoding(cluster: Cluster, encoding: str) -> None:
-    """It ended with 1, *definitely not done*, after it was done; `list` broke off at the key."""
+    """A key that the output encoding cannot represent must not fail `batch` or cut `list` short.
+
+    Exit status 1 would report a committed batch as definitely not applied.
+    """
     status, out, err = typed(
         cluster, f"shardkv batch '{{ключ}}' {encoding} && shardkv list", PYTHONIOENCODING=encoding
     )
@@ -46,7 +49,7 @@ def test_batch_and_list_succeed_in_any_output_encoding(cluster: Cluster, encodin
 
 
 def test_list_piped_to_head_exits_141_silently(cluster: Cluster) -> None:
-    """More than a pipe holds, and `head` has gone before it is written."""
+    """The output exceeds the pipe's capacity, and `head` exits before all of it is written."""
     for number in range(3):
         assert cluster.cli("put", f"long/{number}", "-", stdin=b"x" * 200_000).status == 0
 
@@ -57,7 +60,8 @@ def test_list_piped_to_head_exits_141_silently(cluster: Cluster) -> None:
 
 @pytest.mark.release
 def test_escaped_keys_from_list_work_with_get_and_delete(cluster: Cluster) -> None:
-    """`list` escapes what a terminal must not be sent, and `get` did not know such a key."""
+    """`list` escapes bytes that are unsafe for a terminal, and `--escaped` must accept that
+    form."""
     keys = [b"odd/a\xff", b"odd/b\n\\n", "odd/c\u202e\x85 '".encode()]
     for key in keys:
         assert cluster.cli("put", key, "v").status == 0
@@ -84,7 +88,7 @@ def test_several_keys_are_deleted_at_once(cluster: Cluster) -> None:
 
 
 def test_get_does_not_print_binary_values_to_a_terminal(cluster: Cluster) -> None:
-    """Bytes at random switch a terminal's character set, or worse."""
+    """Arbitrary bytes can switch a terminal's character set, or do worse."""
     photo = b"\xff\xd8\xff\xe0\x00\x10JFIF\x1b(0"
     assert cluster.cli("put", "photo", "-", stdin=photo).status == 0
     assert cluster.cli("put", "letter", "-", stdin="süß\n".encode()).status == 0

@@ -73,7 +73,7 @@ def test_a_compaction_on_a_full_disk_is_postponed_and_the_node_keeps_serving(
         shardkv.connect(cluster.endpoints, timeout=60) as kv,
     ):
         kv.put_many(values)
-        # The disk keeps room for the writes that are still buffered, but not for a flush.
+        # The disk has space for the writes that are still buffered, but not for a flush.
         data = cluster.nodes["n1"].data / "data"
         wait_for(lambda: longest_log(data) > 8 * MIB, "the values in the WAL")
         disk.fill(percent_left=2)

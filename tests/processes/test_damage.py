@@ -39,8 +39,11 @@ SETTINGS = {
     "SHARDKV_RAFT_LOG_KEEP_ENTRIES": "0",
     "SHARDKV_BALLAST_BYTES": "0",
 }
-"""So that the data database has tables, and logs are cut to what is in them: a table that a cut
-manifest does not name any more holds what no log can replay, or the loss of it would be none."""
+"""Settings that make the data database write tables and the logs compact up to them.
+
+A table that a truncated manifest omits then holds data that no log can replay. Otherwise, losing it
+would be harmless.
+"""
 NEEDED = ("log/CURRENT", "log/MANIFEST-*", "log/*.ldb", "log/*.log")
 NEEDED_DATA = ("data/CURRENT", "data/MANIFEST-*", "data/*.ldb")
 HARMLESS = (
@@ -51,7 +54,7 @@ KINDS = ("flip", "cut", "empty", "delete")
 
 
 def damage(path: Path, kind: str) -> None:
-    """Flip a bit in the middle, cut the tail, leave nothing in it, or remove it."""
+    """Flip a bit in the middle of a file, truncate it, empty it, or delete it."""
     content = bytearray(path.read_bytes())
     match kind:
         case "flip":
@@ -68,14 +71,15 @@ def damage(path: Path, kind: str) -> None:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three nodes with cut logs and tables; n3 is stopped and stays so, its copies are damaged."""
+    """Three nodes with tables and compacted logs. n3 stays stopped, and tests damage copies of
+    it."""
 
     async def fill(cluster: Cluster) -> None:
         async with cluster.eyes() as eyes, aio.connect(cluster.endpoints) as clerk:
             for turn in range(3):
                 for number in range(60):
                     await clerk.put(f"key {number}", f"{turn}" * 2000)
-                if turn == 1:  # a second start leaves tables in the log database too
+                if turn == 1:  # a restart also creates tables in the log database
                     cluster.send("n3", signal.SIGTERM)
                     cluster.wait_ended("n3")
                     await asyncio.to_thread(cluster.restart, "n3")
@@ -96,14 +100,14 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def is_cut(seen: Seen) -> bool:
-    """Whether no flush is under way on n3, nor a cut of what it made durable."""
+    """Return whether n3 has no flush in progress, and no log compaction that follows one."""
     status = seen["n3"]
     replica = status.replica(1) if status is not None else None
     return replica is not None and replica.log_bytes <= LOG_BYTES_MAX
 
 
 async def serves(cluster: Cluster) -> None:
-    """The others never noticed."""
+    """Check that the other nodes are unaffected."""
     async with aio.connect(cluster.endpoints) as clerk:
         for number in range(60):
             assert await clerk.get(f"key {number}") == b"2" * 2000
@@ -123,7 +127,7 @@ def warm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
 
 
 def refusal(warm: Warm, directory: Path, *, status: int = 4) -> str:
-    """What a node says that will not start on the directory: one line."""
+    """Return the one-line error of a node that refuses to start on the directory."""
     log = directory / "node.log"
     before = log.stat().st_size if log.exists() else 0
 
@@ -135,7 +139,7 @@ def refusal(warm: Warm, directory: Path, *, status: int = 4) -> str:
     if is_running(pid):
         os.kill(pid, signal.SIGKILL)
     ended = warm.end()
-    assert ended.status == status, f"status {ended.status}, said: {ended.err}"
+    assert ended.status == status, f"status {ended.status}, stderr: {ended.err}"
     assert ended.err.count("\n") == 1 and ended.out == b"", ended
     return ended.err
 
@@ -171,11 +175,13 @@ def test_corrupt_database_is_refused_with_its_path_and_a_remedy(
 def test_node_starts_with_corrupt_optional_files_and_one_bad_promise(
     cluster: Cluster, kind: str
 ) -> None:
-    """All of it at once; the node starts and catches up as ever."""
+    """All of these files are damaged at once, and the node must still start and catch up."""
     directory = cluster.nodes["n3"].data
     unneeded = files_of(directory, HARMLESS)
     assert {"LOCK", "log/LOCK", "data/LOCK", "node.log"} <= set(unneeded)
-    assert any(name.startswith("data/0") for name in unneeded), "its log is never trusted"
+    assert any(name.startswith("data/0") for name in unneeded), (
+        "the data WAL must count as optional"
+    )
     for promise in ("promise-a", "promise-b"):
         for name in files_of(directory, HARMLESS):
             if (directory / name).stat().st_size or kind in ("empty", "delete"):
@@ -236,7 +242,7 @@ def test_another_nodes_files_are_refused(
 
 
 def replace(directory: Path, other: Path, names: list[str]) -> None:
-    """Put another directory's files in the place of one's own."""
+    """Replace a directory's files with those of another directory."""
     for name in names:
         if (other / name).is_dir():
             shutil.rmtree(directory / name)
@@ -277,7 +283,7 @@ def test_up_refuses_a_directory_of_another_cluster_before_it_starts_anything(
 
 
 def contents(directory: Path) -> dict[str, str]:
-    """Every file's digest, but for locks."""
+    """Return the digest of every file except lock files."""
     return {
         str(path.relative_to(directory)): hashlib.sha256(path.read_bytes()).hexdigest()
         for path in sorted(directory.rglob("*"))
@@ -287,8 +293,10 @@ def contents(directory: Path) -> dict[str, str]:
 
 @pytest.mark.release
 def test_rolled_back_node_is_excluded_and_reported_by_status(warm: Warm, tmp_path: Path) -> None:
-    """The node itself cannot know; its leader, which it told that it had more, can: as long as it
-    leads, and so nobody stands for election in between, nor evens leaderships."""
+    """The node cannot detect the rollback, but the leader that received its acknowledgments can.
+
+    That leader must stay in office, so elections and leader balancing are suppressed.
+    """
     steady = {
         "SHARDKV_HEAL": "false",
         "SHARDKV_ELECTION_MIN_MS": "20000",
@@ -327,10 +335,10 @@ def test_rolled_back_node_is_excluded_and_reported_by_status(warm: Warm, tmp_pat
 
         complaint = f"group 1 on {victim} lost acknowledged log entries"
         wait_for(lambda: complaint in status(), "a complaint of the leader")
-        assert run(append(cluster, "c")) == leader, "the others serve"
+        assert run(append(cluster, "c")) == leader, "the other nodes must keep serving"
 
 
-# What is in use, and what is no node
+# Directories that are in use, or that hold no node
 
 
 @pytest.fixture
@@ -359,7 +367,7 @@ def test_a_second_process_on_a_directory_is_refused(cluster: Cluster, warm: Warm
     ended = warm.run("node", "--data", str(running))
     assert ended.status == 5 and "in use by process " in ended.err
     again = warm.run("node", "--data", str(running))
-    assert again.status == 5, "also after the first refusal"
+    assert again.status == 5, "the lock must survive the first refusal"
     second = warm.run("up", "--data", str(cluster.data))
     assert second.status == 5 and "`shardkv up` is already running there" in second.err
     assert cluster.runs("n1")
@@ -376,7 +384,7 @@ def test_a_directory_without_a_node_is_refused_and_nothing_is_created(
 
 
 def test_init_refuses_a_non_empty_directory(cluster: Cluster, warm: Warm, tmp_path: Path) -> None:
-    """`init` on a directory that holds a node, or anything."""
+    """`init` refuses a directory that holds a node or any other file."""
     copy = copy_of(cluster, "n3", tmp_path / "copy")
     (tmp_path / "stuff").mkdir()
     (tmp_path / "stuff" / "letter").write_text("dear")

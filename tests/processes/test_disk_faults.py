@@ -26,7 +26,7 @@ from tests.support.timeouts import Stopwatch
 
 EXT4_IOC_SHUTDOWN = 0x8004587D
 NO_LOG_FLUSH = 2
-"""What is not on the disk yet is lost, as when the power fails."""
+"""Writes that have not reached the disk are lost, as in a power failure."""
 
 
 @pytest.mark.release
@@ -37,19 +37,20 @@ def test_full_disk_stops_only_that_node(tmp_path: Path, which: str) -> None:
             await load.some(100)
             victim = await pick(cluster, eyes, which)
             node = cluster.nodes[victim]
-            # Every write past the end of a file fails now, as on a full disk: the log's next one.
+            # Every write past the end of a file now fails as on a full disk, including the log's
+            # next.
             longest = longest_log(node.data / "log")
             limit = longest + 512
             resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (limit, resource.RLIM_INFINITY))
             full = Stopwatch()
             await asyncio.to_thread(cluster.wait_ended, victim)
-            assert full.seconds() < 3, "at the first write that fails"
+            assert full.seconds() < 3, "the node must exit at the first failed write"
             how, _ = cluster.exit_report(victim)
             assert how == "exited with status 4"
             assert "storage failed" in cluster.complaints()
             assert "storage failed" in (node.data / "node.log").read_text()
-            await load.some(150)  # the others serve
-            await asyncio.to_thread(cluster.restart, victim)  # there is room again
+            await load.some(150)  # the other nodes keep serving
+            await asyncio.to_thread(cluster.restart, victim)  # there is free space again
             await eyes.whole()
             await load.some(50)
             await load.finish()
@@ -59,7 +60,7 @@ def test_full_disk_stops_only_that_node(tmp_path: Path, which: str) -> None:
 
 
 async def pick(cluster: Cluster, eyes: Eyes, which: str) -> str:
-    """The leader of group 1, or a node that leads nothing of it."""
+    """Return the leader of group 1, or a node that does not lead it."""
     leader = await eyes.leader(1)
     return leader if which == "leader" else min(cluster.nodes.keys() - {leader})
 
@@ -80,8 +81,10 @@ def strace_works() -> bool:
 @pytest.mark.skipif(not strace_works(), reason="strace is not here, or may not trace")
 @pytest.mark.parametrize("call", some(["fdatasync:error=EIO", "write:error=EIO"]))
 def test_disk_io_error_stops_the_node_immediately(tmp_path: Path, call: str) -> None:
-    """Injected into the system calls on the log database's write-ahead log, once: a second try
-    would succeed, and must not be made."""
+    """A single error is injected into a system call on the log database's write-ahead log.
+
+    A retry would succeed, but the node must not attempt one.
+    """
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
@@ -90,7 +93,7 @@ def test_disk_io_error_stops_the_node_immediately(tmp_path: Path, call: str) -> 
             cluster.kill(victim)
             node = cluster.nodes[victim]
             cluster.exit_report(victim)
-            # The log's own file is only known once it is open; what else is synced fails as well.
+            # The WAL's name is known only once it is open, so the error covers all candidate names.
             strace = ["strace", "-f", "--seccomp-bpf", "-qq", "-o", str(tmp_path / "strace.out")]
             where = [word for path in wal_names(node.data / "log") for word in ("-P", path)]
             inject = ["-e", f"inject={call}:when=40"]
@@ -102,7 +105,7 @@ def test_disk_io_error_stops_the_node_immediately(tmp_path: Path, call: str) -> 
             assert said.count("storage failed") == 1, said
             trace = (tmp_path / "strace.out").read_text().splitlines()
             failed = next(n for n, line in enumerate(trace) if "INJECTED" in line)
-            # A thread that ends with the process is shown as having exited, or as `???(`.
+            # strace shows a thread that ends with the process as having exited, or as `???(`.
             ends = re.compile(r"exited|\?\?\?\(")
             rest = [line for line in trace[failed + 1 :] if not ends.search(line)]
             assert not rest, "nothing may be written after a write that failed"
@@ -116,7 +119,10 @@ def test_disk_io_error_stops_the_node_immediately(tmp_path: Path, call: str) -> 
 
 
 def wal_names(database: Path) -> list[str]:
-    """The write-ahead logs that the database will use next: LevelDB numbers its files upwards."""
+    """Return the names of the database's next WAL files.
+
+    LevelDB numbers files in ascending order.
+    """
     newest = max(int(p.stem) for p in database.glob("*.log"))
     return [str(database / f"{number:06d}.log") for number in range(newest + 1, newest + 4)]
 
@@ -135,7 +141,7 @@ def disk_of_its_own(directory: Path) -> Iterator["Disk"]:
 
 
 class Disk:
-    """A file system in a file, whose power can be cut."""
+    """A file-backed file system on which a power failure can be simulated."""
 
     def __init__(self, directory: Path) -> None:
         self._image = directory / "disk.img"
@@ -146,9 +152,12 @@ class Disk:
         self._mounts = 0
 
     def mount(self) -> None:
-        """Each time from a file of its own. The file system of before may live on, shut down as it
-        is: whoever copied our mounts meanwhile, as a browser's sandbox does, keeps it, and to mount
-        its file again would give that one, on which all is an error."""
+        """Mount the file system from a new backing file each time.
+
+        The previous one may live on in its shut-down state if a process, such as a browser's
+        sandbox, has copied our mounts. Mounting the same file again would return that file system,
+        on which every operation fails.
+        """
         if self._mounts == 0:
             _do("mkfs.ext4", "-q", "-F", str(self._image))
         else:
@@ -160,7 +169,7 @@ class Disk:
         _do("mount", "-o", "loop", str(self._image), str(self.path))
 
     def cut_power(self) -> None:
-        """From here on nothing reaches the disk, and nothing ever will that has not."""
+        """Stop all further writes to the disk, and discard those that have not reached it."""
         handle = os.open(self.path, os.O_RDONLY)
         try:
             fcntl.ioctl(handle, EXT4_IOC_SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))
@@ -180,8 +189,10 @@ def _tried(*words: str) -> bool:
 
 
 def end_all(cluster: Cluster) -> None:
-    """After a power cut: each node ends by itself with its next write. One that has none to make,
-    because those that would send it something were quicker, is ended here."""
+    """Wait for the nodes to exit on their next write after a power failure.
+
+    A node that has nothing to write, because its peers exited first, is stopped here.
+    """
     by_itself = 0
     for name in cluster.nodes:
         try:
@@ -190,15 +201,15 @@ def end_all(cluster: Cluster) -> None:
             cluster.kill(name)
             continue
         how, _ = cluster.exit_report(name)
-        assert how == "exited with status 4", f"{name} {how}: a failed sync ends it"
+        assert how == "exited with status 4", f"{name} {how}, but a failed sync must give status 4"
         by_itself += 1
-    assert by_itself >= 2, "nothing is done without a majority that writes"
+    assert by_itself >= 2, "a majority must have tried to write and exited"
 
 
 @pytest.mark.release
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a disk of one's own takes root")
 def test_a_power_cut_under_load_loses_nothing_acknowledged(tmp_path: Path) -> None:
-    """All three nodes on one disk: what an fsync did not bring there is gone for all of them."""
+    """All three nodes share one disk, so all of them lose whatever was not synced."""
 
     async def scenario(cluster: Cluster, disk: Disk) -> None:
         async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:

@@ -60,20 +60,20 @@ COMMAND_SECONDS_MAX = 60.0
 
 
 class Command(NamedTuple):
-    """One line of a block, and what it prints."""
+    """One command of a block, and its expected output."""
 
     line: str
     prints: tuple[str, ...]
 
 
 class Act(NamedTuple):
-    """Something that is no command."""
+    """A step that is not a shell command."""
 
     words: tuple[str, ...]
 
 
 class Program(NamedTuple):
-    """A program in Python."""
+    """A Python program."""
 
     text: str
 
@@ -83,7 +83,7 @@ GOES_ON = Act(("goes", "on"))
 
 
 def sections() -> dict[str, list[Step]]:
-    """What is played on a cluster of its own, by the heading with which that begins."""
+    """Return the procedures that each run on their own cluster, keyed by their first heading."""
     found: dict[str, list[Step]] = {}
     for page in PAGES:
         heading = ""
@@ -109,14 +109,14 @@ def steps_of(section: str) -> Iterator[Step]:
 
 
 def commands_of(block: str) -> Iterator[Command]:
-    """The commands of a block, each with the lines that follow it."""
+    """Return the commands of a block, each with the output lines that follow it."""
     for told in re.split(r"(?m)^\$ ", block)[1:]:
         line, *prints = told.replace("\\\n", "").splitlines()
         yield Command(line, tuple(prints))
 
 
 def matches(prints: tuple[str, ...], said: list[str]) -> bool:
-    """Whether what was said is what the page says."""
+    """Return whether the actual output matches the output on the page."""
     pattern = "".join(
         r"(?:.*\n)*" if line == "..." else re.escape(line).replace(r"\.\.\.", ".*") + r"\s*\n"
         for line in prints
@@ -172,7 +172,7 @@ class Reader:
                 self.play(self.exchanged(text))
 
     def need(self, program: str) -> None:
-        """A program without which the section cannot be played."""
+        """Skip the section unless this program is available."""
         if shutil.which(program) is None:
             pytest.skip(f"{program} is not here")
 
@@ -182,7 +182,7 @@ class Reader:
         return PORT.sub(lambda port: f"{port[1]}{base + int(port[2])}", text)
 
     def play(self, text: str) -> None:
-        """A program, in a file: the processes that it spawns read it, too."""
+        """Run a program from a file, because the processes that it spawns must read it too."""
         program = self.directory / "program.py"
         program.write_text(text)
         done = subprocess.run(
@@ -201,7 +201,7 @@ class Reader:
         env = environment(PATH=path, COLUMNS="160", XDG_CONFIG_HOME=str(self.directory / "config"))
         env |= self.cluster.settings if self.cluster is not None else {}
         if line.endswith("&"):
-            assert not prints, f"what a process in the background prints is not shown: {line}"
+            assert not prints, f"the output of a background command cannot be checked: {line}"
             words = ["/bin/sh", "-c", f"exec {line.rstrip('& ')}"]
             self.background.append(
                 subprocess.Popen(
@@ -215,7 +215,7 @@ class Reader:
             )
             return
         deadline = time.monotonic() + COMMAND_SECONDS_MAX
-        while True:  # a page may say "once it is up": then what it prints comes a little later
+        while True:  # a page may say "once it is up", so the output may take a moment
             done = subprocess.run(
                 ["/bin/sh", "-c", line],
                 cwd=self.directory,
@@ -229,7 +229,7 @@ class Reader:
             )
             said = done.stdout.splitlines()
             for process in self.background:
-                process.poll()  # what has ended is no zombie for the page's shell
+                process.poll()  # reap it, so that the page's shell sees no zombie
             if matches(prints, said):
                 return
             early = re.search("no node|unknown node|is not responding", done.stdout)
@@ -264,7 +264,7 @@ def test_documented_procedure_works_as_written(heading: str, tmp_path: Path) -> 
 
 
 def test_documented_procedures_are_found() -> None:
-    """Each with what its commands print; one that goes on belongs to the one before."""
+    """Each procedure has its expected output, and a `goes on` section joins the previous one."""
     played = sections()
 
     assert {"Replace a dead node", "Replication factor", "Rolling restart"} <= set(played)

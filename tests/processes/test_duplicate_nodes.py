@@ -14,7 +14,7 @@ from tests.support.processes import Cluster, free_base_port, run, running, wait_
 
 
 def beside(cluster: Cluster, copy: Path) -> subprocess.Popen[bytes]:
-    """Run a copy of a directory at ports of its own."""
+    """Run a node from a copy of a directory, on different ports."""
     port = free_base_port(1)
     flags = [
         word
@@ -26,7 +26,7 @@ def beside(cluster: Cluster, copy: Path) -> subprocess.Popen[bytes]:
 
 @pytest.mark.release
 def test_second_instance_of_a_copied_node_exits(tmp_path: Path) -> None:
-    """Both voted as n3."""
+    """Otherwise both processes would vote as n3."""
 
     async def scenario(cluster: Cluster) -> None:
         node = cluster.nodes["n3"]
@@ -55,7 +55,7 @@ def test_second_instance_of_a_copied_node_exits(tmp_path: Path) -> None:
             took_part = (
                 "running client=" in (copies[0] / "node.log").read_text().split("stopped")[-1]
             )
-            assert not took_part, "it is found before it can vote"
+            assert not took_part, "the copy must be detected before it can vote"
 
             await eyes.whole()
             await kv.put("k", "w")

@@ -12,7 +12,7 @@ from tests.support.processes import Cluster, running, wait_for
 
 
 def events(cluster: Cluster, at: str) -> list[dict[str, Any]]:
-    """What one node has noted, without what others have."""
+    """Return the events that one node has logged, excluding those of other nodes."""
     found = cluster.cli("status", "--events", "--json", "--endpoints", cluster.nodes[at].client)
     assert found.status == 0, found
     told: list[dict[str, Any]] = json.loads(found.out)
@@ -28,7 +28,7 @@ def test_node_death_is_logged_on_time_without_a_viewer(tmp_path: Path) -> None:
     with running(tmp_path) as cluster:
         cluster.kill("n3")
         killed = time.time()
-        time.sleep(8)  # in which nobody asks anybody anything
+        time.sleep(8)  # no client sends a request during this time
 
         told = events(cluster, "n1")
         (death,) = [event for event in told if event["text"] == "n3 is not responding"]

@@ -30,7 +30,7 @@ from tests.support.versions import FIRST, SECOND, version_of
 
 
 async def lock(kv: aio.Clerk, key: bytes) -> None:
-    """Prepare a transaction that writes the key, as a client does, and stop there."""
+    """Prepare a transaction that writes the key, as a client does, and never finish it."""
     engine = kv._operations
     config, view = kv.config, engine._cluster_view.view
     assert config is not None and view is not None
@@ -58,7 +58,7 @@ async def lock(kv: aio.Clerk, key: bytes) -> None:
 @pytest.mark.release
 @pytest.mark.parametrize("commit", [FIRST, SECOND])
 def test_old_client_blocks_only_on_a_locked_key(tmp_path: Path, commit: str) -> None:
-    """The client that locked it has died. After two seconds the group's leader unlocks it."""
+    """The client that locked the key has died, and the leader unlocks it after two seconds."""
     program = version_of(commit, tmp_path / commit)
 
     def old(cluster: Cluster, *words: str) -> str:
@@ -87,9 +87,11 @@ def test_old_client_blocks_only_on_a_locked_key(tmp_path: Path, commit: str) -> 
 
 @pytest.mark.release
 def test_each_transaction_type_waits_until_all_nodes_support_it(tmp_path: Path) -> None:
-    """One of the first version holds back all, one of the second those over several groups. Plain
-    writes notice nothing, and all replicas are alike. Afterwards an older program leaves the
-    directory alone, and says what to do."""
+    """A node of the first version blocks all transactions, and one of the second cross-group ones.
+
+    Plain writes are unaffected, and all replicas stay identical. Afterwards, an older program
+    refuses to modify the directory and says what to do.
+    """
     _, second = (version_of(c, tmp_path / c) for c in (FIRST, SECOND))
     keys = [f"{number} account" for number in range(12)]
 
@@ -104,7 +106,7 @@ def test_each_transaction_type_waits_until_all_nodes_support_it(tmp_path: Path) 
             routing = SlotRouting(len(config.shards))
             owners = {key: config.owner(routing(key.encode())) for key in keys}
             ours = [key for key in keys if owners[key] == owners[keys[0]]]
-            assert 1 < len(ours) < len(keys), "the keys lie with two groups"
+            assert 1 < len(ours) < len(keys), "the keys must span two groups"
 
             with pytest.raises(shardkv.Unavailable, match="older version"):
                 await kv.txn([], [Add(key) for key in ours], timeout=3.0)
@@ -118,7 +120,7 @@ def test_each_transaction_type_waits_until_all_nodes_support_it(tmp_path: Path) 
 
             await begin_again(cluster, eyes, "n2", None)
             done = None
-            for _ in range(50):  # the client asks again once a second
+            for _ in range(50):  # the client retries once a second
                 done = done or await added(kv, keys)
                 await asyncio.sleep(0.0 if done else 0.2)
             assert done is not None

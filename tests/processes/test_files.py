@@ -90,7 +90,7 @@ def test_killed_upload_keeps_the_previous_content(cluster: Cluster) -> None:
 
 
 def test_file_stays_intact_while_each_node_is_killed(cluster: Cluster) -> None:
-    """Each node dies once while it is written, and once while it is read."""
+    """Each node is killed once while the file is written, and once while it is read."""
     size, piece = 120, os.urandom(MIB)
     ended = threading.Event()
 
@@ -123,7 +123,7 @@ def test_file_stays_intact_while_each_node_is_killed(cluster: Cluster) -> None:
 
 
 def test_files_work_over_typed_grpc(cluster: Cluster) -> None:
-    """A stream that breaks off leaves what was there before."""
+    """An interrupted upload leaves the previous contents in place."""
     data = os.urandom(3 * MIB + 7)
     with grpc.insecure_channel(cluster.endpoints[1]) as channel:
         put: Any = channel.stream_unary(

@@ -35,14 +35,14 @@ pytestmark = [
 MIB = 1024 * 1024
 DISK_BYTES = 2048 * MIB
 BALLAST_BYTES = TABLE["ballast_bytes"].default
-"""What a node has if nobody says otherwise: a little more than it needs to open its databases."""
+"""The default ballast size, which is slightly more than a node needs to open its databases."""
 PROBE_SECONDS_MAX = 1.0
 Disks = Mapping[str, SmallDisk]
 
 
 @contextmanager
 def with_disks(directory: Path) -> Iterator[tuple[Cluster, Disks]]:
-    """A cluster each of whose nodes has a disk of its own; unmounted once all have ended."""
+    """Run a cluster with one disk per node, and unmount the disks after all nodes have exited."""
     settings = {"SHARDKV_BALLAST_BYTES": str(BALLAST_BYTES), "SHARDKV_FREE_PERCENT_MIN": "5"}
     with ExitStack() as mounts, running(directory, settings=settings) as cluster:
         assert cluster.interrupt() == 0
@@ -80,7 +80,9 @@ def test_leader_with_a_full_disk_steps_down_and_restarts_on_its_ballast(tmp_path
             disk.fill_up()
             await asyncio.to_thread(cluster.restart, victim)
             await eyes.whole(60)
-            assert not (node.data / BALLAST_FILE).exists(), "given up, to open the databases"
+            assert not (node.data / BALLAST_FILE).exists(), (
+                "the ballast must be freed to open the databases"
+            )
             assert leads_nothing(await looked(eyes), victim)
             await load.some(300)
 
@@ -88,7 +90,9 @@ def test_leader_with_a_full_disk_steps_down_and_restarts_on_its_ballast(tmp_path
             await asyncio.to_thread(cluster.wait_ended, victim)
             disk.fill_up()
             process = cluster.restart(victim, wait=False)
-            assert await asyncio.to_thread(process.wait, 20) == 4, "and there is no second ballast"
+            assert await asyncio.to_thread(process.wait, 20) == 4, (
+                "there is no second ballast to free"
+            )
             said = (cluster.directory / f"{victim}.err").read_text()
             assert "bytes are free, but a node needs" in said and "Free some space" in said
             assert "Traceback" not in said
@@ -106,7 +110,7 @@ def test_leader_with_a_full_disk_steps_down_and_restarts_on_its_ballast(tmp_path
 
 
 def test_majority_of_full_disks_rejects_puts_but_accepts_deletes(tmp_path: Path) -> None:
-    """Two of three, whoever leads; and then all three."""
+    """Two of the three disks are full, whichever node leads, and then all three are."""
 
     async def scenario(cluster: Cluster, disks: Disks) -> None:
         async with cluster.eyes() as eyes, aio.connect(cluster.endpoints) as clerk:
@@ -121,7 +125,7 @@ def test_majority_of_full_disks_rejects_puts_but_accepts_deletes(tmp_path: Path)
                 await refused(clerk)
                 ended = await asyncio.to_thread(cluster.cli, "put", "kept", "after")
                 assert ended.status == 1 and "nothing was written" in ended.err
-                assert await clerk.get("kept") == b"before", "reads go on"
+                assert await clerk.get("kept") == b"before", "reads must continue"
                 await clerk.delete("deleted")
                 for name in full:
                     assert_it_says_so(cluster, name)
@@ -136,7 +140,7 @@ def test_majority_of_full_disks_rejects_puts_but_accepts_deletes(tmp_path: Path)
 
 
 def assert_it_says_so(cluster: Cluster, name: str) -> None:
-    """A probe is answered at once, by the truth: it serves, and takes no clients' writes."""
+    """Check that probes promptly report that the node serves, but rejects client writes."""
     host, _, port = cluster.nodes[name].client.rpartition(":")
     base = f"http://{host}:{int(port) + 2}"
 
@@ -147,14 +151,14 @@ def assert_it_says_so(cluster: Cluster, name: str) -> None:
 
     (warning,) = wait_for(lambda: json.loads(probed("/readyz"))["warnings"], "a warning")
     assert "free_percent_min" in warning and "writes are rejected" in warning
-    assert json.loads(probed("/readyz"))["status"] == "healthy", "to restart it would help nobody"
+    assert json.loads(probed("/readyz"))["status"] == "healthy", "a restart would not help"
     assert b"\nshardkv_disk_full 1.0\n" in probed("/metrics")
     said = b"below free_percent_min, so the node rejects client writes"
     wait_for(lambda: said in cluster.cli("ctl", "explain", name).out, f"{name} explained")
 
 
 async def refused(clerk: Clerk, seconds: float = 30.0) -> None:
-    """Until a put is refused for want of room: nodes look once a second, and tell each other."""
+    """Wait until a put is rejected for lack of space. Nodes check and report it once a second."""
     deadline = time.monotonic() + seconds
     while True:
         assert time.monotonic() < deadline
@@ -166,7 +170,7 @@ async def refused(clerk: Clerk, seconds: float = 30.0) -> None:
 
 
 async def taken_again(clerk: Clerk, seconds: float = 30.0) -> None:
-    """Until a put is done."""
+    """Wait until a put succeeds."""
     deadline = time.monotonic() + seconds
     while True:
         try:
@@ -178,10 +182,10 @@ async def taken_again(clerk: Clerk, seconds: float = 30.0) -> None:
 
 
 def leads_nothing(seen: Seen, name: str) -> bool:
-    """Whether both groups are led, and by others."""
+    """Return whether other nodes lead both groups."""
     return all(leader_in(seen, gid) not in ("", name) for gid in (0, 1))
 
 
 async def looked(eyes: Eyes) -> Seen:
-    """One look."""
+    """Return the nodes' current status."""
     return await eyes.until(lambda seen: seen, "a look")

@@ -32,7 +32,7 @@ PEAK_MAX = 1.10
 
 
 def shares(cluster: Cluster) -> dict[int, int]:
-    """How many shards each group serves."""
+    """Return how many shards each group serves."""
     found = json.loads(cluster.cli("status", "--json").out)
     return {
         group["gid"]: len((group["shards"] or {}).get("serving", ()))
@@ -50,7 +50,7 @@ def wait_for_shares(cluster: Cluster, wanted: dict[int, int]) -> None:
 
 @pytest.mark.release
 def test_new_nodes_get_shards_and_a_removed_group_is_not_rejoined(tmp_path: Path) -> None:
-    """Once an operator has sent the group away, it is not called back."""
+    """A group that an operator has removed must not be joined again automatically."""
     with running(tmp_path, shards=16) as cluster, shardkv.connect(cluster.endpoints) as kv:
         for number in range(200):
             kv.put(f"k{number}", str(number))
@@ -66,7 +66,7 @@ def test_new_nodes_get_shards_and_a_removed_group_is_not_rejoined(tmp_path: Path
         assert [kv.get(f"k{number}") for number in range(200)] == wanted
         assert cluster.cli("ctl", "leave", "2").status == 0
         wait_for_shares(cluster, {1: 16, 2: 0})
-        time.sleep(25.0)  # longer than it waited before
+        time.sleep(25.0)  # longer than the delay before the first join
         assert shares(cluster) == {1: 16, 2: 0}
         assert [kv.get(f"k{number}") for number in range(200)] == wanted
 

@@ -35,7 +35,7 @@ MIB = 1024 * 1024
 
 
 def health(cluster: Cluster) -> Mapping[str, Any]:
-    """What `ctl plan --json` says; {} while nobody leads the controller."""
+    """Return the output of `ctl plan --json`, or {} while the controller has no leader."""
     ended = cluster.cli("ctl", "plan", "--json")
     return json.loads(ended.out) if ended.status == 0 else {}
 
@@ -45,13 +45,15 @@ async def told(cluster: Cluster) -> Mapping[str, Any]:
 
 
 def all_registered(seen: Seen) -> bool:
-    """Whether every node knows of all."""
+    """Return whether every node knows of all others."""
     return all(status is not None and len(status.known) == len(seen) for status in seen.values())
 
 
 def without(seen: Seen, gone: str, commits: dict[int, int]) -> bool:
-    """Whether every group has three voters, none of them on this node, that have come as far as
-    `commits`, which gets what is committed in groups that it lacks."""
+    """Return whether every group has three voters at `commits` or later, none on this node.
+
+    Groups missing from `commits` are added to it with their current commit index.
+    """
     living = {name: status for name, status in seen.items() if name != gone}
     if any(status is None for status in living.values()):
         return False
@@ -76,7 +78,7 @@ def without(seen: Seen, gone: str, commits: dict[int, int]) -> bool:
 @pytest.mark.release
 @pytest.mark.parametrize("victim", ["the controller's leader", "another"])
 def test_permanently_lost_node_is_replaced_automatically(tmp_path: Path, victim: str) -> None:
-    """Four nodes, three groups of three, under load; one never comes back."""
+    """Four nodes host three groups of three under load, and one node never returns."""
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
@@ -90,7 +92,7 @@ def test_permanently_lost_node_is_replaced_automatically(tmp_path: Path, victim:
             await eyes.until(lambda seen: without(seen, gone, commits), "replicas made anew", 30)
             took = time.monotonic() - died
             print(f"replicas of {gone} made anew {took:.1f} s after it was killed, grace {GRACE} s")
-            assert took > GRACE - 1, "not before the grace period is over"
+            assert took > GRACE - 1, "the replacement must wait for the grace period"
             await load.some(100)
             await load.finish()
             report = await told(cluster)
@@ -118,7 +120,7 @@ def test_disabled_healing_only_reports_problems(tmp_path: Path) -> None:
         deadline = time.monotonic() + 20
         while (await told(cluster)).get("nodes", {}).get(gone, {}).get("health") != "dead":
             assert time.monotonic() < deadline
-        await asyncio.sleep(2.0)  # long enough for what must not happen
+        await asyncio.sleep(2.0)  # long enough for an unwanted action to happen
         report = await told(cluster)
         assert report["done"] == [] and report["step"] is None
         assert any("heal: false" in line for line in report["why"])
@@ -135,8 +137,7 @@ def test_disabled_healing_only_reports_problems(tmp_path: Path) -> None:
 @pytest.mark.release
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a disk of one's own takes root")
 def test_full_disk_rejects_writes_until_space_is_freed(tmp_path: Path) -> None:
-    """All three nodes on one disk of 2 GiB; then one dies, and starts again on what its ballast
-    leaves."""
+    """All three nodes share a 2 GiB disk. One then dies, and restarts by freeing its ballast."""
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.eyes() as eyes, aio.connect(cluster.endpoints) as clerk:
@@ -155,7 +156,7 @@ def test_full_disk_rejects_writes_until_space_is_freed(tmp_path: Path) -> None:
             ended = await asyncio.to_thread(cluster.cli, "put", "key", "after")
             assert ended.status == 1, ended.err
             assert "free_percent_min" in ended.err and "nothing was written" in ended.err
-            assert await clerk.get("key") == b"before", "reads go on"
+            assert await clerk.get("key") == b"before", "reads must continue"
             await clerk.delete("another")
             status = await asyncio.to_thread(cluster.cli, "status")
             assert "disk full" in status.out.decode()
@@ -168,10 +169,10 @@ def test_full_disk_rejects_writes_until_space_is_freed(tmp_path: Path) -> None:
             assert ballast.stat().st_size == 64 * MIB
             await asyncio.to_thread(cluster.restart, "n1")
             await eyes.whole()
-            assert not ballast.exists(), "given up, so that the databases could be opened"
+            assert not ballast.exists(), "the ballast must be freed to open the databases"
 
             disk.empty()
-            await asyncio.sleep(2.0)  # twice the time between two looks
+            await asyncio.sleep(2.0)  # two intervals of the disk space check
             await clerk.put("key", "lifted by itself")
 
     with (
@@ -190,8 +191,7 @@ def test_full_disk_rejects_writes_until_space_is_freed(tmp_path: Path) -> None:
 @pytest.mark.release
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a disk of one's own takes root")
 def test_a_node_with_a_full_disk_leads_nothing(tmp_path: Path) -> None:
-    """Its watermark is above what is free on the disk that it shares with the others: for it alone
-    the disk is full."""
+    """Only this node sees the shared disk as full, because its watermark exceeds the free space."""
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
@@ -226,7 +226,7 @@ def test_a_node_with_a_full_disk_leads_nothing(tmp_path: Path) -> None:
 
 @contextmanager
 def slow_disk(pid: int, seconds: float) -> Iterator[None]:
-    """Every sync of a process takes so long; where nobody may trace it the test is skipped."""
+    """Delay every sync of a process. Skip the test if tracing is not permitted."""
     program = shutil.which("strace")
     if program is None:
         pytest.skip("strace is not here")
@@ -246,7 +246,7 @@ def slow_disk(pid: int, seconds: float) -> Iterator[None]:
 
 @pytest.mark.release
 def test_node_with_slow_disk_transfers_leadership(tmp_path: Path) -> None:
-    """Each sync of a leader takes 3 s, thrice the longest election time-out; E is 1 s."""
+    """Each of the leader's syncs takes 3 s, three times the longest election timeout of 1 s."""
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
@@ -259,7 +259,7 @@ def test_node_with_slow_disk_transfers_leadership(tmp_path: Path) -> None:
                 )
                 print(f"group 1 is led from elsewhere after {time.monotonic() - began:.1f} s")
                 await load.some(200)
-                assert await eyes.leader(1) != slow, "it is not given back"
+                assert await eyes.leader(1) != slow, "leadership must not return to the slow node"
                 report = await told(cluster)
                 assert (
                     not report

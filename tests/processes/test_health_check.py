@@ -17,7 +17,7 @@ from tests.support.processes import free_base_port, running, wait_for
 
 
 async def says(port: int) -> str:
-    """gRPC's health check at a port for clients."""
+    """Return the result of the gRPC health check on a client port."""
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
         check = health_pb2_grpc.HealthStub(channel).Check
         reply = await check(health_pb2.HealthCheckRequest(), timeout=5)
@@ -48,7 +48,7 @@ def test_grpc_and_http_agree_whether_a_node_is_ready(tmp_path: Path) -> None:
 
 
 def test_a_blank_node_is_not_serving(tmp_path: Path) -> None:
-    """It waits for another seed, and gRPC's health check said that it served."""
+    """While a node waits for another seed, the gRPC health check must not report it as serving."""
 
     async def scenario(other: int) -> tuple[str, bool]:
         port = free_base_port(1)

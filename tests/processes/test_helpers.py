@@ -9,7 +9,7 @@ from tests.support.progress import Progress
 
 
 def test_timed_out_command_does_not_leak_its_reply_to_the_next(tmp_path: Path) -> None:
-    """One time-out made nine false failures: each command got the answer of the one before."""
+    """Otherwise, after one timeout, every command would get the result of the previous one."""
     warm = Warm(tmp_path)
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))

@@ -28,7 +28,7 @@ KEEPS = {"SHARDKV_KEEP_WRITES": "cart/", "SHARDKV_HEAL": "false"}
 
 
 def kept_keys(cluster: Cluster) -> dict[str, int]:
-    """By node, as `shardkv status` says."""
+    """Return each node's number of keys with hinted writes, as `shardkv status` reports it."""
     nodes = json.loads(cluster.cli("status", "--json").out)["nodes"]
     return {node["node"]: node["kept"]["keys"] for node in nodes if node["kept"]}
 
@@ -39,20 +39,20 @@ def is_alone(seen: Seen, name: str) -> bool:
 
 
 async def surely(kv: Clerk, key: str, value: str | None) -> str:
-    """Write until that is acknowledged, which a busy machine may delay. Returns who keeps it."""
+    """Retry a write until it is acknowledged, even on a busy machine. Return the hinting node."""
     while True:
         with suppress(Unavailable, OutcomeUnknown):
             return (await kv.write_or_keep(key, value)).kept_by
 
 
-@pytest.mark.patches  # `proxied_node.py` goes between a node and its connections
+@pytest.mark.patches  # `proxied_node.py` patches the node's connections
 @pytest.mark.parametrize(
     ("most", "seconds"), [(40, 5), pytest.param(2000, 60, marks=pytest.mark.real)]
 )
 def test_writes_on_both_sides_of_a_partition_are_not_lost(
     tmp_path: Path, most: int, seconds: float
 ) -> None:
-    """For so many rounds, or as many as the machine makes in so many seconds."""
+    """Run for the given number of rounds, or for as many as fit in the time limit."""
 
     async def story(cluster: Cluster, stack: AsyncExitStack) -> None:
         enter, nodes = stack.enter_async_context, cluster.nodes
@@ -61,7 +61,7 @@ def test_writes_on_both_sides_of_a_partition_are_not_lost(
         for name in nodes:
             await asyncio.to_thread(cluster.kill, name)
             proxied_cluster.start(cluster, name, peers, clients)
-            stack.push_async_callback(asyncio.to_thread, cluster.kill, name)  # it dials no more
+            stack.push_async_callback(asyncio.to_thread, cluster.kill, name)  # stops its dialing
         eyes = await enter(cluster.eyes())
         await eyes.whole(60)
         one, two = [await enter(shardkv.aio.connect(nodes[name].client)) for name in ("n1", "n2")]
@@ -116,7 +116,10 @@ def test_writes_on_both_sides_of_a_partition_are_not_lost(
 
 
 async def is_waited_for(cluster: Cluster, keeper: str) -> None:
-    """What `drain` and `backup` ask, which themselves come so far only with other groups."""
+    """Call the checks of `drain` and `backup` directly.
+
+    The commands themselves reach these checks only if there are other groups.
+    """
     transport, said = GrpcTransport(cluster.cluster, "test"), list[str]()
     reached = ClusterConnection(transport, tuple(cluster.endpoints), cluster.cluster)
     try:

@@ -87,7 +87,7 @@ class HttpClient:
 
 
 class Workload:
-    """Runs clients and records what they are told."""
+    """Runs clients and records their responses."""
 
     def __init__(self) -> None:
         self.ledger = Ledger()

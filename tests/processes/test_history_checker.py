@@ -208,9 +208,10 @@ def test_exhausted_search_raises_undecided() -> None:
 
 
 def legal(history: list[Operation]) -> bool:
-    """By trying every order of every choice of the unknown writes."""
+    """Decide legality by trying every order of every subset of the unknown writes."""
     for order in permutations(range(len(history))):
-        # Unknown ones that come after the last known one stand for "never".
+        # An unknown write that is ordered after the last known operation represents "never
+        # applied".
         if any(
             history[order[j]].ret < history[order[i]].call
             for i in range(len(order))
@@ -235,7 +236,7 @@ def legal(history: list[Operation]) -> bool:
 
 
 def test_the_search_agrees_with_brute_force() -> None:
-    """Without versions, which would give most of it away."""
+    """The histories have no versions, which would otherwise reveal most of the order."""
     rng = Random(7)
     verdicts = {True: 0, False: 0}
     for _ in range(400):

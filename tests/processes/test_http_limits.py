@@ -53,15 +53,17 @@ def ask(
 
 
 def figures(port: int) -> dict[str, float]:
-    """What the node says that it holds; the question itself is one connection and one task."""
+    """Return the node's resource counts. This request itself adds one connection and one task."""
     found = series(ask(port, "GET", "/metrics")[1])
     names = ("shardkv_tasks", "shardkv_http_connections")
     return {name: found[name][0][1] for name in (*names, "process_resident_memory_bytes")}
 
 
 def back_to(cluster: Cluster, before: dict[str, float]) -> Callable[[], bool]:
-    """Whether no connection is left, and tasks are as many as before, but for a handful: the node
-    may have dialled itself meanwhile, which takes seven for good."""
+    """Return a predicate for whether connections and tasks are back at their earlier counts.
+
+    A few extra tasks are allowed, because a node's connection to itself permanently takes seven.
+    """
 
     def settled() -> bool:
         now = figures(port(cluster))
@@ -75,8 +77,11 @@ def back_to(cluster: Cluster, before: dict[str, float]) -> Callable[[], bool]:
 
 
 class Held(asyncio.Protocol):
-    """A connection, and all that it got until it was closed. Whoever goes on to send is told that
-    by a reset, which a `StreamReader` reports instead of what had come before it."""
+    """A connection that records everything it receives until it is closed.
+
+    A client that keeps sending gets a reset, which a `StreamReader` would report instead of the
+    data that preceded it.
+    """
 
     def __init__(self) -> None:
         self.closed: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -90,7 +95,7 @@ class Held(asyncio.Protocol):
 
 
 async def until_closed(port: int, begin: bytes, drip: bytes = b"") -> bytes:
-    """What a connection gets that begins so, and goes on with a byte a second."""
+    """Send these bytes and then one byte per second, and return everything received."""
     loop = asyncio.get_running_loop()
     try:
         transport, held = await loop.create_connection(Held, HOST, port)
@@ -111,8 +116,10 @@ async def until_closed(port: int, begin: bytes, drip: bytes = b"") -> bytes:
 @pytest.mark.release
 @pytest.mark.timeout(180)
 def test_idle_and_slow_connections_time_out_without_leaks(cluster: Cluster) -> None:
-    """3,000 connections that say nothing, headers and bodies that come a byte a second: who has a
-    connection is served meanwhile, and 10 s later all is as it was (B8)."""
+    """3,000 idle connections, and headers and bodies sent at one byte per second, must time out.
+
+    Established clients are served meanwhile, and all resources are released 10 s later (B8).
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < FILES_WANTED:
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(FILES_WANTED, hard), hard))
@@ -121,7 +128,7 @@ def test_idle_and_slow_connections_time_out_without_leaks(cluster: Cluster) -> N
     body = head + b"Content-Length: 100\r\n\r\n"
 
     async def story() -> tuple[list[bytes], list[bytes], float]:
-        # The connections to other nodes that the keys below take are there before it begins.
+        # Open the connections to other nodes that the keys below need, before taking the baseline.
         asks = [b"GET /kv/meanwhile%d HTTP/1.0\r\n\r\n" % number for number in range(64)]
         warm = [until_closed(target, one) for one in asks]
         await asyncio.gather(*warm)
@@ -168,9 +175,10 @@ def test_idle_and_slow_connections_time_out_without_leaks(cluster: Cluster) -> N
     refused = sum(answer[9:12] == b"503" for answer in silent)
     late = sum(answer[9:12] == b"408" for answer in silent)
     assert refused + late + silent.count(b"") == IDLE
-    # Who has a place has it for `HEADERS_SECONDS`: each such time has room for so many at most.
+    # An admitted connection holds its slot for `HEADERS_SECONDS`, which limits the admissions in
+    # each such period.
     places = CONNECTIONS_MAX * int(held_seconds / HEADERS_SECONDS)
-    assert refused >= IDLE - places, "told so, and closed"
+    assert refused >= IDLE - places, "excess connections must get 503 and be closed"
     assert late > 0
 
 
@@ -180,8 +188,11 @@ OCTETS = "application/octet-stream"
 @pytest.mark.release
 @pytest.mark.timeout(180)
 def test_random_disconnects_cause_no_duplicate_writes_or_leaks(cluster: Cluster) -> None:
-    """In the middle of the request, or before its answer: no append is done twice, what was
-    answered is done, and nothing of them is left in the node."""
+    """Clients disconnect in the middle of a request, or before its response.
+
+    No append may be applied twice, every acknowledged one must be applied, and the node must leak
+    nothing.
+    """
     target = port(cluster)
     rng = Random(80)
     assert ask(target, "PUT", "/kv/left", b"", {"Content-Type": OCTETS})[0] == 204
@@ -227,8 +238,10 @@ ACCEPT = {"Accept": OCTETS}
 
 @pytest.mark.release
 def test_log_is_json_and_contains_no_user_data(cluster: Cluster) -> None:
-    """Canaries in values, names, headers, paths and frames, where they are done and where they are
-    refused, at the level that logs most (H4)."""
+    """Canaries in values, names, headers, paths and frames must not reach the log (H4).
+
+    They are sent in accepted and rejected requests, at the most verbose log level.
+    """
     value, name, agent, long = SECRETS
     target = port(cluster)
     headers = {

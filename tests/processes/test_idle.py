@@ -17,17 +17,17 @@ MEASURE_SECONDS = 5.0
 MEMORY_BYTES_MAX = 100 * 1000 * 1000
 CPU_SHARE_AIM = 0.02
 CPU_SHARE_MAX = 0.04
-"""Twice the aim: the clock of a shared machine counts what others do to our caches."""
+"""Twice the target, because other load on a shared machine evicts our caches and adds CPU time."""
 
 
 def cpu_seconds(pid: int) -> float:
-    """User and system time of a process so far."""
+    """Return the user and system CPU time of a process so far."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def memory_bytes(pid: int) -> int:
-    """What is resident of it, shared libraries and all."""
+    """Return the resident memory of a process, including shared libraries."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
@@ -45,7 +45,7 @@ def test_idle_node_uses_little_memory_and_cpu(tmp_path: Path) -> None:
         pids = [node.pid for node in cluster.nodes.values()]
         before = [cpu_seconds(pid) for pid in pids]
         begun = time.monotonic()
-        time.sleep(MEASURE_SECONDS)  # measures how little happens
+        time.sleep(MEASURE_SECONDS)  # the idle period being measured
         seconds = time.monotonic() - begun
         shares = [
             (cpu_seconds(pid) - used) / seconds for pid, used in zip(pids, before, strict=True)

@@ -27,7 +27,7 @@ from tests.support.timeouts import Stopwatch
     ids=lambda value: value[0] if isinstance(value, list) else "",
 )
 def test_ctrl_c_ends_a_command_at_once(command: list[str], said: str) -> None:
-    with socket.socket() as silent:  # it listens, and never answers
+    with socket.socket() as silent:  # it listens, but never responds
         silent.bind(("127.0.0.1", 0))
         silent.listen()
         silent.settimeout(20)
@@ -37,7 +37,7 @@ def test_ctrl_c_ends_a_command_at_once(command: list[str], said: str) -> None:
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
             env=environment(), text=True,
         ) as process:  # fmt: skip
-            connection, _ = silent.accept()  # it has dialled, and waits
+            connection, _ = silent.accept()  # the command has connected and is waiting
             watch = Stopwatch()
             process.send_signal(signal.SIGINT)
             out, err = process.communicate(timeout=10)
@@ -51,7 +51,7 @@ def test_ctrl_c_ends_a_command_at_once(command: list[str], said: str) -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may make process namespaces")
 def test_sigterm_ends_a_command_that_is_a_container_s_first_process() -> None:
-    """It gets no signal that it has no handler for: it went on until its container was killed."""
+    """PID 1 gets no signal without a handler, so it would run until its container is killed."""
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         silent.listen()
@@ -92,7 +92,7 @@ def test_low_open_file_limit_is_reported_with_the_minimum(tmp_path: Path) -> Non
 
 
 def test_ctrl_c_ends_status_watch_with_exit_0(cluster: Cluster) -> None:
-    """0, with whatever it showed last."""
+    """The exit status is 0 regardless of the cluster state that was last shown."""
     with subprocess.Popen(
         [*PROGRAM, "status", "--watch", "--json", "--endpoints", ",".join(cluster.endpoints)],
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE,

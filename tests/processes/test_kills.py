@@ -29,7 +29,7 @@ from tests.support.processes import (
 )
 
 SERVICE_GAP_SECONDS_MAX = 2.0
-"""Without service after a leader's kill: the median of a few."""
+"""The limit on the median outage over a few leader kills."""
 
 
 @pytest.mark.release
@@ -58,7 +58,7 @@ def test_repeated_leader_kills_under_load_lose_no_write(tmp_path: Path) -> None:
 
 @pytest.mark.release
 def test_repeated_full_cluster_kills_under_load_lose_no_write(tmp_path: Path) -> None:
-    """`up` too; it finds everything, without flags, and the clerks go on where they were."""
+    """`up` is killed too. It restarts without flags, and the clerks continue where they stopped."""
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
@@ -84,7 +84,7 @@ def test_a_minority_answers_no_read_and_no_write(tmp_path: Path) -> None:
             for name in cluster.nodes.keys() - {leader}:
                 cluster.kill(name)
 
-            # The old leader still hears us, and has every row.
+            # The old leader is still reachable, and has every row.
             reads = asyncio.create_task(ask_directly(cluster, leader, b"before"))
             with pytest.raises(Unavailable):
                 await clerk.get("before", timeout=1.5)
@@ -109,14 +109,16 @@ def test_a_minority_answers_no_read_and_no_write(tmp_path: Path) -> None:
             assert await clerk.get("before", timeout=20) == b"1"
             assert await clerk.get("during", timeout=20) in (None, b"1")
             await clerk.put("after", "1", timeout=20)
-            assert cluster.cli("ctl", "query").out.startswith(b"config 1: "), "no change came of it"
+            assert cluster.cli("ctl", "query").out.startswith(b"config 1: "), (
+                "the change must not have been applied"
+            )
 
     with running(tmp_path) as cluster:
         run(scenario(cluster))
 
 
 async def ask_directly(cluster: Cluster, name: str, key: bytes) -> list[Status]:
-    """What a node itself answers to reads of a key for two seconds."""
+    """Return one node's own responses to reads of a key over two seconds."""
     loop = asyncio.get_running_loop()
     statuses = []
     transport = GrpcTransport(cluster.cluster, "reader")
@@ -189,7 +191,7 @@ def test_up_stops_cleanly_on_signals_and_sigterm_transfers_leadership(
         for _ in range(20):
             restarted.send_signal(signal.SIGHUP)
         restarted.terminate()
-        restarted.terminate()  # at once, and still consistent
+        restarted.terminate()  # it must stop promptly and stay consistent
         assert restarted.wait(6) == 0
         assert cluster.interrupt(signal.SIGTERM) == 0
         assert not processes_naming(tmp_path)

@@ -20,14 +20,14 @@ TIMES_MAX = 1.2
 
 
 class Cost(NamedTuple):
-    """Of a put."""
+    """The cost of one put."""
 
     frames: float  # between nodes
     syncs: float
 
 
 def counted(cluster: Cluster) -> Cost:
-    """What all nodes have counted since they started."""
+    """Return the counters of all nodes since they started."""
     texts = []
     for node in cluster.nodes.values():
         host, port = node.client.rsplit(":", 1)

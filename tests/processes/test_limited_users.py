@@ -62,7 +62,7 @@ def test_commands_work_only_within_the_users_prefix(cluster: Cluster, tmp_path: 
 
 @pytest.mark.parametrize("change", [("remove",), ("set", "--write", "else/")], ids=lambda w: w[0])
 def test_a_revocation_reaches_open_connections(cluster: Cluster, change: tuple[str, ...]) -> None:
-    """The command returns when every node has heard of it: from then on nothing is allowed."""
+    """The command returns once every node has the revocation, so no later request is allowed."""
     name = f"web-{change[0]}"
     token = add_user(cluster, name, "--write", "web/")
 
@@ -110,7 +110,7 @@ def test_a_revocation_reaches_open_connections(cluster: Cluster, change: tuple[s
 def test_idle_watch_ends_when_its_permission_is_revoked(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watches, "WAIT_SECONDS", 20.0)  # then a question ends by itself
+    monkeypatch.setattr(watches, "WAIT_SECONDS", 20.0)  # the duration of a long poll
     token = add_user(cluster, "quiet", "--read", "quiet/")
 
     async def main() -> None:

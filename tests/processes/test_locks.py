@@ -37,7 +37,7 @@ def test_increments_under_a_lock_are_not_lost(cluster: Cluster) -> None:
 
 
 def test_paused_script_cannot_write_after_losing_its_lock(cluster: Cluster) -> None:
-    """Its lock has passed on, and the next one has written."""
+    """The lock has passed to the next holder, which has already written."""
     cluster.cli("put", "late", "before")
     script = f"echo begun; while [ ! -e go ]; do sleep 0.1; done; {SHARDKV} put late mine; >tried"
     directory = cluster.directory / "late"
@@ -49,7 +49,8 @@ def test_paused_script_cannot_write_after_losing_its_lock(cluster: Cluster) -> N
     ) as first:  # fmt: skip
         assert first.stdout is not None and first.stdout.readline() == "begun\n"
         (guard,) = [pid for pid, parent, _ in processes() if parent == first.pid]
-        for pid in (guard, first.pid):  # what watches over the script, and what renews the lock
+        # The script's supervisor, and the process that renews the lock.
+        for pid in (guard, first.pid):
             os.kill(pid, signal.SIGSTOP)
         with locked(cluster, "late", "--", *PROGRAM, "put", "late", "theirs") as second:
             assert second.wait(60) == 0, second.communicate()
@@ -86,7 +87,7 @@ def test_lock_holder_and_waiters_are_listed(cluster: Cluster) -> None:
 
 
 def test_child_command_options_require_a_double_dash(cluster: Cluster) -> None:
-    """Whoever left them out lost an option of the command, without a word."""
+    """Without `--`, shardkv may consume an option meant for the command, so it must say so."""
     taken = cluster.cli("lock", "dashes", "echo", "--json", "x")
     assert (taken.status, taken.out) == (0, b"x\n")
     assert (
@@ -115,13 +116,14 @@ def test_lock_returns_the_exit_status_of_its_command(
     some(
         [
             (signal.SIGTERM, 128 + signal.SIGTERM),
-            (signal.SIGINT, -signal.SIGINT),  # else a shell would go on with its loop
+            (signal.SIGINT, -signal.SIGINT),  # otherwise a shell would continue its loop
             (signal.SIGHUP, 128 + signal.SIGHUP),
         ]
     ),
 )
 def test_terminated_waiter_leaves_the_queue(cluster: Cluster, number: int, status: int) -> None:
-    """Its claim stayed for a ttl, and whoever came later waited for a dead process."""
+    """Otherwise its claim would remain for a TTL, and later clients would wait for a dead
+    process."""
     with locked(cluster, "left", "--", "sleep", "60") as holds:
         wait_for(lambda: b"holds" in cluster.cli("lock", "left").out, "a holder")
         with locked(cluster, "left", "--ttl", "600", "--", "echo", "it ran") as waits:
@@ -146,13 +148,13 @@ def test_lock_under_nohup_ignores_sighup(cluster: Cluster) -> None:
 
 
 def test_a_command_does_not_outlive_its_lock(cluster: Cluster) -> None:
-    """Whoever watched over it was killed, as where memory is short."""
+    """The supervising `shardkv lock` process is killed, as the OOM killer might do."""
     script = "trap 'echo ended; exit' TERM; echo begun; sleep 60 & wait"
     with locked(cluster, "killed", "--ttl", "6", "--", "sh", "-c", script) as job:
         assert job.stdout is not None and job.stdout.readline() == "begun\n"
         job.kill()
         assert job.stdout.readline() == "ended\n"
-        assert job.stdout.read() == "", "what it had started ended with it"
+        assert job.stdout.read() == "", "the command's children must exit with it"
 
 
 ALL_KINDS = """
@@ -170,13 +172,14 @@ exec timeout 600 sleep 607
 def test_all_descendants_exit_before_the_next_holder_runs(
     cluster: Cluster, end: signal.Signals | None
 ) -> None:
-    """Be it in a group or a session of its own, an orphan, or deaf to SIGTERM."""
+    """This includes orphans, processes that ignore SIGTERM, and other process groups or
+    sessions."""
     name = f"all-{end}"
     with locked(cluster, name, "--ttl", "6", "--", "sh", "-c", ALL_KINDS) as job:
         wait_for(lambda: len(descendants(job.pid)) == 10, "five sleepers, and who keeps them")
         came = " ".join(f"/proc/{pid}/stat" for pid in descendants(job.pid))
         if end is None:
-            job.send_signal(signal.SIGSTOP)  # nobody renews it
+            job.send_signal(signal.SIGSTOP)  # stops the lock's renewals
         else:
             job.send_signal(end)
         living = f"cat {came} 2>/dev/null | grep -v ') Z '"
@@ -199,13 +202,14 @@ print("came", len(came), flush=True)
 
 
 def test_ctrl_c_reaches_a_command_once(cluster: Cluster) -> None:
-    """The terminal tells it. Many programs give up their work if they are told twice."""
+    """The terminal already delivers the signal, and many programs abort their work on a second
+    one."""
     ours, theirs = pty.openpty()
     with subprocess.Popen(
         [*PROGRAM, "lock", "terminal", "--", sys.executable, "-c", COUNTS_CTRL_C],
         stdin=theirs, stdout=subprocess.PIPE, text=True, start_new_session=True,
         env=environment(SHARDKV_ENDPOINTS=",".join(cluster.endpoints)),
-        preexec_fn=lambda: os.close(os.open(os.ttyname(0), os.O_RDWR)),  # now it is its terminal
+        preexec_fn=lambda: os.close(os.open(os.ttyname(0), os.O_RDWR)),  # its controlling terminal
     ) as job:  # fmt: skip
         assert job.stdout is not None and job.stdout.readline() == "begun\n"
         os.write(ours, b"\x03")
@@ -216,7 +220,7 @@ def test_ctrl_c_reaches_a_command_once(cluster: Cluster) -> None:
 
 
 def test_a_command_at_a_terminal_may_ask_for_a_password(cluster: Cluster) -> None:
-    """Also where its standard input is something else."""
+    """This works even if its standard input is not the terminal."""
     ours, theirs = pty.openpty()
     name = os.ttyname(theirs)
     with subprocess.Popen(
@@ -232,7 +236,7 @@ def test_a_command_at_a_terminal_may_ask_for_a_password(cluster: Cluster) -> Non
 
 
 def test_lock_lost_during_the_command_exits_1(cluster: Cluster) -> None:
-    """Somebody else may have run at the same time."""
+    """Another holder may have run at the same time."""
     take = f'env -u SHARDKV_LOCK {SHARDKV} delete "${{SHARDKV_LOCK#*:}}"'
     with locked(cluster, "taken", "--ttl", "600", "--", "sh", "-c", take) as job:
         _, err = job.communicate(timeout=20)
@@ -241,7 +245,7 @@ def test_lock_lost_during_the_command_exits_1(cluster: Cluster) -> None:
 
 
 def test_all_writes_are_fenced_after_the_lock_is_lost(cluster: Cluster) -> None:
-    """Keys, files of any size, whole directories, and lives."""
+    """This covers keys, files of any size, whole directories and TTLs."""
     source = cluster.directory / "source"
     source.mkdir()
     (source / "late-short").write_bytes(b"x")
@@ -294,7 +298,8 @@ def test_script_holding_a_lock_can_write_keys_files_and_ttls(cluster: Cluster) -
 
 @pytest.mark.release
 def test_lease_keeps_its_key_while_the_command_runs(cluster: Cluster) -> None:
-    """Also if somebody deletes it; but what another has written is left to that one."""
+    """The lease restores a deleted key, but leaves alone a value that another client has
+    written."""
     command = [*PROGRAM, "lease", "web/7", "here", "--ttl", "5", "--", "sleep", "60"]
     named = environment(SHARDKV_ENDPOINTS=",".join(cluster.endpoints))
     with subprocess.Popen(command, env=named, stderr=subprocess.PIPE, text=True) as serves:

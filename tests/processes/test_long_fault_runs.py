@@ -43,7 +43,7 @@ def play(
     seconds: float = 240,
     **shape: Any,
 ) -> None:
-    """A cluster, a load for the whole of the body, and its judgement."""
+    """Run the body on a cluster under continuous load, and check the history."""
 
     async def scenario(cluster: Cluster) -> int:
         load = Load(
@@ -119,7 +119,7 @@ def test_3_the_leader_is_paused_for_two_to_ten_election_timeouts(tmp_path: Path)
 @pytest.mark.skipif(not strace_works(), reason="strace is not here, or may not trace")
 @pytest.mark.parametrize("call", ["fdatasync", "write"])
 def test_8_disk_error_on_the_leader_stops_only_that_node(tmp_path: Path, call: str) -> None:
-    """EIO in the leader's next call, whatever it is on; a second one would succeed."""
+    """The leader's next call gets EIO, on whichever file. A retry would succeed."""
 
     async def body(cluster: Cluster, eyes: Eyes, load: Load) -> None:
         for cycle in range(2):
@@ -141,7 +141,7 @@ def test_8_disk_error_on_the_leader_stops_only_that_node(tmp_path: Path, call: s
 
 
 def files_of(cluster: Cluster, name: str) -> list[str]:
-    """What a node syncs: the log database's newest log, and the promise."""
+    """Return the files that a node syncs: the log database's newest WAL, and the promise file."""
     data = cluster.nodes[name].data
     logs = sorted((data / "log").glob("*.log"))[-1:]
     promises = [path for path in data.iterdir() if path.name.startswith("promise")]
@@ -149,7 +149,7 @@ def files_of(cluster: Cluster, name: str) -> list[str]:
 
 
 def attach(pid: int, paths: list[str], inject: str) -> "subprocess.Popen[bytes]":
-    """Trace a running process; its next calls are tampered with."""
+    """Trace a running process, to inject faults into its next system calls."""
     return subprocess.Popen(
         ["strace", "-f", "-qq", "-o", "/dev/null", "-p", str(pid), *paths, "-e", inject],
         stdin=subprocess.DEVNULL,
@@ -158,7 +158,7 @@ def attach(pid: int, paths: list[str], inject: str) -> "subprocess.Popen[bytes]"
 
 
 def end(strace: "subprocess.Popen[bytes]") -> None:
-    """Let go of the traced process, if it is still there."""
+    """Detach from the traced process, if it is still running."""
     with suppress(ProcessLookupError):
         strace.terminate()
     try:
@@ -170,7 +170,7 @@ def end(strace: "subprocess.Popen[bytes]") -> None:
 
 @pytest.mark.skipif(not strace_works(), reason="strace is not here, or may not trace")
 def test_9_a_leader_whose_disk_is_slow_does_not_hold_up_its_group(tmp_path: Path) -> None:
-    """Each of its syncs takes 2 s: it hands over, and the others serve (gray failure)."""
+    """Each sync takes 2 s (a gray failure), so it transfers leadership and the others serve."""
 
     async def body(cluster: Cluster, eyes: Eyes, load: Load) -> None:
         for _ in range(2):
@@ -208,8 +208,11 @@ def test_7_a_disk_fills_up_on_the_leader_and_then_on_a_follower(tmp_path: Path) 
 
 
 def test_10_damaged_files_are_refused_while_the_others_serve(tmp_path: Path) -> None:
-    """A bit flipped, a file cut, emptied or deleted, one at a time, while a node is down: it says
-    which with status 4, or it starts and is as it was; with the file put back it always starts."""
+    """While a node is down, one file at a time gets a bit flip or is truncated, emptied or deleted.
+
+    The node must either name the file and exit with status 4, or start with its state intact. It
+    must always start once the file is restored.
+    """
 
     async def body(cluster: Cluster, eyes: Eyes, load: Load) -> None:
         rng = Random(10)
@@ -236,7 +239,7 @@ def test_10_damaged_files_are_refused_while_the_others_serve(tmp_path: Path) -> 
                 shutil.rmtree(data)
                 kept.rename(data)
                 await asyncio.to_thread(cluster.restart, victim)
-            else:  # it goes on with what it has; an old copy put back would count no more
+            else:  # it has moved on, so the old copy would now be a rollback
                 shutil.rmtree(kept)
             await eyes.whole(40)
         print(f"{refused} of 12 damages were refused")
@@ -246,7 +249,7 @@ def test_10_damaged_files_are_refused_while_the_others_serve(tmp_path: Path) -> 
 
 
 def times_up(data: Path) -> int:
-    """How often the node there has said that it runs. (Its ports are taken before that.)"""
+    """Return how often the node has logged that it is running. It binds its ports before that."""
     return (data / "node.log").read_text().count("INFO shardkv.node running")
 
 
@@ -255,7 +258,7 @@ def up_or_ended(process: "subprocess.Popen[bytes]", data: Path, ran: int) -> boo
 
 
 def damageable(data: Path) -> list[Path]:
-    """Files of the log database, of its tables, and the promise."""
+    """Return the log database's files, its tables and the promise files."""
     places = [*(data / "log").iterdir(), *(p for p in data.iterdir() if "promise" in p.name)]
     return [p for p in places if p.is_file() and p.name not in ("LOCK", "LOG", "LOG.old")]
 
@@ -280,7 +283,7 @@ def damage(path: Path, rng: Random, cycle: int) -> str:
 
 
 def test_11_shards_migrate_continuously_while_nodes_are_killed(tmp_path: Path) -> None:
-    """Join or leave every two seconds, and a kill -9 between any two of them."""
+    """A group joins or leaves every two seconds, with a kill -9 between any two changes."""
 
     async def body(cluster: Cluster, eyes: Eyes, load: Load) -> None:
         operator = Operator(cluster, eyes)

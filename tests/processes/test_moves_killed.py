@@ -15,7 +15,7 @@ from tests.support import crashing_node
 from tests.support.load import Load
 from tests.support.processes import Cluster, Eyes, Seen, run, running, wait_for
 
-pytestmark = pytest.mark.patches  # `crashing_node.py` stands between a group and its machine
+pytestmark = pytest.mark.patches  # `crashing_node.py` patches the group's state machine
 
 SHARDS = 8
 STEPS = [
@@ -26,11 +26,11 @@ STEPS = [
     ("install", "target"),
     ("drop", "source"),
 ]
-"""Each step, and whose leader takes it."""
+"""Each migration step, and the side whose leader performs it."""
 
 
 async def moves(cluster: Cluster, eyes: Eyes, load: Load, dooms: Path) -> None:
-    """A move for each step, and a leader less each time."""
+    """Run one migration per step, and kill a leader in each."""
     owner, number = 1 + (1 in dict(await owners(eyes, 2))), 1
     for step, where in STEPS:
         await load.some(40)
@@ -56,7 +56,7 @@ def settled_in(number: int) -> Callable[[Seen], bool]:
 
 @pytest.mark.release
 def test_either_leader_is_killed_at_each_step_of_a_migration(tmp_path: Path) -> None:
-    """M1, M2 on real processes: no write is lost or doubled, and every move comes to its end."""
+    """M1, M2 on real processes: no write is lost or duplicated, and every migration completes."""
     dooms = tmp_path / "dooms"
     dooms.mkdir()
 
@@ -76,7 +76,7 @@ def test_either_leader_is_killed_at_each_step_of_a_migration(tmp_path: Path) -> 
 
 
 async def owners(eyes: Eyes, gid: int) -> list[tuple[int, str]]:
-    """The shards of a group and their phases, at its leader."""
+    """Return a group's shards and their phases, according to its leader."""
     await eyes.leader(gid)
 
     def found(seen: Seen) -> list[tuple[int, str]]:
@@ -93,7 +93,7 @@ async def owners(eyes: Eyes, gid: int) -> list[tuple[int, str]]:
 
 
 def until_struck(cluster: Cluster, doom: Path) -> None:
-    """Until the step was taken by a leader, and the node that took it is gone."""
+    """Wait until a leader has performed the step and its node has died."""
     wait_for(
         lambda: not doom.exists() and not all(cluster.runs(name) for name in cluster.nodes),
         f"{doom.name} taken",

@@ -20,7 +20,7 @@ from tests.support.processes import (
 SHARDS = 8
 BALLAST_ROWS = 120
 BALLAST_BYTES = 40_000
-"""So that a shard is not moved in the blink of an eye."""
+"""The size of each filler row, so that a shard migration takes noticeable time."""
 
 
 @pytest.mark.release
@@ -35,23 +35,23 @@ def test_shard_migration_survives_leader_and_full_cluster_kills(tmp_path: Path) 
             await operator.ctl("move", "0", "1")
             await operator.settle()
 
-            await operator.ctl("leave", "2")  # its leader dies while it hands over
+            await operator.ctl("leave", "2")  # its leader dies during the transfer
             await operator.kill_leader_of(2)
             await load.some(80)
             await operator.settle()
 
-            await operator.ctl("join", "2=n1,n2,n3")  # whoever leads the controller dies too
+            await operator.ctl("join", "2=n1,n2,n3")  # the controller's leader dies too
             await operator.kill_leader_of(0)
             await load.some(80)
             await operator.settle()
 
-            await operator.ctl("leave", "1")  # and now everything does
+            await operator.ctl("leave", "1")  # now all processes die
             cluster.crash()
             await asyncio.to_thread(cluster.start, "--nodes", "3")
             await load.some(80)
             await operator.settle()
 
-            await operator.ctl("join", "1=n1,n2,n3")  # who takes over dies
+            await operator.ctl("join", "1=n1,n2,n3")  # the receiving leader dies
             await operator.kill_leader_of(1)
             await load.some(80)
             await operator.settle()
@@ -65,7 +65,7 @@ def test_shard_migration_survives_leader_and_full_cluster_kills(tmp_path: Path) 
 
 
 class Operator:
-    """Changes configurations by the command line, and waits until shards have come to rest."""
+    """Changes configurations through the CLI, and waits for the migrations to finish."""
 
     def __init__(self, cluster: Cluster, eyes: Eyes) -> None:
         self._cluster, self._eyes = cluster, eyes
@@ -83,7 +83,7 @@ class Operator:
         self._cluster.kill(self._killed)
 
     async def settle(self) -> None:
-        """Restart what was killed, and wait until all shards serve in the newest configuration."""
+        """Restart the killed nodes, and wait until all shards serve in the newest configuration."""
         if self._killed:
             await asyncio.to_thread(self._cluster.restart, self._killed)
             self._killed = ""

@@ -19,15 +19,15 @@ from tests.support.load import Load
 from tests.support.processes import Cluster, Ended, Eyes, Node, replicas_in, run, running, wait_for
 
 GAP_SECONDS_MAX = 0.3
-"""The longest that a client may wait for an answer while nodes are restarted one by one."""
+"""The longest that a client may wait for a response during a rolling restart."""
 HAND_OVER_SECONDS_MAX = 0.2
 STOP_SECONDS_MAX = 5.0
 GONE = r"is no longer a member of group (\d+);.*last known term: (\d+)"
-"""What a node logs of a replica that finds out that it was removed."""
+"""The line that a node logs when a replica learns that it was removed."""
 
 
 def add_node(cluster: Cluster, number: int) -> Node:
-    """`init --join` and `node`, as the documents say; it is registered when this returns."""
+    """Run `init --join` and `node` as documented, and wait until the node is registered."""
     name = f"n{number}"
     data = cluster.directory / name
     client = f"127.0.0.1:{cluster.base_port + 10 * (number - 1)}"
@@ -44,24 +44,24 @@ def add_node(cluster: Cluster, number: int) -> Node:
 
 
 def _registered(cluster: Cluster) -> str:
-    shown = cluster.cli("ctl", "transfer", "0", "nobody")  # names all that are registered
+    shown = cluster.cli("ctl", "transfer", "0", "nobody")  # the error lists all known nodes
     return ",".join(f'"{word.strip()}"' for word in shown.err.rpartition("are ")[2].split(","))
 
 
 def lose_disk(cluster: Cluster, name: str) -> None:
-    """The machine is gone, and its disk with it."""
+    """Simulate the loss of a machine and its disk."""
     cluster.kill(name)
     place = cluster.nodes.pop(name).data
     place.rename(place.with_name(f"{name}.lost"))
 
 
 async def cli(cluster: Cluster, *words: str) -> Ended:
-    """A command line, while the clients go on."""
+    """Run a command while the clients continue."""
     return await asyncio.to_thread(cluster.cli, *words)
 
 
 async def holds(eyes: Eyes, name: str, gids: list[int]) -> None:
-    """Until the node holds replicas of these groups and no others."""
+    """Wait until the node holds replicas of exactly these groups."""
 
     def so(seen: object) -> bool:
         status = seen.get(name)  # type: ignore[attr-defined]
@@ -93,7 +93,7 @@ def test_a_dead_node_with_a_lost_disk_is_replaced_under_load(tmp_path: Path) -> 
             gap = load.longest_gap(begun, time.monotonic())
             print(f"longest gap between answers meanwhile: {gap:.3f} s")
 
-            # The new one counts: with another of the old ones gone, the two that are left serve.
+            # The new replica must be a voter: after another old node dies, the remaining two serve.
             async with cluster.eyes() as eyes:
                 await eyes.whole()
                 await asyncio.to_thread(cluster.kill, "n3")
@@ -112,9 +112,9 @@ def test_a_dead_node_with_a_lost_disk_is_replaced_under_load(tmp_path: Path) -> 
 
 
 def without(cluster: Cluster, name: str) -> None:
-    """`up` is not to be told of a node that is gone, and makes nobody a member that is none."""
+    """Check that `up` refuses to run while a lost node is listed, and does not add it back."""
     assert cluster.interrupt() == 0
-    cluster.kill("n3")  # the test started it again itself
+    cluster.kill("n3")  # the test restarted this node itself
     refused = cluster.cli("up", "--data", str(cluster.data))
     assert refused.status == 4 and f"remove {name} from `nodes:`" in refused.err, refused
     file = cluster.data / "cluster.yaml"
@@ -164,8 +164,10 @@ def test_interrupted_node_replacement_completes_when_retried(
 @pytest.mark.release
 @pytest.mark.timeout(180)
 def test_all_nodes_are_restarted_one_by_one_under_load(tmp_path: Path) -> None:
-    """SIGTERM: leaderships go first, what is under way ends, the process ends with 0. No client
-    waits longer than it would for a slow disk."""
+    """On SIGTERM, a node transfers leadership, finishes requests in flight and exits with 0.
+
+    No client waits longer than it would for a slow disk.
+    """
 
     async def scenario(cluster: Cluster) -> list[float]:
         waits = []
@@ -193,11 +195,11 @@ def test_all_nodes_are_restarted_one_by_one_under_load(tmp_path: Path) -> None:
         waits = run(scenario(cluster), seconds=150)
     print(f"longest wait of a client in each restart: {[round(wait, 3) for wait in waits]}")
     assert sorted(waits)[len(waits) // 2] < GAP_SECONDS_MAX
-    assert sorted(waits)[-2] < 2 * GAP_SECONDS_MAX, "one bad moment of a shared machine is allowed"
+    assert sorted(waits)[-2] < 2 * GAP_SECONDS_MAX, "only one outlier is allowed"
 
 
 def how_it_ended(cluster: Cluster, name: str) -> int | None:
-    """The exit status, from whoever started it."""
+    """Return a node's exit status, from the process that started it."""
     process = cluster.nodes[name].process
     if process is not None:
         return process.wait(STOP_SECONDS_MAX)
@@ -206,13 +208,13 @@ def how_it_ended(cluster: Cluster, name: str) -> int | None:
 
 
 def longest_wait(load: Load, since: float) -> float:
-    """The longest that any patient client waited for an answer."""
+    """Return the longest wait for a response among the clients with a long timeout."""
     ended = [o for o in load.history if o.client > 0 and o.call >= since and o.outcome != "unknown"]
     return max(operation.ret - operation.call for operation in ended)
 
 
 def handed_over(node: Node) -> tuple[int, float]:
-    """How many leaderships its last stop handed over, and in how many seconds."""
+    """Return how many leaderships the node transferred at its last stop, and how long that took."""
     lines = (node.data / "node.log").read_text().splitlines()
     line = next(line for line in reversed(lines) if "transferred leadership" in line)
     facts = dict(word.partition("=")[::2] for word in line.split() if "=" in word)
@@ -225,7 +227,10 @@ def handed_over(node: Node) -> tuple[int, float]:
 def test_node_removed_while_down_drops_its_data_on_restart(
     tmp_path: Path,
 ) -> None:
-    """It is a voter by its own log, and nobody tells it any more; it asks, and is no trouble."""
+    """Its log still lists it as a voter, and no leader notifies it any longer.
+
+    It must learn of its removal by asking, without disrupting the group.
+    """
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.eyes() as eyes, Load(cluster.endpoints, clients=3) as load:
@@ -233,7 +238,7 @@ def test_node_removed_while_down_drops_its_data_on_restart(
             cluster.kill("n2")
             ended = await cli(cluster, "ctl", "replace", "n2", "n4")
             assert ended.status == 0, ended
-            for gid in (0, 1, 2):  # its former leaders would tell it, for 10 s
+            for gid in (0, 1, 2):  # its former leaders would keep notifying it for 10 s
                 to = min({"n1", "n3", "n4"} - {await eyes.leader(gid)})
                 ended = await cli(cluster, "ctl", "transfer", str(gid), to)
                 assert ended.status == 0, ended
@@ -243,10 +248,11 @@ def test_node_removed_while_down_drops_its_data_on_restart(
             log = (cluster.nodes["n2"].data / "node.log").read_text()
             last = {int(gid): int(term) for gid, term in re.findall(GONE, log)}
             assert last.keys() == {0, 1, 2}, log[-2000:]
-            # Who asks for votes first raises its own term. (Others may do so on a busy machine.)
+            # A candidate raises its own term first, so check n2's. Other nodes may campaign on a
+            # busy machine.
             assert all(last[gid] <= terms[gid] for gid in last), ("L9: it disturbs nobody", last)
 
-            # Empty, it is as good as new: it takes another node's place, under new ids.
+            # Now empty, the node can replace another one under new replica IDs.
             ended = await cli(cluster, "ctl", "replace", "n1", "n2")
             assert ended.status == 0, ended
             await holds(eyes, "n1", [])
@@ -273,8 +279,11 @@ def test_node_removed_while_down_drops_its_data_on_restart(
 @pytest.mark.release
 @pytest.mark.timeout(180)
 def test_cluster_stays_reachable_after_every_node_is_replaced(tmp_path: Path) -> None:
-    """n1 to n3 become n4 to n6, the controller too. The new nodes were told of the old ones only,
-    start again without them, and find each other."""
+    """n4 to n6 replace n1 to n3, including in the controller.
+
+    The new nodes were given only the old nodes' addresses, and must find each other when they
+    restart without them.
+    """
 
     async def scenario(cluster: Cluster) -> None:
         async with aio.connect(cluster.endpoints) as clerk:
@@ -288,7 +297,7 @@ def test_cluster_stays_reachable_after_every_node_is_replaced(tmp_path: Path) ->
                     await holds(eyes, old, [])
             for old in ("n1", "n2", "n3"):
                 cluster.kill(old)
-            await clerk.put("after", "1", timeout=20)  # it was told of the old nodes only
+            await clerk.put("after", "1", timeout=20)  # the clerk was given only the old nodes
         for new in ("n4", "n5", "n6"):
             cluster.kill(new)
         for new in ("n4", "n5", "n6"):
@@ -308,7 +317,7 @@ def test_cluster_stays_reachable_after_every_node_is_replaced(tmp_path: Path) ->
 @pytest.mark.release
 @pytest.mark.timeout(180)
 def test_concurrent_membership_changes_are_serialized(tmp_path: Path) -> None:
-    """Different wishes for the same replicas: each is done or refused, and nothing hangs."""
+    """Conflicting changes to the same replicas each succeed or are refused, and none hangs."""
 
     async def scenario(cluster: Cluster) -> None:
         wishes = [
@@ -333,7 +342,7 @@ def test_concurrent_membership_changes_are_serialized(tmp_path: Path) -> None:
                     assert "Traceback" not in err
                 await load.some(30)
             both = [status for status, _, _ in ended[:2]]
-            assert 0 in both, "n2 holds nothing any more, whoever won"
+            assert 0 in both, "one of the two replacements of n2 must succeed"
 
             def is_settled(seen: object) -> bool:
                 leads = {
@@ -353,7 +362,7 @@ def test_concurrent_membership_changes_are_serialized(tmp_path: Path) -> None:
 
 
 async def begun(cluster: Cluster, *words: str) -> tuple[int, str, str]:
-    """A command line in a process of its own."""
+    """Start a command in its own process."""
     from tests.support.processes import PROGRAM, ROOT, environment
 
     process = await asyncio.create_subprocess_exec(

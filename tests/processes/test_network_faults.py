@@ -21,7 +21,7 @@ Scenario = Callable[[Cluster, Eyes, Links, Load, int, int], Coroutine[Any, Any, 
 SHORT = (1, 120)
 LONG = (2, 1200)
 """Cycles, and acknowledged operations in each state of the network."""
-pytestmark = pytest.mark.patches  # `proxied_node.py` goes between a node and its connections
+pytestmark = pytest.mark.patches  # `proxied_node.py` patches the node's connections
 
 LENGTHS = [
     pytest.param(*SHORT, id="short"),
@@ -38,7 +38,7 @@ def play(
     nodes: int = 3,
     clients: int = 10,
 ) -> None:
-    """Run it on a cluster whose links are proxies, and judge all that clients saw."""
+    """Run a scenario on a cluster with proxied links, and check the client history."""
 
     async def whole(cluster: Cluster) -> int:
         async with through_proxies(cluster) as links, cluster.eyes() as eyes:
@@ -68,7 +68,7 @@ def play(
 async def one_way(
     cluster: Cluster, eyes: Eyes, links: Links, load: Load, cycles: int, operations: int
 ) -> None:
-    """(4) The leader is not heard by its followers, then it does not hear them."""
+    """(4) Block the leader's messages to its followers, and then theirs to the leader."""
     for cycle in range(cycles):
         leader = await eyes.leader(1)
         others = sorted(cluster.nodes.keys() - {leader})
@@ -94,14 +94,14 @@ def test_a_leader_that_is_cut_off_one_way_is_replaced(
 async def partial(
     cluster: Cluster, eyes: Eyes, links: Links, load: Load, cycles: int, operations: int
 ) -> None:
-    """(5) Howard's five: n1, n2 and n3 see each other, n4 only n2, n5 only n3."""
+    """(5) Howard's five nodes: n1, n2 and n3 are connected, n4 reaches only n2, and n5 only n3."""
     for _ in range(cycles):
         links.keep_only(("n1", "n2"), ("n1", "n3"), ("n2", "n3"), ("n2", "n4"), ("n3", "n5"))
         await asyncio.sleep(3)
         before = await load_leader(eyes)
         await load.some(operations, 90)
         await asyncio.sleep(2)
-        assert await load_leader(eyes) == before, "one leader, and it lasts"
+        assert await load_leader(eyes) == before, "the leader must not change"
         links.reconnect()
         await eyes.whole(60)
 
@@ -121,8 +121,11 @@ def test_five_nodes_keep_a_stable_leader_in_a_partial_partition(
 async def far_apart(
     cluster: Cluster, eyes: Eyes, links: Links, load: Load, cycles: int, operations: int
 ) -> None:
-    """(6) 50 ms and 30 more or less each way, links that stall for as long as TCP needs to send
-    again what was lost, and connections that break in the middle of a frame."""
+    """(6) Add latency, stalls and resets.
+
+    The latency is 50 ± 30 ms each way, links stall for as long as a TCP retransmission takes, and
+    connections break in the middle of a frame.
+    """
     for link in links:
         link.delay_seconds = (0.02, 0.08)
     every = list(links)
@@ -140,14 +143,15 @@ async def far_apart(
 def test_cluster_tolerates_slow_stalled_and_broken_links(
     tmp_path: Path, cycles: int, operations: int
 ) -> None:
-    # An answer takes a tenth of a second: it takes many clients to ask so often.
+    # A response takes 0.1 s, so many clients are needed to reach the request rate.
     play(tmp_path, far_apart, cycles, operations, clients=64)
 
 
 async def noise(
     cluster: Cluster, eyes: Eyes, links: Links, load: Load, cycles: int, operations: int
 ) -> None:
-    """Connections that begin with garbage, links of 300 kB/s, and refusals, one after another."""
+    """Inject garbage into new connections, then limit links to 300 kB/s, then refuse
+    connections."""
     every = list(links)
     for cycle in range(3 * cycles):
         link = every[cycle % len(every)]
@@ -159,7 +163,7 @@ async def noise(
         links.reconnect()
         await load.some(operations // 3, 90)
     for name in cluster.nodes:
-        assert cluster.runs(name), "nobody dies of garbage"
+        assert cluster.runs(name), "garbage must not crash a node"
         log = (cluster.nodes[name].data / "node.log").read_text()
         assert "Traceback" not in log, log[-3000:]
 

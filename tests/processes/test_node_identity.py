@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.release, pytest.mark.timeout(280)]
 
 
 class Hosts:
-    """Nodes at addresses of their own on this machine, from 127.0.0.2 on."""
+    """Nodes that each have their own loopback address, starting at 127.0.0.2."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -30,7 +30,7 @@ class Hosts:
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def at(self, *hosts: int) -> str:
-        """Where nodes on these hosts take clients' calls."""
+        """Return the client addresses of the nodes on these hosts."""
         return ",".join(f"127.0.0.{host}:{self.port}" for host in hosts)
 
     def start(
@@ -68,7 +68,7 @@ class Hosts:
             process.wait(20)
 
     def says(self, endpoints: str, *words: str) -> str | None:
-        """What a command prints; None: it failed."""
+        """Return a command's output, or None if it failed."""
         done = run_program(*words, SHARDKV_ENDPOINTS=endpoints, **self.client)
         return done.out.decode() if done.status == 0 else None
 
@@ -117,7 +117,7 @@ def test_nodes_bootstrap_join_and_move_with_per_node_certificates(hosts: Hosts) 
 def test_certificate_for_the_wrong_host_is_logged_by_node_and_peers(
     hosts: Hosts,
 ) -> None:
-    """The node itself is well, and nobody can reach it."""
+    """The node itself is healthy, but no peer can reach it."""
     seeds = hosts.at(2, 3, 4)
     for number in (1, 2, 3):
         hosts.start(f"n{number}", number + 1, seeds)

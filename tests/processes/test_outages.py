@@ -21,7 +21,7 @@ SAID = "1 of 3 nodes is responding, but a quorum needs 2: start n1 or n3 "
 
 
 def told(cluster: Cluster, *words: str) -> tuple[int, str]:
-    """The exit status and standard error of a command that runs beside the cluster's data."""
+    """Return the exit status and standard error of a command run next to the cluster's data."""
     done = subprocess.run(
         [*PROGRAM, *words],
         capture_output=True,
@@ -34,7 +34,7 @@ def told(cluster: Cluster, *words: str) -> tuple[int, str]:
 
 
 async def errors_of(endpoint: str) -> list[str]:
-    """What a client is told that knows only the node that is left."""
+    """Return the errors of a client that knows only the surviving node."""
     found = []
     async with aio.connect(endpoint, timeout=3) as clerk:
         for work in (clerk.get("a"), clerk.put("a", "1"), clerk.list_page()):
@@ -130,7 +130,7 @@ def test_an_inaccessible_default_directory_fails_only_discovery(tmp_path: Path) 
 
 
 def test_cluster_with_a_custom_data_directory_is_found(tmp_path: Path) -> None:
-    """By the line that `up` prints, and inside that directory."""
+    """Commands find it through the line that `up` prints, and when run inside that directory."""
     data = tmp_path / "elsewhere"
     with running(tmp_path / "here", data=data) as cluster:
         lines = cluster.complaints().splitlines()
@@ -146,10 +146,10 @@ def test_command_with_a_timeout_waits_for_a_node_to_start(tmp_path: Path) -> Non
     with running(tmp_path, nodes=1, replicas=1) as cluster, closing(Warm(tmp_path)) as shell:
         assert shell.run("put", "a", "1", "--endpoints", cluster.endpoints[0]).status == 0
         cluster.kill("n1")
-        cluster.exit_report("n1")  # only now all its threads have ended, and its port is free
+        cluster.exit_report("n1")  # only now have all its threads exited and freed its port
         host, _, port = cluster.endpoints[0].rpartition(":")
 
-        # The node starts only when the command has asked in vain.
+        # Start the node only after the command's first attempt has failed.
         with socket.create_server((host, int(port))) as nobody:
             nobody.settimeout(60)
             shell.begin("get", "a", "--endpoints", cluster.endpoints[0], "--timeout", "60")

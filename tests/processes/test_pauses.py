@@ -29,13 +29,13 @@ def test_a_leader_paused_for_ten_seconds_serves_no_stale_read_and_loses_no_write
             await load.some(150)
             old = await eyes.leader(1)
             reader = DirectReader(cluster, old, load.history)
-            assert await reader.ask(KEYS[0]), "it leads, and answers"
+            assert await reader.ask(KEYS[0]), "the leader must serve the read"
 
             cluster.pause(old)
             paused = time.monotonic()
             await eyes.leader(1, other_than=old)
             while time.monotonic() < paused + PAUSE_SECONDS - 0.5:
-                await load.some(50)  # the world goes on, far past what the old leader knows
+                await load.some(50)  # the group advances far beyond the old leader's log
             gap = load.longest_gap(paused, time.monotonic())
             waiting = [asyncio.create_task(reader.ask(key)) for key in KEYS * 3]
             while time.monotonic() < paused + PAUSE_SECONDS:
@@ -47,11 +47,11 @@ def test_a_leader_paused_for_ten_seconds_serves_no_stale_read_and_loses_no_write
                 await asyncio.sleep(0.002)
             await asyncio.gather(*waiting)
             await reader.close()
-            assert reader.asked > 50, "it was asked as soon as it woke"
+            assert reader.asked > 50, "it must be queried as soon as it resumes"
 
             await eyes.whole()
             await load.some(100)
-            await load.finish()  # judges what the old leader answered with all the rest
+            await load.finish()  # also checks the old leader's responses
         assert gap < 4, f"{gap:.1f} s without service after the pause"
         print(
             f"{gap:.2f} s without service after the pause; the leader that woke up was asked"
@@ -63,7 +63,7 @@ def test_a_leader_paused_for_ten_seconds_serves_no_stale_read_and_loses_no_write
 
 
 class DirectReader:
-    """Reads keys from one node, whatever the others say; what it serves is history."""
+    """Reads keys from one node, ignoring redirects, and adds its responses to the history."""
 
     def __init__(self, cluster: Cluster, name: str, history: list[Operation]) -> None:
         self._to = Address(cluster.nodes[name].client)
@@ -72,7 +72,7 @@ class DirectReader:
         self.asked = self.served = 0
 
     async def ask(self, key: bytes) -> bool:
-        """Whether it served the read."""
+        """Send a read, and return whether the node served it."""
         loop = asyncio.get_running_loop()
         self.asked += 1
         operation = Operation(-2, "get", key, None, loop.time())

@@ -21,7 +21,7 @@ from tests.support.processes import PROGRAM, ROOT, SOON, Cluster, environment, w
 COMMAND_SECONDS_MAX = 60.0
 
 Outcome = tuple[int, str]
-"""Exit status, and a pattern that is found in what was printed, on either stream."""
+"""The expected exit status, and a pattern that must appear on either output stream."""
 
 START: dict[str, Outcome] = {
     ".venv/bin/shardkv put greeting hello": (0, r"^version 1$"),
@@ -61,7 +61,7 @@ def section(heading: str, page: str = "README.md") -> str:
 
 
 def commands(text: str) -> Iterator[tuple[str, str]]:
-    """Each line of the indented blocks: the command, and the remark behind it."""
+    """Return each line of the indented blocks as a command and its trailing comment."""
     shell = re.sub(r"(?ms)^```.*?^```$", "", text)
     for line in re.findall(r"(?m)^    (\S.*)$", shell):
         command, _, remark = line.partition("  # ") if "  # " in line else (line, "", "")
@@ -70,7 +70,7 @@ def commands(text: str) -> Iterator[tuple[str, str]]:
 
 
 class Newcomer:
-    """Somebody at a shell, in the directory that has `./data`."""
+    """A new user at a shell, in the directory that contains `./data`."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -84,13 +84,13 @@ class Newcomer:
         self.environment = environment(PATH=f"{programs}:{os.environ['PATH']}", COLUMNS="160")
 
     def exchanged(self, text: str) -> str:
-        """A command with our ports, our files and the number of n2's process."""
+        """Substitute our ports, our files and n2's PID into a command."""
         base = self.cluster.base_port
         text = re.sub(r"\b74(\d\d)\b", lambda port: str(base + int(port[1])), text)
         return text.replace(".venv/bin/", "")
 
     def types(self, line: str, expected: Outcome, *, where: Path | None = None) -> None:
-        """Type a command, and see that it ends as expected."""
+        """Run a command, and check its status and output."""
         done = subprocess.run(
             ["/bin/bash", "-c", self.exchanged(line)],
             cwd=where or self.directory,
@@ -125,7 +125,7 @@ def test_make_test_and_make_demo_targets_exist() -> None:
 
     assert words == [["make", "test"], ["make", "demo"]]
     lines = (ROOT / "Makefile").read_text().splitlines()
-    assert not [line for line in lines if "$(MAKE)" in line], "a dry run carries such lines out"
+    assert not [line for line in lines if "$(MAKE)" in line], "a dry run would execute these lines"
     for command in words:
         subprocess.run(
             [*command, "--dry-run"], cwd=ROOT, check=True, stdout=subprocess.DEVNULL, timeout=SOON
@@ -139,7 +139,7 @@ def test_quick_start_commands_work(newcomer: Newcomer) -> None:
 
     for line, remark in lines[2:]:
         newcomer.types(line, START[line])
-        assert re.search(START[line][1], remark), "the remark is what is printed"
+        assert re.search(START[line][1], remark), "the comment must match the output"
     assert len(lines) == len(START) + 2
 
 
@@ -173,7 +173,7 @@ def test_curl_examples_run(newcomer: Newcomer) -> None:
 @pytest.mark.release
 @pytest.mark.timeout(240)
 def test_common_operations_commands_work(newcomer: Newcomer) -> None:
-    """n7 is a node that has joined, as the page on replacing one has it."""
+    """n7 is a node that has already joined, as on the page about replacing a node."""
     cluster = newcomer.cluster
     cluster.disable_rebalancing()
     newcomer.types(

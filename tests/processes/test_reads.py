@@ -17,7 +17,8 @@ def listed_rows(cluster: Cluster, prefix: str) -> list[dict[str, Any]]:
 
 @pytest.mark.smoke
 def test_export_and_import_round_trip(cluster: Cluster, tmp_path: Path) -> None:
-    """Files in, a list, an export, an import of it under another prefix, and a list again."""
+    """Import files, list and export them, import the export under another prefix, and list
+    again."""
     site = tmp_path / "site"
     site.mkdir()
     for number in range(300):
@@ -45,7 +46,7 @@ def test_export_and_import_round_trip(cluster: Cluster, tmp_path: Path) -> None:
     assert imported.status == 0
     rows, before = listed_rows(cluster, "copy/"), listed_rows(cluster, "site/")
     for row in (*rows, *before):
-        assert row.pop("version") > 0  # a copy has its own
+        assert row.pop("version") > 0  # a copy has its own version
     assert [{**row, "key": row["key"].removeprefix("copy/")} for row in rows] == before
 
     (out / NAME).write_bytes((out / NAME).read_bytes()[:-20])
@@ -64,7 +65,7 @@ def test_get_returns_written_value_at_each_consistency_level(cluster: Cluster) -
 
 @pytest.mark.smoke
 def test_stale_read_exits_3_when_no_replica_is_fresh_enough(cluster: Cluster) -> None:
-    """With the two other nodes stopped, what is left tells how old it is."""
+    """With the other two nodes stopped, the remaining replica reports how stale it is."""
     assert cluster.cli("put", "greeting", "hello").status == 0
     names = sorted(cluster.nodes)
     last = names[-1]

@@ -36,14 +36,14 @@ async def fill(cluster: Cluster) -> None:
 
 
 def lose(cluster: Cluster, *names: str) -> None:
-    """kill -9, and the disk is gone."""
+    """Kill a node with kill -9, and delete its data."""
     for name in names:
         cluster.kill(name)
         shutil.rmtree(cluster.nodes[name].data)
 
 
 def contents(directory: Path) -> list[tuple[Path, int]]:
-    """Every file but the lock's, which names who held it last."""
+    """Return every file except the lock file, which records its last holder."""
     files = [path for path in directory.rglob("*") if path.name != "LOCK"]
     return sorted((path.relative_to(directory), path.stat().st_size) for path in files)
 
@@ -66,7 +66,7 @@ def refused(ended: Ended, status: int, *words: str) -> None:
 
 
 def new_node(cluster: Cluster, name: str) -> None:
-    """A node joins: `init --join`, `node`."""
+    """Join a new node with `init --join` and `node`."""
     data = cluster.directory / name
     port = cluster.base_port + 10 * (int(name[1:]) - 1)
     flags = ("--node", name, "--join", cluster.nodes["n1"].client)
@@ -78,8 +78,10 @@ def new_node(cluster: Cluster, name: str) -> None:
 @pytest.mark.release
 @pytest.mark.timeout(240)
 def test_recovery_from_one_surviving_node_of_three(tmp_path: Path) -> None:
-    """The controller and both groups lose two of their three replicas, disks and all. Every write
-    that was acknowledged and had reached the survivor is there; the cluster grows again."""
+    """The controller and both groups lose two of their three replicas, including the disks.
+
+    Every acknowledged write that reached the survivor is kept, and the cluster grows again.
+    """
     with running(tmp_path, groups=2, shards=SHARDS) as cluster:
         run(fill(cluster))
         identity = cluster.cluster.hex()
@@ -106,14 +108,14 @@ def test_recovery_from_one_surviving_node_of_three(tmp_path: Path) -> None:
         refused(cluster.cli(*apply, "1", "--cluster", identity), 1, "nothing to recover")
         history = json.loads(done(cluster.cli("ctl", "query", "--json")))
         first = json.loads(done(cluster.cli("ctl", "query", "1", "--json")))
-        assert history["config"] == first["config"] + 2, "each recovery is numbered"
+        assert history["config"] == first["config"] + 2, "each recovery adds a configuration"
         assert history["groups"]["1"]["uuid"] != first["groups"]["1"]["uuid"]
         with shardkv.connect(cluster.endpoints[:1]) as kv:
             for key, value in KEYS.items():
                 assert kv.get(key) == value
             assert kv.put("since", "the recovery") > CONFIG_SPAN
             lost = kv.put("key 0", KEYS[b"key 0"], if_version=1)
-            assert lost > CONFIG_SPAN, "a version that was lost is not given again"
+            assert lost > CONFIG_SPAN, "a lost version must not be reused"
             with pytest.raises(VersionMismatch):
                 kv.put("key 0", "by who has read what is lost", if_version=2)
 
@@ -142,7 +144,7 @@ def test_recovery_from_one_surviving_node_of_three(tmp_path: Path) -> None:
 @pytest.mark.release
 @pytest.mark.timeout(240)
 def test_recovery_plan_considers_a_stopped_nodes_directory(tmp_path: Path) -> None:
-    """What a stopped node's directory holds counts in the plan, and is not changed by it."""
+    """The plan takes a stopped node's directory into account without modifying it."""
     with running(tmp_path, groups=1, shards=SHARDS) as cluster:
         run(fill(cluster))
         identity = cluster.cluster.hex()
@@ -179,7 +181,7 @@ def test_recovery_plan_considers_a_stopped_nodes_directory(tmp_path: Path) -> No
         stranger = tmp_path / "stranger"
         node_directory.create(stranger, cluster=b"another's id....", settings={"node": "n2"})
         refused(cluster.cli(*plan, "--data-dir", str(stranger)), 1, "belongs to another cluster")
-        cluster.restart("n2")  # and with it a majority lives: all is well
+        cluster.restart("n2")  # this restores the quorum, so no recovery is needed
         with shardkv.connect(cluster.endpoints[:2]) as kv:
             assert kv.get("late 49") == b"x"
         refused(cluster.cli(*apply), 1, "nothing to recover")
@@ -188,8 +190,11 @@ def test_recovery_plan_considers_a_stopped_nodes_directory(tmp_path: Path) -> No
 @pytest.mark.release
 @pytest.mark.timeout(240)
 def test_abandoning_a_lost_group_reassigns_its_shards_empty(tmp_path: Path) -> None:
-    """All three nodes of a group are gone. Its shards begin anew, empty, in the other group, whose
-    own shards never notice; a client that comes with an old session is not taken for another."""
+    """All three nodes of a group are lost, and its shards restart empty in the other group.
+
+    That group's own shards are unaffected, and a client with an old session is not mistaken for
+    another client.
+    """
     with running(tmp_path, nodes=6, groups=2, shards=SHARDS) as cluster:
         run(fill(cluster))
         identity = cluster.cluster.hex()
@@ -203,7 +208,9 @@ def test_abandoning_a_lost_group_reassigns_its_shards_empty(tmp_path: Path) -> N
             group["gid"]: group
             for group in json.loads(cluster.cli("status", "--json").out)["groups"]
         }
-        assert standing[1]["leader"] is None, "nobody tells of it, and it is not forgotten"
+        assert standing[1]["leader"] is None, (
+            "the lost group must still be listed, without a leader"
+        )
         for flags in ([], ["--dry-run"]):
             refused(cluster.cli("ctl", "forget", "n6", *flags), 1, "`shardkv ctl recover plan 1`")
         explained = cluster.cli("ctl", "explain", "1")
@@ -220,7 +227,9 @@ def test_abandoning_a_lost_group_reassigns_its_shards_empty(tmp_path: Path) -> N
 
         abandon = ("ctl", "abandon", "1", "--cluster", identity, "--timeout", "30")
         foretold = done(cluster.cli(*abandon, "--dry-run")).splitlines()
-        assert json.loads(done(cluster.cli("ctl", "query", "--json"))) == config, "and not done"
+        assert json.loads(done(cluster.cli("ctl", "query", "--json"))) == config, (
+            "the dry run must change nothing"
+        )
         said = done(cluster.cli(*abandon))
 
         number = config["config"] + 1
@@ -243,7 +252,7 @@ def test_abandoning_a_lost_group_reassigns_its_shards_empty(tmp_path: Path) -> N
         refused(cluster.cli("ctl", "abandon", "2", "--cluster", identity), 1)
         refused(cluster.cli("ctl", "join", "1=n1,n2,n3"), 1)
 
-        # One of them was only switched off. What it holds is silent, until somebody deletes it.
+        # One node was only switched off. Its replica must not serve, and stays until it is retired.
         cluster.start_node(cluster.nodes["n6"].data)
         retire = ("ctl", "retire", "1", "n6", "--cluster", identity)
         wait_for(lambda: succeeds(cluster, retire), "the former replica to be silent, and deleted")

@@ -20,7 +20,7 @@ from tests.support.redis_gateways import gateway, is_served, program, two_gatewa
 pytestmark = pytest.mark.release
 JOBS = int(os.environ.get("REDIS_JOBS", "24"))
 WORKERS = {"rq": 2 if JOBS < 100 else 4, "huey": 1, "celery": 1, "lock": 0}
-"""Processes. Those of RQ do one job at a time, the others have threads."""
+"""The number of worker processes. RQ workers run one job at a time, and the others use threads."""
 
 
 @pytest.fixture(scope="module")
@@ -38,7 +38,7 @@ def test_no_job_is_lost_while_a_leader_is_killed(
     cluster, (near, far) = served
     done = tmp_path / "done"
     done.touch()
-    env = {"JOBS_FILE": str(done), "PYTHONWARNINGS": "ignore"}  # theirs are not our errors
+    env = {"JOBS_FILE": str(done), "PYTHONWARNINGS": "ignore"}  # ignore third-party warnings
     jobs = (sys.executable, "-m", "tests.support.redis_jobs")
 
     async def leader() -> str:

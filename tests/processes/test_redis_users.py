@@ -31,7 +31,7 @@ pytestmark = pytest.mark.release
 
 
 class Door(NamedTuple):
-    """A gateway that speaks TLS, and has the very certificate of the nodes."""
+    """A gateway that uses TLS with the same certificate as the nodes."""
 
     cluster: Cluster
     files: TlsFiles
@@ -79,7 +79,7 @@ def answers(client: Any, *words: str) -> bool:
 
 @pytest.fixture(scope="module")
 def door(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Door]:
-    """It begins before the cluster, which is open at first."""
+    """Start the gateway before the cluster, which initially has no authentication."""
     directory: Path = tmp_path_factory.mktemp("redis")
     files = Authority(directory).sign("all", ["n1", "localhost", "IP:127.0.0.1"])
     cluster = Cluster(directory, nodes=1, replicas=1, settings=variables(files))
@@ -212,7 +212,7 @@ def test_up_starts_a_gateway_that_ends_with_it(tmp_path: Path) -> None:
             said = json.loads(as_ops(cluster, "access", "who", "--json").out)
             return {one["program"] for one in said["connections"] if not one["stays"]}
 
-        assert not refused(), "the gateway itself needs no rights"
+        assert not refused(), "the gateway itself needs no permissions"
         with redis.Redis("127.0.0.1", port, socket_timeout=None) as client:
             assert client.set("a", 1)
         wait_for(lambda: refused() == {"redis-gateway"}, "a row for the client that has left")

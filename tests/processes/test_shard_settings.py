@@ -15,9 +15,10 @@ SHARDS = 128
 
 
 def at_one_configuration(seen: Seen) -> bool:
-    """Whether every replica of group 1 has applied the same configuration, and holds its shards.
+    """Return whether every replica of group 1 is at the same configuration and holds its shards.
 
-    A replica that counted otherwise stayed at configuration 0, and held none."""
+    A replica with a different shard count would stay at configuration 0 and hold none.
+    """
     found = [(r.config_number, len(r.shards)) for _, r in replicas_in(seen, 1)]
     return found == [(1, SHARDS)] * 3
 
@@ -35,8 +36,11 @@ async def restarted(cluster: Cluster, eyes: Eyes, name: str) -> None:
 def test_missing_shard_count_is_harmless_and_a_wrong_one_is_refused(
     tmp_path: Path, older: bool
 ) -> None:
-    """The node took 64 for a line that was gone, refused every configuration in its log, and went
-    on. Once it led, its group served nothing."""
+    """A node must not fall back to the default of 64 shards if the setting is missing.
+
+    It would reject every configuration in its log but keep running, and its group would serve
+    nothing once it became the leader.
+    """
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.eyes() as eyes, aio.connect(cluster.endpoints) as kv:

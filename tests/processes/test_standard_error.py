@@ -11,7 +11,7 @@ from tests.support.processes import PROGRAM, ROOT, SOON, environment, free_base_
 
 
 def test_node_serves_and_stops_with_a_full_stderr_pipe(tmp_path: Path) -> None:
-    """It stood still at its first line: no answer to /livez, and SIGTERM without effect."""
+    """A blocking log write would hang the node at its first line, including /livez and SIGTERM."""
     base = free_base_port(1)
     client, peer, http = (f"127.0.0.1:{base + part}" for part in range(3))
     settings = {"node": "n1", "client": client, "peer": peer, "http": http, "ballast_bytes": 0}
@@ -22,7 +22,7 @@ def test_node_serves_and_stops_with_a_full_stderr_pipe(tmp_path: Path) -> None:
         while True:
             os.write(writes, b"x")
     except BlockingIOError:
-        os.set_blocking(writes, True)  # as its writer has it
+        os.set_blocking(writes, True)  # the node gets a blocking pipe, as usual
 
     def lives() -> bool:
         try:

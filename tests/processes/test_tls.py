@@ -49,7 +49,7 @@ def cluster(authority: Authority, tmp_path_factory: pytest.TempPathFactory) -> I
 
 
 def http(cluster: Cluster) -> str:
-    """Of n1."""
+    """Return n1's HTTP address."""
     return f"https://127.0.0.1:{cluster.base_port + 2}"
 
 
@@ -90,7 +90,7 @@ def test_commands_and_clients_with_a_certificate_are_served(
 def test_child_commands_inherit_endpoint_and_tls_options(
     cluster: Cluster, client: TlsFiles, runs: tuple[str, ...]
 ) -> None:
-    """Whatever it was told by options, which the other program does not see."""
+    """This includes values given as options, which the child cannot see otherwise."""
     key = runs[0]
     named = ("--endpoints", ",".join(cluster.endpoints), "--tls-ca", str(client.ca))
     named += ("--tls-cert", str(client.certificate), "--tls-key", str(client.key))
@@ -165,7 +165,7 @@ def test_http_refuses_a_certificate_of_another_ca_and_the_log_says_so(
 def test_client_certificate_cannot_open_a_raft_channel(
     name: str, reason: str, cluster: Cluster, client: TlsFiles
 ) -> None:
-    """It is of the CA, and names no node: it may ask at the clients' port, and nothing else."""
+    """A CA-signed certificate that names no node grants access to the client port only."""
 
     async def is_refused() -> bool:
         transport = GrpcTransport(cluster.cluster, name, tls=tls(client))
@@ -253,7 +253,7 @@ def test_a_public_address_without_tls_is_refused(tmp_path: Path) -> None:
 def test_up_refuses_a_certificate_that_does_not_cover_its_nodes(
     authority: Authority, tmp_path: Path
 ) -> None:
-    """It would wait for its nodes in vain: they run, and no handshake with them succeeds."""
+    """Otherwise `up` would wait in vain for nodes that run but fail every handshake."""
     elsewhere = authority.sign("elsewhere", ("kv-1",))
 
     done = run_program("up", "--data", str(tmp_path / "data"), **variables(elsewhere))

@@ -26,7 +26,7 @@ NAMES = (
 
 @contextmanager
 def collector() -> Iterator[tuple[str, list[bytes]]]:
-    """Takes OTLP over HTTP: its address, and what came."""
+    """Run an OTLP/HTTP collector, and yield its address and the data that it receives."""
     came: list[bytes] = []
 
     class Handler(BaseHTTPRequestHandler):
@@ -39,7 +39,7 @@ def collector() -> Iterator[tuple[str, list[bytes]]]:
             self.end_headers()
 
         def log_message(self, *words: object) -> None:
-            """Nothing to standard error."""
+            """Suppress logging to standard error."""
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     server.daemon_threads = True
@@ -65,7 +65,7 @@ def put(cluster: Cluster, headers: dict[str, str]) -> None:
 
 @pytest.mark.release
 def test_http_request_is_exported_as_one_trace(tmp_path: Path) -> None:
-    """Of the caller's trace, from the three processes; what asked for no trace leaves none."""
+    """Spans from all three processes join the caller's trace, and untraced requests emit none."""
     with collector() as (address, came):
         settings = {"SHARDKV_TRACE_ENDPOINT": address, "SHARDKV_TRACE_PER_MILLION": "0"}
         with running(tmp_path, settings=settings) as cluster:
@@ -80,7 +80,7 @@ def test_http_request_is_exported_as_one_trace(tmp_path: Path) -> None:
             wait_for(all_there, "every span to be collected")
             put(cluster, {"traceparent": PARENT.replace("-01", "-00")})
         spans = b"".join(came)
-        assert spans.count(b"PUT /kv/{key}") == 1, "the others were not asked for"
+        assert spans.count(b"PUT /kv/{key}") == 1, "the other requests must not be traced"
         assert bytes.fromhex(TRACE) in spans
         assert all(node.encode() in spans for node in cluster.nodes)
         assert b"canary" not in spans and b"/kv/traced" not in spans

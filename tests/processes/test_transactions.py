@@ -18,7 +18,7 @@ from tests.support.versions import first_version
 async def begin_again(
     cluster: Cluster, eyes: Eyes, name: str, program: tuple[str, ...] | None
 ) -> None:
-    """End a node in order, and start it as another version (None: as ours)."""
+    """Stop a node gracefully and restart it as another version, or as the current one if None."""
     cluster.send(name, signal.SIGTERM)
     await asyncio.to_thread(cluster.wait_ended, name)
     await asyncio.to_thread(cluster.restart, name, program=program)
@@ -38,8 +38,10 @@ def bootstrapped_by(sources: Path, directory: Path, *, groups: int = 1) -> Itera
 def test_first_version_node_blocks_only_transactions_until_upgraded(
     tmp_path: Path,
 ) -> None:
-    """Whether it follows or leads. A second after its upgrade they work, and its replicas have all
-    that the others have."""
+    """The old node blocks transactions whether it follows or leads.
+
+    They work one second after its upgrade, and its replicas then match the others.
+    """
     first_version(tmp_path / "first")
 
     async def refused(kv: aio.Clerk, says: str) -> None:

@@ -18,7 +18,7 @@ from tests.support.terminal import Terminal
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """Three nodes, two groups, eight shards; running and ready."""
+    """A running, ready cluster with three nodes, two groups and eight shards."""
     running = Cluster(tmp_path, groups=2)
     try:
         running.start()
@@ -28,14 +28,14 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def ask(cluster: Cluster, *arguments: str | bytes, stdin: bytes = b"") -> bytes:
-    """A client's command that must succeed; what it wrote."""
+    """Run a client command that must succeed, and return its output."""
     done = cluster.cli(*arguments, stdin=stdin)
     assert done.status == 0, (arguments, done)
     return done.out
 
 
 def refusal(cluster: Cluster, *arguments: str | bytes, status: int = 1) -> str:
-    """A client's command that must be refused; why."""
+    """Run a client command that must be rejected, and return the reason."""
     done = cluster.cli(*arguments)
     assert (done.status, done.out) == (status, b""), (arguments, done)
     return done.err
@@ -46,7 +46,7 @@ def refusal(cluster: Cluster, *arguments: str | bytes, status: int = 1) -> str:
 def test_up_bootstraps_serves_stops_and_restarts_a_cluster(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    """The newcomer's play, from `up` to `up` again."""
+    """Follow a new user's steps, from the first `up` to a restart."""
     assert cluster.complaints().startswith("starting 3 nodes in ./data ...\n")
     assert list(cluster.nodes) == ["n1", "n2", "n3"]
     for node in cluster.nodes.values():
@@ -62,7 +62,7 @@ def test_up_bootstraps_serves_stops_and_restarts_a_cluster(
     assert not any(cluster.runs(node) for node in cluster.nodes)
     assert cluster.cli("get", "greeting", "--timeout", "1").status == 3
 
-    cluster.start("--nodes", "3")  # by one flag, which does not contradict
+    cluster.start("--nodes", "3")  # a flag that agrees with the existing cluster
     assert cluster.endpoints == endpoints
     assert ask(cluster, "get", "greeting") == b"hello world"
     assert ask(cluster, "get", "site/b/c") == b"\x00\xff"
@@ -87,15 +87,15 @@ def _every_operation(cluster: Cluster) -> None:
     stale = refusal(cluster, "put", "greeting", "x", "--if-version", "1")
     assert "the key is at version 2" in stale
     assert ask(cluster, "put", "other", "x", "--if-version", "0") == b"version 1\n"
-    for _ in range(2):  # a command that is repeated by its name is done once
+    for _ in range(2):  # a retry with the same idempotency key is applied once
         assert ask(cluster, "append", "bill", "paid;", "--request-id", "4711") == b"version 1\n"
     assert "different request" in refusal(cluster, "append", "bill", "x", "--request-id", "4711")
     assert "version 1" in refusal(cluster, "delete", "other", "--if-version", "7")
     assert ask(cluster, "delete", "other", "--if-version", "1") == b""
     assert ask(cluster, "delete", "other") == b""
-    assert ask(cluster, "delete", "other") == b"", "deleting an absent key is done"
+    assert ask(cluster, "delete", "other") == b"", "deleting an absent key must succeed"
     assert "key 'other' not found" in refusal(cluster, "get", "other")
-    assert ask(cluster, "put", "other", "y") == b"version 2\n", "no version comes twice"
+    assert ask(cluster, "put", "other", "y") == b"version 2\n", "a version must not be reused"
 
 
 def _every_byte(cluster: Cluster) -> None:
@@ -131,7 +131,7 @@ def _an_import(cluster: Cluster, tmp_path: Path) -> None:
     os.mkfifo(site / "pipe")
     (site / "link").symlink_to(site / "b")
     whole = cluster.cli("import", str(site), "--prefix", "again/")
-    assert (whole.status, whole.out[:16]) == (0, b"3 files, 6 bytes"), "there was no more to write"
+    assert (whole.status, whole.out[:16]) == (0, b"3 files, 6 bytes"), "only regular files count"
     assert "skipped 'link': symbolic link to a directory\n" in whole.err
     (site / "large").write_bytes(bytes(1024 * 1024 + 1))
     larger = cluster.cli("import", str(site), "--prefix", "again/")
@@ -141,7 +141,7 @@ def _an_import(cluster: Cluster, tmp_path: Path) -> None:
 
 
 def _batches(cluster: Cluster) -> None:
-    """Whatever fits into one batch is done as one; more is not, and it is said so."""
+    """Check that a batch within the limits is atomic, and that a larger one says it is not."""
     pair = ("{pair}a", "1", "{pair}b", "2")
     assert b"2 operations, applied atomically\n" in ask(
         cluster, "batch", *pair, "--consistency", "all"
@@ -162,7 +162,10 @@ def _batches(cluster: Cluster) -> None:
 
 
 def _the_live_view(cluster: Cluster) -> None:
-    """On a terminal until `q`, Ctrl-C or a kill, which leave it as it was; on a pipe once."""
+    """Check the live view on a terminal and on a pipe, where it prints once.
+
+    On a terminal, it runs until `q`, Ctrl-C or a kill, and then restores the terminal's modes.
+    """
     picture = ask(cluster, "top", "--interval", "0.2").decode()
     assert "nodes 3/3 alive" in picture
     assert "\x1b" not in picture
@@ -174,7 +177,7 @@ def _the_live_view(cluster: Cluster) -> None:
         with Terminal(command, columns=80, lines=24) as terminal:
             before = terminal.modes
             terminal.wait_for(b"nodes 3/3 alive")
-            assert terminal.modes != before, "keys are not shown"
+            assert terminal.modes != before, "typed keys must not be echoed"
             end(terminal)
             assert terminal.ends() == 0
             assert terminal.modes == before
@@ -220,7 +223,7 @@ def _status_and_ctl(cluster: Cluster) -> None:
     for arguments, words in refusals.items():
         assert words in refusal(cluster, "ctl", *arguments)
     unchanged = json.loads(ask(cluster, "ctl", "query", "--json"))
-    assert unchanged["config"] == 2, "no refusal changed a thing"
+    assert unchanged["config"] == 2, "a rejected command changed the configuration"
     wait_for(
         lambda: (_serving(cluster, 1), _serving(cluster, 2)) == (3, 5), "the shard to have moved"
     )
@@ -232,7 +235,7 @@ def _serving(cluster: Cluster, gid: int) -> int:
 
 
 def _the_typed_service(cluster: Cluster) -> None:
-    """What a client in another language does."""
+    """Use the typed gRPC service, as a client in another language does."""
     with grpc.insecure_channel(cluster.nodes["n2"].client) as channel:
 
         def call(method: str, request: Message, reply: type[Message]) -> Message:
@@ -253,7 +256,7 @@ def _the_typed_service(cluster: Cluster) -> None:
         two = [kv.BatchOperation(key=b"{pair}%d" % at, put=b"v", if_version=0) for at in (1, 2)]
         batch = call("Batch", kv.BatchRequest(operations=two), kv.BatchReply)
         first, second = batch.versions  # type: ignore[attr-defined]
-        assert first == second > 1, "above the one that was deleted there"
+        assert first == second > 1, "the version must exceed the deleted one"
         for request, code in (
             (kv.PutRequest(key=b"", value=b"1"), grpc.StatusCode.INVALID_ARGUMENT),
             (kv.PutRequest(key=b"typed", if_version=7), grpc.StatusCode.FAILED_PRECONDITION),
@@ -264,7 +267,7 @@ def _the_typed_service(cluster: Cluster) -> None:
 
 
 def _nobody_else_gets_in(cluster: Cluster) -> None:
-    """Directory, ports, flags: each refusal within a moment, and nothing touched."""
+    """Check that conflicting directories, ports and flags are promptly rejected, with no effect."""
     second = run_program("up", "--data", str(cluster.data))
     assert second.status == 5
     assert "`shardkv up` is already running there" in second.err
@@ -280,7 +283,7 @@ def _nobody_else_gets_in(cluster: Cluster) -> None:
 
 @pytest.mark.release
 def test_up_adopts_a_manually_started_node(cluster: Cluster) -> None:
-    """As in the README's tour: killed, started in another terminal, and then `up` again."""
+    """As in the README, a node is killed and started in another terminal, and `up` runs again."""
     ask(cluster, "put", "kept", "value")
     cluster.kill("n2")
     by_hand = cluster.restart("n2")
@@ -301,7 +304,7 @@ def test_up_adopts_a_manually_started_node(cluster: Cluster) -> None:
 
 @pytest.mark.release
 def test_up_takes_over_from_a_killed_up(cluster: Cluster) -> None:
-    """The nodes see that their `up` is gone and stop; the next one takes over wherever they are."""
+    """The nodes stop when their `up` dies, and the next `up` takes over however far they got."""
     before = {node.pid for node in cluster.nodes.values()}
     cluster.up.kill()
     cluster.up.wait()
@@ -315,7 +318,7 @@ def test_up_takes_over_from_a_killed_up(cluster: Cluster) -> None:
 
 @pytest.mark.release
 def test_nodes_that_all_moved_at_once_find_each_other(cluster: Cluster) -> None:
-    """Their groups' logs have the old addresses, and nobody hears anybody who could tell."""
+    """The groups' logs have the old addresses, and no node can reach a peer to learn new ones."""
     ask(cluster, "put", "before", "it")
     assert cluster.interrupt() == 0
     moved = free_base_port(3)
@@ -377,11 +380,11 @@ def test_a_node_joins_with_a_group_and_the_first_group_leaves(
     assert "Specify 3 nodes" in refusal(cluster, "ctl", "join", "3=n4,n1")
     assert ask(cluster, "ctl", "join", "3=n4,n1", "--few-copies") == b"config 2\n"
     assert ask(cluster, "ctl", "leave", "1") == b"config 3\n"
-    assert ask(cluster, "ctl", "leave", "1") == b"config 3\n", "after an answer that was lost"
+    assert ask(cluster, "ctl", "leave", "1") == b"config 3\n", "a retry after a lost response"
     wait_for(lambda: _holds_nothing(cluster, 1), "group 1 to hold nothing")
     assert ask(cluster, "get", "kept") == b"value"
-    assert ask(cluster, "ctl", "join", "3=n4,n1") == b"config 3\n", "it was cut off after that"
-    assert ask(cluster, "ctl", "join", "1=n1,n2,n3") == b"config 4\n", "it may return"
+    assert ask(cluster, "ctl", "join", "3=n4,n1") == b"config 3\n", "a retry of an interrupted join"
+    assert ask(cluster, "ctl", "join", "1=n1,n2,n3") == b"config 4\n", "a group may rejoin"
     assert ask(cluster, "get", "kept") == b"value"
 
     n4.send_signal(signal.SIGTERM)

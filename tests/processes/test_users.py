@@ -39,7 +39,7 @@ PASSWORD = b"correct horse battery\n"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A protected one. Each test leaves it so, with nobody logged in."""
+    """A cluster with authentication. Each test must leave it enabled, with no user logged in."""
     settings = {"SHARDKV_INSECURE_LISTEN": "true"}
     with running(tmp_path_factory.mktemp("users"), settings=settings) as cluster:
         protect(cluster)
@@ -47,7 +47,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def ask(cluster: Cluster, node: int, path: str, token: Path | None) -> str:
-    """What the node of this number answers over HTTP."""
+    """Return the HTTP response of the node with this number."""
     shown = {} if token is None else {"authorization": f"Bearer {token.read_text().strip()}"}
     url = f"http://127.0.0.1:{cluster.base_port + 10 * (node - 1) + 2}{path}"
     with urllib.request.urlopen(urllib.request.Request(url, headers=shown), timeout=SOON) as answer:
@@ -56,7 +56,7 @@ def ask(cluster: Cluster, node: int, path: str, token: Path | None) -> str:
 
 
 def told(ended: Ended) -> tuple[int, str]:
-    """The exit status, and the last thing that was said without the command's name."""
+    """Return the exit status and the last message, without the command's name."""
     return ended.status, ended.err.rstrip().rpartition("\n")[2].partition(": ")[2]
 
 
@@ -86,7 +86,7 @@ def test_new_user_enables_authentication_from_a_terminal(cluster: Cluster) -> No
     assert "`shardkv access on`" not in ask(cluster, 1, "/health", kept)
     cluster.cli("user", "add", "bob", "--operate", "--password", stdin=PASSWORD)
     assert cluster.cli("whoami").out == b"ada may do everything\n"
-    assert cluster.cli("user", "remove", "ada").status == 0  # herself
+    assert cluster.cli("user", "remove", "ada").status == 0  # the user removes herself
     assert told(cluster.cli("status")) == (1, "no user has this name and secret")
     assert cluster.cli("logout").out == b"logged out\n"
     assert told(cluster.cli("status")) == (1, ASKED)
@@ -172,7 +172,7 @@ def test_child_command_inherits_the_credentials(cluster: Cluster, command: str) 
 
 @pytest.mark.parametrize("command", ["status --watch --json", "top --json"])
 def test_live_view_exits_when_its_user_is_removed(cluster: Cluster, command: str) -> None:
-    """It does not call the nodes dead that refuse it."""
+    """The view must not report the nodes that reject it as dead."""
     token = str(add_user(cluster, "looker"))
     words = [*command.split(), "--endpoints", cluster.endpoints[0], "--token-file", token]
 
@@ -255,14 +255,14 @@ def test_enabling_auth_does_not_disrupt_clients_with_tokens(
                             await stranger.get("live")
                 await load.some(100, 60)
                 await load.finish()
-        assert {one.outcome for one in load.history} <= {"ok", "refused"}  # by `if_version`
+        assert {one.outcome for one in load.history} <= {"ok", "refused"}  # refused by `if_version`
 
     with running(tmp_path, groups=2) as cluster:
         run(scenario(), 200)
 
 
 class Upgrade:
-    """A cluster that 0.2.0 founds and runs."""
+    """A cluster that version 0.2.0 bootstraps and runs."""
 
     def __init__(self, directory: Path, **tls: str) -> None:
         self.old = version_of(BEFORE_USERS, directory / "old")

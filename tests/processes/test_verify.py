@@ -20,11 +20,11 @@ from shardkv.statemachine.rows import COPIES, DATA, DATA_KEY_BYTES, parse_copy_k
 from tests.support.processes import Cluster, run, running, wait_for
 
 SETTINGS = {"SHARDKV_RAFT_LOG_BYTES_MAX": "65536", "SHARDKV_HEAL": "false"}
-"""Logs are cut early, so that the tables hold the state by then."""
+"""Settings that compact the logs early, so that the state is in the tables."""
 
 
 async def alter(directory: Path, gid: GroupId) -> int:
-    """Change one client's value in the tables of a node that is down; returns its shard."""
+    """Change one client value in the tables of a stopped node, and return its shard."""
     opened = await node_directory.open_databases(directory, node_directory.identity(directory))
     try:
         data = ReplicaData(opened.data_disk, gid)
@@ -61,7 +61,7 @@ def test_verify_finds_a_divergent_replica_and_its_suggested_fix_works(tmp_path: 
             clients = [node.client for node in cluster.nodes.values()]
             found = await call_all(transport, clients, ALARMS, Alarms)
             await transport.close()
-            assert list(found.values()) == [Alarms(())] * 3, "each node says what it found"
+            assert list(found.values()) == [Alarms(())] * 3, "each node must report its findings"
 
             cluster.send("n2", signal.SIGTERM)
             await asyncio.to_thread(cluster.wait_ended, "n2")

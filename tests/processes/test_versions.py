@@ -21,10 +21,10 @@ from tests.support.processes import Cluster, Eyes, run, running, wait_for
 from tests.support.versions import program
 
 NEXT = program(3, 2)
-"""The next version, which still speaks ours."""
+"""The next version, which is compatible with the current one."""
 AFTER_NEXT = program(4, 3)
-"""The one after it, which does not."""
-HEAD = struct.Struct(">4sII")  # of a promise: its mark, the length and the checksum of the rest
+"""The version after that, which is not compatible."""
+HEAD = struct.Struct(">4sII")  # a promise's magic, and its body's length and checksum
 
 
 @pytest.mark.release
@@ -66,7 +66,7 @@ def test_nodes_are_upgraded_one_after_another_and_two_versions_apart_is_refused(
 async def begin_again(
     cluster: Cluster, eyes: Eyes, name: str, version: tuple[str, ...] | None
 ) -> None:
-    """End a node in order, and start it as another version (None: as ours)."""
+    """Stop a node gracefully and restart it as another version, or as the current one if None."""
     cluster.send(name, signal.SIGTERM)
     await asyncio.to_thread(cluster.wait_ended, name)
     await asyncio.to_thread(cluster.restart, name, program=version)
@@ -81,9 +81,9 @@ async def load_for(load: Load, seconds: float) -> None:
 
 
 async def refused_on_the_wire(cluster: Cluster, eyes: Eyes, load: Load) -> None:
-    """n1 is of our version, n2 comes two versions later: each says so and names both; n3, between
-    them, speaks with both, and so the store goes on. Of two followers none speaks to the other, so
-    n1 is made a leader, which speaks to all."""
+    """Check that nodes two versions apart reject each other, and that both name the two versions.
+    n1 runs the current version and n2 is two versions newer. n3 is in between and talks to both, so
+    the store stays available. Followers do not talk to each other, so n1 is made a leader."""
     cluster.send("n2", signal.SIGTERM)
     await asyncio.to_thread(cluster.wait_ended, "n2")
     await asyncio.to_thread(cluster.restart, "n2", program=AFTER_NEXT)
@@ -98,7 +98,7 @@ async def refused_on_the_wire(cluster: Cluster, eyes: Eyes, load: Load) -> None:
 
 
 async def refused_on_the_disk(cluster: Cluster, eyes: Eyes, load: Load) -> None:
-    """What a newer version wrote an older one does not touch: status 4, and both are named."""
+    """Check that an older version leaves newer data alone, exits with 4 and names both versions."""
     cluster.send("n3", signal.SIGTERM)
     await asyncio.to_thread(cluster.wait_ended, "n3")
     slots = [cluster.nodes["n3"].data / name for name in PROMISES]
@@ -117,7 +117,7 @@ async def refused_on_the_disk(cluster: Cluster, eyes: Eyes, load: Load) -> None:
 
 
 def of_the_next_format(promise: bytes) -> bytes:
-    """The promise in a slot as a version with another format would have written it."""
+    """Return a slot's promise as a version with another format would have written it."""
     if decode_promise(promise) is None:
         return promise  # never written yet
     mark, length, _ = HEAD.unpack_from(promise)

@@ -16,7 +16,7 @@ from tests.support.processes import PROGRAM, Cluster, environment
 
 
 def watching(cluster: Cluster, *words: str) -> "subprocess.Popen[bytes]":
-    """`shardkv watch`, which has begun: it has told what was there."""
+    """Start `shardkv watch`, and wait until it has printed the existing keys."""
     return subprocess.Popen(
         [*PROGRAM, "watch", *words],
         stdout=subprocess.PIPE,
@@ -44,7 +44,7 @@ def test_the_command_line_prints_changes_until_it_is_interrupted(cluster: Cluste
 
 
 def test_watch_survives_a_key_that_no_environment_variable_can_hold(cluster: Cluster) -> None:
-    """Whoever may write one key would end all such watchers. Locks may have such names, too."""
+    """Otherwise any writer of one key could terminate all such watchers. Lock names are similar."""
     cluster.cli("put", "odd/\\x00\\xff", "1", "--escaped")
     cluster.cli("put", "odd/b", "2")
     script = 'echo "$SHARDKV_KEY $SHARDKV_KEY_ESCAPED"'
@@ -57,7 +57,7 @@ def test_watch_survives_a_key_that_no_environment_variable_can_hold(cluster: Clu
 
 
 def test_a_command_is_run_for_each_change(cluster: Cluster) -> None:
-    """Its input is the value. Its failure ends the watch."""
+    """The command gets the value as its input, and its failure ends the watch."""
     cluster.cli("put", "job", "first")
     script = 'echo "$SHARDKV_KEY $SHARDKV_VERSION $(cat)"; test "$SHARDKV_VERSION" != 0'
     with watching(cluster, "job", "--key", "--existing", "--", "sh", "-c", script) as watch:
@@ -110,7 +110,7 @@ def test_watch_works_over_typed_grpc(cluster: Cluster) -> None:
 
 @pytest.mark.release
 def test_a_watch_misses_nothing_while_leaders_are_killed(cluster: Cluster) -> None:
-    """At rest it has told what the store holds."""
+    """Once writes stop, the watch's output must match the store's contents."""
 
     async def story() -> None:
         told: dict[bytes, bytes | None] = {}

@@ -19,8 +19,10 @@ ONE, TWO, THREE = GroupId(1), GroupId(2), GroupId(3)
 
 
 def left_by_a_client(step: str, *, leaders_die: bool = False) -> tuple[bool, float]:
-    """A client of two groups is cut off once `step` was applied for the first time. Returns whether
-    the transaction was done, and for how long its keys could not be read."""
+    """Cut off the client of a two-group transaction when `step` is first applied.
+
+    Return whether the transaction committed, and how long its keys were unreadable.
+    """
 
     async def main() -> tuple[bool, float]:
         cluster = SimCluster(Chance(f"settling {step}"), nodes=3, groups=2)
@@ -31,7 +33,7 @@ def left_by_a_client(step: str, *, leaders_die: bool = False) -> tuple[bool, flo
         await admin.join([cluster.joining(gid) for gid in cluster.gids])
         keys = [b"key %d" % number for number in range(20)]
         await clerk.batch([Put(key, "1") for key in keys])
-        await asyncio.sleep(2.0)  # until that is forgotten
+        await asyncio.sleep(2.0)  # until its outcome record is discarded
         loop = asyncio.get_running_loop()
         stopped = loop.create_future()
 
@@ -85,7 +87,7 @@ def test_new_leaders_resolve_transaction_of_dead_client(step: str, done: bool) -
 
 @pytest.mark.slow
 def test_leader_reports_keys_blocked_by_unavailable_coordinator() -> None:
-    """And once the home is back they are free."""
+    """The keys are unlocked again once the home shard (coordinator) is back."""
 
     async def main() -> None:
         cluster = SimCluster(Chance("a silent home"), nodes=6, groups=2, nshards=4)
@@ -132,7 +134,10 @@ def test_leader_reports_keys_blocked_by_unavailable_coordinator() -> None:
 def test_unavailable_coordinator_does_not_block_other_resolutions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """They take all places at which a leader settles; the others have their turn all the same."""
+    """Transactions whose coordinator is down must not starve the resolution of others.
+
+    The leader has a single resolution slot here, so they would otherwise occupy it.
+    """
     monkeypatch.setattr(abandoned_transactions, "CONCURRENCY_MAX", 1)
 
     async def main() -> None:
@@ -149,11 +154,11 @@ def test_unavailable_coordinator_does_not_block_other_resolutions(
         others = {routing(key): key for key in map(b"%d".__mod__, range(100, 200))}
         for key in (*keys.values(), *others.values()):
             await clerk.put(key, "1")
-        await clerk.txn([], [Add(key, 0) for key in others.values()])  # so all are at level 3
+        await clerk.txn([], [Add(key, 0) for key in others.values()])  # raises all to level 3
         await asyncio.sleep(10.0)
         config = clerk.config
         assert config is not None
-        homes = [ShardId(1), ShardId(2)]  # the parts are in shard 0
+        homes = [ShardId(1), ShardId(2)]  # the prepared participants are in shard 0
         silent = next(shard for shard in homes if config.owner(shard) != ONE)
         (alive,) = [shard for shard in homes if shard != silent]
         to_stop = [cluster.nodes[name] for name in placement[config.owner(silent)]]
@@ -184,7 +189,7 @@ def test_unavailable_coordinator_does_not_block_other_resolutions(
 
 
 def test_coordinator_forgets_finished_transaction_of_dead_client() -> None:
-    """The client has told every shard, and not the home that it has."""
+    """The client finished every participant, but died before reporting that to the home shard."""
     was_done, seconds = left_by_a_client("finish")
 
     assert was_done

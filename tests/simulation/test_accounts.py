@@ -24,7 +24,7 @@ KEYS = [b"account %d" % number for number in range(ACCOUNTS)]
 
 
 async def moved(seed: int, seconds: float = 8.0) -> tuple[int, int]:
-    """Returns how many transfers were done, and how many snapshots were seen."""
+    """Return the number of committed transfers and the number of snapshots read."""
     chance = Chance(f"accounts {seed}")
     cluster = SimCluster(chance, nodes=5, groups=2, nshards=8)
     await cluster.start()
@@ -91,13 +91,13 @@ async def moved(seed: int, seconds: float = 8.0) -> tuple[int, int]:
 
 
 async def move(admin: ControllerClient, chance: Chance) -> None:
-    """Shards go from group to group."""
+    """Keep moving shards between the groups."""
     rng = chance.rng("moves")
     while True:
         await asyncio.sleep(rng.uniform(0, 2))
         try:
             await admin.move(ShardId(rng.randrange(8)), GroupId(rng.randint(1, 2)), timeout=2.0)
-        except ShardCtrlerError:  # it is struck, too
+        except ShardCtrlerError:  # faults hit the controller too
             continue
 
 

@@ -37,7 +37,7 @@ NSHARDS = 12
 
 
 class Memory:
-    """A sink that keeps chunks."""
+    """A backup sink that stores chunks in memory."""
 
     def __init__(self) -> None:
         self.chunks: dict[GroupId, list[bytes]] = {}
@@ -53,7 +53,7 @@ class Memory:
 
 
 class Rows(RowReader):
-    """A reader that keeps the clients' rows."""
+    """A backup reader that collects the client rows."""
 
     def __init__(self, gid: GroupId, last: EntryId) -> None:
         super().__init__(gid, last)
@@ -68,12 +68,12 @@ class Rows(RowReader):
             shard, generation = parse_copy_key(key)
             if (
                 self._live_generations.get(shard) == generation
-            ):  # what is not is garbage on its way out
+            ):  # rows of other generations are garbage awaiting deletion
                 self.kept[key[skip:]] = decode_row(key, row).value or b""
 
 
 def keys_in(cut: ConsistentCut, memory: Memory) -> dict[bytes, bytes]:
-    """Every key of a backup; each in one group only."""
+    """Return every key of a backup, checking that each is in only one group."""
     found: dict[bytes, bytes] = {}
     contents = {}
     for gid, source in cut.sources.items():
@@ -96,7 +96,7 @@ def scene(seed: str) -> SimCluster:
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(1, 7)))
 def test_backup_under_moves_and_crashes_is_consistent_or_fails(seed: int) -> None:
-    """What was acknowledged before it began is in it; each key once."""
+    """A backup holds every write acknowledged before it began, and each key only once."""
     name = f"storm/{seed}"
     taken = 0
 
@@ -145,7 +145,7 @@ def test_backup_under_moves_and_crashes_is_consistent_or_fails(seed: int) -> Non
             try:
                 cut = await taker.read_cut(memory, settle_seconds=6.0)
             except (BackupFailed, ShardCtrlerError, RaftError):
-                continue  # definite: nothing was made
+                continue  # a definite failure: no backup was created
             taken += 1
             found = keys_in(cut, memory)
             for value, key in before.items():
@@ -160,12 +160,12 @@ def test_backup_under_moves_and_crashes_is_consistent_or_fails(seed: int) -> Non
         await controller.close()
 
     run(main(), seed=name)
-    assert taken > 0, "a storm in which no backup succeeds shows little"
+    assert taken > 0, "no backup succeeded, so the run checked none"
 
 
 @pytest.mark.release
 def test_abandoned_backup_streams_are_released() -> None:
-    """A backup that dies costs a node nothing after a while."""
+    """Nodes free the streams of a crashed backup client after a timeout."""
 
     async def main() -> None:
         cluster = scene("idle streams")
@@ -204,7 +204,7 @@ def test_backup_chunk_can_be_retried_but_not_skipped() -> None:
 
         opened = messages.decode(SnapshotOpened, await ask(OPEN, OpenSnapshot(0, b"")))
         first = await ask(NEXT, NextChunk(opened.stream, 0))
-        assert await ask(NEXT, NextChunk(opened.stream, 0)) == first, "its answer was lost"
+        assert await ask(NEXT, NextChunk(opened.stream, 0)) == first, "a retry gets the same chunk"
         for number in (2, 7):
             with pytest.raises(Refused, match="the last one sent was 0"):
                 await ask(NEXT, NextChunk(opened.stream, number))
@@ -214,7 +214,7 @@ def test_backup_chunk_can_be_retried_but_not_skipped() -> None:
 
 
 def test_restored_group_persists_state_before_its_log() -> None:
-    """A power cut in the moment in which it is born leaves all of it, what was rewritten too."""
+    """The whole state, including rewritten rows, survives a power failure right after bootstrap."""
 
     async def main() -> None:
         source, target = Storage(), Storage()
@@ -242,7 +242,7 @@ def test_restored_group_persists_state_before_its_log() -> None:
 
 
 def test_inconsistent_cross_group_cut_is_detected() -> None:
-    """Whatever the replicas said of themselves: two groups at different configurations."""
+    """A cut with groups at different configurations is rejected, whatever the replicas reported."""
 
     async def main() -> None:
         cluster = scene("torn")

@@ -22,7 +22,7 @@ LIFE = b"l"
 
 
 class WithLives(Rows):
-    """It also keeps which keys end by themselves."""
+    """A reader that also records which keys have a TTL."""
 
     def __init__(self, gid: GroupId, last: EntryId) -> None:
         super().__init__(gid, last)
@@ -37,7 +37,7 @@ class WithLives(Rows):
 
 
 def files_in(cut: ConsistentCut, memory: Memory) -> int:
-    """How many files a backup has, each of them whole, and to stay."""
+    """Return the number of files in a backup, checking that each is complete and has no TTL."""
     kept: dict[bytes, bytes] = {}
     lives: set[bytes] = set()
     for gid, source in cut.sources.items():
@@ -53,7 +53,7 @@ def files_in(cut: ConsistentCut, memory: Memory) -> int:
         content = b""
         for number in range(head.chunks):
             key = chunk_key(head.id, number)
-            assert key not in lives, "it would end after a restore"
+            assert key not in lives, "the key would expire after a restore"
             content += decode_chunk(key, kept[key], head.length(number))
         assert content == DATA[: head.size]
     return len(heads)

@@ -20,8 +20,10 @@ FAULTS = ("delay", "kill", "pause")
 
 
 def taken(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int:
-    """Take backups of accounts that are transferred between all the time, by clients that die now
-    and then. Returns how many."""
+    """Take backups during continuous transfers by clients that sometimes crash.
+
+    Return the number of backups taken.
+    """
 
     async def main() -> int:
         name = f"whole transactions {seed}"
@@ -59,8 +61,8 @@ def taken(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int:
         striking.cancel()
         await nemesis.heal()
         before = len(transfers.steps)
-        await asyncio.sleep(5.0 if faults else 3.0)  # what a dead client has locked is free after 2
-        assert len(transfers.steps) > before, "transactions go on"
+        await asyncio.sleep(5.0 if faults else 3.0)  # a dead client's locks are released after 2 s
+        assert len(transfers.steps) > before, "transactions must continue"
         transfers.stop()
         await asking
         await transfers.check(witness)
@@ -88,7 +90,7 @@ def test_backup_keeps_transactions_atomic_across_failovers(seed: int) -> None:
 
 
 def nobody_stands_still(patch: pytest.MonkeyPatch) -> None:
-    """States are taken whatever is under way."""
+    """Capture the groups' states without pausing transactions first."""
 
     async def broken(self: BackupCreator, *_: object) -> dict[object, object]:
         return {}

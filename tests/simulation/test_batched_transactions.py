@@ -25,7 +25,7 @@ ONE, TWO = GroupId(1), GroupId(2)
 
 @pytest.mark.slow
 def test_concurrent_transactions_exceeding_a_frame_all_commit() -> None:
-    """Together they are more than a frame may hold, whichever step they take."""
+    """At every step of the protocol, their combined size exceeds the frame limit."""
 
     async def main() -> None:
         cluster = SimCluster(Chance("large"), nodes=3, groups=2)
@@ -47,7 +47,7 @@ def test_concurrent_transactions_exceeding_a_frame_all_commit() -> None:
 
 @pytest.mark.patches
 def test_client_limits_in_flight_transaction_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each one that is done, or refused, makes room."""
+    """Each transaction that commits or is rejected frees its share of the limit."""
     monkeypatch.setattr(shared_state, "OPERATIONS_BYTES_MAX", 10_000)
 
     async def main() -> None:
@@ -71,7 +71,10 @@ def test_client_limits_in_flight_transaction_bytes(monkeypatch: pytest.MonkeyPat
 def test_client_frees_outcomes_promptly_when_coordinator_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As a rule once a second. Many clients with one home would wait for that again and again."""
+    """Clients normally free outcomes once a second.
+
+    If many share a home shard, they would repeatedly have to wait for that.
+    """
     for module in (two_phase_commit, transaction_map):
         monkeypatch.setattr(module, "OUTCOMES_MAX", 8)
 
@@ -100,7 +103,7 @@ def test_client_frees_outcomes_promptly_when_coordinator_is_full(
 @pytest.mark.slow
 @pytest.mark.parametrize("what", ["the group is late", "its node has its fill"])
 def test_overloaded_group_admits_only_steps_that_release_locks(what: str) -> None:
-    """What comes in the same frame would be more of what there is too much of."""
+    """Other steps in the same frame are rejected, because they would add to the overload."""
 
     async def main() -> None:
         cluster = SimCluster(Chance("busy"), nodes=3, groups=2)

@@ -24,7 +24,7 @@ HOUR = 3600
 
 
 def played(story: Callable[[SimCluster, Clerk, Clerk], Awaitable[None]], seed: int = 1) -> None:
-    """The story has the cluster, and two clients."""
+    """Run a scenario with the cluster and two clients."""
 
     async def main() -> None:
         cluster = SimCluster(Chance(f"cache/{seed}"), nodes=3, groups=1)
@@ -95,8 +95,10 @@ def test_cache_respects_size_limit_and_keeps_hot_keys() -> None:
 
 
 def with_a_deaf_watch(story: Callable[[Cache, Clerk, asyncio.Event], Awaitable[None]]) -> None:
-    """The cache's watch hears nothing during the story, and answers to its reads wait for the
-    event. Afterwards the cache must come to what the store has."""
+    """Run a scenario in which the cache's watch is cut off and read replies wait for an event.
+
+    Afterwards, the cache must converge to the store's contents.
+    """
 
     async def whole(cluster: SimCluster, _: Clerk, other: Clerk) -> None:
         network, answers = cluster.network, asyncio.Event()
@@ -113,7 +115,7 @@ def with_a_deaf_watch(story: Callable[[Cache, Clerk, asyncio.Event], Awaitable[N
         kv = Late(transport, controller, rng=Random(2), questions=questions)
         cache = await kv.cache("", max_age=HOUR)
         network.isolate(watcher, [node.address for node in cluster.nodes.values()])
-        await asyncio.sleep(20)  # the question that waited has had its answer
+        await asyncio.sleep(20)  # the pending long poll has returned by now
 
         await story(cache, other, answers)
 
@@ -156,8 +158,10 @@ def test_in_flight_read_does_not_hide_own_later_write(waits: bool) -> None:
 @pytest.mark.release
 @pytest.mark.parametrize("seed", range(4))
 def test_cache_is_monotonic_reads_own_writes_and_converges(seed: int) -> None:
-    """Messages overtake each other, so reads, writes and news meet in all orders. Keys that come
-    and go are the hard ones: a watch may skip both."""
+    """Messages are reordered, so reads, writes and change events interleave in every order.
+
+    Keys that are created and then deleted are the hard case, because a watch may skip both events.
+    """
 
     async def story(cluster: SimCluster, kv: Clerk, other: Clerk) -> None:
         rng, cache = Random(f"cache/{seed}"), await kv.cache("", max_age=HOUR)

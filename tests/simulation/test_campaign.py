@@ -38,7 +38,7 @@ def campaign(
     flags: str,
     play: Callable[[int, ScenarioConfig], cli.Result],
 ) -> int:
-    """Its exit status, where `play` stands for a run, and threads for processes."""
+    """Return a campaign's exit status, with `play` as the run and threads instead of processes."""
     monkeypatch.setattr(cli, "run_seed", play)
     monkeypatch.setattr(multiprocessing, "get_context", lambda method: Threads)
     return cli.simulate(parser().parse_args(["simulate", *flags.split()]))
@@ -77,7 +77,7 @@ def test_failure_is_reported_when_budget_ends_during_earlier_seed(
 def test_failed_corpus_seed_is_replayed_with_its_own_flags(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path, jobs: int
 ) -> None:
-    """Although the same seed comes again later, with other flags."""
+    """The same seed runs again later with other flags, which the replay must not use."""
     corpus = tmp_path / "corpus.txt"
     corpus.write_text("5 --topology T1 --faults ruin,crash # L1: why\n")
     tried = []
@@ -92,7 +92,7 @@ def test_failed_corpus_seed_is_replayed_with_its_own_flags(
     told = capsys.readouterr().out
     assert "replay: python -m labs simulate --seed 5 --topology T1 --faults ruin,crash\n" in told
     assert "10 seeds in" in told
-    assert {config.topology for config in tried[10:]} == {"T1"}, "another run was shrunk"
+    assert {config.topology for config in tried[10:]} == {"T1"}, "the wrong run was shrunk"
 
 
 @pytest.mark.slow
@@ -121,7 +121,7 @@ def test_failure_with_string_seed_is_shrunk(
 def test_replay_of_nondeterministic_seed_runs_it_twice(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """One run alone is right, and would say so."""
+    """A single run would pass, because nondeterminism shows only when two runs are compared."""
     stories = count()
 
     def play(seed: int, config: ScenarioConfig) -> tuple[Outcome, History]:

@@ -50,8 +50,8 @@ SEEDS = range(1, 7)
 def test_no_lost_writes_duplicates_or_stale_reads_under_faults(seed: int) -> None:
     outcome, _ = play(seed, ScenarioConfig(seconds=8.0))
 
-    assert outcome.acknowledged > 50, "a run in which nobody is answered shows nothing"
-    assert outcome.checks > 1000, "a run that checked nothing shows nothing"
+    assert outcome.acknowledged > 50, "too few operations were acknowledged to prove anything"
+    assert outcome.checks > 1000, "too few checks ran to prove anything"
 
 
 def test_every_fault_kind_is_drawn_by_some_seed() -> None:
@@ -63,7 +63,7 @@ def test_every_fault_kind_is_drawn_by_some_seed() -> None:
 @pytest.mark.release
 @pytest.mark.parametrize("topology", some(["T1", "T0", "T2", "T4"]))
 def test_same_seed_reproduces_the_run(topology: str) -> None:
-    """H2: the same seed, twice in one process, to the last digit."""
+    """H2: running a seed twice in one process gives identical results."""
     config = ScenarioConfig(seconds=2.0, topology=topology)
 
     runs = [play("again", config) for _ in range(2)]
@@ -74,8 +74,10 @@ def test_same_seed_reproduces_the_run(topology: str) -> None:
 
 
 def cut_off_the_leader(seed: int) -> int:
-    """Part a group's leader from the other nodes while every client still reaches it; four clients
-    read one list all the time, two append to it. Returns how much was asked."""
+    """Partition a group's leader from the other nodes while all clients can still reach it.
+
+    Four clients read one list continuously, and two append to it. Return the number of operations.
+    """
     history = History()
 
     async def main() -> None:
@@ -127,7 +129,7 @@ def test_a_leader_cut_off_from_its_group_answers_no_stale_read(seed: int) -> Non
 
 @pytest.mark.release
 def test_seed_reproduces_the_same_run_in_any_process(tmp_path: Path) -> None:
-    """H2: trace and history to the last byte, whatever order sets of strings have there."""
+    """H2: the trace and history are byte-identical, regardless of string hash randomization."""
     said = []
     for seed in ("1", "2"):
         trace, history = tmp_path / f"trace{seed}", tmp_path / f"history{seed}"
@@ -149,7 +151,7 @@ def test_seed_reproduces_the_same_run_in_any_process(tmp_path: Path) -> None:
 
 @pytest.mark.release
 def test_campaign_results_are_independent_of_process_count() -> None:
-    """H2: in one process or several, whatever order sets of strings have there."""
+    """H2: neither the number of processes nor string hash randomization affects the results."""
     said = []
     for jobs, seed in (("1", "1"), ("2", "2")):
         flags = ["--seeds", "1..4", "--seconds", "1", "--jobs", jobs]
@@ -166,7 +168,7 @@ def test_campaign_results_are_independent_of_process_count() -> None:
     assert len(said[0]) == 1
 
 
-# Known bugs, put in: the run must find them. Each is one that systems of this kind have had.
+# Injected bugs that a run must detect. Each has occurred in systems of this kind.
 
 
 def plays(seeds: range, config: ScenarioConfig | None = None) -> Iterator[Outcome]:
@@ -205,7 +207,7 @@ def test_reads_without_a_barrier_are_caught(monkeypatch: pytest.MonkeyPatch) -> 
 def test_source_dropping_shard_too_early_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """S8. The copy is gone before it was taken, so the destination waits for ever."""
+    """S8: the source drops the shard before it is transferred, so the destination waits forever."""
 
     async def hasty(peers: Peers, gid: GroupId, shard: int, number: int) -> TakeoverReply:
         return TakeoverReply(True, number)
@@ -220,7 +222,7 @@ def test_source_dropping_shard_too_early_is_caught(
 def test_unknown_outcome_reported_as_failure_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """C4: definite errors tell the truth."""
+    """C4: a write that is reported as failed must not have taken effect."""
     monkeypatch.setattr(Pending, "maybe_applied", property(lambda pending: False))
 
     with pytest.raises(Played, match=r"C4: .* reported as failed but took effect"):
@@ -268,7 +270,7 @@ def test_shard_migrated_without_its_sessions_is_caught(monkeypatch: pytest.Monke
 
 @pytest.mark.release
 def test_untracked_delete_during_transfer_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    """H01: the row stays at the destination, which had copied it before."""
+    """H01: the deleted row survives at the destination, which had already copied it."""
     monkeypatch.setattr(ChangeTrackingRows, "delete", lambda self, key: self._rows.delete(key))
     config = ScenarioConfig(
         seconds=6.0, faults=("changes",), knobs=Knobs(chunk_bytes=64), change_pause_max=0.3
@@ -280,11 +282,11 @@ def test_untracked_delete_during_transfer_is_caught(monkeypatch: pytest.MonkeyPa
         list(plays(range(12), config))
 
 
-# What a healthy cluster must do
+# Requirements for a healthy cluster
 
 
 def healthy(seconds_of_load: float = 2.0) -> tuple[History, float]:
-    """Clients ask two groups; a third joins. Their history, and what its shards took to move."""
+    """Join a third group under client load. Return the history and the migration time."""
     history = History()
 
     async def main() -> float:
@@ -319,13 +321,13 @@ def test_a_group_that_joins_serves_its_shards_within_a_second() -> None:
 
     assert settled < 1.0
     slowest = max(operation.ended - operation.began for operation in history.operations)
-    assert slowest < 1.0, "an operation on a shard that moves waits for the move, and no longer"
+    assert slowest < 1.0, "an operation on a migrating shard must wait only for the migration"
     assert all(operation.happened for operation in history.operations)
 
 
 @pytest.mark.slow
 def test_unmoved_shards_stay_available_during_migration() -> None:
-    """S11. The first two groups keep most of their shards; no operation there notices."""
+    """S11: the first two groups keep most of their shards, and operations on those never stall."""
     history, _ = healthy()
 
     in_a_hop_or_two = sum(op.ended - op.began < 0.02 for op in history.operations)
@@ -334,7 +336,7 @@ def test_unmoved_shards_stay_available_during_migration() -> None:
 
 @pytest.mark.slow
 def test_idle_cluster_makes_only_periodic_calls() -> None:
-    """L6: no question is repeated for ever by a cluster with nothing to do."""
+    """L6: an idle cluster does not retry any request forever."""
 
     async def main() -> tuple[int, int]:
         cluster = SimCluster(Chance("idle"))
@@ -354,5 +356,7 @@ def test_idle_cluster_makes_only_periodic_calls() -> None:
 
     before, after = run(main())
 
-    watches, later_controllers = 6 * 30, 5 * 6  # every two seconds, and every ten
-    assert after - before <= watches + later_controllers + 20, "and little else"
+    watches, later_controllers = 6 * 30, 5 * 6  # every 2 s and every 10 s
+    assert after - before <= watches + later_controllers + 20, (
+        "the idle cluster made unexpected calls"
+    )

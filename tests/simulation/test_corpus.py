@@ -18,10 +18,10 @@ KEPT = read_corpus(CORPUS, _parse_faults)
     "kept", some(reversed(KEPT)), ids=lambda kept: f"{kept.seed}-{kept.found[:24]}"
 )
 def test_corpus_seeds_still_pass(kept: CorpusEntry) -> None:
-    """The newest ones first; `make ci-sim` plays them all."""
+    """Replay the newest seeds first. `make ci-sim` runs all of them."""
     result = run_seed(kept.seed, kept.config)
 
-    assert not result.failure, f"it once found: {kept.found}\nnow: {result.failure}"
+    assert not result.failure, f"this seed once found: {kept.found}\nnow: {result.failure}"
 
 
 def test_corpus_line_parses_to_seed_flags_and_finding(tmp_path: Path) -> None:

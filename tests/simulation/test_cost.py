@@ -32,18 +32,18 @@ PRODUCT = tuple(f"{ROOT}/{room}/" for room in ("raft", "labrpc", "shardctrler", 
 
 
 class Cost(NamedTuple):
-    """Of one operation."""
+    """The cost of one operation."""
 
     messages: float
-    """Requests and answers of calls, and frames."""
+    """RPC requests, RPC responses and frames."""
     syncs: float
-    """Of all nodes together."""
+    """Synced batches, summed over all nodes."""
     calls: float
-    """Of functions in the four packages, in whatever process; not the simulator's."""
+    """Calls to functions of the four product packages in any process, excluding the simulator."""
 
 
 class Calls:
-    """Counts calls while it is the profiler."""
+    """A profiler that counts function calls."""
 
     def __init__(self, ignored: tuple[str, ...] = (SIMULATED,)) -> None:
         self.count = 0
@@ -118,7 +118,7 @@ def test_operation_cost_stays_within_budget(
 
     print(f"{cost}, at most {most}")
     over = [name for name, is_, may in zip(Cost._fields, cost, most, strict=True) if is_ > may]
-    assert not over, f"more {' and '.join(over)} an operation: {cost}, at most {most}"
+    assert not over, f"too many {' and '.join(over)} per operation: {cost}, limit {most}"
 
 
 def cost_with_independent_clients(operation):

@@ -36,11 +36,11 @@ def test_history_is_exported_as_elle_events() -> None:
         ":index 1, :time 2000000000, :type :invoke, :process 1, :f :txn, :value [[:append 1 1]]",
         ":index 2, :time 3000000000, :type :ok, :process 0, :f :txn, "
         ":value [[:append 0 0] [:append 1 0]]",
-        # It began when the other one ended: which was first nobody knows.
+        # It began at the instant the other ended, so the two count as concurrent.
         ":index 3, :time 4000000000, :type :invoke, :process 0, :f :txn, "
         ":value [[:r 1 nil] [:r 0 nil]]",
         ":index 4, :time 4000000000, :type :info, :process 1, :f :txn, :value [[:append 1 1]]",
-        # Its client goes on as another process, for its last transaction may still be done.
+        # Its client continues as a new process, because its last transaction may still commit.
         ":index 5, :time 5000000000, :type :invoke, :process 2, :f :txn, :value [[:append 0 2]]",
         ":index 6, :time 5000000000, :type :ok, :process 0, :f :txn, "
         ":value [[:r 1 [0 1]] [:r 0 [0]]]",
@@ -51,7 +51,7 @@ def test_history_is_exported_as_elle_events() -> None:
 
 
 def verdict(text: Sequence[str]) -> str:
-    """What the judge of X8 makes of such a file, and of nothing else."""
+    """Return the X8 checker's verdict, based only on the exported file."""
     open_: dict[str, int] = {}
     steps: list[Step] = []
     last: dict[bytes, list[str]] = {}
@@ -60,18 +60,18 @@ def verdict(text: Sequence[str]) -> str:
         assert event is not None and int(event[1]) == at, line
         _, _, kind, process, value = event.groups()
         if kind == "invoke":
-            assert process not in open_, "one thing at a time"
+            assert process not in open_, "a process must have only one operation in flight"
             open_[process] = at
             continue
         began = open_[process]
-        if kind != "info":  # a process of which nobody knows asks for nothing more
+        if kind != "info":  # a process with an unknown outcome is never reused
             del open_[process]
         if kind == "fail":
             continue
         appended = APPEND.findall(value)
         read = [(key.encode(), elements.split()) for key, elements in READ.findall(value)]
         for key, elements in read:
-            last[key] = max(elements, last.get(key, []), key=len)  # of two the later
+            last[key] = max(elements, last.get(key, []), key=len)  # the longer read is the later
         steps.append(
             Step(
                 appended[0][1] if appended else f"read {at}", began,
@@ -81,7 +81,7 @@ def verdict(text: Sequence[str]) -> str:
             )
         )  # fmt: skip
     assert any(step.read for step in steps) and any(len(step.appended) > 1 for step in steps)
-    # The file has no final read, so what was appended after a list's last read is at its end.
+    # The file has no final read, so elements appended after a list's last read go at its end.
     for key in dict.fromkeys(key for step in steps for key in step.appended):
         reads = [step.began for step in steps if key in dict(step.read) and step.ended < inf]
         seen = {name for elements in last.values() for name in elements}
@@ -98,7 +98,7 @@ def verdict(text: Sequence[str]) -> str:
 def test_independent_checker_accepts_history_and_finds_lost_write(
     seed: int, tmp_path: Path
 ) -> None:
-    """Of a run that is right; and it notices if all reads lack what was appended and answered."""
+    """A correct history passes, and fails once an acknowledged append is removed from all reads."""
     file = tmp_path / "transactions.edn"
 
     flags = ["simulate", "--seed", str(seed), "--transactions", str(file)]

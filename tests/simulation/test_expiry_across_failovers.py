@@ -25,7 +25,7 @@ GROUP = GroupId(1)
 KILL_SECONDS = 25.0
 STEP_SECONDS = 20.0
 STEPS = 36
-"""For two hours, in tenths."""
+"""The run lasts two hours, scaled down by a factor of 10."""
 
 
 @pytest.fixture
@@ -56,8 +56,10 @@ async def kill_leaders(cluster: SimCluster) -> None:
 @pytest.mark.slow
 @pytest.mark.patches
 def test_old_state_expires_and_live_state_survives_failovers(tenths: None) -> None:
-    """Files that were replaced, sessions of programs that died, names of requests; and beside them
-    a file that somebody reads, and a client that writes now and then."""
+    """Replaced files, sessions of dead clients and idempotency keys must all expire.
+
+    A file that is being read and the session of an occasional writer must survive.
+    """
 
     async def story() -> None:
         cluster = SimCluster(Chance("old"), nodes=3, groups=1, nshards=2)
@@ -78,12 +80,12 @@ def test_old_state_expires_and_live_state_survives_failovers(tenths: None) -> No
 
         for step in range(STEPS):
             await asyncio.sleep(STEP_SECONDS)
-            async with files.open("f", "wb") as f:  # each replaces the one before
+            async with files.open("f", "wb") as f:  # each replaces the previous file
                 await f.write(data)
             reader.seek(0)
             assert await reader.read() == data
             await kv.put("named", str(step), once=f"request {step}", timeout=10.0)
-            if step % 8 == 7:  # sooner than a session is forgotten
+            if step % 8 == 7:  # more often than the session timeout
                 await patient.append("n", "x", timeout=10.0)
             dying, _ = cluster.client()
             await dying.put(f"by {step}", "1", timeout=10.0)
@@ -96,8 +98,8 @@ def test_old_state_expires_and_live_state_survives_failovers(tenths: None) -> No
         assert young in sessions(cluster, shard)
         for number in range(2):
             old = [one for one in sessions(cluster, ShardId(number)) if one <= then[number]]
-            assert len(old) <= 6, "those of the clients that live"
-        assert len([row async for row in kv.list(RECORDS)]) <= 12, "of files that were replaced"
+            assert len(old) <= 6, "only the sessions of live clients may remain"
+        assert len([row async for row in kv.list(RECORDS)]) <= 12, "replaced files must expire"
         server = leader_of(cluster)
         lives = [
             server.machine.idempotency_stats(server.replica.store.reader, ShardId(number))
@@ -116,7 +118,7 @@ def leader_of(cluster: SimCluster) -> GroupServer:
 
 
 def sessions(cluster: SimCluster, shard: ShardId) -> list[int]:
-    """The numbers of those that a shard knows."""
+    """Return the IDs of the sessions that a shard holds."""
     server = leader_of(cluster)
     return [
         number for number, _ in server.machine.scan_sessions(server.replica.store.reader, shard)

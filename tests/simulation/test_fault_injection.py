@@ -83,7 +83,7 @@ def test_damage_tracker_spares_a_majority_of_every_group() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("what", CORRUPTIONS)
 def test_damaged_node_refuses_to_start_or_recovers(what: str) -> None:
-    """And the group serves, and takes in the node that comes for it."""
+    """Either way, the group keeps serving and accepts the replacement node."""
 
     async def main() -> tuple[bool, str]:
         cluster = SimCluster(Chance(f"damage/{what}"), groups=1)
@@ -116,7 +116,7 @@ def test_damaged_node_refuses_to_start_or_recovers(what: str) -> None:
     repaired = what in ("promise flipped", "data rolled back", "data wiped", "data row unreadable")
     assert bool(refused) or repaired or not harmed
     if what.startswith(("log", "promises")) and harmed:
-        assert refused, "what it had promised is gone"
+        assert refused, "the node must refuse to start after losing promised data"
 
 
 def test_undetected_log_rollback_breaks_r18(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -134,7 +134,7 @@ def test_undetected_log_rollback_breaks_r18(monkeypatch: pytest.MonkeyPatch) -> 
         await clerk.put("key", "value")
         await asyncio.sleep(1.0)
         node.crash()
-        node.drive.restore(before)  # the promise too: nothing on the disk says that it is old
+        node.drive.restore(before)  # includes the promise file, so the rollback is undetectable
         await node.start()
         await clerk.close()
         await admin.close()
@@ -210,7 +210,7 @@ def test_fault_points_are_installed_only_during_the_run() -> None:
         return active, usual, [getattr(place, name) for place, name in places]
 
     active, usual, after = run(main())
-    assert len(active) > 15, "each is active in some seed"
+    assert len(active) > 15, "each fault point must be active for some seed"
     assert usual == after
 
 
@@ -248,7 +248,7 @@ SHORT_LOGS = Knobs(compaction=CompactionConfig(log_entries_max=5, keep_entries=0
     ],
 )
 def test_targeted_faults_reach_their_probes(faults: tuple[str, ...], probe: str) -> None:
-    """In one of a few runs that have hardly anything else."""
+    """Each probe is hit within a few runs that have almost no other faults."""
     config = ScenarioConfig(seconds=9.0, topology="T1", faults=faults, knobs=SHORT_LOGS)
 
     assert any(play(f"aims/{seed}", config)[0].probes[probe] for seed in range(5))
@@ -269,10 +269,10 @@ def test_shard_swap_patch_is_removed_after_the_run() -> None:
     with swaps():
         swapped = vars(machine)["move"]([A, A, B], ShardId(1), B)
 
-    assert swapped == (A, B, A), "B gives its first one in return"
+    assert swapped == (A, B, A), "B must give its first shard in return"
     assert vars(machine)["move"] is usual
     with swaps():
-        assert vars(machine)["move"]([A, A], ShardId(1), B) == (A, B), "who has none gives none"
+        assert vars(machine)["move"]([A, A], ShardId(1), B) == (A, B), "B has no shard to return"
 
 
 @pytest.mark.release

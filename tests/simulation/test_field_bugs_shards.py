@@ -40,14 +40,15 @@ SHORT_LOGS = CompactionConfig(log_entries_max=10, keep_entries=2)
 
 
 class Scene:
-    """Two groups of three that share four shards, one clerk, and an administrator."""
+    """Two three-replica groups that share four shards, with one clerk and an administrator."""
 
     def __init__(self, cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         self.cluster, self.clerk, self.admin = cluster, clerk, admin
         self.moving = True
 
     async def moves(self, shard: ShardId, *, pause: float = 0.25) -> None:
-        """The shard goes from A to B and back, again and again, and comes to rest."""
+        """Move the shard from A to B and back repeatedly, then wait for the migrations to
+        finish."""
         for number in range(MOVES):
             await self.admin.move(shard, (B, A)[number % 2])
             await asyncio.sleep(pause)
@@ -58,14 +59,14 @@ class Scene:
         return ShardId(config.shards.index(A))
 
     def keys(self, shard: ShardId, count: int) -> list[str]:
-        """Keys that lie in the shard."""
+        """Return keys that belong to the shard."""
         routing = SlotRouting(self.cluster.nshards)
         every = (f"key-{number}" for number in range(1000))
         return list(islice((key for key in every if routing(key.encode()) == shard), count))
 
 
 def play(script: Callable[[Scene], Coroutine[Any, Any, None]], seed: int, **options: Any) -> None:
-    """Run a script on a new cluster; a broken invariant of the watchers fails it."""
+    """Run a script on a new cluster, and fail if a checker reports a violation."""
 
     async def main() -> None:
         observer = Observer()
@@ -104,15 +105,20 @@ async def dgraph_2338(scene: Scene) -> None:
     assert len(inserted) > 200
     for key in keys:
         numbers = [int(word) for word in (await scene.clerk.get(key) or b"").split()]
-        assert numbers == [number for of, number in inserted if of == key], "C3, C4: lost or twice"
+        assert numbers == [number for of, number in inserted if of == key], (
+            "C3, C4: an insert was lost or duplicated"
+        )
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(2)))
 def test_dgraph_2338_no_insert_is_lost_during_shard_move(seed: int) -> None:
-    """dgraph#2338 (2018): with no crash and no fault of the network about one insert in five hours
-    was acknowledged and lost, because its tablet moved meanwhile: it was written at the source
-    after the copy had passed its place. Here six clients insert while the shard goes to and fro."""
+    """dgraph#2338 (2018): an acknowledged insert was lost when its tablet moved.
+
+    This happened about once in five hours, with no crash or network fault. The insert was written
+    at the source after the transfer had passed its key. Here, six clients insert while the shard
+    moves back and forth.
+    """
     play(dgraph_2338, seed)
 
 
@@ -137,8 +143,11 @@ async def dgraph_4496(scene: Scene) -> None:
 
 @pytest.mark.parametrize("seed", range(2))
 def test_dgraph_4496_nothing_reads_as_absent_during_a_move(seed: int) -> None:
-    """dgraph#4496 (2020, with #4540 and #4575): the target answered reads before it had received
-    the tablet, the source after it had deleted it: reads of what was there brought nulls."""
+    """dgraph#4496 (2020, with #4540 and #4575): reads of existing data returned nulls.
+
+    The target served reads before it had received the tablet, and the source served them after it
+    had deleted the tablet.
+    """
     play(dgraph_4496, seed)
 
 
@@ -153,9 +162,9 @@ async def dgraph_8581(scene: Scene) -> None:
         assert await scene.clerk.get(key) == b"".join(b"%d " % n for n in range(turn + 1))
         if turn == 0:
             await scene.clerk.delete(gone)
-        assert await scene.clerk.get(gone) is None, "C1: what was deleted elsewhere is back"
+        assert await scene.clerk.get(gone) is None, "C1: a key deleted at another owner reappeared"
         for node in list(scene.cluster.nodes.values()):
-            if turn == 3:  # also by the rows that are on disk
+            if turn == 3:  # restart, to check the rows on disk too
                 node.kill()
                 await node.start()
     assert await scene.clerk.get(other) == b"never written again"
@@ -164,10 +173,12 @@ async def dgraph_8581(scene: Scene) -> None:
 
 @pytest.mark.parametrize("seed", range(2))
 def test_dgraph_8581_shard_moved_away_and_back_is_readable(seed: int) -> None:
-    """dgraph#8581 (2023): a tablet that was moved to another group and back was unreadable: the
-    first owner took its own mark of the deletion, or what it had kept, for the state. Here a shard
-    goes there and back three times, with a short log so that snapshots carry it, and is written
-    by every owner."""
+    """dgraph#8581 (2023): a tablet was unreadable after moving to another group and back.
+
+    The first owner mistook its own deletion marker, or its leftover data, for the current state.
+    Here, a shard makes three round trips and every owner writes to it. The log is short, so that
+    snapshots carry the shard too.
+    """
     play(dgraph_8581, seed, compaction=SHORT_LOGS)
 
 
@@ -179,7 +190,7 @@ async def jetcd_0_8_2(scene: Scene) -> None:
     told: list[int] = []
 
     async def lose_answers() -> None:
-        """Requests arrive; their answers do not, one node after the other."""
+        """Deliver requests but drop their responses, at one node after another."""
         while scene.moving:
             for node in cluster.nodes.values():
                 for client in clients:
@@ -202,29 +213,31 @@ async def jetcd_0_8_2(scene: Scene) -> None:
     cluster.network.heal()
     numbers = [int(word) for word in (await scene.clerk.get(key) or b"").split()]
     assert len(told) > 3 and len(numbers) == len(set(numbers)), "C3: twice"
-    assert set(told) <= set(numbers), "C4: acknowledged, and not there"
+    assert set(told) <= set(numbers), "C4: an acknowledged write is missing"
     assert numbers == sorted(numbers)
 
 
 @pytest.mark.parametrize("seed", range(2))
 def test_jetcd_0_8_2_retry_does_not_duplicate_write(seed: int) -> None:
-    """jetcd 0.8.2 (2024): the client library asked again by itself when an answer did not come, and
-    etcd has no way to know a repetition: writes took effect twice, and what was reported as failed
-    had happened. Here answers are lost at each node in turn while the shard moves, so that the
-    retry often goes to another group than the first request."""
+    """jetcd 0.8.2 (2024): the client library retried requests that got no response.
+
+    etcd cannot deduplicate retries, so writes took effect twice, and writes reported as failed had
+    been applied. Here, responses are lost at each node in turn while the shard moves, so that the
+    retry often goes to a different group than the first attempt.
+    """
     play(jetcd_0_8_2, seed)
 
 
-# What must be noticed
+# Injected bugs that these tests must detect
 
 
 def writes_pass_the_copy_by(patch: pytest.MonkeyPatch) -> None:
-    """What is written at the source behind the copy's cursor does not follow (H01)."""
+    """Do not transfer writes that the source applies behind the transfer's cursor (H01)."""
     patch.setattr(ChangeLog, "record_change", lambda self, key, rows: None)
 
 
 def reads_before_the_install(patch: pytest.MonkeyPatch) -> None:
-    """The new owner answers from what it has so far, the old one from what it has left."""
+    """Serve reads from partial data at the new owner, and from leftover data at the old one."""
 
     def broken(self: StoreMachine, rows: Any, shard: ShardId, key: bytes) -> Row | Answer:
         held = self._shards[shard]
@@ -235,7 +248,8 @@ def reads_before_the_install(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_generation_is_used_twice(patch: pytest.MonkeyPatch) -> None:
-    """What an owner left behind counts again when the shard comes back (H03)."""
+    """Reuse a generation, so that an owner's leftover data reappears when the shard returns
+    (H03)."""
     patch.setattr(shardkv.statemachine.transitions, "Generation", lambda index: 1)
 
 

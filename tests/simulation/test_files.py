@@ -40,11 +40,11 @@ async def get(files: Files, key: str) -> bytes:
 
 @pytest.mark.slow
 def test_file_chunks_are_read_from_replicas_with_leader_fallback() -> None:
-    """Also where one has yet to hear of them: then its leader is asked."""
+    """If a replica has not yet received a chunk, the read falls back to its leader."""
 
     async def story() -> None:
         _, kv, files = await begun(1)
-        data = HEAD + DATA  # what looks like a record of the store's own is a file's content, too
+        data = HEAD + DATA  # file content may look like one of the store's own records
         asked: list[tuple[bytes, bool]] = []
         near, real = kv.near_row_of, kv.row_of
 
@@ -67,7 +67,7 @@ def test_file_chunks_are_read_from_replicas_with_leader_fallback() -> None:
 
 
 def test_chunk_read_falls_back_to_leader_when_too_stale() -> None:
-    """Who reads a file has not asked for a stale read."""
+    """The reader of a file did not request a stale read, so staleness must not fail it."""
 
     async def story() -> None:
         _, kv, files = await begun(1)
@@ -129,7 +129,7 @@ def test_files_stay_intact_across_node_crashes(seed: int) -> None:
 def test_file_gc_deletes_unreachable_chunks_but_spares_readers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """And an old reader goes on for as long as it reads. All patience is a tenth of what it is."""
+    """An old version stays readable while it is being read. All timeouts are scaled down by 10."""
     monkeypatch.setattr(file_gc, "SCAN_INTERVAL_SECONDS", 2.0)
     monkeypatch.setattr(file_gc, "GRACE_SECONDS", 6.0)
     monkeypatch.setattr(file_gc, "CHUNK_RETENTION_SECONDS", 90.0)
@@ -146,14 +146,14 @@ def test_file_gc_deletes_unreachable_chunks_but_spares_readers(
         await kv.put("g", "a value")
         half = await files.open("h", "wb")
         await half.write(data)
-        half._drop()  # its writer dies
+        half._drop()  # simulate a crash of its writer
 
         for _ in range(15):
             old.seek(0)
             assert await old.read() == data
             await asyncio.sleep(23)
         left = len([row async for row in kv.list(HIDDEN)])
-        assert left == 2 * 4, "two contents of 3 chunks and a record each"
+        assert left == 2 * 4, "two versions must remain, each with 3 chunks and a record"
         late = await files.open("f")
         await files.delete("f")
         await old.close()

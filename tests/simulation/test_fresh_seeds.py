@@ -29,4 +29,4 @@ def test_fresh_seeds_pass() -> None:
     )
     print(played.stdout)
 
-    assert played.returncode == 0, "the seed and the command that plays it again stand above"
+    assert played.returncode == 0, "see the output above for the seed and its replay command"

@@ -95,7 +95,9 @@ def test_a_new_group_starts_at_the_newest_level_while_another_node_is_down() -> 
         await cluster._bootstrap_group(TWO, cluster.placement.setdefault(TWO, ["n4", "n5", "n6"]))
         await asyncio.sleep(3.0)
 
-        assert levels(cluster, TWO) == {NEWEST_FORMAT}, "although it has received no shard"
+        assert levels(cluster, TWO) == {NEWEST_FORMAT}, (
+            "the level must rise without a shard transfer"
+        )
 
     run(main(), seed="new group")
 
@@ -257,7 +259,7 @@ def test_shard_move_waits_for_target_feature_level() -> None:
             began = loop.time()
             assert await clerk.get(key) == b"1"
             await clerk.put(f"beside {key}", "x")
-            assert loop.time() - began < 0.1, "its previous owner serves it"
+            assert loop.time() - began < 0.1, "the previous owner must keep serving the shard"
         newer, _ = cluster.client()  # routes by the newest configuration, and is redirected
         assert set((await newer.txn([], [Add(key) for key in KEYS])).numbers) == {2}
 

@@ -32,7 +32,7 @@ POLICY = HealPolicy(
 
 
 def shares(cluster: SimCluster) -> dict[int, int]:
-    """How many shards each group owns, by the controller's last word; {} while nobody leads it."""
+    """Return each group's shard count in the latest configuration, or {} if there is no leader."""
     node = cluster.leader(CONTROLLER)
     view = node.assembly.feed.view if node is not None and node.assembly is not None else None
     if view is None:
@@ -97,7 +97,7 @@ def shard_peak(cluster: SimCluster) -> float:
 async def begun(
     seed: object, nodes: int = 6, groups: int = 2, shards: int = 12
 ) -> tuple[SimCluster, Clerk, Writer]:
-    """Three nodes with one group, the others with nothing, and a client that writes."""
+    """Start one group on three nodes, leave the other nodes empty, and start a writing client."""
     placement = {CONTROLLER: list(OLD), FIRST: list(OLD)}
     cluster = SimCluster(
         Chance(f"growth/{seed}"),
@@ -237,7 +237,7 @@ def test_hot_shards_spread_despite_faults_and_then_stay(
 
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_replicas_spread_across_zones_despite_crashes(seed: int) -> None:
-    """Both groups are born in one zone, of two nodes, and half of another."""
+    """Both groups start with two replicas in one zone and the third in another two-node zone."""
 
     async def main() -> None:
         placement = {gid: list(OLD) for gid in (CONTROLLER, FIRST)}

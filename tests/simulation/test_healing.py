@@ -33,11 +33,11 @@ from tests.support.healing_cluster import (
 from tests.support.seeds import release_except, some
 
 BOUND = 15.0
-"""What is seen, decided, copied and committed within so long after the grace period."""
+"""The time allowed after the grace period to detect, plan, copy and commit a replacement."""
 
 
 def whole_without(cluster: SimCluster, *gone: str) -> bool:
-    """Every group has three voters that live, none of them on these nodes, and has caught up."""
+    """Return whether every group has three live, caught-up voters, none on these nodes."""
     return all(
         len(voters(cluster, gid)) == 3
         and not voters(cluster, gid) & set(gone)
@@ -47,7 +47,7 @@ def whole_without(cluster: SimCluster, *gone: str) -> bool:
 
 
 def promoting(cluster: SimCluster, gid: GroupId) -> list[str]:
-    """The nodes whose learners shall become voters of a group."""
+    """Return the nodes whose learners are waiting to be promoted to voters of a group."""
     node = cluster.leader(gid)
     if node is None or node.host is None:
         return []
@@ -67,7 +67,7 @@ def leads(cluster: SimCluster) -> dict[str, int]:
 @pytest.mark.parametrize("victim", release_except(["n1", "n2", "n5"], "n2"))
 @pytest.mark.parametrize("seed", some(range(2)))
 def test_permanently_lost_node_is_replaced(seed: int, victim: str) -> None:
-    """n1 founded the controller's group and leads it at first: then its successor heals."""
+    """n1 is the controller's bootstrap node and first leader, so its successor must replace it."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         clients = Clients(cluster, seed)
@@ -84,7 +84,9 @@ def test_permanently_lost_node_is_replaced(seed: int, victim: str) -> None:
         await asyncio.sleep(1.0)
         await clients.judged()
 
-        assert sum(mended.values()) == sum(ids.values()) + 2, "one change in each of two groups"
+        assert sum(mended.values()) == sum(ids.values()) + 2, (
+            "expected one change in each of two groups"
+        )
         assert clients.acknowledged > 100
 
     play(story, f"{seed}/{victim}")
@@ -108,7 +110,10 @@ def test_replacement_replicas_go_to_least_loaded_nodes() -> None:
 
 @pytest.mark.release
 def test_cluster_heals_after_successive_node_losses() -> None:
-    """The second as soon as what the first held is made anew: three of six would not be enough."""
+    """Each node is lost as soon as the previous one has been replaced.
+
+    Losing all three of the six at once would cost a quorum.
+    """
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         clients = Clients(cluster, "two")
@@ -125,7 +130,7 @@ def test_cluster_heals_after_successive_node_losses() -> None:
 
 
 def test_groups_without_quorum_wait_for_nodes_to_return() -> None:
-    """n4 and n5 are two of three of groups 1 and 3: without a majority nothing can be changed."""
+    """n4 and n5 are two of the three voters of groups 1 and 3, and a change needs a quorum."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         for name in ("n4", "n5"):
@@ -139,13 +144,14 @@ def test_groups_without_quorum_wait_for_nodes_to_return() -> None:
         for name in ("n4", "n5"):
             await cluster.nodes[name].start()
         await until(lambda: whole_without(cluster), 10.0, "they came back, and all is well")
-        assert set(given(cluster).values()) == {4}, "no replica was made"
+        assert set(given(cluster).values()) == {4}, "no replica may be created"
 
     play(story, "together")
 
 
 def test_replacement_is_cancelled_if_node_returns_first() -> None:
-    """n7 is empty, so it is chosen; it stands still, so it cannot catch up; n3 comes back."""
+    """The empty n7 is chosen as the replacement, but is paused and cannot catch up before n3
+    returns."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         cluster.nodes["n3"].crash()
@@ -203,7 +209,7 @@ def test_node_returning_after_replacement_drops_its_replicas() -> None:
 
 @pytest.mark.release
 def test_a_flapping_node_is_left_alone() -> None:
-    """Down for most of the grace period, up for a moment, over and over."""
+    """The node is repeatedly down for most of the grace period, and up only briefly in between."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         clients = Clients(cluster, "flaps")
@@ -215,7 +221,7 @@ def test_a_flapping_node_is_left_alone() -> None:
             await asyncio.sleep(1.5)
         await until(lambda: whole_without(cluster), BOUND, "whole")
 
-        assert given(cluster) == ids, "no replica was made"
+        assert given(cluster) == ids, "no replica may be created"
         await clients.judged()
 
     play(story, "flaps")
@@ -223,7 +229,7 @@ def test_a_flapping_node_is_left_alone() -> None:
 
 @pytest.mark.slow
 def test_node_partitioned_only_from_controller_is_not_dead() -> None:
-    """The controller's leader does not hear n5, and the leader of n5's groups does."""
+    """The controller's leader cannot reach n5, but the leader of n5's groups can."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         ids = given(cluster)
@@ -244,8 +250,11 @@ def test_node_partitioned_only_from_controller_is_not_dead() -> None:
 
 @pytest.mark.release
 def test_partitioned_controller_leader_replaces_no_healthy_node() -> None:
-    """It cannot hear anybody; it must not conclude that they are all dead. Its successor counts
-    anew, and makes up for it; when it is back, everybody agrees."""
+    """An isolated controller leader must not conclude that all other nodes are dead.
+
+    Its successor restarts failure detection and replaces it, and that result stands after the
+    partition heals.
+    """
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         clients = Clients(cluster, "partition")
@@ -264,7 +273,7 @@ def test_partitioned_controller_leader_replaces_no_healthy_node() -> None:
 
 @pytest.mark.slow
 def test_paused_controller_leader_restarts_failure_detection() -> None:
-    """Twice the grace period passed for it in an instant; nobody was silent."""
+    """The leader sees twice the grace period pass in an instant, although no node was silent."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await asyncio.sleep(GRACE)
@@ -277,14 +286,14 @@ def test_paused_controller_leader_restarts_failure_detection() -> None:
 
         await asyncio.sleep(GRACE)
         await until(lambda: whole_without(cluster), BOUND, "whole")
-        assert given(cluster) == ids, "no replica was made"
+        assert given(cluster) == ids, "no replica may be created"
 
     play(story, "stood still")
 
 
 @pytest.mark.slow
 def test_orphaned_learner_is_removed() -> None:
-    """An operator's command died between the leader's answer and the creation of the replica."""
+    """An operator's command crashed after the leader's response, before it created the replica."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         node = cluster.leader(GroupId(1))
@@ -294,14 +303,17 @@ def test_orphaned_learner_is_removed() -> None:
 
         took = await until(lambda: whole_without(cluster), POLICY.orphan_seconds + 5.0, "struck")
 
-        assert took > POLICY.orphan_seconds - 1.5, "who added it had time to create it"
+        assert took > POLICY.orphan_seconds - 1.5, (
+            "the operator must get time to create the replica"
+        )
 
     play(story, "orphan")
 
 
 @pytest.mark.slow
 def test_healer_does_not_cancel_operator_replacement() -> None:
-    """n4 lives, and shall leave all the same: it did not 'come back'."""
+    """The operator replaces the live n4, which the healer must not treat as a node that
+    returned."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         gid = GroupId(1)
@@ -344,7 +356,7 @@ def test_leaders_are_colocated_after_full_restart() -> None:
 
 @pytest.mark.release
 def test_idle_cluster_moves_no_leaders_or_replicas() -> None:
-    """No leadership goes round and round."""
+    """Leadership must not keep rotating among the nodes."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await asyncio.sleep(30.0)
@@ -357,7 +369,7 @@ def test_idle_cluster_moves_no_leaders_or_replicas() -> None:
         calls = cluster.network.counts.calls - calls
         most = 6 * 35 + 5 * 62 + 6 * 7
         assert calls <= most, (
-            "a watch in 2 s, a beat a second, a question for a later controller in 10"
+            "expected only a watch per 2 s, a heartbeat per second and a controller lookup per 10 s"
         )
 
     play(story, "quiet")
@@ -366,9 +378,11 @@ def test_idle_cluster_moves_no_leaders_or_replicas() -> None:
 @pytest.mark.release
 @pytest.mark.parametrize("seed", range(6))
 def test_healing_converges_without_data_loss_under_random_faults(seed: int) -> None:
-    """Nodes die for short and for long, links are cut, processes stand still, an operator changes
-    members himself. Then all but one node are well: every group has three voters on living nodes,
-    and no change of members is under way (L3, L5)."""
+    """The cluster converges after random faults, once all but one node are healthy (L3, L5).
+
+    The faults are short and long crashes, cut links, pauses and manual membership changes. In the
+    end, every group has three voters on live nodes and no membership change in progress.
+    """
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         rng = Random(f"healing/{seed}")
@@ -432,7 +446,7 @@ def test_node_with_full_disk_transfers_leadership() -> None:
         await until(lambda: leads(cluster)[str(full.name)] == 0, 10.0, "it leads nothing")
         acknowledged = clients.acknowledged
         await asyncio.sleep(2.0)
-        assert clients.acknowledged > acknowledged + 20, "clients write"
+        assert clients.acknowledged > acknowledged + 20, "clients must be able to write"
         await lasting(10.0, lambda: leads(cluster)[str(full.name)] == 0, "nor is it given any")
         full.space = None
         await clients.judged()
@@ -471,7 +485,8 @@ def test_writes_are_rejected_while_all_disks_are_full() -> None:
 
 @pytest.mark.slow
 def test_node_with_slow_disk_transfers_leadership() -> None:
-    """Every sync takes 1.5 E. Clients wait for a hand-over or two, and not for that disk."""
+    """Every sync takes 1.5 E. Clients wait for one or two leadership transfers, not for the
+    disk."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         clients = Clients(cluster, "slow")
@@ -497,7 +512,7 @@ def test_node_with_slow_disk_transfers_leadership() -> None:
 
 @pytest.mark.slow
 def test_node_is_replaced_despite_frequent_controller_failovers() -> None:
-    """It is killed sooner than anybody counts as gone."""
+    """The controller's leader is killed at intervals shorter than the grace period."""
 
     async def story(cluster: SimCluster, _: Clerk, admin: ControllerClient) -> None:
         dead = next(name for name in ("n4", "n5") if name in voters(cluster, GroupId(1)))

@@ -32,7 +32,7 @@ def test_conflict_keeps_siblings_and_merge_removes_only_seen_ones() -> None:
     async def story(sides: Sides) -> None:
         here, there, clock = sides.here, sides.there, asyncio.get_running_loop().time
         await sides.part()
-        began = clock()  # this client has never heard of a configuration
+        began = clock()  # this client has no configuration yet
         assert await here.write_or_keep("cart/7", "tea, milk") == KEPT
         assert clock() - began < 0.7
         assert await here.get_row("cart/7", consistency="one") == (b"tea, milk", 0)
@@ -142,7 +142,7 @@ def test_redelivery_after_session_expiry_does_not_resurrect_key() -> None:
 
 def test_cancelled_write_is_not_delivered_later() -> None:
     async def story(sides: Sides) -> None:
-        await sides.part(0)  # n1 does not know it yet
+        await sides.part(0)  # n1 has not yet noticed the partition
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(sides.keeper.write(b"cart/7", b"late", 10), 0.3)
         await asyncio.sleep(3)
@@ -158,10 +158,10 @@ def test_node_reads_its_recent_write_while_its_replica_lags(key: bytes) -> None:
     async def story(sides: Sides) -> None:
         here = sides.here
         await sides.part(6)
-        await sides.heal()  # n1 follows now, so it answers a write before it applies it
+        await sides.heal()  # n1 is now a follower, so it responds to a write before applying it
         await sides.there.put("{cart/8}gone", "with a version above that of any other")
         await sides.there.delete("{cart/8}gone")
-        assert (await sides.keeper.write(key, b"milk", 5)).version > 0  # as by HTTP
+        assert (await sides.keeper.write(key, b"milk", 5)).version > 0  # like HTTP
         await sides.part()
 
         assert sides.keeper.peek(key).value in (b"tea", None)
@@ -183,7 +183,7 @@ def test_hinted_write_does_not_replace_value_it_could_not_read(
         await sides.heal()
         await sides.keeper.write(b"cart/7", b"tea", 5)  # it finds the leader
         await asyncio.sleep(1)
-        await sides.keeper.write(b"cart/7", b"tea, milk", 5)  # as by HTTP
+        await sides.keeper.write(b"cart/7", b"tea, milk", 5)  # like the HTTP API
         await sides.part()
 
         assert await sides.here.get("cart/7", consistency="one") == b"tea"
@@ -272,7 +272,7 @@ def test_full_hint_queue_rejects_new_keys(monkeypatch: pytest.MonkeyPatch) -> No
         (b"a{b", b"{a{b}/copy/"),
         (b"{7}cart", b"{7}cart/copy/"),
         (b"{a}b}", b"{a}b}/copy/"),
-        (b"a}b", None),  # that would be the place of the one before
+        (b"a}b", None),  # its sibling prefix would collide with the previous key's
         (b"{cart/7}", None),
         (b"k" * 4073, None),
     ],

@@ -32,13 +32,13 @@ from simulator.weaker_reads import WeakerReads
 from simulator.workload import Workload, WorkloadConfig
 from tests.shardkv.migration.test_migration_model import half_a_batch
 
-pytestmark = pytest.mark.release  # they try the watchers, which seldom change
+pytestmark = pytest.mark.release  # these test the checkers, which seldom change
 
 SMALL = ScenarioConfig(seconds=4.0, topology="T1", faults=("changes", "loss"))
 
 
 def until_broken(seeds: Sequence[int], config: ScenarioConfig) -> str:
-    """The first invariant that one of these seeds breaks."""
+    """Return the first invariant that one of these seeds violates."""
     for seed in seeds:
         try:
             play(f"teeth/{seed}", config)
@@ -96,7 +96,7 @@ def test_delayed_heartbeat_replies_break_l7(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_partially_applied_batch_breaks_c10(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where it is applied: the writes before the one that was refused have stayed."""
+    """The state machine keeps the writes that precede the rejected one."""
     half_a_batch(monkeypatch)
 
     assert until_broken(range(3), SMALL) == "C10"
@@ -105,14 +105,14 @@ def test_partially_applied_batch_breaks_c10(monkeypatch: pytest.MonkeyPatch) -> 
 def blind(
     machine: StoreMachine, held: Any, op: Any, key: bytes, value: bytes, named: Any, rows: Any
 ) -> Answer:
-    """Writes whatever is there."""
+    """Apply the write regardless of the key's version."""
     return WRITE(machine, held, op, key, value, None, rows)
 
 
 def stubborn(
     machine: StoreMachine, held: Any, op: Any, key: bytes, value: bytes, named: Any, rows: Any
 ) -> Answer:
-    """Writes on no condition."""
+    """Reject every conditional write."""
     if named is not None:
         return Answer(Code.VERSION_MISMATCH, (named,))
     return WRITE(machine, held, op, key, value, named, rows)
@@ -126,7 +126,7 @@ WRITE = StoreMachine._write
 def test_wrongly_evaluated_version_condition_breaks_c12(
     monkeypatch: pytest.MonkeyPatch, broken: Any, together: bool
 ) -> None:
-    """Somebody was faster, and the second write is done; or nobody was, and it is not."""
+    """A write succeeds although another client wrote first, or fails although none did."""
     monkeypatch.setattr(StoreMachine, "_write", broken)
 
     async def main() -> None:
@@ -146,7 +146,7 @@ def test_wrongly_evaluated_version_condition_breaks_c12(
 
 
 def test_ignored_condition_on_deleted_key_breaks_c12(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The version that a deleted key had is taken for one that it has."""
+    """The injected bug accepts a deleted key's old version as its current one."""
 
     def lenient(
         machine: StoreMachine, held: Any, op: Any, key: bytes, value: bytes, named: Any, rows: Any
@@ -163,15 +163,17 @@ def test_ignored_condition_on_deleted_key_breaks_c12(monkeypatch: pytest.MonkeyP
 
 
 def test_forgotten_idempotency_key_breaks_c3(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever comes again under it has a session of his own, which knows nothing of the first."""
+    """The retry comes from a different session, so session deduplication cannot catch it."""
     monkeypatch.setattr(IdempotencyTable, "lookup", lambda self, once, digest: None)
 
     assert until_broken(range(2), SMALL) == "C3"
 
 
 def test_listing_of_partial_batch_breaks_c10(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each write is right by itself, as a batch sent in pieces would have it; only who sees both
-    halves at one moment can tell."""
+    """Each write is valid by itself, as if the batch had been sent in pieces.
+
+    Only a reader that sees both keys at one instant can detect the violation.
+    """
 
     async def broken(
         clerk: Clerk, batch: Sequence[Any], *, once: IdempotencyKey | None, timeout: float
@@ -201,7 +203,7 @@ def test_listing_of_partial_batch_breaks_c10(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_stale_read_of_second_key_of_batch_breaks_c2() -> None:
-    """One half was read after a batch; then nobody may be shown the other from before it."""
+    """Once a client has read one key of a batch, no read may return the other key's older value."""
 
     async def main() -> None:
         cluster = SimCluster(Chance("teeth"), groups=1)
@@ -218,7 +220,7 @@ def test_stale_read_of_second_key_of_batch_breaks_c2() -> None:
             said = Operation(0, Kind.GET, key, value, 0.0, 1.0, version, True)
             oracle.on_complete(said, oracle.on_invoke(said), 10.0)
 
-        read(right, b"1", 1)  # nobody was told of more
+        read(right, b"1", 1)  # no client has seen the second batch yet
         read(left, b"2", 2)
         read(right, b"2", 2)
         assert not oracle.observer.violations
@@ -233,7 +235,7 @@ def test_stale_read_of_second_key_of_batch_breaks_c2() -> None:
 
 @pytest.mark.parametrize("kind", [Workload, WeakerReads])
 def test_hung_operation_breaks_c7(monkeypatch: pytest.MonkeyPatch, kind: type[Workload]) -> None:
-    """While its run goes on: it would wait for the operation for ever."""
+    """The check must fire during the run, which would otherwise wait for the operation forever."""
 
     async def hang(clerk: Clerk, *_: object, **__: object) -> None:
         await asyncio.get_running_loop().create_future()
@@ -264,7 +266,7 @@ def test_leaked_task_breaks_b8(monkeypatch: pytest.MonkeyPatch) -> None:
         await cluster.start()
         await check_clean_shutdown(cluster, 1.0)
 
-    run(main())  # nothing is left of a cluster whose parts close
+    run(main())  # a cluster that closes properly leaks no task
 
     monkeypatch.setattr(ConfigFeed, "close", close)
     with pytest.raises(InvariantBroken, match=r"B8: .*ConfigFeed"):
@@ -272,7 +274,7 @@ def test_leaked_task_breaks_b8(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_paused_leader_is_frozen_and_then_replaced() -> None:
-    """Its group has another leader within E and a little; it learns so when it goes on."""
+    """The group elects a new leader in just over E, which the old one learns when it resumes."""
 
     async def main() -> None:
         cluster = SimCluster(Chance("pause"), groups=1)
@@ -290,8 +292,8 @@ def test_paused_leader_is_frozen_and_then_replaced() -> None:
         assert isinstance(loop, VirtualLoop)
         applied = said.applied
         await clerk.put("key", "another", timeout=20.0)
-        assert said.applied == applied, "nothing happens on a node that stands still"
-        assert said.is_leader, "and it does not know"
+        assert said.applied == applied, "a paused node must apply nothing"
+        assert said.is_leader, "a paused leader cannot know that it was deposed"
         paused.resume()
         await asyncio.sleep(0.5)
         assert not said.is_leader

@@ -35,7 +35,7 @@ from simulator.observer import InvariantBroken, Observer
 from simulator.scenario import Played, ScenarioConfig, play
 from simulator.wait_graph import Wait, WaitGraph
 
-pytestmark = pytest.mark.release  # they try the watchers, which seldom change
+pytestmark = pytest.mark.release  # these test the checkers, which seldom change
 
 Patch = pytest.MonkeyPatch
 
@@ -51,7 +51,7 @@ def small(*faults: str, knobs: Knobs | None = None, topology: str = "T1") -> Sce
     return ScenarioConfig(seconds=5.0, topology=topology, faults=faults, knobs=knobs)
 
 
-# What is taken away
+# Injected bugs
 
 
 def the_last_chunk_is_never_taken(patch: Patch) -> None:
@@ -119,7 +119,10 @@ def shards_that_stay_are_refused_while_others_move(patch: Patch) -> None:
 
 
 def the_door_sends_away_what_stays_while_others_move(patch: Patch) -> None:
-    """Such a write never comes to the log, where each command is judged."""
+    """Reject writes to unaffected shards while any shard migrates.
+
+    Such a write never reaches the log, where the checkers see each command.
+    """
     refusal = StoreMachine.check_ownership
 
     def broken(self: StoreMachine, shard: ShardId) -> Answer | None:
@@ -133,7 +136,7 @@ def the_door_sends_away_what_stays_while_others_move(patch: Patch) -> None:
 
 
 def one_hand_over_at_a_time(patch: Patch) -> None:
-    """Like safeguard F21: a group that has more than one shard to see to gives none."""
+    """Release no shard while the group has more than one migration (compare safeguard F21)."""
     pull = TransferSource.pull
 
     async def broken(self: TransferSource, request: PullRequest) -> PullReply:
@@ -145,7 +148,7 @@ def one_hand_over_at_a_time(patch: Patch) -> None:
 
 
 def whoever_has_given_up_is_still_worked_for(patch: Patch) -> None:
-    """One frame after the other, in a line without an end: behind those of whoever has gone."""
+    """Process frames from an unbounded queue, including those of clients that have given up."""
     answer = GroupServer.handle_frame
     free_at: dict[GroupServer, float] = {}
 
@@ -185,7 +188,7 @@ def test_injected_bug_breaks_its_invariant(
     invariants: tuple[str, ...],
     monkeypatch: Patch,
 ) -> None:
-    """The first of a few runs that fails must name it; nearly always that is the first one."""
+    """The first run that fails must report the invariant. That is nearly always the first seed."""
     breaks(monkeypatch)
 
     for number in range(SEEDS):
@@ -198,11 +201,11 @@ def test_injected_bug_breaks_its_invariant(
 
 
 def test_flapping_nodes_break_l8_without_prevote(monkeypatch: Patch) -> None:
-    """Each time a node is heard again it deposes the leader with the terms that it has counted."""
+    """Each time a node reconnects, the terms that it accumulated depose the leader."""
     monkeypatch.setattr(RaftConfig, "checks_quorum", property(lambda self: False))
 
     with pytest.raises(Played, match=r"only .* were flapping") as failed:
-        for seed in range(4, 40):  # one in ten or so
+        for seed in range(4, 40):  # about one in ten fails
             play(f"teeth/{seed}", ScenarioConfig(seconds=1.0, topology="T0", faults=("loss",)))
 
     assert failed.value.invariant == "L8"
@@ -211,8 +214,10 @@ def test_flapping_nodes_break_l8_without_prevote(monkeypatch: Patch) -> None:
 def test_disruptive_rejoining_node_breaks_l9(
     monkeypatch: Patch,
 ) -> None:
-    """In its first moments it takes every sign of life of its leader for a call to campaign; and
-    without PreVote it deposes whoever leads."""
+    """A restarted node briefly campaigns on every message from its leader.
+
+    Without PreVote, each campaign deposes the leader.
+    """
     hear = Raft._record_leader_contact
     born: dict[Raft, float] = {}
 
@@ -232,7 +237,7 @@ def test_disruptive_rejoining_node_breaks_l9(
 
 
 def test_a_handler_that_fails_breaks_h1(monkeypatch: Patch) -> None:
-    """Whoever asks hears that the server failed and asks again; so nothing else would show it."""
+    """The caller gets a server error and retries, so no other check would reveal the exception."""
 
     async def broken(self: TransferSource, request: PullRequest) -> PullReply:
         raise TypeError("a mistake")
@@ -246,7 +251,7 @@ def test_a_handler_that_fails_breaks_h1(monkeypatch: Patch) -> None:
 
 
 def test_wait_graph_finds_cycle_from_any_member() -> None:
-    """1 waits for 2, 2 for 3, and 3 for 2: 2 and 3 wait in a circle, 1 only behind it."""
+    """1 waits for 2, 2 for 3, and 3 for 2. Groups 2 and 3 form a cycle, which 1 is not part of."""
 
     async def main() -> WaitGraph:
         waits = WaitGraph(Observer())

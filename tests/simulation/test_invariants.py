@@ -34,7 +34,7 @@ ID = re.compile(r'"([RSCLHBXKW][1-9][0-9]?)"')
 
 
 BY_TESTS = {"K2", "K7", "X7"}
-"""Judged by `test_ttl.py` and `test_backup_transactions.py`, and printed by no watcher."""
+"""Checked by `test_ttl.py` and `test_backup_transactions.py`, and reported by no checker."""
 
 
 def printed() -> set[str]:
@@ -42,7 +42,7 @@ def printed() -> set[str]:
         found
         for name in SOURCES
         for path in (ROOT / name).rglob("*.py")
-        if path.name not in ("invariants.py", "buggy_rafts.py")  # the table; ids of bugs
+        if path.name not in ("invariants.py", "buggy_rafts.py")  # the catalog, and bug IDs
         for found in ID.findall(path.read_text(encoding="utf-8"))
     }
 
@@ -177,7 +177,7 @@ def test_a_history_line_is_as_documented() -> None:
 
 @pytest.mark.release
 def test_history_has_one_line_per_batch_write() -> None:
-    """So that a checker which knows nothing of batches judges a history key by key, as ever."""
+    """A checker that knows nothing of batches can then still check the history key by key."""
     _, history = play(11, ScenarioConfig(seconds=2.0, faults=()))
 
     lines = [json.loads(operation.to_json()) for operation in history.operations]
@@ -200,7 +200,7 @@ OF_THE_LABS = {"mode", "empty_entry_at_start"}
 
 
 def test_random_knobs_vary_every_raft_limit() -> None:
-    """What happens at a bound that no run comes to is tried by none."""
+    """A limit that no run reaches would leave the behavior at that limit untested."""
     drawn = [Knobs.draw(Chance(seed).rng("knobs")).raft for seed in range(60)]
 
     for field in fields(RaftConfig):
@@ -234,7 +234,7 @@ def test_the_observer_keeps_the_last_events_and_a_hash_of_all() -> None:
 def test_failure_report_has_replay_command_and_shrunk_run(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The write that was answered is taken for one that was not done."""
+    """The injected bug treats an acknowledged write as one that failed."""
     monkeypatch.setattr(Pending, "maybe_applied", property(lambda pending: False))
     words = "simulate --seed 6 --seconds 4 --faults loss,isolate,deadlines --shrink-seconds 8"
     monkeypatch.setattr("sys.argv", ["labs", *words.split()])
@@ -244,7 +244,7 @@ def test_failure_report_has_replay_command_and_shrunk_run(
     said = capsys.readouterr().out
     assert status == 1
     assert re.search(r"seed 6: FAILED C[14]:", said), (
-        "no legal order, or an answer that is not true"
+        "expected a linearizability violation (C1) or a false response (C4)"
     )
     assert "commit " in said
     assert "last events:" in said
@@ -281,7 +281,7 @@ def test_the_faults_of_a_run_can_be_named() -> None:
 
 @pytest.mark.release
 def test_live_bytes_equals_size_of_live_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also while shards move: what was let go lies beside what is live, and does not count."""
+    """During migrations, dropped generations are stored next to live ones and must not count."""
     weighed: list[int] = []
 
     def both(replica: Replica) -> int:

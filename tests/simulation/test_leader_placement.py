@@ -24,7 +24,7 @@ POLICY = HealPolicy(
 
 
 def homes(cluster: SimCluster) -> Counter[str]:
-    """How many groups each node leads."""
+    """Return how many groups each node leads."""
     leaders = [cluster.leader(gid) for gid in cluster.placement]
     return Counter(str(node.name) for node in leaders if node is not None)
 
@@ -65,7 +65,7 @@ def is_led_elsewhere(cluster: SimCluster, home: SimNode) -> bool:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_groups_fail_over_to_the_same_node(seed: int) -> None:
-    """And not one group after the other: the last one is led as soon as the first."""
+    """The groups fail over together, so the last one has a leader as soon as the first."""
 
     async def story(cluster: SimCluster, clerk: Clerk) -> None:
         home = cluster.nodes["n1"]
@@ -75,7 +75,7 @@ def test_groups_fail_over_to_the_same_node(seed: int) -> None:
         took = await until(lambda: is_led_elsewhere(cluster, home), 3.0, "all are led again")
 
         assert len(homes(cluster)) == 1 or took > cluster.raft.election_seconds_max, (
-            "they scatter only where votes were split"
+            "leaders may scatter only after a split vote"
         )
         await write(clerk, 50)
 
@@ -84,7 +84,7 @@ def test_groups_fail_over_to_the_same_node(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", some(range(4)))
 def test_stopping_node_transfers_all_groups_to_one_node(seed: int) -> None:
-    """In the middle of writes, of which other followers hold more in other groups."""
+    """The node stops under write load, so the most up-to-date follower differs between groups."""
 
     async def story(cluster: SimCluster, clerk: Clerk) -> None:
         home = cluster.nodes["n1"]
@@ -112,7 +112,7 @@ def test_leaders_colocate_when_idle_and_spread_under_load() -> None:
             leader.context.run(replica.transfer_leadership, to)
         await until(lambda: len(homes(cluster)) == 3, 1.0, "led from three nodes")
         await asyncio.sleep(10.0)
-        assert len(homes(cluster)) == 3, "they stay for a while where somebody put them"
+        assert len(homes(cluster)) == 3, "manually placed leaders must stay for a while"
 
         await until(lambda: len(homes(cluster)) == 1, 15.0, "gathered")
         (home,) = homes(cluster)

@@ -23,7 +23,7 @@ from tests.support.seeds import some
 
 TTL: Final = 10.0
 NOTICE: Final = TTL * (1 + 1 / ATTEMPTS_PER_RENEWAL) / RENEWALS
-"""From the last renewal before an outage to the first one after it, besides the outage."""
+"""The time between the last renewal before an outage and the first after it, minus the outage."""
 A_MOMENT: Final = 0.1
 SLOW_SECONDS: Final = 3.0
 
@@ -41,7 +41,8 @@ async def all_stand_still(cluster: SimCluster) -> None:
 
 
 async def leaders_are_cut_off(cluster: SimCluster) -> None:
-    """From the others and from the client. So the others elect one who is reached."""
+    """Isolate the leaders from the other nodes and the client, so that reachable ones are
+    elected."""
     led = {leader.name for gid in cluster.gids if (leader := cluster.leader(gid)) is not None}
     name = min(led)
     others = [node.address for node in cluster.nodes.values() if node.name != name]
@@ -62,7 +63,7 @@ def heal(cluster: SimCluster) -> None:
 
 
 class Rival:
-    """Another client, which wants the lock all the time."""
+    """Another client that waits for the lock throughout."""
 
     def __init__(self, clerk: Clerk) -> None:
         self._lock: Lock = clerk.lock("a", ttl=TTL)
@@ -79,8 +80,10 @@ class Rival:
 
 
 async def is_sure_throughout(held: Held, rival: Rival, seconds: float) -> bool:
-    """Whether the holder is sure for so long. It never is when the rival has the lock: by then it
-    has heard that it is lost."""
+    """Return whether the holder stays sure of the lock for `seconds`.
+
+    Once the rival has the lock, the holder must be unsure and must know that it has lost it.
+    """
     loop = asyncio.get_running_loop()
     until, was_sure = loop.time() + seconds, True
     while loop.time() < until:
@@ -108,8 +111,10 @@ async def is_sure_throughout(held: Held, rival: Rival, seconds: float) -> bool:
 )
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_lock_survives_short_outages(outage: Outage, outlives: float, seed: int) -> None:
-    """As long as these its holder is sure all the time. A longer one may take the lock away, but
-    only if no renewal could come through in time."""
+    """The holder stays sure of the lock during outages of up to `outlives` seconds.
+
+    A longer outage may cost the lock, but only if no renewal could succeed in time.
+    """
     rng = Random(f"outages/{seed}")
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
@@ -136,7 +141,7 @@ def test_lock_survives_short_outages(outage: Outage, outlives: float, seed: int)
 @pytest.mark.slow
 @pytest.mark.parametrize("outage", [nobody_is_reached, answers_are_slow])
 def test_lease_keys_survive_outages_up_to_half_the_ttl(outage: Outage) -> None:
-    """Of up to half the ttl, at any moment."""
+    """This holds wherever the outage starts between two renewals."""
     rng = Random("leases")
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
@@ -157,7 +162,7 @@ def test_lease_keys_survive_outages_up_to_half_the_ttl(outage: Outage) -> None:
 
 
 def test_holder_sees_lock_loss_before_next_holder_acquires() -> None:
-    """Nobody answers it any more, for good."""
+    """The holder permanently stops receiving responses."""
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
@@ -188,11 +193,14 @@ def test_holder_sees_lock_loss_before_next_holder_acquires() -> None:
 
 @pytest.mark.parametrize("wait", [8.0, None])
 def test_waiter_does_not_see_errors_of_internal_requests(wait: float | None) -> None:
-    """Nobody answers for two ttls. The claim that is put meanwhile is no matter of the caller's."""
+    """The cluster is unresponsive for two TTLs.
+
+    The failure to write the claim during that time is internal, and must not reach the caller.
+    """
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
-        async with one.lock("a"):  # its session is there, and a claim may be on its way
+        async with one.lock("a"):  # opens a session, so that a claim can be in flight
             pass
         await all_stand_still(cluster)
         waiting = asyncio.ensure_future(one.lock("a", wait=wait, ttl=5).acquire())
@@ -211,7 +219,7 @@ def test_waiter_does_not_see_errors_of_internal_requests(wait: float | None) -> 
 
 
 def test_the_end_of_a_lease_deletes_all_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also more than a client may ask for at once."""
+    """This includes more keys than a client may have in flight at once."""
     monkeypatch.setattr(shared_state, "OPERATIONS_MAX", 300)
 
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:

@@ -25,7 +25,7 @@ def test_counter_under_lock_loses_no_update(seed: int) -> None:
     turns = play(seed)
 
     came = sum(turns.done.values()) + turns.refused
-    assert came > 5, "a run in which nobody counts shows nothing"
+    assert came > 5, "too few increments completed to prove anything"
 
 
 @pytest.mark.slow
@@ -44,15 +44,15 @@ def test_counter_under_lock_loses_no_update_in_short_run(
 
 
 async def unknown(*_: object) -> QueueStatus:
-    """What a node of an older version comes to."""
+    """Return the status that a client gets for a node of an older version."""
     return QueueStatus.UNKNOWN
 
 
-# Teeth
+# Injected bugs
 
 
 def names_no_claim(patch: pytest.MonkeyPatch) -> None:
-    """Who holds the lock no more writes all the same."""
+    """Disable fencing, so that a client that has lost the lock can still write."""
 
     async def txn_at(
         self: Clerk, _: bytes, checks: Sequence[Any], writes: Sequence[Any], timeout: float | None
@@ -63,7 +63,7 @@ def names_no_claim(patch: pytest.MonkeyPatch) -> None:
 
 
 def overtakes(patch: pytest.MonkeyPatch) -> None:
-    """A claim gets a version like a conditional put: perhaps below those that wait."""
+    """Create claims by conditional put, whose version may be lower than those of waiting claims."""
     put = Clerk.put
 
     async def conditional(self: Clerk, key: Any, value: Any, **more: Any) -> Version:
@@ -75,7 +75,7 @@ def overtakes(patch: pytest.MonkeyPatch) -> None:
 
 
 def looks_at_the_queue_once(patch: pytest.MonkeyPatch) -> None:
-    """When the claim before it is gone it takes itself for the first."""
+    """Treat a claim as first in the queue as soon as its predecessor is gone."""
 
     async def comes_first(self: Lock, claim: Claim, until: float) -> bool:
         claims = await self._list_claims(values=False)
@@ -89,7 +89,7 @@ def looks_at_the_queue_once(patch: pytest.MonkeyPatch) -> None:
 
 
 def says_first_too_early(patch: pytest.MonkeyPatch) -> None:
-    """The leader takes a key for the first when the one just before it is gone."""
+    """Make the leader report a key as first as soon as its direct predecessor is gone."""
     before = locks._find_predecessor
     known: dict[bytes, bytes] = {}
 

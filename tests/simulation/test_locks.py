@@ -28,7 +28,7 @@ def on_a_cluster(
         await cluster.start()
         pairs = [cluster.client() for _ in range(4)]
         await pairs[0][1].join([cluster.joining(gid) for gid in cluster.gids])
-        async with asyncio.timeout(60):  # until all nodes have said that they know such commands
+        async with asyncio.timeout(60):  # wait until all nodes report support for these commands
             await pairs[0][0].put("first", "x", ttl=1, timeout=30)
         await story(cluster, [clerk for clerk, _ in pairs])
         for clerk, controller in pairs:
@@ -41,7 +41,8 @@ def on_a_cluster(
 @pytest.mark.slow
 @pytest.mark.parametrize("is_old", [False, True], ids=["nodes of today", "nodes of before"])
 def test_lock_is_exclusive_and_fifo(is_old: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nodes of before do not say whose turn it is: clients look for themselves."""
+    """Older nodes do not report a claim's position, so clients must inspect the queue
+    themselves."""
     if is_old:
         monkeypatch.setattr(QueueService, "__init__", lambda *_: None)
 
@@ -71,8 +72,11 @@ def test_lock_is_exclusive_and_fifo(is_old: bool, monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.slow
 def test_lock_costs_one_put_and_delete_and_passes_on_promptly() -> None:
-    """In time, by the same network. Whoever is next hears of it when the holder does, though others
-    wait, too."""
+    """Latencies are compared on the same network.
+
+    The next waiter learns of the release at the same time as the holder, even with other clients
+    waiting.
+    """
 
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
         loop = asyncio.get_running_loop()
@@ -112,7 +116,7 @@ def test_lock_costs_one_put_and_delete_and_passes_on_promptly() -> None:
 
 @pytest.mark.slow
 def test_unresponsive_leader_delays_lock_only_briefly() -> None:
-    """Neither who wants a lock then, nor who waits for one already."""
+    """This applies both to a new request for a lock and to a client that is already waiting."""
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
         one, other, third, *_rest = clerks
@@ -144,7 +148,10 @@ def test_unresponsive_leader_delays_lock_only_briefly() -> None:
 
 
 def test_leader_reports_lock_queue_status() -> None:
-    """At once if that is certain, else when its turn comes; not once it leads no more."""
+    """The leader responds at once if the status is final, and otherwise when the claim is first.
+
+    It stops waiting when it loses leadership.
+    """
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
         one = clerks[0]
@@ -160,7 +167,7 @@ def test_leader_reports_lock_queue_status() -> None:
         await asyncio.sleep(0.5)
         leaders = [server for server in _servers(cluster) if server.rsm.is_leader]
         for server in leaders:
-            server.rsm.on_leadership_change(False)  # as it is told when it steps down
+            server.rsm.on_leadership_change(False)  # simulate stepping down
         assert await waiting is QueueStatus.UNKNOWN
         for server in leaders:
             server.rsm.on_leadership_change(True)
@@ -205,7 +212,7 @@ def test_lock_of_dead_holder_expires_after_ttl() -> None:
 
 
 def test_writes_through_a_lost_lock_are_fenced() -> None:
-    """It was taken away by hand. Writes go to whatever group has the key."""
+    """The claim is deleted manually. Fencing applies in whichever group owns the written key."""
 
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
@@ -248,7 +255,7 @@ def test_lock_loss_interrupts_the_with_block() -> None:
             async with asyncio.timeout(8), one.lock("a", ttl=8):
                 await asyncio.sleep(100)
         await taking
-        await asyncio.sleep(1)  # its cancellation was taken back
+        await asyncio.sleep(1)  # the task's cancellation was withdrawn
 
     on_a_cluster(story)
 
@@ -261,7 +268,7 @@ async def _take_away(clerk: Clerk, name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("is_over", [True, False], ids=["who entered has ended", "has gone on"])
 def test_lock_loss_cancels_working_task_not_entering_task(is_over: bool) -> None:
-    """One task enters the block, another works in it and leaves it."""
+    """One task enters the block, and another works in it and exits it."""
 
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
@@ -316,8 +323,10 @@ def test_loss_of_long_ttl_lock_is_noticed_within_a_minute() -> None:
 def test_waiter_requeues_when_its_claim_is_deleted(
     is_old: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By its next renewal. It takes another place at once, and not when the holder leaves: others
-    would all be before it."""
+    """The waiter notices at its next renewal and rejoins the queue immediately.
+
+    If it waited for the holder to release, all other clients would be ahead of it.
+    """
     if is_old:
         monkeypatch.setattr(QueueService, "__init__", lambda *_: None)
 
@@ -361,8 +370,10 @@ def test_cancelled_waiter_leaves_the_queue() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_random_cancellation_keeps_exclusion_and_leaks_no_claim(seed: int) -> None:
-    """While they ask, wait, hold or leave. A claim that is left would keep all others out for a
-    day."""
+    """Tasks are canceled while they enqueue, wait, hold or release.
+
+    A leaked claim would block all other clients for a day.
+    """
     rng = Random(f"cancelled locks/{seed}")
     inside: list[str] = []
 
@@ -397,7 +408,10 @@ def test_random_cancellation_keeps_exclusion_and_leaks_no_claim(seed: int) -> No
 
 @pytest.mark.slow
 def test_cancel_during_enqueue_leaks_no_claim() -> None:
-    """Its claim may be on its way: nobody renews it, and it would keep all others out for a day."""
+    """The claim may be in flight.
+
+    If it leaked, it would block all others for a day, even unrenewed.
+    """
 
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
@@ -420,7 +434,10 @@ def test_cancel_during_enqueue_leaks_no_claim() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_abandoned_claim_is_deleted_before_client_closes(is_cancelled: bool) -> None:
-    """As a command does: its claim would come first one day, and keep all others out."""
+    """The client closes right away, as a CLI command does.
+
+    A leaked claim would eventually be first in the queue and block all other clients.
+    """
 
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, third, *_rest = clerks
@@ -439,7 +456,7 @@ def test_abandoned_claim_is_deleted_before_client_closes(is_cancelled: bool) -> 
 
 
 def test_lock_and_lease_blocks_exit_while_cluster_is_down() -> None:
-    """And not after the ttl, which may be a day."""
+    """Exiting must not wait for the TTL, which may be a day."""
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
         async with asyncio.timeout(60):
@@ -488,8 +505,11 @@ def test_transaction_under_lock_retries_and_keeps_the_lock() -> None:
 
 
 def cut_off(kv_sure: float | None, monkeypatch: pytest.MonkeyPatch) -> float:
-    """A holder cannot reach anybody. How long before the next one holds the lock was it last sure
-    that it does? Negative: it was sure for too long."""
+    """Partition a holder from all nodes, and return its safety margin in seconds.
+
+    The margin runs from when it was last sure of the lock until the next client holds it. It is
+    negative if the holder was sure for too long.
+    """
     if kv_sure is not None:
         for bound in ("_SURE", "_LOST"):
             monkeypatch.setattr(f"shardkv.client.recipes.lock_queue.{bound}", kv_sure)
@@ -519,13 +539,13 @@ def cut_off(kv_sure: float | None, monkeypatch: pytest.MonkeyPatch) -> float:
 def test_partitioned_holder_is_unsure_before_lock_passes_on(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """K5. The holder has a quarter of the ttl to end what it does."""
+    """K5: the holder has a quarter of the TTL to finish its work."""
     assert cut_off(None, monkeypatch) > 2
     assert cut_off(1.5, monkeypatch) < 0
 
 
 def test_late_claim_reply_does_not_extend_lock_validity() -> None:
-    """K5. The answer to its claim was lost, and came again nine seconds later."""
+    """K5: the response to the claim is lost, and a repeated one arrives nine seconds later."""
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
@@ -562,7 +582,10 @@ def test_lock_object_is_reusable_after_timeout() -> None:
 
 
 def test_renewal_is_measured_from_send_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """K5. It is done after 2.5 s, and its answer takes four more. No other one gets through."""
+    """K5: one renewal is applied after 2.5 s and its response takes 4 s more.
+
+    All others are lost.
+    """
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
         renew_ttls, nodes = Clerk.renew_ttls, [node.address for node in cluster.nodes.values()]

@@ -10,15 +10,17 @@ from raft.types import GroupId
 from simulator.cluster import SimCluster
 
 KEYS = 1_000
-"""With 10,000 it takes ten times as long, and is as right."""
+"""The test also passes with 10,000 keys, but takes ten times as long."""
 TURNS = 100
 AT_A_TIME = 500
 CLEAN_SECONDS_MAX = 150.0
 
 
 async def there_and_back(turns: int, keys: int) -> None:
-    """Half of all shards go from one group to the other and come back, once a turn; in each some
-    keys are written anew while they are on their way."""
+    """In each round, move half of the shards to the other group and back.
+
+    Some keys are overwritten during each migration.
+    """
     cluster = SimCluster(Chance("many moves"), groups=2)
     await cluster.start()
     clerk, admin = cluster.client()

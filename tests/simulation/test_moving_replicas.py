@@ -35,14 +35,14 @@ COMMAND_SECONDS = 20.0
 
 
 class Operators:
-    """People at command lines: each command is a process of its own."""
+    """Operators at the command line. Each command runs in its own process."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         self._commands = 0
 
     async def do(self, work: Callable[[Relocation], Coroutine[Any, Any, None]]) -> None:
-        """One command."""
+        """Run one command."""
         self._commands += 1
         name = f"operator{self._commands}"
         transport = self._cluster.network.transport(Address(name))
@@ -80,8 +80,8 @@ Story = Callable[[SimCluster, Operators], Coroutine[Any, Any, None]]
 
 
 def play(seed: object, story: Story, *, clients: int = 4) -> None:
-    """A story on a cluster of six: n1, n2 and n3 hold the controller and group 2, the others group
-    1. The clients ask meanwhile, and are judged."""
+    """Run a scenario on six nodes, under client load whose history is checked. n1, n2 and n3 host
+    the controller and group 2, and the other nodes host group 1."""
     history = History()
 
     async def main() -> None:
@@ -113,7 +113,7 @@ def play(seed: object, story: Story, *, clients: int = 4) -> None:
             await controller.close()
 
     run(main(), seed=f"moving/{seed}")
-    assert len(history.operations) > 10, "a run in which nobody asks shows nothing"
+    assert len(history.operations) > 10, "too few operations ran to prove anything"
 
 
 def known(cluster: SimCluster) -> bool:
@@ -130,7 +130,7 @@ async def until(condition: Callable[[], object], seconds: float, what: str) -> N
 
 
 def voters(cluster: SimCluster, gid: int) -> list[str]:
-    """Who votes, by the group's leader; [] while it changes or nobody leads."""
+    """Return the voters according to the leader, or [] during a change or without a leader."""
     node = cluster.leader(GroupId(gid))
     if node is None or node.host is None:
         return []
@@ -148,7 +148,7 @@ def membership_index(cluster: SimCluster, gid: int) -> int:
 
 
 def holds(cluster: SimCluster, name: str) -> list[int]:
-    """The groups of which a node has a replica."""
+    """Return the groups that have a replica on a node."""
     host = cluster.nodes[name].host
     return [] if host is None else sorted(int(record.gid) for record in host.records())
 
@@ -156,8 +156,11 @@ def holds(cluster: SimCluster, name: str) -> list[int]:
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_replacement_survives_operator_and_node_crashes(seed: int) -> None:
-    """G1, G3: n2 to n5, for the controller and group 2. Operators are cut off at any moment, nodes
-    have power cuts; with odd seeds n2 is gone for good. Asked again at the end, it is done."""
+    """G1, G3: replacing n2 with n5 in the controller and group 2 succeeds on a final retry.
+
+    Operators are cut off at random moments and nodes lose power. With odd seeds, n2 is permanently
+    lost.
+    """
 
     async def story(cluster: SimCluster, operators: Operators) -> None:
         rng = Random(f"moving/{seed}")
@@ -176,7 +179,7 @@ def test_replacement_survives_operator_and_node_crashes(seed: int) -> None:
                 victim.crash()
                 await asyncio.sleep(rng.uniform(0, 2.0))
                 await victim.start()
-        for _ in range(4):  # a command that times out says so, and is finished by the next
+        for _ in range(4):  # a command may report a timeout, and the next one finishes its work
             try:
                 await operators.replace("n2", "n5")
                 break
@@ -187,7 +190,7 @@ def test_replacement_survives_operator_and_node_crashes(seed: int) -> None:
         for gid in (0, 2):
             assert voters(cluster, gid) == ["n1", "n3", "n5"]
         if dead:
-            await asyncio.sleep(12.0)  # its former leaders have stopped telling it
+            await asyncio.sleep(12.0)  # its former leaders have stopped notifying it of its removal
             await cluster.nodes["n2"].start()
         await until(lambda: holds(cluster, "n2") == [], 20, "n2 drops what it was removed from")
         await until(lambda: holds(cluster, "n5") == [0, 1, 2], 5, "n5 holds it")
@@ -197,7 +200,7 @@ def test_replacement_survives_operator_and_node_crashes(seed: int) -> None:
 
 @pytest.mark.slow
 def test_wiped_node_replaces_itself_with_new_replica_ids() -> None:
-    """It is back under its name, a stranger; a voter that it lost is never that voter again."""
+    """The node returns under its name with an empty disk, and must not reuse its lost voter IDs."""
 
     async def story(cluster: SimCluster, operators: Operators) -> None:
         node = cluster.nodes["n2"]
@@ -224,7 +227,7 @@ def test_wiped_node_replaces_itself_with_new_replica_ids() -> None:
 
 @pytest.mark.slow
 def test_clients_with_old_endpoints_survive_moving_every_replica() -> None:
-    """The controller too: it is found by those who were told where it was once."""
+    """The controller moves too, and clients must find it from its original addresses."""
 
     async def story(cluster: SimCluster, operators: Operators) -> None:
         for old, new in (("n1", "n4"), ("n2", "n5"), ("n3", "n6")):
@@ -234,7 +237,7 @@ def test_clients_with_old_endpoints_survive_moving_every_replica() -> None:
             cluster.nodes[old].crash()
         for gid in (0, 1, 2):
             assert voters(cluster, gid) == ["n4", "n5", "n6"]
-        for name in ("n4", "n5", "n6"):  # they start again, and find each other
+        for name in ("n4", "n5", "n6"):  # they must find each other after a restart
             cluster.nodes[name].crash()
             await asyncio.sleep(0.5)
             await cluster.nodes[name].start()
@@ -252,7 +255,7 @@ def test_clients_with_old_endpoints_survive_moving_every_replica() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_conflicting_member_changes_each_succeed_or_are_refused(seed: int) -> None:
-    """O4. n2 to n5 and n2 to n6 at once, a transfer and a removal beside them."""
+    """O4: n2 is replaced with both n5 and n6, concurrently with a transfer and a removal."""
 
     async def story(cluster: SimCluster, operators: Operators) -> None:
         ended = await asyncio.gather(
@@ -275,8 +278,10 @@ def test_conflicting_member_changes_each_succeed_or_are_refused(seed: int) -> No
 
 @pytest.mark.slow
 def test_change_that_would_lose_quorum_is_refused() -> None:
-    """Refused: too many, the last, the unknown; by the operator's view and by the
-    leader's own."""
+    """Removing too many voters, the last one or an unknown one is refused.
+
+    Both the operator and the leader check this, each from its own view.
+    """
 
     async def story(cluster: SimCluster, operators: Operators) -> None:
         cluster.nodes["n3"].crash()
@@ -293,7 +298,7 @@ def test_change_that_would_lose_quorum_is_refused() -> None:
                 await operators.change(change)
         with pytest.raises(ShardKVError, match="unknown node 'n9'"):
             await operators.change(MemberChange(1, ("n9",)))
-        # An operator who looked before n3 died: the leader itself knows better.
+        # The operator's view predates n3's crash, so the leader must refuse the change itself.
         leader = cluster.leader(GroupId(2))
         assert leader is not None and leader.host is not None
         at = leader.host.replicas[GroupId(2)].core.membership
@@ -305,7 +310,7 @@ def test_change_that_would_lose_quorum_is_refused() -> None:
         assert refused.value.code == "FAILED_PRECONDITION"
         await stale.close()
         assert [membership_index(cluster, gid) for gid in (0, 1, 2)] == before
-        await operators.replace("n3", "n4")  # and this is what helps
+        await operators.replace("n3", "n4")  # replacing the dead node is allowed
         await until(lambda: voters(cluster, 2) == ["n1", "n2", "n4"], 10, "n4 for n3")
         await operators.change(MemberChange(2, (), ("n2",), few_copies=True))
         assert voters(cluster, 2) == ["n1", "n4"]
@@ -317,8 +322,10 @@ def test_change_that_would_lose_quorum_is_refused() -> None:
 
 @pytest.mark.release
 def test_directory_tracks_membership_monotonically() -> None:
-    """A report carries the index of the membership: two leaders who report the same change, or an
-    old one late, agree on what is newer."""
+    """Each report carries the log index of its membership.
+
+    Duplicate reports from two leaders, and late reports, are therefore ordered consistently.
+    """
 
     async def story(cluster: SimCluster, operators: Operators) -> None:
         _, admin = cluster.client()
@@ -344,14 +351,16 @@ def test_directory_tracks_membership_monotonically() -> None:
         assert versions == sorted(versions)
         by_version: dict[int, tuple[str, ...]] = {}
         for version, members in seen:
-            assert by_version.setdefault(version, members) == members, "one truth a version"
+            assert by_version.setdefault(version, members) == members, (
+                "each version must have one membership"
+            )
         await admin.close()
 
     play("directory", story)
 
 
 def test_wait_started_before_nodes_register_completes() -> None:
-    """As the first `ctl wait` of a cluster that forms itself."""
+    """This is what the first `ctl wait` does while a cluster bootstraps itself."""
 
     async def early(relocation: Relocation) -> None:
         relocation._operator = Operator(relocation._operator._transport, {})

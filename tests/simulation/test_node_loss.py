@@ -19,7 +19,7 @@ def test_cluster_heals_from_node_loss_under_other_faults(seed: int) -> None:
 
 @pytest.mark.release
 def test_healing_overlaps_shard_moves_and_controller_failover() -> None:
-    """And taken back, and crossed by what administrators do: the runs above visit these."""
+    """Check that these runs also reach canceled repairs and repairs that race with operators."""
     config = replace(DEATHS, topology="T1", faults=("changes", "members", "controller"))
     visited: dict[str, int] = {}
     for seed in range(4):

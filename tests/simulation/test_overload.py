@@ -43,7 +43,7 @@ ONE_ENTRY_AT_A_TIME = ScenarioConfig(
         )
     ),
 )
-"""What a group can do is then what its disks can, one sync after the other."""
+"""With slow disks, a group's throughput is limited by its sequential syncs."""
 
 
 @pytest.fixture(autouse=True)
@@ -62,7 +62,7 @@ def test_store_recovers_after_overload() -> None:
 def test_overload_without_load_shedding_breaks_l10(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The queue is as long as the overload was; nobody who comes later is answered in time."""
+    """The backlog grows for as long as the overload lasts, so later requests all time out."""
     monkeypatch.setattr(ReplicatedStateMachine, "oldest_wait", 0.0)
 
     with pytest.raises(Played, match="L10") as failed:
@@ -74,7 +74,7 @@ def test_overload_without_load_shedding_breaks_l10(
 def test_store_unresponsive_before_overload_breaks_l10(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Any number of answers is nine tenths of none."""
+    """With a baseline of zero, any goodput would otherwise pass as 90% of it."""
 
     async def silent(server: GroupServer, frame: bytes, **_: bool) -> bytes:
         await asyncio.get_running_loop().create_future()
@@ -104,7 +104,7 @@ def test_abandoned_requests_stop_opening_sessions(
 
 
 async def entries_that_nobody_asked_for() -> int:
-    """Entries that a group takes long after all of its impatient clients have given up."""
+    """Count the entries that a group accepts long after all of its clients have timed out."""
     cluster = SimCluster(Chance("crowd"), nodes=3, groups=1, nshards=4)
     await cluster.start()
     (gid,) = cluster.gids

@@ -91,7 +91,9 @@ def test_named_planted_bug_is_detected_and_explained(bug: Bug) -> None:
         play(find_failing_seed(config, bug), config)
 
     (finding,) = findings(recorder, failure.value.text, failure.value.invariant)
-    assert finding.at is not None and finding.hint, "a rule with words for it"
+    assert finding.at is not None and finding.hint, (
+        "the finding must have a time and an explanation"
+    )
     assert f"--bug {bug.name}" in "".join(failure.value.__notes__)
 
 
@@ -106,8 +108,9 @@ def test_a_planted_bug_is_gone_after_its_run() -> None:
 
 @pytest.mark.release
 def test_the_lectures_seed_has_five_nodes_a_partition_and_two_leaders() -> None:
-    """If the simulator draws otherwise now, take another seed: docs/labs.md names it,
-    and who is on which side.
+    """If the simulator's random draws have changed, choose another seed.
+
+    Update docs/labs.md, which gives the seed and the sides of the partition.
     """
     config = ScenarioConfig(seconds=1, topology="T0", faults=("partition",))
     lines: list[str] = []

@@ -35,7 +35,7 @@ from tests.support.seeds import some
 QUORUM_LOSS = ScenarioConfig(seconds=8.0, also=("quorum-loss",))
 GROUP_LOSS = ScenarioConfig(seconds=8.0, also=("group-loss",))
 SEEDS = range(1, 26)
-"""As many as a test may need, until one does what it waits for."""
+"""Enough seeds for each test to find a run that reaches the state it needs."""
 
 
 @pytest.mark.slow
@@ -64,7 +64,7 @@ def test_runs_reach_their_recovery_probes(config: ScenarioConfig) -> None:
 
 @pytest.mark.release
 def test_same_seed_reproduces_the_run() -> None:
-    assert not run_seed(100, QUORUM_LOSS).failure, "every twentieth seed is played twice"
+    assert not run_seed(100, QUORUM_LOSS).failure, "every twentieth seed runs twice"
 
 
 def test_recovery_run_types_are_mutually_exclusive() -> None:
@@ -74,12 +74,15 @@ def test_recovery_run_types_are_mutually_exclusive() -> None:
         ScenarioConfig(faults=("group-loss",), also=("quorum-loss",))
 
 
-# Teeth
+# Injected bugs
 
 
 def broken_by(config: ScenarioConfig) -> str:
-    """The first invariant that one of the seeds breaks. Few clients and no other fault: a seed is
-    short, and most of them come to what they are for."""
+    """Return the first invariant that one of the seeds violates.
+
+    With few clients and no other faults, runs are short and most of them reach the loss of the
+    group.
+    """
     few = WorkloadConfig(clients=2, readers=0)
     for seed in SEEDS:
         try:
@@ -103,11 +106,12 @@ def test_plan_that_omits_emptied_shards_breaks_c8(monkeypatch: pytest.MonkeyPatc
 
 
 def begins_anew_beside_its_owner(seed: str) -> None:
-    """Group 1 has a shard, and does not hear that it went to group 2 and on to group 3; then group
-    2 is lost and given up. Group 3 must wait for group 1.
+    """Abandon a group while an earlier owner of its shard is still serving it.
 
-    Raises:
-        InvariantBroken: it did not.
+    Group 1 misses that its shard moved to group 2 and then to group 3. Group 2 is then lost and
+    abandoned, and group 3 must wait for group 1.
+
+    Raises `InvariantBroken` if it does not wait.
     """
 
     async def main() -> None:
@@ -156,7 +160,7 @@ def begins_anew_beside_its_owner(seed: str) -> None:
 def test_shard_reset_while_old_owner_serves_breaks_s1(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Nobody further back is asked: a group that is far behind serves on."""
+    """The injected bug ignores earlier owners, so a group that lags far behind keeps serving."""
     begins_anew_beside_its_owner("S1")
     due = abandoned.plan_abandon
 

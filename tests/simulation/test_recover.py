@@ -45,9 +45,12 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_recovery_from_surviving_leader_loses_nothing(seed: int) -> None:
-    """The other two are gone for good, under load and while shards move to a third group. What the
-    leader had acknowledged is there; the group grows again, and survives the loss of the leader;
-    the old two, when they come back, take no part and answer nobody."""
+    """Two replicas are permanently lost under load, while shards move to a third group.
+
+    Every write that the leader acknowledged survives. The group grows again and then tolerates the
+    loss of that leader. When the two old replicas return, they neither participate nor serve
+    requests.
+    """
     name = f"recover/{seed}"
 
     async def main() -> None:
@@ -94,8 +97,10 @@ def test_recovery_from_surviving_leader_loses_nothing(seed: int) -> None:
 @pytest.mark.release
 @pytest.mark.parametrize("seed", SEEDS)
 def test_recovery_from_surviving_follower_keeps_a_prefix(seed: int) -> None:
-    """What was acknowledged well before the loss is there, in order, each once; of the rest some
-    may be gone, from one entry on. Without the writes that are gone all is linearizable."""
+    """Writes acknowledged well before the loss survive, in order and exactly once.
+
+    A suffix of the log may be lost. Without those writes, the history is linearizable.
+    """
     name = f"follower/{seed}"
 
     async def main() -> None:
@@ -109,7 +114,7 @@ def test_recovery_from_surviving_follower_keeps_a_prefix(seed: int) -> None:
             followers[1].address, [node.address for node in world.cluster.nodes.values()]
         )
         cut_off = asyncio.get_running_loop().time()
-        await asyncio.sleep(0.5)  # acknowledged without the one that will survive
+        await asyncio.sleep(0.5)  # these writes are acknowledged without the survivor
         world.lose(leader, followers[0])
         world.cluster.network.heal()
         crashed = asyncio.get_running_loop().time()
@@ -142,7 +147,7 @@ def test_recovery_from_surviving_follower_keeps_a_prefix(seed: int) -> None:
                 and not (op.kind is Kind.GET and any(n in (op.value or b"").split() for n in names))
             ]
             check_list(kept, last[key].value)
-        assert gone > 0, "a run that loses nothing shows nothing of this"
+        assert gone > 0, "the run must lose writes to test anything"
 
     play(main(), name)
 
@@ -150,10 +155,13 @@ def test_recovery_from_surviving_follower_keeps_a_prefix(seed: int) -> None:
 @pytest.mark.release
 @pytest.mark.parametrize("under_way", [0.0, 0.01, 0.02, 0.04, 0.3])
 def test_recovery_from_follower_that_missed_shard_moves_converges(under_way: float) -> None:
-    """The survivor was cut off while shards went away, and came, and one was on its way. Others
-    have acted on what it never heard of: a target serves what it still holds, another has staged
-    what it lost, a source has dropped what it was given. The group still comes to the configuration
-    that names it; what had left whole is whole; what had come is gone, and begins anew."""
+    """The survivor was partitioned while shards left, arrived and, in one case, were migrating.
+
+    Other groups have acted on entries that it missed: a target serves a shard that it still holds,
+    another has staged data that it lost, and a source has dropped a shard that it was given. The
+    group must still reach the configuration that includes it. Shards that had left completely are
+    intact, and shards that had arrived restart empty.
+    """
     name = f"missed moves/{under_way}"
 
     async def main() -> None:
@@ -200,8 +208,11 @@ def test_recovery_from_follower_that_missed_shard_moves_converges(under_way: flo
 @pytest.mark.release
 @pytest.mark.parametrize("seed", range(1, 9))
 def test_plan_lists_exactly_the_shards_that_are_emptied(seed: int) -> None:
-    """Random moves among three groups while the survivor is cut off, maybe in the middle of one:
-    what the plan says is what happens, no shard more and none less."""
+    """The shards that are emptied must be exactly those that the plan lists.
+
+    Shards move randomly among three groups while the survivor is partitioned, possibly in the
+    middle of a migration.
+    """
     name = f"fates/{seed}"
 
     async def main() -> None:
@@ -228,7 +239,7 @@ def test_plan_lists_exactly_the_shards_that_are_emptied(seed: int) -> None:
         world.lose(*[node for node in world.replicas(G1) if node is not survivor])
         world.cluster.network.heal()
         await world.leaderless(G1)
-        await asyncio.sleep(1.0)  # what others can finish without it is finished
+        await asyncio.sleep(1.0)  # let other groups finish what they can without it
 
         fates = await world.fates(G1)
         now = asyncio.get_running_loop().time()
@@ -239,15 +250,17 @@ def test_plan_lists_exactly_the_shards_that_are_emptied(seed: int) -> None:
         assert not fates.unsure
         assert [one.shard for one in fates.emptied] == world.begun_anew(G1, G2, G3)
         if seed == 1:
-            assert fates.emptied, "a run that loses nothing shows nothing of this"
+            assert fates.emptied, "the run must empty a shard to test anything"
 
     play(main(), name)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_concurrent_recoveries_create_one_new_group(seed: int) -> None:
-    """The controller's log puts them in an order: the gid means one new group; and a node is never
-    born again on a word that the controller does not confirm."""
+    """The controller's log orders the recoveries, so the GID refers to a single new group.
+
+    A node never re-creates a group under a UUID that the controller has not confirmed.
+    """
 
     async def main() -> None:
         world = World(f"two operators/{seed}")
@@ -255,7 +268,7 @@ def test_concurrent_recoveries_create_one_new_group(seed: int) -> None:
         await asyncio.sleep(0.5)
         a, b, c = world.replicas(G1)
         world.lose(c)
-        await asyncio.sleep(1.5)  # from here on nothing is acknowledged that b does not hold
+        await asyncio.sleep(1.5)  # from here on, b holds every acknowledged write
         a.host.replicas[G1].stop("a damaged disk")  # type: ignore[union-attr]
         await world.leaderless(G1)
         left, _ = await world.recoverer.find_survivors(1)
@@ -303,7 +316,7 @@ def test_interrupted_apply_is_finished_by_a_rerun(at: str) -> None:
             await asyncio.sleep(0.0001)
         first.cancel()
         await asyncio.gather(first, return_exceptions=True)
-        leader.crash()  # and the survivor with it
+        leader.crash()  # the survivor crashes with it
         await leader.start()
         await asyncio.sleep(0.5)
         view = await world.admin.newest()
@@ -311,9 +324,11 @@ def test_interrupted_apply_is_finished_by_a_rerun(at: str) -> None:
         try:
             node, _ = await world.recoverer.apply(world.admin, 1, deadline=now + 40)
             assert node == leader.name
-        except RecoveryRefused as error:  # it had been born: there is nothing left to do
+        except RecoveryRefused as error:  # the group was already re-created
             assert "nothing to recover" in str(error)
-        assert (await world.admin.newest()).config.number == number, "no second uuid"
+        assert (await world.admin.newest()).config.number == number, (
+            "no second UUID may be assigned"
+        )
         await world.settled(number, (G1, G2))
         world.judge(await world.finish())
 
@@ -322,8 +337,11 @@ def test_interrupted_apply_is_finished_by_a_rerun(at: str) -> None:
 
 @pytest.mark.parametrize("seed", some(range(1, 7)))
 def test_abandoning_lost_group_unblocks_shard_moves(seed: int) -> None:
-    """All its replicas are gone while shards are on their way to it and from it. What it owned, or
-    was giving away, begins anew; what it was to get stays; other shards never notice."""
+    """All replicas of a group are lost while shards migrate to and from it.
+
+    Shards that it owned or was sending restart empty. Shards that it was to receive keep their
+    data, and other shards are unaffected.
+    """
     name = f"abandon/{seed}"
     routing = SlotRouting(NSHARDS)
 
@@ -360,7 +378,7 @@ def test_abandoning_lost_group_unblocks_shard_moves(seed: int) -> None:
         world.judge(last, untouched)
         with pytest.raises(ChangeRefused, match="a different group"):
             await world.admin.join([world.cluster.joining(G1)])
-        for node in world.replicas(G1):  # and should they come back, they answer nobody
+        for node in world.replicas(G1):  # if they return, they must serve no requests
             await node.start()
         await asyncio.sleep(0.5)
         for node in world.replicas(G1):
@@ -373,8 +391,10 @@ def test_abandoning_lost_group_unblocks_shard_moves(seed: int) -> None:
 @pytest.mark.release
 @pytest.mark.parametrize("seed", range(1, 7))
 def test_two_lost_groups_are_abandoned_in_sequence(seed: int) -> None:
-    """The same nodes held both, and shards were on their way between them, to them and from them.
-    Neither can be asked what it held, so the operator says that both are lost."""
+    """The same nodes hosted both groups, and shards were migrating between, to and from them.
+
+    Neither group can report what it held, so the operator declares both lost.
+    """
     name = f"abandon two/{seed}"
     routing = SlotRouting(NSHARDS)
 
@@ -428,8 +448,11 @@ def test_two_lost_groups_are_abandoned_in_sequence(seed: int) -> None:
 def test_recovered_controller_learns_missed_configurations(
     seed: int,
 ) -> None:
-    """The survivor was cut off while shards moved and a node moved house. Groups have taken those
-    configurations, and clients route by them: numbers that came twice would part them for ever."""
+    """The survivor was partitioned while shards moved and a node changed its address.
+
+    Groups have applied those configurations and clients route by them, so reusing their numbers
+    would make the cluster diverge permanently.
+    """
     name = f"missed configurations/{seed}"
 
     async def main() -> None:
@@ -473,7 +496,7 @@ def test_recovered_controller_learns_missed_configurations(
 
 @pytest.mark.parametrize("cut_off", [False, True], ids=["at once", "by a second apply"])
 def test_removed_user_stays_removed_after_controller_recovery(cut_off: bool) -> None:
-    """Only a node of another group has heard the last table."""
+    """Only a node of another group has received the latest user table."""
     name = "missed users"
 
     async def main() -> None:
@@ -522,8 +545,10 @@ def test_removed_user_stays_removed_after_controller_recovery(cut_off: bool) -> 
 def test_rerun_finishes_catch_up_of_recreated_controller(
     missed: bool,
 ) -> None:
-    """Also one that has missed nothing that anybody knows of: what only the lost entries gave,
-    numbers of sessions and versions of the directory, it must not give again."""
+    """The catch-up is needed even if the controller missed nothing that others know of.
+
+    It must not reuse session numbers or directory versions that only the lost entries assigned.
+    """
     name = "born and not taught"
 
     async def main() -> None:
@@ -570,9 +595,11 @@ def test_rerun_finishes_catch_up_of_recreated_controller(
 @pytest.mark.release
 @pytest.mark.parametrize("seed", SEEDS)
 def test_returning_old_controller_replicas_stop_serving(seed: int) -> None:
-    """The lost two were a majority, and are back with their disks: they would be a controller of
-    their own, and give numbers of configurations a second time. Whichever node is asked, the one
-    that was recovered answers; and it grows over the nodes of its former self."""
+    """The two lost replicas return with their disks, and are a majority of the old controller.
+
+    They could form a second controller and reuse configuration numbers. Instead, every node must
+    route to the recovered controller, which then grows onto the old replicas' nodes.
+    """
     name = f"former controller/{seed}"
 
     async def main() -> None:
@@ -613,8 +640,11 @@ def test_returning_old_controller_replicas_stop_serving(seed: int) -> None:
 @pytest.mark.release
 @pytest.mark.parametrize("gid", [GroupId(0), G1], ids=["the controller", "a group of the store"])
 def test_recovery_from_superseded_replicas_needs_explicit_flag(gid: GroupId) -> None:
-    """1. A group goes on from its survivor, and acknowledges. 2. The others come back. 3. The one
-    with all that was written since is away: it is waited for, unless the operator gives it up."""
+    """A group is recovered from its survivor and acknowledges writes, and the old replicas return.
+
+    If the node with the newer writes then goes down, recovery must wait for it unless the operator
+    explicitly gives it up.
+    """
     name = f"former/{gid}"
 
     async def main() -> None:

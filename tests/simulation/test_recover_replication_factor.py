@@ -13,8 +13,11 @@ from tests.support.recovery_cluster import G1, G2, World, play
 
 @pytest.mark.release
 def test_replication_factor_record_does_not_skip_controller_catch_up() -> None:
-    """The recovery is cut off after the birth. What only the lost entries gave, numbers of sessions
-    and versions of the directory, must not be given again: the next `apply` sees to that."""
+    """The recovery is interrupted after the controller is re-created.
+
+    The next `apply` must still prevent the reuse of session numbers and directory versions that
+    only the lost entries assigned.
+    """
     name = "born after a wish"
 
     async def main() -> None:

@@ -19,7 +19,7 @@ SETTLED_SECONDS = 15.0
 
 
 def unfinished(world: World) -> list[object]:
-    """Parts and outcomes that leaders know of."""
+    """Return the prepared participants and outcome records that the leaders hold."""
     found: list[object] = []
     for gid in (G1, G2):
         node = world.cluster.leader(gid)
@@ -30,7 +30,7 @@ def unfinished(world: World) -> list[object]:
 
 
 async def balances(clerk: Clerk, transfers: BankWorkload) -> list[int]:
-    """Of all accounts, at one instant."""
+    """Return the balances of all accounts at one instant."""
     rows = await clerk.snapshot(transfers.accounts, timeout=10.0)
     return [int(row.value or b"0") for row in rows.values()]
 

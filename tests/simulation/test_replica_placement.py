@@ -21,9 +21,7 @@ Story = Callable[[SimCluster, Callable[[], Awaitable[Relocation]]], Awaitable[No
 def play(
     story: Story, zones: str, policy: HealPolicy = POLICY, *, groups: int = 1, grows: bool = True
 ) -> None:
-    """Args:
-    zones: That of each node. All groups begin on the first three.
-    """
+    """Run a scenario with one node per letter of `zones`. All groups start on the first three."""
 
     async def main() -> None:
         gids = [GroupId(gid) for gid in range(groups + 1)]
@@ -58,7 +56,7 @@ def play(
 
 
 def zones_of(cluster: SimCluster) -> set[str]:
-    """Of the controller and of group 1, such as `abc`."""
+    """Return the zones of the voters of the controller and of group 1, such as `abc`."""
     return {
         "".join(sorted(cluster.nodes[node].location for node in voters(cluster, gid)))
         for gid in (CONTROLLER, FIRST)
@@ -80,7 +78,7 @@ def test_returning_zone_gets_its_replicas_back() -> None:
 
 def test_a_replica_that_an_operator_moved_is_not_moved_back_at_once() -> None:
     async def story(cluster: SimCluster, operator: Callable[[], Awaitable[Relocation]]) -> None:
-        await asyncio.sleep(2)  # healing has seen where it was
+        await asyncio.sleep(2)  # let the healer record the node's zone
         ctl = await operator()
 
         await ctl.apply_changes(await ctl.plan_replacement("n3", "n4", FIRST))
@@ -93,10 +91,10 @@ def test_a_replica_that_an_operator_moved_is_not_moved_back_at_once() -> None:
 
 
 def test_operator_leader_placement_overrides_colocation() -> None:
-    """The next healer would not know of them."""
+    """The controller's leader must stay too, because a new healer would not know of the moves."""
 
     async def story(cluster: SimCluster, operator: Callable[[], Awaitable[Relocation]]) -> None:
-        await asyncio.sleep(25)  # the controller's own time is over
+        await asyncio.sleep(25)  # let the hold on the controller's own leadership expire
         home = cluster.leader(CONTROLLER)
         others = [cluster.nodes[name] for name in OLD if cluster.nodes[name] is not home]
         ctl = await operator()

@@ -16,11 +16,11 @@ from tests.support.seeds import some
 
 G1 = GroupId(1)
 GROWN = 20.0
-"""Within so long after the nodes are there each group has its copies: one change at a time."""
+"""The time for every group to reach its replication factor, one change at a time."""
 
 
 def counts(cluster: SimCluster) -> list[int]:
-    """The voters of the controller and of each group; 0 while one changes."""
+    """Return the voter counts of the controller and each group, with 0 during a change."""
     return [len(voters(cluster, gid)) for gid in cluster.placement]
 
 
@@ -32,7 +32,7 @@ async def wish(admin: ControllerClient, every: int, **own: int) -> None:
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(3)))
 def test_single_node_cluster_grows_to_replication_factor(seed: int) -> None:
-    """Under load. Any node may die then, and what was acknowledged stays."""
+    """The cluster grows under load, and then survives the loss of any node with no data loss."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await wish(admin, 3)
@@ -48,7 +48,7 @@ def test_single_node_cluster_grows_to_replication_factor(seed: int) -> None:
         assert healer(cluster).health_report().why == ()
         await until(lambda: all(map(cluster.is_converged, cluster.placement)), 10, "caught up")
         await clients.learn_of_new_nodes()  # Their only endpoint is n1.
-        cluster.nodes["n1"].crash()  # it founded all
+        cluster.nodes["n1"].crash()  # the bootstrap node of every group
         await clients.judged()
 
     play(story, f"grows/{seed}", nodes=1, replicas=1, groups=2)
@@ -87,7 +87,7 @@ def test_new_node_that_dies_during_catch_up_is_replaced() -> None:
         await until(lambda: 0 in counts(cluster), 10, "a change has begun")
         second.crash()
         await asyncio.sleep(3.0)
-        await clerk.put("k0", "still served")  # by the voter that there was
+        await clerk.put("k0", "still served")  # served by the existing voter
         await cluster.add_node()
 
         await until(lambda: counts(cluster) == [3, 3], 60, "three copies")
@@ -120,7 +120,7 @@ def test_manual_member_change_updates_replication_factor() -> None:
 
 
 def test_healer_respects_removal_requested_during_election() -> None:
-    """The operator's command comes between two leaders, and is heeded all the same."""
+    """The operator's command arrives while there is no leader, and must still be honored."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await wish(admin, 3)

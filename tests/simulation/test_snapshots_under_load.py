@@ -97,12 +97,12 @@ def test_snapshot_retries_if_validation_outcome_is_unknown(
 def test_hot_key_does_not_starve_snapshot_read(
     shards: Sequence[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It lies in the home, and is written several times in one round trip."""
+    """The hot key is in the home shard, and is written several times per round trip."""
 
     async def too_long(*_: object) -> IncompleteReason:
         return IncompleteReason.NEEDS_SPLIT
 
-    monkeypatch.setattr(snapshots, "read_in_one_frame", too_long)  # the values are, for one reply
+    monkeypatch.setattr(snapshots, "read_in_one_frame", too_long)  # as if one reply were too small
 
     async def main() -> float:
         cluster = SimCluster(Chance("never rests"), nodes=3, groups=2, nshards=4)

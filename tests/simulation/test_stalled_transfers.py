@@ -23,7 +23,7 @@ NODES = [f"n{number}" for number in range(1, 10)]
 
 
 def phases(cluster: SimCluster, gid: GroupId, shards: list[ShardId]) -> set[Phase]:
-    """Of these shards at the group's first replica."""
+    """Return the phases of these shards at the group's first replica."""
     machine = cluster.machines(gid)[0]
     return {machine.record(shard).phase for shard in shards}
 
@@ -31,7 +31,7 @@ def phases(cluster: SimCluster, gid: GroupId, shards: list[ShardId]) -> set[Phas
 def test_source_serves_shard_while_target_is_down(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """However much is written meanwhile: the copy begins again, and nothing is frozen."""
+    """Regardless of the write volume, the transfer restarts and the shard is never frozen."""
     monkeypatch.setattr("shardkv.migration.driver.CHANGE_ROWS_MAX", 50)
     monkeypatch.setattr("shardkv.server.transfer_source.CHANGE_ROWS_MAX", 50)
 
@@ -63,7 +63,7 @@ def test_source_serves_shard_while_target_is_down(
 
 
 def short_of_room(cluster: SimCluster, nodes: list[str]) -> None:
-    """From now on the disks of these nodes are below their watermark."""
+    """Put the free disk space of these nodes below the watermark."""
     for node in nodes:
         cluster.nodes[node].disk_space.has_disk_space = False
 
@@ -72,7 +72,7 @@ def short_of_room(cluster: SimCluster, nodes: list[str]) -> None:
 def test_source_serves_shard_while_target_disk_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Although its copy has begun again as often as it may, and a part of it is there."""
+    """This holds even if the transfer has used all its restarts and is partly complete."""
     monkeypatch.setattr("shardkv.migration.driver.CHANGE_ROWS_MAX", 50)
     monkeypatch.setattr("shardkv.server.transfer_source.CHANGE_ROWS_MAX", 50)
     # In one batch the whole shard would arrive at once.
@@ -110,7 +110,8 @@ def test_source_serves_shard_while_target_disk_is_full(
 
 @pytest.mark.release
 def test_shards_can_move_off_a_group_with_full_disks() -> None:
-    """It takes a later configuration only once it has settled what the one before gave it."""
+    """A group applies the next configuration only after it has finished the previous one's
+    moves."""
 
     async def main() -> None:
         placement = {CONTROLLER: NODES[:3], ONE: NODES[:3], TWO: NODES[3:6]}
@@ -124,9 +125,9 @@ def test_shards_can_move_off_a_group_with_full_disks() -> None:
         config = (await admin.newest()).config
         short_of_room(cluster, placement[TWO])
         comes, goes = config.shards_of(ONE)[0], config.shards_of(TWO)
-        await admin.move(comes, TWO)  # by somebody who does not know
+        await admin.move(comes, TWO)  # by an operator who is unaware of the full disks
         await asyncio.sleep(2.0)
-        assert phases(cluster, ONE, [comes]) == {Phase.MOVING}, "it is not copied for now"
+        assert phases(cluster, ONE, [comes]) == {Phase.MOVING}, "the transfer must be on hold"
 
         for shard in (comes, *goes):
             await admin.move(shard, ONE)
@@ -137,7 +138,7 @@ def test_shards_can_move_off_a_group_with_full_disks() -> None:
 
 
 def test_transfers_from_lost_group_do_not_block_others() -> None:
-    """Invariant L12, where the lost one's shards come first."""
+    """Check L12 when the lost group's shards are first in the transfer queue."""
 
     async def main() -> None:
         placement = {CONTROLLER: NODES[6:], ONE: NODES[:3], TWO: NODES[3:6], THREE: NODES[6:]}
@@ -156,14 +157,14 @@ def test_transfers_from_lost_group_do_not_block_others() -> None:
 
         moved = [ShardId(shard) for shard in range(48) if after.shards[shard] == THREE]
         healthy = [shard for shard in moved if before.shards[shard] == TWO]
-        assert len(moved) - len(healthy) > 4, "more than are copied at once"
+        assert len(moved) - len(healthy) > 4, "the stalled shards must exceed the concurrency limit"
         assert phases(cluster, THREE, healthy) == {Phase.SERVING}
 
     run(main(), seed="lost")
 
 
 async def slowly_joined(cluster: SimCluster) -> tuple[Clerk, Any, ShardConfig]:
-    """Group 2 is to take half of the shards of group 1, some hundred kB each; it takes minutes."""
+    """Join group 2 to take half of group 1's shards, of a few hundred kB each, over minutes."""
     await cluster.start()
     clerk, admin = cluster.client()
     await admin.join([cluster.joining(ONE)])
@@ -184,7 +185,7 @@ def slow_copies(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.release
 @pytest.mark.usefixtures("slow_copies")
 def test_shard_queued_for_transfer_is_served(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However much is written to it: its next owner is there, and copies others first."""
+    """This holds under any write volume, while the target is up but busy with other shards."""
     monkeypatch.setattr("shardkv.migration.driver.CHANGE_ROWS_MAX", 50)
     monkeypatch.setattr("shardkv.server.transfer_source.CHANGE_ROWS_MAX", 50)
 
@@ -205,7 +206,7 @@ def test_shard_queued_for_transfer_is_served(monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.release
 @pytest.mark.usefixtures("slow_copies")
 def test_new_client_finds_shard_whose_target_is_busy() -> None:
-    """Two configurations later the owner, and the one before, are the group that is busy."""
+    """Two configurations later, both the owner and the previous owner are the busy group."""
 
     async def main() -> None:
         cluster = SimCluster(Chance("busy"), nodes=3, groups=2, nshards=16)
@@ -224,8 +225,10 @@ def test_new_client_finds_shard_whose_target_is_busy() -> None:
 
 
 def test_transfer_is_throttled_only_by_target_client_load() -> None:
-    """Where none of them asks for anything, it never waits: each chunk is asked for while the one
-    before is committed."""
+    """Without client load, the transfer never waits.
+
+    Each chunk is requested while the previous one is being committed.
+    """
 
     async def main() -> None:
         placement = {CONTROLLER: NODES[:3], ONE: NODES[:3], TWO: NODES[3:6]}
@@ -263,6 +266,6 @@ def test_transfer_is_throttled_only_by_target_client_load() -> None:
         busy = await move(TWO)
         asking.cancel()
         assert busy > 1.3 * calm
-        assert calm < 0.12, "0.14 if the next chunk is asked for only after the commit"
+        assert calm < 0.12, "without pipelining, the transfer takes 0.14 s"
 
     run(main(), seed="quick")

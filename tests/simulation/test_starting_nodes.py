@@ -9,7 +9,7 @@ from simulator.cluster import SimCluster
 
 
 def test_startup_defers_every_rpc_method_that_the_node_serves() -> None:
-    """Or it would be taken for one of an older version, and hold new commands back."""
+    """Otherwise a starting node would look like an older version, and would block new commands."""
 
     async def main() -> set[str]:
         cluster = SimCluster(Chance("methods"), nodes=1, groups=1, replicas=1)

@@ -23,7 +23,7 @@ Act = Callable[[Random], Awaitable[object]]
 
 
 async def clerk_of_two_groups() -> tuple[Clerk, list[str], list[str], SimNetwork]:
-    """And keys of each."""
+    """Return a clerk of a cluster with two groups, and keys of each group."""
     cluster = SimCluster(Chance("costs"), nodes=3, groups=2, nshards=64)
     clerk, _ = await cluster.bootstrap()
     await clerk.put("first", "")
@@ -38,7 +38,7 @@ async def clerk_of_two_groups() -> tuple[Clerk, list[str], list[str], SimNetwork
 
 
 async def took(act: Act, clients: int, times: int) -> list[list[float]]:
-    """How long each call of each client took."""
+    """Return the latency of each call of each client."""
     loop = asyncio.get_running_loop()
 
     async def client(rng: Random) -> list[float]:
@@ -59,7 +59,7 @@ def median(found: list[list[float]]) -> float:
 
 @pytest.mark.parametrize("clients", some([1, 10, 100], 2))
 def test_two_group_transaction_takes_about_two_put_latencies(clients: int) -> None:
-    """Two commits, one after the other; what unlocks the keys holds up nobody."""
+    """The client waits for two sequential commits, but not for the keys to be unlocked."""
 
     async def main() -> float:
         clerk, one, two, _ = await clerk_of_two_groups()
@@ -70,7 +70,7 @@ def test_two_group_transaction_takes_about_two_put_latencies(clients: int) -> No
         async def put(rng: Random) -> None:
             await clerk.put(rng.choice(one), "x")
 
-        for act in (put, transact):  # sessions are opened
+        for act in (put, transact):  # warm up to open sessions
             await took(act, clients, 4)
         return median(await took(transact, clients, 10)) / median(await took(put, clients, 10))
 
@@ -79,8 +79,10 @@ def test_two_group_transaction_takes_about_two_put_latencies(clients: int) -> No
 
 @pytest.mark.parametrize("clients", release_except([10, 100], 100))
 def test_concurrent_transactions_share_rpcs(clients: int) -> None:
-    """One call to the group where all prepare, and one to that where all commit. What unlocks the
-    keys goes with the next transactions, and so does whoever met a lock."""
+    """All transactions share one RPC to prepare and one to commit.
+
+    Unlocking steps, and retries after a lock conflict, are sent with the next transactions.
+    """
 
     async def main() -> float:
         clerk, one, two, network = await clerk_of_two_groups()
@@ -88,7 +90,7 @@ def test_concurrent_transactions_share_rpcs(clients: int) -> None:
         async def transact(rng: Random) -> None:
             await clerk.txn([], [Put(rng.choice(one), "x"), Put(rng.choice(two), "x")])
 
-        await took(transact, clients, 600 // clients)  # sessions are opened
+        await took(transact, clients, 600 // clients)  # warm up to open sessions
         before = network.counts.calls
         await took(transact, clients, 10)
         return (network.counts.calls - before) / 10
@@ -97,7 +99,7 @@ def test_concurrent_transactions_share_rpcs(clients: int) -> None:
 
 
 def test_locks_are_released_promptly_without_next_transaction() -> None:
-    """What unlocks its keys waits for company, but not for long."""
+    """The unlocking step waits to share a frame with other steps, but only briefly."""
 
     async def main() -> None:
         clerk, one, two, _ = await clerk_of_two_groups()

@@ -43,7 +43,7 @@ SOON_SECONDS: Final = 2.0 + 20.0
 
 
 def two_accounts() -> tuple[bytes, bytes]:
-    """A key of the lowest shard, and one of the highest."""
+    """Return one key of the lowest shard and one of the highest."""
     routing = SlotRouting(NSHARDS)
     keys = [b"account %d" % number for number in range(200)]
     return (
@@ -53,11 +53,11 @@ def two_accounts() -> tuple[bytes, bytes]:
 
 
 FROM, TO = two_accounts()
-"""The second one lies in the higher shard, which is the home."""
+"""`TO` is in the higher shard, which is the home shard (coordinator)."""
 
 
 class Scene(NamedTuple):
-    """Two groups, a client that moves money, and one that looks at it."""
+    """Two groups, a client that transfers money, and a client that reads the balances."""
 
     cluster: SimCluster
     clerk: Clerk
@@ -72,7 +72,7 @@ class Scene(NamedTuple):
         return node
 
     async def after(self, step: str) -> None:
-        """Until a group has applied this step of a transaction."""
+        """Wait until a group has applied this step of a transaction."""
         happened: asyncio.Event = asyncio.Event()
 
         def look(name: str) -> None:
@@ -83,7 +83,7 @@ class Scene(NamedTuple):
         await happened.wait()
 
     async def transfer(self, timeout: float = 5.0) -> bool | None:
-        """Whether it was done; None: its client does not know."""
+        """Return whether the transfer committed, or None if its client does not know."""
         try:
             await self.clerk.txn(
                 [AtLeast(FROM, 30)], [Add(FROM, -30), Add(TO, 30)], timeout=timeout
@@ -95,7 +95,8 @@ class Scene(NamedTuple):
         return True
 
     async def found(self) -> bool:
-        """Whether the transfer was done, as another client finds it; all of it or nothing."""
+        """Return whether another client sees the transfer, checking that it sees all of it or
+        none."""
         balances = [
             int(await self.witness.get(key, timeout=SOON_SECONDS) or b"0") for key in (FROM, TO)
         ]
@@ -127,7 +128,7 @@ def told(story: Callable[[Scene], Awaitable[T]], seed: str) -> T:
 
 
 async def rest(cluster: SimCluster) -> None:
-    """X6: nothing is left of it, whoever has died."""
+    """Check that no transaction state is left, regardless of which process crashed (X6)."""
     loop = asyncio.get_running_loop()
     until = loop.time() + SOON_SECONDS
     while left := cluster.oracle.transactions.map.leftovers():
@@ -174,7 +175,7 @@ def test_transaction_is_atomic_with_a_crash_after_any_step(step: str, who: str) 
 @pytest.mark.parametrize("patience", [5.0, 90.0], ids=["it gave up", "it still waits"])
 @pytest.mark.parametrize("step", STEPS)
 def test_client_continues_after_long_partition(step: str, patience: float) -> None:
-    """All that was to be sent again has been given up by then, and the groups have settled it."""
+    """By then, the client has dropped all retries and the groups have resolved the transaction."""
 
     async def story(scene: Scene) -> None:
         cluster = scene.cluster
@@ -220,8 +221,10 @@ def test_transaction_commits_after_both_leaders_pause(step: str) -> None:
 
 @pytest.mark.slow
 def test_prepared_shard_moves_twice_ending_at_coordinator_group() -> None:
-    """Its client is cut off from the home meanwhile. The part goes with its shard, and whoever has
-    it settles it."""
+    """The client is cut off from the home shard meanwhile.
+
+    The prepared state migrates with its shard, and the group that owns the shard resolves it.
+    """
 
     async def story(scene: Scene) -> None:
         cluster = scene.cluster
@@ -243,7 +246,7 @@ def test_prepared_shard_moves_twice_ending_at_coordinator_group() -> None:
 
 @pytest.mark.slow
 def test_keys_stay_locked_only_while_coordinator_lacks_quorum() -> None:
-    """Two of its three nodes are gone for a while, and the client for good."""
+    """Two of the coordinator's three nodes are down for a while, and the client never returns."""
 
     async def story(scene: Scene) -> None:
         cluster = scene.cluster
@@ -293,7 +296,7 @@ def test_outcome_unknown_error_names_the_nodes_to_start(
 
 
 def test_coordinator_keeps_outcome_until_participant_finishes() -> None:
-    """That one has no majority for a while, and the client is gone for good."""
+    """The participant loses its quorum for a while, and the client never returns."""
 
     async def story(scene: Scene) -> None:
         cluster = scene.cluster
@@ -317,7 +320,7 @@ def test_coordinator_keeps_outcome_until_participant_finishes() -> None:
 
 @pytest.mark.slow
 def test_single_group_transaction_applies_once_as_shards_split() -> None:
-    """They do so before its client hears an answer. So it may have been done; and it was."""
+    """The shards move to different groups after the commit, before the client gets a response."""
 
     async def story(scene: Scene) -> None:
         network, probes = scene.cluster.network, scene.cluster.observer.probes
@@ -334,7 +337,7 @@ def test_single_group_transaction_applies_once_as_shards_split() -> None:
         await scene.admin.move(scene.home, TWO)
         network.heal()
         ones = [scene.cluster.nodes[name].address for name in PLACEMENT[ONE]]
-        network.isolate(client, ones)  # so it hears of the move from the controller
+        network.isolate(client, ones)  # so that it learns of the move from the controller
 
         assert await transferring is True
         network.heal()
@@ -344,8 +347,7 @@ def test_single_group_transaction_applies_once_as_shards_split() -> None:
 
 
 def test_transaction_is_not_repeated_after_session_expiry() -> None:
-    """Its home did the transaction, all shards have finished, and it has forgotten both that and
-    the client."""
+    """The transaction committed and finished, and the home shard forgot both it and the session."""
 
     async def story(scene: Scene) -> None:
         cluster = scene.cluster
@@ -370,14 +372,16 @@ def test_transaction_is_not_repeated_after_session_expiry() -> None:
 
 
 def test_replayed_frames_have_no_effect_after_completion() -> None:
-    """Each frame to each group, in the midst of later transfers: nothing is done twice, and no key
-    is locked for long."""
+    """Every frame is replayed to every group during later transfers.
+
+    Nothing may be applied twice, and no key may stay locked for long.
+    """
 
     async def story(scene: Scene) -> None:
         cluster = scene.cluster
         cluster.network.record_frames(2_000)
         assert await scene.transfer() is True
-        await asyncio.sleep(2.0)  # its outcome is forgotten
+        await asyncio.sleep(2.0)  # until its outcome record is discarded
         frames = list(cluster.network.archive or ())
         await scene.admin.move(scene.source, TWO)
         await scene.admin.move(scene.source, ONE)
@@ -392,13 +396,14 @@ def test_replayed_frames_have_no_effect_after_completion() -> None:
 
 @pytest.mark.slow
 def test_migrating_coordinator_decides_exactly_once() -> None:
-    """Transfers go on while it freezes: some commits are in the log behind the freeze."""
+    """Transfers continue while the home shard freezes, so some commits follow the freeze in the
+    log."""
 
     async def story(scene: Scene) -> None:
         probes, moves = scene.cluster.observer.probes, 0
         while not probes["commit WRONG_GROUP"]:
             moves += 1
-            assert moves < 40, "no commit met the freeze"
+            assert moves < 40, "no commit raced with the freeze"
             asking = [
                 asyncio.ensure_future(scene.clerk.txn([], [Add(FROM, -1), Add(TO, 1)]))
                 for _ in range(20)
@@ -417,7 +422,7 @@ def test_migrating_coordinator_decides_exactly_once() -> None:
 def test_full_coordinator_accepts_more_after_leader_cleanup(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Clients that never say what may be forgotten fill it up."""
+    """Clients that never release their outcome records fill the home shard's table."""
     for module in (two_phase_commit, transaction_map):
         monkeypatch.setattr(module, "OUTCOMES_MAX", 3)
     monkeypatch.setattr(TransactionRunner, "schedule_forget", lambda self, transaction: None)

@@ -42,7 +42,7 @@ FAULTS = (
 
 
 def transferred(seed: int, seconds: float = 12.0) -> Mapping[str, int]:
-    """Transfers under faults, while shards move between two groups. Returns what was seen."""
+    """Run transfers under faults while shards move between two groups. Return what was observed."""
 
     async def main() -> Mapping[str, int]:
         chance = Chance(f"transfers {seed}")
@@ -80,7 +80,8 @@ def transferred(seed: int, seconds: float = 12.0) -> Mapping[str, int]:
 
 
 async def unlocked(cluster: SimCluster) -> None:
-    """X6: soon no key is locked, whoever has died; and then nothing is left to settle."""
+    """Check that all locks are soon released and all transactions resolved, despite crashes
+    (X6)."""
     loop, transactions = asyncio.get_running_loop(), cluster.oracle.transactions.map
     healed = loop.time()
     while transactions.leftovers():
@@ -94,14 +95,14 @@ async def unlocked(cluster: SimCluster) -> None:
 
 
 async def move(admin: ControllerClient, chance: Chance) -> None:
-    """One shard after the other goes to some group; for a while one group has all."""
+    """Move the shards to random groups one by one. For a while, one group owns all of them."""
     rng = chance.rng("moves")
     while True:
         gid = rng.choice((ONE, TWO))
         for shard in rng.sample(range(6), rng.choice((1, 6))):
             try:
                 await admin.move(ShardId(shard), gid, timeout=2.0)
-            except ShardCtrlerError:  # it is struck, too
+            except ShardCtrlerError:  # faults hit the controller too
                 await asyncio.sleep(0.1)
         await asyncio.sleep(rng.uniform(0, 1.5))
 
@@ -109,7 +110,8 @@ async def move(admin: ControllerClient, chance: Chance) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", some([range(1), *[range(at, at + 8) for at in range(1, 65, 8)]]))
 def test_transfers_are_strictly_serializable_under_faults(seeds: Sequence[int]) -> None:
-    """X1 to X3 and X8: each is done whole or not, once, at an instant between call and answer."""
+    """X1 to X3 and X8: each transfer applies atomically and at most once, between call and
+    reply."""
     seen: dict[str, int] = {}
     for seed in seeds:
         for what, times in transferred(seed).items():
@@ -120,11 +122,11 @@ def test_transfers_are_strictly_serializable_under_faults(seeds: Sequence[int]) 
     assert seen["done"] > 50 * len(seeds)
 
 
-# Shortcuts that somebody might take: the judges see them
+# Injected bugs that the checkers must detect
 
 
 def half_of_it(patch: pytest.MonkeyPatch) -> None:
-    """The last shard's writes are forgotten."""
+    """Drop the writes of the last shard."""
     transact = StoreMachine._transact
 
     def broken(self: StoreMachine, parts: tuple[Part, ...], rows: Rows) -> Answer:
@@ -143,7 +145,7 @@ def checks_are_taken_for_true(patch: pytest.MonkeyPatch) -> None:
 
 
 def sessions_forget(patch: pytest.MonkeyPatch) -> None:
-    """What comes again is done again."""
+    """Apply retries again instead of deduplicating them."""
     commit = StoreMachine._commit
 
     def broken(self: StoreMachine, home: Any, command: Commit, rows: Rows) -> Answer:
@@ -208,7 +210,7 @@ def test_checker_detects_non_serializable_history(
     assert says in found if says else found == ""
 
 
-# What a cluster does with older nodes, and with keys of several groups
+# Older nodes, and keys in several groups
 
 
 def told(
@@ -263,7 +265,7 @@ def test_an_older_node_holds_transactions_back_until_its_upgrade(leads: bool) ->
 
 
 def test_a_session_sees_its_transactions_on_any_replica() -> None:
-    """Also in shards other than the home: the reply tells the epoch of each."""
+    """This includes shards other than the home shard, because the reply has each shard's epoch."""
 
     async def story(cluster: SimCluster, clerk: Clerk) -> None:
         seen = clerk.session()
@@ -278,7 +280,7 @@ def test_a_session_sees_its_transactions_on_any_replica() -> None:
 
 
 def test_level_2_node_blocks_only_cross_group_transactions() -> None:
-    """It knows those within one group. After its upgrade the others work, too."""
+    """The node supports single-group transactions. After its upgrade, the others work too."""
     upgrades: dict[str, Callable[[], None]] = {}
 
     def downgrade(cluster: SimCluster) -> None:
@@ -308,8 +310,10 @@ def test_level_2_node_blocks_only_cross_group_transactions() -> None:
 
 @pytest.mark.slow
 def test_shards_leave_for_a_new_group_although_a_node_is_down() -> None:
-    """Their rows need the new level, and so does the group that takes them. The one that gives them
-    has found every node to know it."""
+    """The shards' rows need the new feature level, so the receiving group must reach it too.
+
+    The source group has already confirmed that every node supports it.
+    """
 
     async def story(cluster: SimCluster, clerk: Clerk) -> None:
         keys, three = [b"key %d" % number for number in range(40)], GroupId(3)
@@ -335,7 +339,7 @@ def test_shards_leave_for_a_new_group_although_a_node_is_down() -> None:
 def test_stalled_downgrade_marker_write_does_not_block_shutdown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """With its first transaction over groups a node writes a sign for older programs."""
+    """On its first cross-group transaction, a node writes a format marker for older versions."""
 
     async def never(_: Host, flags: int) -> None:
         await asyncio.get_running_loop().create_future()

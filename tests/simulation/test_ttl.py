@@ -45,7 +45,10 @@ async def begun(chance: Chance, *, nodes: int = 5) -> tuple[TtlCluster, Controll
 def visited(
     seed: int, *, faults: tuple[str, ...] = FAULTS, seconds: float = 40.0, moves: bool = True
 ) -> Mapping[str, float]:
-    """Guests come and go under faults, while shards move. Returns what was seen."""
+    """Create and expire keys with a TTL under faults, while shards move.
+
+    Return what was observed.
+    """
 
     async def main() -> Mapping[str, float]:
         chance = Chance(f"lifetimes {seed}")
@@ -89,11 +92,11 @@ def test_keys_expire_within_two_seconds_with_stable_leader() -> None:
     assert 0 <= seen["median"] <= seen["late"] < 2
 
 
-# Known bugs, put into the parts: each is told by the judge whose it is
+# Injected bugs, each of which must violate its own invariant
 
 
 def forgets_versions(patch: pytest.MonkeyPatch) -> None:
-    """The row's version is not compared with that of the life."""
+    """Expire a key without comparing its row's version with that of its TTL record."""
     look = TtlTable._expire_key
 
     def broken(self: Any, rows: Any, key: bytes, life: Any, *rest: Any) -> Any:
@@ -105,7 +108,7 @@ def forgets_versions(patch: pytest.MonkeyPatch) -> None:
 
 
 def files_twice(patch: pytest.MonkeyPatch) -> None:
-    """A key that is written again gets another place, and keeps the old one."""
+    """Give an overwritten key a new entry in the expiry index, and keep the old entry too."""
 
     def broken(
         self: Any, rows: Any, key: bytes, version: int, ttl: int, due: int | None = None
@@ -134,7 +137,7 @@ def test_checker_detects_injected_ttl_bugs(
 
 
 def lived(story: Callable[[TtlCluster, Clerk], Coroutine[Any, Any, None]]) -> None:
-    """One client, and a group that hears the time only when that says something."""
+    """Run a scenario with one client. No background load updates the groups' clocks."""
 
     async def main() -> None:
         cluster, _ = await begun(Chance("story"))
@@ -173,7 +176,7 @@ def test_renewal_without_timestamp_breaks_k1(monkeypatch: pytest.MonkeyPatch) ->
 
 
 async def followers_run_ahead(cluster: TtlCluster, clerk: Clerk) -> tuple[GroupId, SimNode]:
-    """The group of the key k, and its leader: the clocks of all others have jumped far ahead."""
+    """Jump all followers' clocks far ahead. Return the group of the key `k` and its leader."""
     await clerk.put(b"k", b"v", ttl=60.0)
     (shard,) = await clerk.shards_of([b"k"])
     gid = next(gid for gid in cluster.gids if cluster.machines(gid)[0].serves(shard))
@@ -188,7 +191,7 @@ async def followers_run_ahead(cluster: TtlCluster, clerk: Clerk) -> tuple[GroupI
 
 
 async def loses_its_leader(cluster: TtlCluster, clerk: Clerk) -> None:
-    """The clocks of those that follow jump again and again; then one of them leads."""
+    """Jump the followers' clocks repeatedly, and then make one of them the leader."""
     _, leader = await followers_run_ahead(cluster, clerk)
     await clerk.put(b"k", b"v", ttl=20.0)
     await asyncio.sleep(0.2)
@@ -219,11 +222,11 @@ def test_clock_anchor_not_reset_by_log_breaks_k1(monkeypatch: pytest.MonkeyPatch
         lived(loses_its_leader)
 
 
-# K7: who lives keeps its leases
+# K7: a live client keeps its leases
 
 
 async def leased(cluster: TtlCluster, ttl: float, keys: int = 12) -> Lease:
-    """A lease of a client that has written some keys, in all shards."""
+    """Return a lease of a client that has written keys in all shards."""
     clerk, _ = cluster.client()
     lease = await clerk.lease(ttl).__aenter__()
     for number in range(keys):
@@ -232,8 +235,11 @@ async def leased(cluster: TtlCluster, ttl: float, keys: int = 12) -> Lease:
 
 
 def outlives_ten_minutes() -> bool:
-    """Whether a lease does while no group has a majority. All nodes are up, and their clocks go on:
-    so by whoever leads next each key is long due."""
+    """Return whether a lease survives ten minutes in which no group has a quorum.
+
+    All nodes stay up and their clocks keep running, so every key looks long overdue to the next
+    leader.
+    """
 
     async def main() -> bool:
         cluster, _ = await begun(Chance("ten minutes"))
@@ -242,7 +248,7 @@ def outlives_ten_minutes() -> bool:
             cluster.network.cut(one.address, other.address)
             cluster.network.cut(other.address, one.address)
         await asyncio.sleep(600.0)
-        assert not lease.lost.is_set(), "nobody could say so"
+        assert not lease.lost.is_set(), "no group could have reported the lease as lost"
         cluster.network.heal()
         await asyncio.sleep(60.0)
         lost = lease.lost.is_set()
@@ -266,7 +272,7 @@ def test_lease_expires_in_outage_without_grace_period(monkeypatch: pytest.Monkey
 
 
 def kept(seed: int, seconds: float = 40.0) -> bool:
-    """Whether a client under faults keeps its leases."""
+    """Return whether a client keeps its leases under faults."""
 
     async def main() -> bool:
         chance = Chance(f"leases {seed}")
@@ -301,7 +307,7 @@ def test_ttl_query_never_returns_an_expired_key() -> None:
     async def main() -> None:
         cluster, _ = await begun(Chance("exact"))
         clerk, _ = cluster.client()
-        await asyncio.sleep(10.0)  # the grace is over
+        await asyncio.sleep(10.0)  # wait out the grace period
         for number in range(30):
             began = asyncio.get_running_loop().time()
             await clerk.put(b"k", b"%d" % number, ttl=1.0)
@@ -318,8 +324,10 @@ def test_ttl_query_never_returns_an_expired_key() -> None:
 
 @pytest.mark.release
 def test_slow_disk_does_not_delay_mass_expiry() -> None:
-    """Nobody waits for an entry that a disk is busy with: so each has more keys, as there are
-    fewer. Else keys might come faster than they end."""
+    """A slow disk means fewer expiry entries, so each must carry more keys.
+
+    Otherwise keys could be created faster than they expire.
+    """
 
     async def main() -> None:
         cluster, _ = await begun(Chance("slow disk"), nodes=3)
@@ -341,8 +349,10 @@ def test_slow_disk_does_not_delay_mass_expiry() -> None:
 
 
 async def leads_before_it_knows(cluster: TtlCluster, clerk: Clerk) -> None:
-    """The clocks of those that follow are far ahead. What the leader says last they have in their
-    logs, and have not applied when one of them leads: frames take a while."""
+    """Elect a follower whose clock is far ahead, before it applies the old leader's last entry.
+
+    Slow links ensure that the entry is in its log but not yet applied.
+    """
     gid, leader = await followers_run_ahead(cluster, clerk)
     cluster.network.set_faults(HEALTHY.with_(delay_seconds_min=0.15, delay_seconds_max=0.16))
     replicas = [server.replica for server in cluster.servers(gid)]
@@ -356,7 +366,7 @@ async def leads_before_it_knows(cluster: TtlCluster, clerk: Clerk) -> None:
 
 
 def tells_before_its_barrier(patch: pytest.MonkeyPatch) -> None:
-    """A new leader has not applied yet what the one before it has said."""
+    """Start a new leader's clocks before it has applied its predecessor's entries."""
 
     async def begin(self: KeyExpirer) -> None:
         self._start_grace_period()

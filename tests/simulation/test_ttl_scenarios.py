@@ -29,7 +29,7 @@ GRACE_SECONDS = 6.0
 
 
 async def scene(cluster: TtlCluster, clerk: Clerk) -> tuple[GroupId, SimNode]:
-    """The group that has `k`, and its leader, long after its election."""
+    """Return the group that owns `k` and its leader, long after the election."""
     await clerk.put(b"{k}", b"warm", ttl=60.0)
     await asyncio.sleep(GRACE_SECONDS)
     (shard,) = await clerk.shards_of([b"k"])
@@ -40,7 +40,7 @@ async def scene(cluster: TtlCluster, clerk: Clerk) -> tuple[GroupId, SimNode]:
 
 
 async def is_gone(clerk: Clerk, seconds: float) -> None:
-    """After so long the key `k` has ended. Raises InvariantBroken: K2."""
+    """Wait, and raise `InvariantBroken` (K2) unless the key `k` has expired."""
     await asyncio.sleep(seconds)
     if await clerk.get(b"k", timeout=30.0) is not None:
         raise InvariantBroken("K2", f"the key is still there after {seconds:g} s")
@@ -53,7 +53,7 @@ async def a_machine_sleeps_for_an_hour(cluster: TtlCluster, clerk: Clerk) -> Non
 
 
 async def a_shard_goes_and_comes_back(cluster: TtlCluster, clerk: Clerk) -> None:
-    """Meanwhile the clocks run ahead where it was."""
+    """Move a shard away and back while the clocks of its former group jump ahead."""
     here, _ = await scene(cluster, clerk)
     there = TWO if here == ONE else ONE
     (shard,) = await clerk.shards_of([b"k"])
@@ -71,7 +71,7 @@ async def a_shard_goes_and_comes_back(cluster: TtlCluster, clerk: Clerk) -> None
 
 
 async def a_shard_hears_the_time_all_the_time(cluster: TtlCluster, clerk: Clerk) -> None:
-    """Each time it takes a while until that is applied."""
+    """Update a shard's clock continuously, with a delay before each update is applied."""
     await scene(cluster, clerk)
     cluster.network.set_faults(HEALTHY.with_(delay_seconds_min=0.02, delay_seconds_max=0.03))
     await clerk.put(b"k", b"v", ttl=5.0)
@@ -89,16 +89,16 @@ async def a_key_gets_a_shorter_life(cluster: TtlCluster, clerk: Clerk) -> None:
 
 
 async def a_transaction_over_groups_gives_a_life(cluster: TtlCluster, clerk: Clerk) -> None:
-    """One of its keys lies in the home; all end together."""
+    """Set TTLs in a cross-group transaction, one in the home shard. All must expire together."""
     await scene(cluster, clerk)
     names = [b"k", *[b"key %d" % number for number in range(12)]]
     await clerk.txn([], [Put(name, b"v", ttl=2.0) for name in names])
     await is_gone(clerk, 5.0)
-    assert [row async for row in clerk.list(b"key ")] == [], "K2: some of them stay"
+    assert [row async for row in clerk.list(b"key ")] == [], "K2: some keys did not expire"
 
 
 async def a_part_is_written_late(cluster: TtlCluster, clerk: Clerk) -> None:
-    """Its client dies, and a leader finishes it two seconds later: then its keys begin to live."""
+    """The client crashes, and the TTLs start when a leader finishes the transaction 2 s later."""
     await scene(cluster, clerk)
     dying, _ = cluster.client()
     done = asyncio.Event()
@@ -108,7 +108,7 @@ async def a_part_is_written_late(cluster: TtlCluster, clerk: Clerk) -> None:
     await done.wait()
     cluster.network.crash(cluster.client_addresses[-1])
     await asyncio.gather(asking, return_exceptions=True)
-    found = [row async for row in clerk.list(b"key ", timeout=30.0)]  # as soon as it is finished
+    found = [row async for row in clerk.list(b"key ", timeout=30.0)]  # waits until it is finished
     if len(found) < len(writes):
         raise InvariantBroken("K1", f"some ended before they could be seen: {found}")
     await asyncio.sleep(5.0)
@@ -117,7 +117,7 @@ async def a_part_is_written_late(cluster: TtlCluster, clerk: Clerk) -> None:
 
 
 async def a_key_is_due_while_it_is_locked(cluster: TtlCluster, clerk: Clerk) -> None:
-    """Whoever has locked it dies."""
+    """The client that locked the key crashes."""
     await scene(cluster, clerk)
     names = [b"key %d" % number for number in range(12)]
     for name in names:
@@ -136,11 +136,11 @@ async def a_key_ends_and_is_made_anew(cluster: TtlCluster, clerk: Clerk) -> None
     await scene(cluster, clerk)
     first = await clerk.put(b"k", b"v", ttl=1.0)
     await is_gone(clerk, 4.0)
-    assert await clerk.put(b"k", b"w", if_version=0) > first, "C11: two values of one version"
+    assert await clerk.put(b"k", b"w", if_version=0) > first, "C11: a version was reused"
 
 
 async def a_counter_is_counted_on(cluster: TtlCluster, clerk: Clerk) -> None:
-    """Each addition keeps the end, however many there are: and the next one begins anew."""
+    """Additions preserve the expiry time, and the first one after expiry starts a new counter."""
     await scene(cluster, clerk)
     await clerk.put(b"k", b"0", ttl=2.0)
     total = 0
@@ -149,7 +149,7 @@ async def a_counter_is_counted_on(cluster: TtlCluster, clerk: Clerk) -> None:
         if total > 10_000:
             raise InvariantBroken("K2", "each addition makes it live longer")
     assert total > 100 and number == 1
-    assert await clerk.remaining(b"k") is None, "an absent key has no end to keep"
+    assert await clerk.remaining(b"k") is None, "an absent key has no TTL to keep"
 
 
 async def all_start_anew(cluster: TtlCluster, clerk: Clerk) -> None:
@@ -188,9 +188,10 @@ def test_keys_expire_on_time(story: Story) -> None:
 
 @pytest.mark.slow
 def test_a_ttl_begins_when_its_transaction_is_finished() -> None:
-    """The home of a transaction stands still for longer than the keys are to live that another
-    group has prepared. Meanwhile they are locked; whoever is told that they are written finds
-    them."""
+    """The home shard is paused for longer than the TTL of keys that another group has prepared.
+
+    The keys stay locked meanwhile, and a client that is told of the commit must find them.
+    """
 
     async def main() -> None:
         names = [f"n{number}" for number in range(1, 7)]
@@ -223,10 +224,10 @@ def test_a_ttl_begins_when_its_transaction_is_finished() -> None:
 
 
 def test_a_key_that_is_due_after_a_move_can_still_be_renewed() -> None:
-    """Its owner may not have been heard while the shard moved."""
+    """The owner's renewals may not have been received while the shard was migrating."""
 
     async def story(cluster: TtlCluster, clerk: Clerk) -> None:
-        for number in range(12):  # so the other group's own grace is over, too
+        for number in range(12):  # so that the other group's grace period ends too
             await clerk.put(b"key %d" % number, b"v", ttl=30.0)
         here, _ = await scene(cluster, clerk)
         (shard,) = await clerk.shards_of([b"k"])

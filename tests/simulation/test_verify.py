@@ -51,7 +51,7 @@ def play(story: Story, seed: object, *, heal: HealPolicy = BY_HAND, **shape: Any
 
 
 def held(cluster: SimCluster, gid: GroupId, *, leads: bool = False) -> tuple[str, Replica]:
-    """A node and its replica of a group."""
+    """Return a node and its replica of a group."""
     for node, replica in cluster.replicas():
         if replica.gid == gid and replica.is_leader == leads:
             return str(node.name), replica
@@ -61,7 +61,7 @@ def held(cluster: SimCluster, gid: GroupId, *, leads: bool = False) -> tuple[str
 def spoil(
     replica: Replica, key: bytes, shard: int, row: bytes | None = encode_row(1, b"strange")
 ) -> None:
-    """What a fault of one replica's own would leave: a row that no entry made."""
+    """Simulate corruption of one replica by adding a row that no log entry wrote."""
     machine: Any = replica._machine
     while not hasattr(machine, "record"):
         machine = getattr(machine, "_inner", None) or machine.machine
@@ -71,7 +71,7 @@ def spoil(
 
 @asynccontextmanager
 async def writing(clerk: Clerk, pause: float = 0.0) -> AsyncIterator[list[int]]:
-    """Clients write all the time; yields how often so far."""
+    """Run clients that write continuously, and yield their running count of writes."""
     done = [0]
 
     async def write(client: int) -> None:
@@ -95,7 +95,7 @@ async def writing(clerk: Clerk, pause: float = 0.0) -> AsyncIterator[list[int]]:
 def inspecting(
     cluster: SimCluster, *, heal: bool = True, round_seconds: float = 20.0
 ) -> list[Scrubber]:
-    """Every node compares what it leads, a shard each few seconds."""
+    """Make every node verify the groups that it leads, one shard every few seconds."""
     inspectors = []
     for name, node in cluster.nodes.items():
         assert node.host is not None and node.transport is not None and node.assembly is not None
@@ -127,7 +127,8 @@ async def until(condition: Callable[[], object], seconds: float, what: str) -> N
 @pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True], ids=["a follower", "the leader"])
 def test_divergent_replica_is_rebuilt_automatically(leads: bool) -> None:
-    """Three nodes: the new one comes where the old one was, filled by the others."""
+    """With only three nodes, the new replica is created on the same node and filled by the
+    others."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         inspectors = inspecting(cluster)
@@ -155,8 +156,10 @@ def test_divergent_replica_is_rebuilt_automatically(leads: bool) -> None:
 
 @pytest.mark.slow
 def test_divergent_replica_keeps_data_while_needed_for_quorum() -> None:
-    """One voter is lost just after another one was told to go: the group has no majority then. What
-    the one that differs has in its log is the only second copy, and brings the group back."""
+    """A voter is lost just after the divergent replica is stopped, so the group has no quorum.
+
+    The divergent replica's log is then the only second copy, and is needed to restore the group.
+    """
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         inspectors = inspecting(cluster)
@@ -171,7 +174,9 @@ def test_divergent_replica_keeps_data_while_needed_for_quorum() -> None:
 
         await asyncio.sleep(10 * DROP_SECONDS)
         host = cluster.nodes[node].host
-        assert host is not None and host.replicas.get(G1) is replica, "its data is gone"
+        assert host is not None and host.replicas.get(G1) is replica, (
+            "the replica's data was deleted"
+        )
         await asyncio.gather(*(one.close() for one in inspectors))
         cluster.nodes[node].crash()
         await cluster.nodes[node].start()
@@ -211,7 +216,7 @@ def test_replicas_match_at_same_index_under_writes_and_moves(seed: int) -> None:
         for number in range(150):
             await clerk.put(f"large/{number}", b"x" * 60_000)
         async with writing(clerk) as done:
-            await admin.leave([G2])  # its shards are on their way during the first comparisons
+            await admin.leave([G2])  # its shards migrate during the first comparisons
             moving = 0
             for _ in range(6):
                 for gid in (G1, G2, GroupId(0)):
@@ -221,8 +226,8 @@ def test_replicas_match_at_same_index_under_writes_and_moves(seed: int) -> None:
                     assert not found.failure and not found.skipped, found
                     assert len(found.digests) == 3 and found.index > 0
                     assert found.verdict == ((), (), {}), found
-                    assert gid == 0 or done[0] > before, "nobody waits for it"
-            assert moving, "shards were compared while they moved"
+                    assert gid == 0 or done[0] > before, "verification must not block writes"
+            assert moving, "some shards must be compared during migration"
 
     play(story, seed, groups=2)
 
@@ -257,7 +262,7 @@ def test_simulator_detects_divergent_replica() -> None:
 
 @pytest.mark.slow
 def test_warning_clears_soon_after_divergence_is_repaired() -> None:
-    """Not only when the shard's turn comes again, a day later."""
+    """The warning must not persist until the shard's next scheduled check, a day later."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         _, replica = held(cluster, G1)

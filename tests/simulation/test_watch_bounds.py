@@ -23,16 +23,15 @@ from tests.support.seeds import some
 
 KEYS = (*[b"a%d" % number for number in range(8)], b"b", b"c")
 SOON_SECONDS = 1.5
-"""A change is told within this time when nothing else happens. A question that nobody wakes waits
-for longer, as a rule."""
+"""The deadline for delivering a change without faults. A poll that is not woken takes longer."""
 MOVED_SECONDS = 5.0
 TROUBLED_SECONDS = 20.0
 REST_SECONDS = 4.0
-"""By then leaders have forgotten what nobody asks for."""
+"""The time after which leaders have discarded the state of watches that no longer poll."""
 
 
 def draw(rng: Random, patch: pytest.MonkeyPatch) -> None:
-    """Each bound is tiny in some runs."""
+    """Draw random limits, each of which is tiny in some runs."""
     rows = rng.choice((1, 2, 3, 1_000))
     for module in (change_feed, client_news, watch_state):
         patch.setattr(module, "REPLY_ROWS_MAX", rows)
@@ -51,7 +50,7 @@ def draw(rng: Random, patch: pytest.MonkeyPatch) -> None:
 
 
 class Store:
-    """What was written, and programs that are to hear of it."""
+    """The values written so far, and the watchers that must observe them."""
 
     def __init__(self, kv: Clerk, rng: Random) -> None:
         self.kv = kv
@@ -66,7 +65,7 @@ class Store:
         self.tasks.append(asyncio.ensure_future(follower.run()))
 
     async def write(self, keys: Sequence[bytes]) -> None:
-        """At once, so that some come in one batch."""
+        """Write concurrently, so that some writes share a batch."""
 
         async def one(key: bytes) -> None:
             if self.rng.random() < 0.25:
@@ -90,14 +89,14 @@ class Store:
 
 
 async def happen(cluster: SimCluster, rng: Random, controller: object, away: list[int]) -> float:
-    """Something that watches must get over; returns in how many seconds."""
+    """Cause an event that watches must recover from, and return the seconds allowed for that."""
     what = rng.choice(("nothing", "nothing", "nothing", "a new leader", "a move", "a long rest"))
     if what == "a new leader":
         leader = cluster.leader(rng.choice(cluster.gids))
         if leader is not None:
             leader.crash()
             await leader.start()
-    elif what == "a move":  # and back
+    elif what == "a move":  # there and back
         if away:
             await controller.join([cluster.joining(away.pop())])
         else:
@@ -132,7 +131,7 @@ def test_all_changes_arrive_despite_tiny_limits(seed: int, monkeypatch: pytest.M
                 await store.write(rng.sample(KEYS, rng.choice((1, 2, 5))))
             await store.all_told(seconds)
             if seconds != SOON_SECONDS:
-                await asyncio.sleep(TROUBLED_SECONDS)  # until it is over
+                await asyncio.sleep(TROUBLED_SECONDS)  # wait for the disruption to end
         for each in (kv, controller, other, others):
             await each.close()
         await asyncio.gather(*store.tasks)

@@ -18,7 +18,7 @@ from tests.support.seeds import some
 
 
 def config(seed: int) -> ScenarioConfig:
-    """The usual faults. Where acknowledged writes may be lost, keys may go back."""
+    """Use the usual faults, except those that may lose acknowledged writes and roll keys back."""
     left_out = {*RARE_FAULTS, *COSTLY_FAULTS}
     faults = tuple(fault for fault in draw_faults(seed) if fault not in left_out)
     return ScenarioConfig(seconds=6.0, faults=faults or ("crash",))
@@ -29,14 +29,15 @@ def config(seed: int) -> ScenarioConfig:
 def test_watch_converges_to_store_contents(seed: int) -> None:
     _, changes = play_watched(seed, config(seed))
 
-    assert changes > 50, "a run in which nothing is told shows nothing"
+    assert changes > 50, "too few changes were delivered to prove anything"
 
 
-# Teeth (tests/shardkv/client/test_watch_model.py has more)
+# Injected bugs (tests/shardkv/client/test_watch_model.py has more)
 
 
 def lists_before_it_asks(patch: pytest.MonkeyPatch) -> None:
-    """The leader remembers from behind the list on."""
+    """Start tracking changes only after the initial listing, so that changes during it are
+    missed."""
     end = WatchState.end_list
 
     def end_list(self: WatchState, shards: Sequence[ShardId]) -> object:
@@ -82,7 +83,10 @@ def compares_no_epochs(patch: pytest.MonkeyPatch) -> None:
 def test_injected_watch_bugs_break_k6(
     bug: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In one of a few runs; in others nothing happens at the wrong moment, or a bound breaks."""
+    """One of a few runs must violate K6.
+
+    Others miss the race, or violate a resource bound first.
+    """
     bug(monkeypatch)
 
     for seed in (26, *range(1, 9)) if bug is lists_before_it_asks else range(1, 9):

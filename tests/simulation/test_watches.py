@@ -46,7 +46,7 @@ def on_a_cluster(
 
 
 async def told(watch: Watch, count: int, seconds: float = 30) -> dict[bytes, bytes | None]:
-    """What the next `count` changes say."""
+    """Return the contents of the next `count` changes."""
     found: dict[bytes, bytes | None] = {}
     async with asyncio.timeout(seconds):
         for _ in range(count):
@@ -99,11 +99,11 @@ def test_single_key_watch_ignores_other_keys() -> None:
 
 
 def test_change_is_delivered_immediately() -> None:
-    """And not when the question's time is over."""
+    """Delivery must not wait for the long poll to time out."""
 
     async def story(_: SimCluster, kv: Clerk) -> None:
         watch = await kv.watch("a")
-        await asyncio.sleep(40)  # some questions were answered without a change
+        await asyncio.sleep(40)  # some polls have returned without a change
         loop = asyncio.get_running_loop()
         await kv.put("a", "1")
         begun = loop.time()
@@ -143,7 +143,7 @@ def test_watch_continues_across_failovers() -> None:
 def test_changes_being_read_are_delivered_when_shards_arrive(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """They are asked about together with those that are there: by another question."""
+    """Arriving shards are polled together with the group's other shards, in a new request."""
     read = Feed._read_with_retry
 
     async def slowly(feed: Feed, key: bytes) -> Row:
@@ -177,7 +177,7 @@ def test_changes_being_read_are_delivered_when_shards_arrive(
 
 @pytest.mark.slow
 def test_identical_watches_share_one_poll() -> None:
-    """And each hears of every key. One that is left takes no answer from the others."""
+    """Each watch receives every key, and closing one does not deprive the others of a response."""
 
     async def story(cluster: SimCluster, kv: Clerk) -> None:
         watches = [await kv.watch("a") for _ in range(50)]
@@ -198,7 +198,7 @@ def test_identical_watches_share_one_poll() -> None:
 
 @pytest.mark.slow
 def test_closed_watches_use_bounded_leader_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also where nothing is written: it is the next write that clears what is known of them."""
+    """This must hold without writes too, although it is normally a write that clears the cache."""
     monkeypatch.setattr(change_feed, "CACHED_REPLIES_MAX", 10)
 
     async def story(cluster: SimCluster, kv: Clerk) -> None:
@@ -220,9 +220,11 @@ def test_closed_watches_use_bounded_leader_memory(monkeypatch: pytest.MonkeyPatc
 def test_shared_watches_converge_despite_slow_or_closed_peers(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A slow program's watch falls behind the others and comes back to them; who asks for all of
-    them may be left, and leaders fail. Whoever stays hears each key's last state, and none goes
-    back to an older one."""
+    """A slow consumer's watch falls behind the others and rejoins them.
+
+    Meanwhile, the watch that polls for all of them may be closed, and leaders fail. Every remaining
+    watch must see each key's last state, and none may go back to an older one.
+    """
     monkeypatch.setattr(watches, "BUFFER_CHANGES_MAX", 4)
     rng = Random(f"together/{seed}")
 
@@ -266,7 +268,8 @@ def test_shared_watches_converge_despite_slow_or_closed_peers(
 
 
 def test_only_long_polls_are_coalesced() -> None:
-    """A question that does not wait. Whose answer is on its way may lack what came since."""
+    """A request that does not wait must not share a response in flight, which may lack new
+    changes."""
 
     class Leader:
         asked = 0
@@ -300,7 +303,7 @@ def test_closing_the_store_ends_its_watches() -> None:
         await asyncio.sleep(1)
         await kv.close()
 
-        with pytest.raises(StopAsyncIteration):  # a loop just ends
+        with pytest.raises(StopAsyncIteration):  # a loop over the watch ends normally
             await waiting
         with pytest.raises(Closed):
             await watch.next(timeout=1)
@@ -312,7 +315,7 @@ def test_closing_the_store_ends_its_watches() -> None:
 
 @pytest.mark.slow
 def test_abandoned_watch_stops_polling() -> None:
-    """By `aclose`, by `async with`, by cancellation of who waits, and when nobody has it."""
+    """Polling stops on `aclose`, `async with` exit, cancellation and garbage collection."""
 
     async def story(cluster: SimCluster, kv: Clerk) -> None:
         async with kv.watch("a") as watch:
@@ -330,7 +333,7 @@ def test_abandoned_watch_stops_polling() -> None:
         del watch
         await asyncio.gather(waiting, return_exceptions=True)
         del waiting
-        await asyncio.sleep(20)  # what the leaders keep ends by itself
+        await asyncio.sleep(20)  # the leaders' state for the watch expires
 
         assert tasks_of_watches() == 0
         assemblies = [node.assembly for node in cluster.nodes.values()]
@@ -358,7 +361,7 @@ def test_invalid_or_unavailable_watch_is_rejected() -> None:
 
 
 async def led_by(cluster: SimCluster, gid: GroupId, node: SimNode) -> None:
-    """Cut off whoever else leads, until this node does."""
+    """Isolate every other leader until this node leads."""
     while (leader := cluster.leader(gid)) is not node:
         if leader is not None:
             cluster.network.isolate(leader.address, [n.address for n in cluster.nodes.values()])
@@ -368,8 +371,11 @@ async def led_by(cluster: SimCluster, gid: GroupId, node: SimNode) -> None:
 
 
 def test_reelected_leader_resets_change_history_after_snapshot() -> None:
-    """The snapshot brought it changes without their entries; and the watch was cut off meanwhile,
-    so it asks for what changed behind an entry that this leader once told it about."""
+    """The leader received changes in a snapshot, without their log entries.
+
+    The watch was cut off meanwhile, so it polls from an entry that this leader had reported in its
+    earlier term.
+    """
 
     async def main() -> None:
         cluster = SimCluster(
@@ -407,8 +413,10 @@ def test_reelected_leader_resets_change_history_after_snapshot() -> None:
 
 @pytest.mark.slow
 def test_watch_follows_shard_move_immediately() -> None:
-    """Nothing below the prefix is there, so no row that goes with the shard wakes it; and its next
-    question would begin many seconds later."""
+    """No key with the prefix exists, so no migrating row wakes the poll.
+
+    The next poll would start only many seconds later.
+    """
 
     async def main() -> None:
         cluster = SimCluster(Chance("left"), nodes=3, groups=2)
@@ -433,7 +441,7 @@ def test_watch_follows_shard_move_immediately() -> None:
 
 
 def test_migrating_shard_is_watched_at_its_source() -> None:
-    """Its next owner is down, so it may be on its way for hours."""
+    """The destination is down, so the migration may last for hours."""
 
     async def main() -> None:
         one, two = GroupId(1), GroupId(2)

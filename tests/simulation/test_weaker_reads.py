@@ -37,7 +37,7 @@ class World:
         self.cluster, self.clerk, self.admin = cluster, clerk, admin
 
     def node(self, gid: GroupId, *, leads: bool) -> SimNode:
-        """The group's leader's node, or the first of its others."""
+        """Return the node of the group's leader, or of its first follower."""
         leader = self.cluster.leader(gid)
         assert leader is not None
         names = self.cluster.placement[gid]
@@ -52,7 +52,7 @@ class World:
         return [other for other in nodes if other is not node]
 
     def cut_off(self, node: SimNode) -> None:
-        """From all other nodes; clients still reach it."""
+        """Partition a node from all other nodes. Clients still reach it."""
         for other in self.cluster.nodes.values():
             if other is not node:
                 self.cluster.network.cut(node.address, other.address)
@@ -92,7 +92,7 @@ def test_spread_reads_are_fresh_and_served_by_followers() -> None:
 
 
 def test_a_spread_read_after_a_write_does_not_wait_for_the_next_heartbeat() -> None:
-    """The answer of the leader says what is committed (`ForwardedReads.handle_reply`)."""
+    """The leader's reply carries the commit index (`ForwardedReads.handle_reply`)."""
 
     async def story(world: World) -> float:
         loop, longest = asyncio.get_running_loop(), 0.0
@@ -107,7 +107,7 @@ def test_a_spread_read_after_a_write_does_not_wait_for_the_next_heartbeat() -> N
 
 
 def test_a_follower_without_its_leader_answers_no_linearizable_read() -> None:
-    """It would be stale (safeguard D11); the clerk goes to those that can."""
+    """The result could be stale (safeguard D11), so the clerk uses other replicas."""
 
     async def story(world: World) -> None:
         follower = world.node(ONE, leads=False)
@@ -134,7 +134,7 @@ def test_concurrent_follower_reads_share_one_read_index() -> None:
         await asyncio.gather(*[replica.read_barrier() for _ in range(300)])
         return replica.reads._context_counter - before
 
-    assert told(story) <= 2, "its own now-and-then question may fall in between"
+    assert told(story) <= 2, "at most one periodic request may fall in between"
 
 
 # Stale reads
@@ -142,7 +142,7 @@ def test_concurrent_follower_reads_share_one_read_index() -> None:
 
 @pytest.mark.slow
 def test_max_age_zero_is_linearizable_on_just_confirmed_replica() -> None:
-    """Also where the replica was confirmed within this very millisecond."""
+    """This holds even if the replica was confirmed within the same millisecond."""
 
     async def main() -> None:
         quick = HEALTHY.with_(delay_seconds_min=0.00005, delay_seconds_max=0.00015)
@@ -167,7 +167,7 @@ def test_max_age_zero_is_linearizable_on_just_confirmed_replica() -> None:
 
 
 async def leaderless(world: World) -> SimNode:
-    """Two of three nodes are gone for a while; returns the one that is left."""
+    """Stop two of the three nodes for a while, and return the remaining one."""
     await world.clerk.put(KEY, b"value")
     last = world.node(ONE, leads=False)
     await asyncio.sleep(2 * REFRESH_SECONDS)
@@ -195,7 +195,8 @@ def test_leaderless_stale_read_is_served_only_within_max_age() -> None:
 
 
 def test_new_client_serves_stale_reads_without_controller() -> None:
-    """Nobody can say which configuration is the newest; for a stale read any will do."""
+    """The newest configuration cannot be determined, but any configuration will do for a stale
+    read."""
 
     async def story(world: World) -> None:
         await leaderless(world)
@@ -254,7 +255,7 @@ def test_max_age_zero_is_linearizable() -> None:
 
 
 async def lagging(world: World) -> SimNode:
-    """A replica that will not hear of the next write; clients reach it, and it is young still."""
+    """Return a follower that will miss the next write, but is reachable and still fresh enough."""
     await world.clerk.put(KEY, b"old")
     await asyncio.sleep(2 * REFRESH_SECONDS)
     follower = world.node(ONE, leads=False)
@@ -276,7 +277,7 @@ def test_stale_read_sees_own_write_only_with_a_session() -> None:
 
     plain, own = told(story)
 
-    assert plain == {b"old", b"new"}, "or this story shows nothing"
+    assert plain == {b"old", b"new"}, "a read without a session must see both values"
     assert own == {b"new"}
 
 
@@ -297,7 +298,7 @@ def test_a_token_carries_a_session_to_another_process() -> None:
 def test_session_reads_are_monotonic() -> None:
     async def story(world: World) -> None:
         await lagging(world)
-        await world.clerk.put(KEY, b"new")  # by somebody else
+        await world.clerk.put(KEY, b"new")  # outside the session
         session = world.clerk.session()
         seen = [
             await world.clerk.get(KEY, consistency="stale", max_age=60, session=session)
@@ -311,7 +312,7 @@ def test_session_reads_are_monotonic() -> None:
 
 @pytest.mark.slow
 def test_a_token_survives_the_shards_moves() -> None:
-    """To another group, whose log has other indexes, and back again."""
+    """The shard moves to another group, whose log has different indexes, and back again."""
 
     async def story(world: World) -> None:
         clerk, cluster = world.clerk, world.cluster
@@ -477,8 +478,11 @@ def test_keys_of_any_bytes_are_listed_exactly() -> None:
 
 
 def test_heartbeat_reply_for_one_group_confirms_no_other() -> None:
-    """Two groups on the same three nodes. One is cut in two, by group and not by node, and its old
-    leader hears its peers answer for the other group all the time (R14)."""
+    """A heartbeat reply for one group must not confirm another group's leader (R14).
+
+    Two groups share three nodes, and only one group's messages are partitioned. Its old leader
+    keeps receiving its peers' replies for the other group.
+    """
 
     async def story(world: World) -> None:
         cluster, clerk = world.cluster, world.clerk
@@ -510,7 +514,7 @@ def test_heartbeat_reply_for_one_group_confirms_no_other() -> None:
 
 
 def _drop(node: SimNode, gid: GroupId, other: SimNode) -> None:
-    """Nothing of the group passes between this node and the other any more."""
+    """Drop all of the group's messages between this node and the other."""
     host = node.host
     assert host is not None
     deliver = host.deliver
@@ -532,7 +536,7 @@ def test_weaker_reads_keep_their_guarantees_under_faults(seed: int) -> None:
     outcome, _ = play(f"weaker {seed}", ScenarioConfig(seconds=8.0, workload=workload))
 
     for kind in ("spread read", "stale read", "session read", "list"):
-        assert outcome.probes[kind], "a run that asked nothing shows nothing"
+        assert outcome.probes[kind], "no read of this kind ran"
 
 
 def test_an_absent_key_is_absent_everywhere() -> None:

@@ -6,13 +6,11 @@ from tests.support.processes import Cluster, Ended
 
 
 def protect(cluster: Cluster, *, keep_keys: bool = False, **env: str) -> Path:
-    """Make the operator `ops`, and ask everybody who they are. Returns the file with its token.
+    """Create the operator `ops`, enable authentication, and return the operator's token file.
 
-    From then on `cluster.eyes()` and `as_ops` show that token. `cluster.cli` shows nothing, unless
-    it gets `SHARDKV_TOKEN_FILE=...`.
-
-    Args:
-        env: What commands need besides, such as `SHARDKV_TLS_CA`.
+    Afterwards, `cluster.eyes()` and `as_ops` use that token. `cluster.cli` is unauthenticated
+    unless it gets `SHARDKV_TOKEN_FILE=...`. `env` has any other variables that commands need, such
+    as `SHARDKV_TLS_CA`.
     """
     cluster.token = add_user(cluster, "ops", "--operate", **env)
     as_ops(cluster, "access", "on", "--yes", *["--keep-keys"] * keep_keys, **env)
@@ -20,7 +18,7 @@ def protect(cluster: Cluster, *, keep_keys: bool = False, **env: str) -> Path:
 
 
 def add_user(cluster: Cluster, name: str, *rights: str, **env: str) -> Path:
-    """Make a user, say with `"--write", "web/"`. Returns the file with its token."""
+    """Create a user with flags such as `"--write", "web/"`, and return its token file."""
     file = cluster.directory / f"{name}.token"
     file.unlink(missing_ok=True)
     as_ops(cluster, "user", "add", name, *rights, "--token", str(file), **env)
@@ -28,7 +26,7 @@ def add_user(cluster: Cluster, name: str, *rights: str, **env: str) -> Path:
 
 
 def as_ops(cluster: Cluster, *words: str, stdin: bytes = b"", **env: str) -> Ended:
-    """A command of the operator, which has to succeed."""
+    """Run a command as the operator. It must succeed."""
     if cluster.token is not None:
         env = {"SHARDKV_TOKEN_FILE": str(cluster.token), **env}
     ended = cluster.cli(*words, stdin=stdin, **env)

@@ -13,7 +13,7 @@ EXAMPLE: Final = Path(__file__).resolve().parents[2] / "docs/examples/compact_ra
 
 @dataclass(frozen=True, slots=True)
 class Wrong:
-    """One mistake, and the test of `raft+` that finds it."""
+    """One bug, and the `raft+` test that detects it."""
 
     id: str
     what: str
@@ -22,7 +22,7 @@ class Wrong:
     found_by: str
 
     def write(self, folder: Path) -> str:
-        """Write the class; returns its name as `--impl` takes it."""
+        """Write the buggy class to a file, and return its name for `--impl`."""
         source = EXAMPLE.read_text()
         assert source.count(self.right) == 1, f"{self.id}: the example has changed"
         path = folder / f"wrong_{self.id}.py"
@@ -117,11 +117,11 @@ RIGHT: Final = {
         "max(self.match[peer] + 1, prev)",
     ),
 }
-"""Designs that are right, by what is replaced in the example: `raft+` must not refuse them."""
+"""Correct design variants, as replacements in the example. `raft+` must accept them."""
 
 
 def write_right(name: str, folder: Path) -> str:
-    """As `Wrong.write`."""
+    """Write a correct variant to a file, and return its name for `--impl`."""
     old, new = RIGHT[name]
     source = EXAMPLE.read_text()
     assert source.count(old) == 1, f"{name}: the example has changed"

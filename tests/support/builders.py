@@ -34,7 +34,7 @@ from raft.types import (
 N1, N2, N3, N4, N5 = (ReplicaId(n) for n in range(1, 6))
 PRODUCTION = RaftConfig()
 LAB = RaftConfig(mode=Mode.LAB)
-NOW = 100.0  # a time at which nothing is due, unless a test says so
+NOW = 100.0  # no timer is due at this time, unless a test sets one
 
 
 def member(replica: int) -> Member:
@@ -76,7 +76,7 @@ def empty(index: int, term: int) -> Entry:
 
 
 def entries(terms: str, after: int = 0) -> tuple[Entry, ...]:
-    """`entries("1 1 2")`: entries 1, 2 and 3 of these terms."""
+    """Build entries with these terms: `entries("1 1 2")` returns entries 1, 2 and 3."""
     return tuple(entry(after + k, int(term)) for k, term in enumerate(terms.split(), 1))
 
 
@@ -91,7 +91,10 @@ def log_of(
     at: Membership | None = None,
     cache_bytes_max: int = 1 << 20,
 ) -> Log:
-    """A durable log; what leaves its cache is read back from a list that stands for a disk."""
+    """Build a durable log.
+
+    Entries evicted from its cache are read from a list in place of a disk.
+    """
     if start is None:
         start = SnapshotMeta(ZERO, at if at is not None else membership(1, 2, 3))
     held = entries(terms, after=start.last.index)
@@ -116,7 +119,7 @@ def core(
     applied: int = 0,
     seed: int = 0,
 ) -> QuiescentRaft:
-    """A replica that was just started: a follower (Raft (extended), section 5.2)."""
+    """Build a newly started replica, which is a follower (Raft (extended), section 5.2)."""
     held = log if log is not None else log_of(terms, at=voters)
     at_term = term if term is not None else held.last.term
     return QuiescentRaft(
@@ -131,9 +134,9 @@ def core(
 
 
 def effects(replica: Raft, now: float = NOW) -> Ready:
-    """Carry out everything with an instant disk and machine, and return all of it as one value.
+    """Perform all effects with an instant disk and state machine, and return them as one value.
 
-    Messages to oneself are delivered and left out.
+    Messages from the replica to itself are delivered, and omitted from the result.
     """
     early, entries_, messages, committed = [], [], [], []
     reads, send_snapshot = [], []
@@ -170,13 +173,13 @@ def effects(replica: Raft, now: float = NOW) -> Ready:
 
 
 def said(replica: Raft, now: float = NOW) -> list[AnyMessage]:
-    """What it sends, once its disk has done its work."""
+    """Return the messages that a replica sends once its disk writes have completed."""
     done = effects(replica, now)
     return [*done.early_messages, *done.messages]
 
 
 def campaign(replica: Raft, now: float = NOW + 10) -> None:
-    """Let it win the right to campaign and send its requests, its own vote counted."""
+    """Make a replica win the pre-vote, vote for itself and send its vote requests."""
     replica.tick(max(now, replica.deadline))
     effects(replica, now)
     if replica.role is Role.PRE_CANDIDATE:
@@ -188,7 +191,7 @@ def campaign(replica: Raft, now: float = NOW + 10) -> None:
 
 
 def elect(replica: Raft, now: float = NOW + 10) -> Ready:
-    """Make it the leader of the next term, with every vote; what it did when it had won."""
+    """Elect a replica unanimously in the next term, and return its effects on winning."""
     campaign(replica, now)
     for voter in _others(replica):
         if replica.role is Role.CANDIDATE:
@@ -198,7 +201,7 @@ def elect(replica: Raft, now: float = NOW + 10) -> Ready:
 
 
 def settle(replica: Raft, now: float = NOW + 10) -> Ready:
-    """Every follower acknowledges all that its leader has; what the leader did then."""
+    """Make every follower acknowledge the leader's whole log, and return the leader's effects."""
     for follower in list(replica.progress):
         replica.step(AppendReply(follower, replica.id, replica.term, replica.log.last.index), now)
     return effects(replica, now)
@@ -213,7 +216,10 @@ def leader(
     settled: bool = True,
     now: float = NOW + 10,
 ) -> QuiescentRaft:
-    """The leader of the term after its log's; with `settled` everybody holds its log."""
+    """Build a leader of the term after its log's last.
+
+    With `settled`, all followers have its log.
+    """
     made = core(replica, terms, voters=voters, config=config)
     elect(made, now)
     if settled:

@@ -29,10 +29,10 @@ class Authority:
         )  # fmt: skip
 
     def sign(self, name: str, names: Iterable[str], *, days: int = 30) -> TlsFiles:
-        """A key and a certificate for hosts, addresses (`IP:127.0.0.1`) or node names.
+        """Issue a key and a certificate for hosts, addresses (`IP:127.0.0.1`) or node names.
 
         Args:
-            days: How long it is valid; below 0 it has expired.
+            days: The validity period. If negative, the certificate has already expired.
         """
         stem = self.directory / name
         key, request, certificate = (stem.with_suffix(s) for s in (".key", ".csr", ".crt"))
@@ -55,7 +55,7 @@ class Authority:
         return TlsFiles(ca=self.certificate, certificate=certificate, key=key)
 
     def sign_for_later(self, files: TlsFiles) -> TlsFiles:
-        """Another certificate for the same key, which is not valid yet."""
+        """Issue another certificate for the same key that is not valid yet."""
         certificate = self.directory / "later" / "tls.crt"
         certificate.parent.mkdir()
         self._sign_between(Path(str(files.key)), certificate, "20990101000000Z", "20991231000000Z")
@@ -79,7 +79,7 @@ class Authority:
 
 
 def tls(files: TlsFiles, *, ask: bool = True, admits: NameCheck | None = None) -> Tls:
-    """As a node of these files has it."""
+    """Return the TLS configuration of a node that uses these files."""
     watched = CertificateReloader(files, time.monotonic)
     return Tls(
         watched.current,
@@ -92,7 +92,7 @@ def tls(files: TlsFiles, *, ask: bool = True, admits: NameCheck | None = None) -
 
 
 def variables(files: TlsFiles) -> dict[str, str]:
-    """The environment of a node or a client that uses them."""
+    """Return the environment variables of a node or client that uses these files."""
     return {
         "SHARDKV_TLS_CA": str(files.ca),
         "SHARDKV_TLS_CERT": str(files.certificate),

@@ -38,7 +38,7 @@ from raft.types import Entry, GroupId, NodeId
 from tests.support.hosts import GID, UUID, Ledger, Node, World
 from tests.support.oracle import Oracle
 
-LATE_SECONDS: Final = 4.0  # the longest delay of a message, there and back
+LATE_SECONDS: Final = 4.0  # the maximum round-trip delay of a message
 FAULTS: Final = (
     "loss", "duplication", "reordering", "long_delay", "partition", "isolate", "one way", "partial",
     "crash", "kill", "crash all", "trap", "disk fails", "slow disk", "transfer", "members",
@@ -52,7 +52,7 @@ TRAPS: Final = (
 
 @dataclass(frozen=True, kw_only=True)
 class Knobs:
-    """What a run is made of. `faults` are the kinds that may strike."""
+    """The parameters of a run. `faults` are the enabled fault types."""
 
     size: int
     faults: tuple[str, ...]
@@ -61,7 +61,7 @@ class Knobs:
     seconds: float = 4.0
     pause_seconds_max: float = 0.4
     clients: int = 3
-    reads: float = 0.25  # which part of what clients do
+    reads: float = 0.25  # the fraction of client operations that are reads
 
     @classmethod
     def draw(cls, rng: Random) -> "Knobs":
@@ -89,7 +89,7 @@ class Knobs:
             compaction=compaction,
             pause_seconds_max=rng.choice([0.1, 0.4, 0.8]),
         )
-        # Last, so that seeds which found something keep all the others.
+        # Drawn last, so that seeds that found a bug keep their other parameters.
         windows = replace(
             config,
             inflight_bytes_max=rng.choice([1, 1000, *[8 * MIB] * 2]),
@@ -100,7 +100,7 @@ class Knobs:
 
 
 class WatchedMachine(ReplicatedStateMachine):
-    """Tells the oracle what is applied and what was installed."""
+    """A state machine that reports applied entries and installed snapshots to the oracle."""
 
     def __init__(self, node: "ChaosNode") -> None:
         super().__init__(Ledger())
@@ -119,7 +119,7 @@ class WatchedMachine(ReplicatedStateMachine):
 
 
 class WatchedCourier:
-    """Shows the oracle each message as it leaves, and the cores at the end of each turn."""
+    """A sender that reports each message to the oracle, and the cores after each round."""
 
     def __init__(self, node: "ChaosNode", host: Host, inner: Sender) -> None:
         self._node, self._host, self._inner = node, host, inner
@@ -144,7 +144,7 @@ class WatchedCourier:
 
 
 class ChaosNode(Node):
-    """A node that may lose its power between any two callbacks, also while it starts."""
+    """A node that may lose power between any two callbacks, even during startup."""
 
     def __init__(self, name: str, world: "ChaosWorld") -> None:
         super().__init__(name, world)
@@ -202,7 +202,7 @@ class ChaosNode(Node):
         return replica
 
     def power_cut(self, *, gentle: bool = False) -> None:
-        """End the node at once; `gentle`: what was handed to the disk lands."""
+        """Stop the node immediately. With `gentle`, writes already handed to the disk complete."""
         self.trap = None
         if self.starting is not None:
             starting, self.starting = self.starting, None
@@ -218,7 +218,7 @@ class ChaosNode(Node):
             self.drive.crash()
 
     def spring(self, event: str) -> None:
-        """Something that a trap may wait for happens: the power goes before anything else does."""
+        """Report an event. If it triggers the node's trap, the power is cut right afterwards."""
         if self.trap is None or self.trap[0] != event:
             return
         kind, countdown = self.trap
@@ -274,7 +274,7 @@ class ChaosWorld(World):
     # Clients
 
     async def client(self, number: int) -> None:
-        """Submits commands that nobody else does, and reads; follows hints as a clerk does."""
+        """Submit unique commands and read, following leader hints as a clerk does."""
         rng = self.chance.rng(f"client/{number}")
         count = 0
         node: ChaosNode | None = None
@@ -326,7 +326,7 @@ class ChaosWorld(World):
     # The operator
 
     async def operator(self) -> None:
-        """Makes the replicas that the log asks for, drops those that it has let go."""
+        """Create the replicas that the log adds, and delete those that it removes."""
         while True:
             await asyncio.sleep(0.1)
             membership = self.oracle.membership[1]
@@ -341,7 +341,8 @@ class ChaosWorld(World):
                             self.oracle.probes["dropped"] += 1
                             await node.host.drop_replica(GID)
                         elif held and GID not in node.host.replicas:
-                            await node.start_replica(GID)  # made, and not started: a slow disk
+                            # Created but not started, due to a slow disk.
+                            await node.start_replica(GID)
                         elif held:
                             continue
                         elif wanted:
@@ -448,7 +449,7 @@ class ChaosWorld(World):
         self._victim().trap = (self.rng.choice(TRAPS), self.rng.choice([1, 1, 2, 5]))
 
     def _disk_fails(self) -> None:
-        """A write or an fsync fails, which ends the process."""
+        """Fail a write or an fsync, which stops the process."""
         self._victim().drive.fail_next()
 
     def _slow_disk(self) -> None:
@@ -506,7 +507,7 @@ class ChaosWorld(World):
             node.power_up()
 
     async def live(self) -> Oracle:
-        """Grow, suffer, heal, converge."""
+        """Grow the group, inject faults, heal them, and wait for convergence."""
         await self.grow()
         operator = self._loop.create_task(self.operator())
         clients = [self._loop.create_task(self.client(n)) for n in range(self.knobs.clients)]
@@ -522,13 +523,13 @@ class ChaosWorld(World):
         return self.oracle
 
     async def converge(self) -> None:
-        """A command goes through within 25 E of healing, every member agrees within 60 E, beside
-        what is still on its way: messages that are late and changes of members under way."""
+        """Require a commit within 25 E of healing, and agreement of all members within 60 E. Extra
+        time is allowed for delayed messages and for membership changes in progress."""
         healed, longest = self._loop.time(), self.knobs.config.election_seconds_max
         until = healed + 25 * longest + LATE_SECONDS
         attempt = 0
         while True:
-            assert self._loop.time() < until, "L2: no command went through after healing"
+            assert self._loop.time() < until, "L2: no command committed after healing"
             self.look_for_silent()
             self.oracle.check()
             leader = self.leading()
@@ -595,7 +596,7 @@ class ChaosWorld(World):
 
 
 def live(seed: int, knobs: Knobs | None = None) -> Oracle:
-    """One run, in virtual time."""
+    """Execute one run in virtual time."""
     drawn = knobs or Knobs.draw(Random(f"knobs/{seed}"))
 
     async def main() -> Oracle:
@@ -605,7 +606,7 @@ def live(seed: int, knobs: Knobs | None = None) -> Oracle:
         except BaseException as error:
             error.add_note(f"seed {seed}, {drawn}")
             world.look_for_silent()
-            world.oracle.check()  # what was seen first says more than what came of it
+            world.oracle.check()  # the first violation is more informative than its consequences
             raise
 
     housekeeping = raft.host.host.HOUSEKEEPING_SECONDS

@@ -16,7 +16,7 @@ def with_clerk(
     store: FakeStore | None = None,
     **options: Any,
 ) -> T:
-    """Run the story in virtual time, with the store's and the clerk's books balanced at its end."""
+    """Run a scenario in virtual time, and check that the store and the clerk leak no state."""
 
     async def main() -> T:
         world = store or FakeStore()
@@ -24,9 +24,11 @@ def with_clerk(
         try:
             result = await story(world, clerk)
             engine = clerk._operations
-            assert not engine._pending, "an operation has ended and is still on the books"
+            assert not engine._pending, "a finished operation is still pending"
             assert (engine._budget.operations, engine._budget.size) == (0, 0)
-            assert not any(engine._deadlines._ticks.values()), "and is still waited for"
+            assert not any(engine._deadlines._ticks.values()), (
+                "a finished operation still has a deadline"
+            )
             return result
         finally:
             await clerk.close()

@@ -28,7 +28,7 @@ NSHARDS = 10
 
 
 class Controller:
-    """One replica of the machine, its rows, and a client with a session."""
+    """One replica of the state machine, with its rows and a client that has a session."""
 
     def __init__(self, *, last_may_leave: bool = False, groups_max: int = 64) -> None:
         self.rows = MemoryRows()
@@ -42,7 +42,7 @@ class Controller:
         self.seq = 0
 
     def tell(self, *commands: Command) -> CommandResult:
-        """Apply one entry of these commands; returns the last one's answer."""
+        """Apply these commands as one entry, and return the last command's result."""
         self.index += 1
         overlay = Overlay(self.rows)
         for command in commands:

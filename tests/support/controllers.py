@@ -18,14 +18,14 @@ NSHARDS = 10
 
 
 def group(number: int, *, nodes: Sequence[str] = (), version: int = 0) -> JoiningGroup:
-    """A group with a uuid of its own; its members answer clients under their nodes' names."""
+    """Build a group with its own UUID, whose members' client addresses are their node names."""
     names = nodes or [f"s{number}{letter}" for letter in "abc"]
     members = tuple(GroupMember(NodeId(name), name) for name in names)
     return JoiningGroup(GroupId(number), GroupUuid(number.to_bytes(16, "big")), members, version)
 
 
 class ControllerNode(Node):
-    """A node whose replica is the controller's."""
+    """A node that hosts a replica of the controller."""
 
     controller: ControllerMachine
     server: ControllerServer
@@ -47,7 +47,7 @@ class ControllerNode(Node):
 
 
 class ControllerWorld(World):
-    """Nodes n1 to n3 that hold the controller."""
+    """Nodes n1 to n3, which host the controller."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
@@ -74,6 +74,7 @@ class ControllerWorld(World):
         return [node.controller for node in self.nodes.values() if isinstance(node, ControllerNode)]
 
     async def register_nodes(self, client: ControllerClient) -> None:
-        """As every node does when it starts: a follower then knows where its leader answers."""
+        """Register the nodes as they do at startup, so that followers know their leader's
+        address."""
         for name in self.nodes:
             await client.register_node(NodeId(name), NodeAddresses(client=name, peer=name))

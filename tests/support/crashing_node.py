@@ -25,7 +25,7 @@ VARIABLE = "TEST_DOOM"
 
 
 def install(directory: Path) -> None:
-    """Let this process die where the directory says so."""
+    """Make this process die at the steps that the directory's trigger files name."""
     apply = StoreMachine.apply
     leaders: dict[int, GroupStateMachine] = {}
     attach = GroupStateMachine.__init__
@@ -51,7 +51,7 @@ def install(directory: Path) -> None:
 
 
 def start(cluster: Cluster, name: str, directory: Path) -> None:
-    """Start a node that is down, as `Cluster.restart` does, so that it can be doomed."""
+    """Restart a stopped node like `Cluster.restart`, but with the trigger files enabled."""
     node = cluster.nodes[name]
     assert not cluster.runs(name)
     with (cluster.directory / f"{name}.err").open("ab") as err:

@@ -51,7 +51,7 @@ HOP_SECONDS = 0.001
 
 
 class MemoryRows:
-    """Rows in memory, in key order, changed at once."""
+    """In-memory rows in key order. Writes take effect immediately."""
 
     def __init__(self) -> None:
         self.keys: list[bytes] = []
@@ -83,7 +83,7 @@ class MemoryRows:
 
 
 class Fate(Enum):
-    """What becomes of one call."""
+    """The outcome of one call."""
 
     UNREACHABLE = "never handed over"
     REQUEST_LOST = "lost on the way there"
@@ -117,7 +117,7 @@ class FakeGroup:
 
 
 class FakeStore:
-    """Transport and controller in one, for one clerk under test."""
+    """A combined transport and controller for one clerk under test."""
 
     def __init__(self, gids: Sequence[int] = (1, 2), nshards: int = 4) -> None:
         self.groups = {GroupId(gid): FakeGroup(gid, nshards) for gid in gids}
@@ -129,11 +129,14 @@ class FakeStore:
         self.queries = 0
         self.controller_up = True
         self.values_a_reply: int | None = None
-        """For so many gets a reply has room; None: for all."""
+        """The maximum number of get results per reply, or None for no limit."""
         self.configure([gids[shard % len(gids)] for shard in range(nshards)])
 
     def configure(self, owners: Sequence[int], *, hand_over: bool = True) -> None:
-        """The next configuration, taken by every group; `hand_over`: its copies too."""
+        """Apply the next configuration in every group.
+
+        With `hand_over`, also transfer the shards.
+        """
         infos = {gid: group.info for gid, group in self.groups.items()}
         config = next_config(self.config, [GroupId(gid) for gid in owners], infos, infos)
         self.config = config
@@ -152,14 +155,14 @@ class FakeStore:
                 assert group.apply(encode(Drop(shard, record.number))).code == 0
 
     def freeze(self, shard: ShardId) -> None:
-        """Whoever gives the shard away answers nobody about it any more."""
+        """Freeze the shard at its source, which then rejects all requests for it."""
         for group in self.groups.values():
             phase, number, _, _, _, copy_id, *_ = group.machine.record(shard)
             if phase is Phase.MOVING:
                 assert group.apply(encode(Freeze(shard, number, copy_id))).code == 0
 
     def copy(self, group: FakeGroup, shard: ShardId, source: FakeGroup) -> None:
-        """The freeze at the source, every chunk, and the install."""
+        """Transfer a shard: freeze it at the source, copy every chunk, and install it."""
         self.freeze(shard)
         record = source.machine.record(shard)
         number, copy_id, cursor = record.number, record.copy_id, b""
@@ -175,7 +178,7 @@ class FakeStore:
         assert group.apply(encode(Install(shard, number, copy_id, pulled.end))).code == 0
 
     def value(self, key: bytes) -> bytes | None:
-        """What the group that owns the key's shard holds."""
+        """Return the key's value in the group that owns its shard."""
         shard = self.routing(key)
         group = self.groups[self.config.shards[shard]]
         row = group.machine.get(group.rows, shard, key)

@@ -33,10 +33,10 @@ def replay(text: str, run: Callable[[str], list[str]]) -> str:
 
 
 def check(path: Path, run: Callable[[str], list[str]]) -> None:
-    """Compare a trace with what its commands print now."""
+    """Compare a trace file with the current output of its commands."""
     text = path.read_text()
     replayed = replay(text, run)
     if os.environ.get("UPDATE_TRACES") == "1":
         path.write_text(replayed)
         return
-    assert replayed == text, f"{path.name} prints something else; UPDATE_TRACES=1 rewrites it"
+    assert replayed == text, f"the output differs from {path.name}; UPDATE_TRACES=1 rewrites it"

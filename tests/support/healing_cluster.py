@@ -28,7 +28,7 @@ Story = Callable[[SimCluster, Clerk, ControllerClient], Coroutine[Any, Any, None
 
 
 def play(story: Story, seed: object, **shape: Any) -> None:
-    """A cluster with all groups joined, and a story told on it."""
+    """Run a scenario on a cluster in which all groups have joined."""
 
     async def main() -> None:
         cluster = SimCluster(Chance(f"healing/{seed}"), heal=POLICY, **shape)
@@ -47,7 +47,7 @@ def play(story: Story, seed: object, **shape: Any) -> None:
 
 
 def all_known(cluster: SimCluster) -> bool:
-    """Whether every node knows of every other."""
+    """Return whether every node knows of every other."""
     return all(
         node.assembly is not None
         and node.assembly.feed.view is not None
@@ -57,7 +57,7 @@ def all_known(cluster: SimCluster) -> bool:
 
 
 async def until(condition: Callable[[], object], seconds: float, what: str) -> float:
-    """Wait until something is so; returns how long it took."""
+    """Wait until a condition holds, and return how long that took."""
     loop = asyncio.get_running_loop()
     began = loop.time()
     while not condition():
@@ -67,7 +67,7 @@ async def until(condition: Callable[[], object], seconds: float, what: str) -> f
 
 
 async def lasting(seconds: float, condition: Callable[[], object], what: str) -> None:
-    """Something is so, and stays so."""
+    """Check that a condition holds and keeps holding."""
     loop = asyncio.get_running_loop()
     ends = loop.time() + seconds
     while loop.time() < ends:
@@ -76,7 +76,7 @@ async def lasting(seconds: float, condition: Callable[[], object], what: str) ->
 
 
 def voters(cluster: SimCluster, gid: GroupId) -> set[str]:
-    """The nodes that vote in a group, by its leader; none while it changes."""
+    """Return a group's voter nodes according to its leader, or none during a change."""
     node = cluster.leader(gid)
     if node is None or node.host is None:
         return set()
@@ -87,8 +87,10 @@ def voters(cluster: SimCluster, gid: GroupId) -> set[str]:
 
 
 def given(cluster: SimCluster) -> dict[GroupId, int]:
-    """The next replica id of each group, which grows with every replica that is added; {} while
-    some group is not led."""
+    """Return each group's next replica ID, or {} if some group has no leader.
+
+    The ID increases whenever a replica is added.
+    """
     found = {}
     for gid in cluster.placement:
         node = cluster.leader(gid)
@@ -111,7 +113,7 @@ def controller(cluster: SimCluster) -> SimNode:
 
 
 class Clients:
-    """Four clients that ask all the time, and a judge of what they saw."""
+    """Four clients that send requests continuously, and a checker for their history."""
 
     def __init__(self, cluster: SimCluster, seed: object) -> None:
         self._history = History()
@@ -131,7 +133,7 @@ class Clients:
             await clerk.engine.shared.view.get_view(refresh=True, stale=False)
 
     async def judged(self) -> None:
-        """Stop asking; nothing that was acknowledged is missing, and nothing is out of order."""
+        """Stop the clients, and check that no acknowledged write is missing or out of order."""
         self._workload.stop()
         await self._asking
         for key in self._workload.keys:

@@ -22,7 +22,7 @@ IDLE_SECONDS = 20.0
 
 
 class Sides:
-    """Three nodes; `here` is a client beside n1, and `there` one beside the others."""
+    """Three nodes. The client `here` is on n1's side of a partition, and `there` on the other."""
 
     def __init__(
         self, cluster: SimCluster, there: Clerk, here: Clerk, controller: ControllerClient
@@ -60,7 +60,7 @@ def told(
     older: str = "",
     compaction: CompactionConfig | None = None,
 ) -> None:
-    """Play a story on a new cluster, in which the node `older` reads only command format 4."""
+    """Run a scenario on a new cluster, in which the node `older` reads only command format 4."""
 
     async def main() -> None:
         cluster = SimCluster(
@@ -87,8 +87,10 @@ def told(
 
 
 async def done_and_not_heard_of(sides: Sides) -> None:
-    """n1 hands over a put of the absent cart/8, and dies before it hears that it is done. Then
-    others delete the key."""
+    """Make n1 deliver a put of the absent cart/8 and crash before it gets the response.
+
+    Another client then deletes the key.
+    """
     await sides.part()
     assert await sides.here.write_or_keep("cart/8", "salt") == KEPT
     sides.cluster.network.heal()

@@ -24,16 +24,19 @@ STEPS_MAX = 2_000_000
 
 
 class Violation(AssertionError):
-    """What the clients saw cannot have happened in a correct store."""
+    """The history is impossible in a correct store."""
 
 
 class Undecided(AssertionError):
-    """The search gave up: no verdict, which fails a run as much as a violation does."""
+    """The search gave up without a verdict, which fails a run just as a violation does."""
 
 
 @dataclass(slots=True)
 class Operation:
-    """One operation of one client. Times in seconds of one clock; a client has one open at once."""
+    """One operation of a client, which has one in flight at a time.
+
+    Times are seconds on one clock.
+    """
 
     client: int
     kind: str  # "get", "put", "cas", "append", "delete"
@@ -43,8 +46,8 @@ class Operation:
     ret: float = inf
     outcome: str = "unknown"  # "ok", "failed" (definitely not done), "refused" (cas), "unknown"
     result: bytes | None = None  # read
-    version: int = 0  # read, written, or met by a refused cas; 0: absent
-    expected: int = 0  # of a cas
+    version: int = 0  # read, written, or found by a refused cas; 0 if absent
+    expected: int = 0  # the version that a cas requires
 
     def __str__(self) -> str:
         shown = self.result if self.kind == "get" else self.value
@@ -58,11 +61,10 @@ class Operation:
 
 
 def judge(history: Iterable[Operation], *, steps_max: int = STEPS_MAX) -> None:
-    """Judge a whole history. Of each list, the last read must have begun after all else ended.
+    """Check a whole history. Each list's last read must begin after all its other operations end.
 
-    Raises:
-        Violation: with what contradicts what.
-        Undecided: a register's search used up its steps.
+    Raises `Violation` with the conflicting operations, or `Undecided` if a register's search
+    exhausts its step budget.
     """
     keys: dict[bytes, list[Operation]] = {}
     for operation in history:
@@ -78,7 +80,7 @@ def judge(history: Iterable[Operation], *, steps_max: int = STEPS_MAX) -> None:
 
 
 def elements_of(value: bytes | None) -> list[bytes]:
-    """The elements of a list, each of which ended in `;`."""
+    """Return the elements of a list, each of which is terminated by `;`."""
     elements = (value or b"").split(b";")
     if elements.pop():
         raise Violation(f"half an element at the end of {value!r}")
@@ -86,7 +88,7 @@ def elements_of(value: bytes | None) -> list[bytes]:
 
 
 def judge_list(operations: Sequence[Operation]) -> None:
-    """Judge the appends (`element;`) and gets of one key."""
+    """Check the appends (`element;`) and gets of one key."""
     reads = [o for o in operations if o.kind == "get" and o.outcome == "ok"]
     final = max(reads, key=lambda read: read.call)
     for operation in operations:
@@ -129,10 +131,10 @@ def judge_list(operations: Sequence[Operation]) -> None:
 
 
 def _in_step_with_the_clocks(places: list[tuple[Operation, int, bool]]) -> None:
-    """Whatever ended before an operation began must not come after it in the order of versions.
+    """Check that an operation that ended before another began is not later in version order.
 
     Args:
-        places: Operation, the version that it wrote or saw, whether it wrote it.
+        places: Each operation, the version that it wrote or read, and whether it wrote it.
     """
     by_end = sorted(places, key=lambda item: item[0].ret)
     highest, witness, at = 0, "", 0
@@ -150,13 +152,13 @@ def _in_step_with_the_clocks(places: list[tuple[Operation, int, bool]]) -> None:
 
 
 def judge_register(operations: Sequence[Operation], *, steps_max: int = STEPS_MAX) -> None:
-    """Judge the puts, conditional puts, deletes and gets of one key that was absent at first."""
+    """Check the puts, conditional puts, deletes and gets of one initially absent key."""
     value_of = _values_of_versions(operations)
     for operation in operations:
         _condition_was_met(operation)
     _in_step_with_the_clocks(
         [
-            (o, o.version, o.kind != "get" and o.outcome == "ok")  # who is refused has read
+            (o, o.version, o.kind != "get" and o.outcome == "ok")  # a refused cas is a read
             for o in operations
             if o.outcome in ("ok", "refused") and o.version and o.kind != "delete"
         ]
@@ -174,8 +176,11 @@ def judge_register(operations: Sequence[Operation], *, steps_max: int = STEPS_MA
 
 
 def _condition_was_met(operation: Operation) -> None:
-    """Or it was not, and the conditional put was refused. One that is done raises the version by
-    one, but where the key was absent: a key made anew begins above what was deleted."""
+    """Check that a conditional put succeeded if and only if its condition held.
+
+    A successful put increments the version, except that a re-created key starts above the deleted
+    version.
+    """
     if operation.kind != "cas":
         return
     version, expected = operation.version, operation.expected
@@ -186,7 +191,7 @@ def _condition_was_met(operation: Operation) -> None:
 
 
 def _values_of_versions(operations: Sequence[Operation]) -> dict[int, bytes | None]:
-    """Each version's value, where anybody was told of both."""
+    """Return the value of each version, for the versions whose value a client learned."""
     seen: dict[int, tuple[bytes | None, Operation]] = {0: (None, operations[0])}
     for operation in operations:
         if operation.outcome != "ok" or operation.kind == "delete":
@@ -200,7 +205,7 @@ def _values_of_versions(operations: Sequence[Operation]) -> dict[int, bytes | No
 
 @dataclass(slots=True)
 class _Step:
-    """An operation as the search sees it: what it needs, what it leaves."""
+    """An operation in the search: the value that it requires and the value that it leaves."""
 
     operation: Operation
     needs: bytes | None  # the value that it must find, if `checks`
@@ -221,11 +226,11 @@ def _step(operation: Operation, value_of: dict[int, bytes | None]) -> _Step | No
         case "cas", _:
             known = operation.expected in value_of
             return _Step(operation, value_of.get(operation.expected), known, operation.value, True)
-    return None  # a get of which nothing is known
+    return None  # a get without a result
 
 
 class _Event:
-    """A call or return in the list of what has no place yet; calls know their return."""
+    """A call or return in the list of events not yet linearized. A call links to its return."""
 
     __slots__ = ("after", "before", "number", "ret", "step")
 
@@ -235,7 +240,7 @@ class _Event:
         self.after: _Event | None = None
 
     def lift(self) -> None:
-        """Take the call and its return out of the list."""
+        """Remove the call and its return from the list."""
         for event in (self, self.ret):
             if event is not None:
                 assert event.before is not None
@@ -253,10 +258,10 @@ class _Event:
 
 
 def _search(steps: list[_Step], steps_max: int) -> None:
-    """Wing and Gong's search, as Lowe has it: call by call, undoing, remembering where it was.
+    """Run Wing and Gong's backtracking search with Lowe's memoization.
 
-    An operation without a return may take effect anywhere after its call, or never: the search is
-    over when everything that returned has its place.
+    An operation without a return may take effect at any time after its call, or never. The search
+    therefore succeeds once every operation that returned is linearized.
     """
     moments: list[tuple[float, int, _Event]] = []
     for number, step in enumerate(steps):
@@ -281,7 +286,7 @@ def _search(steps: list[_Step], steps_max: int) -> None:
         steps_max -= 1
         if steps_max < 0:
             raise Undecided(f"gave up on key {steps[0].operation.key!r} of {len(steps)} operations")
-        if event is not None and event.step is not None:  # a call: can it be the next?
+        if event is not None and event.step is not None:  # a call: try to linearize it next
             step = event.step
             fits = not step.checks or step.needs == value
             after = step.leaves if step.changes else value
@@ -296,7 +301,7 @@ def _search(steps: list[_Step], steps_max: int) -> None:
             else:
                 event = event.after
             continue
-        # A return (or the end) was reached: nothing that is open here can come next; step back.
+        # A return or the end was reached, so no pending call can come next. Backtrack.
         if len(trail) >= farthest and event is not None:
             farthest, deepest = len(trail), _around(event.number, steps, value)
         if not trail:

@@ -24,7 +24,7 @@ UUID = GroupUuid(b"u" * 16)
 
 
 class Ledger:
-    """A machine that keeps what it was told, in order: it shows each double and each gap."""
+    """A state machine that records its commands in order, which reveals duplicates and gaps."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -42,12 +42,12 @@ class Ledger:
 
 
 def ledger(replica: Replica) -> list[bytes]:
-    """What a replica's ledger holds, in order."""
+    """Return the commands in a replica's ledger, in order."""
     return [value for _, value in replica.store.reader.range(b"", b"\xff" * 9)]
 
 
 class Node:
-    """One node: it crashes and comes back on the same drive."""
+    """A node that can crash and restart on the same drive."""
 
     def __init__(self, name: str, world: "World") -> None:
         self.name = name
@@ -126,7 +126,7 @@ class Node:
 
 
 class World:
-    """`size` nodes whose group 1 was born on the first and grew to all of them."""
+    """`size` nodes with one group, which is bootstrapped on the first and grows to all of them."""
 
     def __init__(
         self,
@@ -142,7 +142,7 @@ class World:
         self.nodes: dict[str, Node] = {}
 
     def make_node(self, name: str) -> Node:
-        """Of which kind the nodes are; another world may have others."""
+        """Create a node. Subclasses override this to use other node types."""
         return Node(name, self)
 
     async def add_node(self, name: str) -> Node:
@@ -159,7 +159,8 @@ class World:
         return node
 
     async def join(self, name: str) -> Node:
-        """Add a node's replica as the product does: through the log, then by explicit command."""
+        """Add a node's replica as the product does: through the log, and then by explicit
+        command."""
         node = await self.add_node(name)
         leader = await self.leader()
         leader.replica.change_members(add=[(NodeId(name), node.address)])
@@ -182,7 +183,7 @@ class World:
         return [n for n in self.nodes.values() if n.host is not None and GID in n.host.replicas]
 
     async def leader(self) -> Node:
-        """The leader of the highest term, once there is one."""
+        """Wait for a leader, and return the one with the highest term."""
         await self.until(lambda: any(node.replica.is_leader for node in self._up()))
         leaders = [node for node in self._up() if node.replica.is_leader]
         return max(leaders, key=lambda node: node.replica.core.term)
@@ -191,5 +192,5 @@ class World:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
         while not true():
-            assert loop.time() < deadline, "it did not come true in time"
+            assert loop.time() < deadline, "the condition did not become true in time"
             await asyncio.sleep(0.01)

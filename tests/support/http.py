@@ -39,7 +39,7 @@ JSON = {"content-type": "application/json"}
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What a client got."""
+    """The response that a client received."""
 
     status: int
     headers: dict[str, str]
@@ -50,7 +50,7 @@ class Answer:
 
     @property
     def problem(self) -> str:
-        """The problem's name; the answer must be one of its status."""
+        """Return the problem's name, checking that the response has the matching status."""
         assert self.headers["content-type"] == "application/problem+json", self
         document = self.json()
         assert document["status"] == self.status, self
@@ -61,7 +61,7 @@ class Answer:
 
 
 async def at_once(work: Callable[[], T]) -> T:
-    """What a node does in a thread is done on the loop: its time is virtual."""
+    """Run work on the loop instead of in a thread, so that it uses virtual time."""
     return work()
 
 
@@ -70,14 +70,14 @@ async def silent() -> None:
 
 
 def logins(table: UserTable = OPEN, clock: Callable[[], float] = lambda: 0.0) -> CredentialVerifier:
-    """Who may do what, for the doors of a node."""
+    """Return the credential verifier for a node's endpoints."""
     return CredentialVerifier(
         Authenticator(UserIndex(1, table), silent), at_once, clock, Random(3).randbytes
     )
 
 
 def visitors() -> RequestAuthenticator:
-    """Of an application without a node."""
+    """Return the request authenticator for an application without a node."""
     shown = logins()
     return RequestAuthenticator(shown, UiSessions(shown, 7402, is_secure=False))
 
@@ -110,7 +110,7 @@ class RecordingConnection:
         self.wants_input.set()
 
     def mark_authenticated(self) -> None:
-        """There is no port that could be full."""
+        """Do nothing, because there is no port with a connection limit."""
 
     def _record(self, status: int, headers: Sequence[Header], body: bytes) -> None:
         assert self.answer is None, "a request gets one response"
@@ -142,7 +142,7 @@ class HttpClient:
         self._app = app
         self._peer = peer
         self.certificate: Sequence[str] = ()
-        """The names in the one that the client shows."""
+        """The names in the client's certificate."""
 
     async def ask(
         self,
@@ -155,13 +155,13 @@ class HttpClient:
         read_seconds: float | None = None,
         half_close_seconds: float | None = None,
     ) -> Answer:
-        """One request.
+        """Send one request.
 
         Args:
-            body: In one piece, or in pieces.
-            pieces_seconds: Between two pieces.
-            read_seconds: When the client leaves; None: it stays to the end.
-            half_close_seconds: When the client closes its sending side; None: never.
+            body: The body, whole or in pieces.
+            pieces_seconds: The delay between two pieces.
+            read_seconds: When the client disconnects, or None to read the whole response.
+            half_close_seconds: When the client closes its sending side, or None for never.
         """
         pieces = [body] if isinstance(body, bytes) else list(body)
         client, server = (self._peer, 50000), ("127.0.0.1", 7402)
@@ -215,7 +215,7 @@ class HttpClient:
         return await self.ask("PUT", target, body, kind | _dashed(headers))
 
     async def act(self, action: str, **fields: Any) -> Answer:
-        """An operator's action, confirmed."""
+        """Send an operator action with its confirmation."""
         body = json.dumps(fields).encode()
         return await self.ask(
             "POST", f"/cluster/{action}", body, JSON | {"shardkv-confirm": action}
@@ -227,7 +227,7 @@ def _dashed(headers: dict[str, str]) -> dict[str, str]:
 
 
 class SimFront:
-    """The front door of a simulated node."""
+    """The HTTP front end of a simulated node."""
 
     def __init__(
         self,
@@ -294,7 +294,7 @@ class SimFront:
         return NodeStorage(memory_reads=3, table_reads=1, data_bytes=2000, log_bytes=100)
 
     def load(self) -> Any:
-        if self.node.assembly is None or self.node.host is None:  # crashed, and this door with it
+        if self.node.assembly is None or self.node.host is None:  # the node has crashed
             return node_load(0, None, 0, (0, 0))
         service = self.node.assembly.service
         measures = self.front.metrics
@@ -323,7 +323,7 @@ class SimFront:
 
 
 def _knows(view: View | None, number: int) -> bool:
-    """Whether a node has heard of the configuration, and where all three nodes are."""
+    """Return whether a node's view has the configuration and the addresses of all three nodes."""
     return view is not None and view.config.number >= number and len(view.directory.nodes) == NODES
 
 
@@ -344,7 +344,7 @@ def with_world(
     joined: int = 2,
     **settings: Any,
 ) -> T:
-    """Play a story on a cluster that has settled, in virtual time."""
+    """Run a scenario on a stable cluster, in virtual time."""
 
     async def main() -> T:
         cluster = SimCluster(Chance("http"), nodes=NODES, groups=2, replicas=3, nshards=4)
@@ -373,7 +373,7 @@ def with_world(
 
 
 def series(text: bytes) -> dict[str, list[tuple[dict[str, str], float]]]:
-    """Every sample, by its name."""
+    """Return all metric samples by name."""
     found: dict[str, list[tuple[dict[str, str], float]]] = {}
     for line in text.decode().splitlines():
         if not line.startswith("#"):

@@ -35,7 +35,7 @@ shard_of = SlotRouting(SHARDS)
 
 
 class Connections:
-    """Those of one program to all nodes: a `Transport` that only calls."""
+    """One client's connections to all nodes: a `Transport` that only makes calls."""
 
     def __init__(self, judged: "Judged", name: str, user: User, version: int) -> None:
         self._judged, self._name = judged, name
@@ -65,19 +65,19 @@ class Connections:
 
 
 class Judged:
-    """A simulated cluster whose nodes all have one table of users."""
+    """A simulated cluster whose nodes all share one user table."""
 
     def __init__(self, cluster: SimCluster, keeper: Authenticator, seed: int = 0) -> None:
         self.cluster, self.keeper, self._seed = cluster, keeper, seed
         self.closing = AsyncExitStack()
         self.ops, self.controller = cluster.client()
-        """Who may do everything."""
+        """The clients with full permissions."""
         self.closing.push_async_callback(self.controller.close)
         self.closing.push_async_callback(self.ops.close)
         self._programs = 0
 
     def change(self, *users: User, without: str = "") -> None:
-        """Put these in the place of those of their names, at every node at once."""
+        """Replace the users with these names, on every node at once."""
         table = self.keeper.users.table.without_user(without)
         for user in users:
             table = table.with_user(user)
@@ -100,7 +100,7 @@ class Judged:
         return clerk
 
     def leader_of(self, shard: int) -> tuple[int, Address]:
-        """The group that serves a shard, and who leads it."""
+        """Return the group that serves a shard, and its leader."""
         for gid in self.cluster.gids:
             leader = self.cluster.leader(gid)
             if leader is not None and leader.assembly.groups[gid].server.machine.serves(shard):
@@ -108,7 +108,7 @@ class Judged:
         raise AssertionError(f"nobody serves shard {shard}")
 
     async def ask(self, user: User, command: ClientRequest) -> kv.Result:
-        """One command, as no clerk need send it."""
+        """Send one raw command, which may be one that a clerk would never send."""
         gid, to = self.leader_of(command.shard)
         frame = kv.encode_frame(gid, 0, [encode(command)])
         method = kv.KV if type(command).__name__ in ("Mutation", "Batch") else kv.KV_4
@@ -120,7 +120,7 @@ class Judged:
 def with_users(
     story: Callable[[Judged], Awaitable[T]], table: UserTable = TABLE, seed: int = 0
 ) -> T:
-    """Play a story on three nodes and two groups that have settled, in virtual time."""
+    """Run a scenario on a stable cluster of three nodes and two groups, in virtual time."""
 
     async def main() -> T:
         cluster = SimCluster(Chance(f"users {seed}"), nodes=3, groups=2, nshards=SHARDS)
@@ -136,5 +136,5 @@ def with_users(
 
 
 def key_in(shard: int, prefix: bytes) -> bytes:
-    """A key with this prefix that lies in this shard."""
+    """Return a key with this prefix that belongs to this shard."""
     return next(key for n in range(999) if shard_of(key := b"%s%d" % (prefix, n)) == shard)

@@ -16,15 +16,15 @@ DENSE_SECONDS = 45.0
 
 
 class Load:
-    """Clients that append to lists and put, read and delete registers until told to stop.
+    """Clients that append to lists and put, read and delete registers until they are stopped.
 
-    A client waits for each answer before it asks again. One of them is impatient, so that there
-    are operations of which the outcome is unknown.
+    Each client has one operation in flight. One uses a short timeout, so that some operations
+    have an unknown outcome.
 
     Args:
-        endpoints: Of the cluster.
-        pause: A client waits so many seconds at most between two operations. By default all of
-            them ask for some 300 a second, and leave the nodes and other tests a part of two cores.
+        endpoints: The cluster's client addresses.
+        pause: The maximum seconds between a client's operations. By default, the clients send about
+            300 per second in total, which leaves some of two cores for the nodes and other tests.
     """
 
     def __init__(
@@ -69,7 +69,8 @@ class Load:
         await self._stack.aclose()
 
     async def some(self, operations: int, seconds: float = 20) -> None:
-        """Until so many more operations were acknowledged: the load is worth its name."""
+        """Wait until this many more operations are acknowledged, to ensure that there is real
+        load."""
         goal = self.acknowledged + operations
         async with asyncio.timeout(seconds), self._acknowledged:
             while self.acknowledged < goal:
@@ -79,10 +80,10 @@ class Load:
                 await self._acknowledged.wait()
 
     async def dense(self) -> int:
-        """Go on until the history has `DENSE_OPERATIONS`, on a slow machine for `DENSE_SECONDS`.
+        """Continue until the history has `DENSE_OPERATIONS`, or for `DENSE_SECONDS` at most.
 
-        Returns:
-            How many it has: at least `DENSE_OPERATIONS_MIN`, or it shows little of C1, C3 and C8.
+        Return the number of operations. It is at least `DENSE_OPERATIONS_MIN`, because a shorter
+        history says little about C1, C3 and C8.
         """
         missing = DENSE_OPERATIONS - len(self.history)
         if missing > 0:
@@ -92,7 +93,7 @@ class Load:
         return len(self.history)
 
     async def finish(self) -> None:
-        """Let each client end its operation, read every key once more, and judge it all."""
+        """Let each client finish its operation, read every key once more, and check the history."""
         self._stopping = True
         await asyncio.gather(*self._tasks)
         async with aio.connect(self._endpoints) as clerk:
@@ -103,7 +104,7 @@ class Load:
         judge(self.history)
 
     def longest_gap(self, since: float, until: float) -> float:
-        """The longest time between two answers of the store."""
+        """Return the longest time between two responses from the store."""
         answered = (o.ret for o in self.history if o.outcome in ("ok", "refused"))
         answers = [since, *sorted(ret for ret in answered if since < ret <= until)]
         return max(b - a for a, b in zip(answers, [*answers[1:], until], strict=True))
@@ -121,8 +122,8 @@ class Load:
             else:
                 key = rng.choice(self._registers)
                 kind = rng.choice(["put", "put", "get", "get", "get", "cas", "delete"])
-                # A key made anew starts above any version that was deleted in its shard, and the
-                # judge wants lists to count from 1: none is deleted before all of them exist.
+                # A new key starts above every version deleted in its shard, but the checker needs
+                # list versions to start at 1. Nothing is therefore deleted until all lists exist.
                 if kind == "delete" and len(self._begun) < len(self._lists):
                     kind = "get"
             operation = self._begin(number, kind, key)
@@ -163,7 +164,7 @@ class Load:
                         key, value, if_version=operation.expected, timeout=timeout
                     )
         except OutcomeUnknown:
-            return  # it has no end
+            return  # the operation has no end time
         except VersionMismatch as mismatch:
             operation.outcome, operation.version = "refused", mismatch.version
         except Unavailable:

@@ -10,12 +10,12 @@ from typing import Final
 from labs.mapreduce.protocol import SOCKET
 
 LIMIT_SECONDS: Final = 45.0
-"""The official limit of every process; of the crash test's, see there."""
+"""The official time limit for each process. The crash test sets its own."""
 POLL_SECONDS: Final = 0.02
 
 
 def until(condition: Callable[[], object], limit_seconds: float = LIMIT_SECONDS) -> None:
-    """Return once the condition holds; fails after the limit."""
+    """Wait until the condition holds, and fail after the limit."""
     give_up = time.monotonic() + limit_seconds
     while not condition():
         assert time.monotonic() < give_up, f"nothing happened for {limit_seconds} s"
@@ -23,15 +23,15 @@ def until(condition: Callable[[], object], limit_seconds: float = LIMIT_SECONDS)
 
 
 def sorted_lines(data: bytes) -> list[bytes]:
-    """Without the empty ones, in the order of their bytes."""
+    """Return the non-empty lines in byte order."""
     return sorted(line for line in data.split(b"\n") if line)
 
 
 class Job:
-    """One run: its directory beside the inputs, its processes. Close it.
+    """One job's processes and its directory next to the inputs. It must be closed.
 
     Args:
-        inputs: Names, from the directory.
+        inputs: The input file names, relative to the job's directory.
     """
 
     def __init__(self, directory: Path, inputs: Sequence[str]) -> None:
@@ -40,7 +40,10 @@ class Job:
         self._processes: list[subprocess.Popen[bytes]] = []
 
     def start_coordinator(self) -> "subprocess.Popen[bytes]":
-        """Returns when it listens. It lingers for 1 s, as that of the course's 2026 edition."""
+        """Return once the coordinator listens.
+
+        It lingers for 1 s, as in the 2026 course edition.
+        """
         coordinator = self._start("coordinator", "--linger", "1", *self._inputs)
         until(lambda: self.socket.exists() or coordinator.poll() is not None)
         return coordinator
@@ -63,7 +66,7 @@ class Job:
     def wait(
         self, process: "subprocess.Popen[bytes]", limit_seconds: float = LIMIT_SECONDS
     ) -> None:
-        """Await a process's end, which must be a good one."""
+        """Wait for a process to exit, which it must do successfully."""
         status = process.wait(limit_seconds)
         log = (self.directory / "log").read_text()
         assert status == 0, f"{process.args!r} ended with {status}: {log}"
@@ -73,7 +76,7 @@ class Job:
         return self.directory / SOCKET
 
     def merged(self) -> list[bytes]:
-        """All results there are, sorted: `sort mr-out* | grep .`"""
+        """Return all output lines, sorted as by `sort mr-out* | grep .`."""
         return sorted_lines(b"".join(p.read_bytes() for p in self.directory.glob("mr-out*")))
 
     def close(self) -> None:

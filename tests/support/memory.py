@@ -6,11 +6,11 @@ from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 SHARED = (type, ModuleType, FunctionType, BuiltinFunctionType)
-"""What an object refers to without holding it."""
+"""Types that an object may refer to without owning them."""
 
 
 def held_bytes(root: Any) -> int:
-    """Bytes of everything that `root` keeps alive: itself and what it refers to, each once."""
+    """Return the total size of `root` and everything that it keeps alive, counting each once."""
     gc.collect()
     seen: set[int] = set()
     stack: list[Any] = [root]
@@ -23,7 +23,7 @@ def held_bytes(root: Any) -> int:
         total += sys.getsizeof(one)
         if isinstance(one, MethodType) or gc.is_tracked(one):
             stack.extend(gc.get_referents(one))
-        elif isinstance(one, dict):  # of plain values only: not tracked
+        elif isinstance(one, dict):  # the GC does not track a dict of plain values
             stack.extend(one)
             stack.extend(one.values())
         elif isinstance(one, tuple):

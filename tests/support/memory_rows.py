@@ -8,7 +8,7 @@ from raft.ports import Write
 
 
 class MemoryRows:
-    """A sorted map from bytes to bytes; satisfies `raft.ports.Rows`, writing through at once."""
+    """A sorted map from bytes to bytes that implements `raft.ports.Rows` with immediate writes."""
 
     def __init__(self, rows: dict[bytes, bytes] | None = None) -> None:
         self.map = dict(rows or {})

@@ -7,7 +7,7 @@ NODES = ("n1", "n2", "n3", "n4", "n7")
 
 
 def members(nodes: str) -> tuple[MemberStatus, ...]:
-    """`members("1:n1 4:n7")`."""
+    """Build members from text such as `"1:n1 4:n7"`."""
     pairs = (word.split(":") for word in nodes.split())
     return tuple(MemberStatus(int(id), node, f"{node}:1") for id, node in pairs)
 
@@ -31,7 +31,7 @@ def node(name: str, *replicas: ReplicaStatus, state: str = "running") -> NodeSta
 def seen(
     voters: str = "1:n1 2:n2 3:n3", *, leader: str = "n1", dead: str = "", **what: object
 ) -> dict[str, NodeStatus | None]:
-    """A group as its members' nodes tell of it, of all `NODES`; every voter has its replica."""
+    """Build the reports of all `NODES` for a group in which every voter has its replica."""
     held = {member.node: member for member in members(voters)}
     everything: dict[str, NodeStatus | None] = {}
     for name in NODES:

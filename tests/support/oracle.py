@@ -77,7 +77,7 @@ from raft.types import (
 
 
 class Durable:
-    """What an unkind power cut would leave of one replica, kept up batch by batch."""
+    """The state of one replica that survives a worst-case power failure, updated on each batch."""
 
     def __init__(self, oracle: "Oracle", name: str, drive: SimDrive, gid: GroupId) -> None:
         self.name = name
@@ -86,7 +86,7 @@ class Durable:
         self._entry_prefix = group_key(ENTRY, gid)
         self._progress_key = group_key(PROGRESS, gid)
         self._slots = (_SlotOf(drive, "promise.0"), _SlotOf(drive, "promise.1"))
-        self._progress = (0, Index(0))  # incarnation, and how far its state is durable
+        self._progress = (0, Index(0))  # the incarnation and its durable applied index
         self._forget()
         drive.watch(self._became_durable)
 
@@ -99,22 +99,22 @@ class Durable:
 
     @property
     def applied(self) -> Index:
-        """How far this replica's state is durable; the state of an earlier one does not count."""
+        """This replica's durable applied index. The state of an earlier replica does not count."""
         incarnation, applied = self._progress
         return applied if incarnation == self._incarnation else Index(0)
 
     def term_at(self, index: int) -> Term | None:
-        """None for an index that is not there; what lies below the start is not told apart."""
+        """Return the term at an index, or None if it is absent or below the log start."""
         if index == self.start.index:
             return self.start.term
         return self.terms.get(index)
 
     def holds(self, entry: EntryId) -> bool:
-        """Whether the entry would survive: in the log, or in the state below its start."""
+        """Return whether the entry would survive, in the log or in the state below its start."""
         return entry.index < self.start.index or self.term_at(entry.index) == entry.term
 
     def promised(self) -> HardState:
-        """What the promise beside the log says of this replica."""
+        """Return this replica's record in the promise file."""
         promise = find_promise(self._slots).promise
         for vow in promise.promises if promise is not None else ():
             if vow.gid == self._gid and vow.replica == self.replica:
@@ -175,7 +175,7 @@ class Durable:
 
 
 class _SlotOf:
-    """A promise slot, to be read from outside."""
+    """A promise slot that the oracle reads directly from the drive."""
 
     def __init__(self, drive: SimDrive, name: str) -> None:
         self._drive, self._name = drive, name
@@ -188,7 +188,7 @@ class _SlotOf:
 
 
 class _Life:
-    """What was seen of one replica since its process started."""
+    """The observed state of one replica since its process started."""
 
     def __init__(self, name: str, replica: Replica, boot: int) -> None:
         self.name, self.replica, self.boot = name, replica, boot
@@ -198,12 +198,12 @@ class _Life:
         self.led_last = Index(0)
         self.membership = replica.core.membership
         self.proposed = replica.core.log.membership_index
-        self.acknowledged = EntryId(Index(0), Term(0))  # the highest match, and to whose term
+        self.acknowledged = EntryId(Index(0), Term(0))  # the highest match, and the leader's term
         self.transfer_since: tuple[Term, ReplicaId, float] | None = None
 
 
 class Oracle:
-    """The witness of one group."""
+    """The invariant checker of one group."""
 
     def __init__(self) -> None:
         self.violations: list[str] = []
@@ -213,9 +213,9 @@ class Oracle:
         self.leaders: dict[Term, tuple[str, int]] = {}
         self.canonical: list[Entry] = [Entry(Index(0), Term(0), EntryKind.EMPTY, b"")]
         self.commands: list[bytes] = []
-        self._commands_up_to: list[int] = [0]  # a canonical index: how many commands by then
+        self._commands_up_to: list[int] = [0]  # the command count up to each canonical index
         self.membership: tuple[Index, Membership] = (Index(0), Membership())
-        self.commit = Index(0)  # the highest that any core knew
+        self.commit = Index(0)  # the highest commit index of any core
         self.acknowledged: dict[bytes, int] = {}
         self.refused: dict[bytes, str] = {}
         self.unknown: dict[bytes, None] = {}
@@ -235,13 +235,13 @@ class Oracle:
     def note(self, what: str, seconds: float) -> None:
         self.longest[what] = max(seconds, self.longest.get(what, 0.0))
 
-    # What a node tells
+    # Events from nodes
 
     def watch(self, name: str, drive: SimDrive, gid: GroupId) -> None:
         self.durables[name] = Durable(self, name, drive, gid)
 
     def started(self, name: str, replica: Replica, boot: int) -> None:
-        """A replica was loaded from disk, or made: it must be what was durable (R18)."""
+        """Check that a newly loaded or created replica matches its durable state (R18)."""
         durable, core = self.durables[name], replica.core
         self.lives[name] = _Life(name, replica, boot)
         self.must(
@@ -260,7 +260,7 @@ class Oracle:
         self.state_is_canonical(name, replica)
 
     def state_is_canonical(self, name: str, replica: Replica) -> None:
-        """The ledger is what the canonical log makes of it (R6, R13)."""
+        """Check that the ledger matches the result of applying the canonical log (R6, R13)."""
         applied = replica.applied
         if applied >= len(self.canonical):
             return self.must(False, "R6", f"{name}: state at {applied}, nobody applied that far")
@@ -298,7 +298,8 @@ class Oracle:
         self._commands_up_to.append(len(self.commands))
         membership = self.membership[1]
         if membership.voters:
-            # Of a joint membership only the new voters: the next one may be in force already.
+            # In a joint membership, count only the new voters, because the next membership may
+            # already be in effect.
             self.must(
                 self._majority_holds(membership._replace(outgoing=()), entry.id), "R8",
                 f"{name} applies {entry.id}, and no majority holds it durably",
@@ -311,7 +312,7 @@ class Oracle:
         )
 
     def sent(self, name: str, replica: Replica, boot: int, message: object) -> None:
-        """A message leaves: whatever it promises must survive a power cut now (R9, R17)."""
+        """Check that what an outgoing message promises would survive a power failure (R9, R17)."""
         if isinstance(message, SnapshotChunk | ChunkReply):
             self.probes[f"sent {type(message).__name__}"] += 1
             return
@@ -375,7 +376,7 @@ class Oracle:
             self.must(False, "R1", f"term {term}: {known} led, and {name}/{boot}")
 
     def _matches(self, append: AppendEntries) -> None:
-        """Equal (index, term) means equal entries with equal ones before them (R3)."""
+        """Check that entries with equal index and term, and all earlier ones, are equal (R3)."""
         before = append.prev.term
         for index, term, kind, data in append.entries:
             entry = (before, kind, data)
@@ -385,7 +386,7 @@ class Oracle:
             before = term
 
     def turned(self, name: str, replica: Replica, now: float) -> None:
-        """A turn of a replica ended. Runs at every step: a story is told only when it is needed."""
+        """Check a replica after a round. This runs at every step, so messages are built lazily."""
         life = self.lives.get(name)
         if life is None or life.replica is not replica or replica.stop_reason is not None:
             return
@@ -475,7 +476,8 @@ class Oracle:
         core, name = life.replica.core, life.name
         entry = core.log.id_at(core.commit)
         self.must(entry.term == core.term, "R10", f"{name} in {core.term} commits {entry}")
-        # The change that a commit lets follow is appended in the same turn: either set may count.
+        # A membership change that a commit enables is appended in the same round, so either
+        # membership may have decided the commit.
         judged = [core.membership, life.membership]
         self.must(
             any(self._majority_holds(membership, entry) for membership in judged), "R10",
@@ -483,17 +485,18 @@ class Oracle:
         )  # fmt: skip
 
     def _is_complete(self, life: _Life) -> None:
-        """A new leader holds all that was committed (R5)."""
+        """Check that a new leader has every committed entry (R5)."""
         core = life.replica.core
         last = self.canonical[-1].id
         try:
             held = last.index <= core.log.last.index and core.log.term(last.index) == last.term
         except Compacted:
             held = True
-        stale = any(term > core.term for term in self.leaders)  # then it need not know the newest
+        # A stale leader may lack new commits.
+        stale = any(term > core.term for term in self.leaders)
         self.must(held or stale, "R5", f"{life.name} leads {core.term} without {last}")
 
-    # What a client tells
+    # Events from clients
 
     def answered(self, command: bytes, position: int) -> None:
         self.acknowledged[command] = position
@@ -508,7 +511,7 @@ class Oracle:
         )  # fmt: skip
 
     def conclude(self) -> None:
-        """At the end: what clients were told is true (C4), and nothing happened twice (C3)."""
+        """Check at the end that replies were accurate (C4) and nothing was applied twice (C3)."""
         times = Counter(self.commands)
         for command in self.acknowledged:
             self.must(times[command] == 1, "C4", f"{command!r} acknowledged, {times[command]} x")
@@ -529,7 +532,7 @@ def _ids(membership: Membership) -> VoterConfig:
 
 
 def _follows(before: Membership, after: Membership) -> bool:
-    """Whether every quorum of the one meets every quorum of the other."""
+    """Return whether every quorum of one membership intersects every quorum of the other."""
     if (before.voters, before.outgoing) == (after.voters, after.outgoing):
         return True
     if before.outgoing:

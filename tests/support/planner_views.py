@@ -7,7 +7,7 @@ from shardkv.protocol.admin import MemberStatus
 
 POLICY = HealPolicy(grace_seconds=60.0)
 GONE = 60.0
-"""As long a silence as the grace period."""
+"""A silence as long as the grace period."""
 
 
 def node(name: str, silent: float = 0.0, *replicas: tuple[int, int], **more: Any) -> NodeView:
@@ -19,7 +19,7 @@ def member(replica: int, name: str) -> MemberStatus:
 
 
 def group(gid: int = 1, leader: str = "n1", nodes: str = "n1 n2 n3", **more: Any) -> GroupView:
-    """A group whose replica 1 is on the first node, and so on; everybody has all entries."""
+    """Build a group with replica 1 on the first node, and so on. All replicas are caught up."""
     names = nodes.split()
     view = GroupView(
         gid,
@@ -44,8 +44,8 @@ def cluster(*values: NodeView | GroupView, uneven: float = 100.0) -> ClusterView
 
 WITHOUT_N3 = group(heard=("n2",), lags=(("n2", 0), ("n3", 50)))
 WIPED = WITHOUT_N3._replace(wiped=(3,), wiped_seconds=5.0)
-"""n3 answers, and does not hold its replica."""
+"""n3 responds, but has lost its replica."""
 LEARNS = WITHOUT_N3._replace(
     learners=(member(4, "n4"),), promote=(4,), leaving=(3,), next_id=5, ours=(4,)
 )
-"""n4 is about to take n3's place, by healing's doing."""
+"""The healer is replacing n3 with n4."""

@@ -29,12 +29,12 @@ from tests.support.processes import (
 PORT = 7400
 NETWORK = "10.213"
 ASK_SECONDS = 0.1
-"""Between two questions about what is waited for, each of which is a process."""
+"""The polling interval. Each poll starts a process."""
 
 
 @functools.cache
 def why_not() -> str:
-    """Why nodes cannot have namespaces of their own here; "" if they can."""
+    """Return why nodes cannot have their own namespaces here, or "" if they can."""
     if os.geteuid() != 0:
         return "only root may make network namespaces"
     if shutil.which("ip") is None or shutil.which("setpriv") is None:
@@ -59,7 +59,7 @@ def run(*command: str) -> None:
 
 
 class Pods:
-    """Named places to run nodes in, `kv-0`, `kv-1`, ..., and `client` for who uses them."""
+    """The pods `kv-0`, `kv-1` and so on for nodes, and the pod `client` for their clients."""
 
     def __init__(self, directory: Path, count: int, settings: Mapping[str, str]) -> None:
         self.directory = directory
@@ -88,11 +88,11 @@ class Pods:
         return f"skv{self._tag}-{name}"
 
     def volume(self, name: str) -> Path:
-        """What a pod keeps."""
+        """Return a pod's persistent volume."""
         return self.directory / name
 
     def client_of(self, name: str) -> str:
-        """Where a node takes clients' calls: a name."""
+        """Return a node's client address, by host name."""
         if self.isolated:
             return f"{name}:{PORT}"
         return f"localhost:{self._base_port + 10 * self.names.index(name)}"
@@ -116,7 +116,7 @@ class Pods:
         self.give_address(name)
 
     def give_address(self, name: str) -> None:
-        """Another address, as a pod gets that is scheduled anew; its name leads there from now."""
+        """Give a pod a new address, as rescheduling does, and point its host name at it."""
         space = self.namespace(name)
         run("ip", "-n", space, "addr", "flush", "dev", "eth0")
         self._next_host += 1
@@ -124,7 +124,8 @@ class Pods:
         run("ip", "-n", space, "addr", "add", f"{self.addresses[name]}/24", "dev", "eth0")
         lines = ["127.0.0.1 localhost", *(f"{at} {n}" for n, at in self.addresses.items())]
         for other in self.addresses:
-            # In place: a file put there instead would not be seen where this one is mounted.
+            # Rewrite the file in place, because a replacement would not be visible where it is
+            # mounted.
             path = Path("/etc/netns", self.namespace(other), "hosts")
             with path.open("w") as hosts:
                 hosts.write("\n".join([*lines, ""]))
@@ -132,7 +133,7 @@ class Pods:
     # Processes
 
     def start(self, name: str, **more: str) -> subprocess.Popen[bytes]:
-        """`shardkv auto`, as the image starts it."""
+        """Start `shardkv auto` as the image does."""
         assert name not in self.processes or self.processes[name].poll() is not None
         given = {
             "SHARDKV_NODE": name,
@@ -160,8 +161,11 @@ class Pods:
         return process
 
     def inside(self, name: str, words: list[str], volume: Path | None = None) -> list[str]:
-        """A command line that runs in a pod; with a volume, its root is read-only and it has no
-        capability. Each step replaces the one before: the process is ours from the beginning."""
+        """Return a command line that runs in a pod.
+
+        With a volume, the pod has a read-only root and no capabilities. Each step execs the next,
+        so the process that we start is the command itself.
+        """
         if not self.isolated:
             return words
         prefix = ["ip", "netns", "exec", self.namespace(name)]
@@ -174,7 +178,7 @@ class Pods:
         return [*prefix, "sh", "-c", script, "sh", str(volume), *words]
 
     def probe(self, name: str, what: str) -> int:
-        """`shardkv probe`, as the image's health check; its exit status."""
+        """Run `shardkv probe` as the image's health check does, and return its exit status."""
         http = self.client_of(name).replace(str(PORT), str(PORT + 2))
         if not self.isolated:
             host, _, port = self.client_of(name).rpartition(":")
@@ -184,14 +188,16 @@ class Pods:
         return ended.status
 
     def command(self, *words: str) -> str:
-        """A `shardkv` command, run by the client, that must end well; what it printed."""
+        """Run a `shardkv` command in the client pod, and return its output. It must succeed."""
         ended = self.ask(*words, SHARDKV_ENDPOINTS=self.seeds)
         assert ended.status == 0, (words, ended.err, self.logs())
         return ended.out.decode()
 
     def ask(self, *words: str, **more: str) -> Ended:
-        """A command line at the client's place. What is waited for is asked many times, and would
-        take a core from the nodes if each time all were imported anew."""
+        """Run a command in the client pod, forked from a process that has already imported shardkv.
+
+        Commands are polled many times, and repeating the imports would take a core from the nodes.
+        """
         if self._client is None:
             self._client = Warm(self.directory, prefix=self.inside("client", []))
         return self._client.run(*words, **self.settings, **more)
@@ -206,7 +212,7 @@ class Pods:
             )
 
     def terminate(self, name: str) -> int:
-        """SIGTERM, and the exit status."""
+        """Send SIGTERM, and return the exit status."""
         self.processes[name].send_signal(signal.SIGTERM)
         return self.processes[name].wait(30)
 
@@ -215,7 +221,7 @@ class Pods:
         self.processes[name].wait()
 
     def cluster_ids(self) -> set[str]:
-        """Of the directories that there are."""
+        """Return the cluster IDs of the existing node directories."""
         from shardkv.datadir import node_directory
 
         volumes = [self.volume(name) / "node" for name in self.names]
@@ -287,8 +293,10 @@ asyncio.run(main())
 
 
 class CheckedLoad:
-    """Six clients that each write one key and read it back, from the client's place, until told to
-    end: then every key must hold what was acknowledged last, or what was tried after it."""
+    """Six clients in the client pod that each write one key and read it back until stopped.
+
+    In the end, each key must hold its last acknowledged value, or one attempted after that.
+    """
 
     def __init__(self, pods: Pods) -> None:
         self._process = subprocess.Popen(

@@ -21,17 +21,17 @@ BLOCKS: Final = range(10_000, 32_000, BLOCK)
 OUTGOING: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 _ours: dict[int, IO[bytes]] = {}
-"""The blocks of this process, the oldest first, each with the file whose lock it holds."""
+"""This process's blocks, oldest first, each with the file whose lock reserves it."""
 
 
 def free_base_port(nodes: int, step: int = 10) -> int:
-    """The first port of so many nodes, `step` ports apart, each with three of its own."""
-    assert nodes * step <= BLOCK, "a block is too small for so many nodes"
+    """Return the first port for `nodes` nodes, which are `step` ports apart and use three each."""
+    assert nodes * step <= BLOCK, "a block is too small for this many nodes"
     first_outgoing = int(OUTGOING.read_text().split()[0])
     blocks = [base for base in BLOCKS if base + BLOCK <= first_outgoing]
     SystemRandom().shuffle(blocks)
     fresh = (base for base in blocks if base not in _ours and _take(base))
-    # Once all are taken: one of ours, if what we started there has ended. The oldest first.
+    # If all blocks are reserved, reuse the oldest of ours whose processes have exited.
     for base in chain(fresh, list(_ours)):
         if all(_is_free(base + step * node + port) for node in range(nodes) for port in range(3)):
             return base
@@ -39,7 +39,7 @@ def free_base_port(nodes: int, step: int = 10) -> int:
 
 
 def free_base_port_with(further: Collection[int]) -> int:
-    """The first port of a block, where the blocks so many ports further up are ours, too."""
+    """Return the first port of a block, and also reserve the blocks at these offsets above it."""
     for base in BLOCKS:
         blocks = [base, *(base + by for by in further)]
         if all(block in BLOCKS and block not in _ours and _take(block) for block in blocks):
@@ -48,7 +48,7 @@ def free_base_port_with(further: Collection[int]) -> int:
 
 
 def free_port() -> int:
-    """One port, another one at each call of this process."""
+    """Return a free port, which differs for each call in this process."""
     return next(_single)
 
 
@@ -62,7 +62,7 @@ _single = _singles()
 
 
 def _take(base: int) -> bool:
-    """Let a block be ours, unless another process has it."""
+    """Reserve a block, unless another process has it."""
     directory = Path(tempfile.gettempdir()) / f"shardkv-test-ports-{os.getuid()}"
     directory.mkdir(exist_ok=True)
     file = (directory / str(base)).open("wb")

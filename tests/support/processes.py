@@ -31,7 +31,7 @@ from tests.support.timeouts import Patience, Stopwatch
 
 ROOT = Path(__file__).parents[2]
 SOON = 20.0
-"""Seconds for what takes two on an idle machine: only a failure waits so long."""
+"""The timeout for what takes 2 s on an idle machine. Only a failing test waits this long."""
 PROGRAM = (sys.executable, "-m", "shardkv")
 NODE_LINE = re.compile(r"(n\d+) client (\S+) pid (\d+)")
 OBITUARY = re.compile(r"(n\d+) (.+); (?:restart it|start it again) with: (.+)")  # also in 0.3.0
@@ -43,21 +43,21 @@ Seen = Mapping[str, NodeStatus | None]
 
 
 def environment(**more: str) -> dict[str, str]:
-    """Ours, without what would reach into the programs that are tested."""
+    """Return our environment without the variables that would affect the programs under test."""
     kept = {key: value for key, value in os.environ.items() if not key.startswith("SHARDKV_")}
     kept["SHARDKV_FREE_PERCENT_MIN"] = "0"  # Tests must not depend on how full the disk is.
     return kept | {"PYTHONWARNINGS": "error", "PYTHONUNBUFFERED": "1"} | more
 
 
 def longest_log(database: Path) -> int:
-    """How far any write-ahead log of a database is written; behind that may be room."""
+    """Return the used length of a database's longest write-ahead log, excluding trailing zeros."""
     return max(len(log.read_bytes().rstrip(b"\0")) for log in database.glob("*.log"))
 
 
 def wait_for(
     condition: Callable[[], T], what: str, seconds: float = SOON, *, pause: float = 0.01
 ) -> T:
-    """The first true answer; `what` is for the failure's text."""
+    """Poll until the result is true, and return it. `what` is used in the failure message."""
     patience = Patience(seconds)
     while not (found := condition()):
         assert not patience.ended(), f"not within {seconds:g} s: {what}"
@@ -66,8 +66,11 @@ def wait_for(
 
 
 def is_running(pid: int) -> bool:
-    """Whether the process exists and is no zombie. One looks like a zombie as soon as its first
-    thread has ended, and holds its ports and locks until the last one has."""
+    """Return whether the process exists and is not a zombie.
+
+    A process looks like a zombie once its first thread exits, but holds its ports and locks until
+    its last thread does.
+    """
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except (FileNotFoundError, ProcessLookupError):
@@ -77,7 +80,7 @@ def is_running(pid: int) -> bool:
 
 
 def connections_of(pid: int) -> list[tuple[str, str]]:
-    """Our end and the other end of each TCP connection that a process holds open."""
+    """Return the local and remote address of each open TCP connection of a process."""
     sockets = set()
     for file in Path(f"/proc/{pid}/fd").iterdir():
         with suppress(FileNotFoundError):  # it was closed just now
@@ -87,12 +90,12 @@ def connections_of(pid: int) -> list[tuple[str, str]]:
         for line in Path(f"/proc/{pid}/net/{table}").read_text().splitlines()[1:]:
             _, here, there, state, *_, inode = line.split()[:10]
             if state != LISTENING and f"socket:[{inode}]" in sockets:
-                found.append((here[-13:], there[-13:]))  # an IPv4 address ends the IPv6 one
+                found.append((here[-13:], there[-13:]))  # an IPv4 address is the IPv6 one's suffix
     return found
 
 
 def processes_naming(directory: Path) -> list[int]:
-    """Every process whose command line names something in the directory."""
+    """Return every process whose command line refers to something in the directory."""
     name = os.fsencode(directory)
     found = []
     for entry in Path("/proc").iterdir():
@@ -100,7 +103,7 @@ def processes_naming(directory: Path) -> list[int]:
             try:
                 words = (entry / "cmdline").read_bytes().split(b"\0")
             except OSError:
-                continue  # it has just ended
+                continue  # it has just exited
             if any(word == name or word.startswith(name + b"/") for word in words):
                 found.append(int(entry.name))
     return found
@@ -108,19 +111,19 @@ def processes_naming(directory: Path) -> list[int]:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """How a program ended and what it said."""
+    """A program's exit status and output."""
 
     status: int
     out: bytes
     err: str
     seconds: float
-    """As a `Stopwatch` counts."""
+    """The duration, as measured by a `Stopwatch`."""
 
 
 def run_program(
     *arguments: str | bytes, stdin: bytes = b"", seconds: float = 30, **env: str
 ) -> Ended:
-    """Run `shardkv ARGUMENTS` to its end."""
+    """Run `shardkv ARGUMENTS` to completion."""
     watch = Stopwatch()
     done = subprocess.run(
         [*PROGRAM, *arguments],
@@ -164,15 +167,15 @@ for line in sys.stdin:
 
 
 class Warm:
-    """Runs command lines, one at a time, each in a process forked from one that has imported all.
+    """Runs commands, one at a time, each in a process forked from one with all imports done.
 
-    What runs is what `shardkv` runs; only a third of a second of imports is saved each time.
-    Where a test was cut off before it heard how its command ended, the next one gets a new process:
-    the old one's answers would be taken for those of the next command, and so on for ever.
+    This runs the same code as `shardkv`, but saves a third of a second of imports per command. If
+    a test is interrupted before it reads its command's result, the next command gets a new parent
+    process. Otherwise, every later command would receive the result of the previous one.
 
     Args:
-        directory: Where the streams of what runs are.
-        prefix: A command line that runs another one, somewhere.
+        directory: The directory for the commands' standard streams.
+        prefix: A wrapper command line, for example to run the commands in a pod.
     """
 
     def __init__(self, directory: Path, *, prefix: Sequence[str] = ()) -> None:
@@ -191,15 +194,15 @@ class Warm:
         )
         self._watch = Stopwatch()
         self._is_idle = True
-        self._command: int | None = None  # the process of the one that runs
+        self._command: int | None = None  # the PID of the running command
 
     def run(self, *words: str | bytes, stdin: bytes = b"", **env: str) -> Ended:
-        """Run `shardkv WORDS` to its end."""
+        """Run `shardkv WORDS` to completion."""
         self.begin(*words, stdin=stdin, **env)
         return self.end()
 
     def begin(self, *words: str | bytes, stdin: bytes = b"", **env: str) -> int:
-        """Start `shardkv WORDS`; returns its process id. `end` must follow."""
+        """Start `shardkv WORDS` and return its PID. The caller must then call `end`."""
         if not self._is_idle:
             self.close()
             self._start()
@@ -219,11 +222,11 @@ class Warm:
         return self._command
 
     def said(self) -> str:
-        """What the one that runs has said on standard error so far."""
+        """Return the running command's standard error so far."""
         return self._streams[2].read_text()
 
     def end(self) -> Ended:
-        """Wait for the end."""
+        """Wait for the running command to exit."""
         status = int(self._answer())
         self._is_idle, self._command = True, None
         ended = Ended(status, self._streams[1].read_bytes(), self.said(), self._watch.seconds())
@@ -233,7 +236,7 @@ class Warm:
     def _answer(self) -> str:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
-        assert line, f"the process that forks ended with {self._process.wait()}"
+        assert line, f"the forking process exited with {self._process.wait()}"
         return line
 
     def close(self) -> None:
@@ -243,7 +246,7 @@ class Warm:
             if self._command is not None:
                 with suppress(ProcessLookupError):
                     os.kill(self._command, signal.SIGKILL)
-        with suppress(BrokenPipeError):  # it was to get an order when it ended
+        with suppress(BrokenPipeError):  # it exited while a command was being sent
             self._process.stdin.close()
         self._process.stdout.close()
         self._process.wait(SOON)
@@ -251,7 +254,7 @@ class Warm:
 
 @dataclass(slots=True)
 class Node:
-    """A node of the cluster; `process` is set once the test itself started it again."""
+    """A node of the cluster. `process` is set once the test itself has restarted it."""
 
     name: str
     client: str
@@ -265,9 +268,9 @@ class Cluster:
     """One `shardkv up` and its nodes, in a directory.
 
     Args:
-        directory: Empty, or one that a cluster was started in before.
-        data: Where the cluster lives, inside the directory.
-        settings: `SHARDKV_...` for every node's environment.
+        directory: An empty directory, or one in which a cluster was started before.
+        data: The cluster's data directory, inside `directory`.
+        settings: `SHARDKV_...` variables for every node's environment.
     """
 
     def __init__(
@@ -284,7 +287,7 @@ class Cluster:
         self.directory = directory
         directory.mkdir(exist_ok=True)
         self.data = data or directory / "data"
-        # A large ballast is copied with each directory that a test copies; one of them wants it.
+        # Keep the ballast small, because tests copy node directories. One test overrides this.
         self.settings = {"SHARDKV_BALLAST_BYTES": "65536"} | dict(settings or {})
         self.nodes: dict[str, Node] = {}
         self.base_port = free_base_port(nodes + 3)
@@ -293,17 +296,17 @@ class Cluster:
             *("--shards", str(shards), "--base-port", str(self.base_port)),
         ]
         self.token: Path | None = None
-        """Has an operator's token, once there is one (`auth_setup.py`)."""
+        """The file with an operator's token, once there is one (`auth_setup.py`)."""
         self._runs = 0
         self._warm: Warm | None = None
         self._started: list[subprocess.Popen[bytes]] = []
         self._up: subprocess.Popen[bytes] | None = None
 
     def left_connections(self) -> list[tuple[str, str]]:
-        """What the nodes hold open and nobody else does: neither a node nor this process.
+        """Return the nodes' open connections whose other end is neither a node nor this process.
 
-        Nodes dial each other, and themselves, when they first need to. They keep that, and it takes
-        a handful of files and tasks: so to count all that are open would say little.
+        Nodes connect to each other and to themselves on demand. They keep those connections, which
+        use a few files and tasks, so the total number of open connections would not reveal a leak.
         """
         held = [connections_of(node.pid) for node in self.nodes.values()]
         known = {here for one in [*held, connections_of(os.getpid())] for here, _ in one}
@@ -312,13 +315,13 @@ class Cluster:
     # Starting
 
     def start(self, *flags: str) -> None:
-        """Run `shardkv up` until it says `ready`."""
+        """Run `shardkv up`, and wait until it prints `ready`."""
         self.begin(*flags)
         self.wait_ready()
 
     def begin(self, *flags: str) -> None:
-        """Run `shardkv up`; its lines come later."""
-        assert self._up is None or self._up.poll() is not None, "it runs already"
+        """Start `shardkv up` without waiting for its output."""
+        assert self._up is None or self._up.poll() is not None, "up is already running"
         self._runs += 1
         self._out = self.directory / f"up.{self._runs}.out"
         self._err = self.directory / f"up.{self._runs}.err"
@@ -333,7 +336,7 @@ class Cluster:
             )
 
     def wait_ready(self) -> None:
-        """Until `up` has printed its last line, and read what it printed."""
+        """Wait until `up` has printed its last line, and parse its output."""
         up = self.up
         wait_for(
             lambda: "ready" in self.lines() or up.poll() is not None,
@@ -360,14 +363,14 @@ class Cluster:
         return self._up
 
     def lines(self) -> list[str]:
-        """What `up` has printed."""
+        """Return the lines that `up` has printed."""
         return self._out.read_text().splitlines()
 
     def complaints(self) -> str:
-        """What `up` has printed on standard error."""
+        """Return what `up` has printed on standard error."""
         return self._err.read_text()
 
-    # Hurting
+    # Fault injection
 
     def kill(self, name: str) -> None:
         """kill -9."""
@@ -384,7 +387,7 @@ class Cluster:
         os.kill(self.nodes[name].pid, number)
 
     def wait_ended(self, name: str, seconds: float = SOON) -> None:
-        """Until the node's process is gone (or a zombie that its parent has not looked at)."""
+        """Wait until the node's process is gone, or is a zombie that has not been reaped."""
         wait_for(lambda: not self.runs(name), f"the end of {name}", seconds)
 
     def runs(self, name: str) -> bool:
@@ -394,7 +397,7 @@ class Cluster:
         return is_running(node.pid)
 
     def crash(self) -> None:
-        """kill -9 of everything at once: `up` and all nodes."""
+        """Kill `up` and all nodes at once with kill -9."""
         for node in self.nodes.values():
             if self.runs(node.name):
                 os.kill(node.pid, signal.SIGKILL)
@@ -404,14 +407,14 @@ class Cluster:
             self.wait_ended(name)
 
     def interrupt(self, number: signal.Signals = signal.SIGINT) -> int:
-        """Ask `up` to take everything down; returns its exit status."""
+        """Ask `up` to stop the cluster, and return its exit status."""
         self.up.send_signal(number)
         return self.up.wait(SOON)
 
     # Single nodes
 
     def exit_report(self, name: str) -> tuple[str, list[str]]:
-        """What `up` says of a node that ended: how, and the words of the command to restart it."""
+        """Return what `up` reports for an exited node: how it exited, and its restart command."""
 
         def said() -> tuple[str, list[str]] | None:
             for line in reversed(self.complaints().splitlines()):
@@ -425,7 +428,7 @@ class Cluster:
     def restart(
         self, name: str, *, wait: bool = True, program: Sequence[str] | None = None
     ) -> subprocess.Popen[bytes]:
-        """Start a node again by the command that `up` printed, or as another `program`."""
+        """Restart a node with the command that `up` printed, or with another `program`."""
         node = self.nodes[name]
         assert not self.runs(name)
         if node.process is None:
@@ -447,7 +450,7 @@ class Cluster:
         prefix: Sequence[str] = (),
         program: Sequence[str] = PROGRAM,
     ) -> subprocess.Popen[bytes]:
-        """`shardkv node --data DATA`, with what it says on standard error in a file."""
+        """Run `shardkv node --data DATA`, with its standard error redirected to a file."""
         with (self.directory / f"{data.name}.err").open("ab") as err:
             process = subprocess.Popen(
                 [*prefix, *program, "node", "--data", str(data), *flags],
@@ -461,14 +464,14 @@ class Cluster:
         return process
 
     def adopt(self, process: subprocess.Popen[bytes]) -> None:
-        """A node that a test has started by itself; `close` waits for it too."""
+        """Track a node that a test started itself, so that `close` waits for it too."""
         self._started.append(process)
 
     def cli(self, *words: str | bytes, stdin: bytes = b"", **env: str) -> Ended:
-        """A command line against this cluster, one at a time."""
+        """Run a command against this cluster. Only one may run at a time."""
         if self._warm is None:
             self._warm = Warm(self.directory)
-        logins = str(self.directory / "config")  # and not those of whoever runs the tests
+        logins = str(self.directory / "config")  # not the logins of the user who runs the tests
         env = {"SHARDKV_ENDPOINTS": ",".join(self.endpoints), "XDG_CONFIG_HOME": logins, **env}
         return self._warm.run(*words, stdin=stdin, **env)
 
@@ -477,10 +480,10 @@ class Cluster:
         ended = self.cli("ctl", "growth", "off")
         assert ended.status == 0, ended
 
-    # Ending
+    # Shutdown
 
     def close(self) -> None:
-        """End every process that names our directory."""
+        """Stop every process whose command line refers to our directory."""
         deadline = time.monotonic() + SOON
         if self._warm is not None:
             self._warm.close()
@@ -488,7 +491,7 @@ class Cluster:
             self._up.kill()
             self._up.wait()
         while pids := [pid for pid in processes_naming(self.directory) if is_running(pid)]:
-            assert time.monotonic() < deadline, f"these do not end: {pids}"
+            assert time.monotonic() < deadline, f"these processes did not exit: {pids}"
             for pid in pids:
                 for number in (signal.SIGKILL, signal.SIGCONT):
                     try:
@@ -496,11 +499,11 @@ class Cluster:
                     except ProcessLookupError:
                         break
             time.sleep(0.01)
-        for process in self._started:  # also those that a restart replaced
+        for process in self._started:  # including those that a restart replaced
             process.wait()
 
     def logs(self) -> str:
-        """The end of every node's log, for a failure's text."""
+        """Return the end of every node's log, for a failure message."""
         tails = []
         for name, node in self.nodes.items():
             log = node.data / "node.log"
@@ -508,7 +511,7 @@ class Cluster:
             tails += [f"--- {name} ---", *lines]
         return "\n".join([*tails, "--- up ---", self.complaints()])
 
-    # Looking
+    # Inspection
 
     def wait_until_healthy(self, seconds: float = SOON) -> None:
         """Wait until every node is running and every replica has caught up."""
@@ -521,7 +524,7 @@ class Cluster:
 
     @asynccontextmanager
     async def eyes(self) -> AsyncIterator["Eyes"]:
-        """To look at the cluster through the status of its nodes."""
+        """Return an observer that polls the status of the cluster's nodes."""
         shown = read_token_file(self.token).wire_form if self.token is not None else b""
         transport = GrpcTransport(self.cluster, "test", credential=lambda _: shown)
         try:
@@ -531,7 +534,7 @@ class Cluster:
 
 
 def listens(address: str) -> bool:
-    """Whether somebody takes connections there."""
+    """Return whether the address accepts connections."""
     host, _, port = address.rpartition(":")
     with socket.socket() as probe:
         probe.settimeout(0.2)
@@ -539,13 +542,13 @@ def listens(address: str) -> bool:
 
 
 class Eyes:
-    """Looks at a cluster until something is so."""
+    """Polls the status of a cluster's nodes until a condition holds."""
 
     def __init__(self, operator: Operator) -> None:
         self._operator = operator
 
     async def until(self, condition: Callable[[Seen], T], what: str, seconds: float = SOON) -> T:
-        """The first true answer about what the nodes say."""
+        """Poll the nodes' status until the result is true, and return it."""
         patience = Patience(seconds)
         while True:
             seen = await self._operator.observe()
@@ -555,14 +558,16 @@ class Eyes:
             await asyncio.sleep(0.02)
 
     async def leader(self, gid: int, *, other_than: str = "") -> str:
-        """The node that leads a group, once there is one."""
+        """Wait until a group has a leader, and return its node."""
         return await self.until(
             lambda seen: leader_in(seen, gid, other_than), f"a leader of group {gid}"
         )
 
     async def whole(self, seconds: float = SOON) -> None:
-        """Once every node answers, every group leads, and every replica has applied all that was
-        committed when its group was seen first. (Under load there is always more.)"""
+        """Wait until every node responds, every group has a leader, and all replicas catch up.
+
+        The target is each group's commit index when first seen, since it keeps rising under load.
+        """
         commits: dict[int, int] = {}
         await self.until(
             lambda seen: is_whole(seen, commits), "the cluster whole and caught up", seconds
@@ -570,7 +575,7 @@ class Eyes:
 
 
 def leader_in(seen: Seen, gid: int, other_than: str = "") -> str:
-    """Who leads; of several that think so, the one of the latest term. "" if nobody."""
+    """Return the node that claims to lead in the highest term, or "" if there is none."""
     leaders = [
         (replica.term, name)
         for name, replica in replicas_in(seen, gid)
@@ -580,15 +585,17 @@ def leader_in(seen: Seen, gid: int, other_than: str = "") -> str:
 
 
 def replicas_in(seen: Seen, gid: int) -> Iterator[tuple[str, ReplicaStatus]]:
-    """Every replica of a group, with its node."""
+    """Return every replica of a group, with its node."""
     for name, status in seen.items():
         if status is not None and (replica := status.replica(gid)) is not None:
             yield name, replica
 
 
 def is_whole(seen: Seen, commits: dict[int, int]) -> bool:
-    """Whether every node answers, every group leads and all replicas have come as far as `commits`,
-    which gets what is committed in groups that it lacks."""
+    """Return whether all nodes respond, all groups have leaders and all replicas reach `commits`.
+
+    Groups missing from `commits` are added to it with their current commit index.
+    """
     if any(status is None or status.state != "running" for status in seen.values()):
         return False
     gids = {replica.gid for status in seen.values() if status for replica in status.replicas}
@@ -606,7 +613,7 @@ def is_whole(seen: Seen, commits: dict[int, int]) -> bool:
 
 
 def shown(seen: Seen) -> str:
-    """What the nodes say, in a few lines."""
+    """Summarize the nodes' status in a few lines."""
     lines = []
     for name, status in seen.items():
         if status is None:
@@ -621,7 +628,7 @@ def shown(seen: Seen) -> str:
 
 
 def run(scenario: Coroutine[Any, Any, T], seconds: float = 90) -> T:
-    """Run a scenario on a loop of its own."""
+    """Run a scenario on a new event loop."""
 
     async def bounded() -> T:
         async with asyncio.timeout(seconds):
@@ -632,7 +639,7 @@ def run(scenario: Coroutine[Any, Any, T], seconds: float = 90) -> T:
 
 @contextmanager
 def running(directory: Path, **shape: Any) -> Iterator[Cluster]:
-    """A cluster that is ready, ended with all its processes whatever happens."""
+    """Yield a ready cluster, and always stop all of its processes afterwards."""
     cluster = Cluster(directory, **shape)
     try:
         cluster.start()

@@ -12,16 +12,17 @@ if TYPE_CHECKING:
 
 EACH_SECONDS: Final = 20.0
 LONG_SECONDS: Final = 10.0
-"""A test that has been under way for so long is named."""
+"""A test that has been running for this long is reported by name."""
 
 
 class Progress:
-    """What pytest tells of its tests, in a line now and then.
+    """A pytest plugin that periodically prints one line of progress.
 
     Args:
-        say: Takes a line.
-        is_shared: Whether workers run the tests: then a thread watches the time, for all of them
-            may be at long ones. Else a line comes between two tests, which may fork this process.
+        say: Prints a line.
+        is_shared: Whether workers run the tests. If so, a timer thread prints, because all workers
+            may be in long tests. If not, lines are printed between tests, which may fork this
+            process.
     """
 
     def __init__(
@@ -54,7 +55,7 @@ class Progress:
     def pytest_xdist_node_collection_finished(
         self, node: "WorkerController", ids: Iterable[str]
     ) -> None:
-        self._total = len(list(ids))  # each worker finds all
+        self._total = len(list(ids))  # each worker collects all tests
 
     def pytest_runtest_logstart(self, nodeid: str) -> None:
         if self._thread is None and self._clock() - self._said >= EACH_SECONDS:
@@ -69,7 +70,7 @@ class Progress:
         self._done += 1
 
     def tell(self) -> None:
-        """Say how it stands."""
+        """Print the current progress."""
         now = self._said = self._clock()
         line = f"{now - self._began:.0f} s: "
         line += f"{self._done} of {self._total} tests" if self._total else "looking for the tests"
@@ -86,7 +87,7 @@ class Progress:
 
 
 def tell_progress(config: pytest.Config) -> None:
-    """Say it where pytest writes to a terminal or a log of its own, and not in its workers."""
+    """Report progress in the pytest process that owns the terminal or log, and not in workers."""
     if hasattr(config, "workerinput") or not config.pluginmanager.has_plugin("terminalreporter"):
         return
     writer = config.get_terminal_writer()

@@ -15,7 +15,7 @@ from tests.support.proxy import Links
 
 @asynccontextmanager
 async def through_proxies(cluster: Cluster) -> AsyncIterator[Links]:
-    """End each node that `up` started, and start it again so that it dials through proxies."""
+    """Restart each node that `up` started, so that it connects through the proxies."""
     nodes = {node.name: Address(node.peer) for node in cluster.nodes.values()}
     async with Links(nodes) as links:
         for name in cluster.nodes:
@@ -27,7 +27,7 @@ async def through_proxies(cluster: Cluster) -> AsyncIterator[Links]:
 
 
 def start(cluster: Cluster, name: str, *links: Links) -> None:
-    """Start a node that is down, as `Cluster.restart` does, with its ways through the proxies."""
+    """Restart a stopped node like `Cluster.restart`, but connecting through the proxies."""
     node = cluster.nodes[name]
     assert not cluster.runs(name)
     ways = {to: by for each in links for to, by in each.map_of(name).items()}

@@ -18,15 +18,15 @@ VARIABLE = "TEST_DIAL"
 
 
 def install(places: dict[str, str]) -> None:
-    """Let this process dial elsewhere."""
+    """Redirect this process's outgoing connections."""
 
-    # Only what is dialled: the transport looks after its connections by the addresses it was given.
+    # Map only the dialed address. The transport tracks its connections by the original ones.
     def mapped(dial: Callable[..., Any]) -> Callable[..., Any]:
         return lambda to, *more: dial(Address(places.get(to, to)), *more)
 
     for module, name in ((transport, "dial"), (transport, "dial_with"), (liveness, "is_down")):
         setattr(module, name, mapped(getattr(module, name)))
-    # Direct connections would go past the proxies.
+    # Direct connections would bypass the proxies.
     opener = GrpcTransport._opener
 
     def by_grpc(self: GrpcTransport, *where: Any, **more: Any) -> Any:

@@ -15,20 +15,20 @@ from labrpc.transport import Address
 
 CHUNK_BYTES: Final = 16 * 1024
 CHUNKS_MAX: Final = 64
-"""On their way through one direction of a connection: whoever sends more waits, as on a wire."""
+"""The chunks in flight per direction of a connection. Beyond this, the sender blocks."""
 GARBAGE_BYTES: Final = 300
 
 
 class Link:
-    """The way from `source` to `target`. Its knobs may be turned at any time.
+    """The proxy from `source` to `target`. Its attributes may be changed at any time.
 
     Attributes:
-        stalled: Connections live and carry nothing; new ones are taken, and carry nothing. To the
-            node it is a network that drops every packet.
-        refused: Connections are reset, at once and as soon as they are made.
-        delay_seconds: For each chunk, drawn between these two; order is kept, as TCP keeps it.
-        bytes_per_second: 0 for no bound.
-        garbled: New connections get garbage before anything else, and are closed after it.
+        stalled: Existing and new connections stay open but carry no data. To the node, this looks
+            like a network that drops every packet.
+        refused: Existing connections are reset immediately, and new ones once they are accepted.
+        delay_seconds: The range of each chunk's random delay. Order is preserved, as in TCP.
+        bytes_per_second: The bandwidth limit, or 0 for none.
+        garbled: New connections first receive garbage, and are then closed.
     """
 
     def __init__(self, source: str, target: str, to: Address, rng: Random) -> None:
@@ -46,7 +46,7 @@ class Link:
         self._connections: set[asyncio.Task[None]] = set()
 
     async def start(self) -> Address:
-        """Listen; returns where."""
+        """Start listening, and return the address."""
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
         host, port = self._server.sockets[0].getsockname()
         return Address(f"{host}:{port}")
@@ -57,7 +57,7 @@ class Link:
         self.reset()
         await asyncio.gather(*self._connections, return_exceptions=True)
 
-    # Hurting
+    # Fault injection
 
     @property
     def stalled(self) -> bool:
@@ -67,7 +67,7 @@ class Link:
         self._open.clear()
 
     def reconnect(self) -> None:
-        """As it was at first; what was stalled goes on."""
+        """Clear all faults. Stalled connections resume."""
         self._open.set()
         self.refused = self.garbled = False
         self.delay_seconds = (0.0, 0.0)
@@ -78,11 +78,11 @@ class Link:
         self.reset()
 
     def reset(self) -> None:
-        """Break the connections that there are, in the middle of whatever they carry."""
+        """Reset the existing connections, even in the middle of a message."""
         for connection in self._connections:
             connection.cancel()
 
-    # Carrying
+    # Forwarding
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
@@ -91,7 +91,7 @@ class Link:
         try:
             await self._carry(reader, writer)
         except (OSError, asyncio.CancelledError):
-            pass  # the link broke: both ends are told by the reset below
+            pass  # the link broke, and the reset below notifies both ends
         finally:
             self._connections.discard(task)
             writer.transport.abort()
@@ -112,12 +112,12 @@ class Link:
                 both.create_task(self._pump(reader, far_writer))
                 both.create_task(self._pump(far_reader, writer))
         except* OSError:
-            pass  # either end is gone; the other one is told by the reset
+            pass  # one end is gone, and the reset notifies the other
         finally:
             far_writer.transport.abort()
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One direction: what comes in is due after the delay of its moment, in order."""
+        """Forward one direction in order, applying the delay in effect when each chunk arrives."""
         loop = asyncio.get_running_loop()
         waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(CHUNKS_MAX)
 
@@ -148,7 +148,7 @@ class Links:
     """A proxy for each ordered pair of nodes.
 
     Args:
-        nodes: Each node's peer address, where it listens.
+        nodes: The peer address on which each node listens.
     """
 
     def __init__(self, nodes: Mapping[str, Address], seed: int = 1) -> None:
@@ -179,7 +179,7 @@ class Links:
                 await link.close()
 
     def map_of(self, name: str) -> dict[str, str]:
-        """Where a node finds the others: peer address -> address of the link's proxy."""
+        """Return a node's map from each peer's address to the address of that link's proxy."""
         return {
             str(self._nodes[b]): str(address)
             for (a, b), address in self._addresses.items()
@@ -191,12 +191,12 @@ class Links:
             link.reconnect()
 
     def stall_one_way(self, source: str, targets: Iterable[str]) -> None:
-        """`source` is not heard by these; it hears them."""
+        """Stall the links from `source` to these nodes, but not the reverse links."""
         for target in targets:
             self._links[source, target].stall()
 
     def keep_only(self, *pairs: tuple[str, str]) -> None:
-        """Stall every link but those between these, which work both ways."""
+        """Stall every link except those between these nodes, which work in both directions."""
         kept = {*pairs, *((b, a) for a, b in pairs)}
         for ends, link in self._links.items():
             if ends not in kept:

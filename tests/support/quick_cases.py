@@ -9,7 +9,7 @@ TIERS = ("slow", "release", "real")
 
 
 def mark_other_cases_slow(items: Iterable[pytest.Item]) -> None:
-    """Of each test marked `quick_cases(n)`, leave `n` evenly spaced cases and mark the rest `slow`.
+    """For each test with `quick_cases(n)`, leave `n` evenly spaced cases and mark the rest `slow`.
 
     Cases that already have a tier do not count. The first case is always chosen, and so is the last
     one if `n` is above 1. With stacked `parametrize` decorators, they differ in every argument.

@@ -22,7 +22,7 @@ class Play(Protocol):
 
 
 class PlayMany(Protocol):
-    """Runs a scenario on so many new clusters."""
+    """Runs a scenario on several new clusters."""
 
     def __call__(
         self, scenario: Scenario, *, servers: int = 5, runs: int, snapshots: bool = False

@@ -49,26 +49,26 @@ from tests.support.builders import member, membership
 
 @dataclass
 class Faults:
-    """Probabilities a message, or an act of the nemesis."""
+    """Fault probabilities, per message or per action of the nemesis."""
 
     loss: float = 0.0
     repeat: float = 0.0
     late: float = 0.0  # delayed by up to two seconds
-    busy: float = 0.0  # an input is followed by others before its effects are handed out
+    busy: float = 0.0  # further inputs arrive before an input's effects are collected
     slow_apply: float = 0.0  # committed entries are applied a while later
-    outages: bool = True  # nodes crash, and links are cut; without, one leadership sees a lot
+    outages: bool = True  # crashes and cut links; without them, one leader handles many events
     members_change: bool = False
 
 
 PAST = 30
-"""So many messages of a kind are kept, to come once more."""
+"""The number of messages of each type that are kept for redelivery."""
 
 ITS_DRIVERS = frozenset({"snapshot_chunk_bytes_max", "snapshot_reply_seconds"})
-"""Fields of `RaftConfig` that the core never looks at."""
+"""Fields of `RaftConfig` that the core never reads."""
 
 
 def draw_config(rng: Random, mode: Mode) -> RaftConfig:
-    """Bounds of a run, each of them small in some."""
+    """Draw a run's limits, each of which is small in some runs."""
     heartbeat, least, most = rng.choice([(0.1, 0.5, 1.0), (0.1, 0.5, 1.0), (0.05, 0.2, 0.4)])
     return RaftConfig(
         mode=mode,
@@ -88,7 +88,7 @@ def draw_config(rng: Random, mode: Mode) -> RaftConfig:
 
 @dataclass
 class Image:
-    """What a node's disk holds: survives a crash."""
+    """The contents of a node's disk, which survive a crash."""
 
     hard_state: HardState = field(default_factory=HardState)
     start: SnapshotMeta = field(default_factory=SnapshotMeta)
@@ -119,17 +119,17 @@ class Node:
         self.life = 0
         self.saves: deque[Save] = deque()
         self.installing = False
-        self.turns_later = False  # what follows from its inputs is handed out in a moment
+        self.turns_later = False  # the effects of its inputs will be collected shortly
         self.unapplied: deque[Entry] = deque()
         self.staged: dict[SnapshotMeta, tuple[Entry, ...]] = {}
         self.applied: list[Entry] = []
         self.commit_seen = Index(0)
         self.led_term = Term(0)
-        self.reads: dict[bytes, int] = {}  # context -> what was committed when it was asked
+        self.reads: dict[bytes, int] = {}  # context -> the commit index at request time
 
 
 class Cluster:
-    """Nodes 1..n are the first voters; `spare` more are blank, to be added."""
+    """A cluster with initial voters 1..n, and `spare` blank nodes that can be added."""
 
     def __init__(
         self,
@@ -146,7 +146,7 @@ class Cluster:
         self.haste = Random(f"{seed}/haste")
         self.seed, self.faults, self.now = seed, faults, 0.0
         self.config = config or draw_config(Random(f"{seed}/config"), mode)
-        self.past: dict[str, list[Callable[[], None]]] = {}  # by kind, what brings it once more
+        self.past: dict[str, list[Callable[[], None]]] = {}  # redelivery callbacks by message type
         self.first = membership(*range(1, size + 1))
         self.nodes: dict[ReplicaId, Node] = {}
         for number in range(1, size + spare + 1):
@@ -156,7 +156,7 @@ class Cluster:
         self.events: list[tuple[float, int, Callable[[], None]]] = []
         self.sequence = 0
         self.cut: set[tuple[ReplicaId, ReplicaId]] = set()
-        # What the oracle knows
+        # Oracle state
         self.canonical: list[Entry] = []  # in order of index, from 1, as first applied
         self.leaders: dict[Term, ReplicaId] = {}
         self.entries: dict[EntryId, tuple[EntryId, bytes]] = {}
@@ -226,7 +226,7 @@ class Cluster:
             self.turn(node)
 
     def turn(self, node: Node) -> None:
-        """An input came in: hand out what follows, unless others come first."""
+        """Collect the effects of an input, unless further inputs are to come first."""
         assert node.core is not None
         self.check(node, node.core)
         if node.turns_later:
@@ -332,7 +332,7 @@ class Cluster:
         if len(self.canonical) < entry_.index:
             self.canonical.append(entry_)
             self.committed_memberships += entry_.kind == 2
-        assert self.canonical[entry_.index - 1] == entry_, "R6: two truths at one index"
+        assert self.canonical[entry_.index - 1] == entry_, "R6: different entries at one index"
         assert node.image.holds(entry_.id), "applied before it was durable here (H10)"
         node.applied.append(entry_)
 
@@ -386,7 +386,7 @@ class Cluster:
             self.at(self.now + delay, partial(self.deliver, message))
 
     def remember(self, kind: str, again: Callable[[], None]) -> None:
-        """Keep some of each kind, of all times."""
+        """Keep a random sample of each message type from the whole run, for redelivery."""
         kept = self.past.setdefault(kind, [])
         if len(kept) < PAST:
             kept.append(again)
@@ -403,7 +403,7 @@ class Cluster:
     # The nemesis
 
     def harass(self, seconds: float) -> None:
-        """Break things at random, and ask for things meanwhile."""
+        """Inject random faults while sending requests."""
         end = self.now + seconds
         while self.now < end:
             self.run(self.rng.uniform(0.01, 0.3))
@@ -472,7 +472,7 @@ class Cluster:
             core.change_members(add=add if self.rng.random() < 0.7 else [], remove=remove)
 
     def compact(self, node: Node, core: Raft) -> None:
-        """Cut the log to what a durable state holds, keeping a random tail."""
+        """Compact the log up to the durable state, keeping a random tail."""
         index = Index(max(core.log.start.last.index, core.applied - self.rng.randrange(6)))
         if node.saves or node.installing or index <= core.log.start.last.index:
             return
@@ -497,16 +497,19 @@ class Cluster:
         return max(leads, key=lambda node: node.core.term if node.core else Term(0))
 
     def converge(self) -> None:
-        """After healing: a leader, a fresh command applied everywhere, equal states (L1 to L3)."""
+        """After healing, require a leader, a new command applied by all, and equal states
+        (L1-L3)."""
         self.heal()
         self.run(15.0)
         leader = self.leader()
         assert leader.core is not None
-        assert leader.core.propose(b"fresh") is not None, f"seed {self.seed}: still handing over"
+        assert leader.core.propose(b"fresh") is not None, (
+            f"seed {self.seed}: a leadership transfer is still in progress"
+        )
         self.turn(leader)
         self.run(5.0)
         everyone = leader.core.membership
-        assert not everyone.outgoing, f"seed {self.seed}: a change of members hangs"
+        assert not everyone.outgoing, f"seed {self.seed}: a membership change is stuck"
         members = [self.nodes[one.id] for one in (*everyone.voters, *everyone.learners)]
         for node in members:
             assert node.applied == leader.applied, f"seed {self.seed}: replica {node.id} lags"
@@ -515,7 +518,7 @@ class Cluster:
         self.bring_the_past(leader, leader.core)
 
     def read_everywhere(self, members: list[Node]) -> None:
-        """Nobody else reads, so no bound is in the way: whatever the run came to, it is over."""
+        """Check that every member serves a read. No other read is pending, so no limit applies."""
         served = self.reads_served
         for node in members:
             assert node.core is not None
@@ -528,7 +531,7 @@ class Cluster:
         assert self.reads_served == served + len(members), f"seed {self.seed}: a read was refused"
 
     def bring_the_past(self, leader: Node, core: Raft) -> None:
-        """Leftovers of everything that was ever tried: whoever is done does not begin again."""
+        """Redeliver old messages of every type, and check that no finished operation restarts."""
         before = (core.term, self.snapshots_sent, self.entries_sent)
         for again in self.leftovers():
             again()
@@ -536,11 +539,14 @@ class Cluster:
         self.run(2.0)
         assert leader.core is core and core.role is Role.LEADER, f"seed {self.seed}: deposed"
         after = (core.term, self.snapshots_sent, self.entries_sent)
-        assert before == after, f"seed {self.seed}: something began again"
+        assert before == after, f"seed {self.seed}: an old message restarted an operation"
 
     def leftovers(self) -> list[Callable[[], None]]:
-        """What brings old messages once more. An order to campaign is none: it is one whenever it
-        comes in its term."""
+        """Return the callbacks that redeliver old messages.
+
+        `TimeoutNow` is excluded, because it legitimately starts an election whenever it arrives
+        within its term.
+        """
         return [one for kind, past in self.past.items() if kind != "TimeoutNow" for one in past]
 
     # The oracle
@@ -549,7 +555,7 @@ class Cluster:
         log = core.log
         assert core._state.installing or log.start.last.index <= core.applied, "R7"
         assert core.applied <= core.commit <= log.last.index, "R7"
-        assert core.commit >= node.commit_seen, "R7: commit went back"
+        assert core.commit >= node.commit_seen, "R7: the commit index decreased"
         self.commit_max = max(self.commit_max, core.commit)
         if core.role is Role.LEADER:
             self.check_leader(node, core)
@@ -570,8 +576,11 @@ class Cluster:
         assert len(uncommitted) <= 1, "R11: two uncommitted memberships"
 
     def check_commit(self, core: Raft) -> None:
-        """R10, against the disks themselves rather than what the leader was told. While a
-        membership is in force that this commit made, the one before decided; both are tried."""
+        """Check R10 against the disks themselves, rather than the leader's acknowledgments.
+
+        If this commit put a new membership into effect, the previous one decided it, so both are
+        tried.
+        """
         at = core.log.id_at(core.commit)
         assert at.term == core.term, "R10: an older term was committed by counting"
 
@@ -583,17 +592,25 @@ class Cluster:
         assert now.has_quorum(durable) or before.has_quorum(durable), "R10: no majority holds it"
 
     def check_promise(self, message: AnyMessage) -> None:
-        """R9: what a message promises is on its sender's disk; R17: only a leader appends."""
+        """Check that a message's promises are durable (R9), and that only leaders append (R17)."""
         image = self.nodes[message.source].image
         match message:
             case VoteReply(granted=True, pre=False):
-                assert image.hard_state.term >= message.term, "R9: a vote before its save"
+                assert image.hard_state.term >= message.term, (
+                    "R9: a vote was sent before it was durable"
+                )
                 if image.hard_state.term == message.term:
-                    assert image.hard_state.vote == message.target, "R9: a vote before its save"
+                    assert image.hard_state.vote == message.target, (
+                        "R9: a vote was sent before it was durable"
+                    )
             case RequestVote(pre=False):
-                assert image.hard_state.term >= message.term, "R9: a term before its save"
+                assert image.hard_state.term >= message.term, (
+                    "R9: a term was sent before it was durable"
+                )
             case AppendReply(rejected=0) if message.match:
-                assert image.last().index >= message.match, "R9: acknowledged before its save"
+                assert image.last().index >= message.match, (
+                    "R9: an entry was acknowledged before it was durable"
+                )
             case AppendEntries() | Heartbeat():
                 assert self.leaders.get(message.term, message.source) == message.source, "R17"
 
@@ -602,10 +619,10 @@ class Cluster:
         seen = self.entries.setdefault(entry_.id, (before, entry_.data))
         assert seen == (before, entry_.data), "R3: logs that share an entry differ before it"
         if core.role is Role.LEADER and entry_.term == core.term:
-            assert core.log.matches(entry_.id), "R4: a leader cut its own log"
+            assert core.log.matches(entry_.id), "R4: a leader truncated its own log"
 
     def check_hard_state(self, node: Node, state: HardState) -> None:
-        assert state.term >= node.image.hard_state.term, "R12: the durable term fell"
+        assert state.term >= node.image.hard_state.term, "R12: the durable term decreased"
         if state.vote:
             voted = self.votes.setdefault((node.id, state.term), state.vote)
             assert voted == state.vote, "R2: two votes in one term"

@@ -36,7 +36,7 @@ SEEDS = some(range(1, 4))
 
 
 class Nothing:
-    """Takes every call and says nothing."""
+    """A stub that accepts and ignores every call."""
 
     def __call__(self, *_: object, **__: object) -> None:
         return
@@ -46,7 +46,7 @@ class Nothing:
 
 
 class Blind(Nothing):
-    """In place of a group's invariants."""
+    """A stub for a group's invariant checker."""
 
     def __init__(self, *_: object) -> None:
         self.checks = 0
@@ -56,13 +56,13 @@ class Blind(Nothing):
 
 
 class Plain(SimCluster):
-    """A cluster that nobody watches, whose nodes take operators' commands."""
+    """A cluster without invariant checkers, whose nodes accept operator commands."""
 
     def new_machine(self, gid: GroupId, nshards: int) -> StoreMachine:  # type: ignore[override]
         return StoreMachine(gid, nshards)
 
     def on_group_recovered(self, gid: GroupId, uuid: GroupUuid, log: Log) -> None:
-        """Nobody watches."""
+        """Do nothing, because there are no checkers."""
 
 
 @pytest.fixture(autouse=True)
@@ -107,7 +107,7 @@ class World:
         await self.registered()
 
     async def registered(self) -> None:
-        """Until every node has told the controller where it is."""
+        """Wait until every node has registered its address with the controller."""
         while True:
             view = await self.admin.newest()
             if len(view.directory.nodes) == len(self.cluster.nodes):
@@ -134,13 +134,13 @@ class World:
         return [self.cluster.nodes[name] for name in self.cluster.placement[gid]]
 
     async def leaderless(self, gid: GroupId) -> None:
-        """Until nobody believes that he leads it: a leader finds out that it is alone."""
+        """Wait until no node claims to lead the group. A leader steps down without a quorum."""
         async with asyncio.timeout(10.0):
             while self.cluster.leader(gid) is not None:  # noqa: ASYNC110 - nothing announces it
                 await asyncio.sleep(0.05)
 
     async def settled(self, number: int, gids: Sequence[GroupId], seconds: float = 20.0) -> None:
-        """Until the groups' leaders have come to a configuration, each shard served by one."""
+        """Wait until the groups' leaders reach a configuration and each shard has one server."""
         async with asyncio.timeout(seconds):
             while not self._settled(number, gids):  # noqa: ASYNC110 - nothing announces it
                 await asyncio.sleep(0.02)
@@ -162,7 +162,7 @@ class World:
         return served == [1] * NSHARDS
 
     async def fates(self, gid: GroupId) -> ShardOutcomes:
-        """What the plan says of the shards of a group that lost its majority."""
+        """Return what the recovery plan predicts for the shards of a group without a quorum."""
         view = await self.admin.newest()
         plan = await self.recoverer.plan(gid, view.directory.groups[gid])
         found = await self.recoverer.predict_lost_shards(self.admin, view, plan)
@@ -170,7 +170,7 @@ class World:
         return found
 
     def begun_anew(self, *gids: GroupId) -> list[int]:
-        """The shards that these groups serve and that began anew: their session numbers tell it."""
+        """Return these groups' shards that restarted empty, as their session numbers show."""
         found = []
         for gid in gids:
             node = self.cluster.leader(gid)
@@ -186,7 +186,7 @@ class World:
         return sorted(found)
 
     async def finish(self) -> dict[bytes, Operation]:
-        """Stop asking, and read every key once more."""
+        """Stop the clients, and read every key once more."""
         self.workload.stop()
         await self._asking
         last = {}
@@ -199,7 +199,7 @@ class World:
         return last
 
     def judge(self, last: dict[bytes, Operation], keys: Sequence[bytes] | None = None) -> None:
-        """Linearizable, over the whole run."""
+        """Check that the whole run is linearizable."""
         for key, operations in self.history.by_key().items():
             if keys is not None and key not in keys:
                 continue

@@ -19,23 +19,23 @@ T = TypeVar("T")
 
 
 class Error(str):
-    """An answer that is an error."""
+    """An error reply."""
 
 
 class Client(asyncio.Transport):
-    """Both a program and the wire to its gateway. Texts are `str`, one character a byte."""
+    """A client and its connection to a gateway. Strings have one character per byte."""
 
     def __init__(self, gateway: Gateway) -> None:
         super().__init__()
         self.heard: deque[Any] = deque()
-        self.unread_bytes = 0  # what the gateway is told of its buffer
+        self.unread_bytes = 0  # the write buffer size reported to the gateway
         self._feeds = asyncio.Event()
         self._is_closed = False
         self._connection = Connection(gateway)
         self._connection.connection_made(self)
 
     def send(self, *commands: str | list[str]) -> None:
-        """All at once. A text is cut at its spaces."""
+        """Send all commands at once. A string is split at spaces."""
         data = b""
         for command in commands:
             words = command.split() if isinstance(command, str) else command
@@ -53,11 +53,11 @@ class Client(asyncio.Transport):
         return self.heard.popleft()
 
     async def ask(self, *commands: str | list[str]) -> Any:
-        """The answer to the last one."""
+        """Send commands, and return the reply to the last one."""
         self.send(*commands)
         return [await self.next() for _ in commands][-1]
 
-    # What the gateway calls
+    # Methods that the gateway calls
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         at, text = 0, bytes(data).decode("latin-1")
@@ -81,13 +81,13 @@ class Client(asyncio.Transport):
     abort = close
 
     def pause_reading(self) -> None:
-        """Tests send little."""
+        """Do nothing, because tests send little data."""
 
     resume_reading = pause_reading
 
 
 def _parsed(text: str, at: int) -> tuple[Any, int]:
-    """One answer, and where the next begins. What is pushed in version 3 is a tuple."""
+    """Parse one reply, and return it with the next offset. A RESP3 push becomes a tuple."""
     end = text.index("\r\n", at)
     kind, line, at = text[at], text[at + 1 : end], end + 2
     if kind == "_" or (kind in "$*" and line == "-1"):
@@ -139,7 +139,7 @@ class World:
         await gateway.accounts.close()
 
     async def kill_leaders(self, seconds: float = 3) -> None:
-        """That of each group in turn; it is back after so long."""
+        """Kill each group's leader in turn, and restart it after the given time."""
         for gid in self.cluster.gids:
             while (leader := self.cluster.leader(gid)) is None:  # noqa: ASYNC110  (virtual time)
                 await asyncio.sleep(0.1)
@@ -153,7 +153,7 @@ def played(story: Callable[[World], Awaitable[T]], *, gateways: int = 2, seed: i
     async def main() -> T:
         cluster = SimCluster(Chance(f"redis/{seed}"), nodes=3, groups=2)
         kv, controller = await cluster.bootstrap()
-        # Groups take newer commands once all nodes have said that they know them: before any dies.
+        # Groups accept newer commands once all nodes report support, so wait before any is killed.
         await kv.txn([], [Put(b"%d" % at, b"", ttl=0.001) for at in range(16)])
         await asyncio.gather(*[kv.get_living(b"%d" % at) for at in range(16)])
         await asyncio.sleep(8)
@@ -172,7 +172,7 @@ def played(story: Callable[[World], Awaitable[T]], *, gateways: int = 2, seed: i
 
 
 def story(tell: Callable[[World], Awaitable[None]]) -> Callable[[], None]:
-    """Makes a test of it, with two gateways."""
+    """Turn a scenario into a test with two gateways."""
 
     def test() -> None:
         played(tell)

@@ -17,11 +17,11 @@ import redis
 
 URL = os.environ["JOBS_URL"]
 SECONDS = 900
-"""Whoever starts these programs has less patience."""
+"""Longer than the timeout of the test that starts these programs."""
 
 
 def client() -> redis.Redis:
-    """One that waits for an election. After a shorter time it would send a command again."""
+    """Return a client whose timeout outlasts an election. A shorter one would cause resends."""
     return redis.Redis.from_url(URL, socket_timeout=60)
 
 
@@ -66,7 +66,7 @@ def by_celery(count: int | None) -> list[int]:
 
 
 def by_lock(count: int | None) -> list[int]:
-    """Threads take the next number by a read and a write, which only the lock keeps apart."""
+    """Let threads take the next number by a read and a write, which only the lock makes atomic."""
     store = client()
 
     def take(_: Any) -> int:

@@ -70,7 +70,7 @@ class Keys:
         self.now = now
 
     def ask(self, *words: bytes) -> Any:
-        """The answer to one command."""
+        """Run one command and return its reply."""
         asked = parse_call(words, 0)
         assert asked is not None, words
         return self.run(asked)[0]
@@ -114,14 +114,14 @@ class Keys:
 
 
 def parts(value: Any) -> list[Any]:
-    """What makes a value, whatever was done to it."""
+    """Return a value's contents in a form that does not depend on its history."""
     if isinstance(value, CorruptValue):
         return [value.data]
     return [*value.as_effects()] if isinstance(value, Value) else [value]
 
 
 def read(answer: bytes) -> str:
-    """An answer of version 2 as text: `(nil)`, `5`, `"five"`, `["a", 1]`, `OK`, `ERR ...`."""
+    """Format a RESP2 reply as text: `(nil)`, `5`, `"five"`, `["a", 1]`, `OK`, `ERR ...`."""
     return _read(_Bytes(answer))
 
 
@@ -149,11 +149,11 @@ def _read(data: _Bytes) -> str:
 
 
 def told(answer: Any) -> str:
-    """The same for an answer that was not sent."""
+    """Format an unencoded reply as `read` does."""
     return read(encode(answer, 2))
 
 
 def session(text: str) -> Iterator[tuple[str, str]]:
-    """Commands with the answers below them, from a file of such."""
+    """Parse a file of commands, each followed by its expected reply."""
     lines = [line for line in text.splitlines() if line and not line.startswith("#")]
     return zip([line.removeprefix("> ") for line in lines[::2]], lines[1::2], strict=True)

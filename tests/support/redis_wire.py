@@ -17,7 +17,7 @@ from tests.support.processes import wait_for
 
 
 class Marked(NamedTuple):
-    """What is no text, integer or array, with the byte that says what it is: `-` is an error."""
+    """A reply other than a string, integer or array, with its type byte (`-` for an error)."""
 
     mark: str
     value: Any
@@ -38,7 +38,7 @@ class Wire:
         return answer
 
     async def ask_all(self, commands: Sequence[Sequence[bytes | str]]) -> list[Any]:
-        """Send them at once."""
+        """Send the commands in one pipeline."""
         texts = [[w.encode() if isinstance(w, str) else w for w in words] for words in commands]
         self.writer.write(b"".join(map(encode, texts)))
         return [await self.read() for _ in commands]
@@ -73,7 +73,7 @@ def listens(port: int) -> bool:
 
 @contextmanager
 def real_server(directory: Path) -> Iterator[int]:
-    """Redis 7.0 for the time of the block; its port. Skips the test where there is none."""
+    """Run Redis 7.0 during the block and yield its port. Skip the test if it is not installed."""
     program = shutil.which("redis-server")
     if program is None:
         pytest.skip("redis-server is not here: `apt-get install redis-server` on Debian 12")

@@ -9,15 +9,15 @@ from raft.types import ReplicaId, Role
 from tests.support.raft_sim import Cluster, Faults, Node
 
 E = 1.0
-"""The largest election time-out of the configuration, in seconds."""
+"""The largest election timeout of the configuration, in seconds."""
 
 
 class Scripted(Cluster):
-    """Each step of the script is a call; every invariant of `Cluster` is checked meanwhile.
+    """A cluster that a script drives call by call, with all invariants of `Cluster` checked.
 
     Attributes:
-        lost: Messages for which this says so never arrive.
-        delayed: Seconds by which a message comes later than usual.
+        lost: A predicate that selects the messages to drop.
+        delayed: The extra delay of a message, in seconds.
     """
 
     def __init__(
@@ -50,13 +50,13 @@ class Scripted(Cluster):
         self.cut.add((ReplicaId(source), ReplicaId(target)))
 
     def cut_off(self, number: int, others: Iterable[int] | None = None) -> None:
-        """No link between this node and these others, or any."""
+        """Cut the links between this node and the given nodes, or all others."""
         for other in self.numbers(number) if others is None else others:
             self.cut_one_way(number, other)
             self.cut_one_way(other, number)
 
     def only_links(self, *pairs: tuple[int, int]) -> None:
-        """Cut every link but these, which work both ways."""
+        """Cut every link except these, which work in both directions."""
         for a in self.nodes:
             for b in self.nodes:
                 if a != b and (int(a), int(b)) not in pairs and (int(b), int(a)) not in pairs:
@@ -68,12 +68,12 @@ class Scripted(Cluster):
     # The group
 
     def leading(self) -> list[Node]:
-        """All that believe to lead, the newest last."""
+        """Return all nodes that believe they are the leader, with the newest last."""
         lead = [n for n in self.nodes.values() if n.core and n.core.role is Role.LEADER]
         return sorted(lead, key=lambda node: node.core.term if node.core else 0)
 
     def led(self, seconds: float = 20 * E) -> Node:
-        """Run until somebody leads that can commit; returns it. Fails after so long (L1)."""
+        """Run until a leader can commit, and return it. Fail if that takes too long (L1)."""
         self.until(lambda: bool(self.leading()), seconds, "L1: nobody leads")
         return self.leading()[-1]
 
@@ -84,15 +84,17 @@ class Scripted(Cluster):
             self.run(0.01)
 
     def propose(self, node: Node, data: bytes) -> bool:
-        """Whether it took the command."""
+        """Propose a command, and return whether it was accepted."""
         assert node.core is not None
         taken = node.core.propose(data) is not None
         self.turn(node)
         return taken
 
     def commits(self, data: bytes, seconds: float = 25 * E) -> Node:
-        """A client asks whoever claims to lead, again and again, until its command is committed
-        (L2); returns whoever committed it first."""
+        """Retry a command at any node that claims to lead until it commits (L2).
+
+        Return the node that committed it first.
+        """
         end, asked = self.now + seconds, 0.0
         while True:
             for node in self.nodes.values():
@@ -106,7 +108,7 @@ class Scripted(Cluster):
             self.run(0.02)
 
     def agree(self, numbers: Iterable[int], seconds: float = 60 * E) -> None:
-        """They come to show the same state, and their logs are equal (L3)."""
+        """Check that the nodes converge to the same state and the same log (L3)."""
         nodes = [self.node(number) for number in numbers]
 
         def same() -> bool:

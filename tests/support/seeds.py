@@ -7,8 +7,10 @@ import pytest
 
 
 def some(every: Iterable[Any], quick: int = 1) -> list[Any]:
-    """All of them, for `parametrize`; those after the first few are marked `release`. A tuple is a
-    row of several arguments."""
+    """Return all cases for `parametrize`, with those after the first few marked `release`.
+
+    A tuple is one case with several arguments.
+    """
     return [
         value if number < quick else pytest.param(*_row(value), marks=pytest.mark.release)
         for number, value in enumerate(every)

@@ -17,14 +17,14 @@ BLOCK_BYTES = 4096
 
 
 class SmallDisk:
-    """Mounted at `path`."""
+    """A small file system mounted at `path`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     @property
     def free(self) -> int:
-        """Bytes that anybody may use."""
+        """The free bytes available to any user."""
         found = os.statvfs(self.path)
         return found.f_bavail * found.f_frsize
 
@@ -34,7 +34,7 @@ class SmallDisk:
         return found.f_blocks * found.f_frsize
 
     def fill(self, percent_left: float) -> None:
-        """Take room until so much of the disk is free."""
+        """Fill the disk until only the given amount is free."""
         handle = os.open(self.path / FILLER, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             held = os.fstat(handle).st_size
@@ -44,7 +44,7 @@ class SmallDisk:
             os.close(handle)
 
     def fill_up(self) -> None:
-        """Take the last block, though others take some as well."""
+        """Fill the disk to the last block, even while other processes are writing to it."""
         handle = os.open(self.path / FILLER, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             step = self.free
@@ -66,11 +66,11 @@ class SmallDisk:
 
 @contextmanager
 def small_disk(directory: Path, size: int, place: Path | None = None) -> Iterator[SmallDisk]:
-    """An ext4 of so many bytes, unmounted at the end; the test is skipped where none can be had.
+    """Mount an ext4 file system of the given size for the block, or skip the test if that fails.
 
     Args:
-        directory: Where the file is that it lies in.
-        place: A directory that moves onto the disk with all that is in it; else an empty one.
+        directory: The directory for the backing file.
+        place: A directory to move onto the disk with its contents. By default, an empty one.
     """
     path = directory / "mnt" if place is None else place
     image, aside = directory / f"{path.name}.img", path.with_name(f"{path.name}.aside")

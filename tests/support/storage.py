@@ -48,7 +48,7 @@ def entry(index: int, term: int, data: bytes | None = None) -> Entry:
 
 
 def entries(first: int, terms: str) -> list[Entry]:
-    """Entries from `first` on, one a term: `entries(3, "1 1 2")`."""
+    """Build one entry per listed term, starting at index `first`: `entries(3, "1 1 2")`."""
     return [entry(first + at, int(term)) for at, term in enumerate(terms.split())]
 
 
@@ -61,7 +61,7 @@ def meta(index: int, term: int, membership: Membership = ONE_VOTER) -> SnapshotM
 
 
 class Storage:
-    """One node's storage on a simulated drive: it is created, closed, crashed and opened again."""
+    """One node's storage on a simulated drive, which can be closed, crashed and reopened."""
 
     def __init__(self, seed: object = 1) -> None:
         self.drive = SimDrive(Random(str(seed)))
@@ -93,7 +93,7 @@ class Storage:
         store.abandon()
 
     async def rewrite(self, key: bytes, value: bytes | None) -> None:
-        """Change a row behind the store's back; nothing may be open."""
+        """Change a row directly on the drive. The store must be closed."""
         disk = self.log_disk()
         await disk.sync([(key, value)])
         await disk.close()
@@ -103,7 +103,7 @@ class Storage:
 
 
 async def one_group(storage: Storage, terms: str = "", term: int | None = None) -> LogStore:
-    """A store with group 1, whose log holds entries of these terms."""
+    """Create a store with group 1, whose log holds entries with these terms."""
     store = await storage.create()
     await store.create_replica(record(), SnapshotMeta(membership=ONE_VOTER))
     found = entries(1, terms)
@@ -122,7 +122,7 @@ def held(store: LogStore, gid: GroupId = G1) -> Sequence[EntryId]:
 
 
 def rows_in(path: Path) -> list[tuple[bytes, bytes]]:
-    """What a log database holds, opened as after a crash."""
+    """Return the rows of a log database, opened as after a crash."""
 
     async def main() -> list[tuple[bytes, bytes]]:
         disk = LevelDB.open(path, LOG_OPTIONS, trust_log=True)

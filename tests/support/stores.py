@@ -30,13 +30,13 @@ S0, S1, S2, S3 = (ShardId(s) for s in range(4))
 
 
 class History:
-    """Configurations one after the other, as the controller makes them; number 0 to begin with."""
+    """A sequence of configurations as the controller creates them, starting with number 0."""
 
     def __init__(self, nshards: int = 4) -> None:
         self.configs = [first_config(nshards)]
 
     def then(self, *owners: int, groups: Sequence[int] = ()) -> ShardConfig:
-        """The next one, with one owner a shard; it lists the owners and `groups`."""
+        """Add a configuration with one owner per shard, which lists the owners and `groups`."""
         gids = sorted({GroupId(gid) for gid in (*owners, *groups) if gid})
         listed = {gid: group_info(gid) for gid in gids}
         known = {gid: group_info(gid) for gid in (A, B, C)}
@@ -54,7 +54,7 @@ def configure(config: ShardConfig) -> Configure:
 
 
 def configures(*rows: Sequence[int]) -> list[Configure]:
-    """A history from its rows of owners, ready for groups' logs."""
+    """Build a history from rows of owners, as commands for the groups' logs."""
     history = History(len(rows[0]))
     return [configure(history.then(*owners)) for owners in rows]
 
@@ -69,7 +69,7 @@ Mirrors = tuple[
 
 
 def mirrors(machine: StoreMachine) -> Mirrors:
-    """All that a machine keeps in memory, bar its list of garbage."""
+    """Return all of a state machine's in-memory state, except its garbage list."""
     shards = machine._shards
     return (
         machine.status,
@@ -92,7 +92,7 @@ def mirrors(machine: StoreMachine) -> Mirrors:
 
 
 class Group:
-    """One replica of a group: commands in, answers out; each call is an entry of its log."""
+    """One replica of a group that applies commands and returns results, one log entry per call."""
 
     def __init__(self, gid: int, nshards: int = 4, **limits: int) -> None:
         self.gid = GroupId(gid)
@@ -128,7 +128,7 @@ class Group:
         return self.machine.get(self.rows, shard, key)
 
     def pull(self, shard: ShardId, number: int, cursor: bytes = b"", **limits: int) -> Chunk:
-        """What follows a cursor; there must be something."""
+        """Pull the data after a cursor. There must be some."""
         chunk = self.pulled(shard, number, cursor, **limits).chunk
         assert chunk is not None, (shard, number, cursor)
         return chunk
@@ -141,17 +141,17 @@ class Group:
     def asked(
         self, shard: ShardId, number: int, cursor: bytes = b"", **more: int
     ) -> PullResult | Answer:
-        """What another group hears that asks for the shard."""
+        """Return the response that another group gets when it pulls the shard."""
         request = PullRequest(self.machine.gid, shard, ConfigNumber(number), cursor=cursor)
         return self.machine.pull(self.rows, request._replace(**more))
 
     def copy(self, shard: ShardId) -> dict[bytes, bytes]:
-        """The rows of the shard's copy here, staged or live, by their keys below its prefix."""
+        """Return the shard's staged or live rows in this group, keyed without their prefix."""
         prefix = copy_prefix(shard, self.machine.record(shard).generation)
         return {key[len(prefix) :]: row for key, row in self.rows.range(prefix, prefix + b"\xff")}
 
     def copies(self) -> list[tuple[ShardId, Generation]]:
-        """Which copies have rows, dead ones too."""
+        """Return the shard generations that have rows, including dropped ones."""
         found = dict.fromkeys((key[1:3], key[3:11]) for key, _ in self.rows.range(b"s", b"t"))
         return [
             (ShardId(int.from_bytes(s, "big")), Generation(int.from_bytes(g, "big")))
@@ -159,7 +159,8 @@ class Group:
         ]
 
     def restart(self) -> None:
-        """A crash, and a start from the rows: the mirrors must come out as they were."""
+        """Simulate a crash and reload from the rows, which must restore the same in-memory
+        state."""
         before = self.machine
         self.machine = StoreMachine(self.gid, before.nshards, **self._limits)
         self.machine.reload(self.rows)

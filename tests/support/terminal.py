@@ -19,7 +19,7 @@ SECONDS: Final = 30.0
 
 
 class Terminal:
-    """`shardkv ARGUMENTS` on a terminal of so many columns and lines."""
+    """Runs `shardkv ARGUMENTS` on a terminal with the given columns and lines."""
 
     def __init__(self, arguments: Sequence[str], *, columns: int, lines: int, **env: str) -> None:
         self.output = b""
@@ -38,7 +38,7 @@ class Terminal:
 
     @property
     def modes(self) -> list[Any]:
-        """How the terminal treats what is typed."""
+        """The terminal's input modes."""
         return termios.tcgetattr(self._slave)
 
     def press(self, keys: bytes) -> None:
@@ -48,7 +48,7 @@ class Terminal:
         self._process.send_signal(number)
 
     def wait_for(self, drawn: bytes) -> None:
-        """Until the program has drawn something."""
+        """Wait until the program has printed the given output."""
         until = time.monotonic() + SECONDS
         while drawn not in self.output:
             assert time.monotonic() < until, (drawn, self.output)
@@ -56,7 +56,7 @@ class Terminal:
             self._read(0.1)
 
     def ends(self) -> int:
-        """The program's exit status; what it still wrote is in `output`."""
+        """Wait for the program's exit status, and add its remaining output to `output`."""
         until = time.monotonic() + SECONDS
         while self._process.poll() is None:
             assert time.monotonic() < until, self.output

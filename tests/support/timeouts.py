@@ -6,16 +6,16 @@ from typing import Final
 
 LOOK_SECONDS_MAX: Final = 1.0
 CROWDED: Final = 0.25
-"""What a second counts in which somebody waited for a processor all the time."""
+"""The weight of a second throughout which some process was waiting for a CPU."""
 PRESSURE: Final = Path("/proc/pressure/cpu")
 
 
 class Patience:
-    """So many seconds of waiting, by looks.
+    """A timeout that is advanced by polling.
 
-    From one look to the next at most `LOOK_SECONDS_MAX` count. Where a machine stands still, or
-    gives its time to others, whoever waits and what is waited for stand still alike: then it is no
-    failure that nothing came of it.
+    At most `LOOK_SECONDS_MAX` count between two polls. When the machine is paused or busy with
+    other work, the awaited process stalls along with the test, so the lack of progress is not a
+    failure.
     """
 
     def __init__(self, seconds: float) -> None:
@@ -24,7 +24,7 @@ class Patience:
         self._crowded = _crowded_seconds()
 
     def ended(self) -> bool:
-        """To be asked at each look that finds nothing."""
+        """Return whether the timeout has expired. Call this after each unsuccessful poll."""
         now, crowded = time.monotonic(), _crowded_seconds()
         seconds = now - self._looked_at
         waited = min(crowded - self._crowded, seconds)
@@ -34,22 +34,21 @@ class Patience:
 
 
 class Stopwatch:
-    """How long something took, where a bound is set to it. A crowded second counts as above."""
+    """A timer for durations that a test bounds. CPU contention is discounted as in `Patience`."""
 
     def __init__(self) -> None:
         self._began = time.monotonic()
         self._crowded = _crowded_seconds()
 
     def seconds(self) -> float:
-        """Since it was made."""
+        """Return the discounted seconds since creation."""
         passed = time.monotonic() - self._began
         waited = min(_crowded_seconds() - self._crowded, passed)
         return passed - (1 - CROWDED) * waited
 
 
 def _crowded_seconds() -> float:
-    """For how long, since it started, somebody on this machine has waited for a processor; 0 where
-    the system does not count it."""
+    """Return the time since boot in which some process waited for a CPU, or 0 if not reported."""
     try:
         some = PRESSURE.read_text().splitlines()[0]
     except OSError:

@@ -47,7 +47,7 @@ TABLE: Final = UserTable(SALT, (NOBODY, WATCHER, OTHER, READER, WRITER, OPS))
 
 
 def bearer(one: User) -> dict[str, str]:
-    """The headers by which this user asks over HTTP."""
+    """Return the HTTP headers that authenticate this user."""
     if one.name == ANYBODY:
         return {}
     return {"authorization": f"Bearer {secret(one.name).token}"}

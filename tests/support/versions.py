@@ -21,7 +21,7 @@ PROGRAM = (sys.executable, "-m", "tests.support.versions")
 
 
 def program(newest: int, oldest: int) -> tuple[str, ...]:
-    """The command of a node that speaks these versions of the protocol."""
+    """Return the command for a node that supports these protocol versions."""
     return (*PROGRAM, str(newest), str(oldest))
 
 
@@ -56,12 +56,12 @@ _AS_IT_WAS = (
 
 
 def first_version(directory: Path) -> tuple[str, ...]:
-    """The command of a node of the first version."""
+    """Return the command for a node of the first version."""
     return version_of(FIRST, directory)
 
 
 def extract(tar: tarfile.TarFile, directory: Path) -> None:
-    """All of an archive of ours. Pythons before 3.11.4 know no filters; later ones ask for one."""
+    """Extract one of our archives. Python before 3.11.4 has no filters; later versions want one."""
     if hasattr(tarfile, "data_filter"):
         tar.extraction_filter = tarfile.data_filter
     tar.extractall(directory)

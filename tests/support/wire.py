@@ -19,13 +19,13 @@ from tests.support.timeouts import Patience
 CLUSTER = bytes(range(16))
 LOOPBACK = Address("127.0.0.1:0")
 SOON = 5.0
-"""Seconds in which a thing that happens has happened: only a failing test waits for it."""
+"""The timeout for expected events. Only a failing test waits this long."""
 
 LoopFactory = Callable[[], asyncio.AbstractEventLoop]
 
 
 def run(scenario: Coroutine[Any, Any, None], loop_factory: LoopFactory | None = None) -> None:
-    """Run a scenario, and fail if it leaves a task behind or an error that nobody saw.
+    """Run a scenario, and fail if it leaves a task behind or an unhandled error.
 
     The default loop is a `SteadyLoop`, so a stall of the process expires no timeout.
     """
@@ -35,7 +35,7 @@ def run(scenario: Coroutine[Any, Any, None], loop_factory: LoopFactory | None = 
         asyncio.get_running_loop().set_exception_handler(lambda _, context: unseen.append(context))
         async with asyncio.timeout(30):
             await scenario
-        # Ours have ended by now; gRPC's own are told to and get a few turns to.
+        # Our tasks have ended by now. gRPC's own tasks need a few loop iterations to exit.
         await until(lambda: asyncio.all_tasks() == {asyncio.current_task()})
 
     gc.freeze()  # Collect only this scenario's objects; scanning pytest's heap would take longer.
@@ -49,7 +49,7 @@ def run(scenario: Coroutine[Any, Any, None], loop_factory: LoopFactory | None = 
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Return once the condition holds. Yields to the loop; fails after `SOON`."""
+    """Yield to the loop until the condition holds, and fail after `SOON` seconds."""
     patience = Patience(SOON)
     while not condition():  # real sockets set no event
         if patience.ended():
@@ -75,7 +75,7 @@ async def server(
     close_grace_seconds: float = 0.2,
     **handlers: Callable[[bytes], Awaitable[bytes]],
 ) -> AsyncIterator[GrpcTransport]:
-    """A started transport; each keyword that is left is a method and its handler."""
+    """Start a transport. Each remaining keyword argument is a method name and its handler."""
     transport = GrpcTransport(
         cluster, "server", address=address, limits=limits, close_grace_seconds=close_grace_seconds
     )
@@ -89,12 +89,12 @@ async def server(
 
 
 def closed_port() -> Address:
-    """An address at which nobody listens."""
+    """Return an address on which nothing listens."""
     return Address(f"127.0.0.1:{free_port()}")
 
 
 class Wire:
-    """A TCP proxy to `target` that can stand still, as a stopped process does, or break."""
+    """A TCP proxy to `target` that can stall like a paused process, or reset its connections."""
 
     def __init__(self, target: Address) -> None:
         self._host, _, port = target.rpartition(":")
@@ -119,7 +119,7 @@ class Wire:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def stall(self) -> None:
-        """Bytes are taken in no more, and nobody is told."""
+        """Stop reading without notifying either end."""
         self._flows.clear()
 
     def flow(self) -> None:
@@ -150,7 +150,7 @@ class Wire:
                 target.write(data)
                 await target.drain()
         except ConnectionError:
-            pass  # the other side is gone, and so is this one below
+            pass  # the other side is gone, and this side is closed below
         finally:
             target.close()
 
@@ -160,7 +160,7 @@ async def echo(body: bytes) -> bytes:
 
 
 class Gate:
-    """A handler that begins at once and ends when told."""
+    """A handler that starts immediately and blocks until it is released."""
 
     def __init__(self) -> None:
         self.begun = self.ended = 0
@@ -174,7 +174,7 @@ class Gate:
 
 
 async def outcome(call: Coroutine[Any, Any, bytes]) -> bytes | type[RpcError] | str:
-    """The answer, the code of a refusal, or the type of the failure."""
+    """Return the response, the code of a rejection, or the type of the failure."""
     try:
         return await call
     except Refused as refused:
@@ -184,7 +184,7 @@ async def outcome(call: Coroutine[Any, Any, bytes]) -> bytes | type[RpcError] | 
 
 
 class Fake:
-    """A grpc server whose Exchange is `behaviour`."""
+    """A gRPC server that implements Exchange with `behaviour`."""
 
     def __init__(self, behaviour: Callable[..., Coroutine[Any, Any, None]]) -> None:
         self._behaviour = behaviour

@@ -54,7 +54,7 @@ def play(request: pytest.FixtureRequest) -> Play:
 
 
 def _foreign(edition: Edition) -> dict[str, Any]:
-    """Somebody else's server and clerks, if the environment names any."""
+    """Return the student's server and clerks, if the environment specifies them."""
     name = implementation()
     if name is None:
         return {}

@@ -18,7 +18,7 @@ from labs.harness.kv_tests import (
 from tests.support.kv_lab import Play
 
 EDITION = Edition.E2024
-pytestmark = pytest.mark.release  # `make test` plays the same lab of 2025
+pytestmark = pytest.mark.release  # `make test` runs the 2025 edition of this lab
 
 
 def test_basic_4a(play: Play) -> None:

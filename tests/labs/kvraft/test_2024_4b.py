@@ -11,13 +11,13 @@ from labs.harness.kv_tests import FaultOptions, many_strings, strings_speed
 from tests.support.kv_lab import Play
 
 EDITION = Edition.E2024
-pytestmark = pytest.mark.release  # `make test` plays the same lab of 2025
+pytestmark = pytest.mark.release  # `make test` runs the 2025 edition of this lab
 MAXRAFTSTATE = 1000
 SNAPSHOT_BYTES_MAX = 500
 
 
 def test_snapshot_rpc_4b(play: Play) -> None:
-    """A server that missed what the others cut from their logs gets a snapshot, and can lead."""
+    """A server that missed entries that the others compacted gets a snapshot, and can then lead."""
 
     async def scenario(cluster: KvCluster) -> None:
         clerk = cluster.strings()
@@ -49,7 +49,7 @@ def test_snapshot_rpc_4b(play: Play) -> None:
 
 
 def test_snapshot_size_4b(play: Play) -> None:
-    """A snapshot holds the state, not how it came about."""
+    """A snapshot holds only the current state, not its history."""
 
     async def scenario(cluster: KvCluster) -> None:
         clerk = cluster.strings()

@@ -16,7 +16,7 @@ SNAPSHOT_BYTES_MAX = 500
 
 
 def test_snapshot_rpc_4c(play: Play) -> None:
-    """A server that missed what the others cut from their logs gets a snapshot, and can lead."""
+    """A server that missed entries that the others compacted gets a snapshot, and can then lead."""
 
     async def scenario(cluster: KvCluster) -> None:
         clerk = cluster.versioned()
@@ -52,7 +52,7 @@ def test_snapshot_rpc_4c(play: Play) -> None:
 
 @pytest.mark.slow
 def test_snapshot_size_4c(play: Play) -> None:
-    """A snapshot holds the state, not how it came about."""
+    """A snapshot holds only the current state, not its history."""
 
     async def scenario(cluster: KvCluster) -> None:
         clerk = cluster.versioned()

@@ -50,7 +50,7 @@ def do_again_what_is_repeated(patch: Patch) -> None:
 
 def read_without_asking_anybody(patch: Patch) -> None:
     async def at_once(self: ReplicatedStateMachine) -> None:
-        """What is here may be old."""
+        """Skip the read barrier, so that reads may be stale."""
 
     patch.setattr(ReplicatedStateMachine, "read", at_once)
 
@@ -94,7 +94,7 @@ def never_cut_a_log(patch: Patch) -> None:
 
 
 def answer_before_the_commit(patch: Patch) -> None:
-    """A leader applies to a copy of its rows what is only proposed, and says that it is done."""
+    """Make a leader acknowledge uncommitted commands, by applying them to a copy of its rows."""
     submit = ReplicatedStateMachine.submit_frame
 
     def hasty(
@@ -212,7 +212,7 @@ def take_maybe_for_done(patch: Patch) -> None:
 
 
 async def puts_of_many(cluster: KvsrvCluster) -> None:
-    """What the concurrent test asks, on a bad network."""
+    """Run the workload of the concurrent put test on an unreliable network."""
     puts = await spawn_putters(cluster.versioned, cluster.delete, 10, ["k"], cluster.rng, 3.0)
     await check_puts(cluster.versioned(), "k", puts, reliable=False)
 

@@ -21,11 +21,11 @@ from tests.support.kvsrv_lab import Play
 from tests.support.memory import held_bytes
 
 EDITION = Edition.E2024
-pytestmark = pytest.mark.release  # `make test` plays the same lab of 2025
+pytestmark = pytest.mark.release  # `make test` runs the 2025 edition of this lab
 MIB = 2**20
 LARGE_MIB = 10
 CLIENTS = 100_000
-AT_ONCE = 100  # one after the other they would take longer than a test may, at 2 ms a call
+AT_ONCE = 100  # sequential calls of 2 ms each would exceed the test's time limit
 VALUE_CHARACTERS = 1000
 PUT_CLIENT_BYTES_MAX = 200
 GET_CLIENT_BYTES_MAX = 10
@@ -68,7 +68,7 @@ def test_unreliable_one_key_2(play: Play) -> None:
 
 @pytest.fixture
 def traced() -> Iterator[None]:
-    """Counts the process's allocations from here on."""
+    """Trace the process's allocations from here on."""
     gc.collect()
     tracemalloc.start()
     yield
@@ -76,19 +76,19 @@ def traced() -> Iterator[None]:
 
 
 def heap_mib() -> int:
-    """What was allocated since and is still held, in whole MiB, as the original counts."""
+    """Return the traced memory that is still held, in whole MiB as in the original test."""
     gc.collect()
     return tracemalloc.get_traced_memory()[0] // MIB
 
 
 def large(cluster: KvsrvCluster) -> str:
-    """10 MiB of random letters."""
+    """Return 10 MiB of random letters."""
     return cluster.rng.randbytes(LARGE_MIB * MIB // 2).hex()
 
 
 @pytest.mark.usefixtures("traced")
 def test_mem_get_2(play: Play) -> None:
-    """A value that was read by two clerks and overwritten is gone."""
+    """A value that two clerks have read is freed once it is overwritten."""
 
     async def scenario(cluster: KvsrvCluster) -> None:
         ck0, ck1 = Clerk(cluster.end()), Clerk(cluster.end())
@@ -117,7 +117,7 @@ def test_mem_put_2(play: Play) -> None:
 
 @pytest.mark.usefixtures("traced")
 def test_mem_append_2(play: Play) -> None:
-    """Two pieces are kept, and one old value for the clerk that may ask for it again."""
+    """The server keeps both pieces, and one old value in case a clerk retries."""
 
     async def scenario(cluster: KvsrvCluster) -> None:
         ck0, ck1 = Clerk(cluster.end()), Clerk(cluster.end())
@@ -134,7 +134,7 @@ def batches(clerks: list[Clerk]) -> Iterator[list[Clerk]]:
 
 
 def test_mem_put_many_clients(play: Play) -> None:
-    """What is kept of a client that has written once is small, and no value."""
+    """The state kept for a client that has written once is small, and includes no value."""
 
     async def scenario(cluster: KvsrvCluster) -> None:
         clerks = [Clerk(cluster.end()) for _ in range(CLIENTS)]
@@ -151,7 +151,7 @@ def test_mem_put_many_clients(play: Play) -> None:
 
 
 def test_mem_get_many_clients(play: Play) -> None:
-    """Nothing is kept of a client that only reads."""
+    """The server keeps no state for a client that only reads."""
 
     async def scenario(cluster: KvsrvCluster) -> None:
         await Clerk(cluster.end()).put("0", "")
@@ -169,7 +169,7 @@ def test_mem_get_many_clients(play: Play) -> None:
 
 @pytest.mark.usefixtures("traced")
 def test_mem_many_appends(play: Play) -> None:
-    """The value grows; what it once was is not kept."""
+    """As the value grows, its earlier versions are not retained."""
 
     async def scenario(cluster: KvsrvCluster) -> None:
         clerk = Clerk(cluster.end())

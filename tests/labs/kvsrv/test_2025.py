@@ -14,7 +14,7 @@ from tests.support.kvsrv_lab import Play
 from tests.support.memory import held_bytes
 
 EDITION = Edition.E2025
-CLIENTS = 20_000  # as in 2026; a hundred thousand take longer than a test may, at 2 ms a call
+CLIENTS = 20_000  # as in 2026; 100,000 calls of 2 ms each would exceed the time limit
 VALUE_CHARACTERS = 1000
 CLIENT_BYTES_MAX = 200
 TRIES = 100
@@ -47,7 +47,7 @@ def test_put_concurrent_reliable(play: Play) -> None:
 
 @pytest.mark.slow
 def test_mem_put_many_clients_reliable(play: Play) -> None:
-    """Nothing is kept of a client."""
+    """The server keeps no per-client state."""
 
     async def scenario(cluster: KvsrvCluster) -> None:
         clerks = [VersionedClerk(cluster.end()) for _ in range(CLIENTS)]
@@ -67,7 +67,7 @@ def test_mem_put_many_clients_reliable(play: Play) -> None:
 
 
 def test_unreliable_net(play: Play) -> None:
-    """A lost answer makes a put doubtful; that it was done once is certain all the same."""
+    """A lost reply makes a put return ErrMaybe, but the put is still applied exactly once."""
 
     async def scenario(cluster: KvsrvCluster) -> None:
         clerk = cluster.versioned()
@@ -77,7 +77,7 @@ def test_unreliable_net(play: Play) -> None:
             while (err := await clerk.put("k", json.dumps(attempt), version)) is Err.MAYBE:
                 doubts += 1
                 attempt += 1
-            # Only one's own first attempt can have taken the version.
+            # Only this clerk's own first attempt can have advanced the version.
             assert err is (Err.VERSION if attempt else Err.OK)
             read = await clerk.get("k")
             assert (read.version, read.err) == (version + 1, Err.OK)

@@ -17,7 +17,7 @@ SECONDS = 2.0
 
 
 async def one_client(cluster: KvsrvCluster, me: int, clients: Clients) -> int:
-    """Take the lock, leave one's mark where nobody else's may be, and go; returns how often."""
+    """Repeatedly take the lock and write a marker that must be the only one. Return the count."""
     clerk = cluster.versioned()
     lock = Lock(clerk, "l", Random(cluster.rng.random()))
     await clerk.put("l0", "", 0)

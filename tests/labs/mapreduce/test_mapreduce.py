@@ -26,17 +26,16 @@ pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.retryable]
 
 CRASH_LIMIT_SECONDS: Final = 120.0
 CRASH_SEED: Final = "285"
-"""Of what the crashing workers draw, unless another is asked for: one that gets crashes and delays
-done in half a minute."""
+"""The default seed of the crashing workers, whose crashes and delays take about 30 s."""
 SIDE_BY_SIDE: Final = 3
 
 
 Script = Callable[[Job, list[str], str], Any]
-"""What a test does, with its inputs and the seed of what its workers draw."""
+"""A test's script, which takes the inputs and the seed for its workers."""
 
 
 class Merged(NamedTuple):
-    """What a job put out, and what the sequential program does."""
+    """A job's output, and that of the sequential implementation."""
 
     result: list[bytes]
     truth: list[bytes]
@@ -50,7 +49,7 @@ def truth(app: str, job: Job, inputs: list[str]) -> list[bytes]:
 
 
 def wc(job: Job, inputs: list[str], seed: str) -> Merged:
-    """3 workers; the results are compared at once when the coordinator has ended."""
+    """Run 3 workers, and compare the results as soon as the coordinator exits."""
     coordinator = job.start_coordinator()
     workers = [job.start_worker("wc") for _ in range(3)]
     job.wait(coordinator)
@@ -61,7 +60,7 @@ def wc(job: Job, inputs: list[str], seed: str) -> Merged:
 
 
 def indexer(job: Job, inputs: list[str], seed: str) -> Merged:
-    """2 workers; the results are compared at once when the second worker has ended."""
+    """Run 2 workers, and compare the results as soon as the second worker exits."""
     coordinator = job.start_coordinator()
     background, foreground = (job.start_worker("indexer") for _ in range(2))
     job.wait(foreground)
@@ -82,7 +81,7 @@ def two_workers(app: str) -> Script:
 
 
 def job_count(job: Job, inputs: list[str], seed: str) -> list[bytes]:
-    """4 workers; the last two come when the second has ended, which is when the job is over."""
+    """Run 4 workers. The last two start after the second exits, when the job has finished."""
     coordinator = job.start_coordinator()
     background, foreground = (job.start_worker("jobcount") for _ in range(2))
     job.wait(foreground)
@@ -90,12 +89,12 @@ def job_count(job: Job, inputs: list[str], seed: str) -> list[bytes]:
     for process in (background, coordinator):
         job.wait(process)
     for process in late:
-        process.wait(LIMIT_SECONDS)  # whatever its status: there may be nobody left to ask
+        process.wait(LIMIT_SECONDS)  # any status is fine, since the coordinator may be gone
     return job.merged()
 
 
 class Snapshots(NamedTuple):
-    """The results when the first process had ended, and when all had."""
+    """The output when the first process exited, and when all had exited."""
 
     first: list[bytes]
     last: list[bytes]
@@ -116,8 +115,10 @@ class Crashed(NamedTuple):
 
 
 def crash(job: Job, inputs: list[str], seed: str) -> Crashed:
-    """A worker alone, and three shells, each of which starts a worker when its last has crashed,
-    until all is over. (The original's shells rest for a second in between.)"""
+    """Run one worker, and three loops that each restart a crashed worker until the job ends.
+
+    The original's shell loops sleep for a second between workers.
+    """
     coordinator = job.start_coordinator()
     job.start_worker("crash", seed=f"{seed}/0")
     numbers = iter(range(1, 1000))
@@ -151,14 +152,14 @@ SCRIPTS: Final[dict[str, Script]] = {
     "test_wc": wc,
     "test_indexer": indexer,
 }
-"""The longest first."""
+"""Ordered longest first."""
 
 
 @pytest.fixture(scope="module")
 def running(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[dict[str, "Future[Any]"]]:
-    """The scripts of the tests that were chosen of this module."""
+    """Run the scripts of this module's selected tests."""
     base = tmp_path_factory.mktemp("mr")
     inputs = [f"../{name}" for name in texts.write_texts(base)]
     chosen = [
@@ -179,18 +180,18 @@ def running(
         yield futures
         pool.shutdown(wait=False, cancel_futures=True)
         for job in jobs:
-            job.close()  # ends what a failed script left
+            job.close()  # stops any processes that a failed script left
 
 
 @pytest.fixture
 def outcome(request: pytest.FixtureRequest, running: dict[str, "Future[Any]"]) -> Any:
-    """What came of this test's script."""
+    """The result of this test's script."""
     return running[request.node.name].result()
 
 
 @pytest.mark.release
 def test_wc(outcome: Merged) -> None:
-    """Word count, the whole output in every byte."""
+    """The word count output matches byte for byte."""
     assert len(outcome.truth) > 1_000
     assert outcome.result == outcome.truth
 
@@ -203,26 +204,26 @@ def test_indexer(outcome: Merged) -> None:
 
 @pytest.mark.release
 def test_map_parallelism(outcome: list[bytes]) -> None:
-    """Both workers have mapped, and at some time both did at once."""
+    """Both workers ran map tasks, and did so in parallel at some point."""
     assert len([line for line in outcome if line.startswith(b"times-")]) == 2
     assert [line for line in outcome if re.match(rb"parallel.* 2", line)] != []
 
 
 @pytest.mark.release
 def test_reduce_parallelism(outcome: list[bytes]) -> None:
-    """Two keys or more were reduced while another was."""
+    """At least two keys were reduced in parallel with another."""
     assert len([line for line in outcome if re.match(rb"[a-z] 2", line)]) >= 2
 
 
 @pytest.mark.release
 def test_job_count(outcome: list[bytes]) -> None:
-    """Eight maps were run for eight inputs: none twice, though each takes 2 to 5 s."""
+    """Eight inputs take exactly eight map runs, although each run takes 2 to 5 s."""
     assert outcome == [b"a 8"]
 
 
 @pytest.mark.release
 def test_early_exit(outcome: Snapshots) -> None:
-    """When the first process ends, every result is there and final."""
+    """When the first process exits, the output is complete and final."""
     assert len(outcome.first) == len(texts.NAMES)
     assert outcome.first == outcome.last
 
@@ -230,7 +231,7 @@ def test_early_exit(outcome: Snapshots) -> None:
 @pytest.mark.release
 @pytest.mark.timeout(CRASH_LIMIT_SECONDS + 30)
 def test_crash(outcome: Crashed) -> None:
-    """Workers crash and dawdle in Map and Reduce; the result is right nevertheless."""
+    """The result is correct although workers crash and stall in Map and Reduce."""
     assert outcome.crashes > 0, "no worker has crashed: try another seed"
     assert len(outcome.merged.truth) == 4
     assert outcome.merged.result == outcome.merged.truth

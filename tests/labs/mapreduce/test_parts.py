@@ -28,7 +28,7 @@ def test_a_task_is_handed_out_once_and_reduces_follow_the_last_map() -> None:
     assert schedule.assign(9.9) is None
 
     assert schedule.report(Assignment(MAP, 1, 0))
-    assert schedule.assign(9.9) is None, "a map task is still out"
+    assert schedule.assign(9.9) is None, "a map task is still running"
     assert schedule.report(Assignment(MAP, 0, 0))
     assert schedule.assign(9.9) == Assignment(REDUCE, 0, 0)
     assert not schedule.finished
@@ -51,7 +51,7 @@ def test_a_task_is_handed_out_again_after_ten_seconds_and_not_before(phase: Phas
 
 
 def test_duplicate_task_reports_are_ignored() -> None:
-    """Nor is a task counted twice, which would begin the reduces too early."""
+    """Counting a task twice would start the reduce tasks too early."""
     schedule = Schedule(2, 1)
     for now in (0.0, 10.0):
         schedule.assign(now)
@@ -59,10 +59,10 @@ def test_duplicate_task_reports_are_ignored() -> None:
 
     assert schedule.report(Assignment(MAP, 0, 1))
     assert not schedule.report(Assignment(MAP, 0, 0)), "the straggler"
-    assert not schedule.report(Assignment(MAP, 0, 1)), "a report that was repeated"
-    assert schedule.assign(10.0) is None, "map 1 is still out"
+    assert not schedule.report(Assignment(MAP, 0, 1)), "a duplicate report"
+    assert schedule.assign(10.0) is None, "map 1 is still running"
 
-    assert schedule.report(Assignment(MAP, 1, 0)), "late, and still the first"
+    assert schedule.report(Assignment(MAP, 1, 0)), "a late report counts if it is the first"
     assert schedule.map_attempts == [1, 0]
     assert schedule.assign(10.0) == Assignment(REDUCE, 0, 0)
 
@@ -93,7 +93,7 @@ def test_ihash_matches_the_course() -> None:
 
 
 def test_pairs_round_trip_through_intermediate_files(tmp_path: Path) -> None:
-    """Whatever is in them: spaces, newlines, quotes, any alphabet, bytes that are no UTF-8."""
+    """Pairs may contain spaces, newlines, quotes, any alphabet, and invalid UTF-8."""
     pairs = [Pair("a b\n", '"'), Pair("中", "é"), Pair("\udcff", "\\"), Pair("", "")]
     files.write_pairs(tmp_path, 0, 0, pairs)
     files.write_pairs(tmp_path, 1, 3, pairs)
@@ -104,7 +104,7 @@ def test_pairs_round_trip_through_intermediate_files(tmp_path: Path) -> None:
 
 
 def test_reduce_output_is_published_atomically(tmp_path: Path) -> None:
-    """A reduce that dies on the way leaves no result, nor does one that nobody counted."""
+    """A reduce attempt that crashes or is not accepted leaves no final output."""
 
     class Dying:
         def map(self, file: str, contents: str) -> list[Pair]:

@@ -24,7 +24,7 @@ def makers() -> dict[str, MakeRaft]:
 
 
 def played(make: MakeRaft, recorder: Recorder | None, **given: Any) -> str:
-    """A run with crashes, partitions and losses; returns all that a seed decides."""
+    """Run with crashes, partitions and message loss. Return everything that the seed determines."""
     told: list[object] = []
 
     async def main() -> None:
@@ -66,13 +66,13 @@ def test_recording_does_not_change_the_run(whose: str) -> None:
     assert drawn == plain
     (group,) = recorder.document(ABOUT, [])["groups"]
     leaders = {server for _, server, role, _ in group["roles"] if role == Role.LEADER}
-    assert leaders, "somebody led"
+    assert leaders, "the run must elect a leader"
     assert group["logs"] and group["applied"] and group["messages"]
 
 
 @pytest.mark.parametrize("whose", ["ours", "somebody else's"])
 def test_recorded_logs_match_the_applied_entries(whose: str) -> None:
-    """Of somebody else's Raft nothing but its behaviour is known, and the list is found anyway."""
+    """The recorder must find the log of a student's Raft from its behavior alone."""
     recorder = Recorder()
     logs: list[dict[int, object]] = []
 

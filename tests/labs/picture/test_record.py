@@ -69,7 +69,7 @@ def test_recorded_log_follows_truncation_and_compaction() -> None:
     group.record_log(3.0, "a", 2, 4, [])  # a snapshot up to 2
     assert group.log_of("a") == (2, slots(2))
 
-    group.record_log(4.0, "a", 9, 10, slots(5))  # one that was received
+    group.record_log(4.0, "a", 9, 10, slots(5))  # a snapshot from the leader
     assert group.log_of("a") == (9, slots(5))
 
 
@@ -84,7 +84,7 @@ def test_oldest_changes_are_folded_into_the_initial_state() -> None:
 
     assert len(document["logs"]) == record.CHANGES_MAX + 1
     assert document["logs"][0][:4] == [0, 0, 0, 1]
-    assert document["logs"][0][4][::2] == list(range(1, 51)), "the first fifty at once"
+    assert document["logs"][0][4][::2] == list(range(1, 51)), "the first 50 must be merged"
     assert document["logsFrom"] == 51 * 100
 
 
@@ -97,7 +97,7 @@ def test_responsive_follower_that_never_catches_up_is_identified() -> None:
     group.record_log(0.2, "a", 0, 1, slots(*[2] * 50))
     group.record_log(0.2, "b", 0, 1, slots(*[2] * 50))
     group.record_log(0.2, "c", 0, 1, slots(*[1] * 30))
-    assert group.find_lagging() is None, "nobody has answered yet"
+    assert group.find_lagging() is None, "no follower has replied yet"
 
     for name in ("b", "c"):
         for beat in range(10):

@@ -7,7 +7,7 @@ from tests.support.raft_lab import Play
 
 
 def test_initial_election_3a(play: Play) -> None:
-    """A leader is elected, and without failures it stays one."""
+    """A leader is elected, and remains the leader if nothing fails."""
 
     async def scenario(cluster: RaftCluster) -> None:
         await cluster.check_one_leader()
@@ -24,14 +24,14 @@ def test_initial_election_3a(play: Play) -> None:
 
 
 def test_reelection_3a(play: Play) -> None:
-    """A new leader after the old one's network fails, none without a majority."""
+    """A new leader is elected when the old one is disconnected, but not without a majority."""
 
     async def scenario(cluster: RaftCluster) -> None:
         leader1 = await cluster.check_one_leader()
         cluster.disconnect(leader1)
         await cluster.check_one_leader()
 
-        cluster.connect(leader1)  # the old one does not disturb the new one
+        cluster.connect(leader1)  # the old leader must not disrupt the new one
         leader2 = await cluster.check_one_leader()
 
         cluster.disconnect(leader2)
@@ -48,7 +48,7 @@ def test_reelection_3a(play: Play) -> None:
 
 
 def test_many_elections_3a(play: Play) -> None:
-    """Seven servers, three of them away at a time."""
+    """Seven servers elect leaders with three of them disconnected at a time."""
 
     async def scenario(cluster: RaftCluster) -> None:
         await cluster.check_one_leader()

@@ -9,7 +9,7 @@ from tests.support.raft_lab import Play
 
 
 def random_command(cluster: RaftCluster) -> int:
-    """As large as the tests' commands get: 63 bits."""
+    """Return a random command of 63 bits, the largest size that the tests use."""
     return cluster.rng.getrandbits(63)
 
 
@@ -79,7 +79,7 @@ def test_leader_failure_3b(play: Play) -> None:
 
 
 def test_fail_agree_3b(play: Play) -> None:
-    """A follower comes back and catches up."""
+    """A disconnected follower reconnects and catches up."""
 
     async def scenario(cluster: RaftCluster) -> None:
         await cluster.one(101, 3, retry=False)
@@ -100,7 +100,7 @@ def test_fail_agree_3b(play: Play) -> None:
 
 
 def test_fail_no_agree_3b(play: Play) -> None:
-    """No agreement while too many followers are away."""
+    """No agreement is reached while too many followers are disconnected."""
 
     async def scenario(cluster: RaftCluster) -> None:
         await cluster.one(10, 5, retry=False)
@@ -125,7 +125,7 @@ def test_fail_no_agree_3b(play: Play) -> None:
 
 def test_concurrent_starts_3b(play: Play) -> None:
     async def attempt(cluster: RaftCluster) -> bool:
-        """False when the term moved on meanwhile, which makes the attempt void."""
+        """Return False if the term changed meanwhile, which invalidates the attempt."""
         leader = cluster.server(await cluster.check_one_leader())
         first = leader.start(1)
         if not first.is_leader:
@@ -160,7 +160,7 @@ def test_concurrent_starts_3b(play: Play) -> None:
 
 
 def test_rejoin_3b(play: Play) -> None:
-    """A leader that was away comes back with entries that nobody committed."""
+    """A partitioned leader rejoins with uncommitted entries."""
 
     async def scenario(cluster: RaftCluster) -> None:
         await cluster.one(101, 3, retry=True)
@@ -214,7 +214,7 @@ def test_backup_3b(play: Play) -> None:
             cluster.server(leader2).start(random_command(cluster))
         await asyncio.sleep(ELECTION_SECONDS / 2)
 
-        # 4. The first two and the one left over commit 50, over all that.
+        # 4. The first two and the remaining server commit 50, overwriting the uncommitted ones.
         for i in range(5):
             cluster.disconnect(i)
         for i in (leader1, (leader1 + 1) % 5, other):
@@ -230,10 +230,10 @@ def test_backup_3b(play: Play) -> None:
 
 
 def test_count_3b(play: Play) -> None:
-    """Not too many RPCs: for an election, for agreement, and when idle."""
+    """RPC counts stay low for an election, for agreement, and when idle."""
 
     async def attempt(cluster: RaftCluster) -> bool:
-        """False when the term moved on meanwhile, which makes the attempt void."""
+        """Return False if the term changed meanwhile, which invalidates the attempt."""
         leader = cluster.server(await cluster.check_one_leader())
         before = cluster.rpc_total
         first = leader.start(1)

@@ -16,7 +16,7 @@ def random_command(cluster: RaftCluster) -> int:
 
 
 def take_down(cluster: RaftCluster, i: int) -> None:
-    """2024 disconnects a server and restarts it later; 2025 shuts it down at once."""
+    """Take a server down. The 2024 edition only disconnects it, and 2025 shuts it down at once."""
     if cluster.edition is Edition.E2025:
         cluster.crash(i)
     else:
@@ -45,7 +45,7 @@ def test_persist1_3c(play: Play) -> None:
         take_down(cluster, leader2)
         await cluster.one(14, 2, retry=True)
         await cluster.restart(leader2)
-        await cluster.wait(4, 3, -1)  # leader2 has caught up before the next one goes
+        await cluster.wait(4, 3, -1)  # let leader2 catch up before the next failure
 
         i3 = (await cluster.check_one_leader() + 1) % 3
         take_down(cluster, i3)
@@ -111,8 +111,10 @@ def test_persist3_3c(play: Play) -> None:
 
 
 async def play_the_vote(cluster: RaftCluster) -> None:
-    """Raft (extended), section 5.2: a server votes once in a term, also if it restarts in between.
-    One that forgets its vote gives the term a second leader."""
+    """A server votes once per term, even across a restart (Raft (extended), section 5.2).
+
+    A server that forgets its vote gives the term a second leader.
+    """
     for _ in range(10):
         first = await cluster.check_one_leader()
         cluster.disconnect(first)
@@ -135,16 +137,18 @@ async def play_the_vote(cluster: RaftCluster) -> None:
 
 
 async def pause(cluster: RaftCluster) -> None:
-    """One time in ten up to half a second, otherwise up to 12 ms."""
+    """Sleep for up to 0.5 s one time in ten, and otherwise for up to 12 ms."""
     longest = 500 if cluster.rng.randrange(1000) < 100 else 13
     await asyncio.sleep(cluster.rng.randrange(longest) / 1000)
 
 
 async def play_the_figure(cluster: RaftCluster) -> None:
-    """Raft (extended), figure 8, step by step, which chance seldom comes upon: an entry that a
-    majority holds is overwritten, so nobody may have called it committed."""
+    """Reproduce figure 8 of Raft (extended) step by step, since random runs seldom reach it.
+
+    An entry that a majority holds is overwritten, so no server may have treated it as committed.
+    """
     await cluster.one(random_command(cluster), 5, retry=True)
-    first = await cluster.check_one_leader()  # a: it has an entry that one other gets
+    first = await cluster.check_one_leader()  # a: its entry reaches one other server
     second = (first + 1) % 5
     others = [i for i in range(5) if i not in (first, second)]
     for i in others:
@@ -153,7 +157,7 @@ async def play_the_figure(cluster: RaftCluster) -> None:
     await asyncio.sleep(0.5)
     cluster.disconnect(first)
     cluster.disconnect(second)
-    for i in others:  # b: another leader has one that nobody gets
+    for i in others:  # b: another leader appends an entry that reaches no other server
         cluster.connect(i)
     rival = await cluster.check_one_leader()
     cluster.disconnect(rival)
@@ -161,13 +165,13 @@ async def play_the_figure(cluster: RaftCluster) -> None:
     for i in others:
         cluster.disconnect(i)
     third, last = (i for i in others if i != rival)
-    for i in (first, second, third):  # c: the first entry comes to a majority, in a later term
+    for i in (first, second, third):  # c: the first entry reaches a majority, in a later term
         cluster.connect(i)
     await cluster.check_one_leader()
     await asyncio.sleep(1.0)
     cluster.disconnect(first)
     cluster.disconnect(second)
-    for i in (rival, last):  # d: the other leader's log is the newest here
+    for i in (rival, last):  # d: the other leader's log is the most up to date here
         cluster.connect(i)
     await cluster.one(random_command(cluster), 3, retry=True)
     for i in (first, second):
@@ -177,7 +181,7 @@ async def play_the_figure(cluster: RaftCluster) -> None:
 
 @pytest.mark.slow
 def test_figure8_3c(play: Play) -> None:
-    """Figure 8: leaders crash soon after taking entries, over and over. First the figure itself."""
+    """Figure 8: run the figure itself, then repeatedly crash leaders soon after they append."""
 
     async def scenario(cluster: RaftCluster) -> None:
         await play_the_figure(cluster)
@@ -228,7 +232,7 @@ def test_unreliable_agree_3c(play: Play) -> None:
     ids=lambda edition: edition.value,
 )
 def test_figure8_unreliable_3c(play: Play) -> None:
-    """Figure 8 with losses and, from round 200 on, answers out of another age."""
+    """Figure 8 with message loss and, from round 200 on, long-delayed replies."""
 
     async def scenario(cluster: RaftCluster) -> None:
         await cluster.one(cluster.rng.randrange(10_000), 1, retry=True)
@@ -259,7 +263,7 @@ def test_figure8_unreliable_3c(play: Play) -> None:
 
 
 async def churning_client(cluster: RaftCluster, me: int, stopped: Callable[[], bool]) -> list[int]:
-    """Starts commands on every live server; returns those that it saw committed."""
+    """Start commands on every live server, and return those that were seen committed."""
     seen: list[int] = []
     while not stopped():
         command = random_command(cluster)
@@ -282,7 +286,7 @@ async def churning_client(cluster: RaftCluster, me: int, stopped: Callable[[], b
 
 
 def churn(play: Play, *, reliable: bool) -> None:
-    """Servers come and go while three clients start commands: nothing committed is lost."""
+    """No committed command is lost while servers come and go and three clients start commands."""
 
     async def scenario(cluster: RaftCluster) -> None:
         stop = False

@@ -14,14 +14,14 @@ def random_command(cluster: RaftCluster) -> int:
 
 
 def some(cluster: RaftCluster) -> int:
-    """How many commands bring on a snapshot, now and then."""
+    """Return a random number of commands that sometimes triggers a snapshot."""
     return SNAPSHOT_INTERVAL // 2 + cluster.rng.randrange(SNAPSHOT_INTERVAL)
 
 
 def snapshots_of_a_lagging_server(
     play: Play, *, reliable: bool, disconnect: bool = False, crash: bool = False
 ) -> None:
-    """The tests' `snapcommon`: a server misses what the others cut from their logs."""
+    """The official `snapcommon`: a server misses entries that the others then compact."""
 
     async def scenario(cluster: RaftCluster) -> None:
         await cluster.one(random_command(cluster), 3, retry=True)
@@ -99,7 +99,7 @@ def test_snapshot_all_crash_3d(play: Play, edition: Edition) -> None:
 
 
 def test_snapshot_init_3d(play: Play, edition: Edition) -> None:
-    """What is saved after a restart still has the snapshot in it."""
+    """The state that is saved after a restart still includes the snapshot."""
 
     async def scenario(cluster: RaftCluster) -> None:
         await cluster.one(random_command(cluster), 3, retry=True)

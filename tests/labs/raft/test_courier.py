@@ -28,7 +28,7 @@ def reply(index: int) -> AppendReply:
 
 
 class Pair:
-    """Two couriers that hear each other; `heard[k]` is what came to the k-th."""
+    """Two connected senders. `heard[k]` holds the messages that sender k received."""
 
     def __init__(self) -> None:
         self.network = LabNetwork(Random(1))
@@ -108,7 +108,7 @@ def test_unanswered_request_does_not_consume_a_later_response() -> None:
         await pair.say(1, reply(3))
 
         assert pair.heard[0] == [reply(2), reply(3)]
-        assert pair.network.total_count == 3, "the last answer had nobody waiting"
+        assert pair.network.total_count == 3, "the last reply needs its own RPC"
 
     play(scenario())
 

@@ -17,7 +17,7 @@ from labs.harness.server_lifecycle import Persister
 
 
 class Scribe:
-    """A server that does nothing but save."""
+    """A server that only saves state."""
 
     handlers: Mapping[str, Any] = {}
 

@@ -105,7 +105,7 @@ def believe_every_previous_entry(patch: pytest.MonkeyPatch) -> None:
 
 
 def count_what_is_not_on_disk(patch: pytest.MonkeyPatch) -> None:
-    """It shows where a disk is slower than a follower and the way there and back."""
+    """Count unsynced entries as durable. This shows when a sync is slower than replication."""
     patch.setattr("labrpc.sim.disk.SYNC_SECONDS", 0.01)
     append = Log.append
 
@@ -117,7 +117,7 @@ def count_what_is_not_on_disk(patch: pytest.MonkeyPatch) -> None:
 
 
 async def plan(cluster: RaftCluster) -> None:
-    """Commands, crashes and partitions, 300 rounds of them."""
+    """Run 300 rounds of commands, crashes and partitions."""
     rng = cluster.rng
     for _ in range(300):
         for server in cluster.alive():
@@ -249,7 +249,7 @@ def test_each_invariant_violation_is_detected(
 def test_changed_term_in_a_reloaded_log_is_detected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Begin and end are as they were synced, and so is what the entries say."""
+    """Only a middle entry's term changes. The log's start, end and commands stay as synced."""
 
     load = LogStore.load
 

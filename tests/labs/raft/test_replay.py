@@ -13,7 +13,7 @@ from labs.harness.raft_cluster import RaftCluster
 
 
 def trace(seed: str) -> str:
-    """What a run with crashes, losses and snapshots amounts to."""
+    """Return the trace of a run with crashes, message loss and snapshots."""
     lines: list[object] = []
 
     async def main() -> None:

@@ -11,12 +11,12 @@ from labs.raft import Raft
 from tests.support.raft_lab import PlayMany, Scenario
 
 QUICK_RUNS: Final = 2
-"""`make test` plays our own Raft so often; `labs run raft+` and the release tests play all."""
+"""The runs per test of our own Raft in `make test`. `labs run raft+` and release tests run all."""
 
 
 @pytest.fixture
 def play_many(request: pytest.FixtureRequest) -> PlayMany:
-    # The first run has the very seed that is given: so a failed one is played again at once.
+    # The first run uses exactly the given seed, so that a replay starts with the failed run.
     first = seed_of(request.node.name.partition("[")[0], Edition.E2025)
     is_quick = "not release" in request.config.getoption("markexpr")
 

@@ -20,7 +20,7 @@ Play = Callable[..., None]
 MAXRAFTSTATE = 1000
 NULLS = 100
 SHUTDOWN_SECONDS_MAX = 11.0
-"""A request is tried for 10 s."""
+"""A request is retried for 10 s."""
 
 
 def test_basic_4a(play: Play) -> None:
@@ -56,7 +56,7 @@ def test_leader_failure_4a(play: Play) -> None:
 
 
 def test_leader_partition_4a(play: Play) -> None:
-    """Requests at an isolated leader wait, and end in vain when it hears of another leader."""
+    """Requests at an isolated leader wait, and fail once it learns of a new leader."""
 
     async def scenario(cluster: RsmCluster) -> None:
         await cluster.inc()
@@ -82,7 +82,7 @@ def test_leader_partition_4a(play: Play) -> None:
 
 
 async def count_to_hundred_and_one(cluster: RsmCluster) -> None:
-    """A hundred increments, a restart of all, and one more."""
+    """Increment 100 times, restart all servers, and increment once more."""
     for number in range(100):
         assert await cluster.inc() == number + 1
         await cluster.check_counter(number + 1, SERVERS)
@@ -99,8 +99,11 @@ def test_restart_replay_4a(play: Play) -> None:
 
 
 def test_commands_batched_in_one_entry_are_all_replayed() -> None:
-    """Not an official one: the requests of one moment share an entry, and whoever begins from the
-    rows, after a crash or with a snapshot, does each of them."""
+    """Not an official test.
+
+    Concurrent requests share a log entry. A server that loads its state from the rows, after a
+    crash or from a snapshot, must execute each of them.
+    """
     rows, first = MemoryRows(), Counter()
     machine = _ServiceMachine(first, folds=True)
     machine.reload(rows)
@@ -118,10 +121,10 @@ def test_commands_batched_in_one_entry_are_all_replayed() -> None:
 
 
 async def shut_down_under_load(cluster: RsmCluster) -> None:
-    """Every request that is under way when all servers are killed comes to an end.
+    """Check that every request in flight returns when all servers are killed.
 
-    In virtual time all would be done in 20 ms, so the leader is cut off first; and there is one,
-    which the original does not wait for.
+    In virtual time, all requests would finish in 20 ms, so the leader is partitioned first. Unlike
+    the original, this test waits until there is a leader.
     """
     await cluster.inc()
     cluster.group.isolate(cluster.leader)
@@ -141,7 +144,7 @@ def test_shutdown_4a(play: Play) -> None:
 
 @pytest.mark.slow
 def test_restart_submit_4a(play: Play) -> None:
-    """What waited before a restart is not confused with what is replayed after it."""
+    """Requests that were pending before a restart are not confused with those replayed after it."""
 
     async def scenario(cluster: RsmCluster) -> None:
         await count_to_hundred_and_one(cluster)

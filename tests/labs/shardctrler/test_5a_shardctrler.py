@@ -27,7 +27,7 @@ MOVED_MAX = NSHARDS // 3 + 1
 
 
 async def basic_leave_join(clerk: Clerk) -> list[Config]:
-    """Groups 1 and 2 come and go, one by one; returns the configs on the way."""
+    """Join and remove groups 1 and 2 one by one, and return the resulting configurations."""
     seen = [await check(clerk, [])]
     await clerk.join({1: ["x", "y", "z"]})
     seen.append(await check(clerk, [1]))
@@ -54,7 +54,7 @@ def test_basic_leave_join_5a(play: Play) -> None:
 
 
 def test_basic_historical_queries_5a(play: Play) -> None:
-    """With each server down in turn, every old config is what it was."""
+    """Old configurations stay unchanged while each server is down in turn."""
 
     async def scenario(cluster: ShardCtrlerCluster) -> None:
         clerk = cluster.make_clerk()
@@ -70,7 +70,7 @@ def test_basic_historical_queries_5a(play: Play) -> None:
 
 
 def test_basic_move_5a(play: Play) -> None:
-    """Each shard is moved, and stays where it was moved to."""
+    """Each shard is moved, and stays with its new group."""
 
     async def scenario(cluster: ShardCtrlerCluster) -> None:
         clerk = cluster.make_clerk()
@@ -95,8 +95,10 @@ def test_basic_move_5a(play: Play) -> None:
 
 
 async def basic_concurrent_leave_join(cluster: ShardCtrlerCluster) -> list[int]:
-    """Ten clerks at once, each of whose groups comes and another comes and goes; returns those
-    that stay."""
+    """Run ten concurrent clerks, and return the groups that remain.
+
+    Each clerk joins one group, and joins and removes another.
+    """
     gids = [100 + 10 * i for i in range(CLERKS)]
 
     async def one(gid: int) -> None:
@@ -125,7 +127,7 @@ async def join_five(clerk: Clerk) -> None:
 
 
 def test_basic_minimal_transfer_5a(play: Play) -> None:
-    """Five groups join: no shard moves between groups that were there."""
+    """When five groups join, no shard moves between the existing groups."""
 
     async def scenario(cluster: ShardCtrlerCluster) -> None:
         gids = await basic_concurrent_leave_join(cluster)
@@ -141,7 +143,7 @@ def test_basic_minimal_transfer_5a(play: Play) -> None:
 
 
 def test_basic_minimal_transfer_after_leave_5a(play: Play) -> None:
-    """Five groups leave: what was on the others stays there."""
+    """When five groups leave, the remaining groups keep their shards."""
 
     async def scenario(cluster: ShardCtrlerCluster) -> None:
         gids = await basic_concurrent_leave_join(cluster)
@@ -165,7 +167,7 @@ def check_leaves(before: Config, after: Config, staying: list[int]) -> None:
 
 
 def test_minimal_again_5a(play: Play) -> None:
-    """At most four shards move when a third group comes, and when one of three goes."""
+    """At most four shards move when a third group joins, and when one of three leaves."""
 
     async def scenario(cluster: ShardCtrlerCluster) -> None:
         clerk = cluster.make_clerk()
@@ -194,7 +196,7 @@ def moved(before: Config, after: Config) -> int:
 
 
 def test_multi_leave_join_5a(play: Play) -> None:
-    """Several groups in one call make one config."""
+    """A call with several groups creates one configuration."""
 
     async def scenario(cluster: ShardCtrlerCluster) -> None:
         clerk = cluster.make_clerk()
@@ -231,7 +233,7 @@ async def multi_concurrent_leave_join(cluster: ShardCtrlerCluster) -> list[int]:
 
 
 def test_multi_concurrent_leave_join_5a(play: Play) -> None:
-    """Ten clerks at once, three groups each: more groups than shards."""
+    """Ten concurrent clerks join three groups each, which gives more groups than shards."""
 
     async def scenario(cluster: ShardCtrlerCluster) -> None:
         gids = await multi_concurrent_leave_join(cluster)
@@ -277,7 +279,7 @@ def test_multi_minimal_transfer_after_leave_5a(play: Play) -> None:
 
 
 def test_multi_agree_config_5a(play: Play) -> None:
-    """Who comes after the leader has computed the same config from the same commands."""
+    """The next leader has computed the same configuration from the same commands."""
 
     async def scenario(cluster: ShardCtrlerCluster) -> None:
         gids = await multi_concurrent_leave_join(cluster)

@@ -13,7 +13,7 @@ def names(gid: GroupId) -> list[str]:
 
 
 def test_basic() -> None:
-    """Groups come and go; every configuration on the way is as it should be."""
+    """Every configuration is valid as groups join and leave."""
     config = ShardConfig()
     config.check([])
 

@@ -16,7 +16,7 @@ SLACK_BYTES = 10_000
 
 
 def test_init_query_5a(play: Play) -> None:
-    """The first configuration is stored, and read as it was."""
+    """The first configuration is stored and read back unchanged."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
         config = ShardConfig()
@@ -33,7 +33,7 @@ def test_init_query_5a(play: Play) -> None:
 
 @pytest.mark.slow
 def test_static_one_shard_group_5a(play: Play) -> None:
-    """A clerk goes on when the leader of the only group is shut down."""
+    """A clerk continues when the leader of the only group is shut down."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
         values = await cluster.spread_puts(cluster.make_clerk())
@@ -48,7 +48,7 @@ def test_static_one_shard_group_5a(play: Play) -> None:
 
 
 async def join_one(cluster: ShardGroupsCluster) -> GroupId:
-    """A new group joins, which makes one configuration."""
+    """Join a new group, which creates one configuration."""
     ctrler = cluster.controller.ctrler
     before = (await ctrler.query()).num
     gid = cluster.new_gid()
@@ -76,7 +76,7 @@ def test_join_basic_5a(play: Play) -> None:
 
 @pytest.mark.slow
 def test_delete_basic_5a(play: Play) -> None:
-    """What was moved away is deleted."""
+    """A group deletes the shards that have moved away."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
         def size(gid: GroupId) -> int:
@@ -97,7 +97,7 @@ def test_delete_basic_5a(play: Play) -> None:
 
 @pytest.mark.slow
 def test_join_leave_basic_5a(play: Play) -> None:
-    """A group leaves, and joins again with what it had stored."""
+    """A group leaves, and rejoins with its stored state."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
         ctrler = cluster.controller.ctrler
@@ -138,7 +138,7 @@ async def many_join_leave(cluster: ShardGroupsCluster) -> None:
 
 @pytest.mark.release
 def test_many_join_leave_reliable_5a(play: Play) -> None:
-    """Eight groups come and go."""
+    """Eight groups join and leave."""
     play(many_join_leave)
 
 
@@ -149,7 +149,7 @@ def test_many_join_leave_unreliable_5a(play: Play) -> None:
 
 @pytest.mark.slow
 def test_shutdown_5a(play: Play) -> None:
-    """All groups restart, and know what they own."""
+    """All groups restart, and remember which shards they own."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
         values = await cluster.spread_puts(cluster.make_clerk())
@@ -169,7 +169,7 @@ def test_shutdown_5a(play: Play) -> None:
 
 
 def test_progress_shutdown_5a(play: Play) -> None:
-    """Two groups that are down hold up no other."""
+    """Two groups that are down do not block the others."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
         ctrler = cluster.controller.ctrler
@@ -194,7 +194,7 @@ def keys_on(values: Values, config: ShardConfig, gids: Sequence[GroupId]) -> lis
 
 @pytest.mark.release
 def test_progress_join_5a(play: Play) -> None:
-    """Shards that stay where they are are served while others come and go."""
+    """Shards that do not move are served while other groups join and leave."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
         ctrler = cluster.controller.ctrler
@@ -248,7 +248,7 @@ def test_progress_join_5a(play: Play) -> None:
 
 
 async def putting(cluster: ShardGroupsCluster, clients: int) -> None:
-    """Clients put on one key for 20 s while eight groups come and go."""
+    """Run clients that put to one key for 20 s while eight groups join and leave."""
     ctrler = cluster.controller.ctrler
     loop = asyncio.get_running_loop()
 

@@ -16,7 +16,7 @@ DONE_SECONDS = 2.0
 
 
 async def must_wait(change: "asyncio.Task[None]") -> None:
-    """The change cannot be done yet. (The original waits 2 ns where it means seconds.)"""
+    """Check that the change cannot finish yet. The original waits 2 ns where it means seconds."""
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(asyncio.shield(change), STUCK_SECONDS)
 
@@ -59,7 +59,7 @@ def test_join_leave_5b(play: Play) -> None:
 
 
 def test_recover_ctrler_5b(play: Play) -> None:
-    """Five times a controller is cut off in a change, and the next one finishes it."""
+    """Five times, a controller is partitioned during a change and the next one finishes it."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
         values = await cluster.spread_puts(cluster.make_clerk())

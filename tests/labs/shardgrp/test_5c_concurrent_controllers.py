@@ -17,7 +17,7 @@ ROUNDS_RELIABLE, ROUNDS_UNRELIABLE = 5, 3
 
 
 async def compete(cluster: ShardGroupsCluster) -> None:
-    """Four controllers at once let groups join and leave; what one may not do, it leaves."""
+    """Run four concurrent controllers that join and remove groups. A loser skips its change."""
     values = await cluster.spread_puts(cluster.make_clerk())
     stopped = False
     joins = 0
@@ -50,7 +50,7 @@ def test_acquire_lock_concurrent_unreliable_5c(play: Play) -> None:
 
 
 def test_partition_controller_join_5c(play: Play) -> None:
-    """A controller that was cut off in a join comes back after another has finished it."""
+    """A controller that was partitioned during a join returns after another has finished it."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
         values = await cluster.spread_puts(cluster.make_clerk())
@@ -89,7 +89,7 @@ async def without_clerks(cluster: ShardGroupsCluster, count: int) -> None:
 
 
 async def with_clerks(cluster: ShardGroupsCluster, count: int) -> None:
-    """Clients put for 60 s, on one key, while controllers come and go."""
+    """Run clients that put to one key for 60 s while controllers come and go."""
     loop = asyncio.get_running_loop()
 
     async def meanwhile() -> None:

@@ -12,11 +12,11 @@ from shardctrler.types import ShardId
 from tests.support.shard_groups_lab import Play
 
 SHARD = ShardId(0)
-KEY = "k2"  # of that shard
+KEY = "k2"  # a key of that shard
 
 
 async def change_with(cluster: ShardGroupsCluster, gid: GroupId) -> Change:
-    """The step in which a group joins that is started here; nobody has posted it."""
+    """Start a group, and return the change that joins it, without posting that change."""
     group = await cluster.start_group(gid)
     ctrler = cluster.controller.ctrler
     new = await ctrler.query()
@@ -29,7 +29,7 @@ def clerk_of(cluster: ShardGroupsCluster, gid: GroupId) -> GroupClerk:
 
 
 async def served(cluster: ShardGroupsCluster, gid: GroupId) -> list[int]:
-    """The shards that a group's leader serves."""
+    """Return the shards that a group's leader serves."""
     group = cluster.groups[gid]
     leader = group.servers[group.leader()]
     assert leader is not None
@@ -109,7 +109,7 @@ def test_a_deposed_controller_is_told_so_by_every_call(play: Play) -> None:
 
 @pytest.mark.slow
 def test_of_two_controllers_one_makes_a_configuration(play: Play) -> None:
-    """The loser does nothing, and what the winner made is what both then see."""
+    """The loser does nothing, and both then see the winner's configuration."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
         values = await cluster.spread_puts(cluster.make_clerk())
@@ -132,7 +132,7 @@ def test_of_two_controllers_one_makes_a_configuration(play: Play) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("back", [False, True], ids=["to another group", "to the same group"])
 def test_shards_wait_where_they_are_while_there_is_no_group(play: Play, back: bool) -> None:
-    """The last group may leave; whoever joins then gets what it had."""
+    """The last group may leave, and the next group to join receives its data."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
         ctrler = cluster.controller.ctrler
@@ -154,7 +154,7 @@ def test_shards_wait_where_they_are_while_there_is_no_group(play: Play, back: bo
 
 @pytest.mark.slow
 def test_a_new_group_may_come_under_the_gid_of_one_that_went(play: Play) -> None:
-    """It is brought up to date without the history of its namesake."""
+    """The new group catches up without the history of the earlier group with that GID."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
         ctrler = cluster.controller.ctrler

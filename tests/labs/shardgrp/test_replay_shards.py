@@ -13,7 +13,7 @@ from labs.harness.shard_kv_cluster import Model, ShardKVCluster
 
 
 def trace(seed: str) -> str:
-    """What runs with moves, losses and crashes amount to."""
+    """Return the trace of runs with shard moves, message loss and crashes."""
     lines: list[object] = []
 
     async def store() -> None:

@@ -22,19 +22,21 @@ from raft.types import GroupId
 from shardctrler.types import ShardId
 from tests.support.shard_lab import Play
 
-pytestmark = pytest.mark.release  # `make test` plays the same lab of 2025
+pytestmark = pytest.mark.release  # `make test` runs the 2025 edition of this lab
 
 KEYS = [str(number) for number in range(10)]
 QUIET_SECONDS = 2.0
-"""So long without a completion, and those that are to come have come."""
+"""If no Get completes for this long, no further completions are expected."""
 STATE_BYTES_MAX = 3 * (27 * 1000 + 2 * 3 * 1000 + 6000)
 
 
 async def count_gets(
     cluster: ShardKVCluster, model: Model, ctrler: ShardCtrlerCluster | None = None
 ) -> int:
-    """One Get a key, each by a fresh clerk; how many complete before all is quiet. Each must bring
-    the right value."""
+    """Get each key with a new clerk, and return how many calls complete before they stall.
+
+    Each completed call must return the right value.
+    """
     loop = asyncio.get_running_loop()
     last, done = loop.time(), 0
 
@@ -55,10 +57,10 @@ async def count_gets(
 
 
 class Appenders:
-    """A task a key that appends to it again and again, each with a clerk of its own.
+    """One task per key that appends to it repeatedly, each with its own clerk.
 
     Args:
-        pause: Seconds between two appends; None: as long as a client works on its own.
+        pause: The seconds between two appends, or None for a client's usual think time.
     """
 
     def __init__(
@@ -91,8 +93,11 @@ def restart(cluster: ShardKVCluster, groups: Sequence[int]) -> "asyncio.Future[l
 
 
 async def halves(cluster: ShardKVCluster) -> None:
-    """Let two groups join, and return when each serves its half. The official tests do not wait:
-    there a put waits for its shard's move. Here the old owner serves it until the copy is there."""
+    """Join two groups, and wait until each serves its half of the shards.
+
+    The official tests do not wait, because there a put blocks until its shard has moved. Here, the
+    old owner serves the shard until the transfer completes.
+    """
     await cluster.join(0)
     await cluster.join(1)
     while cluster.watch.served_by(GroupId(GIDS[1])) < NSHARDS // 2:  # noqa: ASYNC110
@@ -119,7 +124,7 @@ def test_static_shards_5a(play: Play) -> None:
 
 
 def test_rejection_5a(play: Play) -> None:
-    """A group turns away what is not its own, whatever the client believes."""
+    """A group rejects requests for shards that it does not own, whatever the client believes."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
         await halves(cluster)
@@ -143,7 +148,7 @@ def test_rejection_5a(play: Play) -> None:
 
 
 def test_join_leave_5b(play: Play) -> None:
-    """Data moves both ways, and is then served without the group it came from."""
+    """Data moves in both directions, and is then served without its previous group."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
         await cluster.join(0)
@@ -165,7 +170,7 @@ def test_join_leave_5b(play: Play) -> None:
 
 
 def test_snapshot_5b(play: Play) -> None:
-    """Everything comes back from snapshots: configuration, shards, sessions."""
+    """The configuration, shards and sessions are all restored from snapshots."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
         await cluster.join(0)
@@ -194,7 +199,7 @@ def test_snapshot_5b(play: Play) -> None:
 
 
 def test_miss_change_5b(play: Play) -> None:
-    """Servers that were down while configurations changed."""
+    """Servers catch up on configuration changes that they missed while down."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
         await cluster.join(0)
@@ -229,7 +234,7 @@ def test_miss_change_5b(play: Play) -> None:
 
 
 def test_concurrent1_5b(play: Play) -> None:
-    """Appends while shards move and groups crash whole."""
+    """Clients append while shards move and whole groups crash."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
         await cluster.join(0)
@@ -265,7 +270,7 @@ def test_concurrent1_5b(play: Play) -> None:
 
 
 def test_concurrent2_5b(play: Play) -> None:
-    """After a restart that replays the whole log the sources of shards are still found."""
+    """The sources of shards are still found after a restart that replays the whole log."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
         for group in (1, 0, 2):
@@ -298,7 +303,7 @@ def test_concurrent2_5b(play: Play) -> None:
 
 
 def test_concurrent3_5b(play: Play) -> None:
-    """Twelve seconds of moves, and of all groups crashing at once."""
+    """For twelve seconds, shards move and all groups crash at once."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
         await cluster.join(0)
@@ -331,7 +336,7 @@ def test_concurrent3_5b(play: Play) -> None:
 
 
 def test_unreliable1_5b(play: Play) -> None:
-    """Moves on a network that loses one message in ten."""
+    """Shards move on a network that loses one message in ten."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
         await cluster.join(0)
@@ -352,7 +357,7 @@ def test_unreliable1_5b(play: Play) -> None:
 
 
 async def moves(cluster: ShardKVCluster) -> None:
-    """What goes on during Unreliable2 and Unreliable3."""
+    """Run the configuration changes of Unreliable2 and Unreliable3."""
     await asyncio.sleep(0.15)
     await cluster.join(1)
     await asyncio.sleep(0.5)
@@ -368,7 +373,7 @@ async def moves(cluster: ShardKVCluster) -> None:
 
 
 def test_unreliable2_5b(play: Play) -> None:
-    """An append that is sent again, here or there, is done once."""
+    """A retried append is applied once, whether it goes to the same group or another."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
         await cluster.join(0)
@@ -423,7 +428,7 @@ def test_unreliable3_5b(play: Play) -> None:
 
 
 def test_challenge1_delete(play: Play) -> None:
-    """What was handed off is deleted, everywhere: all that nine servers hold is bounded."""
+    """Every replica deletes the shards that it handed off, which bounds the nine servers' total."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
         await cluster.join(0)
@@ -460,7 +465,7 @@ def test_challenge1_delete(play: Play) -> None:
 
 
 def test_challenge2_unaffected(play: Play) -> None:
-    """Shards that stay where they are are served while others cannot come."""
+    """Shards that do not move are served while other shards cannot arrive."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
         await cluster.join(0)
@@ -485,7 +490,7 @@ def test_challenge2_unaffected(play: Play) -> None:
 
 
 def test_challenge2_partial(play: Play) -> None:
-    """A shard that has come is served, though others of the same change never come."""
+    """A shard that has arrived is served, although others of the same change never arrive."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
         await cluster.join(0, 1, 2)
@@ -505,9 +510,12 @@ def test_challenge2_partial(play: Play) -> None:
 
 
 async def until_moved(cluster: ShardKVCluster, config: Config) -> None:
-    """Until group 1 has what it owns. The original takes that from the answers, which come from the
-    new owner alone; here the former one answers until the shard is there, and where a tenth of all
-    messages is lost that is later than a second once in 160 seeds."""
+    """Wait until group 1 has taken over its shards.
+
+    The original infers this from the replies, which there come only from the new owner. Here, the
+    previous owner replies until the shard has arrived. With 10% message loss, that takes more than
+    a second in one of 160 seeds.
+    """
     shards = [ShardId(at) for at, gid in enumerate(config.shards) if gid == GIDS[1]]
     while not any(  # noqa: ASYNC110 - nobody tells
         all(server.group.machine.has_taken_over(shard, config.num) for shard in shards)
@@ -517,8 +525,10 @@ async def until_moved(cluster: ShardKVCluster, config: Config) -> None:
 
 
 def owned_keys(model: Model, shards: Sequence[int], gid: int) -> list[str]:
-    """The keys of the shards that a group owns (by the key's shard: the original took the key's
-    number for one)."""
+    """Return the keys of the shards that a group owns.
+
+    The original mistakes a key's number for its shard.
+    """
     keys = [key for key in model.values if shards[key2shard(key.encode())] == gid]
     assert keys, f"group {gid} owns nothing"
     return keys
