@@ -79,8 +79,7 @@ async def fill(clerk: Clerk, name: str) -> dict[str, tuple[str, int]]:
 
 
 async def make(directory: Path) -> dict[str, tuple[str, int]]:
-    """Create a store with half of its data in tables behind a compacted log, and half in the
-    log."""
+    """Create a store with half its data in tables behind a compacted log, and half in the log."""
     usual, often = raft.host.host.CompactionConfig, raft.host.host.HOUSEKEEPING_SECONDS
     eager = partial(usual, log_entries_max=1, keep_entries=2)
     vars(raft.host.host).update(CompactionConfig=eager, HOUSEKEEPING_SECONDS=0.05)

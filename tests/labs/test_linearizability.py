@@ -124,8 +124,7 @@ def test_two_concurrent_unknown_deletes_may_both_take_effect() -> None:
 
 
 def simulated(rng: Random, clients: int, count: int) -> list[Operation]:
-    """Generate a history of a correct register, with a random instant for each operation's
-    effect."""
+    """Generate a correct register's history. Each operation takes effect at a random instant."""
     operations: list[tuple[float, Operation]] = []
     for client in range(clients):
         now = 0.0

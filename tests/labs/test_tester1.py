@@ -82,8 +82,7 @@ def test_basic() -> None:
 
 
 def test_shutdown_server() -> None:
-    """A shutdown kills the service, and no call reaches that instance again, even after a
-    restart."""
+    """A shutdown kills the service, and no call reaches that instance, even after a restart."""
     seed = seed_of("test_shutdown_server", EDITION)
 
     async def main() -> None:

@@ -111,8 +111,7 @@ class Programs:
         return [about for verb, about in notes if verb == what]
 
     def go_on(self) -> None:
-        """Wait until the programs make progress, that is, until a different one has held the
-        lock."""
+        """Wait for ten more transfers, and for another increment under the lock."""
         done, counted = len(self.said("done")), len(self.said("counted"))
         wait_for(lambda: len(self.said("done")) >= done + 10, "ten transfers", 60)
         wait_for(lambda: len(self.said("counted")) > counted, "a count", 60)

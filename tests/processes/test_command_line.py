@@ -60,8 +60,7 @@ def test_list_piped_to_head_exits_141_silently(cluster: Cluster) -> None:
 
 @pytest.mark.release
 def test_escaped_keys_from_list_work_with_get_and_delete(cluster: Cluster) -> None:
-    """`list` escapes bytes that are unsafe for a terminal, and `--escaped` must accept that
-    form."""
+    """`list` escapes bytes that are unsafe for a terminal, and `--escaped` accepts that form."""
     keys = [b"odd/a\xff", b"odd/b\n\\n", "odd/c\u202e\x85 '".encode()]
     for key in keys:
         assert cluster.cli("put", key, "v").status == 0

@@ -71,8 +71,10 @@ def damage(path: Path, kind: str) -> None:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three nodes with tables and compacted logs. n3 stays stopped, and tests damage copies of
-    it."""
+    """Three nodes with tables and compacted logs.
+
+    n3 stays stopped, and tests damage copies of its directory.
+    """
 
     async def fill(cluster: Cluster) -> None:
         async with cluster.eyes() as eyes, aio.connect(cluster.endpoints) as clerk:

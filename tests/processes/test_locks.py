@@ -122,8 +122,7 @@ def test_lock_returns_the_exit_status_of_its_command(
     ),
 )
 def test_terminated_waiter_leaves_the_queue(cluster: Cluster, number: int, status: int) -> None:
-    """Otherwise its claim would remain for a TTL, and later clients would wait for a dead
-    process."""
+    """Otherwise its claim would stay for a TTL, and others would wait for a dead process."""
     with locked(cluster, "left", "--", "sleep", "60") as holds:
         wait_for(lambda: b"holds" in cluster.cli("lock", "left").out, "a holder")
         with locked(cluster, "left", "--ttl", "600", "--", "echo", "it ran") as waits:
@@ -172,8 +171,7 @@ exec timeout 600 sleep 607
 def test_all_descendants_exit_before_the_next_holder_runs(
     cluster: Cluster, end: signal.Signals | None
 ) -> None:
-    """This includes orphans, processes that ignore SIGTERM, and other process groups or
-    sessions."""
+    """This includes orphans, other process groups and sessions, and those ignoring SIGTERM."""
     name = f"all-{end}"
     with locked(cluster, name, "--ttl", "6", "--", "sh", "-c", ALL_KINDS) as job:
         wait_for(lambda: len(descendants(job.pid)) == 10, "five sleepers, and who keeps them")
@@ -202,8 +200,7 @@ print("came", len(came), flush=True)
 
 
 def test_ctrl_c_reaches_a_command_once(cluster: Cluster) -> None:
-    """The terminal already delivers the signal, and many programs abort their work on a second
-    one."""
+    """The terminal already delivers the signal, and many programs abort on a second one."""
     ours, theirs = pty.openpty()
     with subprocess.Popen(
         [*PROGRAM, "lock", "terminal", "--", sys.executable, "-c", COUNTS_CTRL_C],
@@ -298,8 +295,7 @@ def test_script_holding_a_lock_can_write_keys_files_and_ttls(cluster: Cluster) -
 
 @pytest.mark.release
 def test_lease_keeps_its_key_while_the_command_runs(cluster: Cluster) -> None:
-    """The lease restores a deleted key, but leaves alone a value that another client has
-    written."""
+    """The lease restores a deleted key, but does not overwrite another client's value."""
     command = [*PROGRAM, "lease", "web/7", "here", "--ttl", "5", "--", "sleep", "60"]
     named = environment(SHARDKV_ENDPOINTS=",".join(cluster.endpoints))
     with subprocess.Popen(command, env=named, stderr=subprocess.PIPE, text=True) as serves:

@@ -150,8 +150,7 @@ def test_cluster_tolerates_slow_stalled_and_broken_links(
 async def noise(
     cluster: Cluster, eyes: Eyes, links: Links, load: Load, cycles: int, operations: int
 ) -> None:
-    """Inject garbage into new connections, then limit links to 300 kB/s, then refuse
-    connections."""
+    """Inject garbage into new connections, limit links to 300 kB/s, then refuse connections."""
     every = list(links)
     for cycle in range(3 * cycles):
         link = every[cycle % len(every)]

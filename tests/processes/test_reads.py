@@ -17,8 +17,7 @@ def listed_rows(cluster: Cluster, prefix: str) -> list[dict[str, Any]]:
 
 @pytest.mark.smoke
 def test_export_and_import_round_trip(cluster: Cluster, tmp_path: Path) -> None:
-    """Import files, list and export them, import the export under another prefix, and list
-    again."""
+    """Import, list and export files, import the export under another prefix, and list again."""
     site = tmp_path / "site"
     site.mkdir()
     for number in range(300):

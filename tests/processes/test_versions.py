@@ -81,9 +81,11 @@ async def load_for(load: Load, seconds: float) -> None:
 
 
 async def refused_on_the_wire(cluster: Cluster, eyes: Eyes, load: Load) -> None:
-    """Check that nodes two versions apart reject each other, and that both name the two versions.
+    """Check that nodes two versions apart reject each other, and that each names both versions.
+
     n1 runs the current version and n2 is two versions newer. n3 is in between and talks to both, so
-    the store stays available. Followers do not talk to each other, so n1 is made a leader."""
+    the store stays available. Followers do not talk to each other, so n1 is made a leader.
+    """
     cluster.send("n2", signal.SIGTERM)
     await asyncio.to_thread(cluster.wait_ended, "n2")
     await asyncio.to_thread(cluster.restart, "n2", program=AFTER_NEXT)

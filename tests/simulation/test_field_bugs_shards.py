@@ -47,8 +47,7 @@ class Scene:
         self.moving = True
 
     async def moves(self, shard: ShardId, *, pause: float = 0.25) -> None:
-        """Move the shard from A to B and back repeatedly, then wait for the migrations to
-        finish."""
+        """Move the shard from A to B and back repeatedly, and wait for it to settle."""
         for number in range(MOVES):
             await self.admin.move(shard, (B, A)[number % 2])
             await asyncio.sleep(pause)
@@ -248,8 +247,7 @@ def reads_before_the_install(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_generation_is_used_twice(patch: pytest.MonkeyPatch) -> None:
-    """Reuse a generation, so that an owner's leftover data reappears when the shard returns
-    (H03)."""
+    """Reuse a generation, so that leftover data reappears when the shard returns (H03)."""
     patch.setattr(shardkv.statemachine.transitions, "Generation", lambda index: 1)
 
 

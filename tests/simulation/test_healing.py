@@ -150,8 +150,7 @@ def test_groups_without_quorum_wait_for_nodes_to_return() -> None:
 
 
 def test_replacement_is_cancelled_if_node_returns_first() -> None:
-    """The empty n7 is chosen as the replacement, but is paused and cannot catch up before n3
-    returns."""
+    """The empty n7 is the replacement, but is paused and cannot catch up before n3 returns."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         cluster.nodes["n3"].crash()
@@ -312,8 +311,7 @@ def test_orphaned_learner_is_removed() -> None:
 
 @pytest.mark.slow
 def test_healer_does_not_cancel_operator_replacement() -> None:
-    """The operator replaces the live n4, which the healer must not treat as a node that
-    returned."""
+    """The operator replaces the live n4, which the healer must not treat as having returned."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         gid = GroupId(1)
@@ -485,8 +483,10 @@ def test_writes_are_rejected_while_all_disks_are_full() -> None:
 
 @pytest.mark.slow
 def test_node_with_slow_disk_transfers_leadership() -> None:
-    """Every sync takes 1.5 E. Clients wait for one or two leadership transfers, not for the
-    disk."""
+    """Every sync takes 1.5 E.
+
+    Clients wait for one or two leadership transfers, and not for the slow disk.
+    """
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         clients = Clients(cluster, "slow")

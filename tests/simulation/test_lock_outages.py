@@ -41,8 +41,7 @@ async def all_stand_still(cluster: SimCluster) -> None:
 
 
 async def leaders_are_cut_off(cluster: SimCluster) -> None:
-    """Isolate the leaders from the other nodes and the client, so that reachable ones are
-    elected."""
+    """Isolate the leaders from their peers and the client, so reachable ones are elected."""
     led = {leader.name for gid in cluster.gids if (leader := cluster.leader(gid)) is not None}
     name = min(led)
     others = [node.address for node in cluster.nodes.values() if node.name != name]

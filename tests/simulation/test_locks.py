@@ -41,8 +41,7 @@ def on_a_cluster(
 @pytest.mark.slow
 @pytest.mark.parametrize("is_old", [False, True], ids=["nodes of today", "nodes of before"])
 def test_lock_is_exclusive_and_fifo(is_old: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Older nodes do not report a claim's position, so clients must inspect the queue
-    themselves."""
+    """Older nodes do not report a claim's position, so clients inspect the queue themselves."""
     if is_old:
         monkeypatch.setattr(QueueService, "__init__", lambda *_: None)
 

@@ -80,8 +80,10 @@ Story = Callable[[SimCluster, Operators], Coroutine[Any, Any, None]]
 
 
 def play(seed: object, story: Story, *, clients: int = 4) -> None:
-    """Run a scenario on six nodes, under client load whose history is checked. n1, n2 and n3 host
-    the controller and group 2, and the other nodes host group 1."""
+    """Run a scenario on six nodes, under client load whose history is checked.
+
+    n1, n2 and n3 host the controller and group 2, and the other nodes host group 1.
+    """
     history = History()
 
     async def main() -> None:

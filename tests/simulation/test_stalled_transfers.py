@@ -110,8 +110,7 @@ def test_source_serves_shard_while_target_disk_is_full(
 
 @pytest.mark.release
 def test_shards_can_move_off_a_group_with_full_disks() -> None:
-    """A group applies the next configuration only after it has finished the previous one's
-    moves."""
+    """A group applies the next configuration only after finishing the previous one's moves."""
 
     async def main() -> None:
         placement = {CONTROLLER: NODES[:3], ONE: NODES[:3], TWO: NODES[3:6]}

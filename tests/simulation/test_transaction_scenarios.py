@@ -95,8 +95,7 @@ class Scene(NamedTuple):
         return True
 
     async def found(self) -> bool:
-        """Return whether another client sees the transfer, checking that it sees all of it or
-        none."""
+        """Return whether another client sees the transfer. It must see all of it or none."""
         balances = [
             int(await self.witness.get(key, timeout=SOON_SECONDS) or b"0") for key in (FROM, TO)
         ]
@@ -396,8 +395,7 @@ def test_replayed_frames_have_no_effect_after_completion() -> None:
 
 @pytest.mark.slow
 def test_migrating_coordinator_decides_exactly_once() -> None:
-    """Transfers continue while the home shard freezes, so some commits follow the freeze in the
-    log."""
+    """Transfers continue while the home shard freezes, so some commits follow the freeze."""
 
     async def story(scene: Scene) -> None:
         probes, moves = scene.cluster.observer.probes, 0

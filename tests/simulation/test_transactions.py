@@ -80,8 +80,7 @@ def transferred(seed: int, seconds: float = 12.0) -> Mapping[str, int]:
 
 
 async def unlocked(cluster: SimCluster) -> None:
-    """Check that all locks are soon released and all transactions resolved, despite crashes
-    (X6)."""
+    """Check that all locks are soon released and transactions resolved, despite crashes (X6)."""
     loop, transactions = asyncio.get_running_loop(), cluster.oracle.transactions.map
     healed = loop.time()
     while transactions.leftovers():
@@ -110,8 +109,7 @@ async def move(admin: ControllerClient, chance: Chance) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", some([range(1), *[range(at, at + 8) for at in range(1, 65, 8)]]))
 def test_transfers_are_strictly_serializable_under_faults(seeds: Sequence[int]) -> None:
-    """X1 to X3 and X8: each transfer applies atomically and at most once, between call and
-    reply."""
+    """X1 to X3, X8: each transfer applies atomically, at most once, between call and reply."""
     seen: dict[str, int] = {}
     for seed in seeds:
         for what, times in transferred(seed).items():

@@ -127,8 +127,7 @@ async def until(condition: Callable[[], object], seconds: float, what: str) -> N
 @pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True], ids=["a follower", "the leader"])
 def test_divergent_replica_is_rebuilt_automatically(leads: bool) -> None:
-    """With only three nodes, the new replica is created on the same node and filled by the
-    others."""
+    """With only three nodes, the new replica is on the same node and is filled by the others."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         inspectors = inspecting(cluster)

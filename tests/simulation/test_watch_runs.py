@@ -36,8 +36,7 @@ def test_watch_converges_to_store_contents(seed: int) -> None:
 
 
 def lists_before_it_asks(patch: pytest.MonkeyPatch) -> None:
-    """Start tracking changes only after the initial listing, so that changes during it are
-    missed."""
+    """Track changes only from the end of the initial listing, and miss those during it."""
     end = WatchState.end_list
 
     def end_list(self: WatchState, shards: Sequence[ShardId]) -> object:

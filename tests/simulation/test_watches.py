@@ -268,8 +268,7 @@ def test_shared_watches_converge_despite_slow_or_closed_peers(
 
 
 def test_only_long_polls_are_coalesced() -> None:
-    """A request that does not wait must not share a response in flight, which may lack new
-    changes."""
+    """A request that does not wait must not share a response in flight, which may be stale."""
 
     class Leader:
         asked = 0

@@ -195,8 +195,7 @@ def test_leaderless_stale_read_is_served_only_within_max_age() -> None:
 
 
 def test_new_client_serves_stale_reads_without_controller() -> None:
-    """The newest configuration cannot be determined, but any configuration will do for a stale
-    read."""
+    """The newest configuration is unknown, but any configuration will do for a stale read."""
 
     async def story(world: World) -> None:
         await leaderless(world)

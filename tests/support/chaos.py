@@ -523,8 +523,10 @@ class ChaosWorld(World):
         return self.oracle
 
     async def converge(self) -> None:
-        """Require a commit within 25 E of healing, and agreement of all members within 60 E. Extra
-        time is allowed for delayed messages and for membership changes in progress."""
+        """Require a commit within 25 E of healing, and agreement of all members within 60 E.
+
+        Extra time is allowed for delayed messages and for membership changes in progress.
+        """
         healed, longest = self._loop.time(), self.knobs.config.election_seconds_max
         until = healed + 25 * longest + LATE_SECONDS
         attempt = 0

@@ -74,7 +74,6 @@ class ControllerWorld(World):
         return [node.controller for node in self.nodes.values() if isinstance(node, ControllerNode)]
 
     async def register_nodes(self, client: ControllerClient) -> None:
-        """Register the nodes as they do at startup, so that followers know their leader's
-        address."""
+        """Register the nodes as at startup, so that followers know their leader's address."""
         for name in self.nodes:
             await client.register_node(NodeId(name), NodeAddresses(client=name, peer=name))

@@ -159,8 +159,7 @@ class World:
         return node
 
     async def join(self, name: str) -> Node:
-        """Add a node's replica as the product does: through the log, and then by explicit
-        command."""
+        """Add a node's replica as the product does: through the log, then by a command."""
         node = await self.add_node(name)
         leader = await self.leader()
         leader.replica.change_members(add=[(NodeId(name), node.address)])

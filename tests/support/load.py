@@ -69,8 +69,7 @@ class Load:
         await self._stack.aclose()
 
     async def some(self, operations: int, seconds: float = 20) -> None:
-        """Wait until this many more operations are acknowledged, to ensure that there is real
-        load."""
+        """Wait until this many more operations are acknowledged, to ensure real load."""
         goal = self.acknowledged + operations
         async with asyncio.timeout(seconds), self._acknowledged:
             while self.acknowledged < goal:

@@ -497,8 +497,10 @@ class Cluster:
         return max(leads, key=lambda node: node.core.term if node.core else Term(0))
 
     def converge(self) -> None:
-        """After healing, require a leader, a new command applied by all, and equal states
-        (L1-L3)."""
+        """After healing, require a leader, a new command on all nodes, and equal states.
+
+        These are the invariants L1 to L3.
+        """
         self.heal()
         self.run(15.0)
         leader = self.leader()

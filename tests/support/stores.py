@@ -159,8 +159,7 @@ class Group:
         ]
 
     def restart(self) -> None:
-        """Simulate a crash and reload from the rows, which must restore the same in-memory
-        state."""
+        """Simulate a crash and a reload, which must restore the same in-memory state."""
         before = self.machine
         self.machine = StoreMachine(self.gid, before.nshards, **self._limits)
         self.machine.reload(self.rows)

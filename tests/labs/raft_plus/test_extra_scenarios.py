@@ -83,8 +83,7 @@ def test_stale_candidate(play_many: PlayMany) -> None:
 
 @pytest.mark.release
 def test_laggards(play_many: PlayMany) -> None:
-    """Partitioned leaders accumulate entries that must be truncated, and followers fall far
-    behind."""
+    """Partitioned leaders gather entries that must be truncated, and followers lag far behind."""
     play_many(
         with_faults(FaultPlan(commands=0.15, pause=(0.6, 2.5), leaders=0.9, crash=0.1)), runs=6
     )
