@@ -4,8 +4,8 @@ This module contains the public methods, which only validate their arguments and
 
 - `Operations` (`engine/operations.py`) runs single-key reads and writes and documents their
   possible outcomes.
-- `Transactions` and `TtlClient` run transactions and TTL operations. Each is a subclass of
-  `Operations` with its own links.
+- `Transactions`, a subclass of `Operations` with its own links, runs transactions. `TtlClient`
+  runs TTL operations on such an engine.
 - Listings, views, watches, caches, leases, locks and files each have their own module.
 
 `shardkv/consistency.py` describes the consistency levels of reads.
@@ -108,7 +108,7 @@ from shardkv.util.lazy_import import fork_safe
 if TYPE_CHECKING:
     from shardkv.client.hint_nodes import HintNodes
     from shardkv.client.own_writes import Acknowledged
-    from shardkv.client.range_delete import KeyRange, RangeDeletes
+    from shardkv.client.range_delete import KeyRange, RangeDeleteEngine
     from shardkv.client.recipes.cache import Cache
     from shardkv.client.recipes.files import Files
     from shardkv.client.recipes.leases import Lease
@@ -222,7 +222,7 @@ class Clerk:
         # Each of these is created on first use.
         self._txn: dict[str, Transactions] = {}  # By RPC method.
         self._ttl: dict[str, TtlClient] = {}  # By RPC method.
-        self._range_deletes: RangeDeletes | None = None
+        self._range_deletes: RangeDeleteEngine | None = None
         self._watches: Watches | None = None
         self._hint_nodes: HintNodes | None = None
         self._hint_sender: HintSender | None = None
@@ -1608,9 +1608,8 @@ class Clerk:
         Gateways use this to run many requests without a task for each. The future must not be
         cancelled.
         """
-        client = self._ttl.get(KV_4) or self._ttl_client(
-            is_fine=True
-        )  # `ask` checks that it is open.
+        # `submit` checks that the engine is open.
+        client = self._ttl.get(KV_4) or self._ttl_client(is_fine=True)
         return client.submit_get_with_ttl(encode_key(key))
 
     def start_get_ttl(self, key: bytes) -> "asyncio.Future[TtlResult]":
@@ -1646,7 +1645,7 @@ class Clerk:
         check_transaction([Part(ShardId(0), conditions, wanted)])
         client = self._ttl_client(needs_fine_grained_ttl(wanted))
         pending = AnchoredPending(self._loop.create_future(), conditions, wanted, home)
-        return await client.transact(pending, timeout)
+        return await client.engine.transact(pending, timeout)
 
     async def queue_status(self, prefix: bytes, key: bytes, seconds: float) -> "QueueStatus":
         """Wait up to `seconds` for a key to reach the head of its queue, and return its status.
@@ -1659,9 +1658,10 @@ class Clerk:
         return await client.queue_status(prefix, key, seconds) if client else QueueStatus.UNKNOWN
 
     def shard_of(self, key: bytes) -> ShardId:
-        """Return the shard of a key that this client has written with a TTL."""
-        assert KV_3 in self._ttl, "a key with a TTL must have been written first"
-        return self._ttl[KV_3].shard_of(key)
+        """Return the shard of a key that this client has written."""
+        routing = self._operations.shared.view.routing
+        assert routing is not None, "an earlier write must have set the routing"
+        return routing(key)
 
     async def get_ttl(self, key: bytes | str, *, timeout: float | None = None) -> TtlResult:
         """Return the key's version, or 0 if it does not exist, and its remaining TTL in ms."""
@@ -1742,7 +1742,7 @@ class Clerk:
     def engine_for(self, writes: Sequence[Write]) -> Transactions:
         """Return the engine for a transaction with these writes."""
         if [write for write in writes if write.ttl_ms is not None]:
-            return self._ttl_client(needs_fine_grained_ttl(writes))
+            return self._ttl_client(needs_fine_grained_ttl(writes)).engine
         return self._transaction_client(KV_2)
 
     async def read_locked(
@@ -1778,22 +1778,22 @@ class Clerk:
         session: ReadSession | None,
         timeout: float | None,
     ) -> Awaitable[int]:
+        from shardkv.client.range_delete import RangeDelete, RangeDeleteEngine
+
         self._operations.check_open()
         if self._range_deletes is None:
-            from shardkv.client.range_delete import RangeDeletes
-
-            self._range_deletes = self._operations.sibling_engine(RangeDeletes)
-        marks = check_session(session, self._cluster)
-        return self._range_deletes.delete(keys, progress, marks, timeout)
+            self._range_deletes = self._operations.sibling_engine(RangeDeleteEngine)
+        session = check_session(session, self._cluster)
+        return RangeDelete(self._range_deletes, keys, progress, session, timeout).run()
 
     def _ttl_client(self, is_fine: bool = False) -> "TtlClient":
-        """Return the engine for TTL operations, or for those that need feature level 4."""
+        """Return the client for TTL operations, or for those that need feature level 4."""
         self._operations.check_open()
         method = KV_4 if is_fine else KV_3
         if method not in self._ttl:
             from shardkv.client.txn.ttl_client import TtlClient, TtlLink  # Imported on first use.
 
-            self._ttl[method] = self._operations.sibling_engine(TtlClient, method, TtlLink)
+            self._ttl[method] = TtlClient(self.engine.sibling_engine(Transactions, method, TtlLink))
         return self._ttl[method]
 
     async def _write_one_with_ttl(

@@ -137,34 +137,12 @@ def _check_bound(value: object, what: str) -> bytes:
     return found
 
 
-class RangeDeletes(Operations):
+class RangeDeleteEngine(Operations):
     """The request engine for range deletes.
 
-    It has its own frames, so an older node that rejects them does not affect other operations.
+    It has its own frames, so an older node that rejects them does not affect other operations. It
+    overrides only how such a rejection is retried and reported.
     """
-
-    async def delete(
-        self,
-        keys: KeyRange,
-        progress: Callable[[int], object] | None,
-        session: ReadSession | None,
-        timeout: float | None,
-    ) -> int:
-        """Delete the keys in every shard, and return their number. See `Clerk.delete_prefix`."""
-        if progress is not None and not callable(progress):
-            raise InvalidArgument(f"progress must be a function, not {type(progress).__name__}")
-        if keys.is_empty:
-            return 0
-        run = _RangeDelete(self, keys, progress, session, timeout)
-        try:
-            pinned = pinned_shard(await self.routing(timeout), keys.prefix)
-            assert self.config is not None, "the routing is set with the first configuration"
-            everywhere = map(ShardId, range(len(self.config.shards)))
-            await run.run(everywhere if pinned is None else iter([pinned]))
-        except ShardKVError as error:
-            error.deleted = run.deleted
-            raise
-        return run.deleted
 
     def _on_rejected(self, gid: GroupId, pending: Pending, result: Result) -> None:
         if isinstance(pending, StepPending):
@@ -187,34 +165,47 @@ class RangeDeletes(Operations):
         return super()._describe_failure(pending)
 
 
-class _RangeDelete:
-    """The state of one range delete."""
+class RangeDelete:
+    """One range delete. See `Clerk.delete_prefix`."""
 
     def __init__(
         self,
-        engine: Operations,
+        engine: RangeDeleteEngine,
         keys: KeyRange,
         progress: Callable[[int], object] | None,
         session: ReadSession | None,
         timeout: float | None,
     ) -> None:
-        self.deleted = 0
+        if progress is not None and not callable(progress):
+            raise InvalidArgument(f"progress must be a function, not {type(progress).__name__}")
+        self._deleted = 0
         self._engine, self._keys, self._progress = engine, keys, progress
-        self._marks, self._timeout = session, timeout
+        self._session, self._timeout = session, timeout
         self._loop = asyncio.get_running_loop()
         self._step_slots = asyncio.Semaphore(CONCURRENT_STEPS)
         self._next_start = 0.0  # The loop time at which the next full step may start.
         self._failure: Exception | None = None
 
-    async def run(self, shards: Iterator[ShardId]) -> None:
-        """Empty the range in these shards.
+    async def run(self) -> int:
+        """Delete the keys in every shard, and return their number.
 
         After a failure, no more steps start, and the error is raised when those in flight have been
         counted. An unknown outcome takes precedence, because it makes the count a lower bound.
         """
-        await asyncio.gather(*[self._delete_shards(shards) for _ in range(CONCURRENT_SHARDS)])
-        if self._failure is not None:
-            raise self._failure
+        if self._keys.is_empty:
+            return 0
+        try:
+            pinned = pinned_shard(await self._engine.routing(self._timeout), self._keys.prefix)
+            config = self._engine.config
+            assert config is not None, "the routing is set with the first configuration"
+            shards = map(ShardId, range(len(config.shards))) if pinned is None else iter([pinned])
+            await asyncio.gather(*[self._delete_shards(shards) for _ in range(CONCURRENT_SHARDS)])
+            if self._failure is not None:
+                raise self._failure
+        except ShardKVError as error:
+            error.deleted = self._deleted
+            raise
+        return self._deleted
 
     async def _delete_shards(self, shards: Iterator[ShardId]) -> None:
         for shard in shards:
@@ -234,20 +225,17 @@ class _RangeDelete:
             return None
         prefix, _, end = self._keys
         pending = StepPending(self._loop.create_future(), shard, prefix, start, end, keys_max)
-        pending.read_session = self._marks
+        pending.read_session = self._session
         try:
             result: StepResult = await self._engine.run(pending, self._timeout)
-            self.deleted += result.deleted
+            self._deleted += result.deleted
             if result.deleted and self._progress is not None:
-                self._progress(self.deleted)
+                self._progress(self._deleted)
         except Exception as error:
-            self._fail(error)
+            if self._failure is None or isinstance(error, OutcomeUnknown):
+                self._failure = error
             return None
         return result.resume
-
-    def _fail(self, error: Exception) -> None:
-        if self._failure is None or isinstance(error, OutcomeUnknown):
-            self._failure = error
 
 
 async def delete_and_report(

@@ -117,7 +117,11 @@ class Delivery(Pending):
 
 
 class Deliveries(Operations):
-    """The request engine for deliveries."""
+    """The request engine for deliveries.
+
+    It overrides the life cycle of a sequence number, which is persisted before the first send and
+    released only by `acknowledge`, and the handling of rejections that only hinted writes receive.
+    """
 
     def deliver(self, delivery: Delivery) -> None:
         """Send a delivery, and retry it until its future is resolved."""

@@ -32,7 +32,7 @@ a short-lived lock costs almost nothing.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import Any, Final, TypeVar
 
@@ -65,7 +65,7 @@ from shardkv.errors import (
     error_of,
     unavailable,
 )
-from shardkv.protocol.kv import KV, Denied, FailureReason, Result
+from shardkv.protocol.kv import KV, Denied, FailureReason, Result, RowWithTtl, TtlResult
 from shardkv.routing import Routing
 from shardkv.types import LOCKED, Answer, Code, Row, SessionId
 from shardkv.util import forks
@@ -232,6 +232,13 @@ class Operations:
     def config(self) -> ShardConfig | None:
         """The configuration used for routing, or None before the first operation."""
         return self._cluster_view.config
+
+    def locate(self, shards: Sequence[ShardId]) -> Mapping[ShardId, GroupId]:
+        """Return the group that is currently believed to serve each shard."""
+        config = self.config
+        if config is None:
+            return dict.fromkeys(shards, NO_GROUP)
+        return {shard: self._redirects.target_group(config, shard) for shard in shards}
 
     def discover_nodes(self) -> None:
         """Start fetching the first configuration, which lists the nodes, unless it has arrived."""
@@ -523,6 +530,9 @@ class Operations:
             self._finish(pending, pending.parse_result(result))
         elif isinstance(result, Row):
             self._finish(pending, result)
+        elif isinstance(result, (RowWithTtl, TtlResult)):
+            self._finish(pending, result)
+            return
         else:
             self._on_rejected(gid, pending, result)
             return

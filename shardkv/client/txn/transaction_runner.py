@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final
 
 from raft.types import GroupId
-from shardctrler.types import NO_GROUP, ShardId
+from shardctrler.types import ShardId
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.operations import TIMEOUT_SECONDS_MAX, Operations
 from shardkv.client.engine.read_session import ReadSession
@@ -70,7 +70,11 @@ _RETRIABLE: Final = frozenset(
 
 
 class ControlOperations(Operations):
-    """The engine for two-phase commit. It retries commands over `ControlLink`s until answered."""
+    """The engine for two-phase commit. It retries commands over `ControlLink`s until answered.
+
+    It overrides the handling of rejections, which are results for a coordinator, and of deadlines,
+    which a `Commit` outlives. It also allocates transaction IDs without sending anything.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **{"method": KV_3, "link": ControlLink, **kwargs})
@@ -132,13 +136,6 @@ class ControlOperations(Operations):
         if not pending.future.done():
             pending.future.cancel()
         self._release(pending)
-
-    def locate(self, shards: Sequence[ShardId]) -> Mapping[ShardId, GroupId]:
-        """Return the group that is currently believed to serve each shard."""
-        config = self.config
-        if config is None:
-            return dict.fromkeys(shards, NO_GROUP)
-        return {shard: self._redirects.target_group(config, shard) for shard in shards}
 
     def is_supported(self, home: ShardId) -> bool:
         """Return whether the home shard's group is known to support two-phase commit."""

@@ -28,7 +28,7 @@ from shardkv.client.txn.snapshots import HOME_LOCK_SECONDS, LockedSnapshot, Read
 from shardkv.client.txn.transaction import ControlPending, TransactionPending, translate_rejection
 from shardkv.client.txn.transaction_link import ControlLink, TransactionLink
 from shardkv.client.txn.transaction_runner import ControlOperations, TransactionRunner
-from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable
+from shardkv.errors import CheckFailed, NotOneShard, OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.commands import Settle
 from shardkv.protocol.kv import KV_3, LEVELS, Result
 from shardkv.transactions import Done
@@ -41,7 +41,11 @@ class _Replan(ShardKVError):
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class Transactions(Operations):
-    """The `Operations` engine for a client's transactions. It needs a `TransactionLink`."""
+    """The engine for a client's transactions. It needs a `TransactionLink`.
+
+    It overrides routing, to hand a transaction whose keys span groups to a coordinator, and the
+    handling of rejections that only transactions receive.
+    """
 
     _runner: TransactionRunner | None = None  # Created for the first cross-group transaction.
     _keepalives: ControlOperations | None = None  # Created for the first keepalive.
@@ -183,7 +187,11 @@ class Transactions(Operations):
     def _route(self, pending: Pending) -> None:
         if isinstance(pending, TransactionPending) and self._cluster_view.routing is not None:
             if pending.shard == NO_SHARD:
-                pending.shard = pending.locate_shard(self._cluster_view.routing)
+                try:
+                    pending.shard = pending.locate_shard(self._cluster_view.routing)
+                except NotOneShard as error:  # Nothing was sent.
+                    self._loop.call_soon(self._fail, pending, error)
+                    return
             if self._is_cross_group(pending):
                 if pending.maybe_applied:
                     self._get_runner().spawn(self._resolve_outcome(pending))

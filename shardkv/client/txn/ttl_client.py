@@ -1,4 +1,4 @@
-"""The request engine for TTL operations: writes with a TTL, renewals and TTL queries.
+"""TTL operations: writes with a TTL, renewals and TTL queries.
 
 A write that sets a TTL is always sent as a transaction. These operations use a newer RPC method,
 which older nodes do not support, and separate links and sessions. A plain write therefore never
@@ -13,7 +13,6 @@ from typing import Any, Final
 
 from labrpc.errors import Refused, RpcError, Unknown
 from labrpc.transport import Address
-from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client.engine.leader_link import LeaderLink
 from shardkv.client.engine.leader_monitor import LeaderMonitor, LeaderMoved, PollTarget
@@ -30,7 +29,6 @@ from shardkv.protocol.kv import (
     BadFrame,
     GetTtl,
     GetWithTtl,
-    Result,
     RowWithTtl,
     Status,
     TtlResult,
@@ -247,24 +245,21 @@ def _only_reads_values(operations: Iterable[Pending]) -> bool:
     return set(map(type, operations)) == {GetWithTtlPending}
 
 
-class TtlClient(Transactions):
-    """The `Transactions` engine for a client's TTL operations. It needs a `TtlLink`.
+class TtlClient:
+    """A client's TTL operations, which run on an engine with `TtlLink`s.
 
-    `KEEP`, sub-second TTLs and reading a value with its TTL need the method `KV_4`.
+    `KEEP`, sub-second TTLs and reading a value with its TTL need an engine with the method `KV_4`.
     """
 
-    _lock_polls = 0  # Number of long polls in flight.
-    _monitor: LeaderMonitor | None = None
+    def __init__(self, engine: Transactions) -> None:
+        self.engine = engine
+        self._loop = asyncio.get_running_loop()
+        self._lock_polls = 0  # Number of long polls in flight.
+        self._monitor = LeaderMonitor(engine.network.transport)
 
-    def stop(self) -> None:
-        super().stop()
-        if self._monitor is not None:
-            self._closing_tasks += self._monitor.close()
-
-    def shard_of(self, key: bytes) -> ShardId:
-        """Return the shard of a key that this client has written."""
-        assert self._cluster_view.routing is not None, "an earlier write must have set the routing"
-        return self._cluster_view.routing(key)
+    async def close(self) -> None:
+        await self.engine.close()
+        await asyncio.gather(*self._monitor.close(), return_exceptions=True)
 
     async def write(
         self,
@@ -276,36 +271,34 @@ class TtlClient(Transactions):
         """Atomically apply writes, some of which set a TTL."""
         pending = TtlPending(self._loop.create_future(), writes, once)
         pending.read_session = session
-        return await self.transact(pending, timeout)
+        return await self.engine.transact(pending, timeout)
 
     async def get_ttl(self, key: bytes, timeout: object) -> TtlResult:
         """Return the key's version, or 0 if it does not exist, and its remaining TTL in ms."""
-        ttl_result: TtlResult = await self.run(
-            GetTtlPending(self._loop.create_future(), key), timeout
-        )
-        return ttl_result
+        pending = GetTtlPending(self._loop.create_future(), key)
+        result: TtlResult = await self.engine.run(pending, timeout)
+        return result
 
     def submit_get_ttl(self, key: bytes) -> "asyncio.Future[TtlResult]":
-        """Start a `get_ttl` and return its future. See `submit`."""
-        return self.submit(GetTtlPending(self._loop.create_future(), key), None)
+        """Start a `get_ttl` and return its future. See `Operations.submit`."""
+        return self.engine.submit(GetTtlPending(self._loop.create_future(), key), None)
 
     async def get_with_ttl(self, key: bytes, timeout: object) -> RowWithTtl:
         """Return the key's value, version and remaining TTL in milliseconds."""
-        row: RowWithTtl = await self.run(
-            GetWithTtlPending(self._loop.create_future(), key), timeout
-        )
+        pending = GetWithTtlPending(self._loop.create_future(), key)
+        row: RowWithTtl = await self.engine.run(pending, timeout)
         return row
 
     def submit_get_with_ttl(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
-        """Start a `get_with_ttl` and return its future. See `submit`."""
+        """Start a `get_with_ttl` and return its future. See `Operations.submit`."""
         pending = GetWithTtlPending(self._loop.create_future(), key)
         pending.expects_more = True
-        return self.submit(pending, None)
+        return self.engine.submit(pending, None)
 
     async def renew_ttls(self, keys: Mapping[bytes, Version], timeout: object) -> Sequence[bytes]:
         """Restart the TTLs of keys in one shard, and return those whose version did not match."""
         pending = RenewalPending(self._loop.create_future(), keys)
-        gone: Sequence[bytes] = await self.run(pending, timeout)
+        gone: Sequence[bytes] = await self.engine.run(pending, timeout)
         return gone
 
     async def set_ttl(
@@ -316,7 +309,7 @@ class TtlClient(Transactions):
         `SetTtlPending` describes the special values of `ms`.
         """
         pending = SetTtlPending(self._loop.create_future(), keys, ms)
-        gone: Sequence[bytes] = await self.run(pending, timeout)
+        gone: Sequence[bytes] = await self.engine.run(pending, timeout)
         return gone
 
     async def queue_status(self, prefix: bytes, key: bytes, seconds: float) -> QueueStatus:
@@ -326,15 +319,14 @@ class TtlClient(Transactions):
             The key's status. `UNKNOWN` means that the leader did not report it, so the caller must
             list the queue.
         """
-        view, routing = self._cluster_view.view, self._cluster_view.routing
+        cluster, network = self.engine.shared.view, self.engine.network
+        view, routing = cluster.view, cluster.routing
         if view is None or routing is None or self._lock_polls >= LOCK_POLLS_MAX:
             return QueueStatus.UNKNOWN
         shard = routing(key)
-        gid = self._redirects.target_group(view.config, shard)
-        leader = self._leader(gid)
-        if self._monitor is None:
-            self._monitor = LeaderMonitor(self._transport)
-        target = PollTarget(gid, self._cluster_view.members(gid), shard, prefix, False)
+        gid = self.engine.locate([shard])[shard]
+        leader = network.leader(gid)
+        target = PollTarget(gid, cluster.members(gid), shard, prefix, False)
         until = self._loop.time() + seconds
         self._lock_polls += 1
         try:
@@ -348,21 +340,9 @@ class TtlClient(Transactions):
                 except LeaderMoved as moved:
                     leader = moved.leader if self._loop.time() < until else None
                     if leader is not None:
-                        self._set_leader(gid, leader)
+                        network.set_leader(gid, leader)
                 except (RpcError, BadFrame):
                     break
             return QueueStatus.UNKNOWN
         finally:
             self._lock_polls -= 1
-
-    def _route(self, pending: Pending) -> None:
-        try:
-            super()._route(pending)
-        except NotOneShard as error:  # Nothing was sent.
-            self._loop.call_soon(self._fail, pending, error)
-
-    def _on_result(self, gid: GroupId, pending: Pending, result: Result) -> None:
-        if isinstance(result, (RowWithTtl, TtlResult)):
-            self._finish(pending, result)
-        else:
-            super()._on_result(gid, pending, result)
