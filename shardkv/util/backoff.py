@@ -21,6 +21,12 @@ while a few retries per second cost almost nothing.
 _DOUBLINGS_MAX: Final = 16
 
 
+def exponential_delay(retries: int, initial: float, maximum: float) -> float:
+    """Return `initial` doubled once for each earlier retry, up to `maximum`, without jitter."""
+    delay: float = initial * 2 ** min(retries, _DOUBLINGS_MAX)
+    return min(maximum, delay)
+
+
 class Backoff:
     """Exponential backoff with full jitter, whose limit doubles from 20 ms up to 250 ms."""
 
@@ -33,8 +39,7 @@ class Backoff:
 
     def next(self) -> float:
         """Return the next delay in seconds."""
-        doublings = min(self._failures, _DOUBLINGS_MAX)
-        bound = min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_MIN * 2**doublings)
+        bound = exponential_delay(self._failures, BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX)
         self._failures += 1
         return self._rng.uniform(0, bound)
 

@@ -69,7 +69,7 @@ from shardkv.protocol.kv import KV, Denied, FailureReason, Result, RowWithTtl, T
 from shardkv.routing import Routing
 from shardkv.types import LOCKED, Answer, Code, Row, SessionId
 from shardkv.util import forks
-from shardkv.util.backoff import Backoff
+from shardkv.util.backoff import Backoff, exponential_delay
 
 log = logging.getLogger("shardkv.operations")
 _OK: Final = Code.OK  # An enum lookup takes 60 ns, and this one is needed for every response.
@@ -587,10 +587,10 @@ class Operations:
 
     def _on_key_locked(self, pending: Pending) -> None:
         """Schedule a retry for an operation whose key a transaction has locked."""
+        retries = pending.lock_conflicts
+        pause = exponential_delay(retries - 1, LOCKED_SECONDS_MIN, LOCKED_SECONDS_MAX)
+        self._loop.call_later(pause if retries else 0, self._resend, pending)
         pending.lock_conflicts += 1
-        doublings = min(pending.lock_conflicts - 2, 16)
-        pause = min(LOCKED_SECONDS_MAX, LOCKED_SECONDS_MIN * 2**doublings)
-        self._loop.call_later(pause if pending.lock_conflicts > 1 else 0, self._resend, pending)
 
     def _resend(self, pending: Pending) -> None:
         if not pending.future.done():

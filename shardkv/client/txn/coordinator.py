@@ -47,6 +47,7 @@ from shardkv.limits import KIB
 from shardkv.protocol.commands import Check, CheckKind, Part, TransactionId
 from shardkv.transactions import Done
 from shardkv.types import Answer, Code
+from shardkv.util.backoff import exponential_delay
 
 PREPARE_SECONDS: Final = 1.0
 """The prepare timeout, which limits how long locked keys wait for an unresponsive group.
@@ -299,9 +300,9 @@ class Coordinator:
 
     def _next_backoff(self) -> float:
         """Return the next backoff, with jitter so that conflicting transactions do not collide."""
-        bound = min(PAUSE_SECONDS_MAX, PAUSE_SECONDS_MIN * 2 ** min(self._attempts, 16))
+        bound = exponential_delay(self._attempts, PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX)
         self._attempts += 1
-        return min(self._rng.uniform(0, bound), max(0.0, self.deadline - self._clock()))
+        return min(self._rng.uniform(0, bound), self._remaining)
 
     @property
     def _remaining(self) -> float:

@@ -26,6 +26,7 @@ from shardkv.errors import CheckFailed, InvalidArgument, ShardKVError, Unavailab
 from shardkv.protocol.commands import check_value
 from shardkv.transactions import Checked, Done, Version, Written
 from shardkv.types import Delete, Keep, Put, Row
+from shardkv.util.backoff import exponential_delay
 
 T = TypeVar("T")
 CommitRequest: TypeAlias = tuple[tuple[Checked, ...], tuple[Written, ...]]
@@ -148,7 +149,7 @@ class RetryPolicy:
         Raises:
             Unavailable: The deadline would pass first.
         """
-        bound = min(PAUSE_SECONDS_MAX, PAUSE_SECONDS_MIN * 2 ** min(self._conflicts, 16))
+        bound = exponential_delay(self._conflicts, PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX)
         self._conflicts += 1
         seconds = self._rng.uniform(0, bound)
         if self._clock() + seconds >= self._deadline:

@@ -65,6 +65,7 @@ from shardkv.protocol.kv import (
 from shardkv.routing import Routing
 from shardkv.transactions import Done, Version
 from shardkv.types import LOCKED, Answer, Code, Row
+from shardkv.util.backoff import exponential_delay
 
 CALL_SECONDS: Final = 1.0
 CONCURRENT_READS: Final = 32
@@ -160,7 +161,7 @@ async def read_in_one_frame(
     if to is None:
         return IncompleteReason.TRANSIENT
     frame = encode_frame(gid, view.config.number, [Get(key) for key in keys])
-    pause = LOCKED_SECONDS_MIN
+    retries = 0
     while loop.time() < until:
         try:
             left = until - loop.time()
@@ -184,8 +185,8 @@ async def read_in_one_frame(
             return IncompleteReason.NEEDS_SPLIT
         if LOCKED not in reply.results:
             return IncompleteReason.TRANSIENT
-        await asyncio.sleep(pause)  # Then read all keys again, so that they are from one instant.
-        pause = min(2 * pause, LOCKED_SECONDS_MAX)
+        await asyncio.sleep(exponential_delay(retries, LOCKED_SECONDS_MIN, LOCKED_SECONDS_MAX))
+        retries += 1  # Read all keys again, so that they are from one instant.
     return IncompleteReason.TRANSIENT
 
 
