@@ -40,12 +40,12 @@ from shardkv.client.txn.optimistic import (
     wait_for_turn,
 )
 from shardkv.errors import Closed, InvalidArgument, ShardKVError
-from shardkv.types import Put, Row
+from shardkv.types import Row
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Own = TypeVar("Own")
-Own_co = TypeVar("Own_co", covariant=True)
+Wrapped = TypeVar("Wrapped")
+Wrapped_co = TypeVar("Wrapped_co", covariant=True)
 
 ROWS_PER_FETCH: Final = 256
 """Number of rows that a blocking iterator fetches per round trip to the loop's thread."""
@@ -60,11 +60,11 @@ class LoopCaller(Protocol):
     ) -> T: ...
 
 
-class BlockingWrapper(Protocol[Own_co]):
+class BlockingWrapper(Protocol[Wrapped_co]):
     """A blocking wrapper around an asyncio object."""
 
     @property
-    def _wrapped(self) -> Own_co:
+    def _wrapped(self) -> Wrapped_co:
         """The wrapped asyncio object."""
         ...
 
@@ -73,22 +73,22 @@ class BlockingWrapper(Protocol[Own_co]):
 
 
 def blocking(
-    call: Callable[Concatenate[Own, P], Awaitable[T]],
-) -> Callable[Concatenate[BlockingWrapper[Own], P], T]:
+    call: Callable[Concatenate[Wrapped, P], Awaitable[T]],
+) -> Callable[Concatenate[BlockingWrapper[Wrapped], P], T]:
     """Return a blocking version of a coroutine method."""
     name = call.__name__
 
     @wraps(call)
-    def method(wrapper: BlockingWrapper[Own], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
-        own: Callable[P, Awaitable[T]] = getattr(wrapper._wrapped, name)
-        return wrapper._on_loop(own, *arguments, **kwargs)
+    def method(wrapper: BlockingWrapper[Wrapped], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
+        bound: Callable[P, Awaitable[T]] = getattr(wrapper._wrapped, name)
+        return wrapper._on_loop(bound, *arguments, **kwargs)
 
     return method
 
 
 def blocking_with_iterables(
-    call: Callable[Concatenate[Own, P], Awaitable[T]],
-) -> Callable[Concatenate[BlockingWrapper[Own], P], T]:
+    call: Callable[Concatenate[Wrapped, P], Awaitable[T]],
+) -> Callable[Concatenate[BlockingWrapper[Wrapped], P], T]:
     """Return a blocking version of a method that takes iterables of keys or writes.
 
     The iterables are consumed in the caller's thread. A generator might call the store itself,
@@ -97,7 +97,7 @@ def blocking_with_iterables(
     blocking_call: Callable[..., T] = blocking(call)
 
     @wraps(call)
-    def method(wrapper: BlockingWrapper[Own], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
+    def method(wrapper: BlockingWrapper[Wrapped], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
         materialized = {name: _materialize(value) for name, value in kwargs.items()}
         return blocking_call(wrapper, *map(_materialize, arguments), **materialized)
 
@@ -111,14 +111,14 @@ def _materialize(argument: object) -> object:
 
 
 def blocking_iterator(
-    call: Callable[Concatenate[Own, P], AsyncIterator[T]],
-) -> Callable[Concatenate[BlockingWrapper[Own], P], Iterator[T]]:
+    call: Callable[Concatenate[Wrapped, P], AsyncIterator[T]],
+) -> Callable[Concatenate[BlockingWrapper[Wrapped], P], Iterator[T]]:
     """Return a blocking version of a method that returns an asynchronous iterator."""
     name = call.__name__
 
     @wraps(call)
     def iterate(
-        wrapper: BlockingWrapper[Own], /, *arguments: P.args, **kwargs: P.kwargs
+        wrapper: BlockingWrapper[Wrapped], /, *arguments: P.args, **kwargs: P.kwargs
     ) -> Iterator[T]:
         rows: AsyncIterator[T] = getattr(wrapper._wrapped, name)(*arguments, **kwargs)
         while chunk := wrapper._on_loop(_next_rows, rows):
@@ -153,7 +153,7 @@ class Transaction(BufferedWrites):
     def __init__(self, read: Callable[[bytes], Row]) -> None:
         self._read = read
         self._thread = threading.get_ident()
-        self.notes = ReadWriteSet()
+        self.rw_set = ReadWriteSet()
 
     def get(self, key: bytes | str, default: Any = None) -> Any:
         """Return the value of a key, or `default` if it does not exist.
@@ -162,13 +162,9 @@ class Transaction(BufferedWrites):
         """
         rw_set = self._checked_set()
         name = encode_key(key)
-        own = rw_set.own_write(name)
-        if own is not None:
-            return own.value if isinstance(own, Put) else default
-        if name not in rw_set.rows:
-            rw_set.rows[name] = self._read(name)
-        value = rw_set.rows[name].value
-        return default if value is None else value
+        if (row := rw_set.lookup(name)) is None:
+            row = rw_set.rows[name] = self._read(name)
+        return default if row.value is None else row.value
 
     def __getitem__(self, key: bytes | str) -> bytes | None:
         value: bytes | None = self.get(key)
@@ -206,7 +202,7 @@ def transact(
     try:
         while True:
             transaction = Transaction(read)
-            rw_set, failure = transaction.notes, None
+            rw_set, failure = transaction.rw_set, None
             try:
                 result = function(transaction)
                 if isinstance(result, Coroutine):  # Its body has not run and never would.

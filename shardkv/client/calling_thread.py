@@ -91,7 +91,7 @@ class CallingThread:
     Create it on the client's event loop.
 
     Args:
-        submit: Runs a coroutine function on that loop, and waits for it.
+        on_loop: Runs a coroutine function on that loop, and waits for it.
     """
 
     def __init__(self, clerk: Clerk, pool: "BlockingPool", on_loop: LoopCaller) -> None:
@@ -242,8 +242,9 @@ class CallingThread:
         timeout: float | None,
     ) -> Version:
         if ttl is None:
-            marks = None if session is None else check_session(session, self._cluster)
-            pending = build_write(self._unsent, op, key, value, if_version, once, marks)
+            pending = build_write(
+                self._unsent, op, key, value, if_version, once, session, self._cluster
+            )
             version: Version = self._run(self._engine, pending, timeout)
             self._clerk.remember(pending.key, version, op is _DELETE)
             return version

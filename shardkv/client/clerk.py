@@ -442,8 +442,8 @@ class Clerk:
             return await self._write_one_with_ttl(
                 _PUT, key, value, ttl, if_version, session=session, once=once, timeout=timeout
             )
-        future, marks = self._loop.create_future(), check_session(session, self._cluster)
-        pending = build_write(future, _PUT, key, value, if_version, once, marks)
+        future = self._loop.create_future()
+        pending = build_write(future, _PUT, key, value, if_version, once, session, self._cluster)
         version: Version = await self._operations.run(pending, timeout)
         self._acknowledged.append((pending.key, version, False))
         return version
@@ -473,8 +473,8 @@ class Clerk:
             return await self._write_one_with_ttl(
                 Op.APPEND, key, value, ttl, None, session=session, once=once, timeout=timeout
             )
-        future, marks = self._loop.create_future(), check_session(session, self._cluster)
-        pending = build_write(future, Op.APPEND, key, value, None, once, marks)
+        future = self._loop.create_future()
+        pending = build_write(future, Op.APPEND, key, value, None, once, session, self._cluster)
         version: Version = await self._operations.run(pending, timeout)
         self._acknowledged.append((pending.key, version, False))
         return version
@@ -500,8 +500,8 @@ class Clerk:
         if consistency is not None and allows_hinted_write(consistency, if_version, session, once):
             await self.write_or_keep(key, None, timeout=timeout)
             return
-        future, marks = self._loop.create_future(), check_session(session, self._cluster)
-        pending = build_write(future, Op.DELETE, key, b"", if_version, once, marks)
+        future = self._loop.create_future()
+        pending = build_write(future, Op.DELETE, key, b"", if_version, once, session, self._cluster)
         if tombstone := await self._operations.run(pending, timeout):
             self._acknowledged.append((pending.key, tombstone, True))
 
@@ -815,7 +815,8 @@ class Clerk:
         """
         op, act = (Op.DELETE, HintedOp.DELETE) if value is None else (_PUT, HintedOp.PUT)
         future = self._loop.create_future()
-        pending = build_write(future, op, key, b"" if value is None else value, None, None, None)
+        content = b"" if value is None else value
+        pending = build_write(future, op, key, content, None, None, None, self._cluster)
         data = None if value is None else pending.value
         reply = await self.at_one_node(act, encode_key(key), data, timeout)
         if reply is None:
@@ -1618,7 +1619,8 @@ class Clerk:
 
     def start_put(self, key: bytes, value: bytes) -> "asyncio.Future[Version]":
         """Start a `put` and return its future, as `start_get` does."""
-        pending = build_write(self._loop.create_future(), _PUT, key, value, None, None, None)
+        future = self._loop.create_future()
+        pending = build_write(future, _PUT, key, value, None, None, None, self._cluster)
         pending.expects_more = True
         return self._operations.submit(pending, None)
 
@@ -1827,8 +1829,8 @@ class Clerk:
         """Atomically apply writes, some of which set a TTL."""
         check_transaction([Part(ShardId(0), (), writes)])
         client = self._ttl_client(needs_fine_grained_ttl(writes))
-        marks = check_session(session, self._cluster)
-        done = await client.write(writes, idempotency_digest(once), marks, timeout)
+        session = check_session(session, self._cluster)
+        done = await client.write(writes, idempotency_digest(once), session, timeout)
         return self._remember_writes(writes, done.versions)
 
     def _remember_writes(

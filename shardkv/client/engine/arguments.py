@@ -46,9 +46,11 @@ def build_write(
     value: object,
     if_version: object,
     once: object,
-    session: ReadSession | None,
+    session: object,
+    cluster: bytes,
 ) -> Pending:
-    """Build a pending write. Raise `InvalidArgument` if an argument is invalid."""
+    """Build a pending write for either client. Raise `InvalidArgument` for an invalid argument."""
+    read_session = None if session is None else check_session(session, cluster)
     expected = None if if_version is None else check_version(if_version)
     key_bytes = to_bytes(key, "key")
     value_bytes = value if type(value) is bytes else to_bytes(value, "value")
@@ -57,10 +59,10 @@ def build_write(
         check_value(value_bytes)
     if value_bytes.startswith(HEAD):
         raise file_head_error()
-    request = None if once is None else idempotency_digest(once)
-    name = None if request is None else request.for_key(key_bytes)
-    pending = Pending(future, key_bytes, op, value_bytes, expected, name)
-    pending.read_session = session
+    digest = None if once is None else idempotency_digest(once)
+    scoped = None if digest is None else digest.for_key(key_bytes)
+    pending = Pending(future, key_bytes, op, value_bytes, expected, scoped)
+    pending.read_session = read_session
     return pending
 
 
@@ -73,8 +75,8 @@ def build_write_with_ttl(
     if content.startswith(HEAD) and not name.startswith(HIDDEN):
         raise file_head_error()
     batch_write = BatchWrite(op, name, content, check_version(if_version), to_ttl_ms(ttl))
-    request = idempotency_digest(once)
-    return batch_write, None if request is None else request.for_key(name)
+    digest = idempotency_digest(once)
+    return batch_write, None if digest is None else digest.for_key(name)
 
 
 def file_head_error() -> ShardKVError:

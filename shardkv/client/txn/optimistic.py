@@ -26,6 +26,7 @@ from shardkv.errors import CheckFailed, InvalidArgument, ShardKVError, Unavailab
 from shardkv.protocol.commands import check_value
 from shardkv.transactions import Checked, Done, Version, Written
 from shardkv.types import Delete, Keep, Put, Row
+from shardkv.types import Version as RowVersion
 from shardkv.util.backoff import exponential_delay
 
 T = TypeVar("T")
@@ -60,9 +61,16 @@ class ReadWriteSet:
                 "this transaction has finished; use `t` only inside the transaction function"
             )
 
-    def own_write(self, key: bytes) -> Put | Delete | None:
-        """Return the attempt's own write to a key, or None."""
-        return self._written.get(key)
+    def lookup(self, key: bytes) -> Row | None:
+        """Return the key as the attempt last wrote or first read it, or None if it must be read.
+
+        A buffered write has no version yet, so its row has version 0.
+        """
+        write = self._written.get(key)
+        if write is None:
+            return self.rows.get(key)
+        value = to_bytes(write.value, "value") if isinstance(write, Put) else None
+        return Row(value, RowVersion(0))
 
     def put(self, key: object, value: object, ttl: float | timedelta | Keep | None = None) -> None:
         name, data = encode_key(key), to_bytes(value, "value")
@@ -86,7 +94,7 @@ class ReadWriteSet:
     @property
     def keys(self) -> tuple[bytes, ...]:
         """All keys that were read or written."""
-        return tuple({**dict.fromkeys(self.rows), **dict.fromkeys(self._written)})
+        return tuple(self.rows | self._written)
 
     @property
     def is_single_read(self) -> bool:
@@ -177,11 +185,11 @@ class BufferedWrites:
     """The write methods of a transaction, which are the same for both kinds of client."""
 
     __iter__ = None
-    notes: ReadWriteSet
+    rw_set: ReadWriteSet
 
     def _checked_set(self) -> ReadWriteSet:
-        self.notes.check_open()
-        return self.notes
+        self.rw_set.check_open()
+        return self.rw_set
 
     def __setitem__(self, key: bytes | str, value: bytes | str) -> None:
         self._checked_set().put(key, value)
@@ -212,7 +220,7 @@ class Transaction(BufferedWrites):
 
     def __init__(self, read: Callable[[bytes], Awaitable[Row]]) -> None:
         self._read = read
-        self.notes = ReadWriteSet()
+        self.rw_set = ReadWriteSet()
 
     async def get(self, key: bytes | str, default: Any = None) -> Any:
         """Return the value of a key, or `default` if it does not exist.
@@ -221,15 +229,11 @@ class Transaction(BufferedWrites):
         """
         rw_set = self._checked_set()
         name = encode_key(key)
-        own = rw_set.own_write(name)
-        if own is not None:
-            return own.value if isinstance(own, Put) else default
-        if name not in rw_set.rows:
+        if (row := rw_set.lookup(name)) is None:
             row = await self._read(name)
             rw_set.check_open()
-            rw_set.rows.setdefault(name, row)  # The first of concurrent reads wins.
-        value = rw_set.rows[name].value
-        return default if value is None else value
+            row = rw_set.rows.setdefault(name, row)  # The first of concurrent reads wins.
+        return default if row.value is None else row.value
 
     def __getitem__(self, key: bytes | str) -> Awaitable[bytes | None]:
         return self.get(key)
@@ -245,7 +249,7 @@ async def transact(
             transaction = Transaction(
                 lambda key: clerk.get_row(key, timeout=retry_policy.remaining)
             )
-            rw_set, failure = transaction.notes, None
+            rw_set, failure = transaction.rw_set, None
             try:
                 result = await _check_awaitable(function(transaction))
             except ShardKVError:
@@ -311,9 +315,8 @@ async def wait_for_turn(turns: KeyQueues, keys: Sequence[bytes], retry_policy: R
         Unavailable: The deadline has passed.
     """
     seconds = retry_policy.next_backoff()
-    if retry_policy.turn and set(keys) <= set(
-        retry_policy.turn
-    ):  # The conflict was with another client.
+    if retry_policy.turn and set(keys) <= set(retry_policy.turn):
+        # The conflict was with another client.
         await asyncio.sleep(seconds)
         return
     turns.release(retry_policy.turn)
