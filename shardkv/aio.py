@@ -184,8 +184,8 @@ def _check_default_timeout(timeout: object) -> float:
 
 def _parse_endpoints(endpoints: object) -> list[str]:
     """Parse `endpoints` into a list of unique addresses."""
-    several = endpoints.split(",") if isinstance(endpoints, str) else endpoints
-    given = list(several) if isinstance(several, Iterable) else [several]
+    items = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+    given = list(items) if isinstance(items, Iterable) else [items]
     texts = [address.strip() for address in given if isinstance(address, str)]
     if len(texts) < len(given):
         raise InvalidArgument("endpoints must be a HOST:PORT string or a sequence of such strings")
@@ -291,25 +291,25 @@ async def connected(
             values.address(address)
         except ValueError as error:
             raise InvalidArgument(f"endpoints: {quoted(address)} {error}") from None
-    secured = tls.dialling(awake_or_asleep) if tls is not None else None
+    client_tls = tls.dialling(awake_or_asleep) if tls is not None else None
     login = login or credentials.login_from_environment(env.environment())
     if login is not None:
-        login.check(addresses, secured)
-    found = await find_cluster(addresses, timeout=timeout, tls=secured, retry=again)
+        login.check(addresses, client_tls)
+    found = await find_cluster(addresses, timeout=timeout, tls=client_tls, retry=again)
     if login is not None:
         seconds = min(timeout, IDENTITY_SECONDS)
-        login = await credentials.with_stored_spelling(login, found, secured, addresses, seconds)
-    shown = await credentials.credential_for(login, found, secured)
+        login = await credentials.with_stored_spelling(login, found, client_tls, addresses, seconds)
+    credential = await credentials.credential_for(login, found, client_tls)
 
     book = AddressBook()  # The controller client fills it for all transports.
 
-    def dialling() -> GrpcTransport:
+    def new_transport() -> GrpcTransport:
         return GrpcTransport(
-            found.cluster, sender, tls=secured, credential=shown, book=book, calls_only=True
+            found.cluster, sender, tls=client_tls, credential=credential, book=book, calls_only=True
         )
 
-    transport = dialling()
-    if shown is not None and (found.is_protected or credentials.has_credential(shown)):
+    transport = new_transport()
+    if credential is not None and (found.is_protected or credentials.has_credential(credential)):
         try:
             await credentials.fetch_identity(transport, addresses, min(timeout, IDENTITY_SECONDS))
         except BaseException:
@@ -324,7 +324,7 @@ async def connected(
         timeout=timeout,
         cluster=found.cluster,
         nodes=lambda: controller.endpoints,
-        questions=dialling,
+        questions=new_transport,
         clock=awake_or_asleep,
     )
 

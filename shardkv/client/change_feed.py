@@ -77,11 +77,9 @@ def _next_position(reply: ChangeFeedReply) -> WatchPosition | None:
     ):
         return None
     ((shards, status),) = reply.parts
-    return (
-        WatchPosition(shards, Mark(status.epoch, reply.applied))
-        if isinstance(status, CaughtUp)
-        else None
-    )
+    if not isinstance(status, CaughtUp):
+        return None
+    return WatchPosition(shards, Mark(status.epoch, reply.applied))
 
 
 Deliver = Callable[[FeedResponse], bool]
@@ -96,9 +94,9 @@ class _PiggybackedWatch:
 
     __slots__ = ("deliver", "result")
 
-    def __init__(self, deliver: Deliver, end: "asyncio.Future[FeedResponse | None]") -> None:
+    def __init__(self, deliver: Deliver, result: "asyncio.Future[FeedResponse | None]") -> None:
         self.deliver = deliver
-        self.result = end
+        self.result = result
 
     def offer(self, response: FeedResponse) -> bool:
         if self.result.done():

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
 from datetime import timedelta
+from itertools import starmap
 from os import PathLike
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, overload
@@ -39,6 +40,7 @@ from shardkv.client.engine.arguments import (
     to_ttl_ms,
 )
 from shardkv.client.engine.cluster_view import Controller
+from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.engine.operation import BatchPending, Pending
 from shardkv.client.engine.operations import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Operations
 from shardkv.client.engine.read_session import ReadSession
@@ -257,15 +259,15 @@ class Clerk:
             )
         return await self._compact(timeout)
 
-    def closes_with(self, whole: Callable[[], Awaitable[object]]) -> None:
+    def closes_with(self, close: Callable[[], Awaitable[object]]) -> None:
         """Register a callback that `aclose` runs to close the resources that own this client."""
-        self._close_owner = whole
+        self._close_owner = close
 
     async def aclose(self) -> None:
         """Cancel pending operations and close the store. Further calls have no effect."""
-        whole, self._close_owner = self._close_owner, None
-        if whole is not None:
-            await whole()
+        close_owner, self._close_owner = self._close_owner, None
+        if close_owner is not None:
+            await close_owner()
         await self.close()
 
     async def close(self) -> None:
@@ -371,7 +373,7 @@ class Clerk:
             name = encode_key(key)
             pending = ReadPending(future, name, how, check_session(session, self._cluster))
             if consistency == ONE and session is None and max_age is None:
-                reply = await self.at_one_node(HintedOp.GET, encode_key(key), None, timeout)
+                reply = await self.at_one_node(HintedOp.GET, name, None, timeout)
                 if reply is not None:
                     return reject_file_head(key, Row(reply.value, reply.version))
         row: Row
@@ -751,10 +753,10 @@ class Clerk:
         for `list`.
         """
         name = encode_key(key)
-        place = sibling_prefix(name)
-        if place is None:
+        prefix = sibling_prefix(name)
+        if prefix is None:
             return []
-        rows = self.list(place, values=True, timeout=timeout)
+        rows = self.list(prefix, values=True, timeout=timeout)
         return [row async for row in rows if original_of(row.key) == name]
 
     async def with_copies(
@@ -813,12 +815,12 @@ class Clerk:
 
         The result names the node that stores the write if it was hinted.
         """
-        op, act = (Op.DELETE, HintedOp.DELETE) if value is None else (_PUT, HintedOp.PUT)
+        op, hinted_op = (Op.DELETE, HintedOp.DELETE) if value is None else (_PUT, HintedOp.PUT)
         future = self._loop.create_future()
         content = b"" if value is None else value
         pending = build_write(future, op, key, content, None, None, None, self._cluster)
         data = None if value is None else pending.value
-        reply = await self.at_one_node(act, encode_key(key), data, timeout)
+        reply = await self.at_one_node(hinted_op, encode_key(key), data, timeout)
         if reply is None:
             writing, nodes = self._operations.run(pending, timeout), self._hint_nodes
             if nodes is not None and not nodes.knows_prefixes:  # The key may accept hinted writes.
@@ -836,7 +838,7 @@ class Clerk:
         self._hint_sender = node
 
     async def at_one_node(
-        self, act: HintedOp, key: bytes, value: bytes | None, timeout: float | None
+        self, op: HintedOp, key: bytes, value: bytes | None, timeout: float | None
     ) -> HintedReply | None:
         """Send a read or write that needs no quorum to a single node.
 
@@ -856,7 +858,7 @@ class Clerk:
             return None
         if self._hint_nodes is not None:  # A failover needs more nodes than the initial endpoints.
             self._operations.discover_nodes()
-        return await self._hint_sender(act, key, value, seconds)
+        return await self._hint_sender(op, key, value, seconds)
 
     # Transactions
 
@@ -896,9 +898,9 @@ class Clerk:
             NotOneShard: The keys span several groups, and a node runs a version that does not
                 support this. This is a subclass of `InvalidArgument`.
         """
-        conditions = [to_wire_check(i, c) for i, c in enumerate(to_operations(checks, "checks"))]
-        changes = [to_wire_write(i, w) for i, w in enumerate(to_operations(writes, "writes"))]
-        done = await self._transact(tuple(conditions), tuple(changes), session, timeout)
+        conditions = tuple(starmap(to_wire_check, enumerate(to_operations(checks, "checks"))))
+        changes = tuple(starmap(to_wire_write, enumerate(to_operations(writes, "writes"))))
+        done = await self._transact(conditions, changes, session, timeout)
         self._remember_writes(changes, done.versions)
         return done
 
@@ -984,7 +986,8 @@ class Clerk:
         names = {key: encode_key(key) for key in unique}
         if not names:
             return {}
-        checks = tuple(_existence_check(name) for name in names.values())
+        # A snapshot is subject to a transaction's size limits.
+        checks = tuple(Check(CheckKind.VERSION, name, None) for name in names.values())
         check_transaction([Part(ShardId(0), checks, ())])
         read_locked = self.engine_for(()).snapshot
         rows = await snapshot(self, self._operations, read_locked, [*names.values()], timeout)
@@ -1285,9 +1288,7 @@ class Clerk:
         expected = to_dict(keys, "keys", "{key: version}")
         given = {encode_key(key): key for key in expected}
         versions = {name: expected[key] for name, key in given.items()}
-        gone = await self._call_per_shard(
-            versions, RENEW_KEYS_MAX, timeout, lambda part, left: self.renew_ttls(part, left)
-        )
+        gone = await self._call_per_shard(versions, timeout, self.renew_ttls)
         return [given[name] for name in gone]
 
     # Views, watches, caches, leases, locks and files
@@ -1629,8 +1630,8 @@ class Clerk:
     ) -> Version:
         """Put a key using the TTL command format, which nodes of older versions do not accept."""
         write = BatchWrite(Op.PUT, key, value, if_version)
-        (given,) = await self._write_with_ttls((write,), None, None, timeout)
-        return given
+        (version,) = await self._write_with_ttls((write,), None, None, timeout)
+        return version
 
     async def txn_at(
         self,
@@ -1640,13 +1641,11 @@ class Clerk:
         timeout: float | None,
     ) -> Done:
         """Run a transaction as `txn` does, with the shard of its key `home` as the coordinator."""
-        given_checks = to_operations(checks, "checks")
-        conditions = tuple([to_wire_check(at, each) for at, each in enumerate(given_checks)])
-        given_writes = to_operations(writes, "writes")
-        wanted = tuple([to_wire_write(at, each) for at, each in enumerate(given_writes)])
-        check_transaction([Part(ShardId(0), conditions, wanted)])
-        client = self._ttl_client(needs_fine_grained_ttl(wanted))
-        pending = AnchoredPending(self._loop.create_future(), conditions, wanted, home)
+        conditions = tuple(starmap(to_wire_check, enumerate(to_operations(checks, "checks"))))
+        changes = tuple(starmap(to_wire_write, enumerate(to_operations(writes, "writes"))))
+        check_transaction([Part(ShardId(0), conditions, changes)])
+        client = self._ttl_client(needs_fine_grained_ttl(changes))
+        pending = AnchoredPending(self._loop.create_future(), conditions, changes, home)
         return await client.engine.transact(pending, timeout)
 
     async def queue_status(self, prefix: bytes, key: bytes, seconds: float) -> "QueueStatus":
@@ -1680,12 +1679,7 @@ class Clerk:
         return await self._ttl_client().renew_ttls(keys, timeout)
 
     async def set_ttls(
-        self,
-        keys: Mapping[bytes, Version],
-        ms: int | None,
-        *,
-        at_once: int = RENEW_KEYS_MAX,
-        timeout: float | None = None,
+        self, keys: Mapping[bytes, Version], ms: int | None, *, timeout: float | None = None
     ) -> Sequence[bytes]:
         """Set the TTL of each key, if it still has the given version.
 
@@ -1694,15 +1688,13 @@ class Clerk:
         Args:
             keys: The expected version of each key. 0 matches any version.
             ms: The new TTL in milliseconds. 0 removes the TTL, and None restarts an existing TTL.
-            at_once: The number of keys per command. For keys without an expected version, the
-                replicas read all of a command's rows in one step.
 
         Returns:
             The keys that were not updated because they no longer exist or were overwritten.
         """
         client = self._ttl_client(is_fine=ms is not None and 0 < ms < WHOLE_SECOND_MS)
         return await self._call_per_shard(
-            keys, at_once, timeout, lambda part, left: client.set_ttl(part, ms, left)
+            keys, timeout, lambda part, left: client.set_ttl(part, ms, left)
         )
 
     def retry_policy(self, timeout: float | None) -> RetryPolicy:
@@ -1762,7 +1754,7 @@ class Clerk:
         Raises:
             CheckFailed: An expectation was wrong. Other errors are as for `txn`.
         """
-        checks = [Check(CheckKind.VERSION, key, None if it else 0) for key, it in exists.items()]
+        checks = [Check(CheckKind.VERSION, key, None if exists[key] else 0) for key in exists]
         pending = build_transaction(self._loop.create_future(), checks, ())
         await self._transaction_client(KV_6).transact_large(pending, timeout, read)
 
@@ -1813,11 +1805,11 @@ class Clerk:
         """Write a single key with a TTL."""
         write, token = build_write_with_ttl(op, key, value, ttl, if_version, once)
         try:
-            (given,) = await self._write_with_ttls((write,), session, token, timeout)
+            (version,) = await self._write_with_ttls((write,), session, token, timeout)
         except ShardKVError as error:
             error.operation = None  # A single write needs no index.
             raise
-        return given
+        return version
 
     async def _write_with_ttls(
         self,
@@ -1837,10 +1829,10 @@ class Clerk:
         self, writes: Sequence[Write], versions: Sequence[int]
     ) -> Sequence[Version]:
         """Remember acknowledged writes for `OwnWrites`, and return their versions."""
-        given = [Version(each) for each in versions]
-        noted = zip(writes, given, strict=True)
-        self._acknowledged.extend([(one.key, new, False) for one, new in noted if new])
-        return given
+        results = [Version(each) for each in versions]
+        pairs = zip(writes, results, strict=True)
+        self._acknowledged.extend([(write.key, new, False) for write, new in pairs if new])
+        return results
 
     async def _set_ttl(self, key: bytes, ms: int, timeout: float | None) -> bool:
         retry_policy = self.retry_policy(timeout)
@@ -1858,11 +1850,10 @@ class Clerk:
     async def _call_per_shard(
         self,
         keys: Mapping[bytes, Version],
-        chunk_size: int,
         timeout: float | None,
         call: Callable[[Mapping[bytes, Version], float], Awaitable[Sequence[bytes]]],
     ) -> Sequence[bytes]:
-        """Call `call` for chunks of `chunk_size` keys per shard, and concatenate the results.
+        """Call `call` for each shard's keys in chunks, and concatenate the results.
 
         After a failure, no more chunks are sent, and the error is raised when the calls in flight
         have finished.
@@ -1876,18 +1867,15 @@ class Clerk:
         for name in keys:
             by_shard.setdefault(routing(name), []).append(name)
         parts = [
-            {name: keys[name] for name in mine[at : at + chunk_size]}
-            for mine in by_shard.values()
-            for at in range(0, len(mine), chunk_size)
+            {name: keys[name] for name in names[at : at + RENEW_KEYS_MAX]}
+            for names in by_shard.values()
+            for at in range(0, len(names), RENEW_KEYS_MAX)
         ]
         results: list[bytes] = []
         for begin in range(0, len(parts), CONCURRENT_RENEWALS_MAX):
             wave = parts[begin : begin + CONCURRENT_RENEWALS_MAX]
-            requests = [call(part, retry_policy.remaining) for part in wave]
-            for each in await asyncio.gather(*requests, return_exceptions=True):
-                if isinstance(each, BaseException):
-                    raise each
-                results += each
+            for gone in await gather_all(call(part, retry_policy.remaining) for part in wave):
+                results += gone
         return results
 
 
@@ -1942,17 +1930,8 @@ def _batch_write(at: int, operation: BatchOperation) -> BatchWrite:
         if content.startswith(HEAD):
             raise file_head_error()
         return BatchWrite(
-            op,
-            to_bytes(key, "key"),
-            content,
-            check_version(if_version),
-            to_ttl_ms(ttl),
+            op, to_bytes(key, "key"), content, check_version(if_version), to_ttl_ms(ttl)
         )
     except ShardKVError as error:
         error.operation = at
         raise
-
-
-def _existence_check(key: bytes) -> Check:
-    """Return an existence check, so that a snapshot is subject to a transaction's size limits."""
-    return Check(CheckKind.VERSION, key, None)

@@ -55,7 +55,7 @@ STORED_WITH_BOM: Final = (
 )
 _VERSION: Final = 2
 """The first protocol version in which clients send credentials."""
-_IN_THE_CLEAR: Final = (
+_NOT_ENCRYPTED: Final = (
     "refusing to send credentials over an unencrypted connection; use TLS, or allow it with "
     f"`clear_login=True` or {CLEAR}=true"
 )
@@ -87,11 +87,11 @@ class Login:
         """Raise `ConfigError` if the credentials would be sent in cleartext to any address."""
         exposed = (to for to in addresses if not self._can_send_to(to, tls))
         if self.saved_path is None and (to := next(exposed, None)) is not None:
-            raise ConfigError(f"{to}: {_IN_THE_CLEAR}")
+            raise ConfigError(f"{to}: {_NOT_ENCRYPTED}")
 
     def _can_send_to(self, to: str, tls: Tls | None) -> bool:
-        near = to.startswith("unix:") or is_loopback(host_of(to))
-        return near or tls is not None or self.allow_cleartext
+        is_local = to.startswith("unix:") or is_loopback(host_of(to))
+        return is_local or tls is not None or self.allow_cleartext
 
     def saved_file(self, found: ClusterInfo) -> Path | None:
         """Return the file of the saved login for a cluster, or None if there is none.
@@ -134,7 +134,7 @@ class Login:
         def provide(to: str) -> bytes:
             nonlocal credential
             if not self._can_send_to(to, tls):
-                raise to_rpc_refusal(NotLoggedIn(f"{to}: {_IN_THE_CLEAR}"), _VERSION)
+                raise to_rpc_refusal(NotLoggedIn(f"{to}: {_NOT_ENCRYPTED}"), _VERSION)
             if file is not None:
                 # The file is being replaced, and the old token may still be valid.
                 with suppress(ConfigError):
@@ -163,9 +163,9 @@ async def with_stored_spelling(
     from labrpc.grpc.transport import GrpcTransport  # Slow to import.
 
     for one in (clean, *others):
-        shown = await one.credential_provider(found, tls)
+        provider = await one.credential_provider(found, tls)
         transport = GrpcTransport(
-            found.cluster, "login", tls=tls, credential=shown, calls_only=True
+            found.cluster, "login", tls=tls, credential=provider, calls_only=True
         )
         try:
             who = await fetch_identity(transport, addresses, seconds)
@@ -358,16 +358,16 @@ def login_from_environment(environment: Mapping[str, str]) -> Login | None:
             return parse_login(token, None, None, clear_login=clear)
         return parse_login(None, environment.get(USER) or None, password, clear_login=clear)
     except InvalidArgument as error:
-        named = f"{USER} and {PASSWORD}" if token is None else TOKEN
-        raise ConfigError(f"{named}: {error}") from None
+        source = f"{USER} and {PASSWORD}" if token is None else TOKEN
+        raise ConfigError(f"{source}: {error}") from None
     finally:
         token = password = None
 
 
 def without_logins(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the environment without client settings, for a child process such as a node."""
-    own = (TOKEN_FILE, TOKEN, USER, PASSWORD, "SHARDKV_ENDPOINTS")
-    return {name: text for name, text in environment.items() if name not in own}
+    excluded = (TOKEN_FILE, TOKEN, USER, PASSWORD, "SHARDKV_ENDPOINTS")
+    return {name: text for name, text in environment.items() if name not in excluded}
 
 
 def allows_cleartext_login(environment: Mapping[str, str]) -> bool:

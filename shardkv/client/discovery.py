@@ -53,21 +53,21 @@ async def find_cluster(
     async def query(address: str) -> None:
         pause, left = INITIAL_PAUSE_SECONDS, timeout
         while True:
-            is_peer_dead = False
+            is_permanent = False
             try:
                 answer = await fetch_cluster_info(Address(address), timeout=left, tls=tls)
             except RpcError as error:
                 # The last attempt may time out only because it has so little time left.
                 if address not in failures or loop.time() < until:
                     failures[address] = str(error).removeprefix(f"{address} ")
-                is_peer_dead = isinstance(error, Refused) and error.code not in _TRANSIENT
+                is_permanent = isinstance(error, Refused) and error.code not in _TRANSIENT
             else:
                 if len(answer.cluster) == CLUSTER_BYTES:
                     found[address] = answer
                     return
                 failures[address] = "responds, but does not belong to a cluster"
             pause = min(pause, until - loop.time() - LAST_ATTEMPT_SECONDS)
-            if is_peer_dead or found or not retry or pause < PAUSE_SECONDS_MIN:
+            if is_permanent or found or not retry or pause < PAUSE_SECONDS_MIN:
                 return
             await asyncio.sleep(pause)
             pause, left = min(2 * pause, PAUSE_SECONDS_MAX), until - loop.time()

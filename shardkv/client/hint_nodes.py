@@ -103,60 +103,59 @@ class HintNodes:
             InvalidArgument: The node rejected the request as invalid.
             NotAllowed: The user lacks permission.
         """
-        until = self._loop.time() + seconds
+        until, is_read = self._loop.time() + seconds, op is HintedOp.GET
         while not self._is_closed:
             if self._loop.time() > self._responded_at + ASSUME_ALIVE_SECONDS:
                 await self._await_search((until - self._loop.time()) / 2)
-            home, left = self._current, until - self._loop.time()
+            node, left = self._current, until - self._loop.time()
             if not self._status.covers(key):
                 return None
-            if home is None or left <= 0:
-                if home is None and self._denial and (error := from_rpc_refusal(self._denial)):
+            if node is None or left <= 0:
+                if node is None and self._denial and (error := from_rpc_refusal(self._denial)):
                     raise error
-                if op is HintedOp.GET:
+                if is_read:
                     return self.own_writes.recall(key)
                 await _pause_before_search(left)
                 continue
-            is_read = op is HintedOp.GET
             own = self.own_writes.last(key) if is_read else self.own_writes.begin_write(key)
             if is_read and own is not None and own.row is not None:
                 left = min(left, seconds / 2)  # Another node may have a newer value than `recall`.
             try:
-                reply = await self._send(home, op, key, value, min(left, REQUEST_SECONDS), own)
+                reply = await self._send(node, op, key, value, min(left, REQUEST_SECONDS), own)
             except Unreachable:
-                await self._on_node_failed(home)
+                await self._on_node_failed(node)
                 continue
             except Unknown:
-                await self._on_node_failed(home)
-                if op is HintedOp.GET:
+                await self._on_node_failed(node)
+                if is_read:
                     continue
                 raise OutcomeUnknown(
-                    f"{home} did not respond to the write: it may have been applied, or stored "
+                    f"{node} did not respond to the write: it may have been applied, or stored "
                     "there as a hinted write"
                 ) from None
             except Refused as refusal:
                 if refusal.code in _FAILOVER_CODES:
-                    await self._on_node_failed(home)
+                    await self._on_node_failed(node)
                     continue
-                if refusal.code == "INTERNAL" and op is not HintedOp.GET:
-                    raise OutcomeUnknown(f"{home} failed: {refusal.message}") from None
+                if refusal.code == "INTERNAL" and not is_read:
+                    raise OutcomeUnknown(f"{node} failed: {refusal.message}") from None
                 raise from_rpc_refusal(refusal) or InvalidArgument(refusal.message) from None
-            if self._current == home:  # A concurrent call may have given up on the node.
+            if self._current == node:  # A concurrent call may have given up on the node.
                 self._responded_at = self._loop.time()
-            if _check_reply(reply) is None:
+            if reply.status is HintedStatus.NOT_HERE:
                 return None
-            if op is HintedOp.GET:
+            if reply.status is HintedStatus.REFUSED:
+                raise Unavailable(reply.reason)
+            if reply.status is HintedStatus.UNKNOWN:
+                raise OutcomeUnknown(reply.reason)
+            if is_read:
                 return self.own_writes.reconcile_read(key, own, reply)
-            if (
-                reply.status is not HintedStatus.SUPERSEDED
-            ):  # If a concurrent call overtook the write, stamp it again.
-                assert own is not None, "a write has a stamp"
-                self.own_writes.record_ack(key, own.stamp, value, reply)
-                return (
-                    reply._replace(status=HintedStatus.HINTED)
-                    if reply.status is HintedStatus.FORKED
-                    else reply
-                )
+            if reply.status is HintedStatus.SUPERSEDED:
+                continue  # A concurrent call overtook the write, so stamp it again.
+            assert own is not None, "a write has a stamp"
+            self.own_writes.record_ack(key, own.stamp, value, reply)
+            is_forked = reply.status is HintedStatus.FORKED
+            return reply._replace(status=HintedStatus.HINTED) if is_forked else reply
         return None  # The caller's request to the group reports that the client is closed.
 
     async def _send(
@@ -260,7 +259,7 @@ class HintNodes:
             statuses[node] = await self._fetch_status(node, seconds)
             answered.set()
 
-        def is_open() -> bool:
+        def is_undecided() -> bool:
             """Return whether a pending node precedes all that are known to accept hints."""
             probed = takewhile(statuses.__contains__, nodes)
             leading = (statuses.get(node) or NO_HINT_NODE for node in probed)
@@ -276,7 +275,7 @@ class HintNodes:
         until = self._loop.time() + seconds
         try:
             with suppress(TimeoutError):
-                while is_open():
+                while is_undecided():
                     if any(statuses.values()):
                         until = min(until, self._loop.time() + PROBE_SECONDS)
                     async with asyncio.timeout_at(until):
@@ -307,18 +306,3 @@ async def _pause_before_search(left: float) -> None:
             "Check that the nodes are reachable, or retry with a longer timeout"
         )
     await asyncio.sleep(SEARCH_PAUSE_SECONDS)
-
-
-def _check_reply(reply: HintedReply) -> HintedReply | None:
-    """Return the node's response, or None if it does not handle the key. Raise its errors."""
-    match reply.status:
-        case HintedStatus.NOT_HERE:
-            return None
-        case HintedStatus.REFUSED:
-            raise Unavailable(reply.reason)
-        case HintedStatus.UNKNOWN:
-            raise OutcomeUnknown(reply.reason)
-        case (
-            HintedStatus.DONE | HintedStatus.HINTED | HintedStatus.SUPERSEDED | HintedStatus.FORKED
-        ):
-            return reply

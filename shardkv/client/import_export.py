@@ -9,12 +9,13 @@ import os
 import re
 import warnings
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, BinaryIO, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, BinaryIO, Final, NamedTuple, Protocol
 
 from raft import file_checks
+from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.export_filter import ExportFilter
 from shardkv.client.export_listing import unlisted_siblings
 from shardkv.client.recipes.files import Files
@@ -43,8 +44,6 @@ from shardkv.protocol.lists import Listed
 from shardkv.types import Living
 from shardkv.util.output_files import is_stream, open_output
 from shardkv.util.text import quoted, shown
-
-T = TypeVar("T")
 
 BATCH_ROWS: Final = 512
 BATCH_BYTES: Final = 8 * MIB
@@ -106,7 +105,7 @@ class Importer:
         while batch := await asyncio.to_thread(_next_batch, rest):
             self._batch = batch
             latest = {record.key: record for record in batch}
-            await _gather_all(
+            await gather_all(
                 self._writer.put(key, value, ttl) for _, key, value, ttl in latest.values()
             )
             self._batch = ()
@@ -222,21 +221,11 @@ async def _current_rows(store: BulkStore, page: Sequence[Listed]) -> list[RowToE
         return None if value is None else await current(Listed(key, version, value), is_reread=True)
 
     rereads = (current(row) for row in page if not isinstance(row, PermanentRow))
-    checked = iter(await _gather_all(rereads))
+    checked = iter(await gather_all(rereads))
     rows = [
         RowToExport(row, None) if isinstance(row, PermanentRow) else next(checked) for row in page
     ]
     return [row for row in rows if row is not None]
-
-
-async def _gather_all(calls: Iterable[Awaitable[T]]) -> list[T]:
-    """Run calls concurrently. The first error is raised only after all of them have finished."""
-    results: list[T] = []
-    for outcome in await asyncio.gather(*calls, return_exceptions=True):
-        if isinstance(outcome, BaseException):
-            raise outcome
-        results.append(outcome)
-    return results
 
 
 async def export_rows(

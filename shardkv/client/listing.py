@@ -163,10 +163,7 @@ class PageFetcher:
         missing = dict(cursors)
         until = self._loop.time() + self._options.timeout
         refresh = False
-        while True:
-            if not missing:
-                self._backoff.reset()
-                return runs
+        while missing:
             view = await self._view(refresh=refresh, until=until)
             if view is None:
                 await self._back_off(until)
@@ -179,18 +176,20 @@ class PageFetcher:
                 shard_count = total_shards if self.bounds.delimiter else len(starts)
                 rows = rows_wanted(rows_max, shard_count, total_shards)
                 requests.append(self._fetch_page(view, gid, starts, rows, len(groups), until))
-            steps: list[RetryAction] = []
-            for run, step in await asyncio.gather(*requests):
+            actions: list[RetryAction] = []
+            for run, action in await asyncio.gather(*requests):
                 for shard in run.shards:
                     del missing[shard]
                 if run.rows:
                     runs.append(run)
                 if run.shards and self.progress_renews_timeout:
                     until = self._loop.time() + self._options.timeout
-                steps.append(RetryAction.RETRY_NOW if run.shards else step)
-            refresh = RetryAction.REFRESH in steps
-            if RetryAction.RETRY_NOW not in steps:
+                actions.append(RetryAction.RETRY_NOW if run.shards else action)
+            refresh = RetryAction.REFRESH in actions
+            if RetryAction.RETRY_NOW not in actions:
                 await self._back_off(until)
+        self._backoff.reset()
+        return runs
 
     async def _view(self, *, refresh: bool, until: float) -> View | None:
         try:
@@ -314,9 +313,9 @@ class PageFetcher:
         """Process a replica's response, whose parts are in the order of `cursors`."""
         session = self._options.session
         found: list[ShardId] = []
-        open_: dict[ShardId, bytes] = {}
+        next_cursors: dict[ShardId, bytes] = {}
         through = reply.rows[-1].key if reply.rows else b""
-        steps: list[RetryAction] = []
+        actions: list[RetryAction] = []
         member_failed = False
         furthest = min if self.bounds.reverse else max
         for shard, part in zip(cursors, reply.parts, strict=True):
@@ -324,7 +323,7 @@ class PageFetcher:
                 found.append(shard)
                 if part.more:  # This shard's cursor may already be beyond the other shards'.
                     cursor = cursors[shard]
-                    open_[shard] = through if cursor is None else furthest(through, cursor)
+                    next_cursors[shard] = through if cursor is None else furthest(through, cursor)
                 self._route.redirects.reset_hops(shard)
                 if session is not None:
                     session.note(shard, part.epoch, reply.applied)
@@ -334,23 +333,22 @@ class PageFetcher:
                     known = UNKNOWN_AGE_MS if self._age_ms is None else self._age_ms
                     self._age_ms = min(known, part.age_ms)
             else:
-                steps.append(self._route.follow_redirect(view, gid, shard, part))
+                actions.append(self._route.follow_redirect(view, gid, shard, part))
         if member_failed or self._any_replica:  # Use the next replica.
             self._route.rotate_member(gid)
-        step = next(
-            (one for one in (RetryAction.REFRESH, RetryAction.RETRY_NOW) if one in steps),
-            RetryAction.BACK_OFF,
-        )
-        return SortedRun(deque(reply.rows), found, open_), step
+        run = SortedRun(deque(reply.rows), found, next_cursors)
+        for action in (RetryAction.REFRESH, RetryAction.RETRY_NOW):
+            if action in actions:
+                return run, action
+        return run, RetryAction.BACK_OFF
 
     def _on_member_failed(
         self, gid: GroupId, to: Address, failure: str, members: Sequence[Address]
     ) -> tuple["SortedRun", RetryAction]:
         """Record a member's failure, so that the next request goes to another member."""
         self._route.failure = with_address(to, failure)
-        return NO_RUN, RetryAction.REFRESH if self._route.on_member_failed(
-            gid, to, members
-        ) else RetryAction.BACK_OFF
+        tried_all = self._route.on_member_failed(gid, to, members)
+        return NO_RUN, RetryAction.REFRESH if tried_all else RetryAction.BACK_OFF
 
 
 class SortedRun:
@@ -366,9 +364,9 @@ class SortedRun:
     __slots__ = ("cursors", "low_watermark", "rows", "shards")
 
     def __init__(
-        self, rows: deque[Listed], shards: Sequence[ShardId], open_: dict[ShardId, bytes]
+        self, rows: deque[Listed], shards: Sequence[ShardId], cursors: dict[ShardId, bytes]
     ) -> None:
-        self.rows, self.shards, self.cursors = rows, shards, open_
+        self.rows, self.shards, self.cursors = rows, shards, cursors
         self.low_watermark = len(rows) // 4
 
 
@@ -443,12 +441,12 @@ class Scan:
 
     def _distinct(self, rows: list[Listed]) -> list[Listed]:
         """Drop the common prefixes that another group has already contributed."""
-        kept = []
+        distinct = []
         for row in rows:
             if row.key != self._last:
-                kept.append(row)
+                distinct.append(row)
                 self._last = row.key
-        return kept
+        return distinct
 
     def _retire_run(self, number: int) -> None:
         """Retire an exhausted run.
@@ -456,17 +454,16 @@ class Scan:
         The next row of its shards may be the smallest overall, so it must be fetched before any
         other row is returned.
         """
-        run = self._runs.pop(number)
-        self._to_fetch |= run.cursors
+        self._to_fetch |= self._runs.pop(number).cursors
 
     async def _fetch(self, rows_max: int | None) -> None:
         """Fetch more rows for the shards that are exhausted or nearly exhausted."""
-        open_ = len(self._to_fetch) + sum(len(run.cursors) for run in self._runs.values())
+        unfinished = len(self._to_fetch) + sum(len(run.cursors) for run in self._runs.values())
         for run in self._runs.values():
             if len(run.rows) <= run.low_watermark:
                 self._to_fetch |= run.cursors
                 run.cursors = {}
-        runs = await self._pages.fetch(self._to_fetch, rows_max, open_)
+        runs = await self._pages.fetch(self._to_fetch, rows_max, unfinished)
         self._to_fetch = {}
         for run in runs:
             self._last_run_id += 1
@@ -494,9 +491,9 @@ async def scan_visible(
             yielded += len(rows)
         else:
             return
-        shown = [row for row in rows if row.key < HIDDEN]
-        yield shown
-        yielded += len(shown)
+        visible = [row for row in rows if row.key < HIDDEN]
+        yield visible
+        yielded += len(visible)
         after = max(after or b"", HIDDEN_END)
     if limit is None or yielded < limit:
         left = None if limit is None else limit - yielded
@@ -533,11 +530,12 @@ class Lists:
         self._routing = routing
         self._timeout = timeout
 
-    def options(self, selection: Selection, how: ReadArguments) -> ListOptions:
+    def options(self, selection: Selection, arguments: ReadArguments) -> ListOptions:
         """Validate the read options of a listing or count."""
-        seconds = positive_seconds(self._timeout if how.timeout is None else how.timeout)
-        level = reading(how.consistency, how.max_age)
-        return ListOptions(selection.scope, how.values, level, how.session, seconds)
+        timeout = self._timeout if arguments.timeout is None else arguments.timeout
+        seconds = positive_seconds(timeout)
+        level = reading(arguments.consistency, arguments.max_age)
+        return ListOptions(selection.scope, arguments.values, level, arguments.session, seconds)
 
     async def shards_of(self, pages: PageFetcher, prefix: bytes) -> list[ShardId]:
         """Return the shards that may have keys with this prefix."""
@@ -546,7 +544,7 @@ class Lists:
         return [ShardId(s) for s in range(nshards)] if pinned is None else [pinned]
 
     async def rows(
-        self, selection: Selection, after: bytes | None, limit: int | None, how: ReadArguments
+        self, selection: Selection, after: bytes | None, limit: int | None, arguments: ReadArguments
     ) -> AsyncIterator[Listed]:
         """See `Clerk.list`."""
         prefix = selection.prefix
@@ -555,7 +553,7 @@ class Lists:
             raise InvalidArgument(f"after must be at most {KEY_BYTES_MAX} bytes, not {len(after)}")
         if limit is not None:
             _check_limit(limit)
-        options = self.options(selection, how)
+        options = self.options(selection, arguments)
         if selection.bounds == _WHOLE_PREFIX:
             pages = PageFetcher(self.network, options)
             chunks = scan_visible(pages, await self.shards_of(pages, prefix), prefix, after, limit)
@@ -584,10 +582,10 @@ class Lists:
         after: bytes | None,
         token: str | None,
         limit: int,
-        how: ReadArguments,
+        arguments: ReadArguments,
     ) -> ListPage:
         """See `Clerk.list_page`."""
-        prefix, bounds, values = selection.prefix, selection.bounds, how.values
+        prefix, bounds, values = selection.prefix, selection.bounds, arguments.values
         _check_limit(limit)
         if token is not None:
             if after is not None:
@@ -598,7 +596,7 @@ class Lists:
         size = 0
         more = False
         # The extra row shows whether another page follows.
-        async for row in self.rows(selection, after, rows_max + 1, how):
+        async for row in self.rows(selection, after, rows_max + 1, arguments):
             size += len(row.key) + len(row.value or b"")
             if rows and (len(rows) == rows_max or size > PAGE_BYTES_MAX):
                 more = True

@@ -21,12 +21,13 @@ from weakref import WeakSet
 from labrpc import clock
 from labrpc.grpc import green_threads
 from raft.host.background import cancel_and_wait
+from shardkv.client.engine.operation import consume_exception
 from shardkv.errors import Closed, Forked, InvalidArgument
 from shardkv.util import forks
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Own = TypeVar("Own")
+Client = TypeVar("Client")
 
 CLOSE_SECONDS: Final = 10.0
 """How long `close` waits for the loop's thread to exit."""
@@ -67,8 +68,7 @@ class LoopResult(Generic[T]):
         self._task.add_done_callback(self._on_done)
 
     def _on_done(self, task: "asyncio.Task[T]") -> None:
-        if not task.cancelled():
-            task.exception()  # Otherwise asyncio logs a warning if the caller has left.
+        consume_exception(task)  # The caller may have left.
         self._is_done = True
         self._awaited.release()
 
@@ -113,8 +113,7 @@ class _Job:
         self.waiter = _acquired_lock()
 
     def wake(self, future: "asyncio.Future[Any]") -> None:
-        if not future.cancelled():
-            future.exception()  # Otherwise asyncio logs a warning if the caller has left.
+        consume_exception(future)  # The caller may have left.
         self.waiter.release()
 
 
@@ -293,14 +292,14 @@ def _tracking_task_factory(
     return task
 
 
-class RunningStore(Generic[Own]):
+class RunningStore(Generic[Client]):
     """A store that is open in one process and runs on a loop thread."""
 
-    client: Own
+    client: Client
     """The asyncio client."""
 
     def __init__(
-        self, opening: Callable[[], AbstractAsyncContextManager[Own]], *, is_client: bool
+        self, opening: Callable[[], AbstractAsyncContextManager[Client]], *, is_client: bool
     ) -> None:
         """Open the store, and propagate any error.
 
@@ -348,12 +347,12 @@ class RunningStore(Generic[Own]):
             if self.is_closed:
                 raise Closed()
             try:
-                answer = self._submit(work, *arguments, **kwargs)
+                result = self._submit(work, *arguments, **kwargs)
             except RuntimeError:
                 if self.is_closed:  # A signal handler has just closed the store and its loop.
                     raise Closed() from None
                 raise
-        return self._wait_for(answer)
+        return self._wait_for(result)
 
     def close(self) -> None:
         """Cancel pending operations and close the store. Further calls have no effect.
@@ -391,7 +390,7 @@ class RunningStore(Generic[Own]):
     # two methods are interrupted, they are therefore cancelled only once, and `_shut_down` waits
     # for them to finish.
 
-    async def _open_store(self) -> Own:
+    async def _open_store(self) -> Client:
         self._track_lifecycle_task()
         store = await self._manager.__aenter__()
         self._entered = True
@@ -408,19 +407,19 @@ class RunningStore(Generic[Own]):
         assert task is not None
         self._lifecycle_tasks.append(task)
 
-    def _wait_for(self, answer: LoopResult[T]) -> T:
+    def _wait_for(self, result: LoopResult[T]) -> T:
         try:
-            return answer.result()
+            return result.result()
         except BaseException:
-            answer.cancel()  # For example after Ctrl-C. Cancel the operation on the loop too.
+            result.cancel()  # For example after Ctrl-C. Cancel the operation on the loop too.
             raise
 
     def _shut_down(self) -> None:
         """Cancel the store's remaining tasks, and stop the loop's thread unless it is shared."""
 
-        async def cancel_the_rest() -> None:
-            if whole := [task for task in self._lifecycle_tasks if not task.done()]:
-                await asyncio.wait(whole, timeout=CLOSE_SECONDS)
+        async def cancel_remaining() -> None:
+            if unfinished := [task for task in self._lifecycle_tasks if not task.done()]:
+                await asyncio.wait(unfinished, timeout=CLOSE_SECONDS)
             await self._close_store()  # The store may have opened just as its caller gave up.
             tasks = self._tasks if self._is_client else asyncio.all_tasks()
             await cancel_and_wait(*(task for task in tasks if task is not asyncio.current_task()))
@@ -428,7 +427,7 @@ class RunningStore(Generic[Own]):
         if not self._is_client and not self._thread.needs_stop():
             return
         try:
-            self._submit(cancel_the_rest).result(2 * CLOSE_SECONDS)
+            self._submit(cancel_remaining).result(2 * CLOSE_SECONDS)
         finally:
             if not self._is_client:
                 self._thread.stop_loop(CLOSE_SECONDS)

@@ -232,10 +232,13 @@ class RangeDelete:
             if result.deleted and self._progress is not None:
                 self._progress(self._deleted)
         except Exception as error:
-            if self._failure is None or isinstance(error, OutcomeUnknown):
-                self._failure = error
+            self._fail(error)
             return None
         return result.resume
+
+    def _fail(self, error: Exception) -> None:
+        if self._failure is None or isinstance(error, OutcomeUnknown):
+            self._failure = error
 
 
 async def delete_and_report(

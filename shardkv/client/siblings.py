@@ -17,7 +17,7 @@ from shardkv.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.lists import Listed
 from shardkv.transactions import Checked, Done, Written
-from shardkv.transactions import Version as At
+from shardkv.transactions import Version as VersionCheck
 from shardkv.types import KEEP, Delete, Put, Row, Version
 from shardkv.util.text import quoted
 
@@ -129,13 +129,13 @@ async def merge(
     for copy in collection_items(copies, "copies", "kv.copies(key)"):
         if not isinstance(copy, Listed) or original_of(copy.key) != key:
             raise InvalidArgument(f"copies must be siblings returned by copies({quoted(key)})")
-        checks.append(At(copy.key, copy.version))
+        checks.append(VersionCheck(copy.key, copy.version))
         writes.append(Delete(copy.key))
     if not writes:
         return Version(0)
-    stays = [At(key, if_version)] if value is None and if_version is not None else []
+    key_check = [VersionCheck(key, if_version)] if value is None and if_version is not None else []
     try:
-        done = await txn([*checks, *stays], writes, timeout=timeout)
+        done = await txn([*checks, *key_check], writes, timeout=timeout)
     except CheckFailed as error:
         if error.check < len(checks):
             raise
@@ -155,8 +155,8 @@ async def keys_with_siblings(clerk: KeyStore, prefix: bytes, seconds: float) -> 
     found: dict[bytes, None] = {}
     try:
         async with asyncio.timeout(seconds):
-            for place in (prefix, b"{" + prefix) if prefix else (prefix,):
-                async for row in clerk.list(place, timeout=seconds):
+            for start in (prefix, b"{" + prefix) if prefix else (prefix,):
+                async for row in clerk.list(start, timeout=seconds):
                     key = original_of(row.key)
                     if key is not None and key.startswith(prefix):
                         found[key] = None

@@ -19,7 +19,7 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ShardId, View
 from shardkv.client.engine.arguments import positive_seconds
-from shardkv.client.engine.group_calls import Network, Route, raise_if_final
+from shardkv.client.engine.group_calls import Network, Route, gather_all, raise_if_final
 from shardkv.client.engine.redirects import RetryAction
 from shardkv.client.usage_reports import (
     HotKey,
@@ -70,8 +70,8 @@ class SizeScan:
         self._network, self._options, self._timeout = network, options, positive_seconds(timeout)
         self._route = Route(network, prefer_leader=False)
         self._outdated_nodes: set[Address] = set()
-        self._cursors: dict[ShardId, bytes] = {}  # of the unfinished shards
-        self._steps = 0  # that made progress
+        self._cursors: dict[ShardId, bytes] = {}  # The cursor of each unfinished shard.
+        self._steps = 0  # Number of steps that made progress.
         self._shards: list[ShardUsage] = []
         self._chunk_size = 0
         self._prefixes = HeavyHitters(PREFIXES_MAX)
@@ -121,12 +121,7 @@ class SizeScan:
         steps = [
             self._scan_group(view, gid, shards[:STEP_SHARDS_MAX]) for gid, shards in groups.items()
         ]
-        actions: list[RetryAction] = []
-        for result in await asyncio.gather(*steps, return_exceptions=True):
-            if isinstance(result, BaseException):
-                raise result  # No other step is still running at this point.
-            actions += result
-        return actions
+        return [action for actions in await gather_all(steps) for action in actions]
 
     async def _scan_group(
         self, view: View, gid: GroupId, shards: Sequence[ShardId]
@@ -139,20 +134,16 @@ class SizeScan:
         cursors = tuple([(shard, self._cursors[shard]) for shard in shards])
         request = ScanRequest(gid, view.config.number, self._options, cursors)
         seconds = min(CALL_SECONDS, self._timeout / 2)  # The rest is left for another member.
-        failure: Exception | None = None
         try:
             reply = await call_node(
                 self._network.transport, to, SCAN, ScanReply, request, seconds=seconds
             )
         except (RpcError, BadAdmin) as error:
-            failure = error
+            reason = _describe_failure(error)
         else:
             if reply.shards:
                 return self._add_reply(view, gid, shards, reply)
-        if failure is None:
             reason = f"cannot serve group {gid} at the moment"
-        else:
-            reason = _describe_failure(failure)
         route.failure = f"{to} {reason}"
         if reason == _TOO_OLD:
             self._outdated_nodes.add(to)
@@ -209,9 +200,8 @@ async def fetch_hot(network: Network, prefix: bytes, limit: int, timeout: float)
     ]
     replies: list[HotReply] = []
     missing: dict[str, str] = {}
-    for name, reply in zip(
-        nodes, await asyncio.gather(*calls, return_exceptions=True), strict=True
-    ):
+    outcomes = await asyncio.gather(*calls, return_exceptions=True)
+    for name, reply in zip(nodes, outcomes, strict=True):
         if isinstance(reply, RpcError | BadAdmin):
             missing[name] = _describe_failure(reply)
         elif isinstance(reply, BaseException):

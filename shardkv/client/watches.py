@@ -13,8 +13,7 @@ bounded memory on the client and none on the server, and skips superseded states
 """
 
 import asyncio
-import contextlib
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import (
     AsyncIterator,
     Awaitable,
@@ -86,7 +85,7 @@ PAGE_SECONDS: Final = 3 * TRANSFER_SECONDS_MAX
 
 
 class WatchTarget(NamedTuple):
-    """The watched keys: those that start with `key`, or exactly that key if `whole` is true."""
+    """The watched keys: those that start with `key`, or exactly that key if `exact` is true."""
 
     key: bytes
     exact: bool
@@ -118,7 +117,7 @@ class Feed:
         self._state: WatchState | None = None  # None until the number of shards is known.
         self._route = Route(context.network, prefer_leader=True)
         self._timeouts: dict[GroupId, AttemptTimeout] = {}
-        self._backoffs: dict[GroupId, Backoff] = {}
+        self._backoffs: dict[GroupId, Backoff] = defaultdict(partial(Backoff, context.rng))
         self._idle: dict[ShardId, None] = {}  # Shards that no task is working on.
         self._listing = False
         self._long_polls: dict[GroupId, tuple[asyncio.Task[None], Sequence[ShardId]]] = {}
@@ -139,7 +138,7 @@ class Feed:
         self._buffer: OrderedDict[bytes, Change] = OrderedDict()
         self._buffer_bytes = 0
         self.failure: ShardKVError | None = None
-        self._closed = False
+        self.is_closed = False
         self._spawn(self._run(), ())
 
     # Consumer interface
@@ -161,7 +160,7 @@ class Feed:
             ) from None
         if self.failure is not None:
             raise self.failure
-        if self._closed:
+        if self.is_closed:
             raise Closed()
 
     async def wait(self, until_listed: bool) -> None:
@@ -170,7 +169,7 @@ class Feed:
         Args:
             until_listed: Also return once the initial listing is complete.
         """
-        while not self.has_changes and not self._closed and not (until_listed and self._has_listed):
+        while not (self.has_changes or self.is_closed or (until_listed and self._has_listed)):
             if self.failure is not None:
                 raise self.failure
             self._changed.clear()
@@ -186,10 +185,7 @@ class Feed:
             fresh = self._fresh[self._consumed : self._consumed + limit]
             self._consumed += len(fresh)
             return fresh
-        taken: list[Change] = []
-        while self._buffer and len(taken) < limit:
-            taken.append(self._pop_buffered())
-        return taken
+        return [self._pop_buffered() for _ in range(min(limit, len(self._buffer)))]
 
     def pop(self) -> Change | None:
         """Remove and return the oldest buffered event, or None if there is none."""
@@ -208,7 +204,7 @@ class Feed:
 
     def knows(self, key: bytes, version: Version) -> bool:
         """Return whether this is the key's last known version, so that any other is reported."""
-        is_running = self.failure is None and not self._closed
+        is_running = self.failure is None and not self.is_closed
         state = self._state
         return is_running and state is not None and not state.is_change(key, version)
 
@@ -219,7 +215,7 @@ class Feed:
 
     def stop(self) -> None:
         """Stop polling, and wake consumers so that they see the end of the watch."""
-        self._closed = True
+        self.is_closed = True
         self._fresh = ()
         self._buffer.clear()
         self._established.set()
@@ -244,10 +240,6 @@ class Feed:
         for task in self._tasks:
             task.cancel()
 
-    @property
-    def is_closed(self) -> bool:
-        return self._closed
-
     # Event delivery
 
     def _deliver(self, changes: Sequence[Change]) -> None:
@@ -260,18 +252,18 @@ class Feed:
 
     def _buffer_changes(self, changes: Iterable[Change | None]) -> None:
         """Add events to the buffer, coalescing them by key and skipping None."""
-        held, size = self._buffer, self._buffer_bytes
+        buffer, size = self._buffer, self._buffer_bytes
         fresh, self._fresh = self._fresh[self._consumed :], ()
         self._consumed = 0
         for change in chain(fresh, changes):
             if change is None:
                 continue
             key, value, _ = change
-            before = held.get(key)
+            before = buffer.get(key)
             size += len(key) + len(value or b"") - (0 if before is None else _size(before))
-            held[key] = change  # A key keeps its position, so a hot key is not starved.
+            buffer[key] = change  # A key keeps its position, so a hot key is not starved.
         self._buffer_bytes = size
-        if held:
+        if buffer:
             self._changed.set()
         if not self._has_capacity:
             self._buffer_free.clear()
@@ -299,9 +291,9 @@ class Feed:
             self._wake_scheduler.clear()
 
     def _new_state(self, nshards: int) -> WatchState:
-        key, whole, existing = self._target
+        key, exact, existing = self._target
         routing = self._context.routing or SlotRouting(nshards)
-        one = routing(key) if whole else pinned_shard(routing, key)
+        one = routing(key) if exact else pinned_shard(routing, key)
         shards = [ShardId(shard) for shard in range(nshards)] if one is None else [one]
         return WatchState(shards, routing, existing=existing)
 
@@ -329,10 +321,10 @@ class Feed:
                     del self._tasks[task]
                     task.cancel()
                     shards += others
-            some = tuple(sorted(shards))
-            task = self._spawn(self._poll_group(view, gid, some, stage), some)
+            ordered = tuple(sorted(shards))
+            task = self._spawn(self._poll_group(view, gid, ordered, stage), ordered)
             if stage is Stage.FOLLOW:
-                self._long_polls[gid] = task, some
+                self._long_polls[gid] = task, ordered
 
     def _spawn(
         self, work: Coroutine[Any, Any, None], shards: Sequence[ShardId]
@@ -408,18 +400,18 @@ class Feed:
         self, state: WatchState, gid: GroupId, to: Address, shards: Shards, response: FeedResponse
     ) -> bool:
         """Deliver a response on the fast path. Return False if it needs more than delivery."""
-        place = response.next_position
+        position = response.next_position
         if (
-            place is None
+            position is None
             or self._route.redirects
             or not self._established.is_set()
             or not self._has_capacity
         ):
             return False
-        if not state.try_advance(shards, place, len(response.changes)):
+        if not state.try_advance(shards, position, len(response.changes)):
             return False
         self._route.set_leader(gid, to)
-        self._backoff(gid).reset()
+        self._backoffs[gid].reset()
         self._deliver(state.record_changes(response))
         return True
 
@@ -446,9 +438,9 @@ class Feed:
     async def _read_changes(self, state: WatchState, keys: Sequence[bytes]) -> None:
         for at in range(0, len(keys), READS_MAX):
             await self._buffer_free.wait()
-            some = keys[at : at + READS_MAX]
-            rows = await asyncio.gather(*[self._read_with_retry(key) for key in some])
-            for key, row in zip(some, rows, strict=True):
+            batch = keys[at : at + READS_MAX]
+            rows = await asyncio.gather(*[self._read_with_retry(key) for key in batch])
+            for key, row in zip(batch, rows, strict=True):
                 state.record_read(key)
                 self._buffer_changes([state.record_row(Listed(key, row.version, row.value))])
 
@@ -472,10 +464,10 @@ class Feed:
         assert state is not None, "the watch state must be initialized"
         to = self._route.pick_member(gid, members)
         seconds = WAIT_SECONDS if stage is Stage.FOLLOW else 0.0
-        key, whole, _ = self._target
-        places = state.positions(shards)
+        key, exact, _ = self._target
+        positions = state.positions(shards)
         request = ChangeFeedRequest(
-            gid, self._route.config_number, int(seconds * 1000), key, whole, places
+            gid, self._route.config_number, int(seconds * 1000), key, exact, positions
         )
         allowed = self._timeouts.setdefault(gid, AttemptTimeout(CALL_SECONDS))
         started = self._loop.time()
@@ -512,7 +504,7 @@ class Feed:
             return None
         if reply.status is Status.ANSWERED:
             self._route.set_leader(gid, to)
-            self._backoff(gid).reset()
+            self._backoffs[gid].reset()
             self._route.failure = ""
             if stage is Stage.LOST:  # A list and reads follow; they must not try the old leader.
                 self._context.network.set_leader(gid, to)
@@ -539,13 +531,8 @@ class Feed:
             await self._context.network.view(True, False)
         await self._back_off(gid)
 
-    def _backoff(self, gid: GroupId) -> Backoff:
-        if gid not in self._backoffs:
-            self._backoffs[gid] = Backoff(self._context.rng)
-        return self._backoffs[gid]
-
     async def _back_off(self, gid: GroupId) -> None:
-        await asyncio.sleep(self._backoff(gid).next())
+        await asyncio.sleep(self._backoffs[gid].next())
 
     # Listings
 
@@ -565,7 +552,7 @@ class Feed:
         except ShardKVError as error:
             if not error.retriable:
                 raise
-            self._route.failure = str(error)  # The whole list is retried after the pause.
+            self._route.failure = str(error)  # The entire listing is retried after the pause.
             await asyncio.sleep(self._context.rng.uniform(0, RELIST_JITTER_SECONDS))
             return
         finally:
@@ -580,8 +567,8 @@ class Feed:
     async def _list_rows(
         self, shards: Sequence[ShardId], values: bool
     ) -> AsyncIterator[Sequence[Listed]]:
-        key, whole, _ = self._target
-        if whole:
+        key, exact, _ = self._target
+        if exact:
             row = await self._context.read(key)
             yield [Listed(key, row.version, row.value)] if row.version else []
             return
@@ -596,8 +583,8 @@ def _covers_shards(reply: ChangeFeedReply, shards: Sequence[ShardId]) -> bool:
     """Return whether the response covers exactly these shards."""
     if len(reply.parts) == 1:
         return len(reply.parts[0].shards) == len(shards)
-    named = [shard for part in reply.parts for shard in part.shards]
-    return sorted(named) == sorted(shards)
+    covered = [shard for part in reply.parts for shard in part.shards]
+    return sorted(covered) == sorted(shards)
 
 
 def _size(change: Change) -> int:
@@ -729,7 +716,7 @@ class Watch:
 
     def __del__(self) -> None:
         if self._feed is not None and not self._closed:
-            with contextlib.suppress(RuntimeError):  # The loop is closed, so nothing is running.
+            with suppress(RuntimeError):  # The loop is closed, so nothing is running.
                 self._loop.call_soon_threadsafe(self._feed.stop)
 
 
@@ -750,16 +737,16 @@ class Watches:
         self._context = context
         self._poller = ChangeFeedPoller(self._transport or context.network.transport)
         self._seconds = seconds
-        self._feeds: dict[Feed, None] = {}
+        self._feeds: list[Feed] = []
         self._closed = False
 
     def watch(self, prefix: object, key: object, existing: bool, timeout: object) -> Watch:
         """See `Clerk.watch`."""
         if key is not None and prefix != b"" and prefix != "":
             raise InvalidArgument("pass either prefix or key, not both")
-        whole = key is not None
+        exact = key is not None
         target = WatchTarget(
-            encode_key(key) if whole else to_bytes(prefix, "prefix"), whole, bool(existing)
+            encode_key(key) if exact else to_bytes(prefix, "prefix"), exact, bool(existing)
         )
         _check_prefix(target.key)
         seconds = positive_seconds(self._seconds if timeout is None else timeout)
@@ -768,10 +755,9 @@ class Watches:
     def _new_feed(self, target: WatchTarget) -> Feed:
         if self._closed:
             raise Closed()
-        for feed in [feed for feed in self._feeds if feed.is_closed]:
-            del self._feeds[feed]
+        self._feeds = [feed for feed in self._feeds if not feed.is_closed]
         feed = Feed(self._context, self._poller, target)
-        self._feeds[feed] = None
+        self._feeds.append(feed)
         return feed
 
     async def close(self) -> None:

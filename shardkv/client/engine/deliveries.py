@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raft.types import GroupId
-from shardkv.client.engine.operation import Pending, Session, ShardSessions
+from shardkv.client.engine.operation import Pending, Session, ShardSessions, consume_exception
 from shardkv.client.engine.operations import Operations
 from shardkv.errors import ShardKVError
 from shardkv.limits import SESSION_WINDOW
@@ -128,7 +128,7 @@ class Deliveries(Operations):
         self.check_open()
         self._track(delivery)
         # The owner may never read the result, because it can resume with the ID after a restart.
-        delivery.future.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+        delivery.future.add_done_callback(consume_exception)
         self._route(delivery)
 
     def withdraw(self, delivery: Delivery) -> None:

@@ -4,9 +4,10 @@ These do not go through the engine in `operations.py`. Each queries many groups 
 from its own position with any replica that responds.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from random import Random
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from labrpc.errors import Refused
 from labrpc.transport import Address, Transport
@@ -16,6 +17,18 @@ from shardkv.access.rules import from_rpc_refusal
 from shardkv.client.engine.redirects import Redirects, RetryAction
 from shardkv.errors import InvalidArgument
 from shardkv.types import Answer, Code
+
+T = TypeVar("T")
+
+
+async def gather_all(calls: Iterable[Awaitable[T]]) -> list[T]:
+    """Run calls concurrently. The first error is raised only after all of them have finished."""
+    results: list[T] = []
+    for outcome in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            raise outcome
+        results.append(outcome)
+    return results
 
 
 def _ignore_leader(gid: GroupId, leader: Address) -> None:
@@ -56,7 +69,7 @@ class Route:
         prefer_leader: Whether to prefer leaders. If false, any replica may respond.
 
     Attributes:
-        number: The number of the configuration used for routing.
+        config_number: The number of the configuration used for routing.
         redirects: The groups to ask about shards that their owners do not have yet.
         failure: A description of the latest failure.
     """

@@ -106,7 +106,7 @@ class LeaderLink(Link[Pending]):
     """Sends one client's operations to one group's leader.
 
     Operations that fail in transit are retried. A write must already have its sequence number when
-    it is passed to `put`. `TransactionLink` extends this class for transactions.
+    it is passed to `enqueue`. `TransactionLink` extends this class for transactions.
 
     Args:
         contexts: The W3C `traceparent` of each traced operation. Usually empty.
@@ -118,11 +118,11 @@ class LeaderLink(Link[Pending]):
         gid: GroupId,
         transport: Transport,
         rng: Random,
-        router: LinkCallbacks,
+        callbacks: LinkCallbacks,
         contexts: Mapping[Pending, str],
         method: str = KV,
     ) -> None:
-        super().__init__(gid, transport, rng, router)
+        super().__init__(gid, transport, rng, callbacks)
         self.method = method
         self._contexts = contexts
         self._leader: Address | None = None

@@ -58,12 +58,13 @@ class PollTarget(NamedTuple):
     members: Sequence[Address]
     shard: ShardId
     key: bytes
-    whole: bool
+    is_exact: bool
 
     def encode_probe(self) -> bytes:
         # A request without a position returns immediately. Waiting 0 ms would add a read barrier.
-        places = (WatchPosition((self.shard,), None),)
-        return encode_feed_request(ChangeFeedRequest(self.gid, 0, 1, self.key, self.whole, places))
+        positions = (WatchPosition((self.shard,), None),)
+        request = ChangeFeedRequest(self.gid, 0, 1, self.key, self.is_exact, positions)
+        return encode_feed_request(request)
 
 
 class _Poll:

@@ -49,7 +49,7 @@ from shardkv.client.engine.leader_link import Attempt, LeaderLink
 from shardkv.client.engine.link import LinkCallbacks
 from shardkv.client.engine.operation import NO_SHARD, Deadlines, Pending, ShardSessions
 from shardkv.client.engine.redirects import Redirects, RetryAction
-from shardkv.client.engine.replica_link import ReadPending, ReplicaLink, ReplicaLinks
+from shardkv.client.engine.replica_link import ReadPending, ReplicaLink
 from shardkv.client.engine.shared_state import SharedState, Tracer
 from shardkv.errors import (
     Closed,
@@ -83,7 +83,7 @@ LOCKED_SECONDS_MIN: Final = 0.001
 LOCKED_SECONDS_MAX: Final = 0.05
 """Bounds of the backoff for a key that a transaction has locked."""
 
-Kind = TypeVar("Kind", bound="Operations")
+Engine = TypeVar("Engine", bound="Operations")
 
 
 class _Parked:
@@ -167,7 +167,7 @@ class Operations:
             self._on_round_failed,
         )
         self._links: dict[GroupId, LeaderLink] = {}
-        self._replica_links = ReplicaLinks(self._new_read_link, self._members)
+        self._replica_links: dict[GroupId, ReplicaLink] = {}
         self.network = Network(
             transport,
             rng,
@@ -185,17 +185,17 @@ class Operations:
 
     def sibling_engine(
         self,
-        kind: type[Kind],
+        engine_class: type[Engine],
         method: str = KV,
         link: type[LeaderLink] = LeaderLink,
         transport: Transport | None = None,
-    ) -> Kind:
+    ) -> Engine:
         """Create another engine for this client. Close it before this one.
 
         It shares the `SharedState` but has its own links and sessions, so neither engine blocks the
         other. It uses this engine's transport unless `transport` is given.
         """
-        return kind(
+        return engine_class(
             self._transport if transport is None else transport,
             self._cluster_view.controller,
             rng=self._rng,
@@ -216,7 +216,8 @@ class Operations:
         self._deadlines.close()
         for link in self._links.values():
             self._closing_tasks += link.close()
-        self._closing_tasks += self._replica_links.close()
+        for replica_link in self._replica_links.values():
+            self._closing_tasks += replica_link.close()
         if self._owns_view:
             self._closing_tasks += self._cluster_view.close()
         for parked in self._parked.values():
@@ -333,7 +334,7 @@ class Operations:
         if gid == NO_GROUP:
             self._park(pending)
         elif isinstance(pending, ReadPending):
-            self._replica_links.enqueue(gid, pending)
+            (self._replica_links.get(gid) or self._new_replica_link(gid)).enqueue(pending)
         else:
             (self._links.get(gid) or self._new_link(gid)).enqueue(pending)
 
@@ -403,11 +404,10 @@ class Operations:
         outage = self.describe_outage(pending)
         if isinstance(pending, ReadPending) and pending.stale_error is not None:
             self._fail(pending, pending.stale_error)
+        elif pending.maybe_applied and outage:
+            self._fail(pending, OutcomeUnknown(f"the write may have been applied: {outage}"))
         elif pending.maybe_applied:
-            text = f"the write may have been applied: {outage}" if outage else ""
-            self._fail(
-                pending, OutcomeUnknown(text or f"{message}: the write may have been applied")
-            )
+            self._fail(pending, OutcomeUnknown(f"{message}: the write may have been applied"))
         elif outage:
             self._fail(pending, unavailable(outage))
         else:
@@ -436,7 +436,8 @@ class Operations:
         if waits and sessions is not None and sessions.failure:
             return sessions.failure
         if isinstance(pending, ReadPending):
-            return self._replica_links.failure(gid) or self._cluster_view.failure
+            failure = self._replica_links[gid].failure if gid in self._replica_links else ""
+            return failure or self._cluster_view.failure
         return self._links[gid].failure if gid in self._links else self._cluster_view.failure
 
     # Lending to threads that make blocking calls (`calling_thread.py`)
@@ -501,7 +502,7 @@ class Operations:
         return pending.future
 
     def abandon(self, pending: Pending) -> None:
-        """Abandon an operation of `submit` or `resume` whose caller was interrupted."""
+        """Stop waiting for an operation, and acknowledge its sequence number if it has one."""
         pending.future.cancel()
         self._release(pending)
 
@@ -607,14 +608,13 @@ class Operations:
             )
         else:
             action = self._redirects.on_wrong_group(config, pending.shard, gid, answer.facts)
-        if not self._has_members(self._redirects.target_group(config, pending.shard)):
+        if not self._cluster_view.members(self._redirects.target_group(config, pending.shard)):
             # The named group was abandoned, and the group that named it is lagging. A request to it
             # would never be answered, now or after a backoff.
             self._redirects.remove(pending.shard)
             action = RetryAction.BACK_OFF if action is RetryAction.RETRY_NOW else action
         if action is RetryAction.RETRY_NOW:
-            if not pending.future.done():
-                self._route(pending)
+            self._resend(pending)
             return
         self._park(pending)
         if action is RetryAction.REFRESH:
@@ -652,8 +652,7 @@ class Operations:
             return
         session.release(write.seq)
         write.session, write.seq, write.send_count = None, 0, 0
-        if not write.future.done():
-            self._route(write)
+        self._resend(write)
 
     def _on_invalid(self, pending: Pending, message: str) -> None:
         """Handle an operation whose frame a server rejected as invalid."""
@@ -715,8 +714,7 @@ class Operations:
         if config is not None and config.shards[shard] == NO_GROUP:
             self._cluster_view.refresh()
         for pending in operations:
-            if not pending.future.done():
-                self._route(pending)
+            self._resend(pending)
 
     def _unpark(self, shard: ShardId) -> None:
         """Reset a shard's backoff after a successful response."""
@@ -733,6 +731,12 @@ class Operations:
         link = self._links[gid] = self._link_class(
             gid, self._transport, self._rng, self._callbacks, self._contexts, self.method
         )
+        link.set_members(*self._members(gid))
+        return link
+
+    def _new_replica_link(self, gid: GroupId) -> ReplicaLink:
+        link = ReplicaLink(gid, self._transport, self._rng, self._callbacks)
+        self._replica_links[gid] = link
         link.set_members(*self._members(gid))
         return link
 
@@ -773,18 +777,11 @@ class Operations:
         if not self._closed:
             (self._links.get(gid) or self._new_link(gid)).set_leader(leader)
 
-    def _new_read_link(self, gid: GroupId) -> ReplicaLink:
-        return ReplicaLink(gid, self._transport, self._rng, self._callbacks)
-
     def _members(self, gid: GroupId) -> tuple[tuple[Address, ...], int]:
         """Return a group's members and the number of the configuration that lists them."""
         view = self._cluster_view.view
         assert view is not None, "routing requires a configuration"
         return members_of(view, gid), view.config.number
-
-    def _has_members(self, gid: GroupId) -> bool:
-        """Return whether the group has any known members."""
-        return bool(self._cluster_view.members(gid))
 
     def _on_round_failed(self, gid: GroupId, responded: bool) -> None:
         """Refresh the view after all members of a group failed, since they may have changed.
@@ -797,7 +794,7 @@ class Operations:
         config = self.config
         assert config is not None, "routing requires a configuration"
         for number, previous in enumerate(config.previous):
-            if self._has_members(previous):
+            if self._cluster_view.members(previous):
                 self._redirects.on_group_unresponsive(config, ShardId(number), gid)
 
     def _on_view_changed(self, view: View, is_new_config: bool) -> None:
@@ -806,12 +803,14 @@ class Operations:
             return
         for gid, link in self._links.items():
             link.set_members(members_of(view, gid), view.config.number)
-        self._replica_links.update_members()
+        for gid, replica_link in self._replica_links.items():
+            replica_link.set_members(members_of(view, gid), view.config.number)
         if not is_new_config:
             return  # Parked operations keep their backoff.
         self._redirects.clear()
         moved = [pending for link in self._links.values() for pending in link.drain_queue()]
-        moved += self._replica_links.drain_queues()
+        for replica_link in self._replica_links.values():
+            moved.extend(replica_link.drain_queue())
         for parked in self._parked.values():
             if parked.timer is not None:
                 parked.timer.cancel()

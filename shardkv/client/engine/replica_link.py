@@ -9,7 +9,7 @@ fails once every member has failed it twice, if at least one of them was too sta
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from random import Random
 from typing import Any, Final
 
@@ -151,13 +151,10 @@ class ReplicaLink(Link[ReadPending]):
                 continue
             self._round_robin += step + 1
             return member
-        if second_choice is None or self._frames_in_flight():
+        if second_choice is None or self._frames:
             return None
         self._round_robin += second_choice[0] + 1
         return second_choice[1]
-
-    def _frames_in_flight(self) -> int:
-        return sum(self._frames.values())
 
     def _next_batch(self) -> list[ReadPending]:
         """Dequeue only reads that have the same consistency and staleness bound."""
@@ -297,45 +294,3 @@ class ReplicaLink(Link[ReadPending]):
         if tried_all:
             self._report_failed_round()
             self._back_off()
-
-
-class ReplicaLinks:
-    """A client's replica links, one for each group that it reads from.
-
-    Args:
-        new_link: Creates the link to a group.
-        members: Returns the client addresses of a group's members, and the number of the
-            configuration that lists them.
-    """
-
-    def __init__(
-        self,
-        new_link: Callable[[GroupId], ReplicaLink],
-        members: Callable[[GroupId], tuple[Sequence[Address], int]],
-    ) -> None:
-        self._new_link = new_link
-        self._members = members
-        self._links: dict[GroupId, ReplicaLink] = {}
-
-    def enqueue(self, gid: GroupId, pending: ReadPending) -> None:
-        link = self._links.get(gid)
-        if link is None:
-            link = self._links[gid] = self._new_link(gid)
-            link.set_members(*self._members(gid))
-        link.enqueue(pending)
-
-    def failure(self, gid: GroupId) -> str:
-        """Return the latest failure of a group's link, or ""."""
-        return self._links[gid].failure if gid in self._links else ""
-
-    def update_members(self) -> None:
-        """Update the members of every link from a new view."""
-        for gid, link in self._links.items():
-            link.set_members(*self._members(gid))
-
-    def drain_queues(self) -> list[ReadPending]:
-        """Remove and return all queued reads that are not in flight."""
-        return [pending for link in self._links.values() for pending in link.drain_queue()]
-
-    def close(self) -> list["asyncio.Task[None]"]:
-        return [task for link in self._links.values() for task in link.close()]

@@ -94,16 +94,8 @@ class Files:
             FileExists: The mode is `"xb"` and the key exists.
             InvalidArgument: The key or the mode is invalid.
         """
-        if if_version is None:
-            opening: Any = self._wrapped.open(key, mode, timeout=timeout)
-        else:
-            opening = self._wrapped.open(key, mode, if_version=if_version, timeout=timeout)
-
-        async def begin() -> FileReader | FileWriter:
-            file: FileReader | FileWriter = await opening
-            return file
-
-        file = self._on_loop(begin)
+        opening: Any = self._wrapped.open(key, mode, if_version=if_version, timeout=timeout)
+        file = self._on_loop(lambda: opening)
         if isinstance(file, FileWriter):
             return Writer(file, self._on_loop)
         return Reader(file, self._on_loop)
@@ -208,11 +200,11 @@ class Writer(io.BufferedIOBase):
 
     def _send_buffer(self) -> None:
         try:
-            gathered, self._buffer = self._buffer, bytearray()
-            self._on_loop(self._file.write, gathered)
+            data, self._buffer = self._buffer, bytearray()
+            self._on_loop(self._file.write, data)
         # For example Ctrl-C before the loop got the data, so bytes may be missing.
         except BaseException:
-            self._file.cut_off()
+            self._file.mark_interrupted()
             raise
 
     def flush(self) -> None:

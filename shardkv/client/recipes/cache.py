@@ -53,7 +53,7 @@ class _Entry:
 
 @dataclass(slots=True)
 class _Read:
-    """A read in flight. Once it is spoiled, its result is neither cached nor shared further."""
+    """A read in flight. Once invalidated, its result is neither cached nor shared further."""
 
     until: float
     done: asyncio.Event
@@ -110,7 +110,7 @@ class Cache:
             Closed: The cache is closed.
             PermissionDenied: The user may not currently watch the prefix.
         """
-        name = self.name_of(key)
+        name = self.check_key(key)
         value = (self.kept(name) or await self.read(name, timeout)).value
         return default if value is None else value
 
@@ -123,7 +123,7 @@ class Cache:
         timeout: float | None = None,
     ) -> Version:
         """Write a key as `Store.put` does. The next `get` on this cache reflects the write."""
-        name = self.name_of(key)
+        name = self.check_key(key)
         try:
             return await self._clerk.put(name, value, ttl=ttl, timeout=timeout)
         finally:
@@ -131,7 +131,7 @@ class Cache:
 
     async def delete(self, key: bytes | str, *, timeout: float | None = None) -> None:
         """Delete a key as `Store.delete` does. The next `get` on this cache reflects the delete."""
-        name = self.name_of(key)
+        name = self.check_key(key)
         try:
             await self._clerk.delete(name, timeout=timeout)
         finally:
@@ -169,7 +169,7 @@ class Cache:
 
     # Internal methods for `BlockingCache`
 
-    def name_of(self, key: bytes | str) -> bytes:
+    def check_key(self, key: bytes | str) -> bytes:
         name = encode_key(key)
         if not name.startswith(self._prefix):
             raise InvalidArgument(
@@ -225,11 +225,11 @@ class Cache:
         """Cache an entry, evicting others with the second-chance algorithm if necessary."""
         self._entries[name] = entry
         self._free_bytes -= entry.size
-        chances = len(self._entries)  # Bounded, because other threads keep marking entries as used.
+        passes = len(self._entries)  # Bounded, because other threads keep marking entries as used.
         while self._free_bytes < 0 and self._entries:
             key, oldest = next(iter(self._entries.items()))
-            if oldest.is_used and chances:
-                oldest.is_used, chances = False, chances - 1
+            if oldest.is_used and passes:
+                oldest.is_used, passes = False, passes - 1
                 self._entries.move_to_end(key)
             else:
                 self._evict(key)
@@ -290,7 +290,7 @@ class BlockingCache:
         timeout: float | None = None,
     ) -> bytes | Default:
         cache = self._wrapped
-        name = cache.name_of(key)
+        name = cache.check_key(key)
         value = (cache.kept(name) or self._on_loop(cache.read, name, timeout)).value
         return default if value is None else value
 

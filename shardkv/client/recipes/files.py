@@ -47,21 +47,15 @@ import asyncio
 import contextlib
 import logging
 from array import array
-from collections.abc import (
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Generator,
-    Sequence,
-)
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
 from random import Random
 from statistics import median
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeVar, overload
 
-from raft.host.background import start_background_task
-from shardkv.client.engine.arguments import check_version as version_of
-from shardkv.client.engine.arguments import encode_key, to_bytes
+from raft.host.background import cancel_and_wait, start_background_task
+from shardkv.client.engine.arguments import check_version, encode_key, to_bytes
+from shardkv.client.engine.operation import consume_exception
 from shardkv.errors import (
     CheckFailed,
     InvalidArgument,
@@ -224,8 +218,8 @@ class Files:
             case "r" if if_version is None:
                 return Opening(lambda: self._open_reader(name, seconds))
             case "w" | "x" as how:
-                wanted = RowVersion(0) if how == "x" else version_of(if_version)
-                return Opening(lambda: self._open_writer(name, wanted, seconds))
+                expected = RowVersion(0) if how == "x" else check_version(if_version)
+                return Opening(lambda: self._open_writer(name, expected, seconds))
         raise InvalidArgument(
             f"mode must be 'rb', 'wb' or 'xb', not {mode!r:.20}; files are binary and are "
             "written as a whole"
@@ -236,11 +230,11 @@ class Files:
         return FileReader(self, info, head, seconds)
 
     async def _open_writer(
-        self, key: bytes, wanted: RowVersion | None, seconds: float
+        self, key: bytes, expected: RowVersion | None, seconds: float
     ) -> "FileWriter":
-        if wanted == 0 and (await self._store.row_of(key, seconds)).version:
+        if expected == 0 and (await self._store.row_of(key, seconds)).version:
             raise FileIsThere(key)  # Fail now rather than after the whole upload.
-        return FileWriter(self, key, wanted, seconds)
+        return FileWriter(self, key, expected, seconds)
 
     async def stat(self, key: bytes | str, *, timeout: float | None = None) -> FileInfo:
         """Return the size, modification time, ETag and version of a file.
@@ -412,7 +406,9 @@ class FileWriter:
         key: The key of the file.
     """
 
-    def __init__(self, files: Files, key: bytes, wanted: RowVersion | None, seconds: float) -> None:
+    def __init__(
+        self, files: Files, key: bytes, if_version: RowVersion | None, seconds: float
+    ) -> None:
         self.key = key
         self.size = 0
         """The number of bytes written so far."""
@@ -428,7 +424,7 @@ class FileWriter:
         self._files = files
         self._store = files._store
         self._loop = asyncio.get_running_loop()
-        self._if_version = wanted
+        self._if_version = if_version
         self._seconds = seconds
         self._id = f"{files._rng.getrandbits(128):032x}"
         self._buffer = bytearray()
@@ -469,11 +465,11 @@ class FileWriter:
                 try:
                     await self._send_chunk(piece if whole else None)
                 except asyncio.CancelledError:
-                    self.cut_off()
+                    self.mark_interrupted()
                     raise
         return length
 
-    def cut_off(self) -> None:
+    def mark_interrupted(self) -> None:
         """Mark the file as failed, because an interrupted write may have been partly accepted."""
         if self._failure is None:
             self._failure = FileNotWritten(
@@ -516,12 +512,7 @@ class FileWriter:
         """Abandon the file unless it is already closed. Chunks that were uploaded expire."""
         self._closed = True
         self._buffer.clear()
-        tasks = [*self._in_flight.values()]
-        if self._renewing is not None:
-            tasks.append(self._renewing)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._in_flight.values(), self._renewing)
 
     def drop(self) -> None:
         """Discard the file from any thread, without waiting."""
@@ -843,8 +834,7 @@ class FileReader:
         end = self.size if size < 0 else min(self.size, self._position + size)
         parts: list[bytes | memoryview] = []
         while self._position < end:
-            part = await self.read_some(end - self._position, whole=True)
-            parts.append(part)
+            parts.append(await self.read_some(end - self._position, whole=True))
         if len(parts) == 1 and isinstance(parts[0], bytes):
             return parts[0]
         return b"".join(parts)
@@ -872,12 +862,7 @@ class FileReader:
     async def close(self) -> None:
         """Close the file and cancel any read-ahead."""
         self._closed = True
-        tasks: list[asyncio.Task[Any]] = [*self._chunks.values()]
-        if self._renewing is not None:
-            tasks.append(self._renewing)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._chunks.values(), self._renewing)
         self._chunks.clear()
 
     discard = close
@@ -894,24 +879,23 @@ class FileReader:
                 task.cancel()
         self._chunks.clear()
 
-    async def _chunk(self, number: int, wanted: int) -> bytes:
-        """Return chunk `number` and prefetch later ones. The caller needs those below `wanted`."""
+    async def _chunk(self, number: int, needed: int) -> bytes:
+        """Return chunk `number` and prefetch later ones. The caller needs those below `needed`."""
         if number == self._next:
             self._ahead = min(2 * self._ahead + 1, self.ahead_max)
         elif number != self._next - 1:
             self._ahead = 0
         self._next = number + 1
         last = min(
-            max(number + 1 + self._ahead, min(wanted, number + self.ahead_max)), self._head.chunks
+            max(number + 1 + self._ahead, min(needed, number + self.ahead_max)), self._head.chunks
         )
         for old in [each for each in self._chunks if not number <= each < last]:
-            task = self._chunks.pop(old)
-            task.cancel()
+            self._chunks.pop(old).cancel()
         loop = self._loop
         for each in range(number, last):
             if each not in self._chunks:
                 task = self._chunks[each] = loop.create_task(self._fetch(each))
-                task.add_done_callback(_consume_exception)
+                task.add_done_callback(consume_exception)
         if loop.time() - self._checked_at > REPLACED_CHECK_SECONDS:
             self._checked_at = loop.time()
             self._renewing = start_background_task(
@@ -950,9 +934,3 @@ class FileReader:
                 await store.set_ttls(keys, None, timeout=self._seconds)
         except ShardKVError as error:
             log.debug("failed to renew the old content of an open file, will retry: %s", error)
-
-
-def _consume_exception(task: "asyncio.Task[bytes]") -> None:
-    """Retrieve a prefetch task's exception, because the task may never be awaited."""
-    if not task.cancelled():
-        task.exception()

@@ -25,7 +25,6 @@ from typing import Final
 
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.lists import Listed
-from shardkv.types import Version
 
 NAME_BYTES_MAX: Final = 1_024
 VALUE_BYTES_MAX: Final = 4_096
@@ -51,11 +50,7 @@ def claim_prefix(name: bytes) -> bytes:
 
 def sort_claims(claims: Iterable[Listed]) -> list[Listed]:
     """Return the claims in queue order. The first one holds the lock."""
-    return sorted(claims, key=_version)
-
-
-def _version(claim: Listed) -> Version:
-    return claim.version
+    return sorted(claims, key=lambda claim: claim.version)
 
 
 class ClaimValidity:

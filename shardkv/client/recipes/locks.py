@@ -17,7 +17,6 @@ group that may be unavailable.
 """
 
 import asyncio
-import contextlib
 import logging
 import sys
 import threading
@@ -133,7 +132,7 @@ class Lock:
 
     async def __aenter__(self) -> "Held":
         block = LockBlock(asyncio.current_task(), sys._getframe(1))
-        held = await self.acquire_in(block, self.own(block))
+        held = await self.acquire_in(block, self.holding_block(block))
         held.interrupts(asyncio.current_task())
         return held
 
@@ -145,29 +144,29 @@ class Lock:
     ) -> None:
         held = self._held
         assert held is not None, "the lock must have been entered"
-        was_interrupted = held.ends(kind)
+        was_interrupted = held.end_block(kind)
         await self.end(is_failing=kind is not None and not was_interrupted)
         if was_interrupted:
             raise LockLost from error
 
-    def own(self, block: LockBlock) -> LockBlock | None:
+    def holding_block(self, block: LockBlock) -> LockBlock | None:
         """Return the block that already holds this lock. Must be called in the waiting thread."""
         would_wait = self._wait > 0 and not self._busy
         return block.find_holding_block(self._clerk, self._prefix) if would_wait else None
 
-    async def acquire_in(self, block: LockBlock, own: LockBlock | None) -> "Held":
+    async def acquire_in(self, block: LockBlock, outer: LockBlock | None) -> "Held":
         """Acquire the lock for a `with` block.
 
         Args:
-            own: Another block in which the same task or thread holds this lock, if any.
+            outer: Another block in which the same task or thread holds this lock, if any.
 
         Raises:
-            LockTimeout: As for `acquire`, or `own` was not left within a few seconds.
+            LockTimeout: As for `acquire`, or `outer` was not left within a few seconds.
         """
-        if own is None:
+        if outer is None:
             held = await self.acquire()
         else:
-            async with own.guard_wait():
+            async with outer.guard_wait():
                 held = await self.acquire()
         self._block = block
         block.record_held(self._clerk, held)
@@ -270,11 +269,11 @@ class Lock:
             found = await queue_status
             if found is QueueStatus.FIRST:
                 return await claim.confirm()
-            if found is not QueueStatus.BEHIND and is_first_poll:
-                pass  # The poll was sent before the leader was known, or long before the put.
-            elif (
-                found is not QueueStatus.BEHIND or claim.lost.is_set() or self._loop.time() >= until
-            ):
+            if found is QueueStatus.BEHIND:
+                if claim.lost.is_set() or self._loop.time() >= until:
+                    return False
+            # The first poll may have been sent before the leader was known, or long before the put.
+            elif not is_first_poll:
                 return False
             is_first_poll = False
             queue_status = self._clerk.queue_status(
@@ -480,7 +479,7 @@ class Claim:
         """Leave the queue, and return whether the claim still existed."""
         self._stop_renewing()
         leaving = asyncio.ensure_future(_delete_claim(self._clerk, self.key, self.token, self._ttl))
-        with contextlib.suppress(TimeoutError):
+        with suppress(TimeoutError):
             async with asyncio.timeout(RELEASE_SECONDS):
                 return await asyncio.shield(leaving)
         return True  # As far as is known. The delete continues while the store is open.
@@ -497,7 +496,7 @@ async def _start_cleanup(work: Work) -> None:
     A caller that gives up often closes the store next, after which nothing could be sent.
     """
     task = start_background_task(work, "failed to delete a lock claim, leaving it to expire")
-    with contextlib.suppress(TimeoutError):
+    with suppress(TimeoutError):
         async with asyncio.timeout(WITHDRAW_SECONDS):
             await asyncio.shield(task)
 
@@ -569,10 +568,10 @@ class Held(Fenced):
             self._guard.detach()
         self._guard = None if task is None else _GuardedTask(self, task)
 
-    def ends(self, kind: type[BaseException] | None) -> bool:
+    def end_block(self, kind: type[BaseException] | None) -> bool:
         """End the block, and return whether it was cancelled because the lock was lost."""
-        inside, self._guard = self._guard, None
-        return inside is not None and inside.finish(kind)
+        guard, self._guard = self._guard, None
+        return guard is not None and guard.finish(kind)
 
     def check(self) -> None:
         """Raise `LockLost` if the lock is known to be lost, without contacting the cluster."""
@@ -710,10 +709,10 @@ class BlockingLock:
             self._on_loop = self._bound_caller = on_loop
             self._lock = self._new_lock()
         block = LockBlock(threading.current_thread(), sys._getframe(1))
-        own = self._lock.own(block)
+        outer = self._lock.holding_block(block)
 
         async def acquire() -> None:
-            found.append(await self._acquire(block, own))
+            found.append(await self._acquire(block, outer))
 
         async def leave() -> None:
             if found:
@@ -754,8 +753,8 @@ class BlockingLock:
                 obj=self,
             )
 
-    async def _acquire(self, block: LockBlock, own: LockBlock | None) -> BlockingHeld:
-        held = await self._lock.acquire_in(block, own)
+    async def _acquire(self, block: LockBlock, outer: LockBlock | None) -> BlockingHeld:
+        held = await self._lock.acquire_in(block, outer)
         found = BlockingHeld(held, self._on_loop)
 
         async def forward_lost() -> None:

@@ -34,12 +34,10 @@ from shardctrler.types import NO_GROUP, ShardId
 from shardkv.client.engine.group_calls import Network
 from shardkv.client.engine.operations import LOCKED_SECONDS_MAX, LOCKED_SECONDS_MIN, Operations
 from shardkv.client.txn.coordinator import (
-    FINISH_SECONDS,
     PREPARE_SECONDS,
     AllocatedId,
     Await,
     Coordinator,
-    FinishAll,
     Pause,
     PrepareAll,
     Release,
@@ -51,7 +49,7 @@ from shardkv.client.txn.transaction import ShardPart, Write, WriteResults, split
 from shardkv.errors import CheckFailed, InvalidArgument, OutcomeUnknown, SessionError, ShardKVError
 from shardkv.file_errors import IsAFile
 from shardkv.limits import SNAPSHOT_BYTES_MAX
-from shardkv.protocol.commands import Check, CheckKind, Part, TransactionId
+from shardkv.protocol.commands import Check, CheckKind, Part
 from shardkv.protocol.files import is_head
 from shardkv.protocol.kv import (
     KV,
@@ -92,7 +90,9 @@ async def snapshot(
         deadline = loop.time() + retry_policy.remaining
         result = await read_in_one_frame(network, routing, keys, deadline)
         if isinstance(result, list):
-            _reject_file_heads(keys, result)
+            for key, row in zip(keys, result, strict=True):
+                if is_head(row.value):
+                    raise IsAFile(key)
             return result
         rows = await _read_all(clerk, keys, retry_policy)
         if len(keys) == 1:
@@ -115,9 +115,9 @@ async def _read_all(
     """Read the keys a few at a time, so that memory use stays within the snapshot size limit."""
     found: list[Row] = []
     for at in range(0, len(keys), CONCURRENT_READS):
-        some = keys[at : at + CONCURRENT_READS]
+        batch = keys[at : at + CONCURRENT_READS]
         found += await asyncio.gather(
-            *[clerk.get_row(key, timeout=retry_policy.remaining) for key in some]
+            *[clerk.get_row(key, timeout=retry_policy.remaining) for key in batch]
         )
         size = sum(len(row.value or b"") for row in found)
         if size > SNAPSHOT_BYTES_MAX:
@@ -125,13 +125,6 @@ async def _read_all(
                 f"the values of a snapshot must total at most {SNAPSHOT_BYTES_MAX} bytes"
             )
     return found
-
-
-def _reject_file_heads(keys: Sequence[bytes], rows: Sequence[Row]) -> None:
-    """Raise `IsAFile` if any row is the head of a file."""
-    for key, row in zip(keys, rows, strict=True):
-        if is_head(row.value):
-            raise IsAFile(key)
 
 
 class IncompleteReason(Enum):
@@ -167,9 +160,7 @@ async def read_in_one_frame(
             left = until - loop.time()
             body = await network.transport.call(to, KV, frame, timeout=min(CALL_SECONDS, left))
             reply = decode_reply(body)
-        except (
-            Unknown
-        ):  # The response may be too large to arrive in time, however often it is sent.
+        except Unknown:  # The response may be too large ever to arrive in time.
             return IncompleteReason.NEEDS_SPLIT
         except (RpcError, BadFrame):
             return IncompleteReason.TRANSIENT
@@ -281,9 +272,8 @@ class LockedSnapshot(WaitingCoordinator):
     ) -> "HomeShardLock":
         """Return a coordinator that locks the home shard's keys while `callback` retries."""
         home = self._parts[0]
-        other = self._parts[1].part.shard if len(self._parts) > 1 else None
-        if other is None:
-            other = ShardId((home.part.shard + 1) % nshards)
+        next_shard = ShardId((home.part.shard + 1) % nshards)
+        other = self._parts[1].part.shard if len(self._parts) > 1 else next_shard
         return HomeShardLock(home, other, callback, **kwargs)
 
     def _commit_parts(
@@ -293,20 +283,14 @@ class LockedSnapshot(WaitingCoordinator):
         if isinstance(rows, ShardKVError):
             return rows
         self.rows = rows
-        known: Mapping[bytes, Row] = dict(zip(self._keys, rows, strict=True))
-        return [
-            share._replace(
-                part=share.part._replace(
-                    checks=tuple(
-                        [
-                            Check(CheckKind.VERSION, check.key, known[check.key].version)
-                            for check in share.part.checks
-                        ]
-                    )
-                )
-            )
-            for share in local
-        ]
+        versions = {key: row.version for key, row in zip(self._keys, rows, strict=True)}
+        return [_with_version_checks(share, versions) for share in local]
+
+
+def _with_version_checks(share: ShardPart, versions: Mapping[bytes, int]) -> ShardPart:
+    keys = [check.key for check in share.part.checks]
+    checks = [Check(CheckKind.VERSION, key, versions[key]) for key in keys]
+    return share._replace(part=share.part._replace(checks=tuple(checks)))
 
 
 class HomeShardLock(WaitingCoordinator):
@@ -338,11 +322,7 @@ class HomeShardLock(WaitingCoordinator):
     ) -> "Generator[Step, Any, Done | ShardKVError | None]":
         outcome = yield Await(self._callback)
         yield Release(allocated)  # W1: no `Commit` was sent with this ID, and none will be.
-        yield RunInBackground(_release_home_lock(allocated.id, home=remote[0].part.shard))
+        yield RunInBackground(self._send_outcome(allocated.id, remote, committed=False))
         if isinstance(outcome, ShardKVError):
             return self._abort_error(remote, outcome)
         return tally.result
-
-
-def _release_home_lock(held: TransactionId, home: ShardId) -> "Generator[Step, Any, None]":
-    yield FinishAll(held, (home,), False, FINISH_SECONDS)

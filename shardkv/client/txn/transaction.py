@@ -69,7 +69,7 @@ class ShardPart(NamedTuple):
     writes: tuple[int, ...]
 
 
-_Placed: TypeAlias = tuple[list[Check], list[int], list[Write], list[int]]
+_ShardLists: TypeAlias = tuple[list[Check], list[int], list[Write], list[int]]
 """The checks and writes for one shard, each with its index in the caller's list."""
 
 
@@ -77,22 +77,22 @@ def split_by_shard(
     checks: Sequence[Check], writes: Sequence[Write], routing: Routing
 ) -> tuple[ShardPart, ...]:
     """Partition a transaction by shard. The highest shard comes first and is the home shard."""
-    placed: dict[ShardId, _Placed] = {}
+    by_shard: dict[ShardId, _ShardLists] = {}
     for at, check in enumerate(checks):
         shard = routing(check[1])
-        mine = placed.get(shard) or placed.setdefault(shard, ([], [], [], []))
-        mine[0].append(check)
-        mine[1].append(at)
+        lists = by_shard.get(shard) or by_shard.setdefault(shard, ([], [], [], []))
+        lists[0].append(check)
+        lists[1].append(at)
     for at, write in enumerate(writes):
         shard = routing(write.key)
-        mine = placed.get(shard) or placed.setdefault(shard, ([], [], [], []))
-        mine[2].append(write)
-        mine[3].append(at)
+        lists = by_shard.get(shard) or by_shard.setdefault(shard, ([], [], [], []))
+        lists[2].append(write)
+        lists[3].append(at)
     shares: list[ShardPart] = []
-    for shard in sorted(placed, reverse=True) if len(placed) > 1 else placed:
-        checked, their_places, written, places = placed[shard]
+    for shard in sorted(by_shard, reverse=True) if len(by_shard) > 1 else by_shard:
+        checked, check_indexes, written, write_indexes = by_shard[shard]
         part = Part(shard, tuple(checked), tuple(written))
-        shares.append(ShardPart(part, tuple(their_places), tuple(places)))
+        shares.append(ShardPart(part, tuple(check_indexes), tuple(write_indexes)))
     return tuple(shares)
 
 
@@ -108,11 +108,11 @@ class WriteResults:
         """Record the facts of an OK response that covers these parts, in this order."""
         at = 0
         for share in shares:
-            for place in share.writes:
-                self._versions[place] = facts[at]
-                if isinstance(self._writes[place], Addition):
+            for index in share.writes:
+                self._versions[index] = facts[at]
+                if isinstance(self._writes[index], Addition):
                     size, is_negative = facts[at + 1], facts[at + 2]
-                    self._numbers[place] = -size if is_negative else size
+                    self._numbers[index] = -size if is_negative else size
                     at += _FACTS
                 else:
                     at += 1
@@ -127,11 +127,11 @@ def translate_rejection(shares: Iterable[ShardPart], answer: Answer) -> Answer:
     """Translate the check or write index in a rejection to its index in the caller's list."""
     code, facts = answer
     if code is Code.CHECK_FAILED:
-        places = [place for share in shares for place in share.checks]
-        return Answer(code, (places[facts[0]], *facts[1:]))
+        indexes = [index for share in shares for index in share.checks]
+        return Answer(code, (indexes[facts[0]], *facts[1:]))
     if code in (Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG, Code.NOT_A_NUMBER):
-        places = [place for share in shares for place in share.writes]
-        return Answer(code, (*facts[:-1], places[facts[-1]]))
+        indexes = [index for share in shares for index in share.writes]
+        return Answer(code, (*facts[:-1], indexes[facts[-1]]))
     return answer
 
 

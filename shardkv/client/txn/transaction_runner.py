@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.client.engine.operation import Pending
+from shardkv.client.engine.operation import Pending, consume_exception
 from shardkv.client.engine.operations import TIMEOUT_SECONDS_MAX, Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.shared_state import Budget
@@ -131,12 +131,6 @@ class ControlOperations(Operations):
         pending.future.set_result(None)
         return True
 
-    def release(self, pending: Pending) -> None:
-        """Stop waiting for an operation, and acknowledge its sequence number if it has one."""
-        if not pending.future.done():
-            pending.future.cancel()
-        self._release(pending)
-
     def is_supported(self, home: ShardId) -> bool:
         """Return whether the home shard's group is known to support two-phase commit."""
         link = self._link_for(home)
@@ -168,10 +162,6 @@ class ControlOperations(Operations):
         link = self._links.get(self._redirects.target_group(config, shard))
         assert link is None or isinstance(link, TransactionLink)
         return link
-
-    def _blocked_reason(self, shard: ShardId) -> str:
-        link = self._link_for(shard)
-        return "" if link is None else link.recent_blocked_reason
 
     # Overrides of `Operations`
 
@@ -212,13 +202,9 @@ class ControlOperations(Operations):
             self._finish(pending, result)
 
     def _describe_failure(self, pending: Pending) -> str:
-        return self._blocked_reason(pending.shard) or super()._describe_failure(pending)
-
-
-def consume_exception(future: "asyncio.Future[object]") -> None:
-    """Retrieve a future's exception, so that asyncio does not warn if it is never awaited."""
-    if not future.cancelled():
-        future.exception()
+        link = self._link_for(pending.shard)
+        reason = "" if link is None else link.recent_blocked_reason
+        return reason or super()._describe_failure(pending)
 
 
 CLOSE_SECONDS: Final = 1.0
@@ -385,7 +371,7 @@ class _Run:
         "_id_pending",
         "_is_background",
         "_keepalive",
-        "_marks",
+        "_read_session",
         "_result",
         "_runner",
         "_step",
@@ -408,7 +394,7 @@ class _Run:
         self._coordinator = coordinator
         self._steps = steps
         self._result = result
-        self._marks = session
+        self._read_session = session
         self._is_background = is_background
         self._step: Sequence[Pending] = ()  # The operations of the current step.
         self._unanswered = 0  # How many of them are unanswered.
@@ -441,17 +427,11 @@ class _Run:
     def abandon(self) -> None:
         """Stop because the client is closing, and report what is known to the caller."""
         if not self._is_background:
+            error: ShardKVError = Unavailable("the client was closed: nothing was done")
             if self._commit is not None:
-                self._report_result(
-                    ReportResult(
-                        OutcomeUnknown(
-                            "the client was closed: the home shard may still commit the transaction"
-                        )
-                    )
-                )
-            else:
-                closed = Unavailable("the client was closed: nothing was done")
-                self._report_result(ReportResult(closed))
+                text = "the client was closed: the home shard may still commit the transaction"
+                error = OutcomeUnknown(text)
+            self._report_result(ReportResult(error))
         self._step, self._awaits_commit = (), False
         self._steps.close()
         self._clean_up()
@@ -504,10 +484,10 @@ class _Run:
         return self._send_all((pending,), self._remaining, self._on_id_allocated)
 
     def _prepare_all(self, step: PrepareAll) -> Any:
-        number, parts, seconds, are_pieces = step
-        loop, session = self._runner.loop, self._marks
+        (transaction, floor), parts, seconds, are_pieces = step
+        loop, session = self._runner.loop, self._read_session
         prepares = [
-            PreparePending(loop.create_future(), number.id, number.floor, part, session, are_pieces)
+            PreparePending(loop.create_future(), transaction, floor, part, session, are_pieces)
             for part in parts
         ]
         return self._send_all(prepares, seconds)
@@ -519,18 +499,18 @@ class _Run:
             self._keepalive.extend(step)
 
     def _query_outcome(self, step: QueryOutcome) -> Any:
-        number, seconds = step
-        home, session, seq = number.id
-        settle = Settle(home, session, seq, number.floor)
+        allocated, seconds = step
+        home, session, seq = allocated.id
+        settle = Settle(home, session, seq, allocated.floor)
         return self._send_all(
             (ControlPending(self._runner.loop.create_future(), settle),), seconds, _settle_answer
         )
 
     def _finish_all(self, step: FinishAll) -> Any:
-        transaction, shards, done, seconds = step
+        transaction, shards, committed, seconds = step
         loop = self._runner.loop
         finishes = [
-            FinishPending(loop.create_future(), Finish(shard, transaction, done))
+            FinishPending(loop.create_future(), Finish(shard, transaction, committed))
             for shard in shards
         ]
         return self._send_all(finishes, seconds, _all_acknowledged)
@@ -642,7 +622,7 @@ class _Run:
             home, session, seq = step.allocated.id
             command = Commit(home, session, seq, step.allocated.floor, step.parts, step.others)
             commit = self._commit = CommitPending(loop.create_future(), command)
-            commit.read_session, commit.on_timeout = self._marks, self._on_commit_done
+            commit.read_session, commit.on_timeout = self._read_session, self._on_commit_done
             engine.start(commit, step.seconds, self._on_commit_done)
         else:
             engine.set_step_timeout(commit, step.seconds, self._on_commit_done)
@@ -667,10 +647,10 @@ class _Run:
             self._keepalive.cancel()
             self._keepalive = None
         if self._commit is not None:
-            engine.release(self._commit)
+            engine.abandon(self._commit)
             self._commit = None
         if self._id_pending is not None:
-            engine.release(self._id_pending)
+            engine.abandon(self._id_pending)
             self._id_pending = None
 
 
