@@ -829,8 +829,9 @@ def test_removed_migration_source_is_skipped_after_backoff() -> None:
     with_clerk(story, store)
 
 
-def test_renewal_limits_concurrent_shard_requests() -> None:
-    """However many: with long keys all at once would be more than it may have in flight."""
+def test_renewal_limits_concurrent_shard_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With long keys, sending all chunks at once would exceed the limit of bytes in flight."""
+    monkeypatch.setattr("shardkv.client.clerk.RENEW_KEYS_MAX", 1)
 
     async def story(_: FakeStore, clerk: Clerk) -> None:
         under_way, most, times = 0, 0, set[bool]()
@@ -844,7 +845,7 @@ def test_renewal_limits_concurrent_shard_requests() -> None:
             return list(part)
 
         keys = {b"%d" % number: Version(1) for number in range(500)}
-        assert sorted(await clerk._call_per_shard(keys, 1, 5.0, ask)) == sorted(keys)
+        assert sorted(await clerk._call_per_shard(keys, 5.0, ask)) == sorted(keys)
         assert (most, times) == (CONCURRENT_RENEWALS_MAX, {True})
 
     with_clerk(story)
