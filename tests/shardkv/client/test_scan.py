@@ -299,7 +299,7 @@ def test_list_page_stops_at_byte_limit() -> None:
         store = Store(Random(7), 10, bytes(PAGE_BYTES_MAX // 3))
         lists = Lists(store.network, SlotRouting(SHARDS), 5.0)
         how = ReadArguments(values=True, consistency="linearizable", max_age=None)
-        page = await lists.page(select(b""), after=None, token=None, limit=100, how=how)
+        page = await lists.page(select(b""), after=None, token=None, limit=100, arguments=how)
         assert list(page.rows) == store.all[:2] and page.token is not None
 
     told(story)
