@@ -413,11 +413,14 @@ def to_wire_write(at: int, write: Written) -> Write:
         match write:
             case Put() | Append():
                 key, value, if_version, ttl = fields
+                content = to_bytes(value, "value")
+                if content.startswith(HEAD):
+                    raise file_head_error()
                 return BatchWrite(
                     # Test `fields`, because mypyc assumes that `write` cannot be a `Put` here.
                     Op.APPEND if isinstance(fields, Append) else Op.PUT,
                     to_bytes(key, "key"),
-                    to_bytes(value, "value"),
+                    content,
                     check_version(if_version),
                     to_ttl_ms(ttl),
                 )
