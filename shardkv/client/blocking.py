@@ -153,7 +153,7 @@ class Transaction(BufferedWrites):
     def __init__(self, read: Callable[[bytes], Row]) -> None:
         self._read = read
         self._thread = threading.get_ident()
-        self.rw_set = ReadWriteSet()
+        self.notes = ReadWriteSet()
 
     def get(self, key: bytes | str, default: Any = None) -> Any:
         """Return the value of a key, or `default` if it does not exist.
@@ -202,7 +202,7 @@ def transact(
     try:
         while True:
             transaction = Transaction(read)
-            rw_set, failure = transaction.rw_set, None
+            rw_set, failure = transaction.notes, None
             try:
                 result = function(transaction)
                 if isinstance(result, Coroutine):  # Its body has not run and never would.

@@ -259,9 +259,9 @@ class Clerk:
             )
         return await self._compact(timeout)
 
-    def closes_with(self, close: Callable[[], Awaitable[object]]) -> None:
+    def closes_with(self, whole: Callable[[], Awaitable[object]]) -> None:
         """Register a callback that `aclose` runs to close the resources that own this client."""
-        self._close_owner = close
+        self._close_owner = whole
 
     async def aclose(self) -> None:
         """Cancel pending operations and close the store. Further calls have no effect."""
@@ -838,7 +838,7 @@ class Clerk:
         self._hint_sender = node
 
     async def at_one_node(
-        self, op: HintedOp, key: bytes, value: bytes | None, timeout: float | None
+        self, act: HintedOp, key: bytes, value: bytes | None, timeout: float | None
     ) -> HintedReply | None:
         """Send a read or write that needs no quorum to a single node.
 
@@ -858,7 +858,7 @@ class Clerk:
             return None
         if self._hint_nodes is not None:  # A failover needs more nodes than the initial endpoints.
             self._operations.discover_nodes()
-        return await self._hint_sender(op, key, value, seconds)
+        return await self._hint_sender(act, key, value, seconds)
 
     # Transactions
 
@@ -1288,7 +1288,7 @@ class Clerk:
         expected = to_dict(keys, "keys", "{key: version}")
         given = {encode_key(key): key for key in expected}
         versions = {name: expected[key] for name, key in given.items()}
-        gone = await self._call_per_shard(versions, timeout, self.renew_ttls)
+        gone = await self._call_per_shard(versions, RENEW_KEYS_MAX, timeout, self.renew_ttls)
         return [given[name] for name in gone]
 
     # Views, watches, caches, leases, locks and files
@@ -1679,7 +1679,12 @@ class Clerk:
         return await self._ttl_client().renew_ttls(keys, timeout)
 
     async def set_ttls(
-        self, keys: Mapping[bytes, Version], ms: int | None, *, timeout: float | None = None
+        self,
+        keys: Mapping[bytes, Version],
+        ms: int | None,
+        *,
+        at_once: int = RENEW_KEYS_MAX,
+        timeout: float | None = None,
     ) -> Sequence[bytes]:
         """Set the TTL of each key, if it still has the given version.
 
@@ -1688,13 +1693,15 @@ class Clerk:
         Args:
             keys: The expected version of each key. 0 matches any version.
             ms: The new TTL in milliseconds. 0 removes the TTL, and None restarts an existing TTL.
+            at_once: The number of keys per command. For keys without an expected version, the
+                replicas read all of a command's rows in one step.
 
         Returns:
             The keys that were not updated because they no longer exist or were overwritten.
         """
         client = self._ttl_client(is_fine=ms is not None and 0 < ms < WHOLE_SECOND_MS)
         return await self._call_per_shard(
-            keys, timeout, lambda part, left: client.set_ttl(part, ms, left)
+            keys, at_once, timeout, lambda part, left: client.set_ttl(part, ms, left)
         )
 
     def retry_policy(self, timeout: float | None) -> RetryPolicy:
@@ -1836,7 +1843,7 @@ class Clerk:
 
     async def _set_ttl(self, key: bytes, ms: int, timeout: float | None) -> bool:
         retry_policy = self.retry_policy(timeout)
-        while retry_policy.remaining > 0:
+        for _ in retry_policy.attempts():
             version = (await self.get_ttl(key, timeout=retry_policy.remaining)).version
             if not version:
                 return False
@@ -1850,6 +1857,7 @@ class Clerk:
     async def _call_per_shard(
         self,
         keys: Mapping[bytes, Version],
+        chunk_size: int,
         timeout: float | None,
         call: Callable[[Mapping[bytes, Version], float], Awaitable[Sequence[bytes]]],
     ) -> Sequence[bytes]:
@@ -1867,9 +1875,9 @@ class Clerk:
         for name in keys:
             by_shard.setdefault(routing(name), []).append(name)
         parts = [
-            {name: keys[name] for name in names[at : at + RENEW_KEYS_MAX]}
+            {name: keys[name] for name in names[at : at + chunk_size]}
             for names in by_shard.values()
-            for at in range(0, len(names), RENEW_KEYS_MAX)
+            for at in range(0, len(names), chunk_size)
         ]
         results: list[bytes] = []
         for begin in range(0, len(parts), CONCURRENT_RENEWALS_MAX):

@@ -250,7 +250,7 @@ async def delete_and_report(
     """
     retry_policy = clerk.retry_policy(timeout)
     expected = 0
-    while retry_policy.remaining > 0:
+    for _ in retry_policy.attempts():
         for _ in range(2):  # The first rejection reveals the version.
             try:
                 await clerk.delete(

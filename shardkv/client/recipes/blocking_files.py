@@ -204,7 +204,7 @@ class Writer(io.BufferedIOBase):
             self._on_loop(self._file.write, data)
         # For example Ctrl-C before the loop got the data, so bytes may be missing.
         except BaseException:
-            self._file.mark_interrupted()
+            self._file.cut_off()
             raise
 
     def flush(self) -> None:

@@ -110,7 +110,7 @@ class Cache:
             Closed: The cache is closed.
             PermissionDenied: The user may not currently watch the prefix.
         """
-        name = self.check_key(key)
+        name = self.name_of(key)
         value = (self.kept(name) or await self.read(name, timeout)).value
         return default if value is None else value
 
@@ -123,7 +123,7 @@ class Cache:
         timeout: float | None = None,
     ) -> Version:
         """Write a key as `Store.put` does. The next `get` on this cache reflects the write."""
-        name = self.check_key(key)
+        name = self.name_of(key)
         try:
             return await self._clerk.put(name, value, ttl=ttl, timeout=timeout)
         finally:
@@ -131,7 +131,7 @@ class Cache:
 
     async def delete(self, key: bytes | str, *, timeout: float | None = None) -> None:
         """Delete a key as `Store.delete` does. The next `get` on this cache reflects the delete."""
-        name = self.check_key(key)
+        name = self.name_of(key)
         try:
             await self._clerk.delete(name, timeout=timeout)
         finally:
@@ -169,7 +169,7 @@ class Cache:
 
     # Internal methods for `BlockingCache`
 
-    def check_key(self, key: bytes | str) -> bytes:
+    def name_of(self, key: bytes | str) -> bytes:
         name = encode_key(key)
         if not name.startswith(self._prefix):
             raise InvalidArgument(
@@ -190,7 +190,7 @@ class Cache:
         """Read a key from the store. Concurrent callers for the same key share one read."""
         self.misses += 1
         retry_policy, called = self._clerk.retry_policy(timeout), self._clerk.clock()
-        while retry_policy.remaining > 0:
+        for _ in retry_policy.attempts():
             if not self._is_watching:
                 try:
                     async with asyncio.timeout(retry_policy.remaining):
@@ -290,7 +290,7 @@ class BlockingCache:
         timeout: float | None = None,
     ) -> bytes | Default:
         cache = self._wrapped
-        name = cache.check_key(key)
+        name = cache.name_of(key)
         value = (cache.kept(name) or self._on_loop(cache.read, name, timeout)).value
         return default if value is None else value
 

@@ -406,9 +406,7 @@ class FileWriter:
         key: The key of the file.
     """
 
-    def __init__(
-        self, files: Files, key: bytes, if_version: RowVersion | None, seconds: float
-    ) -> None:
+    def __init__(self, files: Files, key: bytes, wanted: RowVersion | None, seconds: float) -> None:
         self.key = key
         self.size = 0
         """The number of bytes written so far."""
@@ -424,7 +422,7 @@ class FileWriter:
         self._files = files
         self._store = files._store
         self._loop = asyncio.get_running_loop()
-        self._if_version = if_version
+        self._if_version = wanted
         self._seconds = seconds
         self._id = f"{files._rng.getrandbits(128):032x}"
         self._buffer = bytearray()
@@ -465,11 +463,11 @@ class FileWriter:
                 try:
                     await self._send_chunk(piece if whole else None)
                 except asyncio.CancelledError:
-                    self.mark_interrupted()
+                    self.cut_off()
                     raise
         return length
 
-    def mark_interrupted(self) -> None:
+    def cut_off(self) -> None:
         """Mark the file as failed, because an interrupted write may have been partly accepted."""
         if self._failure is None:
             self._failure = FileNotWritten(

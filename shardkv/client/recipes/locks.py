@@ -132,7 +132,7 @@ class Lock:
 
     async def __aenter__(self) -> "Held":
         block = LockBlock(asyncio.current_task(), sys._getframe(1))
-        held = await self.acquire_in(block, self.holding_block(block))
+        held = await self.acquire_in(block, self.own(block))
         held.interrupts(asyncio.current_task())
         return held
 
@@ -144,29 +144,29 @@ class Lock:
     ) -> None:
         held = self._held
         assert held is not None, "the lock must have been entered"
-        was_interrupted = held.end_block(kind)
+        was_interrupted = held.ends(kind)
         await self.end(is_failing=kind is not None and not was_interrupted)
         if was_interrupted:
             raise LockLost from error
 
-    def holding_block(self, block: LockBlock) -> LockBlock | None:
+    def own(self, block: LockBlock) -> LockBlock | None:
         """Return the block that already holds this lock. Must be called in the waiting thread."""
         would_wait = self._wait > 0 and not self._busy
         return block.find_holding_block(self._clerk, self._prefix) if would_wait else None
 
-    async def acquire_in(self, block: LockBlock, outer: LockBlock | None) -> "Held":
+    async def acquire_in(self, block: LockBlock, own: LockBlock | None) -> "Held":
         """Acquire the lock for a `with` block.
 
         Args:
-            outer: Another block in which the same task or thread holds this lock, if any.
+            own: Another block in which the same task or thread holds this lock, if any.
 
         Raises:
-            LockTimeout: As for `acquire`, or `outer` was not left within a few seconds.
+            LockTimeout: As for `acquire`, or `own` was not left within a few seconds.
         """
-        if outer is None:
+        if own is None:
             held = await self.acquire()
         else:
-            async with outer.guard_wait():
+            async with own.guard_wait():
                 held = await self.acquire()
         self._block = block
         block.record_held(self._clerk, held)
@@ -568,7 +568,7 @@ class Held(Fenced):
             self._guard.detach()
         self._guard = None if task is None else _GuardedTask(self, task)
 
-    def end_block(self, kind: type[BaseException] | None) -> bool:
+    def ends(self, kind: type[BaseException] | None) -> bool:
         """End the block, and return whether it was cancelled because the lock was lost."""
         guard, self._guard = self._guard, None
         return guard is not None and guard.finish(kind)
@@ -709,10 +709,10 @@ class BlockingLock:
             self._on_loop = self._bound_caller = on_loop
             self._lock = self._new_lock()
         block = LockBlock(threading.current_thread(), sys._getframe(1))
-        outer = self._lock.holding_block(block)
+        own = self._lock.own(block)
 
         async def acquire() -> None:
-            found.append(await self._acquire(block, outer))
+            found.append(await self._acquire(block, own))
 
         async def leave() -> None:
             if found:
@@ -753,8 +753,8 @@ class BlockingLock:
                 obj=self,
             )
 
-    async def _acquire(self, block: LockBlock, outer: LockBlock | None) -> BlockingHeld:
-        held = await self._lock.acquire_in(block, outer)
+    async def _acquire(self, block: LockBlock, own: LockBlock | None) -> BlockingHeld:
+        held = await self._lock.acquire_in(block, own)
         found = BlockingHeld(held, self._on_loop)
 
         async def forward_lost() -> None:

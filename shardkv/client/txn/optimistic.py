@@ -130,6 +130,12 @@ class RetryPolicy:
         """The seconds until the deadline, but at least 0.05 so that an attempt can finish."""
         return max(0.05, self._deadline - self._clock())
 
+    def attempts(self) -> Iterator[None]:
+        """Yield once, and then again for as long as the deadline has not passed."""
+        yield
+        while self._clock() < self._deadline:
+            yield
+
     @contextmanager
     def uncounted(self) -> Iterator[None]:
         """Move the deadline by the duration of a block that has its own limit and succeeds.
@@ -185,11 +191,11 @@ class BufferedWrites:
     """The write methods of a transaction, which are the same for both kinds of client."""
 
     __iter__ = None
-    rw_set: ReadWriteSet
+    notes: ReadWriteSet
 
     def _checked_set(self) -> ReadWriteSet:
-        self.rw_set.check_open()
-        return self.rw_set
+        self.notes.check_open()
+        return self.notes
 
     def __setitem__(self, key: bytes | str, value: bytes | str) -> None:
         self._checked_set().put(key, value)
@@ -220,7 +226,7 @@ class Transaction(BufferedWrites):
 
     def __init__(self, read: Callable[[bytes], Awaitable[Row]]) -> None:
         self._read = read
-        self.rw_set = ReadWriteSet()
+        self.notes = ReadWriteSet()
 
     async def get(self, key: bytes | str, default: Any = None) -> Any:
         """Return the value of a key, or `default` if it does not exist.
@@ -249,7 +255,7 @@ async def transact(
             transaction = Transaction(
                 lambda key: clerk.get_row(key, timeout=retry_policy.remaining)
             )
-            rw_set, failure = transaction.rw_set, None
+            rw_set, failure = transaction.notes, None
             try:
                 result = await _check_awaitable(function(transaction))
             except ShardKVError:

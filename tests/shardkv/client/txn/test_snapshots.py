@@ -121,7 +121,7 @@ def test_a_key_that_is_read_twice_at_once_has_one_value() -> None:
             transaction = Transaction(slowly)
             both = await asyncio.gather(transaction["a"], transaction["a"])
 
-            ((key, version),) = transaction.rw_set.checks
+            ((key, version),) = transaction.notes.checks
             assert both == [b"%d" % version] * 2 and key == b"a"  # type: ignore[str-bytes-safe]
 
         run(main(), seed=1)
