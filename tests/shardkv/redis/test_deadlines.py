@@ -5,8 +5,9 @@ from typing import Any
 
 import pytest
 
+from shardkv.errors import VersionMismatch
 from shardkv.redis.outages import GRACE_SECONDS, OUTAGE_SECONDS
-from tests.support.redis_cluster import Client, World, played
+from tests.support.redis_cluster import Client, World, played, story
 
 pytestmark = pytest.mark.slow
 EXTENSION_SECONDS = 10.0
@@ -115,3 +116,58 @@ def test_a_waiting_command_that_times_out_is_withdrawn_and_its_connection_closed
         assert await world.client().ask("EXISTS h") == 0
 
     played(scenario, gateways=1)
+
+
+def test_a_waiting_command_that_loses_every_conflict_gets_tryagain_at_the_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Conflicts are not an outage, so the run gives up long before the request's deadline."""
+
+    async def conflict(*args: Any, **options: Any) -> Any:
+        await asyncio.sleep(0.01)
+        raise VersionMismatch(1)
+
+    async def scenario(world: World) -> None:
+        client = world.client()
+        monkeypatch.setattr(world.account().kv, "txn", conflict)
+
+        client.send("HSET h f v")
+        await asyncio.sleep(world.account().batcher.executor.timeout - 0.2)
+        assert not client.heard
+
+        assert (await client.next(0.4)).startswith("TRYAGAIN")
+        assert await client.ask("EXISTS h") == 0
+
+    played(scenario, gateways=1)
+
+
+async def client_of_a_dead_cluster(world: World) -> Client:
+    """Return a client whose gateway has reached the cluster before all nodes crashed."""
+    client = world.client()
+    await client.ask("SET k 1", "GET k")
+    for node in world.cluster.nodes.values():
+        node.crash()
+    await asyncio.sleep(1)
+    return client
+
+
+@story
+async def test_a_fast_path_increment_gets_tryagain_at_the_store_timeout(world: World) -> None:
+    client = await client_of_a_dead_cluster(world)
+
+    client.send("INCR k")
+    reply = await reply_after(client, world.account().batcher.executor.timeout)
+
+    assert reply.startswith("TRYAGAIN")
+
+
+@story
+async def test_a_fast_path_read_starts_its_deadline_after_the_store_timeout(world: World) -> None:
+    client = await client_of_a_dead_cluster(world)
+    timeout = world.account().batcher.executor.timeout
+
+    client.send("GET k")
+    await asyncio.sleep(timeout)
+
+    with pytest.raises(ConnectionError):
+        await reply_after(client, timeout + OUTAGE_SECONDS)
