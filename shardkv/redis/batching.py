@@ -25,7 +25,7 @@ from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import store_key
 from shardkv.redis.executor import CommandExecutor
-from shardkv.redis.outages import Deadline, RunDeadline, waits_for_store
+from shardkv.redis.outages import Deadline, RunRetryPolicy, waits_for_store
 from shardkv.redis.scripts import SCRIPTS
 
 ROUND_COMMANDS_MAX: Final = 512
@@ -108,7 +108,7 @@ class CommandBatcher:
             raise ErrorReply(f"ERR transaction too large: the limit is {limit} keys")
         # A changed watched key would fail the whole round.
         if watched or not request.names or (len(request.names) > 1 and not writes):
-            retry_policy = RunDeadline(self.executor.start_timeout(), lambda: None)
+            retry_policy = RunRetryPolicy(self.executor.new_retry_policy())
             retry_policy.serve([deadline])
             return await self.executor.run(calls, watched, retry_policy=retry_policy)
         return await self.enqueue(request)
@@ -174,7 +174,7 @@ class CommandBatcher:
             if is_running and scope.when() is None and all(each.replies.done() for each in batch):
                 scope.reschedule(0)
 
-        retry_policy = RunDeadline(self.executor.start_timeout(), stop_if_abandoned)
+        retry_policy = RunRetryPolicy(self.executor.new_retry_policy(), stop_if_abandoned)
         is_running = True
         try:
             async with asyncio.timeout(None) as scope:

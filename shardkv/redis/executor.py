@@ -104,7 +104,7 @@ class CommandExecutor:
                 commands to run in the next attempt.
             is_current: Called before each commit. If it returns False, some of the commands must no
                 longer run, and the attempt counts as a conflict.
-            retry_policy: The result of `start_timeout`, for a caller that follows the deadline.
+            retry_policy: Limits the retries and store calls. The default is `new_retry_policy()`.
 
         Returns:
             The replies, or None if a watched key has changed.
@@ -113,7 +113,7 @@ class CommandExecutor:
             ErrorReply: The commands cannot be run. Nothing was applied.
             ShardKVError: The store returned an error.
         """
-        retry_policy, started = retry_policy or self.start_timeout(), self._time()
+        retry_policy, started = retry_policy or self.new_retry_policy(), self._time()
         cached = {} if watched else self._cached_head(calls)
         writers = WriterBlock(self._kv)
         seen = dict(cached)
@@ -326,8 +326,8 @@ class CommandExecutor:
         """The number of seconds after which a run gives up."""
         return self._kv.engine.resolve_timeout(None)
 
-    def start_timeout(self) -> RetryPolicy:
-        """Return the deadline of a run that starts now. Large runs extend it."""
+    def new_retry_policy(self) -> RetryPolicy:
+        """Return the policy of a run that starts now. Large runs extend its time limit."""
         return self._kv.retry_policy(None)
 
     async def close(self) -> None:

@@ -3,6 +3,8 @@
 A fast-path command takes one round trip, and a read needs no asyncio task. The fast path is used
 only where a successful store call fully determines the reply. Otherwise the command falls back to
 the slow path (`executor.py`), which implements every reply and error message.
+
+A fast-path command has no `Deadline`. Only the store client's timeout applies (`outages.py`).
 """
 
 import asyncio

@@ -9,6 +9,11 @@ closes the connection, which makes no claim about the outcome.
 The exception is an increment or append outside of a transaction or script. Many clients resend a
 command after a timeout or a lost connection, which would apply such a write twice. It therefore
 gets an error reply (`errors.py`) before the client's own timeout expires.
+
+A request has one `Deadline`, from the moment at which it enters the slow path. A fast-path command
+needs none: it never queues in the gateway, so the timeout of its store calls bounds it, and the
+store client reports whether it may have been applied. If it fails without effect and may wait, it
+moves to the slow path, where its `Deadline` starts.
 """
 
 import asyncio
@@ -43,20 +48,26 @@ class Disconnect(Exception):
 
 
 class Contended(Unavailable):
-    """A run lost every conflict until its deadline. The store itself is available."""
+    """A run lost every conflict until its time limit. The store itself is available."""
 
 
-class RunDeadline(RetryPolicy):
-    """The time limit of a run, which limits only conflicts if one of its requests waits.
+class RunRetryPolicy(RetryPolicy):
+    """Decides how long a run retries after conflicts, and the timeout of its store calls.
+
+    A run is one transaction on behalf of several requests, which join and leave it between
+    attempts, so no single request's `Deadline` can govern it. While one of them waits out outages,
+    the time limit applies only to conflicts, and store calls continue until the run is canceled.
 
     Args:
         policy: A new policy with the gateway's timeout.
-        on_abandoned: Called whenever one of the requests ends, to cancel a run that has none left.
+        on_request_end: Called whenever one of the requests ends, to cancel a run with none left.
     """
 
-    def __init__(self, policy: RetryPolicy, on_abandoned: Callable[[], None]) -> None:
+    def __init__(
+        self, policy: RetryPolicy, on_request_end: Callable[[], None] = lambda: None
+    ) -> None:
         super().__init__(policy._clock, policy._deadline, policy._rng)
-        self.on_abandoned, self.waits = on_abandoned, False
+        self.on_request_end, self.waits = on_request_end, False
         self._attempt_began = self._clock()
         self._attempt_seconds_max = policy.remaining / ATTEMPTS_MIN
 
@@ -71,7 +82,7 @@ class RunDeadline(RetryPolicy):
         return STORE_CALL_SECONDS if self.waits else super().remaining
 
     def next_backoff(self) -> float:
-        """Return the backoff after a conflict, or raise `Contended` at the deadline."""
+        """Return the backoff after a conflict, or raise `Contended` at the time limit."""
         now = self._clock()
         if self.waits:  # A slow attempt was waiting for the store.
             self._deadline += max(0.0, now - self._attempt_began - self._attempt_seconds_max)
@@ -111,7 +122,7 @@ class Deadline:
 
     def __init__(self, timeout: float | None, *, waits: bool = True) -> None:
         self._timeout, self.waits = timeout, waits
-        self.served_by: RunDeadline | None = None
+        self.served_by: RunRetryPolicy | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     async def run(self, work: Callable[[], Awaitable[T]]) -> T:
@@ -143,7 +154,7 @@ class Deadline:
             if self._timer is not None:
                 self._timer.cancel()
             if self.served_by is not None:
-                self.served_by.on_abandoned()
+                self.served_by.on_request_end()
 
     def _expire_in(self, seconds: float, scope: asyncio.Timeout, granted: float) -> None:
         def on_timer() -> None:
