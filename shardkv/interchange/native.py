@@ -22,11 +22,10 @@ without invalidating it.
 """
 
 import base64
-import binascii
 import io
 import json
 from collections.abc import Generator, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from hashlib import blake2b
 from json import JSONDecodeError
@@ -119,10 +118,6 @@ class BadExport(Exception):
     """The file is not a valid, complete export. The message gives the reason and location."""
 
 
-class NotAnExport(BadExport):
-    """The file is not an export at all."""
-
-
 def read_export(file: BinaryIO) -> Iterator[ExportRow | ExpiringRow | FilePart]:
     """Yield the rows and file parts of an export, from the beginning.
 
@@ -182,14 +177,11 @@ def _read_lines(file: BinaryIO) -> Generator[tuple[int, str], None, None]:
 def _parse_header(first: tuple[int, str] | None) -> dict[str, Any]:
     """Return the fields of an export's header line, or raise `BadExport` with a diagnosis."""
     if first is None:
-        raise NotAnExport("it is empty")
+        raise BadExport("it is empty")
     number, line = first
-    try:
-        fields = _parse_line(line, number)
-    except BadExport as error:
-        raise NotAnExport(str(error)) from None
+    fields = _parse_line(line, number)
     if fields.get("shardkv") != KIND:
-        raise NotAnExport('it lacks the header line {"shardkv":"export",...}')
+        raise BadExport('it lacks the header line {"shardkv":"export",...}')
     if fields.get("format") not in (FORMAT, FORMAT_WITH_TTLS):
         raise BadExport(f"unsupported export format {fields.get('format')!r:.20}; upgrade shardkv")
     return fields
@@ -243,11 +235,9 @@ def _parse_file_part(fields: dict[str, Any], number: int, before: FilePart | Non
 
 def _field_bytes(fields: dict[str, Any], name: str, number: int) -> bytes:
     text, coded = fields.get(name), fields.get(f"{name}_base64")
-    try:
+    with suppress(ValueError):  # An unpaired surrogate, or invalid base64.
         if isinstance(text, str) and coded is None:
             return text.encode()
         if isinstance(coded, str) and text is None:
             return base64.b64decode(coded, validate=True)
-    except (UnicodeEncodeError, binascii.Error, ValueError):
-        pass
     raise BadExport(f"line {number} has a missing or invalid {name}")

@@ -351,9 +351,7 @@ class Accounts:
             account.identity = who
 
     async def close(self) -> None:
-        for task in self._account_tasks:
-            task.cancel()
-        await asyncio.gather(*self._account_tasks, return_exceptions=True)
+        await cancel_and_wait(*self._account_tasks)
         await self._helpers.close()
 
 

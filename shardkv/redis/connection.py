@@ -710,14 +710,13 @@ class Connection(asyncio.Protocol):
             return self._start_task(lambda: self._info_with_keyspace(handler(self, words[1:])))
         if queue is None or name in ("reset", "quit"):
             self._reply(handler(self, words[1:]))
-        # SELECT takes effect now, for the commands that are queued after it.
-        elif name == "select":
-            done = handler(self, words[1:])
-            queue.append(lambda: done)
-            self._reply(QUEUED)
+            return True
+        if name == "select":  # It takes effect now, for the commands that are queued after it.
+            reply = handler(self, words[1:])
+            queue.append(lambda: reply)
         else:
             queue.append(lambda: handler(self, words[1:]))
-            self._reply(QUEUED)
+        self._reply(QUEUED)
         return True
 
     async def _info_with_keyspace(self, info: bytes) -> Reply:
@@ -1007,13 +1006,13 @@ class Connection(asyncio.Protocol):
         if replies is None:
             return NULL_ARRAY
         self.db = db
-        to_reply, slots = iter(replies), []
+        executed, results = iter(replies), []
         for each in queued:
             if isinstance(each, Call | KeyspaceQuery):
-                slots.append(next(to_reply if isinstance(each, Call) else listed))
+                results.append(next(executed if isinstance(each, Call) else listed))
             else:
-                slots.append(_run_local_command(each))
-        return slots
+                results.append(_run_local_command(each))
+        return results
 
     # Replies
 
@@ -1092,18 +1091,18 @@ def error_reply(error: Exception) -> ErrorReply:
 
 async def _run_keyspace_queries(queries: Sequence[KeyspaceQuery]) -> list[Reply]:
     """Run queued keyspace queries. Raise `ErrorReply` if their replies are too long."""
-    slots: list[Reply] = []
+    replies: list[Reply] = []
     size = 0
     for each in queries:
         try:
-            slot = await each.run()
-            size += len(encode(slot))
-        except ErrorReply as refused:
-            slot = refused
-        slots.append(slot)
+            reply = await each.run()
+            size += len(encode(reply))
+        except ErrorReply as error:
+            reply = error
+        replies.append(reply)
         if size > REPLY_BYTES_MAX:
             raise ErrorReply("ERR transaction too large: its replies are too long")
-    return slots
+    return replies
 
 
 def _run_local_command(handler: Callable[[], Reply]) -> Reply:

@@ -6,6 +6,7 @@ from typing import Final
 
 from shardkv.protocol.redis_segments import is_segment_key
 from shardkv.redis.commands.blocking import WouldBlock
+from shardkv.redis.commands.strings import UNITS
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import REPLY_BYTES_MAX, ErrorReply, Reply, estimate_size
 from shardkv.redis.data.rows import (
@@ -22,7 +23,6 @@ LOOSE: Final = frozenset({"exists", "mget", "touch"})
 """Commands that may read each key at a different point in time, unless they are in a
 transaction.
 """
-_EXPIRY_OPTIONS: Final = (b"EX", b"PX", b"EXAT", b"PXAT")
 
 
 def execute_calls(calls: Sequence[Call], rows: Rows) -> list[Reply]:
@@ -43,12 +43,12 @@ def execute_calls(calls: Sequence[Call], rows: Rows) -> list[Reply]:
         except ErrorReply as refused:
             answers.append(refused)
         except WouldBlock as wait:
-            if call.look is not BlockingAttempt.ONLY:
+            if call.look is BlockingAttempt.ONLY:
+                answers.append(wait.empty)
+            else:
                 # No snapshot is needed: if a key has changed, the command is retried anyway.
                 rows.is_whole = was_whole
-            answers.append(
-                wait.empty if call.look is BlockingAttempt.ONLY else wait.with_traceback(None)
-            )
+                answers.append(wait.with_traceback(None))
         except Exception:  # Mostly `RowNotLoaded`, or a consequence of a missing key.
             if not rows.missing:
                 log.exception("unexpected error in command %s", call.name)
@@ -88,7 +88,5 @@ def keys_to_read(calls: Sequence[Call], seen: dict[bytes, ReadRow]) -> Iterable[
 def is_blind_write(call: Call) -> bool:
     """Return whether the command is a blind write that does not need the old value."""
     if call.name == "set":
-        return len(call.args) == 2 or (
-            len(call.args) == 4 and call.args[2].upper() in _EXPIRY_OPTIONS
-        )
+        return len(call.args) == 2 or (len(call.args) == 4 and call.args[2].upper() in UNITS)
     return call.name in ("mset", "setex", "psetex")

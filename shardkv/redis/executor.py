@@ -44,7 +44,7 @@ from shardkv.redis.data.rows import (
 from shardkv.redis.data.values import is_segmented
 from shardkv.redis.evaluation import execute_calls, keys_to_read
 from shardkv.redis.locked_reads import checks_hold, read_locked
-from shardkv.redis.row_reader import ROWS_BYTES_MAX, RowReader, drop_segments
+from shardkv.redis.row_reader import RowReader, drop_segments
 from shardkv.redis.script_rows import ScriptRows, version_checks
 from shardkv.redis.scripts import SCRIPTS, Scripts
 from shardkv.redis.store_client import RetryPolicy, StoreClient, wait_for_turn
@@ -289,8 +289,7 @@ class CommandExecutor:
         is_batch = watched is None and len(calls) > 1
         source = ScriptRows(
             seen,
-            lambda names, into: self.reader.read(names, into, self._kv.retry_policy(None)),
-            ROWS_BYTES_MAX,
+            lambda names, into: self.reader.read(names, into, self.new_retry_policy()),
             may_list=not is_batch,
         )
         try:

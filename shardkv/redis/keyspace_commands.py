@@ -25,7 +25,7 @@ from shardkv.redis.commands.table import check_arity
 from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.replies import OK, REPLY_BYTES_MAX, ErrorReply, Reply
 from shardkv.redis.data.rows import DATABASES, LISTINGS, ReadRow, store_key
-from shardkv.redis.data.values import type_of_data
+from shardkv.redis.data.values import decode_value, type_of
 from shardkv.redis.segment_gc import can_list, sweep
 from shardkv.redis.store_client import StoreClient, for_each_key
 
@@ -100,12 +100,10 @@ class KeyspaceScanner:
         after = self._cursors.get(cursor, b"")  # An unknown cursor restarts the scan.
         rows, after = await self.page(db, after, prefix, limit, values=bool(kind))
         cut = len(store_key(b"", db))
-        found: list[Reply] = [
-            row.key[cut:]
-            for row in rows
-            if matches(row.key[cut:]) and (not kind or type_of_data(row.value or b"") == kind)
-        ]
-        return [b"%d" % self._new_cursor(after), found]
+        rows = [row for row in rows if matches(row.key[cut:])]
+        if kind:
+            rows = [row for row in rows if type_of(decode_value(row.value or b"")) == kind]
+        return [b"%d" % self._new_cursor(after), [row.key[cut:] for row in rows]]
 
     def _new_cursor(self, after: bytes) -> int:
         """Return a new cursor that resumes after this key, or 0 at the end of the scan."""
@@ -218,9 +216,7 @@ def _check_flush(args: Sequence[bytes]) -> None:
 
 def literal_prefix(pattern: bytes) -> bytes:
     """Return the literal prefix that every match of a glob pattern starts with."""
-    found = re.match(rb"[^*?\[\\]*", pattern)
-    assert found is not None, "the expression also matches an empty prefix"
-    return found[0]
+    return re.split(rb"[*?\[\\]", pattern, maxsplit=1)[0]
 
 
 KeyspaceHandler = Callable[[KeyspaceScanner, int, Sequence[bytes]], Awaitable[Reply]]

@@ -362,7 +362,7 @@ class Channels:
         return found
 
     async def fetch(self, missed: Sequence[tuple[Topic, bytes]]) -> list[Push]:
-        """Read the messages that `passed` returned."""
+        """Read the messages that `missed_messages` returned."""
         found, size = [], 0
         for at in range(0, len(missed), CAUGHT_UP_AT_ONCE):
             some = missed[at : at + CAUGHT_UP_AT_ONCE]

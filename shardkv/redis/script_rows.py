@@ -15,6 +15,7 @@ from shardkv.limits import MIB
 from shardkv.protocol.redis_segments import is_segment_key
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import LISTINGS, ReadRow, is_loaded
+from shardkv.redis.row_reader import ROWS_BYTES_MAX
 from shardkv.redis.script_frames import RowRequest
 from shardkv.transactions import Version
 
@@ -32,17 +33,13 @@ class ScriptRows:
     """Adds the rows that one run of scripts requests to `seen`.
 
     Args:
-        bytes_max: Maximum total size of the rows that the scripts need.
         may_list: Whether the scripts may list keys. A listing does not include the writes of
             earlier commands in the run, which only a `MULTI` may ignore.
     """
 
-    def __init__(
-        self, seen: dict[bytes, ReadRow], read: Read, bytes_max: int, *, may_list: bool
-    ) -> None:
+    def __init__(self, seen: dict[bytes, ReadRow], read: Read, *, may_list: bool) -> None:
         self._seen = seen
         self._read = read
-        self._bytes_max = bytes_max
         self._may_list = may_list
         self._bytes = _size(seen.items())
         self._guessed_bytes = 0
@@ -59,7 +56,7 @@ class ScriptRows:
         found: dict[bytes, ReadRow] = {}
         await self._read(request.needed, found)
         self._bytes += _size(found.items())
-        if self._bytes > self._bytes_max:
+        if self._bytes > ROWS_BYTES_MAX:
             raise ErrorReply(f"ERR transaction too large: it reads {self._bytes} bytes of values")
         self._seen.update(found)
         found.update(await self._read_guessed(request.guessed))

@@ -9,7 +9,7 @@ from shardkv.limits import INTEGER_MAX, VALUE_BYTES_MAX
 from shardkv.redis.accounts import Account, Peer
 from shardkv.redis.commands.key_positions import all_keys
 from shardkv.redis.commands.keys import parse_database
-from shardkv.redis.commands.strings import SYNTAX, parse_integer
+from shardkv.redis.commands.strings import SYNTAX, Args, parse_integer
 from shardkv.redis.commands.table import COMMANDS, Call, check_arity
 from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.replies import OK, ErrorReply, Reply, SimpleString
@@ -25,7 +25,6 @@ REDIS_VERSION: Final = b"7.0.15"
 NAME_BYTES_MAX: Final = 1024
 SKIPPED_REPLIES: Final = {b"ON": 0, b"SKIP": 2, b"OFF": INTEGER_MAX}
 """The number of replies that each `CLIENT REPLY` mode suppresses, including its own."""
-Args = Sequence[bytes]
 
 
 class Caller(Peer, Protocol):

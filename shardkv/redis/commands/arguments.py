@@ -2,19 +2,23 @@
 
 import math
 from random import Random
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from shardkv.limits import INTEGER_MAX, MIB
+from shardkv.redis.commands.strings import NOT_A_FLOAT
 from shardkv.redis.commands.strings import SYNTAX as SYNTAX
 from shardkv.redis.commands.strings import Args as Args
+from shardkv.redis.commands.strings import parse_at_least as parse_at_least
 from shardkv.redis.commands.strings import parse_integer as parse_integer
 from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.members import Members
-from shardkv.redis.data.replies import ErrorReply
+from shardkv.redis.data.replies import ErrorReply, Pairs, Reply
+from shardkv.redis.data.rows import Rows
+from shardkv.redis.data.structures import Keyed
 
 V = TypeVar("V")
 
-NOT_A_FLOAT: Final = "ERR value is not a valid float"
+NOT_POSITIVE: Final = "ERR value is out of range, must be positive"
 PICKED_MAX: Final = 100_000
 """Maximum number of random members in a reply that allows repetition."""
 PICKED_BYTES_MAX: Final = 16 * MIB
@@ -45,6 +49,11 @@ def parse_float(text: bytes, error: str = NOT_A_FLOAT) -> float:
     return value
 
 
+def parse_count(text: bytes, minimum: int = 0, error: str = NOT_POSITIVE) -> int:
+    """Parse a count for which Redis has the same error whether it is invalid or too small."""
+    return parse_at_least(text, minimum, error, error)
+
+
 def check_steps(count: int) -> None:
     """Raise `ErrorReply` if a command would take more than `STEPS_MAX` steps."""
     if count > STEPS_MAX:
@@ -69,12 +78,36 @@ def slice_bounds(first: int, last: int, length: int) -> tuple[int, int]:
 
 def split_numkeys(args: Args) -> tuple[Args, Args]:
     """Split arguments that start with `numkeys` into the keys and the remaining arguments."""
-    count = parse_integer(args[0], "ERR numkeys should be greater than 0")
-    if count <= 0:
-        raise ErrorReply("ERR numkeys should be greater than 0")
+    count = parse_count(args[0], 1, "ERR numkeys should be greater than 0")
     if count > len(args) - 1:
         raise ErrorReply("ERR Number of keys can't be greater than number of args")
     return args[1 : count + 1], args[count + 1 :]
+
+
+def remove_members(rows: Rows, args: Args, kind: type[Keyed[Any]], verb: str) -> int:
+    """Run `HDEL`, `SREM` or `ZREM`, whose effect is `verb`. Return the number removed."""
+    key, *members = args
+    value = rows.get_as(key, kind)
+    if value is None:
+        return 0
+    existing = value.members.find(members)
+    if existing:
+        value.apply(verb, *existing)
+        rows.save(key, value)
+    return len(existing)
+
+
+def random_members_reply(rows: Rows, args: Args, kind: type[Keyed[Any]], option: bytes) -> Reply:
+    """Run `HRANDFIELD` or `ZRANDMEMBER`, in which `option` asks for the values as well."""
+    key, *words = args
+    with_values = len(words) == 2 and words[1].upper() == option
+    count = parse_integer(words[0]) if words else None
+    if len(words) > 1 and not with_values:
+        raise ErrorReply(SYNTAX)
+    picked = random_members(rows.rng, (rows.get_as(key, kind) or kind()).members, count)
+    if count is None:
+        return picked[0][0] if picked else None
+    return Pairs(picked) if with_values else [member for member, _ in picked]
 
 
 def random_members(rng: Random, members: Members[V], count: int | None) -> list[tuple[bytes, V]]:

@@ -6,7 +6,7 @@ from operator import and_, or_, xor
 from typing import Final
 
 from shardkv.redis.commands.arguments import check_steps
-from shardkv.redis.commands.strings import SYNTAX, Args, check_size, parse_integer
+from shardkv.redis.commands.strings import SYNTAX, Args, check_size, clamp_range, parse_integer
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
 from shardkv.types import KEEP
@@ -56,7 +56,7 @@ def bitcount(rows: Rows, args: Args) -> Reply:
         raise ErrorReply(SYNTAX)
     first, last = parse_integer(args[1]), parse_integer(args[2])
     by_bit = _is_bit_unit(args[3:])
-    first, end = _clamp_range(first, last, len(value) * (8 if by_bit else 1))
+    first, end = clamp_range(first, last, len(value) * (8 if by_bit else 1))
     return _extract_bits(value, first, end, by_bit).bit_count()
 
 
@@ -75,7 +75,7 @@ def bitpos(rows: Rows, args: Args) -> Reply:
     unit = 1 if by_bit else 8
     size = len(value) * 8 // unit
     from_, to = (*bounds, *(0, -1)[len(bounds) :])
-    first, end = _clamp_range(from_, to, size)
+    first, end = clamp_range(from_, to, size)
     if first >= end:
         return -1
     width = (end - first) * unit
@@ -94,15 +94,6 @@ def _is_bit_unit(words: Args) -> bool:
     if words[0].upper() not in (b"BIT", b"BYTE"):
         raise ErrorReply(SYNTAX)
     return words[0].upper() == b"BIT"
-
-
-def _clamp_range(first: int, last: int, size: int) -> tuple[int, int]:
-    """Convert an inclusive Redis range to `[first, end)`. Negative indexes count from the end."""
-    if first < 0 and last < 0 and first > last:
-        return 0, 0
-    first = max(first + size, 0) if first < 0 else first
-    last = max(last + size, 0) if last < 0 else last
-    return first, max(min(last + 1, size), first)
 
 
 def _extract_bits(value: bytes, first: int, end: int, by_bit: bool) -> int:
@@ -127,13 +118,12 @@ def bitop(rows: Rows, args: Args) -> Reply:
     size = max(map(len, values))
     check_steps(size * len(values) // 64)
     numbers = (int.from_bytes(value.ljust(size, b"\0")) for value in values)
-    made = (
-        reduce(xor, numbers, (1 << 8 * size) - 1)
-        if is_not
-        else reduce(operations[word.upper()], numbers)
-    )
+    if is_not:
+        result = next(numbers) ^ ((1 << 8 * size) - 1)
+    else:
+        result = reduce(operations[word.upper()], numbers)
     if size:
-        rows.put(target, made.to_bytes(size))
+        rows.put(target, result.to_bytes(size))
     else:
         rows.delete(target)
     return size

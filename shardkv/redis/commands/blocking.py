@@ -4,7 +4,6 @@ Each function makes a single attempt and raises `WouldBlock` if no data is avail
 implements the waiting.
 """
 
-import math
 from collections.abc import Callable, Mapping
 from typing import Final
 
@@ -72,7 +71,7 @@ def _parse_timeout(text: bytes) -> float | None:
     seconds = parse_float(text, "ERR timeout is not a float or out of range")
     if seconds < 0:
         raise ErrorReply("ERR timeout is negative")
-    if seconds > 1e15 or math.isinf(seconds):
+    if seconds > 1e15:
         raise ErrorReply("ERR timeout is out of range")
     return seconds or None
 

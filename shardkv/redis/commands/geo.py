@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from shardkv.redis.commands.arguments import SYNTAX, Args, parse_float, parse_integer
-from shardkv.redis.commands.sorted_sets import scores_of, split_options, zadd
+from shardkv.redis.commands.arguments import SYNTAX, Args, parse_at_least, parse_float
+from shardkv.redis.commands.sorted_sets import scores_of, split_options, store_scores, zadd
 from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
@@ -317,10 +317,7 @@ def _parse_options(
             search = replace(search, takes_any=True)
         elif word == b"COUNT" and more:
             at += 1
-            count = parse_integer(words[at])
-            if count <= 0:
-                raise ErrorReply("ERR COUNT must be > 0")
-            search = replace(search, count=count)
+            search = replace(search, count=parse_at_least(words[at], 1, "ERR COUNT must be > 0"))
         elif not is_new and word in (b"STORE", b"STOREDIST") and more:
             at += 1
             search = replace(search, target=words[at], stores_distance=word == b"STOREDIST")
@@ -364,15 +361,11 @@ def _run_search(rows: Rows, search: GeoSearchOptions, key: bytes, command: str) 
         raise ErrorReply(
             f"ERR {command} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
         )
-    found = search.search(value)
-    rows.delete(search.target)
-    if found:
-        stored = SortedSet()
-        scores = [m.meters / search.unit if search.stores_distance else m.score for m in found]
-        pairs = zip(scores, [each.member for each in found], strict=True)
-        stored.apply("ZADD", *[each for pair in pairs for each in pair])
-        rows.put(search.target, stored)
-    return len(found)
+    scores = {
+        match.member: match.meters / search.unit if search.stores_distance else match.score
+        for match in search.search(value)
+    }
+    return store_scores(rows, search.target, scores)
 
 
 def geosearch(rows: Rows, args: Args) -> Reply:

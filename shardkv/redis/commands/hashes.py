@@ -3,10 +3,16 @@
 from decimal import Decimal
 
 from shardkv.limits import INTEGER_MAX
-from shardkv.redis.commands.arguments import Args, parse_integer, random_members, scan_members
+from shardkv.redis.commands.arguments import (
+    Args,
+    parse_integer,
+    random_members_reply,
+    remove_members,
+    scan_members,
+)
 from shardkv.redis.commands.strings import add_decimals, parse_decimal
 from shardkv.redis.data.members import Members
-from shardkv.redis.data.replies import OK, ErrorReply, Pairs, Reply
+from shardkv.redis.data.replies import OK, ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.structures import Hash
 
@@ -34,10 +40,7 @@ def hmset(rows: Rows, args: Args) -> Reply:
 
 
 def hsetnx(rows: Rows, args: Args) -> Reply:
-    key, field, text = args
-    if field in _fields(rows, key):
-        return 0
-    return hset(rows, (key, field, text))
+    return 0 if args[1] in _fields(rows, args[0]) else hset(rows, args)
 
 
 def hget(rows: Rows, args: Args) -> Reply:
@@ -74,13 +77,7 @@ def hstrlen(rows: Rows, args: Args) -> Reply:
 
 
 def hdel(rows: Rows, args: Args) -> Reply:
-    key, *fields = args
-    value = rows.get_as(key, Hash)
-    there = {} if value is None else value.members.find(fields)
-    if value is not None and there:
-        value.apply("HDEL", *there)
-        rows.save(key, value)
-    return len(there)
+    return remove_members(rows, args, Hash, "HDEL")
 
 
 def hincrby(rows: Rows, args: Args) -> Reply:
@@ -108,15 +105,7 @@ def hincrbyfloat(rows: Rows, args: Args) -> Reply:
 
 
 def hrandfield(rows: Rows, args: Args) -> Reply:
-    words = args[1:]
-    with_values = len(words) == 2 and words[1].upper() == b"WITHVALUES"
-    count = parse_integer(words[0]) if words else None
-    if len(words) > 1 and not with_values:
-        raise ErrorReply("ERR syntax error")
-    picked = random_members(rows.rng, _fields(rows, args[0]), count)
-    if count is None:
-        return picked[0][0] if picked else None
-    return Pairs(picked) if with_values else [field for field, _ in picked]
+    return random_members_reply(rows, args, Hash, b"WITHVALUES")
 
 
 def hscan(rows: Rows, args: Args) -> Reply:

@@ -13,7 +13,6 @@ from typing import Final
 from shardkv.redis.commands.arguments import Args, check_steps
 from shardkv.redis.data.replies import OK, ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
-from shardkv.redis.data.structures import WRONG_TYPE
 from shardkv.types import KEEP
 
 REGISTERS: Final = 1 << 14
@@ -72,13 +71,8 @@ def _merge_registers(rows: Rows, keys: Sequence[bytes]) -> tuple[bytearray, bool
 
 
 def _read_hyperloglog(rows: Rows, key: bytes) -> bytes | None:
-    kept = rows.get(key)
-    if kept is None:
-        return None
-    value = kept.value
-    if type(value) is not bytes:
-        raise ErrorReply(WRONG_TYPE)
-    if (
+    value = rows.get_string(key)
+    if value is not None and (
         value[:4] != b"HYLL"
         or len(value) < HEAD_BYTES
         or value[4] > 1

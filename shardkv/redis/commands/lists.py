@@ -6,6 +6,8 @@ from itertools import islice
 from shardkv.redis.commands.arguments import (
     SYNTAX,
     Args,
+    parse_at_least,
+    parse_count,
     parse_integer,
     slice_bounds,
     split_numkeys,
@@ -14,8 +16,8 @@ from shardkv.redis.data.lists import List
 from shardkv.redis.data.replies import NULL_ARRAY, OK, ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
 
-POSITIVE = "ERR value is out of range, must be positive"
-NEAR = 8
+MERGE_DISTANCE = 8
+"""`LREM` rewrites matches that are closer than this as one range."""
 
 
 def lpush(rows: Rows, args: Args) -> Reply:
@@ -57,9 +59,7 @@ def _pop(rows: Rows, args: Args, is_first: bool) -> Reply:
     if len(words) > 1:
         command = "lpop" if is_first else "rpop"
         raise ErrorReply(f"ERR wrong number of arguments for '{command}' command")
-    count = parse_integer(words[0], POSITIVE) if words else 1
-    if count < 0:
-        raise ErrorReply(POSITIVE)
+    count = parse_count(words[0]) if words else 1
     found = pop_items(rows, key, is_first, count)
     if words:
         return NULL_ARRAY if found is None else found
@@ -137,7 +137,7 @@ def lrem(rows: Rows, args: Args) -> Reply:
     places = sorted(islice(value.indexes_of(item, count >= 0), min(abs(count), len(value)) or None))
     stretches: list[list[int]] = []  # Rewrite only the ranges around the matches.
     for at in places:
-        if stretches and at - stretches[-1][1] < NEAR:
+        if stretches and at - stretches[-1][1] < MERGE_DISTANCE:
             stretches[-1][1] = at + 1
         else:
             stretches.append([at, at + 1])
@@ -176,13 +176,9 @@ def lpos(rows: Rows, args: Args) -> Reply:
                     " ... or use negative to start from the end of the list"
                 )
         elif word.upper() == b"COUNT":
-            count = parse_integer(text)
-            if count < 0:
-                raise ErrorReply("ERR COUNT can't be negative")
+            count = parse_at_least(text, 0, "ERR COUNT can't be negative")
         elif word.upper() == b"MAXLEN":
-            longest = parse_integer(text)
-            if longest < 0:
-                raise ErrorReply("ERR MAXLEN can't be negative")
+            longest = parse_at_least(text, 0, "ERR MAXLEN can't be negative")
         else:
             raise ErrorReply(SYNTAX)
     value = rows.get_as(key, List)
@@ -237,7 +233,5 @@ def parse_mpop_args(args: Args, ends: tuple[bytes, bytes]) -> tuple[Args, bool, 
     if len(words) > 1:
         if len(words) != 3 or words[1].upper() != b"COUNT":
             raise ErrorReply(SYNTAX)
-        count = parse_integer(words[2], "ERR count should be greater than 0")
-        if count <= 0:
-            raise ErrorReply("ERR count should be greater than 0")
+        count = parse_count(words[2], 1, "ERR count should be greater than 0")
     return keys, words[0].upper() == ends[0], count

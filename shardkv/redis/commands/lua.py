@@ -14,7 +14,7 @@ from lupa.lua51 import LuaError, LuaRuntime, lua_type
 from msgpack import UnpackException
 
 from shardkv.limits import KIB, MIB
-from shardkv.redis.commands.arguments import Args, parse_integer
+from shardkv.redis.commands.arguments import Args, parse_at_least
 from shardkv.redis.commands.blocking import WouldBlock
 from shardkv.redis.commands.keys import parse_database
 from shardkv.redis.commands.lua_arguments import Arguments, to_number, to_text
@@ -286,9 +286,7 @@ class Interpreter:
     def run(self, rows: Rows, args: Args, find: CommandLookup, may_write: bool) -> Reply:
         """See `eval_script`."""
         text, *words = args
-        count = parse_integer(words[0])
-        if count < 0:
-            raise ErrorReply("ERR Number of keys can't be negative")
+        count = parse_at_least(words[0], 0, "ERR Number of keys can't be negative")
         if count > len(words) - 1:
             raise ErrorReply("ERR Number of keys can't be greater than number of args")
         keys, rest = words[1 : count + 1], words[count + 1 :]
@@ -443,10 +441,8 @@ class Interpreter:
         if isinstance(reply, SetReply):
             name, found = b"set", dict.fromkeys(reply, True)
         else:
-            name, found = (
-                b"map",
-                {key: self._reply_to_lua(each) for key, each in dict(reply).items()},
-            )
+            name = b"map"
+            found = {key: self._reply_to_lua(each) for key, each in dict(reply).items()}
         return self._lua.table_from({name: self._lua.table_from(found)})
 
     def _lua_to_plain(self, value: Any, depth: int = 0) -> Any:

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import reduce
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgpack
 
@@ -263,12 +263,11 @@ _SIZES: Final = {"b": 1, "h": 2, "i": 4, "l": 8, "t": 8, "f": 4, "d": 8}
 INTEGER_BYTES_MAX: Final = 32
 
 
-@dataclass(frozen=True, slots=True)
-class _FormatItem:
+class _FormatItem(NamedTuple):
     """One format character with its count, and the byte order and alignment in effect."""
 
     letter: str
-    count: int | None
+    number: int | None
     order: Order
     align: int
 
@@ -307,8 +306,7 @@ def _padding(at: int, size: int, align: int) -> int:
 def struct_pack(args: Arguments) -> bytes:
     position = 1
     packed = bytearray()
-    for part in _parse_format(args.text(1)):
-        letter, count, order, align = part.letter, part.count, part.order, part.align
+    for letter, count, order, align in _parse_format(args.text(1)):
         if letter == "x":
             packed.append(0)
             continue
@@ -345,8 +343,7 @@ def struct_unpack(args: Arguments) -> tuple[Plain, ...]:
         at += size
         return data[at - size : at]
 
-    for part in _parse_format(form):
-        letter, count, order, align = part.letter, part.count, part.order, part.align
+    for letter, count, order, align in _parse_format(form):
         if letter == "x":
             take(1)
         elif letter == "s":
@@ -373,8 +370,7 @@ def struct_unpack(args: Arguments) -> tuple[Plain, ...]:
 
 def struct_size(form: bytes) -> int:
     at = 0
-    for part in _parse_format(form):
-        letter, count, align = part.letter, part.count, part.align
+    for letter, count, _, align in _parse_format(form):
         if letter == "s" or (letter == "c" and count == 0):
             raise ValueError("variable-length format")
         if letter in "xc":

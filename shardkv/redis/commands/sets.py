@@ -6,12 +6,13 @@ from typing import Any, TypeVar
 from shardkv.redis.commands.arguments import (
     SYNTAX,
     Args,
+    parse_count,
     parse_integer,
     random_members,
+    remove_members,
     scan_members,
     split_numkeys,
 )
-from shardkv.redis.commands.lists import POSITIVE
 from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import ErrorReply, Reply, SetReply
 from shardkv.redis.data.rows import Rows
@@ -32,15 +33,7 @@ def sadd(rows: Rows, args: Args) -> Reply:
 
 
 def srem(rows: Rows, args: Args) -> Reply:
-    key, *words = args
-    value = rows.get_as(key, Set)
-    if value is None:
-        return 0
-    there = value.members.find(words)
-    if there:
-        value.apply("SREM", *there)
-        rows.save(key, value)
-    return len(there)
+    return remove_members(rows, args, Set, "SREM")
 
 
 def members(rows: Rows, key: bytes) -> Members[int]:
@@ -83,9 +76,7 @@ def spop(rows: Rows, args: Args) -> Reply:
     key, *words = args
     if len(words) > 1:
         raise ErrorReply(SYNTAX)
-    count = parse_integer(words[0], POSITIVE) if words else None
-    if count is not None and count < 0:
-        raise ErrorReply(POSITIVE)
+    count = parse_count(words[0]) if words else None
     picked = [member for member, _ in random_members(rows.rng, members(rows, key), count)]
     if picked:
         srem(rows, (key, *picked))
@@ -176,10 +167,7 @@ def cardinality_limit(words: Args) -> int:
     """Parse the optional `LIMIT` of `SINTERCARD` and `ZINTERCARD`. 0 means no limit."""
     if words and (len(words) != 2 or words[0].upper() != b"LIMIT"):
         raise ErrorReply(SYNTAX)
-    limit = parse_integer(words[1], "ERR LIMIT can't be negative") if words else 0
-    if limit < 0:
-        raise ErrorReply("ERR LIMIT can't be negative")
-    return limit
+    return parse_count(words[1], 0, "ERR LIMIT can't be negative") if words else 0
 
 
 def sintercard(rows: Rows, args: Args) -> Reply:

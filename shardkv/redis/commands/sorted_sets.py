@@ -11,18 +11,19 @@ from shardkv.redis.commands.arguments import (
     SYNTAX,
     Args,
     check_steps,
+    parse_at_least,
+    parse_count,
     parse_float,
     parse_integer,
-    random_members,
+    random_members_reply,
+    remove_members,
     scan_members,
     slice_bounds,
-    split_numkeys,
 )
-from shardkv.redis.commands.lists import POSITIVE, parse_mpop_args
+from shardkv.redis.commands.lists import parse_mpop_args
 from shardkv.redis.commands.sets import cardinality_limit, subtract
 from shardkv.redis.data.members import Members
-from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, Pairs, Reply
-from shardkv.redis.data.replies import format_float as shown
+from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, Pairs, Reply, format_float
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.structures import WRONG_TYPE, Set, SortedSet
 
@@ -111,15 +112,7 @@ def zincrby(rows: Rows, args: Args) -> Reply:
 
 
 def zrem(rows: Rows, args: Args) -> Reply:
-    key, *members = args
-    value = rows.get_as(key, SortedSet)
-    if value is None:
-        return 0
-    there = value.members.find(members)
-    if there:
-        value.apply("ZREM", *there)
-        rows.save(key, value)
-    return len(there)
+    return remove_members(rows, args, SortedSet, "ZREM")
 
 
 def _remove_ranks(rows: Rows, key: bytes, value: SortedSet, start: int, stop: int) -> int:
@@ -143,9 +136,7 @@ def _pop(rows: Rows, args: Args, is_lowest: bool) -> Reply:
     key, *words = args
     if len(words) > 1:
         raise ErrorReply(SYNTAX)
-    count = parse_integer(words[0], POSITIVE) if words else 1
-    if count < 0:
-        raise ErrorReply(POSITIVE)
+    count = parse_count(words[0]) if words else 1
     found = pop_members(rows, key, is_lowest, count) or []
     return Pairs(found) if words else [each for pair in found for each in pair]
 
@@ -210,21 +201,13 @@ def _rank(rows: Rows, args: Args, is_reverse: bool) -> int | None:
 
 
 def zrandmember(rows: Rows, args: Args) -> Reply:
-    key, *words = args
-    with_scores = len(words) == 2 and words[1].upper() == b"WITHSCORES"
-    count = parse_integer(words[0]) if words else None
-    if len(words) > 1 and not with_scores:
-        raise ErrorReply(SYNTAX)
-    picked = random_members(rows.rng, scores_of(rows, key), count)
-    if count is None:
-        return picked[0][0] if picked else None
-    return Pairs(picked) if with_scores else [member for member, _ in picked]
+    return random_members_reply(rows, args, SortedSet, b"WITHSCORES")
 
 
 def zscan(rows: Rows, args: Args) -> Reply:
     cursor, found = scan_members(scores_of(rows, args[0]), args)
     found.sort(key=lambda pair: pair[::-1])
-    return [cursor, [text for member, score in found for text in (member, shown(score))]]
+    return [cursor, [text for member, score in found for text in (member, format_float(score))]]
 
 
 # Ranges
@@ -358,7 +341,7 @@ def zrangestore(rows: Rows, args: Args) -> Reply:
     if b"WITHSCORES" in [word.upper() for word in words]:
         raise ErrorReply(SYNTAX)
     rows.prefetch((source, target))
-    return _store(rows, target, dict(_parse_range(low, high, words).select(rows, source)))
+    return store_scores(rows, target, dict(_parse_range(low, high, words).select(rows, source)))
 
 
 def zrevrange(rows: Rows, args: Args) -> Reply:
@@ -447,15 +430,18 @@ AGGREGATES: Final[Mapping[bytes, Callable[[float, float], float]]] = {
 }
 
 
-def _parse_combine_options(
-    rows: Rows, args: Args, name: str, is_store: bool, has_weights: bool = True
-) -> CombineOptions:
-    count = parse_integer(args[0])
-    if count <= 0:
-        raise ErrorReply(f"ERR at least 1 input key is needed for '{name}' command")
+def _split_input_keys(args: Args, name: str) -> tuple[Args, Args]:
+    """Do what `split_numkeys` does, with the error texts of the sorted set commands."""
+    count = parse_at_least(args[0], 1, f"ERR at least 1 input key is needed for '{name}' command")
     if count > len(args) - 1:
         raise ErrorReply(SYNTAX)
-    keys, words = args[1 : count + 1], args[count + 1 :]
+    return args[1 : count + 1], args[count + 1 :]
+
+
+def _parse_combine_options(rows: Rows, args: Args, name: str) -> CombineOptions:
+    is_store, has_weights = name.endswith("store"), not name.startswith("zdiff")
+    keys, words = _split_input_keys(args, name)
+    count = len(keys)
     _check_inputs(rows, keys, name)  # Report key errors before errors in the weights.
     weights: Sequence[float] = [1.0] * count
     aggregate, with_scores, at = AGGREGATES[b"SUM"], False, 0
@@ -538,48 +524,45 @@ def _sorted_reply(found: dict[bytes, float], wanted: CombineOptions) -> Reply:
     return [member for _, member in order]
 
 
-def _store(rows: Rows, key: bytes, found: dict[bytes, float]) -> int:
+def store_scores(rows: Rows, key: bytes, found: dict[bytes, float]) -> int:
+    """Replace a key with a sorted set, or delete it if there are no members. Return the size."""
     rows.delete(key)
     _add(rows, key, SortedSet(), found)
     return len(found)
 
 
 def zunion(rows: Rows, args: Args) -> Reply:
-    wanted = _parse_combine_options(rows, args, "zunion", is_store=False)
+    wanted = _parse_combine_options(rows, args, "zunion")
     return _sorted_reply(_union(rows, wanted), wanted)
 
 
 def zinter(rows: Rows, args: Args) -> Reply:
-    wanted = _parse_combine_options(rows, args, "zinter", is_store=False)
+    wanted = _parse_combine_options(rows, args, "zinter")
     return _sorted_reply(_intersection(rows, wanted), wanted)
 
 
 def zdiff(rows: Rows, args: Args) -> Reply:
-    wanted = _parse_combine_options(rows, args, "zdiff", is_store=False, has_weights=False)
+    wanted = _parse_combine_options(rows, args, "zdiff")
     return _sorted_reply(_difference(rows, wanted), wanted)
 
 
 def zunionstore(rows: Rows, args: Args) -> Reply:
-    options = _parse_combine_options(rows, args[1:], "zunionstore", is_store=True)
-    return _store(rows, args[0], _union(rows, options))
+    options = _parse_combine_options(rows, args[1:], "zunionstore")
+    return store_scores(rows, args[0], _union(rows, options))
 
 
 def zinterstore(rows: Rows, args: Args) -> Reply:
-    wanted = _parse_combine_options(rows, args[1:], "zinterstore", is_store=True)
-    return _store(rows, args[0], _intersection(rows, wanted))
+    wanted = _parse_combine_options(rows, args[1:], "zinterstore")
+    return store_scores(rows, args[0], _intersection(rows, wanted))
 
 
 def zdiffstore(rows: Rows, args: Args) -> Reply:
-    wanted = _parse_combine_options(rows, args[1:], "zdiffstore", is_store=True, has_weights=False)
-    return _store(rows, args[0], _difference(rows, wanted))
+    wanted = _parse_combine_options(rows, args[1:], "zdiffstore")
+    return store_scores(rows, args[0], _difference(rows, wanted))
 
 
 def zintercard(rows: Rows, args: Args) -> Reply:
-    if parse_integer(args[0]) <= 0:
-        raise ErrorReply("ERR at least 1 input key is needed for 'zintercard' command")
-    if parse_integer(args[0]) > len(args) - 1:
-        raise ErrorReply(SYNTAX)
-    keys, words = split_numkeys(args)
+    keys, words = _split_input_keys(args, "zintercard")
     limit = cardinality_limit(words)
     _check_inputs(rows, keys, "zintercard")
     count = len(_intersection(rows, CombineOptions(keys, [1.0] * len(keys), max, False)))

@@ -5,7 +5,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from shardkv.redis.commands.arguments import SYNTAX, Args, check_steps, parse_integer
+from shardkv.redis.commands.arguments import (
+    SYNTAX,
+    Args,
+    check_steps,
+    parse_at_least,
+    parse_integer,
+)
 from shardkv.redis.data.replies import NULL_ARRAY, OK, ErrorReply, NamedPairs, Reply, SimpleString
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.stream import (
@@ -23,6 +29,9 @@ from shardkv.redis.data.stream import (
 BAD_ID: Final = "ERR Invalid stream ID specified as stream command argument"
 # Wire format: Redis clients match this text.
 NO_KEY: Final = "ERR no such key"
+TWO_TRIM_STRATEGIES: Final = (
+    "ERR syntax error, MAXLEN and MINID options at the same time are not compatible"
+)
 NODE_ENTRIES: Final = 100
 """As in Redis, approximate trimming (`~`) removes only whole blocks of this many entries."""
 TRIMMED_MAX: Final = 100 * NODE_ENTRIES
@@ -123,14 +132,10 @@ def _parse_trim_options(words: Sequence[bytes]) -> tuple[TrimOptions | None, int
     while at + 1 < len(words) and (word := words[at].upper()) in (b"MAXLEN", b"MINID", b"LIMIT"):
         at += 1
         if word == b"LIMIT":
-            limit = parse_integer(words[at])
-            if limit < 0:
-                raise ErrorReply("ERR The LIMIT argument must be >= 0.")
+            limit = parse_at_least(words[at], 0, "ERR The LIMIT argument must be >= 0.")
         else:
             if kind:
-                raise ErrorReply(
-                    "ERR syntax error, MAXLEN and MINID options at the same time are not compatible"
-                )
+                raise ErrorReply(TWO_TRIM_STRATEGIES)
             kind = word
             if words[at] in (b"~", b"=") and at + 1 < len(words):
                 is_rough = words[at] == b"~"
@@ -138,9 +143,7 @@ def _parse_trim_options(words: Sequence[bytes]) -> tuple[TrimOptions | None, int
             if word == b"MINID":
                 least = parse_id(words[at])
             else:
-                length = parse_integer(words[at])
-                if length < 0:
-                    raise ErrorReply("ERR The MAXLEN argument must be >= 0.")
+                length = parse_at_least(words[at], 0, "ERR The MAXLEN argument must be >= 0.")
         at += 1
     if limit and not kind:
         raise ErrorReply(
@@ -175,9 +178,7 @@ def xadd(rows: Rows, args: Args) -> Reply:
         if not count:
             break
         if found and trimming:
-            raise ErrorReply(
-                "ERR syntax error, MAXLEN and MINID options at the same time are not compatible"
-            )
+            raise ErrorReply(TWO_TRIM_STRATEGIES)
         trimming = found or trimming
         del words[:count]
     text = words[0] if words else b"*"
@@ -292,9 +293,7 @@ def xsetid(rows: Rows, args: Args) -> Reply:
         raise ErrorReply(SYNTAX)
     for word, option in zip(words[::2], words[1::2], strict=True):
         if word.upper() == b"ENTRIESADDED":
-            added = parse_integer(option)
-            if added < 0:
-                raise ErrorReply("ERR entries_added must be positive")
+            added = parse_at_least(option, 0, "ERR entries_added must be positive")
         elif word.upper() == b"MAXDELETEDID":
             deleted = parse_id(option)
             if last < deleted:
@@ -350,9 +349,8 @@ def parse_read_options(args: Args, command: str) -> ReadOptions:
         word, more = args[at].upper(), len(args) - at - 1
         if word == b"BLOCK" and more:
             at += 1
-            block = parse_integer(args[at], "ERR timeout is not an integer or out of range")
-            if block < 0:
-                raise ErrorReply("ERR timeout is negative")
+            invalid = "ERR timeout is not an integer or out of range"
+            block = parse_at_least(args[at], 0, "ERR timeout is negative", invalid)
         elif word == b"COUNT" and more:
             at += 1
             count = parse_integer(args[at])
@@ -418,8 +416,10 @@ def resolve_last_ids(rows: Rows, args: Args) -> Args:
     wanted = parse_read_options(args, "XREAD")
     ids = []
     for key, text in zip(wanted.keys, wanted.ids, strict=True):
-        stream = rows.get_as(key, Stream) if text == b"$" else None
-        ids.append((b"0-0" if stream is None else format_id(stream.last)) if text == b"$" else text)
+        if text == b"$":
+            stream = rows.get_as(key, Stream)
+            text = format_id(FIRST if stream is None else stream.last)
+        ids.append(text)
     return [*args[: len(args) - len(ids)], *ids]
 
 
@@ -428,13 +428,9 @@ def xreadgroup(rows: Rows, args: Args) -> Reply:
     rows.prefetch(wanted.keys)
     requested: list[tuple[bytes, Stream, Group, Id | None]] = []
     for key, text in zip(wanted.keys, wanted.ids, strict=True):
-        stream = rows.get_as(key, Stream)
-        group = None if stream is None else stream.groups.get(wanted.group)
-        if stream is None or group is None:
-            raise ErrorReply(
-                f"NOGROUP No such key '{_to_text(key)}' or consumer group "
-                f"'{_to_text(wanted.group)}' in XREADGROUP with GROUP option"
-            )
+        stream, group = _stream_and_group(
+            rows, key, wanted.group, " in XREADGROUP with GROUP option"
+        )
         if text == b"$":
             raise ErrorReply(
                 "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the"
@@ -564,9 +560,8 @@ def _parse_group_options(words: Sequence[bytes]) -> tuple[int, bool]:
             makes = True
         elif words[at].upper() == b"ENTRIESREAD" and at + 1 < len(words):
             at += 1
-            read = parse_integer(words[at])
-            if read < UNKNOWN:
-                raise ErrorReply("ERR value for ENTRIESREAD must be positive or -1")
+            error = "ERR value for ENTRIESREAD must be positive or -1"
+            read = parse_at_least(words[at], UNKNOWN, error)
         else:
             raise ErrorReply(_unknown_subcommand(b"CREATE", "XGROUP"))
         at += 1
@@ -639,21 +634,19 @@ _GROUP_COMMANDS: Final[
 }
 
 
-def _stream_and_group(rows: Rows, key: bytes, name: bytes) -> tuple[Stream, Group]:
+def _stream_and_group(rows: Rows, key: bytes, name: bytes, where: str = "") -> tuple[Stream, Group]:
     stream = rows.get_as(key, Stream)
-    group = None if stream is None else stream.groups.get(name)
-    if stream is None or group is None:
+    if stream is None or name not in stream.groups:
         raise ErrorReply(
-            f"NOGROUP No such key '{_to_text(key)}' or consumer group '{_to_text(name)}'"
+            f"NOGROUP No such key '{_to_text(key)}' or consumer group '{_to_text(name)}'{where}"
         )
-    return stream, group
+    return stream, stream.groups[name]
 
 
 def xack(rows: Rows, args: Args) -> Reply:
     key, name, *texts = args
     stream = rows.get_as(key, Stream)
-    group = None if stream is None else stream.groups.get(name)
-    if stream is None or group is None:
+    if stream is None or name not in stream.groups:
         return 0
     ids = [parse_id(text) for text in texts]
     there = [format_id(id) for id in stream.find_pending(name, ids)]

@@ -45,6 +45,14 @@ def parse_integer(text: bytes, error: str = NOT_AN_INTEGER) -> int:
     raise ErrorReply(error)
 
 
+def parse_at_least(text: bytes, minimum: int, too_small: str, invalid: str = NOT_AN_INTEGER) -> int:
+    """Parse an integer with a lower bound. Raise `ErrorReply` with one of the two error texts."""
+    value = parse_integer(text, invalid)
+    if value < minimum:
+        raise ErrorReply(too_small)
+    return value
+
+
 def checked_value(value: bytes) -> bytes:
     """Return the value, after checking its size and that it lacks the reserved prefix."""
     check_size(len(value))
@@ -113,10 +121,8 @@ def set_(rows: Rows, args: Args) -> Reply:
     if unit in UNITS:
         ends = parse_expiry(unit, time, rows.now, "set")
     old = rows.get_string(key) if wants_old else None
-    if only_new or only_old:
-        is_there = rows.get(key) is not None
-        if is_there is only_new:
-            return old
+    if (only_new and rows.get(key) is not None) or (only_old and rows.get(key) is None):
+        return old
     rows.put(key, checked_value(value), ends)
     return old if wants_old else OK
 
@@ -200,18 +206,22 @@ def strlen(rows: Rows, args: Args) -> Reply:
 def getrange(rows: Rows, args: Args) -> Reply:
     first, last = parse_integer(args[1]), parse_integer(args[2])
     value = rows.get_string(args[0]) or b""
+    start, stop = clamp_range(first, last, len(value))
+    return value[start:stop]
+
+
+def clamp_range(first: int, last: int, size: int) -> tuple[int, int]:
+    """Convert an inclusive Redis range to `[first, end)`. Negative indexes count from the end."""
     if first < 0 and last < 0 and first > last:
-        return b""
-    first = max(first + len(value), 0) if first < 0 else first
-    last = max(last + len(value), 0) if last < 0 else last
-    return value[first : last + 1]
+        return 0, 0
+    first = max(first + size, 0) if first < 0 else first
+    last = max(last + size, 0) if last < 0 else last
+    return first, max(min(last + 1, size), first)
 
 
 def setrange(rows: Rows, args: Args) -> Reply:
     key, part = args[0], args[2]
-    offset = parse_integer(args[1])
-    if offset < 0:
-        raise ErrorReply("ERR offset is out of range")
+    offset = parse_at_least(args[1], 0, "ERR offset is out of range")
     value = rows.get_string(key) or b""
     if not part:
         return len(value)
@@ -306,8 +316,7 @@ def lcs(rows: Rows, args: Args) -> Reply:
         at += 1
     if wants_length and wants_places:
         raise ErrorReply("ERR If you want both the length and indexes, please just use IDX.")
-    one, other = rows.get(args[0]), rows.get(args[1])
-    values = [b"" if each is None else each.value for each in (one, other)]
+    values = [b"" if row is None else row.value for row in map(rows.get, args[:2])]
     if any(type(value) is not bytes for value in values):
         raise ErrorReply("ERR The specified keys must contain string values")
     if len(values[0]) * (len(values[1]) + 8) > LCS_STEPS_MAX:

@@ -196,11 +196,8 @@ class Stream(Value):
 
     def _set_id(self, args: Sequence[Any]) -> None:
         last, added, deleted = args
-        self.last, self.added, self.deleted = (
-            parse_full_id(last),
-            int(added),
-            parse_full_id(deleted),
-        )
+        self.last, self.deleted = parse_full_id(last), parse_full_id(deleted)
+        self.added = int(added)
 
     def _set_group(self, args: Sequence[Any]) -> None:
         name, last, read = args

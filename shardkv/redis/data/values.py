@@ -247,8 +247,3 @@ def _format_argument(arg: Any) -> str:
     if text and not set(text) & set(" '\""):
         return text
     return '"' + text.replace('"', '\\"') + '"'
-
-
-def type_of_data(data: bytes) -> bytes:
-    """Return the name that `TYPE` reports for a stored value."""
-    return type_of(decode_value(data))
