@@ -147,15 +147,15 @@ def _field_bytes(
 ) -> bytes:
     """Return the key or the value of a record, as `role` says."""
     name = role if chosen is None else chosen
-    coded = f"{name}_base64"
-    if name in fields and coded in fields:
-        raise MalformedFile(f"the record has both {quoted(name)} and {quoted(coded)}", line)
+    encoded = f"{name}_base64"
+    if name in fields and encoded in fields:
+        raise MalformedFile(f"the record has both {quoted(name)} and {quoted(encoded)}", line)
     if name in fields:
         value = fields[name][1]
         if role == "key" and value.string is None and value.source[0] not in "-0123456789":
             raise MalformedFile(f"the key {quoted(value.text)} must be a string or a number", line)
         return encode_utf8(value.text, line)
-    if coded not in fields:
+    if encoded not in fields:
         whole = " ('*' stores the whole record)" if role == "value" else ""
         raise MalformedFile(
             f"the record has no field {quoted(name)}, "
@@ -164,8 +164,8 @@ def _field_bytes(
             line,
         )
     try:
-        if (string := fields[coded][1].string) is None:
+        if (string := fields[encoded][1].string) is None:
             raise ValueError("not a string")
         return base64.b64decode(string, validate=True)
     except ValueError:
-        raise MalformedFile(f"the field {quoted(coded)} is not valid base64", line) from None
+        raise MalformedFile(f"the field {quoted(encoded)} is not valid base64", line) from None

@@ -76,8 +76,8 @@ def ttl_of(row: tuple[bytes, bytes] | ExpiringRow) -> float | None:
 def add_prefix(prefix: bytes, key: bytes) -> bytes:
     """Prepend a prefix to a key. A sibling becomes a sibling of the prefixed key."""
     original = original_of(key) if prefix else None
-    place = None if original is None else sibling_prefix(prefix + original)
-    return prefix + key if place is None else place + key.rpartition(b"/")[2]
+    siblings = None if original is None else sibling_prefix(prefix + original)
+    return prefix + key if siblings is None else siblings + key.rpartition(b"/")[2]
 
 
 def starts_with_header(file: BinaryIO, options: ImportOptions | None = None) -> bool:
@@ -221,10 +221,10 @@ def _parse_file_part(fields: dict[str, Any], number: int, before: FilePart | Non
     """Parse a file part that must follow `before`, or start a file if `before` is None."""
     key, data = _field_bytes(fields, "file", number), _field_bytes(fields, "data", number)
     size, at = fields.get("size"), fields.get("at")
-    due = 0 if before is None else before.at + len(before.data)
+    expected_at = 0 if before is None else before.at + len(before.data)
     if (
         type(size) is not int
-        or at != due
+        or at != expected_at
         or not at + len(data) <= size
         or not (data or not size)
         or (before is not None and (before.key, before.size) != (key, size))
@@ -234,10 +234,10 @@ def _parse_file_part(fields: dict[str, Any], number: int, before: FilePart | Non
 
 
 def _field_bytes(fields: dict[str, Any], name: str, number: int) -> bytes:
-    text, coded = fields.get(name), fields.get(f"{name}_base64")
+    text, encoded = fields.get(name), fields.get(f"{name}_base64")
     with suppress(ValueError):  # An unpaired surrogate, or invalid base64.
-        if isinstance(text, str) and coded is None:
+        if isinstance(text, str) and encoded is None:
             return text.encode()
-        if isinstance(coded, str) and text is None:
-            return base64.b64decode(coded, validate=True)
+        if isinstance(encoded, str) and text is None:
+            return base64.b64decode(encoded, validate=True)
     raise BadExport(f"line {number} has a missing or invalid {name}")

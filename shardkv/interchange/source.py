@@ -35,9 +35,9 @@ def open_rereadable(source: str | os.PathLike[str] | int) -> Iterator[BinaryIO]:
         if file.seekable() and file.tell() == 0:
             yield file
             return
-        with tempfile.TemporaryFile() as kept:
-            shutil.copyfileobj(file, kept)
-            yield cast(BinaryIO, kept)
+        with tempfile.TemporaryFile() as spooled:
+            shutil.copyfileobj(file, spooled)
+            yield cast(BinaryIO, spooled)
 
 
 class Source:

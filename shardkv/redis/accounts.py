@@ -118,7 +118,7 @@ class Account:
     """The gateway's state for one user.
 
     Attributes:
-        who: The user's name and permissions, as last reported by the cluster.
+        identity: The user's name and permissions, as last reported by the cluster.
         connections: The connections that are authenticated as this user.
         was_used: Whether a connection that ran commands has closed since the last check.
         hints: The tuning settings that this user's clients have set with `CONFIG SET`.
@@ -126,26 +126,26 @@ class Account:
 
     def __init__(
         self,
-        access: StoreSession,
-        who: Identity,
-        runner: CommandExecutor,
+        session: StoreSession,
+        identity: Identity,
+        executor: CommandExecutor,
         rng: Random,
-        audience: LocalCounts,
+        local_counts: LocalCounts,
         clock: Callable[[], float],
     ) -> None:
-        self.kv, self.fetch_identity = access
-        self.identity = who
-        self.batcher = CommandBatcher(runner)
+        self.kv, self.fetch_identity = session
+        self.identity = identity
+        self.batcher = CommandBatcher(executor)
         self.waiters = Waiters(self.kv, self.batcher)
-        self.channels = Channels(self.kv, audience, clock)
-        self.subscribers = SubscriberCounts(self.kv, audience, lambda: self.identity)
-        runner.reader.count_subscribers = self.subscribers.count_receivers
+        self.channels = Channels(self.kv, local_counts, clock)
+        self.subscribers = SubscriberCounts(self.kv, local_counts, lambda: self.identity)
+        executor.reader.count_subscribers = self.subscribers.count_receivers
         self.counters = Counters(self.kv)
         self._sweeping = start_background_task(
             sweep_forever(self.kv), "garbage collection of list segments has stopped"
         )
-        self.listing = KeyspaceScanner(self.kv, rng)
-        runner.reader.list_keys = self.listing.query_as_row
+        self.keyspace = KeyspaceScanner(self.kv, rng)
+        executor.reader.list_keys = self.keyspace.query_as_row
         self.connections: dict[Peer, None] = {}
         self.was_used = False
         self.hints: dict[bytes, bytes] = {}
@@ -163,7 +163,7 @@ class Accounts:
 
     Args:
         clock: Returns seconds since the epoch.
-        aside: Runs blocking work in a thread.
+        run_in_thread: Runs blocking work in a thread.
         scripts: Whether clients may run Lua scripts.
 
     Attributes:
@@ -178,7 +178,7 @@ class Accounts:
         store: Store,
         clock: Callable[[], float],
         rng: Random,
-        aside: RunInThread,
+        run_in_thread: RunInThread,
         *,
         scripts: bool = True,
     ) -> None:
@@ -190,9 +190,9 @@ class Accounts:
         self._open: dict[Credential, Account] = {}
         self._opening: dict[Credential, asyncio.Future[Account | None]] = {}
         self._account_tasks: dict[asyncio.Task[None], None] = {}
-        self._helpers = ScriptWorkerPool(enabled=scripts)
-        self._audience = LocalCounts(rng)
-        self._passwords = PasswordChecker(aside, _now, rng.randbytes(32))
+        self._script_workers = ScriptWorkerPool(enabled=scripts)
+        self._local_counts = LocalCounts(rng)
+        self._passwords = PasswordChecker(run_in_thread, _now, rng.randbytes(32))
 
     def __len__(self) -> int:
         return len(self._open)
@@ -283,8 +283,9 @@ class Accounts:
         """Open an account, monitor it while it is in use, and then close it."""
         async with AsyncExitStack() as stack:
             try:
-                access, who = await stack.enter_async_context(self._store.open_session(credential))
-                if who.name != credential.name:
+                opened = self._store.open_session(credential)
+                session, identity = await stack.enter_async_context(opened)
+                if identity.name != credential.name:
                     opening.set_result(None)
                     return
                 if len(self._open) > ACCOUNTS_MAX:
@@ -299,9 +300,11 @@ class Accounts:
                 raise
             finally:
                 del self._opening[credential]
-            runner = CommandExecutor(access.kv, self._clock, Scripts(self._helpers))
-            runner.lookups = self.lookups
-            account = Account(access, who, runner, self._rng, self._audience, self._clock)
+            executor = CommandExecutor(session.kv, self._clock, Scripts(self._script_workers))
+            executor.lookups = self.lookups
+            account = Account(
+                session, identity, executor, self._rng, self._local_counts, self._clock
+            )
             stack.push_async_callback(account.close)
             self._register(credential, account)
             opening.set_result(account)
@@ -323,18 +326,18 @@ class Accounts:
 
     async def _watch_session(self, account: Account) -> None:
         """Return when the account is revoked or idle, or the cluster is replaced."""
-        used, served = _now(), -math.inf
+        used_at, served_at = _now(), -math.inf
         while True:
             await asyncio.sleep(CREDENTIAL_CHECK_SECONDS)
             if account.connections or account is self.anonymous:
-                used = _now()
-            elif _now() - used > IDLE_SECONDS:
+                used_at = _now()
+            elif _now() - used_at > IDLE_SECONDS:
                 return
             if account.was_used or any(each.has_run_commands for each in account.connections):
-                served, account.was_used = _now(), False
+                served_at, account.was_used = _now(), False
             try:
-                who = await account.fetch_identity(_now() - served < REMEMBERED_SECONDS)
-                if who is None:
+                identity = await account.fetch_identity(_now() - served_at < REMEMBERED_SECONDS)
+                if identity is None:
                     await account.kv.check_cluster()
                     continue
             except IncompatibleCluster as error:
@@ -346,13 +349,13 @@ class Accounts:
             except NotLoggedIn as error:
                 log.info("the login of %s is no longer valid: %s", account.identity.name, error)
                 return
-            if who.name != account.identity.name:
+            if identity.name != account.identity.name:
                 return
-            account.identity = who
+            account.identity = identity
 
     async def close(self) -> None:
         await cancel_and_wait(*self._account_tasks)
-        await self._helpers.close()
+        await self._script_workers.close()
 
 
 async def _close_connections(account: Account) -> None:
@@ -373,7 +376,7 @@ def _now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def _consume_exception(work: "asyncio.Future[Account | None]") -> None:
+def _consume_exception(future: "asyncio.Future[Account | None]") -> None:
     """Retrieve the future's exception, because all its waiters may have been canceled."""
-    if not work.cancelled():
-        work.exception()
+    if not future.cancelled():
+        future.exception()

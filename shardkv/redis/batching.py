@@ -40,7 +40,7 @@ class Request:
     """One client's commands, and the future for their replies.
 
     Args:
-        is_whole: Whether the commands must see a consistent snapshot.
+        needs_snapshot: Whether the commands must see a consistent snapshot.
         ticket: For a blocking command, its position in the waiting order. The lowest runs first.
         is_wanted: Called when the round starts. If it returns False, the commands are skipped.
     """
@@ -49,18 +49,18 @@ class Request:
         self,
         calls: Sequence[Call],
         deadline: Deadline,
-        is_whole: bool = False,
+        needs_snapshot: bool = False,
         ticket: int | None = None,
         is_wanted: Callable[[], bool] = lambda: True,
     ) -> None:
-        self.calls, self.is_whole, self.ticket, self.is_wanted = calls, is_whole, ticket, is_wanted
+        self.calls, self.ticket, self.is_wanted = calls, ticket, is_wanted
         self.names = store_keys_of(calls)
         self.has_scripts = any(call.name in SCRIPTS for call in calls)
-        self.deadline = deadline
+        self.deadline, self.needs_snapshot = deadline, needs_snapshot
         self.size = sum([len(arg) for call in calls for arg in call.args])
         self.replies: asyncio.Future[list[Reply] | None]
         self.replies = asyncio.get_running_loop().create_future()
-        self.held: list[bytes] = []  # The request's keys that map to its lane.
+        self.lane_keys: list[bytes] = []  # The request's keys that map to its lane.
 
     def finish(self, outcome: list[Reply] | Exception | None) -> None:
         if self.replies.done():  # The client has disconnected, or the request has expired.
@@ -74,9 +74,9 @@ class Request:
 class CommandBatcher:
     """Batches commands by key and runs them with a `CommandExecutor`."""
 
-    def __init__(self, runner: CommandExecutor) -> None:
-        self.executor = runner
-        self.cache = runner.cache
+    def __init__(self, executor: CommandExecutor) -> None:
+        self.executor = executor
+        self.cache = executor.cache
         # The lanes of keys that have unfinished requests.
         self._lanes: dict[bytes, deque[Request]] = {}
         self._uses: Counter[bytes] = Counter()
@@ -101,10 +101,10 @@ class CommandBatcher:
     async def _run(
         self, calls: Sequence[Call], watched: Mapping[bytes, int] | None, deadline: Deadline
     ) -> list[Reply] | None:
-        request = Request(calls, deadline, is_whole=watched is not None)
+        request = Request(calls, deadline, needs_snapshot=watched is not None)
         writes = request.has_scripts or any(call.command.flags == "write" for call in calls)
         limit = LARGE_TRANSACTION_OPERATIONS_MAX
-        if len(request.names) > limit and (writes or request.is_whole):
+        if len(request.names) > limit and (writes or request.needs_snapshot):
             raise ErrorReply(f"ERR transaction too large: the limit is {limit} keys")
         # A changed watched key would fail the whole round.
         if watched or not request.names or (len(request.names) > 1 and not writes):
@@ -123,8 +123,8 @@ class CommandBatcher:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         lane.append(request)
-        request.held = [name for name in request.names if lanes.setdefault(name, lane) is lane]
-        self._uses.update(request.held)
+        request.lane_keys = [name for name in request.names if lanes.setdefault(name, lane) is lane]
+        self._uses.update(request.lane_keys)
         return request.replies
 
     async def _run_lane(self, lane: deque[Request]) -> None:
@@ -132,9 +132,9 @@ class CommandBatcher:
         batch: list[Request] = []
         try:
             while lane:
-                if seconds := self.executor.pace.delay_for(lane[0].names):
+                if seconds := self.executor.backoff.delay_for(lane[0].names):
                     await asyncio.sleep(seconds)
-                _fill_round(batch, lane, is_whole=True)
+                _fill_round(batch, lane, needs_snapshot=True)
                 await self._run_round(batch, lane)
                 self._release(batch)
                 batch = []
@@ -148,20 +148,20 @@ class CommandBatcher:
     def _release(self, batch: Sequence[Request]) -> None:
         for each in batch:
             each.finish(None)  # Has an effect only if the request was skipped.
-            for name in each.held:
+            for name in each.lane_keys:
                 self._uses[name] -= 1
                 if not self._uses[name]:
                     del self._uses[name], self._lanes[name]
 
-    async def _run_round(self, taken: list[Request], lane: deque[Request]) -> None:
+    async def _run_round(self, admitted: list[Request], lane: deque[Request]) -> None:
         """Run one round. After a conflict, the retry includes newly queued requests."""
-        is_whole = any(each.is_whole for each in taken)
+        needs_snapshot = any(each.needs_snapshot for each in admitted)
         batch: list[Request] = []
 
         def calls() -> list[Call]:
             if scope.when() is None:  # An abandoned round is about to be canceled.
-                _fill_round(taken, lane, is_whole)
-            wanted = [each for each in taken if each.is_wanted() and not each.replies.done()]
+                _fill_round(admitted, lane, needs_snapshot)
+            wanted = [each for each in admitted if each.is_wanted() and not each.replies.done()]
             batch[:] = _order_by_ticket(wanted)
             retry_policy.serve([each.deadline for each in batch])
             return [call for each in batch for call in each.calls]
@@ -179,8 +179,8 @@ class CommandBatcher:
         try:
             async with asyncio.timeout(None) as scope:
                 try:
-                    watched: dict[bytes, int] | None = {} if is_whole else None
-                    answers = await self.executor.run(
+                    watched: dict[bytes, int] | None = {} if needs_snapshot else None
+                    replies = await self.executor.run(
                         calls(), watched, calls, is_current, retry_policy
                     )
                 finally:
@@ -195,8 +195,8 @@ class CommandBatcher:
                 each.finish(error)
             return
         else:
-            assert answers is not None, "a run without watched keys always returns replies"
-            left = iter(answers)
+            assert replies is not None, "a run without watched keys always returns replies"
+            left = iter(replies)
             for each in batch:
                 each.finish([next(left) for _ in each.calls])
             return
@@ -209,14 +209,14 @@ class CommandBatcher:
         await self.executor.close()
 
 
-def _fill_round(batch: list[Request], lane: deque[Request], is_whole: bool) -> None:
+def _fill_round(batch: list[Request], lane: deque[Request], needs_snapshot: bool) -> None:
     """Move requests from `lane` to `batch` while they fit into one transaction.
 
     If `batch` is empty, the first request is moved regardless of its size. Requests that need
     another kind of round stay at the front of the lane.
 
     Args:
-        is_whole: Whether the round reads a consistent snapshot, or can still be made to.
+        needs_snapshot: Whether the round reads a consistent snapshot, or can still be made to.
     """
     if not lane:
         return
@@ -224,23 +224,23 @@ def _fill_round(batch: list[Request], lane: deque[Request], is_whole: bool) -> N
         batch.append(lane.popleft())
     has_scripts = batch[0].has_scripts
     # Only a `MULTI` lets a script list keys without seeing earlier writes, so it shares no round.
-    if has_scripts and batch[0].is_whole:
+    if has_scripts and batch[0].needs_snapshot:
         return
     count_max = ROUND_SCRIPTS_MAX if has_scripts else ROUND_COMMANDS_MAX
     names = {name for each in batch for name in each.names}
     count, size = sum([len(each.calls) for each in batch]), sum([each.size for each in batch])
-    passed: list[Request] = []
-    while lane and len(passed) < ROUND_COMMANDS_MAX:
-        if lane[0].has_scripts != has_scripts or (has_scripts and lane[0].is_whole):
-            passed.append(lane.popleft())
+    skipped: list[Request] = []
+    while lane and len(skipped) < ROUND_COMMANDS_MAX:
+        if lane[0].has_scripts != has_scripts or (has_scripts and lane[0].needs_snapshot):
+            skipped.append(lane.popleft())
             continue
         count, size = count + len(lane[0].calls), size + lane[0].size
         names.update(lane[0].names)
         is_full = count > count_max or size > ROUND_BYTES_MAX or len(names) > ROUND_KEYS_MAX
-        if is_full or (lane[0].is_whole and not is_whole):
+        if is_full or (lane[0].needs_snapshot and not needs_snapshot):
             break
         batch.append(lane.popleft())
-    lane.extendleft(reversed(passed))
+    lane.extendleft(reversed(skipped))
 
 
 def _order_by_ticket(batch: list[Request]) -> list[Request]:

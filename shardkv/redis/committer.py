@@ -38,7 +38,7 @@ class Committer:
     Args:
         clock: Returns seconds since the epoch.
         cache: The cache from which deleted segments are evicted.
-        pace: Records each conflict.
+        backoff: Records each conflict.
     """
 
     def __init__(
@@ -46,13 +46,13 @@ class Committer:
         kv: StoreClient,
         clock: Callable[[], float],
         cache: ValueCache,
-        pace: ContentionBackoff,
+        backoff: ContentionBackoff,
     ) -> None:
         self._kv = kv
         self._clock = clock
         self._cache = cache
-        self._backoff = pace
-        self._stamps = MessageIdGenerator(kv.rng)
+        self._backoff = backoff
+        self._message_ids = MessageIdGenerator(kv.rng)
         self._background_tasks: set[asyncio.Task[None]] = set()
 
     async def commit(
@@ -88,10 +88,10 @@ class Committer:
                 return [
                     staged.versions.get(_key_bytes(w.key)) or next(committed) for w in writes
                 ], b""
-        except CheckFailed as lost:
-            name = _key_bytes(checks[lost.check].key)
-        except VersionMismatch as lost:
-            name = _key_bytes(stamped[lost.operation or 0].key)
+        except CheckFailed as conflict:
+            name = _key_bytes(checks[conflict.check].key)
+        except VersionMismatch as conflict:
+            name = _key_bytes(stamped[conflict.operation or 0].key)
         except (NotAllowed, InvalidArgument, DiskFull):
             for home in staged_homes(writes):
                 self._start_background_task(segment_gc.sweep(kv, home))
@@ -105,7 +105,7 @@ class Committer:
     def _add_message_id(self, write: Written) -> Written:
         if not _key_bytes(write.key).startswith(MESSAGES):
             return write
-        return write._replace(key=_key_bytes(write.key) + self._stamps.next(self._clock()))
+        return write._replace(key=_key_bytes(write.key) + self._message_ids.next(self._clock()))
 
     async def _await_messages(self, checks: Sequence[Version], writes: Sequence[Written]) -> None:
         """Wait until the published messages are applied, to preserve their order.
@@ -148,7 +148,7 @@ class Committer:
                 self._cache.pop(name)
 
     def _start_background_task(self, work: Coroutine[Any, Any, None]) -> None:
-        def end(task: "asyncio.Task[None]") -> None:
+        def on_done(task: "asyncio.Task[None]") -> None:
             self._background_tasks.discard(task)
             if not task.cancelled() and (error := task.exception()) is not None:
                 log.warning(
@@ -158,7 +158,7 @@ class Committer:
 
         task = asyncio.ensure_future(work)
         self._background_tasks.add(task)
-        task.add_done_callback(end)
+        task.add_done_callback(on_done)
 
     async def close(self) -> None:
         await cancel_and_wait(*self._background_tasks)
@@ -177,11 +177,11 @@ def defer_deletes(writes: Sequence[Written]) -> tuple[Sequence[Written], list[by
     """
     deleted = [_key_bytes(write.key) for write in writes if isinstance(write, Delete)]
     dropped = list(filter(is_immutable, deleted))
-    later = dropped[DROPPED_MAX:]
-    if not later:
-        return writes, later
-    left_out = set(later)
-    return [write for write in writes if write.key not in left_out], later
+    deferred = dropped[DROPPED_MAX:]
+    if not deferred:
+        return writes, deferred
+    left_out = set(deferred)
+    return [write for write in writes if write.key not in left_out], deferred
 
 
 def _key_bytes(key: bytes | str) -> bytes:

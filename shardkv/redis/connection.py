@@ -118,8 +118,8 @@ class ReplySlot:
 
     __slots__ = ("data", "protocol", "started_at", "work")
 
-    def __init__(self, protocol: int, began: float) -> None:
-        self.protocol, self.started_at = protocol, began
+    def __init__(self, protocol: int, started_at: float) -> None:
+        self.protocol, self.started_at = protocol, started_at
         self.data: bytes | None = None
         self.work: asyncio.Future[Any] | None = None
 
@@ -357,10 +357,10 @@ class Connection(asyncio.Protocol):
 
     @property
     def _can_read_ahead(self) -> bool:
-        has_room = (
+        has_space = (
             self._buffered_bytes < AHEAD_BYTES_MAX and self.gateway.held_bytes < ALL_AHEAD_BYTES_MAX
         )
-        return has_room and self.user is not None
+        return has_space and self.user is not None
 
     def _update_flow_control(self) -> None:
         """Pause or resume reading."""
@@ -513,7 +513,7 @@ class Connection(asyncio.Protocol):
         queue = self._transaction.queue
         flags = b"b" * self._is_blocked + b"P" * self.is_subscribed
         flags += b"x" * (queue is not None)
-        facts = {
+        fields = {
             b"id": b"%d" % self.id,
             b"addr": self.address,
             b"name": self.name,
@@ -528,7 +528,7 @@ class Connection(asyncio.Protocol):
             b"resp": b"%d" % self.protocol,
             **self.library,
         }
-        return b" ".join([key + b"=" + value for key, value in facts.items()])
+        return b" ".join([key + b"=" + value for key, value in fields.items()])
 
     # Request dispatch
 
@@ -574,14 +574,14 @@ class Connection(asyncio.Protocol):
     def _dispatch(self, words: list[bytes]) -> bool:
         """Start a request. Return False if an earlier request must finish first."""
         name = PLAIN.get((words[0], len(words)))
-        is_begun = name is not None and self._try_plain_get_or_set(name, words)
-        if name is None or not is_begun:
+        is_started = name is not None and self._try_plain_get_or_set(name, words)
+        if name is None or not is_started:
             name = words[0].decode("utf-8", "replace").lower()
-            is_begun = self._dispatch_by_name(name, words)
-        if is_begun and name in ARITIES:
+            is_started = self._dispatch_by_name(name, words)
+        if is_started and name in ARITIES:
             self._last_command = name
             self.gateway.commands[name] += 1
-        return is_begun
+        return is_started
 
     def _try_plain_get_or_set(self, command: str, words: list[bytes]) -> bool:
         """Start a plain GET or SET, the most common case. Return False to use normal dispatch."""
@@ -594,24 +594,24 @@ class Connection(asyncio.Protocol):
             if name in self._keys_in_flight or user.batcher.is_busy(name):
                 return False
             if command == "get":
-                begun = fast_path.start_get(user.kv, name, cache)
+                pending = fast_path.start_get(user.kv, name, cache)
             else:
-                begun = fast_path.start_command(
+                pending = fast_path.start_command(
                     user.kv, call, self.gateway.clock, cache, user.counters
                 )
         except (ErrorReply, ShardKVError):  # Nothing was sent. Normal dispatch reports the error.
             return False
-        if begun is not None:
-            self._track(call, name, begun, 1 if command == "get" else -1)
-        return begun is not None
+        if pending is not None:
+            self._track(call, name, pending, 1 if command == "get" else -1)
+        return pending is not None
 
-    def _track(self, call: Call, name: bytes, begun: fast_path.PendingCall, busy: int) -> None:
+    def _track(self, call: Call, name: bytes, pending: fast_path.PendingCall, busy: int) -> None:
         """Reserve the reply of a fast-path command, and set its key's `_keys_in_flight` entry."""
         self._keys_in_flight[name] = busy
         slot = self._reserve_reply()
-        slot.work = begun.future
-        done = partial(self._on_fast_path_done, slot, call, name, begun.to_reply)
-        begun.future.add_done_callback(done)
+        slot.work = pending.future
+        done = partial(self._on_fast_path_done, slot, call, name, pending.to_reply)
+        pending.future.add_done_callback(done)
 
     def _dispatch_by_name(self, name: str, words: list[bytes]) -> bool:
         try:
@@ -640,10 +640,10 @@ class Connection(asyncio.Protocol):
             if isinstance(words, OversizedRequest):
                 raise ErrorReply(f"ERR request too large: {words.why}; nothing was done")
             raise _unknown_command_error(words)
-        except ErrorReply as refused:
+        except ErrorReply as error:
             if name not in ("multi", "watch"):
                 self._transaction.abort()
-            self._reply(refused)
+            self._reply(error)
         except ShardKVError as error:
             self._reply(error_reply_for(error))
         return True
@@ -651,7 +651,7 @@ class Connection(asyncio.Protocol):
     def _start_keyspace_command(self, name: str, words: Sequence[bytes]) -> bool:
         handler, arity = KEYSPACE_COMMANDS[name]
         check_arity(name, arity, len(words))
-        work = partial(handler, self.account.listing, self.db, words[1:])
+        work = partial(handler, self.account.keyspace, self.db, words[1:])
         is_flush = name in ("flushall", "flushdb")
         if self._transaction.queue is None:
             check_permissions(name, self.db, self.account.identity)
@@ -705,8 +705,8 @@ class Connection(asyncio.Protocol):
             if self._replies:
                 return False
         queue = self._transaction.queue
-        counts = name == "info" and b"keyspace" in map(bytes.lower, words)
-        if counts and queue is None and self.user is not None:
+        wants_keyspace = name == "info" and b"keyspace" in map(bytes.lower, words)
+        if wants_keyspace and queue is None and self.user is not None:
             return self._start_task(lambda: self._info_with_keyspace(handler(self, words[1:])))
         if queue is None or name in ("reset", "quit"):
             self._reply(handler(self, words[1:]))
@@ -726,7 +726,7 @@ class Connection(asyncio.Protocol):
         clients send a plain INFO when they connect.
         """
         with suppress(NotAllowed):  # Do not reveal keys that this user may not read.
-            info += await self._wait_out_outage(self.account.listing.keyspace_info)
+            info += await self._wait_out_outage(self.account.keyspace.keyspace_info)
         return info
 
     def _start_key_command(self, name: str, words: Sequence[bytes]) -> bool:
@@ -745,8 +745,8 @@ class Connection(asyncio.Protocol):
             busy, reads = self._keys_in_flight.get(names[0], 0), call.command.flags == "readonly"
             if busy and not (reads and busy > 0):
                 return False
-            if begun := self._try_fast_path(call, names[0]):
-                self._track(call, names[0], begun, busy + 1 if reads else -1)
+            if pending := self._try_fast_path(call, names[0]):
+                self._track(call, names[0], pending, busy + 1 if reads else -1)
                 return True
         return self._start_batch(call)
 
@@ -762,12 +762,12 @@ class Connection(asyncio.Protocol):
 
     def _try_fast_path(self, call: Call, name: bytes) -> fast_path.PendingCall | None:
         account = self.account
-        runner = account.batcher
-        if runner.is_busy(name):  # Joining the key's next round costs nothing extra.
+        executor = account.batcher
+        if executor.is_busy(name):  # Joining the key's next round costs nothing extra.
             return None
         try:
             return fast_path.start_command(
-                account.kv, call, self.gateway.clock, runner.cache, account.counters
+                account.kv, call, self.gateway.clock, executor.cache, account.counters
             )
         except Overloaded:  # Requests pile up during an outage, and the slow path can wait.
             return None
@@ -1060,16 +1060,16 @@ class Connection(asyncio.Protocol):
         while slots and (data := slots[0].data) is not None:
             ready.append(data)
             # Time spent blocked on a key does not count as latency.
-            if began := slots.popleft().started_at:
-                observe(now - began)
+            if started_at := slots.popleft().started_at:
+                observe(now - started_at)
         transport = self._transport
         if transport is None or self._is_disconnected or self._lingering or transport.is_closing():
             return
         if ready:
             self._cancel_stall_timer()
             data = b"".join(ready)
-            room = WAITING_BYTES_MAX * len(ready) // max(len(data), 1)
-            self._window = max(min(room, 2 * self._window, IN_FLIGHT_MAX), IN_FLIGHT_MIN)
+            capacity = WAITING_BYTES_MAX * len(ready) // max(len(data), 1)
+            self._window = max(min(capacity, 2 * self._window, IN_FLIGHT_MAX), IN_FLIGHT_MIN)
             transport.write(data)
         if self._is_closing and not slots:
             if self._is_eof or not self._may_be_sending:
@@ -1108,8 +1108,8 @@ async def _run_keyspace_queries(queries: Sequence[KeyspaceQuery]) -> list[Reply]
 def _run_local_command(handler: Callable[[], Reply]) -> Reply:
     try:
         return handler()
-    except ErrorReply as refused:
-        return refused
+    except ErrorReply as error:
+        return error
 
 
 def _unknown_command_error(words: Sequence[bytes]) -> ErrorReply:

@@ -27,7 +27,7 @@ KEYS_MAX: Final = 4_096
 class _Streak:
     allowed: int = STREAK_MAX
     count: int = 0
-    gap_ends: float = 0.0
+    gap_until: float = 0.0
 
 
 class ContentionBackoff:
@@ -38,36 +38,36 @@ class ContentionBackoff:
 
     Attributes:
         commits: The number of successful commits.
-        races_lost: The number of commits that failed with a conflict.
+        conflicts: The number of commits that failed with a conflict.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._streaks: OrderedDict[bytes, _Streak] = OrderedDict()
-        self.commits = self.races_lost = 0
+        self.commits = self.conflicts = 0
 
     def delay_for(self, names: Iterable[bytes]) -> float:
         """Return the seconds to wait before the next transaction on these keys."""
         streaks = [self._streaks[name] for name in names if name in self._streaks]
-        ends = [each.gap_ends for each in streaks if each.count >= each.allowed]
-        return max(max(ends) - self._clock(), 0.0) if ends else 0.0
+        gaps_until = [each.gap_until for each in streaks if each.count >= each.allowed]
+        return max(max(gaps_until) - self._clock(), 0.0) if gaps_until else 0.0
 
-    def record_commit(self, names: Iterable[bytes], begun: float) -> None:
-        """Record a successful commit to these keys whose attempt started at `begun`."""
+    def record_commit(self, names: Iterable[bytes], started_at: float) -> None:
+        """Record a successful commit to these keys whose attempt started at `started_at`."""
         self.commits += 1
         now = self._clock()
         for name in names:
             streak = self._streak(name)
             if streak.count >= streak.allowed:
                 streak.allowed, streak.count = min(2 * streak.allowed, STREAK_MAX), 0
-            elif begun >= streak.gap_ends:  # A gap occurred naturally.
+            elif started_at >= streak.gap_until:  # A gap occurred naturally.
                 streak.count = 0
             streak.count += 1
-            streak.gap_ends = now + min(GAP_COMMITS * (now - begun), GAP_SECONDS_MAX)
+            streak.gap_until = now + min(GAP_COMMITS * (now - started_at), GAP_SECONDS_MAX)
 
     def record_conflict(self, name: bytes) -> None:
         """Record that another client wrote this key first."""
-        self.races_lost += 1
+        self.conflicts += 1
         streak = self._streak(name)
         streak.allowed, streak.count = 1, 0
 

@@ -19,7 +19,7 @@ from shardkv.redis.data.rows import (
 )
 
 log = logging.getLogger("shardkv.redis")
-LOOSE: Final = frozenset({"exists", "mget", "touch"})
+NON_ATOMIC: Final = frozenset({"exists", "mget", "touch"})
 """Commands that may read each key at a different point in time, unless they are in a
 transaction.
 """
@@ -31,24 +31,24 @@ def execute_calls(calls: Sequence[Call], rows: Rows) -> list[Reply]:
     Raises:
         ErrorReply: A command raised an unexpected exception, or the replies are too long.
     """
-    answers: list[Reply] = []
+    replies: list[Reply] = []
     size = 0  # The approximate size of the replies.
     for call in calls:
-        rows.begin_command(call.db, is_loose=call.name in LOOSE, look=call.look)
-        was_whole = rows.is_whole
+        rows.begin_command(call.db, is_non_atomic=call.name in NON_ATOMIC, attempt=call.attempt)
+        needed_snapshot = rows.needs_snapshot
         try:
-            answers.append(call.command.run(rows, call.args))
+            replies.append(call.command.run(rows, call.args))
         except SegmentMissing:
             raise
-        except ErrorReply as refused:
-            answers.append(refused)
+        except ErrorReply as error:
+            replies.append(error)
         except WouldBlock as wait:
-            if call.look is BlockingAttempt.ONLY:
-                answers.append(wait.empty)
+            if call.attempt is BlockingAttempt.ONLY:
+                replies.append(wait.empty)
             else:
                 # No snapshot is needed: if a key has changed, the command is retried anyway.
-                rows.is_whole = was_whole
-                answers.append(wait.with_traceback(None))
+                rows.needs_snapshot = needed_snapshot
+                replies.append(wait.with_traceback(None))
         except Exception:  # Mostly `RowNotLoaded`, or a consequence of a missing key.
             if not rows.missing:
                 log.exception("unexpected error in command %s", call.name)
@@ -59,10 +59,10 @@ def execute_calls(calls: Sequence[Call], rows: Rows) -> list[Reply]:
             if not is_segment_key(next(reversed(rows.missing))):
                 break
         elif len(calls) > 1:  # A single reply is limited when it is encoded.
-            size += estimate_size(answers[-1], REPLY_BYTES_MAX - size)
+            size += estimate_size(replies[-1], REPLY_BYTES_MAX - size)
             if size > REPLY_BYTES_MAX:
                 raise ErrorReply("ERR transaction too large: its replies are too long")
-    return answers
+    return replies
 
 
 def keys_to_read(calls: Sequence[Call], seen: dict[bytes, ReadRow]) -> Iterable[bytes]:

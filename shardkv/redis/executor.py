@@ -82,10 +82,10 @@ class CommandExecutor:
         self.lookups = [0, 0]
         self._time = asyncio.get_running_loop().time
         self.cache = ValueCache()
-        self.pace = ContentionBackoff(self._time)
+        self.backoff = ContentionBackoff(self._time)
         self.on_commit: Callable[[Sequence[bytes]], None] = lambda names: None
         self.reader = RowReader(kv, self.cache)
-        self._committer = Committer(kv, clock, self.cache, self.pace)
+        self._committer = Committer(kv, clock, self.cache, self.backoff)
 
     async def run(
         self,
@@ -117,59 +117,60 @@ class CommandExecutor:
         cached = {} if watched else self._cached_head(calls)
         writers = WriterBlock(self._kv)
         seen = dict(cached)
-        has_run, seed = False, self._clock()
+        has_scripts, seed = False, self._clock()
         snapshot: dict[bytes, ReadRow] = {}
-        found_before: list[bytes] = []  # The keys that scripts used in the previous attempt.
+        script_keys: list[bytes] = []  # The keys that scripts used in the previous attempt.
         try:
             if watched:
                 await self.reader.expire_due([n for n in watched if watched[n]], retry_policy)
             while True:
-                attempted = self._time()
-                wanted = [name for name in found_before if name not in snapshot]
+                attempt_started = self._time()
+                wanted = [name for name in script_keys if name not in snapshot]
                 await self.reader.read(
                     dict.fromkeys([*keys_to_read(calls, seen), *wanted]), seen, retry_policy
                 )
-                ran, refusal = await self._evaluate(
+                result, refusal = await self._evaluate(
                     calls, seen, cached, watched, retry_policy, seed
                 )
-                has_run = has_run or any(call.name in SCRIPTS for call in calls)
+                has_scripts = has_scripts or any(call.name in SCRIPTS for call in calls)
                 if watched and _was_created(watched, seen):
                     return None
-                answers, checks, rows = ran.answers, ran.checks, ran.rows
-                writes, later = defer_deletes(ran.writes)
-                is_whole = watched is not None or ran.is_whole
+                replies, checks, rows = result.answers, result.checks, result.rows
+                writes, deferred_deletes = defer_deletes(result.writes)
+                needs_snapshot = watched is not None or result.needs_snapshot
                 if (
                     not writes
                     and refusal is None
-                    and (not is_whole or checks_hold(checks, snapshot))
+                    and (not needs_snapshot or checks_hold(checks, snapshot))
                 ):
                     if rows is not None:
                         self.cache.put_all(rows.unchanged_rows)
                     self._count_lookups(calls, seen)
-                    return answers
-                begun = self._time()
-                versions, lost = await self._committer.commit(
+                    return replies
+                commit_started = self._time()
+                versions, conflicting_key = await self._committer.commit(
                     checks, writes, retry_policy, is_current, writers
                 )
                 if versions is not None:
                     if refusal is not None:
                         raise refusal
-                    since = attempted if has_run else begun  # A rival script must also rerun.
-                    self._after_commit(rows, writes, later, versions, since)
+                    # A rival script must also rerun.
+                    since = attempt_started if has_scripts else commit_started
+                    self._after_commit(rows, writes, deferred_deletes, versions, since)
                     self._count_lookups(calls, seen)
-                    return answers
-                if watched and lost in watched:
+                    return replies
+                if watched and conflicting_key in watched:
                     return None
                 used = contended_keys(checks, writes)
-                found_before = [name for name in used if has_run and is_loaded(seen.get(name))]
+                script_keys = [name for name in used if has_scripts and is_loaded(seen.get(name))]
                 seen, cached, snapshot = _segments_in(seen), {}, {}
-                if lost and not writes and len(checks) > TRANSACTION_OPERATIONS_MAX:
+                if conflicting_key and not writes and len(checks) > TRANSACTION_OPERATIONS_MAX:
                     snapshot = await read_locked(self._kv, checks, self.reader.read, retry_policy)
                     seen.update(snapshot)
                     continue  # Commands that arrived since must not read from this snapshot.
-                await self._back_off(used, retry_policy, self._time() - begun)
-                if lost in used and self._time() - started > STARVATION_SECONDS:
-                    await writers.block(lost, retry_policy.remaining)
+                await self._back_off(used, retry_policy, self._time() - commit_started)
+                if conflicting_key in used and self._time() - started > STARVATION_SECONDS:
+                    await writers.block(conflicting_key, retry_policy.remaining)
                 calls = calls if next_calls is None else next_calls()
         finally:
             self._kv.turns.release(retry_policy.turn)
@@ -191,15 +192,15 @@ class CommandExecutor:
         """
         while True:
             try:
-                ran, refusal = await self._run_once(calls, seen, watched, retry_policy, seed)
-                if heads := self._committer.unread_heads(ran.writes, seen):
+                result, refusal = await self._run_once(calls, seen, watched, retry_policy, seed)
+                if heads := self._committer.unread_heads(result.writes, seen):
                     await self.reader.read(heads, seen, retry_policy)
                     continue
-                if not ran.missing and not cached:
-                    return ran, refusal
-                is_current = await self.reader.validate(cached, seen, retry_policy, ran.missing)
-                if is_current and not ran.missing:
-                    return ran, refusal
+                if not result.missing and not cached:
+                    return result, refusal
+                is_current = await self.reader.validate(cached, seen, retry_policy, result.missing)
+                if is_current and not result.missing:
+                    return result, refusal
             except ErrorReply:  # A cached value may exceed a limit that the current one meets.
                 drop_segments(seen)
                 if await self.reader.validate(cached, seen, retry_policy):
@@ -238,13 +239,13 @@ class CommandExecutor:
             self.cache.put_all(rows.rows_after_commit(writes, versions))
         self._committer.collect_segments(writes, dropped)
         names = contended_keys((), writes)
-        self.pace.record_commit(names, since)
+        self.backoff.record_commit(names, since)
         self.on_commit(names)
 
     async def _back_off(
-        self, names: Sequence[bytes], retry_policy: RetryPolicy, took: float
+        self, names: Sequence[bytes], retry_policy: RetryPolicy, commit_seconds: float
     ) -> None:
-        """Back off after a failed commit that took `took` seconds.
+        """Back off after a failed commit that took `commit_seconds` seconds.
 
         The backoff does not grow, because a competing gateway leaves only short gaps
         (`contention_backoff.py`).
@@ -256,7 +257,7 @@ class CommandExecutor:
             await wait_for_turn(self._kv.turns, names, retry_policy)
             return
         retry_policy.next_backoff()
-        await asyncio.sleep(self._kv.rng.uniform(0, min(took / 2, BACKOFF_SECONDS_MAX)))
+        await asyncio.sleep(self._kv.rng.uniform(0, min(commit_seconds / 2, BACKOFF_SECONDS_MAX)))
 
     def _count_lookups(self, calls: Sequence[Call], seen: Mapping[bytes, ReadRow]) -> None:
         """Count the hits and misses of read commands, except on keys that the run has written."""
@@ -293,7 +294,7 @@ class CommandExecutor:
             may_list=not is_batch,
         )
         try:
-            ran = await self._scripts.run(
+            result = await self._scripts.run(
                 calls, seen, self._clock(), watched or {}, source.load, is_batch=is_batch
             )
         except ErrorReply as refusal:
@@ -302,8 +303,8 @@ class CommandExecutor:
             checks = version_checks(seen)[:LARGE_TRANSACTION_OPERATIONS_MAX]
             if not checks:
                 raise
-            return RunResult([], is_whole=True, checks=checks), refusal
-        return ran, None
+            return RunResult([], needs_snapshot=True, checks=checks), refusal
+        return result, None
 
     def _run_commands(
         self,
@@ -318,7 +319,7 @@ class CommandExecutor:
         try:
             return rows.run_result(execute_calls(calls, rows), watched or {}), None
         except SegmentMissing as refusal:
-            return RunResult([], is_whole=True, checks=version_checks(seen)), refusal
+            return RunResult([], needs_snapshot=True, checks=version_checks(seen)), refusal
 
     @property
     def timeout(self) -> float:

@@ -57,7 +57,7 @@ def start_command(
     if len(keys) != 1 or not call.command.first:
         return None
     name = store_key(keys[0], call.db)
-    known = cache.get(name)
+    cached = cache.get(name)
     if name in cache.large and call.name not in TTL_COMMANDS:
         return None  # Only the slow path reads segments and cleans them up.
     if call.command.flags == "readonly":
@@ -67,7 +67,7 @@ def start_command(
                 ttl_result,
                 lambda row: _reply_from_read(call, name, b"" if row.version else None, row, clock),
             )
-        if known is not None:
+        if cached is not None:
             return PendingCall(
                 kv.start_get_ttl(name),
                 lambda ttl_result: _reply_from_cache(call, name, ttl_result, clock, cache),
@@ -77,12 +77,12 @@ def start_command(
             lambda row: _reply_from_read(call, name, row.value, row, clock, cache),
         )
     if call.name != "set" or len(call.args) != 2:
-        begun = _start_write(kv, call, name, clock, counters)
+        pending = _start_write(kv, call, name, clock, counters)
     else:
-        begun = PendingCall(kv.start_put(name, checked_value(call.args[1])), _ok_reply)
-    if begun is not None:
+        pending = PendingCall(kv.start_put(name, checked_value(call.args[1])), _ok_reply)
+    if pending is not None:
         cache.pop(name)  # The write makes the entry stale.
-    return begun
+    return pending
 
 
 def start_get(kv: StoreClient, name: bytes, cache: ValueCache) -> PendingCall | None:
@@ -118,24 +118,24 @@ def _reply_from_cache(
     call: Call, name: bytes, ttl_result: TtlResult, clock: Callable[[], float], cache: ValueCache
 ) -> Reply:
     """Return the command's reply for a cached row, if its version is still current."""
-    known = cache.get(name)
-    if known is None or known.row.version != ttl_result.version:
+    cached = cache.get(name)
+    if cached is None or cached.row.version != ttl_result.version:
         raise NeedsSlowPath
-    return _run_on_row(call, name, known.row._replace(ttl_ms=ttl_result.left_ms), clock(), cache)
+    return _run_on_row(call, name, cached.row._replace(ttl_ms=ttl_result.left_ms), clock(), cache)
 
 
 def _run_on_row(
-    call: Call, name: bytes, seen: ReadRow, now: float, cache: ValueCache | None
+    call: Call, name: bytes, row: ReadRow, now: float, cache: ValueCache | None
 ) -> Reply:
     if cache is not None:
-        cache.large.update(name, seen.data)
-    rows = Rows({name: seen}, now, cache.segment if cache else lambda name: None)
-    (answer,) = execute_calls((call,), rows) or (None,)
-    if rows.missing or rows.is_whole:
+        cache.large.update(name, row.data)
+    rows = Rows({name: row}, now, cache.segment if cache else lambda name: None)
+    (reply,) = execute_calls((call,), rows) or (None,)
+    if rows.missing or rows.needs_snapshot:
         raise NeedsSlowPath
     if cache is not None:
         cache.put_all(rows.unchanged_rows)
-    return answer
+    return reply
 
 
 def _start_write(
@@ -193,5 +193,5 @@ async def _write_if_exists(kv: StoreClient, write: Written) -> bool:
     return True
 
 
-def _start_task(work: Any, answer: Callable[[Any], Reply]) -> PendingCall:
-    return PendingCall(asyncio.ensure_future(work), answer)
+def _start_task(work: Any, to_reply: Callable[[Any], Reply]) -> PendingCall:
+    return PendingCall(asyncio.ensure_future(work), to_reply)

@@ -60,20 +60,20 @@ class Gateway:
         self.pid = os.getpid()
         self.run_id = rng.randbytes(20).hex()
         self.tasks: set[asyncio.Task[Any]] = set()
-        self._begun = clock()
+        self._started_at = clock()
 
     @property
     def uptime(self) -> float:
         """The gateway's uptime in seconds."""
-        return self.clock() - self._begun
+        return self.clock() - self._started_at
 
     @property
     def is_overfull(self) -> bool:
         return self.held_bytes > HELD_BYTES_MAX
 
-    def count_error(self, answer: bytes) -> None:
+    def count_error(self, data: bytes) -> None:
         """Count an error reply. Scripts can return any code, so unknown codes count as `ERR`."""
-        word = answer[1:16].partition(b" ")[0].decode("ascii", "replace")
+        word = data[1:16].partition(b" ")[0].decode("ascii", "replace")
         self.errors[word if word in ERRORS else "ERR"] += 1
 
     def register(self, connection: Peer) -> int:

@@ -37,10 +37,10 @@ SCANNED_MIN: Final = 250
 """Minimum page size of `SCAN`, because each page costs one request to every group."""
 DELETED_AT_ONCE: Final = 1_000
 SWEPT_AT_ONCE: Final = 32
-OTHERS: Final = b"\0\x01"
-OTHERS_END: Final = b"\0%c" % (DATABASES - 1) + b"\xff" * (KEY_BYTES_MAX - 2)
-HIDDEN: Final = b"\0\xff"
-HIDDEN_END: Final = HIDDEN + b"\xff" * (KEY_BYTES_MAX - 2)
+OTHER_DATABASES: Final = b"\0\x01"
+OTHER_DATABASES_END: Final = b"\0%c" % (DATABASES - 1) + b"\xff" * (KEY_BYTES_MAX - 2)
+INTERNAL: Final = b"\0\xff"
+INTERNAL_END: Final = INTERNAL + b"\xff" * (KEY_BYTES_MAX - 2)
 
 
 class KeyspaceScanner:
@@ -60,17 +60,17 @@ class KeyspaceScanner:
         self, db: int, after: bytes, prefix: bytes, limit: int, *, values: bool = False
     ) -> tuple[list[Listed], bytes]:
         """Return a page of keys after `after`, and the key to resume after (empty at the end)."""
-        begins = store_key(b"", db) + prefix
-        listed = await self._kv.list_page(begins, after=after or None, limit=limit, values=values)
+        prefix = store_key(b"", db) + prefix
+        listed = await self._kv.list_page(prefix, after=after or None, limit=limit, values=values)
         rows = list(listed.rows)
-        go_on = rows[-1].key if rows and listed.token else b""
+        resume_after = rows[-1].key if rows and listed.token else b""
         if not db:
             rows = [row for row in rows if not is_segment_key(row.key)]
-            for low, high in ((OTHERS, OTHERS_END), (HIDDEN, HIDDEN_END)):
+            for low, high in ((OTHER_DATABASES, OTHER_DATABASES_END), (INTERNAL, INTERNAL_END)):
                 if any(low <= row.key <= high for row in rows):
                     rows = [row for row in rows if not low <= row.key <= high]
-                    go_on = max(go_on, high) if go_on else b""
-        return rows, go_on
+                    resume_after = max(resume_after, high) if resume_after else b""
+        return rows, resume_after
 
     async def iter_keys(self, db: int, prefix: bytes = b"") -> AsyncIterator[list[bytes]]:
         """Yield the store keys of a database, one page at a time."""
@@ -99,11 +99,11 @@ class KeyspaceScanner:
         limit = min(max(count, SCANNED_MIN), PAGE_ROWS_MAX)
         after = self._cursors.get(cursor, b"")  # An unknown cursor restarts the scan.
         rows, after = await self.page(db, after, prefix, limit, values=bool(kind))
-        cut = len(store_key(b"", db))
-        rows = [row for row in rows if matches(row.key[cut:])]
+        prefix_length = len(store_key(b"", db))
+        rows = [row for row in rows if matches(row.key[prefix_length:])]
         if kind:
             rows = [row for row in rows if type_of(decode_value(row.value or b"")) == kind]
-        return [b"%d" % self._new_cursor(after), [row.key[cut:] for row in rows]]
+        return [b"%d" % self._new_cursor(after), [row.key[prefix_length:] for row in rows]]
 
     def _new_cursor(self, after: bytes) -> int:
         """Return a new cursor that resumes after this key, or 0 at the end of the scan."""
@@ -117,11 +117,11 @@ class KeyspaceScanner:
         return self._last
 
     async def keys(self, db: int, args: Sequence[bytes]) -> Reply:
-        cut, matches = len(store_key(b"", db)), compile_glob(args[0]).fullmatch
+        prefix_length, matches = len(store_key(b"", db)), compile_glob(args[0]).fullmatch
         found: list[Reply] = []
         size = 0
         async for names in self.iter_keys(db, literal_prefix(args[0])):
-            more = [name[cut:] for name in names if matches(name[cut:])]
+            more = [name[prefix_length:] for name in names if matches(name[prefix_length:])]
             found += more
             size += sum(map(len, more))
             if len(found) > KEYS_MAX or size > REPLY_BYTES_MAX:
@@ -135,26 +135,26 @@ class KeyspaceScanner:
 
     async def randomkey(self, db: int, args: Sequence[bytes]) -> Reply:
         """Return one of the 1,000 keys that follow a random position."""
-        cut = len(store_key(b"", db))
-        for place in (store_key(b"%c" % self._rng.randrange(32, 127), db), b""):
-            rows, after = await self.page(db, place, b"", PAGE_ROWS_MAX)
+        prefix_length = len(store_key(b"", db))
+        for start in (store_key(b"%c" % self._rng.randrange(32, 127), db), b""):
+            rows, after = await self.page(db, start, b"", PAGE_ROWS_MAX)
             # The page held only list segments or keys of other databases.
             while after and not rows:
                 rows, after = await self.page(db, after, b"", PAGE_ROWS_MAX)
             if rows:
-                return self._rng.choice(rows).key[cut:]
+                return self._rng.choice(rows).key[prefix_length:]
         return None
 
     async def query_as_row(self, name: bytes) -> ReadRow:
         """Run a script's `Rows.query_keyspace` query, and return the result as a row."""
         command, db, args = msgpack.unpackb(name[len(LISTINGS) :])
-        act, arity = KEYSPACE_COMMANDS[command]
+        handler, arity = KEYSPACE_COMMANDS[command]
         try:
             check_arity(command, arity, 1 + len(args))
-            answer = await act(self, db, args)
-        except ErrorReply as refused:
-            answer = refused.text
-        return ReadRow(msgpack.packb(answer), None, None)
+            reply = await handler(self, db, args)
+        except ErrorReply as error:
+            reply = error.text
+        return ReadRow(msgpack.packb(reply), None, None)
 
     async def keyspace_info(self) -> bytes:
         """Return the Keyspace section of `INFO`. `expires` is 0 because listings omit TTLs."""
@@ -194,7 +194,7 @@ class KeyspaceScanner:
             ) from error
 
 
-def check_permissions(command: str, db: int, who: Identity) -> None:
+def check_permissions(command: str, db: int, identity: Identity) -> None:
     """Check up front that the user may run a flush.
 
     The cluster authorizes each key, but a flush that it rejected halfway would already have deleted
@@ -203,10 +203,10 @@ def check_permissions(command: str, db: int, who: Identity) -> None:
     Raises:
         NotAllowed: The command needs write permission on all keys, and the user lacks it.
     """
-    if command in ("flushdb", "flushall") and not who.is_operator:
-        begins = store_key(b"", db if command == "flushdb" else 0)
-        if not begins.startswith(who.writes):
-            raise denial_error(who.name, "write every key")
+    if command in ("flushdb", "flushall") and not identity.is_operator:
+        key_prefix = store_key(b"", db if command == "flushdb" else 0)
+        if not key_prefix.startswith(identity.writes):
+            raise denial_error(identity.name, "write every key")
 
 
 def _check_flush(args: Sequence[bytes]) -> None:

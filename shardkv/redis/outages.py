@@ -68,7 +68,7 @@ class RunRetryPolicy(RetryPolicy):
     ) -> None:
         super().__init__(policy._clock, policy._deadline, policy._rng)
         self.on_request_end, self.waits = on_request_end, False
-        self._attempt_began = self._clock()
+        self._attempt_started = self._clock()
         self._attempt_seconds_max = policy.remaining / ATTEMPTS_MIN
 
     def serve(self, requests: Sequence["Deadline"]) -> None:
@@ -85,8 +85,8 @@ class RunRetryPolicy(RetryPolicy):
         """Return the backoff after a conflict, or raise `Contended` at the time limit."""
         now = self._clock()
         if self.waits:  # A slow attempt was waiting for the store.
-            self._deadline += max(0.0, now - self._attempt_began - self._attempt_seconds_max)
-        self._attempt_began = now
+            self._deadline += max(0.0, now - self._attempt_started - self._attempt_seconds_max)
+        self._attempt_started = now
         try:
             return super().next_backoff()
         except Unavailable as error:

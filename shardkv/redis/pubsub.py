@@ -127,7 +127,7 @@ class Subscriber:
         self._held: list[Encoded] | None = None
         self._held_bytes = self._unconfirmed = 0
         self._floor = -math.inf
-        self._left: dict[Topic, float] = {}  # When topics were unsubscribed, oldest first.
+        self._left_at: dict[Topic, float] = {}  # When topics were unsubscribed, oldest first.
 
     def barrier(self) -> None:
         """Keep queued subscriptions from starting before now, when an earlier command finished."""
@@ -154,7 +154,7 @@ class Subscriber:
         topics = [Topic(arg, word.startswith(b"p")) for arg in words[1:]]
         try:
             if b"un" in word:
-                self._unsubscribe(word, topics, may_return=bool(queued))
+                self._unsubscribe(word, topics, may_resubscribe=bool(queued))
             else:
                 read_at = words.read_at if isinstance(words, TimedRequest) else self._clock()
                 await self._subscribe(channels, word, topics, max(read_at, self._floor))
@@ -193,17 +193,17 @@ class Subscriber:
         for message in held:
             self._send(message)
 
-    def _unsubscribe(self, word: bytes, topics: Sequence[Topic], may_return: bool) -> None:
+    def _unsubscribe(self, word: bytes, topics: Sequence[Topic], may_resubscribe: bool) -> None:
         replies = []
         for topic in topics or [t for t in self.topics if t.is_pattern == word.startswith(b"p")]:
             if topic in self.topics:
                 self.topics[topic].remove(self, topic)
-                if may_return:  # A queued SUBSCRIBE must not repeat what was delivered until now.
-                    self._left.pop(topic, None)
-                    self._left[topic] = self._clock()
+                if may_resubscribe:  # A queued SUBSCRIBE must not repeat what was delivered.
+                    self._left_at.pop(topic, None)
+                    self._left_at[topic] = self._clock()
             replies.append(Push([word, topic.name, len(self.topics)]))
-        if not may_return or len(self._left) > TOPICS_MAX:
-            self._left.clear()
+        if not may_resubscribe or len(self._left_at) > TOPICS_MAX:
+            self._left_at.clear()
             self.barrier()
         self._held_messages().append(
             _encode_pushes(replies or [Push([word, None, len(self.topics)])])
@@ -212,8 +212,8 @@ class Subscriber:
     async def _subscribe(
         self, channels: "Channels", word: bytes, topics: Sequence[Topic], since: float
     ) -> None:
-        while self._left and self._left[oldest := next(iter(self._left))] < since:
-            del self._left[oldest]
+        while self._left_at and self._left_at[oldest := next(iter(self._left_at))] < since:
+            del self._left_at[oldest]
         new = [topic for topic in dict.fromkeys(topics) if topic not in self.topics]
         sources = await channels.start_watches(new)
         replies = []
@@ -221,7 +221,7 @@ class Subscriber:
             if topic not in self.topics:
                 channels.add(self, topic, sources[topic])
             replies.append(Push([word, topic.name, len(self.topics)]))
-        missed = channels.missed_messages({topic: self._left.get(topic, since) for topic in new})
+        missed = channels.missed_messages({topic: self._left_at.get(topic, since) for topic in new})
         held = self._held_messages()
         at = len(held)
         try:
@@ -244,8 +244,8 @@ class _Source:
         self.patterns: dict[bytes, dict[Subscriber, None]] = {}
         # The retained messages that the watch has passed, and when it did, oldest first.
         self.passed: dict[bytes, float] = {}
-        self.expected = 0  # The number of subscriptions being set up.
-        self.begun = asyncio.Event()  # Set when the watch has started or failed.
+        self.pending_subscriptions = 0  # The number of subscriptions being set up.
+        self.started = asyncio.Event()  # Set when the watch has started or failed.
         self.failure: ShardKVError | None = None
         self.task: asyncio.Task[None] | None = None
 
@@ -263,14 +263,14 @@ class _Source:
                 found.append((key, at))
         return found[::-1]
 
-    def deliver(self, channel: bytes, text: bytes, audience: TopicCounts) -> None:
+    def deliver(self, channel: bytes, text: bytes, local_counts: TopicCounts) -> None:
         deliveries = [
             (_message_push(Topic(channel, False), channel, text), [*self.channels.get(channel, ())])
         ]
         deliveries += [
             (_message_push(Topic(pattern, True), channel, text), [*subscribers])
             for pattern, subscribers in self.patterns.items()
-            if audience.matches(pattern, channel)
+            if local_counts.matches(pattern, channel)
         ]
         for message, subscribers in deliveries:
             if subscribers:
@@ -282,9 +282,11 @@ class _Source:
 class Channels:
     """The subscriptions of one user's clients, and the watches that feed them."""
 
-    def __init__(self, kv: StoreClient, audience: LocalCounts, clock: Callable[[], float]) -> None:
-        self._kv, self._audience, self._clock = kv, audience, clock
-        self.registrar = Registrar(kv, audience)
+    def __init__(
+        self, kv: StoreClient, local_counts: LocalCounts, clock: Callable[[], float]
+    ) -> None:
+        self._kv, self._local_counts, self._clock = kv, local_counts, clock
+        self.registrar = Registrar(kv, local_counts)
         self._sources: dict[bytes, _Source] = {}
         self._topics: dict[Topic, _Source] = {}
         self._bytes = self._patterns = 0
@@ -304,10 +306,10 @@ class Channels:
                 for topic in topics:
                     if topic not in sources:
                         sources[topic] = self._source_for(topic, may_widen)
-                        sources[topic].expected += 1
+                        sources[topic].pending_subscriptions += 1
                         held.append(sources[topic])
                 for source in held:
-                    await source.begun.wait()
+                    await source.started.wait()
                 # If a widened watch exceeds the user's permissions, retry once with the narrowest
                 # prefix.
                 for topic, source in [*sources.items()]:
@@ -319,7 +321,7 @@ class Channels:
             return sources
         finally:
             for source in held:
-                source.expected -= 1
+                source.pending_subscriptions -= 1
             asyncio.get_running_loop().call_soon(self._stop_unused, held)
 
     def add(self, subscriber: Subscriber, topic: Topic, source: _Source) -> None:
@@ -354,7 +356,7 @@ class Channels:
             for key, at in recent[source]:
                 channel = channel_of(key)
                 if at >= start and (
-                    self._audience.matches(topic.name, channel)
+                    self._local_counts.matches(topic.name, channel)
                     if topic.is_pattern
                     else channel == topic.name
                 ):
@@ -402,8 +404,8 @@ class Channels:
         prefix = _key_prefix(topic)
         for source in self._sources.values():
             # A wider watch that has not started yet may still be rejected.
-            is_sure = may_widen or source.begun.is_set() or source.prefix == prefix
-            if is_sure and prefix.startswith(source.prefix):
+            is_usable = may_widen or source.started.is_set() or source.prefix == prefix
+            if is_usable and prefix.startswith(source.prefix):
                 return source
         if len(self._sources) >= SOURCES_MAX:
             raise ErrorReply(
@@ -421,7 +423,7 @@ class Channels:
 
     def _stop_unused(self, sources: Iterable[_Source]) -> None:
         for source in sources:
-            is_used = source.channels or source.patterns or source.expected
+            is_used = source.channels or source.patterns or source.pending_subscriptions
             if not is_used and self._sources.get(source.prefix) is source:
                 del self._sources[source.prefix]
                 assert source.task is not None, "a source gets its task when it is created"
@@ -435,23 +437,23 @@ class Channels:
                 keys = [row.key async for row in self._kv.list(source.prefix)]
                 passed = source.passed = dict.fromkeys(filter(published_at, keys), self._clock())
                 del keys
-                source.begun.set()
+                source.started.set()
                 async for key, value, _ in watch:
                     if (text := decode_message(value)) is None:
                         passed.pop(key, None)
                     elif key not in passed:
                         passed[key] = self._clock()
-                        source.deliver(channel_of(key), text, self._audience)
+                        source.deliver(channel_of(key), text, self._local_counts)
             raise Closed()
         except ShardKVError as error:
             source.failure = error
-        source.begun.set()
+        source.started.set()
         if self._sources.get(source.prefix) is source:
             del self._sources[source.prefix]
         # The protocol cannot report that one subscription has failed, so close the connection and
         # let the client reconnect.
-        heard = (*source.channels.values(), *source.patterns.values())
-        for subscriber in dict.fromkeys([each for some in heard for each in some]):
+        subscriber_sets = (*source.channels.values(), *source.patterns.values())
+        for subscriber in dict.fromkeys([each for some in subscriber_sets for each in some]):
             subscriber.unsubscribe_all()
             subscriber.end(error_reply_for(source.failure))
 
@@ -462,5 +464,5 @@ def _message_push(topic: Topic, channel: bytes, text: bytes) -> Push:
 
 
 def _encode_pushes(pushes: Sequence[Push]) -> Encoded:
-    two, three = (b"".join([encode(each, protocol) for each in pushes]) for protocol in (2, 3))
-    return Encoded(two, three)
+    resp2, resp3 = (b"".join([encode(each, protocol) for each in pushes]) for protocol in (2, 3))
+    return Encoded(resp2, resp3)

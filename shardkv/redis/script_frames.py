@@ -77,19 +77,21 @@ def _read_rows(rows: Mapping[bytes, Any]) -> dict[bytes, ReadRow]:
     return {name: ReadRow(*row) for name, row in rows.items()}
 
 
-def encode_result(ran: RunResult) -> bytes:
-    answers = [(encode(answer, 2), encode(answer, 3)) for answer in ran.answers]
-    writes = [(_WRITES.index(type(write)), *map(_plain, write)) for write in ran.writes]
-    return msgpack.packb((answers, ran.missing, ran.is_whole, [*map(tuple, ran.checks)], writes))
+def encode_result(result: RunResult) -> bytes:
+    answers = [(encode(answer, 2), encode(answer, 3)) for answer in result.answers]
+    writes = [(_WRITES.index(type(write)), *map(_plain, write)) for write in result.writes]
+    return msgpack.packb(
+        (answers, result.missing, result.needs_snapshot, [*map(tuple, result.checks)], writes)
+    )
 
 
 def _plain(field: Any) -> Any:
     return _KEEP if isinstance(field, Keep) else field
 
 
-def encode_refusal(refused: ErrorReply) -> bytes:
+def encode_refusal(error: ErrorReply) -> bytes:
     """Encode an error that replaces the result of a run."""
-    return msgpack.packb(refused.text.encode("utf-8", "surrogateescape"))
+    return msgpack.packb(error.text.encode("utf-8", "surrogateescape"))
 
 
 def decode_result(data: bytes) -> RunResult:
@@ -97,11 +99,11 @@ def decode_result(data: bytes) -> RunResult:
     found = msgpack.unpackb(data, strict_map_key=False)
     if isinstance(found, bytes):
         raise ErrorReply(found.decode("utf-8", "surrogateescape"))
-    answers, missing, is_whole, checks, writes = found
+    answers, missing, needs_snapshot, checks, writes = found
     return RunResult(
         [Encoded(*answer) for answer in answers],
         tuple(missing),
-        is_whole,
+        needs_snapshot,
         [Version(*check) for check in checks],
         [
             _WRITES[kind](*[KEEP if field == _KEEP else field for field in fields])

@@ -80,20 +80,20 @@ class ScriptRun:
         """Run the commands, and return the encoded result or refusal."""
         rows = self._rows
         try:
-            answers = execute_calls(self._calls, rows)
+            replies = execute_calls(self._calls, rows)
             self._lookahead.finish()
-            ran = rows.run_result(answers, self._watched)
+            result = rows.run_result(replies, self._watched)
             if self._refusal is not None:
                 raise self._refusal
             # A key that was declared or guessed but never used cannot have affected the result.
-            checks = [c for c in ran.checks if c.key in rows.used or c.key in self._watched]
-            encoded = encode_result(ran._replace(checks=checks))
-        except ErrorReply as refused:
-            return encode_refusal(refused)
+            checks = [c for c in result.checks if c.key in rows.used or c.key in self._watched]
+            encoded = encode_result(result._replace(checks=checks))
+        except ErrorReply as error:
+            return encode_refusal(error)
         finally:
             self._lookahead.finish()
-        if not ran.missing:
-            self._cache_values(ran)
+        if not result.missing:
+            self._cache_values(result)
         return encoded
 
     def _load(self, names: Sequence[bytes]) -> None:
@@ -122,12 +122,12 @@ class ScriptRun:
                 row = known.row._replace(version=row.version, ttl_ms=row.ttl_ms)
             self._seen[name] = row
 
-    def _cache_values(self, ran: RunResult) -> None:
+    def _cache_values(self, result: RunResult) -> None:
         """Cache the values as they will be stored if the commit succeeds."""
         rows = self._rows
         unused = {name: row for name, row in self._seen.items() if name not in rows.used}
         self._cache.put_all(unused)
-        self._cache.put_all(rows.rows_after_commit(ran.writes, [0] * len(ran.writes)))
+        self._cache.put_all(rows.rows_after_commit(result.writes, [0] * len(result.writes)))
 
 
 if __name__ == "__main__":

@@ -140,8 +140,8 @@ class Scripts:
             self._bytes += len(text)
         self._texts.move_to_end(sha)
         while self._bytes > TEXTS_BYTES_MAX:
-            _, gone = self._texts.popitem(last=False)
-            self._bytes -= len(gone)
+            _, evicted = self._texts.popitem(last=False)
+            self._bytes -= len(evicted)
 
     async def close(self) -> None:
         """Stop this user's workers."""
@@ -156,7 +156,7 @@ def has_lua() -> bool:
 class _User:
     """The identity that a worker is bound to for its whole lifetime."""
 
-    is_gone = False
+    is_closed = False
 
 
 class ScriptWorkerPool:
@@ -186,21 +186,21 @@ class ScriptWorkerPool:
             worker = self._take_idle(user) or await _ScriptWorker.spawn(user)
             worker.runs += 1
             try:
-                answer = await self._resume(worker, request, seconds)
-                while answer.startswith(ROW_REQUEST):
-                    wanted = decode_row_request(answer)
-                    left = seconds - wanted.cpu_seconds
+                reply = await self._resume(worker, request, seconds)
+                while reply.startswith(ROW_REQUEST):
+                    row_request = decode_row_request(reply)
+                    left = seconds - row_request.cpu_seconds
                     try:
-                        rows = await load(wanted)
+                        rows = await load(row_request)
                     except Exception:
                         # Without its rows the run ends, which is cheaper than a new process.
                         with suppress(ErrorReply):
                             await self._resume(worker, encode_rows({}), left)
                         raise
-                    answer = await self._resume(worker, encode_rows(rows), left)
+                    reply = await self._resume(worker, encode_rows(rows), left)
             finally:
                 await self._return_worker(worker)
-        return answer
+        return reply
 
     async def _resume(self, worker: "_ScriptWorker", message: bytes, seconds: float) -> bytes:
         """Let a worker run until it requests rows or finishes, and return its message."""
@@ -226,7 +226,7 @@ class ScriptWorkerPool:
         return None
 
     async def _return_worker(self, worker: "_ScriptWorker") -> None:
-        if not worker.is_idle or worker.runs >= RUNS_MAX or worker.user.is_gone:
+        if not worker.is_idle or worker.runs >= RUNS_MAX or worker.user.is_closed:
             await worker.kill()
             return
         self._idle.append(worker)
@@ -235,7 +235,7 @@ class ScriptWorkerPool:
 
     async def release(self, user: _User) -> None:
         """Stop the user's idle workers now, and the busy ones when they finish."""
-        user.is_gone = True
+        user.is_closed = True
         while (worker := self._take_idle(user)) is not None:
             await worker.kill()
 
@@ -250,7 +250,7 @@ class _ScriptWorker:
     def __init__(self, process: asyncio.subprocess.Process, user: _User) -> None:
         assert process.stdin is not None and process.stdout is not None
         self._process = process
-        self._to, self._from = process.stdin, process.stdout
+        self._stdin, self._stdout = process.stdin, process.stdout
         self.user: Final = user
         self.is_idle = True
         self.runs = 0
@@ -275,7 +275,7 @@ class _ScriptWorker:
             raise ErrorReply(f"ERR cannot start a script worker: {error.strerror}") from error
         worker = cls(process, user)
         try:
-            await worker._from.readexactly(1)  # Wait for the ready signal.
+            await worker._stdout.readexactly(1)  # Wait for the ready signal.
         except asyncio.IncompleteReadError:
             await worker.kill()
             raise ErrorReply(
@@ -289,16 +289,16 @@ class _ScriptWorker:
 
     async def exchange(self, request: bytes) -> bytes:
         self.is_idle = False
-        self._to.write(HEAD.pack(len(request)))
-        self._to.write(request)
-        await self._to.drain()
-        (size,) = HEAD.unpack(await self._from.readexactly(HEAD.size))
-        answer = await self._from.readexactly(size)
-        self.is_idle = not answer.startswith(ROW_REQUEST)
-        return answer
+        self._stdin.write(HEAD.pack(len(request)))
+        self._stdin.write(request)
+        await self._stdin.drain()
+        (size,) = HEAD.unpack(await self._stdout.readexactly(HEAD.size))
+        reply = await self._stdout.readexactly(size)
+        self.is_idle = not reply.startswith(ROW_REQUEST)
+        return reply
 
     async def kill(self) -> None:
         if self._process.returncode is None:
             self._process.kill()
-        self._to.close()
+        self._stdin.close()
         await self._process.wait()

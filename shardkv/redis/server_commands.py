@@ -138,10 +138,10 @@ def user_name(conn: Caller) -> bytes:
     return b"default" if name == ANYBODY else name.encode()
 
 
-def _unknown_subcommand(command: str, word: bytes, served: str) -> ErrorReply:
+def _unknown_subcommand(command: str, word: bytes, supported: str) -> ErrorReply:
     return ErrorReply(
         "ERR unknown subcommand or wrong number of arguments for "
-        f"'{word[:128].decode('utf-8', 'replace')}'. {command} supports only {served}."
+        f"'{word[:128].decode('utf-8', 'replace')}'. {command} supports only {supported}."
     )
 
 
@@ -163,13 +163,13 @@ def client(conn: Caller, args: Args) -> Reply:
             wanted = {parse_integer(number, "ERR Invalid client ID") for number in numbers}
             return _client_list([each for each in _visible_clients(conn) if each.id in wanted])
         case [b"LIST", *words]:
-            return _client_list(_filter_clients(conn, words, skips_itself=False))
+            return _client_list(_filter_clients(conn, words, skips_caller=False))
         case [b"KILL", address]:
-            if not _kill(conn, _filter_clients(conn, (b"ADDR", address), skips_itself=False)):
+            if not _kill(conn, _filter_clients(conn, (b"ADDR", address), skips_caller=False)):
                 raise ErrorReply("ERR No such client")
             return OK
         case [b"KILL", *words] if words:
-            return _kill(conn, _filter_clients(conn, words, skips_itself=True))
+            return _kill(conn, _filter_clients(conn, words, skips_caller=True))
         case [b"UNBLOCK", *words] if words and conn.user is not None:
             return conn.user.waiters.unblock(words)
         case [b"REPLY", mode] if mode.upper() in SKIPPED_REPLIES:
@@ -180,8 +180,8 @@ def client(conn: Caller, args: Args) -> Reply:
             return OK
         case [b"GETREDIR"]:
             return -1
-    served = "GETNAME, ID, INFO, KILL, LIST, REPLY, SETINFO, SETNAME and UNBLOCK"
-    raise _unknown_subcommand("CLIENT", args[0], served)
+    supported = "GETNAME, ID, INFO, KILL, LIST, REPLY, SETINFO, SETNAME and UNBLOCK"
+    raise _unknown_subcommand("CLIENT", args[0], supported)
 
 
 def _client_list(connections: Sequence[Peer]) -> bytes:
@@ -197,7 +197,7 @@ def _kill(conn: Caller, connections: Sequence[Peer]) -> int:
     return len(connections)
 
 
-def _filter_clients(conn: Caller, words: Args, *, skips_itself: bool) -> list[Peer]:
+def _filter_clients(conn: Caller, words: Args, *, skips_caller: bool) -> list[Peer]:
     """Return the connections that match all filters in `words`."""
     if len(words) % 2:
         raise ErrorReply(SYNTAX)
@@ -218,10 +218,10 @@ def _filter_clients(conn: Caller, words: Args, *, skips_itself: bool) -> list[Pe
             kinds = {b"normal": False, b"pubsub": True}
             found = [each for each in found if each.is_subscribed is kinds.get(text.lower())]
         elif word == b"SKIPME" and text.lower() in (b"yes", b"no"):
-            skips_itself = text.lower() == b"yes"
+            skips_caller = text.lower() == b"yes"
         else:
             raise ErrorReply(SYNTAX)
-    return [each for each in found if not (skips_itself and each is conn)]
+    return [each for each in found if not (skips_caller and each is conn)]
 
 
 def info(conn: Caller, args: Args) -> Reply:
@@ -277,8 +277,8 @@ def info(conn: Caller, args: Args) -> Reply:
     all_ = wanted & {"all", "everything"}
     return "\r\n".join(
         [
-            f"# {name}\r\n" + "".join([f"{key}:{value}\r\n" for key, value in facts.items()])
-            for name, facts in sections.items()
+            f"# {name}\r\n" + "".join([f"{key}:{value}\r\n" for key, value in fields.items()])
+            for name, fields in sections.items()
             if all_ or name.lower() in wanted
         ]
     ).encode()
@@ -415,10 +415,10 @@ def cluster(conn: Caller, args: Args) -> Reply:
 
 def slowlog(conn: Caller, args: Args) -> Reply:
     """Report an empty slow log, for metrics exporters that query it."""
-    answers: dict[bytes, Reply] = {b"GET": [], b"LEN": 0, b"RESET": OK}
-    if args[0].upper() not in answers:
+    replies: dict[bytes, Reply] = {b"GET": [], b"LEN": 0, b"RESET": OK}
+    if args[0].upper() not in replies:
         raise _unknown_subcommand("SLOWLOG", args[0], "GET, LEN and RESET")
-    return answers[args[0].upper()]
+    return replies[args[0].upper()]
 
 
 def bgsave(conn: Caller, args: Args) -> Reply:

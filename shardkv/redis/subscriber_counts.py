@@ -192,11 +192,13 @@ class SubscriberCounts:
     """Counts the subscribers on all gateways, as far as one user may see them.
 
     Args:
-        who: Returns the user's current permissions.
+        identity: Returns the user's current permissions.
     """
 
-    def __init__(self, kv: StoreClient, local: LocalCounts, who: Callable[[], Identity]) -> None:
-        self._kv, self._local, self._identity = kv, local, who
+    def __init__(
+        self, kv: StoreClient, local: LocalCounts, identity: Callable[[], Identity]
+    ) -> None:
+        self._kv, self._local, self._identity = kv, local, identity
         self._loop = asyncio.get_running_loop()
         # Reads that may be reused, with the time until which they may, oldest first.
         self._channels: dict[bytes, tuple[float, asyncio.Task[int]]] = {}
@@ -208,8 +210,8 @@ class SubscriberCounts:
         """Return the number of subscriptions that receive a message on this channel."""
         direct, patterns = self._read_channel(channel), self._read_patterns()
         count = direct.result() if direct.done() else await asyncio.shield(direct)
-        tally = patterns.result() if patterns.done() else await asyncio.shield(patterns)
-        return self._local.count_receivers(channel) + count + tally.count_receivers(channel)
+        matching = patterns.result() if patterns.done() else await asyncio.shield(patterns)
+        return self._local.count_receivers(channel) + count + matching.count_receivers(channel)
 
     async def pubsub(self, args: Sequence[bytes]) -> Reply:
         """Handle the `PUBSUB` command."""
@@ -238,9 +240,9 @@ class SubscriberCounts:
 
     @property
     def _permissions(self) -> KeyPermissions:
-        who = self._identity()
-        reads = (ALL,) if who.is_operator else (*who.reads, *who.writes)
-        return KeyPermissions(who.name, reads, ())
+        identity = self._identity()
+        reads = (ALL,) if identity.is_operator else (*identity.reads, *identity.writes)
+        return KeyPermissions(identity.name, reads, ())
 
     def _readable_prefixes(self, start: bytes) -> list[bytes]:
         """Return disjoint prefixes of the names that start with `start` and the user may read."""
@@ -325,13 +327,13 @@ class SubscriberCounts:
         return self._last_patterns
 
     async def _list_patterns(self, seconds: float | None) -> TopicCounts:
-        tally = TopicCounts()
+        counts = TopicCounts()
         for prefix in self._readable_prefixes(b""):
             for each in await self._list(stored.PATTERNS + prefix, seconds):
                 if each.topic.is_pattern:
                     with suppress(ErrorReply):  # No gateway registers an invalid pattern.
-                        tally.add(each.topic, each.subscribers)
-        return tally
+                        counts.add(each.topic, each.subscribers)
+        return counts
 
     async def _list(self, prefix: bytes, seconds: float | None) -> list[stored.Registration]:
         """Return the other gateways' registrations, or none if the user may not read them."""

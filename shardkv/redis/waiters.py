@@ -57,7 +57,7 @@ class _Waiter:
     """One client's blocked command."""
 
     def __init__(self, call: Call, ticket: int) -> None:
-        self.call, self.ticket = call._replace(look=BlockingAttempt.FIRST), ticket
+        self.call, self.ticket = call._replace(attempt=BlockingAttempt.FIRST), ticket
         self.kind = KINDS[call.name]
         self.queues: list[_WaitQueue] = []
         self.empty: Reply = None  # The reply on timeout.
@@ -86,9 +86,9 @@ class _WaitQueue:
     def __init__(self, name: bytes) -> None:
         self.name = name
         self.kinds: dict[type, dict[_Waiter, None]] = {}
-        self.changed = 0  # The value of `Waiters._count` at the last change.
+        self.changed_at = 0  # The value of `Waiters._count` at the last change.
         self.task: asyncio.Task[None] | None = None
-        self.lingers: asyncio.TimerHandle | None = None
+        self.linger_timer: asyncio.TimerHandle | None = None
 
     def wake(self) -> None:
         for kind, waiters in self.kinds.items():
@@ -99,15 +99,15 @@ class _WaitQueue:
 class Waiters:
     """The blocked clients of one user."""
 
-    def __init__(self, kv: StoreClient, rounds: CommandBatcher) -> None:
-        self._kv, self._batcher = kv, rounds
+    def __init__(self, kv: StoreClient, batcher: CommandBatcher) -> None:
+        self._kv, self._batcher = kv, batcher
         self._loop = asyncio.get_running_loop()
         self._queues: dict[bytes, _WaitQueue] = {}
         self._waiting: dict[int, _Waiter] = {}  # By client ID.
         self._count = count(1)
         self._watches = 0
         self._tasks: set[asyncio.Task[Any]] = set()
-        rounds.executor.on_commit = self._on_keys_changed
+        batcher.executor.on_commit = self._on_keys_changed
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -129,21 +129,21 @@ class Waiters:
 
     def unblock(self, args: Args) -> int:
         """Handle `CLIENT UNBLOCK id [TIMEOUT | ERROR]`. Return 1 if the client was blocked."""
-        how = [word.upper() for word in args[1:]]
-        if how not in ([], [b"TIMEOUT"], [b"ERROR"]):
+        options = [word.upper() for word in args[1:]]
+        if options not in ([], [b"TIMEOUT"], [b"ERROR"]):
             raise ErrorReply("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
         waiter = self._waiting.get(parse_integer(args[0]))
         if waiter is None:
             return 0
-        if how == [b"ERROR"]:
+        if options == [b"ERROR"]:
             waiter.empty = ErrorReply(UNBLOCKED)
         waiter.stop()
         return 1
 
     async def close(self) -> None:
         for queue in self._queues.values():
-            if queue.lingers is not None:
-                queue.lingers.cancel()
+            if queue.linger_timer is not None:
+                queue.linger_timer.cancel()
         self._queues.clear()
         await cancel_and_wait(*self._tasks)
 
@@ -163,7 +163,7 @@ class Waiters:
         found = await self._attempt(waiter)
         if not isinstance(found, WouldBlock):
             return found
-        waiter.call = waiter.call._replace(args=found.retry_args, look=BlockingAttempt.RETRY)
+        waiter.call = waiter.call._replace(args=found.retry_args, attempt=BlockingAttempt.RETRY)
         waiter.empty = found.empty
         self._enqueue(waiter, [store_key(key, waiter.call.db) for key in found.keys], before)
         self._waiting[client] = waiter
@@ -209,7 +209,7 @@ class Waiters:
         deadline = Deadline(None)
         while True:
             try:
-                answers = await deadline.run(
+                replies = await deadline.run(
                     lambda: self._batcher.enqueue(
                         Request([call], deadline, False, ticket, is_wanted)
                     )
@@ -217,7 +217,7 @@ class Waiters:
             except Contended:
                 await asyncio.sleep(POLL_SECONDS)
             else:
-                return None if answers is None else answers[0]
+                return None if replies is None else replies[0]
 
     def _yield_to_earlier_waiters(self, waiter: _Waiter) -> bool:
         """Wake the existing waiters of this waiter's keys, and return whether any key has a queue.
@@ -247,18 +247,18 @@ class Waiters:
 
     # Per-key wait queues
 
-    def _enqueue(self, waiter: _Waiter, names: Iterable[bytes], looked: int) -> None:
+    def _enqueue(self, waiter: _Waiter, names: Iterable[bytes], attempted_at: int) -> None:
         for name in dict.fromkeys(names):
             queue = self._queues.get(name)
             if queue is None:
                 queue = self._queues[name] = _WaitQueue(name)
                 queue.task = self._spawn(self._monitor_key(queue))
-            if queue.lingers is not None:
-                queue.lingers.cancel()
-                queue.lingers = None
+            if queue.linger_timer is not None:
+                queue.linger_timer.cancel()
+                queue.linger_timer = None
             queue.kinds.setdefault(waiter.kind, {})[waiter] = None
             waiter.queues.append(queue)
-            waiter.is_due |= queue.changed > looked
+            waiter.is_due |= queue.changed_at > attempted_at
 
     def _dequeue(self, waiter: _Waiter) -> None:
         for queue in waiter.queues:
@@ -273,7 +273,7 @@ class Waiters:
                     other.wake()
             if not queue.kinds and self._queues.get(queue.name) is queue:
                 seconds = LINGER_SECONDS if len(self._queues) < WATCHES_MAX // 2 else 0
-                queue.lingers = self._loop.call_later(seconds, self._remove_queue, queue)
+                queue.linger_timer = self._loop.call_later(seconds, self._remove_queue, queue)
 
     def _remove_queue(self, queue: _WaitQueue) -> None:
         if self._queues.get(queue.name) is queue:
@@ -285,7 +285,7 @@ class Waiters:
         """Wake the waiters of these keys, which may have data now."""
         for name in names:
             if (queue := self._queues.get(name)) is not None:
-                queue.changed = next(self._count)
+                queue.changed_at = next(self._count)
                 queue.wake()
 
     async def _monitor_key(self, queue: _WaitQueue) -> None:

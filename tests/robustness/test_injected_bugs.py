@@ -46,8 +46,8 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     "a replaced key inherits a TTL": (
         Edit(
             "shardkv.redis.data.rows",
-            "if not kept.keeps_ttl:",
-            "if seen.data is None or seen.ttl_ms or kept.ends:",
+            "if not entry.keeps_ttl:",
+            "if seen.data is None or seen.ttl_ms or entry.expires_at:",
         ),
         (*REDIS, "ttl", "concurrency", "pause_gateway"),
     ),

@@ -9,7 +9,7 @@ _ROWS = (
     (
         "Q01", "every write sets the key's remaining TTL again",
         "linearizable.py::test_counter_expires_on_time_under_constant_increments",
-        "data.rows", "if not kept.keeps_ttl:", "if True:",
+        "data.rows", "if not entry.keeps_ttl:", "if True:",
     ),
     (
         "Q02", "a cached value is reused after an aborted attempt",
@@ -40,7 +40,7 @@ _ROWS = (
     (
         "Q07", "the replies of a batch go to the wrong clients",
         "batching.py::test_concurrent_pushes_are_batched_into_two_commits",
-        "batching", "left = iter(answers)", "left = reversed(answers)",
+        "batching", "left = iter(replies)", "left = reversed(replies)",
     ),
     (
         "Q08", "an unknown outcome is reported as retryable",
@@ -50,9 +50,10 @@ _ROWS = (
     (
         "Q09", "segments are deleted before the commit that drops them",
         "segments.py::test_queue_stays_consistent_if_its_commit_fails",
-        "executor", "begun = self._time()",
-        "from shardkv.redis import segment_gc; await segment_gc.delete_segments(self._kv, later)"
-        "; begun = self._time()",
+        "executor", "commit_started = self._time()",
+        "from shardkv.redis import segment_gc; "
+        "await segment_gc.delete_segments(self._kv, deferred_deletes)"
+        "; commit_started = self._time()",
     ),
     (
         "Q11", "the keys of a channel have no hash tag",
@@ -82,8 +83,8 @@ _ROWS = (
     (
         "Q32", "a replaced key keeps a TTL that was set after it was read",
         "ttl_changes.py::test_a_replaced_key_loses_a_ttl_that_was_set_after_it_was_read",
-        "data.rows", "if not kept.keeps_ttl:",
-        "if seen.data is None or seen.ttl_ms or kept.ends:",
+        "data.rows", "if not entry.keeps_ttl:",
+        "if seen.data is None or seen.ttl_ms or entry.expires_at:",
     ),
     (
         "Q33", "the gateway treats a key as expired before the store has removed it",

@@ -21,9 +21,9 @@ FIELDS_MAX: Final = 4_096
 """Maximum number of fields in one `BITFIELD`, which takes a few milliseconds."""
 
 
-def parse_offset(text: bytes, width: int = 1, *, may_count: bool = False) -> int:
-    """Parse a bit offset. With `may_count`, `#3` means the fourth field of this width."""
-    if may_count and text[:1] == b"#":
+def parse_offset(text: bytes, width: int = 1, *, allows_field_index: bool = False) -> int:
+    """Parse a bit offset. With `allows_field_index`, `#3` means the fourth field of this width."""
+    if allows_field_index and text[:1] == b"#":
         offset = parse_integer(text[1:], BAD_OFFSET) * width
     else:
         offset = parse_integer(text, BAD_OFFSET)
@@ -135,10 +135,10 @@ def bitfield(rows: Rows, args: Args) -> Reply:
     for word, _, width, offset, _, _ in steps:
         if word != b"GET":  # Extend the value even if the operation overflows.
             bits.set(offset, width, bits.get(offset, width))
-    answers = [_apply_subcommand(bits, *step) for step in steps]
+    replies = [_apply_subcommand(bits, *step) for step in steps]
     if bits.is_changed:
         rows.put(args[0], bits.value, KEEP)
-    return answers
+    return replies
 
 
 def bitfield_ro(rows: Rows, args: Args) -> Reply:
@@ -162,7 +162,7 @@ def _parse_subcommands(words: Args) -> list[tuple[bytes, bool, int, int, int, by
         if not count or at + count > len(words):
             raise ErrorReply(SYNTAX)
         signed, width = _parse_field_type(words[at + 1])
-        offset = parse_offset(words[at + 2], width, may_count=True)
+        offset = parse_offset(words[at + 2], width, allows_field_index=True)
         number = parse_integer(words[at + 3]) if count == 4 else 0
         steps.append((word, signed, width, offset, number, overflow))
         at += count

@@ -83,7 +83,7 @@ def _keys_to_try(rows: Rows, keys: Args, kind: type[Value]) -> Args:
     such a key and keeps waiting.
     """
     rows.prefetch(keys)
-    if rows.look is not BlockingAttempt.RETRY:
+    if rows.attempt is not BlockingAttempt.RETRY:
         return keys
     return [key for key in keys if rows.has_type(key, kind)]
 
@@ -135,7 +135,7 @@ def _move_or_block(rows: Rows, args: Args, move: Callable[[Rows, Args], Reply]) 
     found = move(rows, words) if _keys_to_try(rows, words[:1], List) else None
     if found is None:
         raise WouldBlock(
-            words[:1], seconds, None if rows.look is BlockingAttempt.ONLY else NULL_ARRAY, args
+            words[:1], seconds, None if rows.attempt is BlockingAttempt.ONLY else NULL_ARRAY, args
         )
     return found
 
@@ -162,25 +162,25 @@ def _mpop_or_block(
 
 
 def xread(rows: Rows, args: Args) -> Reply:
-    wanted = streams.parse_read_options(args, "XREAD")
-    usable = _keys_to_try(rows, wanted.keys, Stream)
+    options = streams.parse_read_options(args, "XREAD")
+    usable = _keys_to_try(rows, options.keys, Stream)
     arguments = args
-    if len(usable) < len(wanted.keys):
-        ids = [id for key, id in zip(wanted.keys, wanted.ids, strict=True) if key in usable]
-        arguments = [*args[: len(args) - 2 * len(wanted.keys)], *usable, *ids]
+    if len(usable) < len(options.keys):
+        ids = [id for key, id in zip(options.keys, options.ids, strict=True) if key in usable]
+        arguments = [*args[: len(args) - 2 * len(options.keys)], *usable, *ids]
     found = streams.xread(rows, arguments) if usable else NULL_ARRAY
-    if wanted.block is None or not isinstance(found, NullArray):
+    if options.block is None or not isinstance(found, NullArray):
         return found
     raise WouldBlock(
-        wanted.keys, wanted.block / 1000 or None, found, streams.resolve_last_ids(rows, args)
+        options.keys, options.block / 1000 or None, found, streams.resolve_last_ids(rows, args)
     )
 
 
 def xreadgroup(rows: Rows, args: Args) -> Reply:
-    wanted = streams.parse_read_options(args, "XREADGROUP")
-    if len(_keys_to_try(rows, wanted.keys, Stream)) < len(wanted.keys):
+    options = streams.parse_read_options(args, "XREADGROUP")
+    if len(_keys_to_try(rows, options.keys, Stream)) < len(options.keys):
         raise ErrorReply("UNBLOCKED the stream key no longer exists")
     found = streams.xreadgroup(rows, args)
-    if wanted.block is None or not isinstance(found, NullArray):
+    if options.block is None or not isinstance(found, NullArray):
         return found
-    raise WouldBlock(wanted.keys, wanted.block / 1000 or None, found, args)
+    raise WouldBlock(options.keys, options.block / 1000 or None, found, args)

@@ -21,7 +21,7 @@ EARTH_METERS: Final = 6372797.560856
 MAP_METERS: Final = 20037726.37
 """Distance from the center of the map to its edge."""
 UNITS: Final = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
-LETTERS: Final = "0123456789bcdefghjkmnpqrstuvwxyz"
+ALPHABET: Final = "0123456789bcdefghjkmnpqrstuvwxyz"
 """The geohash alphabet, with 5 bits per character."""
 
 
@@ -33,10 +33,10 @@ class Coordinates(NamedTuple):
 # Scores
 
 
-def encode_score(place: Coordinates, latitude_max: float = LATITUDE_MAX) -> int:
+def encode_score(point: Coordinates, latitude_max: float = LATITUDE_MAX) -> int:
     """Interleave the bits of both coordinates, most significant first."""
-    x = int((place.longitude + LONGITUDE_MAX) / (2 * LONGITUDE_MAX) * (1 << BITS))
-    y = int((place.latitude + latitude_max) / (2 * latitude_max) * (1 << BITS))
+    x = int((point.longitude + LONGITUDE_MAX) / (2 * LONGITUDE_MAX) * (1 << BITS))
+    y = int((point.latitude + latitude_max) / (2 * latitude_max) * (1 << BITS))
     return _spread_bits(x) << 1 | _spread_bits(y)
 
 
@@ -86,12 +86,12 @@ def distance(one: Coordinates, other: Coordinates) -> float:
     )
 
 
-NEAR: Final = ((0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1))
+NEIGHBORS: Final = ((0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1))
 """Offsets of a cell and its neighbors, in the order in which Redis searches them."""
 
 
 def score_ranges(
-    middle: Coordinates, width: float, height: float, reach: float
+    center: Coordinates, width: float, height: float, extent: float
 ) -> list[tuple[int, int]]:
     """Return the score ranges that contain every location in an area.
 
@@ -101,30 +101,30 @@ def score_ranges(
     Args:
         width: Meters from the center to the eastern edge.
         height: Meters from the center to the northern edge.
-        reach: Meters from the center to the farthest point.
+        extent: Meters from the center to the farthest point.
     """
     up = math.degrees(height / EARTH_METERS)
-    narrowest = math.cos(math.radians(min(abs(middle.latitude) + up, 90)))
+    narrowest = math.cos(math.radians(min(abs(center.latitude) + up, 90)))
     across = math.degrees(width / EARTH_METERS / max(narrowest, 1e-9))
-    bits = _grid_bits(reach, abs(middle.latitude))
+    bits = _grid_bits(extent, abs(center.latitude))
     while True:
-        x = _Axis(middle.longitude, across, LONGITUDE_MAX, bits)
-        y = _Axis(middle.latitude, up, LATITUDE_MAX, bits)
+        x = _Axis(center.longitude, across, LONGITUDE_MAX, bits)
+        y = _Axis(center.latitude, up, LATITUDE_MAX, bits)
         if bits == 1 or (x.is_covered and y.is_covered):
             break
         bits -= 1
     found: dict[tuple[int, int], None] = {}
-    for right, above in NEAR:
+    for right, above in NEIGHBORS:
         if x.reaches(right) and y.reaches(above):
             field = _spread_bits(x.cell(right)) << 1 | _spread_bits(y.cell(above))
             found[field << 2 * (BITS - bits), field + 1 << 2 * (BITS - bits)] = None
     return [*found]
 
 
-def _grid_bits(reach: float, latitude: float) -> int:
+def _grid_bits(extent: float, latitude: float) -> int:
     """Return the grid resolution in bits. It is coarser near the poles, where cells narrow."""
-    reach = min(max(reach, 0.01), MAP_METERS)
-    bits = math.ceil(math.log2(MAP_METERS / reach)) - 1 - (latitude > 66) - (latitude > 80)
+    extent = min(max(extent, 0.01), MAP_METERS)
+    bits = math.ceil(math.log2(MAP_METERS / extent)) - 1 - (latitude > 66) - (latitude > 80)
     return min(max(bits, 1), BITS)
 
 
@@ -132,17 +132,17 @@ class _Axis:
     """One axis of the map, divided into cells.
 
     Args:
-        middle: The center of the area in degrees. The area extends `span` degrees to each side.
+        center: The center of the area in degrees. The area extends `span` degrees to each side.
         edge: The coordinate of the map's edge.
         bits: The axis has `2 ** bits` cells.
     """
 
-    def __init__(self, middle: float, span: float, edge: float, bits: int) -> None:
+    def __init__(self, center: float, span: float, edge: float, bits: int) -> None:
         self._bits = bits
         size = 2 * edge / (1 << bits)
-        self._here = int((middle + edge) / size)
+        self._here = int((center + edge) / size)
         low = self._here * size - edge
-        self._below, self._above = low - (middle - span), middle + span - (low + size)
+        self._below, self._above = low - (center - span), center + span - (low + size)
         self.is_covered = max(self._below, self._above) <= size
 
     def reaches(self, step: int) -> bool:
@@ -157,12 +157,12 @@ class _Axis:
 
 
 def _parse_coordinates(longitude: bytes, latitude: bytes) -> Coordinates:
-    place = Coordinates(parse_float(longitude), parse_float(latitude))
-    if abs(place.longitude) > LONGITUDE_MAX or abs(place.latitude) > LATITUDE_MAX:
+    point = Coordinates(parse_float(longitude), parse_float(latitude))
+    if abs(point.longitude) > LONGITUDE_MAX or abs(point.latitude) > LATITUDE_MAX:
         raise ErrorReply(
-            f"ERR invalid longitude,latitude pair {place.longitude:.6f},{place.latitude:.6f}"
+            f"ERR invalid longitude,latitude pair {point.longitude:.6f},{point.latitude:.6f}"
         )
-    return place
+    return point
 
 
 def _parse_unit(text: bytes) -> float:
@@ -198,8 +198,8 @@ def geohash(rows: Rows, args: Args) -> Reply:
 def _geohash_text(score: float) -> bytes:
     """Return the standard geohash string, whose latitude range extends to the poles."""
     bits = encode_score(decode_score(score), 90.0)
-    places = [(bits >> (2 * BITS - 5 * at)) & 31 for at in range(1, 11)]
-    return "".join([LETTERS[place] for place in [*places, 0]]).encode()
+    digits = [(bits >> (2 * BITS - 5 * at)) & 31 for at in range(1, 11)]
+    return "".join([ALPHABET[digit] for digit in [*digits, 0]]).encode()
 
 
 def geodist(rows: Rows, args: Args) -> Reply:
@@ -230,58 +230,58 @@ class GeoSearchOptions:
         sides: The width and height of a box in meters, or None for a circle.
     """
 
-    middle: Coordinates | None = None
+    center: Coordinates | None = None
     radius: float | None = None
     sides: tuple[float, float] | None = None
     unit: float = 1.0
     order: bytes = b""
     count: int = 0
-    takes_any: bool = False
-    tells: frozenset[bytes] = frozenset()
+    is_any: bool = False
+    with_options: frozenset[bytes] = frozenset()
     target: bytes | None = None
     stores_distance: bool = False
 
-    def distance_to(self, place: Coordinates) -> float | None:
+    def distance_to(self, point: Coordinates) -> float | None:
         """Return a location's distance from the center, or None if it is outside the area."""
-        assert self.middle is not None, "the caller has checked that the search has a center"
-        meters = distance(self.middle, place)
+        assert self.center is not None, "the caller has checked that the search has a center"
+        meters = distance(self.center, point)
         if self.sides is None:
             return meters if self.radius is not None and meters <= self.radius else None
         width, height = self.sides
-        if distance(self.middle, Coordinates(self.middle.longitude, place.latitude)) > height / 2:
+        if distance(self.center, Coordinates(self.center.longitude, point.latitude)) > height / 2:
             return None
-        across = distance(place, Coordinates(self.middle.longitude, place.latitude))
+        across = distance(point, Coordinates(self.center.longitude, point.latitude))
         return meters if across <= width / 2 else None
 
     def search(self, value: SortedSet) -> list[GeoMatch]:
-        assert self.middle is not None, "the caller has checked that the search has a center"
+        assert self.center is not None, "the caller has checked that the search has a center"
         width, height = self.sides or (2 * (self.radius or 0.0),) * 2
-        reach = math.hypot(width, height) / 2 if self.sides else width / 2
+        extent = math.hypot(width, height) / 2 if self.sides else width / 2
         found: list[GeoMatch] = []
-        for low, high in score_ranges(self.middle, width / 2, height / 2, reach):
+        for low, high in score_ranges(self.center, width / 2, height / 2, extent):
             start, stop = value.count_below(low, False), value.count_below(high, False)
             for member, score in value.slice(start, stop):
-                if self.takes_any and len(found) == self.count:
+                if self.is_any and len(found) == self.count:
                     break
                 meters = self.distance_to(decode_score(score))
                 if meters is not None:
                     found.append(GeoMatch(meters, member, score))
-        if self.order or (self.count and not self.takes_any):
+        if self.order or (self.count and not self.is_any):
             found.sort(reverse=self.order == b"DESC")
         return found[: self.count or None]
 
     def as_reply(self, found: Sequence[GeoMatch]) -> Reply:
-        if not self.tells:
+        if not self.with_options:
             return [each.member for each in found]
         return [self._describe_match(each) for each in found]
 
     def _describe_match(self, found: GeoMatch) -> list[Reply]:
         described: list[Reply] = [found.member]
-        if b"WITHDIST" in self.tells:
+        if b"WITHDIST" in self.with_options:
             described.append(b"%.4f" % (found.meters / self.unit))
-        if b"WITHHASH" in self.tells:
+        if b"WITHHASH" in self.with_options:
             described.append(int(found.score))
-        if b"WITHCOORD" in self.tells:
+        if b"WITHCOORD" in self.with_options:
             described.append(list(decode_score(found.score)))
         return described
 
@@ -305,37 +305,37 @@ def _parse_options(
     search: GeoSearchOptions, words: Sequence[bytes], scores: Members[float]
 ) -> GeoSearchOptions:
     """Apply the options in `words` to a search. Some commands support only a subset."""
-    is_new = search.middle is None  # GEOSEARCH gives even the center as an option.
+    is_geosearch = search.center is None  # GEOSEARCH gives even the center as an option.
     at = 0
     while at < len(words):
-        word, more = words[at].upper(), len(words) - at - 1
+        word, remaining = words[at].upper(), len(words) - at - 1
         if word in (b"WITHDIST", b"WITHHASH", b"WITHCOORD"):
-            search = replace(search, tells=search.tells | {word})
+            search = replace(search, with_options=search.with_options | {word})
         elif word in (b"ASC", b"DESC"):
             search = replace(search, order=word)
         elif word == b"ANY":
-            search = replace(search, takes_any=True)
-        elif word == b"COUNT" and more:
+            search = replace(search, is_any=True)
+        elif word == b"COUNT" and remaining:
             at += 1
             search = replace(search, count=parse_at_least(words[at], 1, "ERR COUNT must be > 0"))
-        elif not is_new and word in (b"STORE", b"STOREDIST") and more:
+        elif not is_geosearch and word in (b"STORE", b"STOREDIST") and remaining:
             at += 1
             search = replace(search, target=words[at], stores_distance=word == b"STOREDIST")
-        elif is_new and word == b"STOREDIST" and search.target is not None:
+        elif is_geosearch and word == b"STOREDIST" and search.target is not None:
             search = replace(search, stores_distance=True)
-        elif is_new and word == b"FROMMEMBER" and more and search.middle is None:
+        elif is_geosearch and word == b"FROMMEMBER" and remaining and search.center is None:
             at += 1
             # An empty set has no matches, so any center will do.
-            middle = _member_position(scores, words[at]) if scores else Coordinates(0.0, 0.0)
-            search = replace(search, middle=middle)
-        elif is_new and word == b"FROMLONLAT" and more >= 2 and search.middle is None:
-            search = replace(search, middle=_parse_coordinates(words[at + 1], words[at + 2]))
+            center = _member_position(scores, words[at]) if scores else Coordinates(0.0, 0.0)
+            search = replace(search, center=center)
+        elif is_geosearch and word == b"FROMLONLAT" and remaining >= 2 and search.center is None:
+            search = replace(search, center=_parse_coordinates(words[at + 1], words[at + 2]))
             at += 2
-        elif is_new and word == b"BYRADIUS" and more >= 2 and not _has_shape(search):
+        elif is_geosearch and word == b"BYRADIUS" and remaining >= 2 and not _has_shape(search):
             radius, unit = _parse_size(words[at + 1], "radius"), _parse_unit(words[at + 2])
             search = replace(search, radius=radius * unit, unit=unit)
             at += 2
-        elif is_new and word == b"BYBOX" and more >= 3 and not _has_shape(search):
+        elif is_geosearch and word == b"BYBOX" and remaining >= 3 and not _has_shape(search):
             width = _parse_size(words[at + 1], "width")
             height = _parse_size(words[at + 2], "height")
             unit = _parse_unit(words[at + 3])
@@ -352,12 +352,12 @@ def _has_shape(search: GeoSearchOptions) -> bool:
 
 
 def _run_search(rows: Rows, search: GeoSearchOptions, key: bytes, command: str) -> Reply:
-    if search.takes_any and not search.count:
+    if search.is_any and not search.count:
         raise ErrorReply("ERR the ANY argument requires COUNT argument")
     value = rows.get_as(key, SortedSet) or SortedSet()
     if search.target is None:
         return search.as_reply(search.search(value))
-    if search.tells:
+    if search.with_options:
         raise ErrorReply(
             f"ERR {command} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
         )
@@ -381,7 +381,7 @@ def _search(rows: Rows, key: bytes, words: Args, target: bytes | None, command: 
     scores = scores_of(rows, key)
     search = _parse_options(GeoSearchOptions(target=target), words, scores)
     name = command.lower()
-    if search.middle is None:
+    if search.center is None:
         raise ErrorReply(f"ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
     if not _has_shape(search):
         raise ErrorReply(f"ERR exactly one of BYRADIUS and BYBOX can be specified for {name}")
@@ -417,10 +417,10 @@ def _reject_store_options(words: Args) -> None:
 
 
 def _search_radius(
-    rows: Rows, key: bytes, middle: Coordinates, radius: bytes, unit: bytes, words: Sequence[bytes]
+    rows: Rows, key: bytes, center: Coordinates, radius: bytes, unit: bytes, words: Sequence[bytes]
 ) -> Reply:
     scores = scores_of(rows, key)
     size, meters = _parse_size(radius, "radius"), _parse_unit(unit)
-    search = GeoSearchOptions(middle=middle, radius=size * meters, unit=meters)
+    search = GeoSearchOptions(center=center, radius=size * meters, unit=meters)
     search = _parse_options(search, words, scores)
     return _run_search(rows, search, key, "STORE option in GEORADIUS")

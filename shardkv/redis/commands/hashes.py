@@ -82,9 +82,10 @@ def hdel(rows: Rows, args: Args) -> Reply:
 
 def hincrby(rows: Rows, args: Args) -> Reply:
     key, field, text = args
-    more = parse_integer(text)
+    increment = parse_integer(text)
     old = hget(rows, (key, field))
-    total = (0 if old is None else parse_integer(old, "ERR hash value is not an integer")) + more
+    current = 0 if old is None else parse_integer(old, "ERR hash value is not an integer")
+    total = current + increment
     if not -INTEGER_MAX - 1 <= total <= INTEGER_MAX:
         raise ErrorReply("ERR increment or decrement would overflow")
     hset(rows, (key, field, b"%d" % total))
@@ -93,13 +94,12 @@ def hincrby(rows: Rows, args: Args) -> Reply:
 
 def hincrbyfloat(rows: Rows, args: Args) -> Reply:
     key, field, text = args
-    more = parse_decimal(text)
-    if not more.is_finite():
+    increment = parse_decimal(text)
+    if not increment.is_finite():
         raise ErrorReply("ERR value is NaN or Infinity")
     old = hget(rows, (key, field))
-    total = add_decimals(
-        Decimal(0) if old is None else parse_decimal(old, "ERR hash value is not a float"), more
-    )
+    current = Decimal(0) if old is None else parse_decimal(old, "ERR hash value is not a float")
+    total = add_decimals(current, increment)
     hset(rows, (key, field, total))
     return total
 

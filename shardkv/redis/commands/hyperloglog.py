@@ -38,9 +38,9 @@ def pfadd(rows: Rows, args: Args) -> Reply:
     registers = bytearray(REGISTERS) if old is None else _decode_registers(old)
     changed = old is None
     for element in elements:
-        place, rank = _register_and_rank(element)
-        if rank > registers[place]:
-            registers[place] = rank
+        index, rank = _register_and_rank(element)
+        if rank > registers[index]:
+            registers[index] = rank
             changed = True
     if changed:
         rows.put(key, _encode_registers(registers, old is not None and _is_dense(old)), KEEP)
@@ -65,8 +65,8 @@ def _merge_registers(rows: Rows, keys: Sequence[bytes]) -> tuple[bytearray, bool
     if not values:
         return bytearray(REGISTERS), False
     check_steps(len(values) * REGISTERS // 4)
-    all_of_them = [_decode_registers(value) for value in values]
-    registers = all_of_them[0] if len(values) == 1 else bytearray(map(max, *all_of_them))
+    decoded = [_decode_registers(value) for value in values]
+    registers = decoded[0] if len(values) == 1 else bytearray(map(max, *decoded))
     return registers, any(map(_is_dense, values))
 
 

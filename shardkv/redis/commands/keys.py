@@ -23,8 +23,8 @@ def exists(rows: Rows, args: Args) -> Reply:
 
 
 def type_(rows: Rows, args: Args) -> Reply:
-    kept = rows.get(args[0])
-    return SimpleString(b"none" if kept is None else type_of(kept.value))
+    entry = rows.get(args[0])
+    return SimpleString(b"none" if entry is None else type_of(entry.value))
 
 
 def rename(rows: Rows, args: Args) -> Reply:
@@ -41,12 +41,12 @@ def renamenx(rows: Rows, args: Args) -> Reply:
 
 
 def _rename(rows: Rows, args: Args) -> None:
-    kept = rows.get(args[0])
-    if kept is None:
+    entry = rows.get(args[0])
+    if entry is None:
         # Wire format: Redis clients match this text.
         raise ErrorReply("ERR no such key")
     if args[0] != args[1]:
-        rows.put(args[1], value_for_move(kept.value), kept.ends)
+        rows.put(args[1], value_for_move(entry.value), entry.expires_at)
         rows.delete(args[0])
 
 
@@ -77,11 +77,11 @@ def copy(rows: Rows, args: Args) -> Reply:
         at += 1
     if source == target and db == rows.db:
         raise ErrorReply(SAME)
-    kept, there = rows.get(source), rows.get(target, db)
-    if kept is None or (there is not None and not replaces):
+    entry, existing = rows.get(source), rows.get(target, db)
+    if entry is None or (existing is not None and not replaces):
         return 0
-    value = kept.value.copy() if isinstance(kept.value, Value) else kept.value
-    rows.put(target, value, kept.ends, db)
+    value = entry.value.copy() if isinstance(entry.value, Value) else entry.value
+    rows.put(target, value, entry.expires_at, db)
     return 1
 
 
@@ -89,10 +89,10 @@ def move(rows: Rows, args: Args) -> Reply:
     db = parse_database(args[1])
     if db == rows.db:
         raise ErrorReply(SAME)
-    kept, there = rows.get(args[0]), rows.get(args[0], db)
-    if kept is None or there is not None:
+    entry, existing = rows.get(args[0]), rows.get(args[0], db)
+    if entry is None or existing is not None:
         return 0
-    rows.put(args[0], value_for_move(kept.value), kept.ends, db)
+    rows.put(args[0], value_for_move(entry.value), entry.expires_at, db)
     rows.delete(args[0])
     return 1
 
@@ -134,30 +134,30 @@ def _expire(rows: Rows, args: Args, unit: bytes, command: str) -> int:
         raise ErrorReply("ERR NX and XX, GT or LT options at the same time are not compatible")
     if {b"GT", b"LT"} <= options:
         raise ErrorReply("ERR GT and LT options at the same time are not compatible")
-    ends = expiry_time(unit, parse_integer(text), rows.now, command)
-    kept = rows.get(key)
-    if kept is None or not _allows_expiry(options, kept, ends):
+    expires_at = expiry_time(unit, parse_integer(text), rows.now, command)
+    entry = rows.get(key)
+    if entry is None or not _allows_expiry(options, entry, expires_at):
         return 0
-    rows.put(key, kept.value, ends)
+    rows.put(key, entry.value, expires_at)
     return 1
 
 
-def _allows_expiry(options: set[bytes], kept: CachedRow, ends: float) -> bool:
+def _allows_expiry(options: set[bytes], entry: CachedRow, expires_at: float) -> bool:
     """Return whether the options allow this new expiry time. No TTL counts as infinite."""
-    if kept.ends is None:
+    if entry.expires_at is None:
         return not options & {b"XX", b"GT"}
     return not (
         b"NX" in options
-        or (b"GT" in options and ends <= kept.ends)
-        or (b"LT" in options and ends >= kept.ends)
+        or (b"GT" in options and expires_at <= entry.expires_at)
+        or (b"LT" in options and expires_at >= entry.expires_at)
     )
 
 
 def persist(rows: Rows, args: Args) -> Reply:
-    kept = rows.get(args[0])
-    if kept is None or kept.ends is None:
+    entry = rows.get(args[0])
+    if entry is None or entry.expires_at is None:
         return 0
-    rows.put(args[0], kept.value)
+    rows.put(args[0], entry.value)
     return 1
 
 
@@ -167,22 +167,22 @@ def ttl(rows: Rows, args: Args) -> Reply:
 
 
 def pttl(rows: Rows, args: Args) -> int:
-    kept = rows.get(args[0])
-    if kept is None:
+    entry = rows.get(args[0])
+    if entry is None:
         return -2
-    return -1 if kept.ends is None else round((kept.ends - rows.now) * 1000)
+    return -1 if entry.expires_at is None else round((entry.expires_at - rows.now) * 1000)
 
 
 def expiretime(rows: Rows, args: Args) -> Reply:
-    ends = pexpiretime(rows, args)
-    return ends if ends < 0 else (ends + 500) // 1000
+    expires_at = pexpiretime(rows, args)
+    return expires_at if expires_at < 0 else (expires_at + 500) // 1000
 
 
 def pexpiretime(rows: Rows, args: Args) -> int:
-    kept = rows.get(args[0])
-    if kept is None:
+    entry = rows.get(args[0])
+    if entry is None:
         return -2
-    return -1 if kept.ends is None else round(kept.ends * 1000)
+    return -1 if entry.expires_at is None else round(entry.expires_at * 1000)
 
 
 def object_(rows: Rows, args: Args) -> Reply:
@@ -195,15 +195,15 @@ def object_(rows: Rows, args: Args) -> Reply:
         raise ErrorReply(
             f"ERR unknown subcommand or wrong number of arguments for '{shown}'. Try OBJECT HELP."
         )
-    kept = rows.get(args[1])
-    if kept is None:
+    entry = rows.get(args[1])
+    if entry is None:
         return None
     if word == b"FREQ":
         raise ErrorReply(
             "ERR An LFU maxmemory policy is not selected, access frequency not tracked."
         )
     if word == b"ENCODING":
-        return encoding_of(kept.value)
+        return encoding_of(entry.value)
     return 1 if word == b"REFCOUNT" else 0
 
 
@@ -213,10 +213,10 @@ def memory(rows: Rows, args: Args) -> Reply:
         raise ErrorReply(
             "ERR unknown subcommand or wrong number of arguments. MEMORY supports only USAGE."
         )
-    kept = rows.get(args[1])
-    if kept is None:
+    entry = rows.get(args[1])
+    if entry is None:
         return None
-    value = kept.value
+    value = entry.value
     if isinstance(value, bytes):
         return len(args[1]) + len(value)
     if value.home:

@@ -134,18 +134,19 @@ def lrem(rows: Rows, args: Args) -> Reply:
     value = rows.get_as(key, List)
     if value is None:
         return 0
-    places = sorted(islice(value.indexes_of(item, count >= 0), min(abs(count), len(value)) or None))
-    stretches: list[list[int]] = []  # Rewrite only the ranges around the matches.
-    for at in places:
-        if stretches and at - stretches[-1][1] < MERGE_DISTANCE:
-            stretches[-1][1] = at + 1
+    matches = value.indexes_of(item, count >= 0)
+    indexes = sorted(islice(matches, min(abs(count), len(value)) or None))
+    ranges: list[list[int]] = []  # Rewrite only the ranges around the matches.
+    for at in indexes:
+        if ranges and at - ranges[-1][1] < MERGE_DISTANCE:
+            ranges[-1][1] = at + 1
         else:
-            stretches.append([at, at + 1])
-    for start, stop in reversed(stretches):
+            ranges.append([at, at + 1])
+    for start, stop in reversed(ranges):
         value.splice(start, stop - start, [one for one in value.read(start, stop) if one != item])
-    if places:
+    if indexes:
         rows.save(key, value)
-    return len(places)
+    return len(indexes)
 
 
 def ltrim(rows: Rows, args: Args) -> Reply:
@@ -164,7 +165,7 @@ def ltrim(rows: Rows, args: Args) -> Reply:
 
 def lpos(rows: Rows, args: Args) -> Reply:
     key, item, *words = args
-    rank, count, longest = 1, None, 0
+    rank, count, maxlen = 1, None, 0
     if len(words) % 2:
         raise ErrorReply(SYNTAX)
     for word, text in zip(words[::2], words[1::2], strict=True):
@@ -178,16 +179,16 @@ def lpos(rows: Rows, args: Args) -> Reply:
         elif word.upper() == b"COUNT":
             count = parse_at_least(text, 0, "ERR COUNT can't be negative")
         elif word.upper() == b"MAXLEN":
-            longest = parse_at_least(text, 0, "ERR MAXLEN can't be negative")
+            maxlen = parse_at_least(text, 0, "ERR MAXLEN can't be negative")
         else:
             raise ErrorReply(SYNTAX)
     value = rows.get_as(key, List)
     if value is None:
         return None if count is None else []
-    places = islice(value.indexes_of(item, rank > 0, longest), min(abs(rank) - 1, len(value)), None)
+    indexes = islice(value.indexes_of(item, rank > 0, maxlen), min(abs(rank) - 1, len(value)), None)
     if count is None:
-        return next(places, None)
-    return [*islice(places, min(count, len(value)) or None)]
+        return next(indexes, None)
+    return [*islice(indexes, min(count, len(value)) or None)]
 
 
 def lmove(rows: Rows, args: Args) -> Reply:

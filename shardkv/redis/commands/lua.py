@@ -293,10 +293,10 @@ class Interpreter:
         self._rows, self._find, self._may_write = rows, find, may_write
         tables = self._lua.table_from(keys), self._lua.table_from(rest)
         script = self.compile_script(text)
-        is_done, found, line = self._run(script, *tables, rows.rng.getrandbits(31))
+        succeeded, found, line = self._run(script, *tables, rows.rng.getrandbits(31))
         if rows.missing:  # The script may have caught the error.
             raise RowNotLoaded
-        if is_done:
+        if succeeded:
             return self._lua_to_reply(found)
         raise self._error_reply(found, text, line)
 
@@ -315,8 +315,8 @@ class Interpreter:
         try:
             return self._load(text, b"@user_script")
         except LuaError as error:
-            said = error.args[0] if error.args else b""
-            shown = _to_text(said) if isinstance(said, bytes) else str(said)
+            message = error.args[0] if error.args else b""
+            shown = _to_text(message) if isinstance(message, bytes) else str(message)
             raise ErrorReply(f"ERR Error compiling script (new function): {shown}") from None
 
     def _load(self, text: bytes, name: bytes) -> Any:
@@ -348,25 +348,25 @@ class Interpreter:
         An exception must not reach Lua, because it would expose a Python object to the script.
         """
 
-        def act(count: int | None, *args: Any) -> tuple[Any, ...]:
+        def wrapper(count: int | None, *args: Any) -> tuple[Any, ...]:
             try:
                 if count is not None:  # See `invoke` in the prelude.
                     args = tuple([args[0][at] for at in range(1, count + 1)])
                 found = function(*args)
-            except ErrorReply as refused:
-                return False, refused.text.encode("utf-8", "surrogateescape")
+            except ErrorReply as error:
+                return False, error.text.encode("utf-8", "surrogateescape")
             except RowNotLoaded:
                 return False, b"ERR key has not been loaded yet"
             except LIBRARY_ERRORS as error:
                 return False, str(error).encode("utf-8", "surrogateescape")
             return (True, *found) if isinstance(found, tuple) else (True, found)
 
-        return act
+        return wrapper
 
     def _with_conversion(self, name: str, function: Function) -> Callable[..., Any]:
         """Wrap a library function so that it converts its arguments and results for Lua."""
 
-        def act(*args: Any) -> Any:
+        def wrapper(*args: Any) -> Any:
             found = function(Arguments(name, [self._lua_to_plain(arg) for arg in args]))
             if isinstance(found, tuple):
                 if len(found) > RESULTS_MAX:
@@ -374,7 +374,7 @@ class Interpreter:
                 return tuple([self._plain_to_lua(each) for each in found])
             return self._plain_to_lua(found)
 
-        return act
+        return wrapper
 
     def _call(self, *words: Any) -> Any:
         if not words:
@@ -384,18 +384,18 @@ class Interpreter:
         if rows.missing:
             raise RowNotLoaded
         name, *args = [_to_argument(word) for word in words]
-        known = _to_text(name).lower()
-        if known in KEYLESS_COMMANDS:
-            if len(args) != ARGUMENT_COUNTS.get(known, len(args)):
+        command_name = _to_text(name).lower()
+        if command_name in KEYLESS_COMMANDS:
+            if len(args) != ARGUMENT_COUNTS.get(command_name, len(args)):
                 raise ErrorReply("ERR Wrong number of args calling Redis command from script")
-            return self._reply_to_lua(KEYLESS_COMMANDS[known](rows, args))
-        act, writes = find(known, len(words))
+            return self._reply_to_lua(KEYLESS_COMMANDS[command_name](rows, args))
+        command, writes = find(command_name, len(words))
         if writes and not self._may_write:
             raise ErrorReply("ERR Write commands are not allowed from read-only scripts.")
-        if known in ("sort", "sort_ro"):
+        if command_name in ("sort", "sort_ro"):
             return self._reply_to_lua(sort_in_script(rows, args, may_store=writes))
         try:
-            return self._reply_to_lua(act(rows, args))
+            return self._reply_to_lua(command(rows, args))
         except WouldBlock as wait:
             return self._reply_to_lua(wait.empty)
 
@@ -499,8 +499,8 @@ class Interpreter:
         if isinstance(digits := found.get(b"big_number"), bytes):
             return Encoded(encode(digits), b"(%b\r\n" % b" ".join(digits.splitlines()))
         if lua_type(found.get(b"verbatim_string")) == "table":
-            said = dict(found[b"verbatim_string"].items())
-            kind, text = said.get(b"format"), said.get(b"string")
+            fields = dict(found[b"verbatim_string"].items())
+            kind, text = fields.get(b"format"), fields.get(b"string")
             if isinstance(kind, bytes) and isinstance(text, bytes):
                 return Encoded(encode(text), b"=" + encode(b"%-3.3b:%b" % (kind, text))[1:])
         if lua_type(found.get(b"set")) == "table":
@@ -512,7 +512,7 @@ class Interpreter:
 
     def _error_reply(self, error: Any, script: bytes, line: int | None) -> ErrorReply:
         """Return the error reply for a script that failed."""
-        sha, place = _sha1(script).decode(), f", on @user_script:{line}" if line else ""
+        sha, location = _sha1(script).decode(), f", on @user_script:{line}" if line else ""
         text: Any = error
         if lua_type(error) == "table":
             text = dict(error.items()).get(b"err")
@@ -520,7 +520,7 @@ class Interpreter:
                 text = b"ERR unknown error"
         else:
             text = b"ERR " + (text if isinstance(text, bytes) else self._text_of(text))
-        return ErrorReply(f"{_to_text(text)} script: {sha}{place}.")
+        return ErrorReply(f"{_to_text(text)} script: {sha}{location}.")
 
 
 def _time(rows: Rows, args: Args) -> Reply:

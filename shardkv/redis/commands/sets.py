@@ -24,8 +24,8 @@ V = TypeVar("V")
 def sadd(rows: Rows, args: Args) -> Reply:
     key, *words = args
     value = rows.get_as(key, Set) or Set()
-    there = value.members.find(words)
-    new = [each for each in dict.fromkeys(words) if each not in there]
+    existing = value.members.find(words)
+    new = [each for each in dict.fromkeys(words) if each not in existing]
     if new:
         value.apply("SADD", *new)
         rows.save(key, value)
@@ -54,17 +54,17 @@ def sismember(rows: Rows, args: Args) -> Reply:
 
 
 def smismember(rows: Rows, args: Args) -> Reply:
-    there = members(rows, args[0]).find(args[1:])
-    return [int(each in there) for each in args[1:]]
+    existing = members(rows, args[0]).find(args[1:])
+    return [int(each in existing) for each in args[1:]]
 
 
 def smove(rows: Rows, args: Args) -> Reply:
     source, target, member = args
-    there = rows.get_as(source, Set)
-    if there is None:
+    existing = rows.get_as(source, Set)
+    if existing is None:
         return 0
     rows.get_as(target, Set)  # Check the target's type before changing anything.
-    if member not in there.members:
+    if member not in existing.members:
         return 0
     if source != target:
         srem(rows, (source, member))
@@ -101,8 +101,8 @@ def intersection(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
     first, *others = sorted([members(rows, key) for key in dict.fromkeys(keys)], key=len)
     found = list(first.all())
     for other in others:
-        there = other.find(found)
-        found = [each for each in found if each in there]
+        existing = other.find(found)
+        found = [each for each in found if each in existing]
     return found
 
 

@@ -30,8 +30,8 @@ from shardkv.redis.data.structures import WRONG_TYPE, Set, SortedSet
 ScoredMembers: TypeAlias = list[tuple[bytes, float]]
 """Members with their scores, in reply order."""
 
-NO_SCORE_RANGE: Final = "ERR min or max is not a float"
-NO_TEXT_RANGE: Final = "ERR min or max not valid string range item"
+BAD_SCORE_RANGE: Final = "ERR min or max is not a float"
+BAD_LEX_RANGE: Final = "ERR min or max not valid string range item"
 
 
 # Adding and removing members
@@ -102,10 +102,10 @@ def _add(rows: Rows, key: bytes, value: SortedSet, new: dict[bytes, float]) -> N
 
 def zincrby(rows: Rows, args: Args) -> Reply:
     key, text, member = args
-    more = parse_float(text)
+    increment = parse_float(text)
     value = rows.get_as(key, SortedSet) or SortedSet()
     old = value.members.get(member)
-    score = add_scores(old or 0.0, more)
+    score = add_scores(old or 0.0, increment)
     if score != old:
         _add(rows, key, value, {member: score})
     return score
@@ -219,32 +219,32 @@ RankRange: TypeAlias = Callable[[SortedSet], tuple[int, int]]
 def _by_rank(low: bytes, high: bytes, is_reverse: bool = False) -> RankRange:
     first, last = parse_integer(low), parse_integer(high)
 
-    def places(value: SortedSet) -> tuple[int, int]:
+    def ranks(value: SortedSet) -> tuple[int, int]:
         start, stop = slice_bounds(first, last, len(value))
         return (len(value) - stop, len(value) - start) if is_reverse else (start, stop)
 
-    return places
+    return ranks
 
 
 def _by_score(low: bytes, high: bytes) -> RankRange:
-    def end(text: bytes) -> tuple[float, bool]:
+    def parse_bound(text: bytes) -> tuple[float, bool]:
         is_open = text[:1] == b"("
-        return parse_float(text[is_open:], NO_SCORE_RANGE), is_open
+        return parse_float(text[is_open:], BAD_SCORE_RANGE), is_open
 
-    (least, is_above), (most, is_below) = end(low), end(high)
+    (minimum, is_above), (maximum, is_below) = parse_bound(low), parse_bound(high)
 
-    def places(value: SortedSet) -> tuple[int, int]:
-        return value.count_below(least, is_above), value.count_below(most, not is_below)
+    def ranks(value: SortedSet) -> tuple[int, int]:
+        return value.count_below(minimum, is_above), value.count_below(maximum, not is_below)
 
-    return places
+    return ranks
 
 
 def _by_lex(low: bytes, high: bytes) -> RankRange:
     for text in (low, high):
         if text not in (b"-", b"+") and text[:1] not in (b"[", b"("):
-            raise ErrorReply(NO_TEXT_RANGE)
+            raise ErrorReply(BAD_LEX_RANGE)
 
-    def place(value: SortedSet, text: bytes, is_low: bool) -> int:
+    def rank_of(value: SortedSet, text: bytes, is_low: bool) -> int:
         if text in (b"-", b"+"):
             return 0 if text == b"-" else len(value)
         member = text[1:] if (text[:1] == b"[") is is_low else text[1:] + b"\0"
@@ -254,10 +254,10 @@ def _by_lex(low: bytes, high: bytes) -> RankRange:
         # The scores differ, so the result is unspecified, as in Redis.
         return bisect_left(range(len(value)), member, key=lambda at: value.slice(at, at + 1)[0][0])
 
-    def places(value: SortedSet) -> tuple[int, int]:
-        return place(value, low, True), place(value, high, False)
+    def ranks(value: SortedSet) -> tuple[int, int]:
+        return rank_of(value, low, True), rank_of(value, high, False)
 
-    return places
+    return ranks
 
 
 @dataclass(frozen=True, slots=True)
@@ -326,9 +326,9 @@ def _parse_range(
     return RangeOptions(between, is_reverse, offset, count, with_scores)
 
 
-def _range_reply(rows: Rows, key: bytes, wanted: RangeOptions) -> Reply:
-    found = wanted.select(rows, key)
-    return Pairs(found) if wanted.with_scores else [member for member, _ in found]
+def _range_reply(rows: Rows, key: bytes, options: RangeOptions) -> Reply:
+    found = options.select(rows, key)
+    return Pairs(found) if options.with_scores else [member for member, _ in found]
 
 
 def zrange(rows: Rows, args: Args) -> Reply:
@@ -360,8 +360,8 @@ def zrangebyscore(rows: Rows, args: Args) -> Reply:
 
 def zrevrangebyscore(rows: Rows, args: Args) -> Reply:
     key, high, low, *words = args
-    wanted = _parse_range(low, high, words, b"BYSCORE")
-    return _range_reply(rows, key, replace(wanted, is_reverse=True))
+    options = _parse_range(low, high, words, b"BYSCORE")
+    return _range_reply(rows, key, replace(options, is_reverse=True))
 
 
 def zrangebylex(rows: Rows, args: Args) -> Reply:
@@ -371,8 +371,8 @@ def zrangebylex(rows: Rows, args: Args) -> Reply:
 
 def zrevrangebylex(rows: Rows, args: Args) -> Reply:
     key, high, low, *words = args
-    wanted = _parse_range(low, high, words, b"BYLEX")
-    return _range_reply(rows, key, replace(wanted, is_reverse=True))
+    options = _parse_range(low, high, words, b"BYLEX")
+    return _range_reply(rows, key, replace(options, is_reverse=True))
 
 
 def zcount(rows: Rows, args: Args) -> Reply:
@@ -472,43 +472,43 @@ def _check_inputs(rows: Rows, keys: Args, command: str) -> None:
     by_key = {key: len(_scores(rows, key)) for key in dict.fromkeys(keys)}
     sizes = [by_key[key] for key in keys]
     # An intersection or a difference only looks up the members of one set in the others.
-    most = min(sizes) if "inter" in command else sizes[0] if "diff" in command else max(sizes)
-    check_steps(sum([min(size, most) for size in sizes]))
+    lookups = min(sizes) if "inter" in command else sizes[0] if "diff" in command else max(sizes)
+    check_steps(sum([min(size, lookups) for size in sizes]))
 
 
 def _scores(rows: Rows, key: bytes) -> Members[Any]:
     """Return the scores of a sorted set, or 1 for each member of a set. Do not modify them."""
-    kept = rows.get(key)
-    if kept is None:
+    entry = rows.get(key)
+    if entry is None:
         return Members()
-    if isinstance(kept.value, SortedSet | Set):
-        return kept.value.members
+    if isinstance(entry.value, SortedSet | Set):
+        return entry.value.members
     raise ErrorReply(WRONG_TYPE)
 
 
-def _union(rows: Rows, wanted: CombineOptions) -> dict[bytes, float]:
+def _union(rows: Rows, options: CombineOptions) -> dict[bytes, float]:
     found: dict[bytes, float] = {}
-    for key, weight in zip(wanted.keys, wanted.weights, strict=True):
+    for key, weight in zip(options.keys, options.weights, strict=True):
         for member, score in _scores(rows, key).all().items():
             score = _apply_weight(score, weight)
-            found[member] = wanted.aggregate(found[member], score) if member in found else score
+            found[member] = options.aggregate(found[member], score) if member in found else score
     return found
 
 
-def _intersection(rows: Rows, wanted: CombineOptions) -> dict[bytes, float]:
-    given = [_scores(rows, key) for key in wanted.keys]
-    first = given[0].find(min(given, key=len).all())
-    found = {member: _apply_weight(score, wanted.weights[0]) for member, score in first.items()}
-    for scores, weight in zip(given[1:], wanted.weights[1:], strict=True):
+def _intersection(rows: Rows, options: CombineOptions) -> dict[bytes, float]:
+    inputs = [_scores(rows, key) for key in options.keys]
+    first = inputs[0].find(min(inputs, key=len).all())
+    found = {member: _apply_weight(score, options.weights[0]) for member, score in first.items()}
+    for scores, weight in zip(inputs[1:], options.weights[1:], strict=True):
         found = {
-            member: wanted.aggregate(found[member], _apply_weight(score, weight))
+            member: options.aggregate(found[member], _apply_weight(score, weight))
             for member, score in scores.find(found).items()
         }
     return found
 
 
-def _difference(rows: Rows, wanted: CombineOptions) -> dict[bytes, float]:
-    first, *others = [_scores(rows, key) for key in wanted.keys]
+def _difference(rows: Rows, options: CombineOptions) -> dict[bytes, float]:
+    first, *others = [_scores(rows, key) for key in options.keys]
     return {member: float(score) for member, score in subtract(first.all(), others).items()}
 
 
@@ -517,9 +517,9 @@ def _apply_weight(score: float, weight: float) -> float:
     return 0.0 if math.isnan(result) else result
 
 
-def _sorted_reply(found: dict[bytes, float], wanted: CombineOptions) -> Reply:
+def _sorted_reply(found: dict[bytes, float], options: CombineOptions) -> Reply:
     order = sorted([(score, member) for member, score in found.items()])
-    if wanted.with_scores:
+    if options.with_scores:
         return Pairs([(member, score) for score, member in order])
     return [member for _, member in order]
 
@@ -532,18 +532,18 @@ def store_scores(rows: Rows, key: bytes, found: dict[bytes, float]) -> int:
 
 
 def zunion(rows: Rows, args: Args) -> Reply:
-    wanted = _parse_combine_options(rows, args, "zunion")
-    return _sorted_reply(_union(rows, wanted), wanted)
+    options = _parse_combine_options(rows, args, "zunion")
+    return _sorted_reply(_union(rows, options), options)
 
 
 def zinter(rows: Rows, args: Args) -> Reply:
-    wanted = _parse_combine_options(rows, args, "zinter")
-    return _sorted_reply(_intersection(rows, wanted), wanted)
+    options = _parse_combine_options(rows, args, "zinter")
+    return _sorted_reply(_intersection(rows, options), options)
 
 
 def zdiff(rows: Rows, args: Args) -> Reply:
-    wanted = _parse_combine_options(rows, args, "zdiff")
-    return _sorted_reply(_difference(rows, wanted), wanted)
+    options = _parse_combine_options(rows, args, "zdiff")
+    return _sorted_reply(_difference(rows, options), options)
 
 
 def zunionstore(rows: Rows, args: Args) -> Reply:
@@ -552,13 +552,13 @@ def zunionstore(rows: Rows, args: Args) -> Reply:
 
 
 def zinterstore(rows: Rows, args: Args) -> Reply:
-    wanted = _parse_combine_options(rows, args[1:], "zinterstore")
-    return store_scores(rows, args[0], _intersection(rows, wanted))
+    options = _parse_combine_options(rows, args[1:], "zinterstore")
+    return store_scores(rows, args[0], _intersection(rows, options))
 
 
 def zdiffstore(rows: Rows, args: Args) -> Reply:
-    wanted = _parse_combine_options(rows, args[1:], "zdiffstore")
-    return store_scores(rows, args[0], _difference(rows, wanted))
+    options = _parse_combine_options(rows, args[1:], "zdiffstore")
+    return store_scores(rows, args[0], _difference(rows, options))
 
 
 def zintercard(rows: Rows, args: Args) -> Reply:

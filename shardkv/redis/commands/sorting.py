@@ -23,7 +23,7 @@ class SortOptions:
     offset: int = 0
     count: int = -1
     is_reverse: bool = False
-    by_text: bool = False
+    is_alpha: bool = False
     target: bytes | None = None
     in_script: bool = False
 
@@ -41,62 +41,62 @@ def sort_in_script(rows: Rows, args: Args, *, may_store: bool) -> Reply:
 
 
 def _parse_options(words: Sequence[bytes], may_store: bool) -> SortOptions:
-    wanted, at = SortOptions(), 0
+    options, at = SortOptions(), 0
     gets: list[bytes] = []
     while at < len(words):
-        word, more = words[at].upper(), len(words) - at - 1
+        word, remaining = words[at].upper(), len(words) - at - 1
         if word in (b"ASC", b"DESC"):
-            wanted = replace(wanted, is_reverse=word == b"DESC")
+            options = replace(options, is_reverse=word == b"DESC")
         elif word == b"ALPHA":
-            wanted = replace(wanted, by_text=True)
-        elif word == b"LIMIT" and more >= 2:
+            options = replace(options, is_alpha=True)
+        elif word == b"LIMIT" and remaining >= 2:
             offset, count = parse_integer(words[at + 1]), parse_integer(words[at + 2])
-            wanted = replace(wanted, offset=max(offset, 0), count=count)
+            options = replace(options, offset=max(offset, 0), count=count)
             at += 2
-        elif word == b"BY" and more:
+        elif word == b"BY" and remaining:
             at += 1
-            wanted = replace(wanted, by=words[at])
-        elif word == b"GET" and more:
+            options = replace(options, by=words[at])
+        elif word == b"GET" and remaining:
             at += 1
             gets.append(words[at])
-        elif word == b"STORE" and more and may_store:
+        elif word == b"STORE" and remaining and may_store:
             at += 1
-            wanted = replace(wanted, target=words[at])
+            options = replace(options, target=words[at])
         else:
             raise ErrorReply(SYNTAX)
         at += 1
-    return replace(wanted, gets=tuple(gets))
+    return replace(options, gets=tuple(gets))
 
 
-def _sort(rows: Rows, key: bytes, wanted: SortOptions) -> Reply:
-    kept = rows.get(key)
-    value = None if kept is None else kept.value
+def _sort(rows: Rows, key: bytes, options: SortOptions) -> Reply:
+    entry = rows.get(key)
+    value = None if entry is None else entry.value
     if value is not None and not isinstance(value, List | Set | SortedSet):
         raise ErrorReply(WRONG_TYPE)
     items = _items(value)
-    is_sorted = wanted.by is None or b"*" in wanted.by
-    if len(items) * (len(wanted.gets) + is_sorted) > LOOKUPS_MAX:
+    is_sorted = options.by is None or b"*" in options.by
+    if len(items) * (len(options.gets) + is_sorted) > LOOKUPS_MAX:
         raise ErrorReply(f"ERR SORT is limited to {LOOKUPS_MAX} value lookups")
     if is_sorted:
-        items = _sort_items(rows, items, wanted)
-    elif isinstance(value, Set) and (wanted.target is not None or wanted.in_script):
-        items = sorted(items, reverse=wanted.is_reverse)  # Make the order deterministic.
-    elif isinstance(value, List | SortedSet) and wanted.is_reverse:
+        items = _sort_items(rows, items, options)
+    elif isinstance(value, Set) and (options.target is not None or options.in_script):
+        items = sorted(items, reverse=options.is_reverse)  # Make the order deterministic.
+    elif isinstance(value, List | SortedSet) and options.is_reverse:
         items.reverse()
-    stop = None if wanted.count < 0 else wanted.offset + wanted.count
-    items = items[wanted.offset : stop]
+    stop = None if options.count < 0 else options.offset + options.count
+    items = items[options.offset : stop]
     found: list[bytes | None] = list(items)
-    if wanted.gets:
-        columns = [_lookup_pattern(rows, pattern, items) for pattern in wanted.gets]
+    if options.gets:
+        columns = [_lookup_pattern(rows, pattern, items) for pattern in options.gets]
         found = [text for row in zip(*columns, strict=True) for text in row]
-    if wanted.target is None:
+    if options.target is None:
         return found
     check_steps(sum([len(text or b"") for text in found]) // 8)
-    rows.delete(wanted.target)
+    rows.delete(options.target)
     if found:
         stored = List()
         stored.splice(0, 0, [text or b"" for text in found])
-        rows.put(wanted.target, stored)
+        rows.put(options.target, stored)
     return len(found)
 
 
@@ -111,11 +111,11 @@ def _items(value: List | Set | SortedSet | None) -> list[bytes]:
     return []
 
 
-def _sort_items(rows: Rows, items: list[bytes], wanted: SortOptions) -> list[bytes]:
-    weights = items if wanted.by is None else _lookup_pattern(rows, wanted.by, items)
-    weight: Callable[[bytes | None], Any] = _text_weight if wanted.by_text else _numeric_weight
+def _sort_items(rows: Rows, items: list[bytes], options: SortOptions) -> list[bytes]:
+    weights = items if options.by is None else _lookup_pattern(rows, options.by, items)
+    weight: Callable[[bytes | None], Any] = _text_weight if options.is_alpha else _numeric_weight
     order = sorted([(weight(text), item) for text, item in zip(weights, items, strict=True)])
-    return [item for _, item in (order[::-1] if wanted.is_reverse else order)]
+    return [item for _, item in (order[::-1] if options.is_reverse else order)]
 
 
 def _text_weight(text: bytes | None) -> tuple[bool, bytes]:
@@ -144,9 +144,9 @@ def _lookup_pattern(rows: Rows, pattern: bytes, items: Sequence[bytes]) -> Seque
 
 
 def _lookup_value(rows: Rows, key: bytes, field: bytes | None) -> bytes | None:
-    kept = rows.get(key)
-    if kept is None:
+    entry = rows.get(key)
+    if entry is None:
         return None
     if field is not None:
-        return kept.value.members.get(field) if isinstance(kept.value, Hash) else None
-    return kept.value if type(kept.value) is bytes else None
+        return entry.value.members.get(field) if isinstance(entry.value, Hash) else None
+    return entry.value if type(entry.value) is bytes else None

@@ -71,9 +71,9 @@ def parse_bound(text: bytes, is_low: bool) -> Id:
     """Parse a range bound: `-`, `+`, an ID, or `(` followed by an exclusive ID."""
     if text in (b"-", b"+"):
         return FIRST if text == b"-" else LAST
-    is_open = text[:1] == b"(" and len(text) > 1
-    id = parse_id(text[is_open:], 0 if is_low else PART_MAX)
-    if not is_open:
+    is_exclusive = text[:1] == b"(" and len(text) > 1
+    id = parse_id(text[is_exclusive:], 0 if is_low else PART_MAX)
+    if not is_exclusive:
         return id
     if id == (LAST if is_low else FIRST):
         raise ErrorReply(f"ERR invalid {'start' if is_low else 'end'} ID for the interval")
@@ -103,8 +103,8 @@ class TrimOptions(NamedTuple):
     """Options for trimming the oldest entries of a stream."""
 
     length: int | None
-    least: Id
-    is_rough: bool
+    min_id: Id
+    is_approximate: bool
     limit: int
 
     def count_to_trim(self, stream: Stream) -> int:
@@ -112,8 +112,8 @@ class TrimOptions(NamedTuple):
         if self.length is not None:
             count = max(len(stream) - self.length, 0)
         else:
-            count = stream.rank_range(self.least, LAST)[0]
-        if self.is_rough:
+            count = stream.rank_range(self.min_id, LAST)[0]
+        if self.is_approximate:
             # The first entry's index among all entries ever added.
             first = stream.added - len(stream)
             last = first + min(count, self.limit or count)
@@ -124,10 +124,10 @@ class TrimOptions(NamedTuple):
 def _parse_trim_options(words: Sequence[bytes]) -> tuple[TrimOptions | None, int]:
     """Parse the leading trim options. Return them and the number of words consumed."""
     length: int | None = None
-    least = FIRST
+    min_id = FIRST
     limit: int | None = None
     kind = b""
-    is_rough = False
+    is_approximate = False
     at = 0
     while at + 1 < len(words) and (word := words[at].upper()) in (b"MAXLEN", b"MINID", b"LIMIT"):
         at += 1
@@ -138,10 +138,10 @@ def _parse_trim_options(words: Sequence[bytes]) -> tuple[TrimOptions | None, int
                 raise ErrorReply(TWO_TRIM_STRATEGIES)
             kind = word
             if words[at] in (b"~", b"=") and at + 1 < len(words):
-                is_rough = words[at] == b"~"
+                is_approximate = words[at] == b"~"
                 at += 1
             if word == b"MINID":
-                least = parse_id(words[at])
+                min_id = parse_id(words[at])
             else:
                 length = parse_at_least(words[at], 0, "ERR The MAXLEN argument must be >= 0.")
         at += 1
@@ -149,11 +149,11 @@ def _parse_trim_options(words: Sequence[bytes]) -> tuple[TrimOptions | None, int
         raise ErrorReply(
             "ERR syntax error, LIMIT cannot be used without specifying a trimming strategy"
         )
-    if limit is not None and kind and not is_rough:
+    if limit is not None and kind and not is_approximate:
         raise ErrorReply("ERR syntax error, LIMIT cannot be used without the special ~ option")
     if not kind:
         return None, at
-    return TrimOptions(length, least, is_rough, TRIMMED_MAX if limit is None else limit), at
+    return TrimOptions(length, min_id, is_approximate, TRIMMED_MAX if limit is None else limit), at
 
 
 def _trim(stream: Stream, trimming: TrimOptions) -> int:
@@ -165,13 +165,13 @@ def _trim(stream: Stream, trimming: TrimOptions) -> int:
 
 def xadd(rows: Rows, args: Args) -> Reply:
     key, *words = args
-    makes = True
+    creates_stream = True
     trimming: TrimOptions | None = None
     for _ in range(OPTIONS_MAX):
         if not words or words[0] == b"*":
             break
         if words[0].upper() == b"NOMKSTREAM":
-            makes = False
+            creates_stream = False
             del words[0]
             continue
         found, count = _parse_trim_options(words)
@@ -183,18 +183,18 @@ def xadd(rows: Rows, args: Args) -> Reply:
         del words[:count]
     text = words[0] if words else b"*"
     ms, _dash, number = text.partition(b"-")
-    wanted = None if text == b"*" else (_parse_id_part(ms), 0) if number == b"*" else parse_id(text)
+    given = None if text == b"*" else (_parse_id_part(ms), 0) if number == b"*" else parse_id(text)
     fields = words[1:]
     if not fields or len(fields) % 2:
         raise ErrorReply("ERR wrong number of arguments for 'xadd' command")
-    if wanted == FIRST and number != b"*":
+    if given == FIRST and number != b"*":
         raise ErrorReply("ERR The ID specified in XADD must be greater than 0-0")
     stream = rows.get_as(key, Stream)
     if stream is None:
-        if not makes:
+        if not creates_stream:
             return None
         stream = Stream()
-    id = _new_entry_id(stream, wanted, number == b"*", _now_ms(rows))
+    id = _new_entry_id(stream, given, number == b"*", _now_ms(rows))
     stream.apply("XADD", format_id(id), *fields)
     if trimming:
         _trim(stream, trimming)
@@ -202,26 +202,26 @@ def xadd(rows: Rows, args: Args) -> Reply:
     return format_id(id)
 
 
-def _new_entry_id(stream: Stream, wanted: Id | None, is_open: bool, now: int) -> Id:
+def _new_entry_id(stream: Stream, given: Id | None, is_partial: bool, now: int) -> Id:
     """Return the ID for a new entry.
 
     Args:
-        is_open: Whether the client gave only the milliseconds (`MS-*`).
+        is_partial: Whether the client gave only the milliseconds (`MS-*`).
     """
     last = stream.last
     if last == LAST:
         raise ErrorReply(
             "ERR The stream has exhausted the last possible ID, unable to add more items"
         )
-    if wanted is None:
+    if given is None:
         return (now, 0) if now > last[0] else next_id(last)
-    if is_open and wanted[0] == last[0] and last[1] < PART_MAX:
-        wanted = next_id(last)
-    if wanted <= last and (last != FIRST or stream.added or not is_open):
+    if is_partial and given[0] == last[0] and last[1] < PART_MAX:
+        given = next_id(last)
+    if given <= last and (last != FIRST or stream.added or not is_partial):
         raise ErrorReply(
             "ERR The ID specified in XADD is equal or smaller than the target stream top item"
         )
-    return wanted
+    return given
 
 
 def xtrim(rows: Rows, args: Args) -> Reply:
@@ -234,10 +234,10 @@ def xtrim(rows: Rows, args: Args) -> Reply:
     stream = rows.get_as(key, Stream)
     if stream is None:
         return 0
-    gone = _trim(stream, trimming)
-    if gone:
+    trimmed = _trim(stream, trimming)
+    if trimmed:
         rows.save(key, stream)
-    return gone
+    return trimmed
 
 
 def xlen(rows: Rows, args: Args) -> Reply:
@@ -250,11 +250,11 @@ def xdel(rows: Rows, args: Args) -> Reply:
     if stream is None:
         return 0
     ids = [parse_id(text) for text in texts]
-    there = [format_id(id) for id in stream.entries.find(ids)]
-    if there:
-        stream.apply("XDEL", *there)
+    existing = [format_id(id) for id in stream.entries.find(ids)]
+    if existing:
+        stream.apply("XDEL", *existing)
         rows.save(key, stream)
-    return len(there)
+    return len(existing)
 
 
 def xrange(rows: Rows, args: Args) -> Reply:
@@ -334,7 +334,7 @@ class ReadOptions:
     """Timeout in milliseconds. 0 waits indefinitely, and None does not block."""
     group: bytes = b""
     consumer: bytes = b""
-    takes: bool = False
+    is_noack: bool = False
     """Whether entries are acknowledged on delivery (`NOACK`)."""
 
 
@@ -343,25 +343,25 @@ def parse_read_options(args: Args, command: str) -> ReadOptions:
     count: int | None = None
     block: int | None = None
     names: Args = ()
-    takes = False
+    is_noack = False
     at = 0
     while at < len(args):
-        word, more = args[at].upper(), len(args) - at - 1
-        if word == b"BLOCK" and more:
+        word, remaining = args[at].upper(), len(args) - at - 1
+        if word == b"BLOCK" and remaining:
             at += 1
             invalid = "ERR timeout is not an integer or out of range"
             block = parse_at_least(args[at], 0, "ERR timeout is negative", invalid)
-        elif word == b"COUNT" and more:
+        elif word == b"COUNT" and remaining:
             at += 1
             count = parse_integer(args[at])
-        elif word == b"GROUP" and more >= 2:
+        elif word == b"GROUP" and remaining >= 2:
             _require_xreadgroup(command, "GROUP")
             names = args[at + 1 : at + 3]
             at += 2
         elif word == b"NOACK":
             _require_xreadgroup(command, "NOACK")
-            takes = True
-        elif word == b"STREAMS" and more:
+            is_noack = True
+        elif word == b"STREAMS" and remaining:
             break
         else:
             raise ErrorReply(SYNTAX)
@@ -379,7 +379,7 @@ def parse_read_options(args: Args, command: str) -> ReadOptions:
     half = len(named) // 2
     count = count if count is not None and count > 0 else None
     group, consumer = names or (b"", b"")
-    return ReadOptions(named[:half], named[half:], count, block, group, consumer, takes)
+    return ReadOptions(named[:half], named[half:], count, block, group, consumer, is_noack)
 
 
 def _require_xreadgroup(command: str, option: str) -> None:
@@ -390,11 +390,11 @@ def _require_xreadgroup(command: str, option: str) -> None:
 
 
 def xread(rows: Rows, args: Args) -> Reply:
-    wanted = parse_read_options(args, "XREAD")
-    rows.prefetch(wanted.keys)
+    options = parse_read_options(args, "XREAD")
+    rows.prefetch(options.keys)
     found = NamedPairs()
     requested: list[tuple[bytes, Stream | None, Id]] = []
-    for key, text in zip(wanted.keys, wanted.ids, strict=True):
+    for key, text in zip(options.keys, options.ids, strict=True):
         stream = rows.get_as(key, Stream)
         if text == b">":
             raise ErrorReply(
@@ -405,7 +405,7 @@ def xread(rows: Rows, args: Args) -> Reply:
         requested.append((key, stream, last if text == b"$" else parse_id(text)))
     steps = 0
     for key, stream, after in requested:
-        if stream is not None and (entries := stream.entries_after(after, wanted.count)):
+        if stream is not None and (entries := stream.entries_after(after, options.count)):
             check_steps(steps := steps + ENTRY_STEPS * len(entries))
             found.append((key, _entries_reply(entries)))
     return found or NULL_ARRAY
@@ -413,9 +413,9 @@ def xread(rows: Rows, args: Args) -> Reply:
 
 def resolve_last_ids(rows: Rows, args: Args) -> Args:
     """Replace each `$` with the stream's current last ID, for an `XREAD` that starts to block."""
-    wanted = parse_read_options(args, "XREAD")
+    options = parse_read_options(args, "XREAD")
     ids = []
-    for key, text in zip(wanted.keys, wanted.ids, strict=True):
+    for key, text in zip(options.keys, options.ids, strict=True):
         if text == b"$":
             stream = rows.get_as(key, Stream)
             text = format_id(FIRST if stream is None else stream.last)
@@ -424,12 +424,12 @@ def resolve_last_ids(rows: Rows, args: Args) -> Args:
 
 
 def xreadgroup(rows: Rows, args: Args) -> Reply:
-    wanted = parse_read_options(args, "XREADGROUP")
-    rows.prefetch(wanted.keys)
+    options = parse_read_options(args, "XREADGROUP")
+    rows.prefetch(options.keys)
     requested: list[tuple[bytes, Stream, Group, Id | None]] = []
-    for key, text in zip(wanted.keys, wanted.ids, strict=True):
+    for key, text in zip(options.keys, options.ids, strict=True):
         stream, group = _stream_and_group(
-            rows, key, wanted.group, " in XREADGROUP with GROUP option"
+            rows, key, options.group, " in XREADGROUP with GROUP option"
         )
         if text == b"$":
             raise ErrorReply(
@@ -441,14 +441,14 @@ def xreadgroup(rows: Rows, args: Args) -> Reply:
     found = NamedPairs()
     # This is checked in advance, because a command that fails must not have delivered anything.
     counts = [
-        _max_deliverable(stream, group, wanted, after) for _, stream, group, after in requested
+        _max_deliverable(stream, group, options, after) for _, stream, group, after in requested
     ]
     check_steps(ENTRY_STEPS * sum(counts))
     for key, stream, group, after in requested:
         if after is not None:
-            found.append((key, _redeliver(rows, stream, wanted, after)))
-        elif entries := stream.entries_after(group.last, wanted.count):
-            _deliver(rows, stream, group, wanted, [id for id, _ in entries])
+            found.append((key, _redeliver(rows, stream, options, after)))
+        elif entries := stream.entries_after(group.last, options.count):
+            _deliver(rows, stream, group, options, [id for id, _ in entries])
             found.append((key, _entries_reply(entries)))
         else:
             continue
@@ -456,36 +456,36 @@ def xreadgroup(rows: Rows, args: Args) -> Reply:
     return found or NULL_ARRAY
 
 
-def _max_deliverable(stream: Stream, group: Group, wanted: ReadOptions, after: Id | None) -> int:
+def _max_deliverable(stream: Stream, group: Group, options: ReadOptions, after: Id | None) -> int:
     """Return an upper bound on the entries that `XREADGROUP` returns from one stream."""
-    if wanted.count is not None:
-        return min(wanted.count, stream.added)
+    if options.count is not None:
+        return min(options.count, stream.added)
     if after is not None:
-        return stream.pending_count(wanted.group, wanted.consumer)
+        return stream.pending_count(options.group, options.consumer)
     return 0 if group.last >= stream.last else len(stream) - stream.rank_range(group.last, LAST)[0]
 
 
-def _redeliver(rows: Rows, stream: Stream, wanted: ReadOptions, after: Id) -> list[Reply]:
+def _redeliver(rows: Rows, stream: Stream, options: ReadOptions, after: Id) -> list[Reply]:
     """Return the consumer's pending entries, and record another delivery of each.
 
     A deleted entry has no fields, and does not count as delivered.
     """
-    pending = stream.pending(wanted.group, wanted.consumer, next_id(after), wanted.count)
+    pending = stream.pending(options.group, options.consumer, next_id(after), options.count)
     entries = stream.entries.find([id for id, _ in pending])
     by_count: dict[int, list[bytes]] = {}
     for id, each in pending:
         if id in entries:
             by_count.setdefault(each.times + 1, []).append(format_id(id))
     now = _now_ms(rows)
-    stream.apply("XCONSUMER", wanted.group, wanted.consumer, now)
+    stream.apply("XCONSUMER", options.group, options.consumer, now)
     for times, texts in by_count.items():
-        stream.apply("XCLAIM", wanted.group, wanted.consumer, now, times, *texts)
+        stream.apply("XCLAIM", options.group, options.consumer, now, times, *texts)
     return [
         [format_id(id), list(entries[id]) if id in entries else NULL_ARRAY] for id, _ in pending
     ]
 
 
-def _deliver(rows: Rows, stream: Stream, group: Group, wanted: ReadOptions, ids: list[Id]) -> None:
+def _deliver(rows: Rows, stream: Stream, group: Group, options: ReadOptions, ids: list[Id]) -> None:
     """Record the delivery of entries that no consumer in the group has received yet."""
     read = group.read
     for id in ids:
@@ -494,10 +494,10 @@ def _deliver(rows: Rows, stream: Stream, group: Group, wanted: ReadOptions, ids:
         elif stream.added:
             read = stream.count_through(id)
     now = _now_ms(rows)
-    stream.apply("XGROUP", wanted.group, format_id(ids[-1]), read)
-    stream.apply("XCONSUMER", wanted.group, wanted.consumer, now)
-    if not wanted.takes:
-        stream.apply("XCLAIM", wanted.group, wanted.consumer, now, 1, *map(format_id, ids))
+    stream.apply("XGROUP", options.group, format_id(ids[-1]), read)
+    stream.apply("XCONSUMER", options.group, options.consumer, now)
+    if not options.is_noack:
+        stream.apply("XCLAIM", options.group, options.consumer, now, 1, *map(format_id, ids))
 
 
 # Consumer groups
@@ -513,10 +513,10 @@ def xgroup(rows: Rows, args: Args) -> Reply:
         return [
             SimpleString(b"XGROUP (CREATE | SETID | DESTROY | CREATECONSUMER | DELCONSUMER) ...")
         ]
-    command, least, most = _GROUP_COMMANDS.get(word, (None, 0, 0))
+    command, min_args, max_args = _GROUP_COMMANDS.get(word, (None, 0, 0))
     if command is None and word != b"HELP":
         raise ErrorReply(_unknown_subcommand(args[0], "XGROUP"))
-    if command is None or not least <= len(args) - 1 <= most:
+    if command is None or not min_args <= len(args) - 1 <= max_args:
         raise ErrorReply(_arity_error(args[0], "xgroup"))
     return command(rows, args[1], args[2], args[3:])
 
@@ -554,10 +554,10 @@ def _require_group(rows: Rows, key: bytes, name: bytes) -> tuple[Stream, Group]:
 
 def _parse_group_options(words: Sequence[bytes]) -> tuple[int, bool]:
     """Parse a group's options into the `ENTRIESREAD` count and the `MKSTREAM` flag."""
-    read, makes, at = UNKNOWN, False, 0
+    read, creates_stream, at = UNKNOWN, False, 0
     while at < len(words):
         if words[at].upper() == b"MKSTREAM":
-            makes = True
+            creates_stream = True
         elif words[at].upper() == b"ENTRIESREAD" and at + 1 < len(words):
             at += 1
             error = "ERR value for ENTRIESREAD must be positive or -1"
@@ -565,15 +565,15 @@ def _parse_group_options(words: Sequence[bytes]) -> tuple[int, bool]:
         else:
             raise ErrorReply(_unknown_subcommand(b"CREATE", "XGROUP"))
         at += 1
-    return read, makes
+    return read, creates_stream
 
 
 def _create_group(rows: Rows, key: bytes, name: bytes, words: Args) -> Reply:
     text, *options = words
-    read, makes = _parse_group_options(options)
+    read, creates_stream = _parse_group_options(options)
     stream = rows.get_as(key, Stream)
     if stream is None:
-        stream = Stream() if makes else _require_stream(rows, key)
+        stream = Stream() if creates_stream else _require_stream(rows, key)
     last = stream.last if text == b"$" else parse_id(text)
     if name in stream.groups:
         # Wire format: Redis clients match this text to ignore an existing group.
@@ -585,8 +585,8 @@ def _create_group(rows: Rows, key: bytes, name: bytes, words: Args) -> Reply:
 
 def _set_group_id(rows: Rows, key: bytes, name: bytes, words: Args) -> Reply:
     text, *options = words
-    read, makes = _parse_group_options(options)
-    if makes:
+    read, creates_stream = _parse_group_options(options)
+    if creates_stream:
         raise ErrorReply(_unknown_subcommand(b"SETID", "XGROUP"))
     stream, _ = _require_group(rows, key, name)
     last = stream.last if text == b"$" else parse_bound(text, True)
@@ -649,11 +649,11 @@ def xack(rows: Rows, args: Args) -> Reply:
     if stream is None or name not in stream.groups:
         return 0
     ids = [parse_id(text) for text in texts]
-    there = [format_id(id) for id in stream.find_pending(name, ids)]
-    if there:
-        stream.apply("XACK", name, *there)
+    existing = [format_id(id) for id in stream.find_pending(name, ids)]
+    if existing:
+        stream.apply("XACK", name, *existing)
         rows.save(key, stream)
-    return len(there)
+    return len(existing)
 
 
 def xpending(rows: Rows, args: Args) -> Reply:
@@ -695,10 +695,10 @@ def _pending_summary(stream: Stream, name: bytes) -> list[Reply]:
 
 
 def xclaim(rows: Rows, args: Args) -> Reply:
-    key, name, consumer, least = args[:4]
+    key, name, consumer, min_idle = args[:4]
     words = deque(args[4:])
     stream, group = _stream_and_group(rows, key, name)
-    idle = max(parse_integer(least, "ERR Invalid min-idle-time argument for XCLAIM"), 0)
+    idle = max(parse_integer(min_idle, "ERR Invalid min-idle-time argument for XCLAIM"), 0)
     ids: list[Id] = []
     while words:
         try:
@@ -741,8 +741,8 @@ def xclaim(rows: Rows, args: Args) -> Reply:
             continue
         if pending and now - pending.since < idle:
             continue
-        had = pending.times if pending else 1  # As in Redis, FORCE itself counts as a delivery.
-        count = had + (b"JUSTID" not in options) if times is None else times
+        deliveries = pending.times if pending else 1  # As in Redis, FORCE counts as a delivery.
+        count = deliveries + (b"JUSTID" not in options) if times is None else times
         if not claimed:
             stream.apply("XCONSUMER", name, consumer, now)
         stream.apply("XCLAIM", name, consumer, since, count, format_id(id))
@@ -756,9 +756,9 @@ def xclaim(rows: Rows, args: Args) -> Reply:
 
 
 def xautoclaim(rows: Rows, args: Args) -> Reply:
-    key, name, consumer, least, start = args[:5]
+    key, name, consumer, min_idle, start = args[:5]
     words = deque(args[5:])
-    idle = max(parse_integer(least, "ERR Invalid min-idle-time argument for XAUTOCLAIM"), 0)
+    idle = max(parse_integer(min_idle, "ERR Invalid min-idle-time argument for XAUTOCLAIM"), 0)
     first = parse_bound(start, True)
     count, only_ids = 100, False
     while words:
@@ -774,28 +774,28 @@ def xautoclaim(rows: Rows, args: Args) -> Reply:
     stream, _ = _stream_and_group(rows, key, name)
     now = _now_ms(rows)
     claimed: list[Id] = []
-    gone: list[bytes] = []
+    deleted: list[bytes] = []
     todo = stream.pending(name, None, first, count * ATTEMPTS + 1)
     entries = stream.entries.find([id for id, _ in todo])
     at = 0
-    while at < min(len(todo), count * ATTEMPTS) and len(claimed) + len(gone) < count:
+    while at < min(len(todo), count * ATTEMPTS) and len(claimed) + len(deleted) < count:
         id, pending = todo[at]
         at += 1
         if id not in entries:
             stream.apply("XACK", name, format_id(id))
-            gone.append(format_id(id))
+            deleted.append(format_id(id))
         elif now - pending.since >= idle:
             if not claimed:
                 stream.apply("XCONSUMER", name, consumer, now)
             deliveries = pending.times + (not only_ids)
             stream.apply("XCLAIM", name, consumer, now, deliveries, format_id(id))
             claimed.append(id)
-    if claimed or gone:
+    if claimed or deleted:
         rows.save(key, stream)
     cursor = format_id(todo[at][0] if at < len(todo) else FIRST)
     if only_ids:
-        return [cursor, [format_id(id) for id in claimed], gone]
-    return [cursor, _entries_reply([(id, entries[id]) for id in claimed]), gone]
+        return [cursor, [format_id(id) for id in claimed], deleted]
+    return [cursor, _entries_reply([(id, entries[id]) for id in claimed]), deleted]
 
 
 # Introspection

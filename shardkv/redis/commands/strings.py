@@ -117,13 +117,13 @@ def set_(rows: Rows, args: Args) -> Reply:
         else:
             raise ErrorReply(SYNTAX)
         at += 1
-    ends: float | Keep | None = KEEP if unit else None
+    expires_at: float | Keep | None = KEEP if unit else None
     if unit in UNITS:
-        ends = parse_expiry(unit, time, rows.now, "set")
+        expires_at = parse_expiry(unit, time, rows.now, "set")
     old = rows.get_string(key) if wants_old else None
     if (only_new and rows.get(key) is not None) or (only_old and rows.get(key) is None):
         return old
-    rows.put(key, checked_value(value), ends)
+    rows.put(key, checked_value(value), expires_at)
     return old if wants_old else OK
 
 
@@ -261,9 +261,9 @@ def _add(rows: Rows, key: bytes, number: int) -> int:
 
 def incrbyfloat(rows: Rows, args: Args) -> Reply:
     old = rows.get_string(args[0])
-    more = parse_decimal(args[1])
+    increment = parse_decimal(args[1])
     value = b"0" if old is None else old
-    text = add_decimals(parse_decimal(value), more)
+    text = add_decimals(parse_decimal(value), increment)
     rows.put(args[0], text, KEEP)
     return text
 
@@ -298,23 +298,23 @@ def add_decimals(one: Decimal, other: Decimal) -> bytes:
 
 
 def lcs(rows: Rows, args: Args) -> Reply:
-    wants_length = wants_places = with_lengths = False
-    least, at = 0, 2
+    wants_length = wants_indexes = with_lengths = False
+    min_length, at = 0, 2
     while at < len(args):
         word = args[at].upper()
         if word == b"LEN":
             wants_length = True
         elif word == b"IDX":
-            wants_places = True
+            wants_indexes = True
         elif word == b"WITHMATCHLEN":
             with_lengths = True
         elif word == b"MINMATCHLEN" and at + 1 < len(args):
             at += 1
-            least = max(parse_integer(args[at]), 0)
+            min_length = max(parse_integer(args[at]), 0)
         else:
             raise ErrorReply(SYNTAX)
         at += 1
-    if wants_length and wants_places:
+    if wants_length and wants_indexes:
         raise ErrorReply("ERR If you want both the length and indexes, please just use IDX.")
     values = [b"" if row is None else row.value for row in map(rows.get, args[:2])]
     if any(type(value) is not bytes for value in values):
@@ -326,12 +326,12 @@ def lcs(rows: Rows, args: Args) -> Reply:
     matches, common = _longest_common(*values)
     if wants_length:
         return len(common)
-    if not wants_places:
+    if not wants_indexes:
         return common
     shown: list[Reply] = [
         [[a, a + length - 1], [b, b + length - 1], *([length] if with_lengths else [])]
         for a, b, length in matches
-        if length >= least
+        if length >= min_length
     ]
     return {b"matches": shown, b"len": len(common)}
 
@@ -344,8 +344,8 @@ def _longest_common(one: bytes, other: bytes) -> tuple[list[tuple[int, int, int]
     table = [[0] * (len(other) + 1)]
     for byte in one:
         above, row = table[-1], [0]
-        for at, also in enumerate(other):
-            row.append(above[at] + 1 if byte == also else max(above[at + 1], row[at]))
+        for at, other_byte in enumerate(other):
+            row.append(above[at] + 1 if byte == other_byte else max(above[at + 1], row[at]))
         table.append(row)
     matches: list[tuple[int, int, int]] = []
     common = bytearray()

@@ -51,7 +51,7 @@ class Call(NamedTuple):
     name: str
     args: Sequence[bytes]
     db: int = 0
-    look: BlockingAttempt = BlockingAttempt.ONLY
+    attempt: BlockingAttempt = BlockingAttempt.ONLY
 
     @property
     def command(self) -> Command:

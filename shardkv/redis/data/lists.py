@@ -43,13 +43,13 @@ class List(Value):
         """Return the items in `[start, stop)`."""
         return [item for _, item in self._items.slice(start, stop)]
 
-    def indexes_of(self, item: bytes, is_forward: bool = True, longest: int = 0) -> Iterator[int]:
-        """Yield the indexes of `item` among the `longest` items (0 for all) at one end.
+    def indexes_of(self, item: bytes, is_forward: bool = True, maxlen: int = 0) -> Iterator[int]:
+        """Yield the indexes of `item` among the `maxlen` items (0 for all) at one end.
 
         Segments are read lazily, so a caller that stops early reads few of them.
         """
         length = len(self)
-        done, total = 0, min(longest or length, length)
+        done, total = 0, min(maxlen or length, length)
         while done < total:
             more = min(max(3 * done, 64), total - done)
             start = done if is_forward else length - done - more
@@ -58,28 +58,28 @@ class List(Value):
             yield from found if is_forward else reversed(found)
             done += more
 
-    def splice(self, at: int, gone: int, items: Sequence[bytes] = ()) -> None:
-        """Replace the `gone` items starting at index `at` with `items`."""
-        if gone and items:
-            self.apply("LPUT", at, gone, *items)
-        elif gone and at == 0:
-            self.apply("LPOP", gone)
-        elif gone and at + gone == len(self):
-            self.apply("RPOP", gone)
+    def splice(self, at: int, removed: int, items: Sequence[bytes] = ()) -> None:
+        """Replace the `removed` items starting at index `at` with `items`."""
+        if removed and items:
+            self.apply("LPUT", at, removed, *items)
+        elif removed and at == 0:
+            self.apply("LPOP", removed)
+        elif removed and at + removed == len(self):
+            self.apply("RPOP", removed)
         elif items and at == len(self):
             self.apply("RPUSH", *items)
         elif items and at == 0:
             self.apply("LPUSH", *reversed(items))
-        elif gone or items:
-            self.apply("LPUT", at, gone, *items)
+        elif removed or items:
+            self.apply("LPUT", at, removed, *items)
 
     def _insert(self, at: int, items: Sequence[bytes]) -> None:
         keys = self._new_keys(at, at, len(items))
         if len(keys[0]) > KEY_LENGTH_MAX:
             start = stop = at
             while len(keys[0]) > KEY_LENGTH_MAX // 2:
-                reach = stop - start + 1
-                start, stop = max(start - reach, 0), min(stop + reach, len(self))
+                margin = stop - start + 1
+                start, stop = max(start - margin, 0), min(stop + margin, len(self))
                 keys = self._new_keys(start, stop, stop - start + len(items))
             items = [*self.read(start, at), *items, *self.read(at, stop)]
             self._items.remove(start, stop)
@@ -99,15 +99,15 @@ class List(Value):
     # Effect implementations
 
     def _put(self, args: Sequence[Any]) -> None:
-        at, gone, *items = args
+        at, removed, *items = args
         check_bytes(items)
-        if not (type(at) is type(gone) is int and 0 <= at <= at + gone <= len(self)):
+        if not (type(at) is type(removed) is int and 0 <= at <= at + removed <= len(self)):
             raise IndexError("list range out of bounds")
-        if shared := min(gone, len(items)):
+        if shared := min(removed, len(items)):
             replaced = zip(self._items.slice(at, at + shared), items, strict=False)
             self._items.update({key: item for (key, _), item in replaced})
-        if gone > shared:
-            self._items.remove(at + shared, at + gone)
+        if removed > shared:
+            self._items.remove(at + shared, at + removed)
         elif len(items) > shared:
             self._insert(at + shared, items[shared:])
 

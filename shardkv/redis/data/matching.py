@@ -23,24 +23,24 @@ def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
     """
     if len(pattern) > PATTERN_BYTES_MAX:
         raise ErrorReply(f"ERR pattern is limited to {PATTERN_BYTES_MAX} bytes, got {len(pattern)}")
-    stretches = [b""]
+    parts = [b""]
     at = 0
     while at < len(pattern):
         char = pattern[at : at + 1]
         at += 1
         if char == b"*":
-            stretches.append(b"")
+            parts.append(b"")
         elif char == b"?":
-            stretches[-1] += b"."
+            parts[-1] += b"."
         elif char == b"[":
             part, at = _translate_class(pattern, at)
-            stretches[-1] += part
+            parts[-1] += part
         else:
             if char == b"\\" and at < len(pattern):
                 char = pattern[at : at + 1]
                 at += 1
-            stretches[-1] += re.escape(char)
-    first, *rest = stretches
+            parts[-1] += re.escape(char)
+    first, *rest = parts
     if rest:
         first += b"".join([b"(?>.*?%b)" % each for each in rest[:-1] if each])
         first += b".*" + rest[-1]

@@ -116,13 +116,13 @@ class RunResult(NamedTuple):
     Attributes:
         missing: The keys that the run needed but did not have. If there are any, the other fields
             are meaningless.
-        is_whole: Whether a command read several keys, which must then form a consistent snapshot.
+        needs_snapshot: Whether a command read several keys, which must then be consistent.
         rows: The `Rows` that the run used, or None if it ran in another process.
     """
 
     answers: list[Reply]
     missing: Iterable[bytes] = ()
-    is_whole: bool = False
+    needs_snapshot: bool = False
     checks: Sequence[Version] = ()
     writes: Sequence[Written] = ()
     rows: "Rows | None" = None
@@ -132,7 +132,7 @@ class CachedRow(NamedTuple):
     """A key's value and expiry time, including the changes that commands have made."""
 
     value: Any
-    ends: float | None
+    expires_at: float | None
     """The expiry time in seconds since the epoch, which is always after `Rows.now`, or None."""
     keeps_ttl: bool = False
     """Whether no command has replaced the key or its TTL, so that the stored TTL still applies."""
@@ -153,7 +153,7 @@ class Rows:
     Attributes:
         db: The database of the current command.
         missing: The store keys that the run needed but did not have.
-        is_whole: Whether a command read several keys, which must then form a consistent snapshot.
+        needs_snapshot: Whether a command read several keys, which must then be consistent.
     """
 
     def __init__(
@@ -167,9 +167,9 @@ class Rows:
     ) -> None:
         self.now = now
         self.db = 0
-        self.look = BlockingAttempt.ONLY
+        self.attempt = BlockingAttempt.ONLY
         self.missing: dict[bytes, None] = {}
-        self.is_whole = False
+        self.needs_snapshot = False
         self._seen = seen
         self._cached_rows = cached_row
         self._load = load
@@ -182,7 +182,7 @@ class Rows:
         self._cached: dict[bytes, CachedRow | None] = {}
         self._changed: dict[bytes, None] = {}
         self._touched: dict[bytes, None] = {}
-        self._is_loose = False
+        self._is_non_atomic = False
         self._published: list[Written] = []
 
     @cached_property
@@ -196,16 +196,20 @@ class Rows:
         return self._cached.keys()
 
     def begin_command(
-        self, db: int, *, is_loose: bool = False, look: BlockingAttempt = BlockingAttempt.ONLY
+        self,
+        db: int,
+        *,
+        is_non_atomic: bool = False,
+        attempt: BlockingAttempt = BlockingAttempt.ONLY,
     ) -> None:
         """Start a command in database `db`.
 
         Args:
-            is_loose: Whether the command may read each key at a different point in time.
+            is_non_atomic: Whether the command may read each key at a different point in time.
         """
-        self.db, self.look = db, look
+        self.db, self.attempt = db, attempt
         self._touched = {}
-        self._is_loose = is_loose
+        self._is_non_atomic = is_non_atomic
 
     def require(self, names: Iterable[bytes]) -> None:
         """Return once all these store keys are in the read set.
@@ -233,21 +237,21 @@ class Rows:
         """
         name = store_key(key, self.db if db is None else db)
         self._touched[name] = None
-        if len(self._touched) > 1 and not self._is_loose:
-            self.is_whole = True
+        if len(self._touched) > 1 and not self._is_non_atomic:
+            self.needs_snapshot = True
         if name in self._cached:
             return self._cached[name]
         seen = self._seen.get(name)
         if seen is None or seen.version is None:
             self.require((name,))
             seen = self._seen[name]
-        kept: CachedRow | None = None
+        entry: CachedRow | None = None
         if seen.data is not None:
             # The store reports 0 for a key whose expiry it has postponed, as after an election.
-            ends = None if seen.ttl_ms is None else self.now + max(seen.ttl_ms, 1) / 1000
-            kept = CachedRow(self._decode_row(name, seen), ends, keeps_ttl=True)
-        self._cached[name] = kept
-        return kept
+            expires_at = None if seen.ttl_ms is None else self.now + max(seen.ttl_ms, 1) / 1000
+            entry = CachedRow(self._decode_row(name, seen), expires_at, keeps_ttl=True)
+        self._cached[name] = entry
+        return entry
 
     def _decode_row(self, name: bytes, seen: ReadRow) -> Any:
         # An earlier run may have modified the value and then ended without committing.
@@ -276,7 +280,7 @@ class Rows:
             row = known or self._seen[name]
             segment = Segment(row.data) if row.value is None else row.value
             self._cached[name] = CachedRow(segment, None)
-        nodes = [kept and kept.value.node for kept in map(self._cached.get, names)]
+        nodes = [entry and entry.value.node for entry in map(self._cached.get, names)]
         found = [node for node in nodes if node is not None and node.height == height]
         if len(found) < len(nodes):
             self._incomplete_home = home
@@ -289,12 +293,12 @@ class Rows:
         Raises:
             ErrorReply: The key has another type.
         """
-        kept = self.get(key)
-        if kept is None:
+        entry = self.get(key)
+        if entry is None:
             return None
-        if type(kept.value) is not bytes:
+        if type(entry.value) is not bytes:
             raise ErrorReply(WRONG_TYPE)
-        return kept.value
+        return entry.value
 
     def get_as(self, key: bytes, kind: type[V]) -> V | None:
         """Return the value of a key of type `kind`, or None. Call `save` after modifying it.
@@ -302,12 +306,12 @@ class Rows:
         Raises:
             ErrorReply: The key has another type.
         """
-        kept = self.get(key)
-        if kept is None:
+        entry = self.get(key)
+        if entry is None:
             return None
-        if type(kept.value) is not kind:
-            raise ErrorReply(CHANGED if isinstance(kept.value, CorruptValue) else WRONG_TYPE)
-        return kept.value
+        if type(entry.value) is not kind:
+            raise ErrorReply(CHANGED if isinstance(entry.value, CorruptValue) else WRONG_TYPE)
+        return entry.value
 
     def has_type(self, key: bytes, kind: type[Value]) -> bool:
         """Return whether the key exists and has this type."""
@@ -338,10 +342,10 @@ class Rows:
         """
         name = LISTINGS + msgpack.packb((command, self.db, args))
         self.require((name,))
-        answer = msgpack.unpackb(self._seen[name].data or b"")
-        if isinstance(answer, str):
-            raise ErrorReply(answer)
-        return answer
+        reply = msgpack.unpackb(self._seen[name].data or b"")
+        if isinstance(reply, str):
+            raise ErrorReply(reply)
+        return reply
 
     def save(self, key: bytes, value: Value) -> None:
         """Write a modified value and keep its TTL, or delete the key if the value is empty."""
@@ -360,25 +364,25 @@ class Rows:
         self.require([name for name in names if name not in self._cached])
 
     def put(
-        self, key: bytes, value: Any, ends: float | Keep | None = None, db: int | None = None
+        self, key: bytes, value: Any, expires_at: float | Keep | None = None, db: int | None = None
     ) -> None:
         """Write a key.
 
-        `ends` is its expiry time, `KEEP` to keep the current one, or None for no TTL. A time that
-        has passed deletes the key.
+        `expires_at` is its expiry time, `KEEP` to keep the current one, or None for no TTL.
+        A time that has passed deletes the key.
 
         Raises:
             ErrorReply: The key is reserved, or the value is a file.
         """
         name = store_key(key, self.db if db is None else db)
-        if isinstance(ends, Keep):
+        if isinstance(expires_at, Keep):
             before = self.get(key, db)
             self._cached[name] = before._replace(value=value) if before else CachedRow(value, None)
         else:
-            is_past = ends is not None and ends <= self.now
+            is_past = expires_at is not None and expires_at <= self.now
             if isinstance(value, File) and not is_past:
                 raise ErrorReply(WRONG_TYPE)
-            self._cached[name] = None if is_past else CachedRow(value, ends)
+            self._cached[name] = None if is_past else CachedRow(value, expires_at)
         self._changed[name] = None
 
     def delete(self, key: bytes) -> bool:
@@ -403,7 +407,7 @@ class Rows:
             if not self.missing:
                 with suppress(RowNotLoaded):  # Computing the writes may require more segments.
                     checks, writes = self.commit(watched)
-                    return RunResult(answers, (), self.is_whole, checks, writes, self)
+                    return RunResult(answers, (), self.needs_snapshot, checks, writes, self)
             return RunResult([], tuple(self.missing | dict.fromkeys(self._segments_ahead())))
         finally:
             self._release_trees()
@@ -433,21 +437,22 @@ class Rows:
         writes: list[Written] = []
         owned, foreign_homes = self._changed_collections()
         for name in self._changed:
-            kept, version = self._cached[name], expected.get(name)
+            entry, version = self._cached[name], expected.get(name)
             seen = self._seen.get(name, UNREAD)
-            if kept is None:
+            if entry is None:
                 if version != 0:
                     writes.append(Delete(name, version))
                     expected.pop(name, None)
                 continue
             ttl: float | Keep | None = KEEP
-            if not kept.keeps_ttl:
-                ttl = None if kept.ends is None else max(kept.ends - self.now, TTL_SECONDS_MIN)
-            change = (name, seen.data, kept.value, version, ttl)
-            if isinstance(kept.value, Value):
-                if kept.value.home in foreign_homes:
-                    raise SegmentMissing(kept.value.home)
-                write = None if kept.value.home else inline_write(*change)
+            if not entry.keeps_ttl:
+                expiry = entry.expires_at
+                ttl = None if expiry is None else max(expiry - self.now, TTL_SECONDS_MIN)
+            change = (name, seen.data, entry.value, version, ttl)
+            if isinstance(entry.value, Value):
+                if entry.value.home in foreign_homes:
+                    raise SegmentMissing(entry.value.home)
+                write = None if entry.value.home else inline_write(*change)
                 writes.append(write or segments.store(*change))
             else:
                 writes.append(string_write(*change))
@@ -488,11 +493,11 @@ class Rows:
         """
         self._release_trees()
         return {
-            name: self._seen[name]._replace(value=kept.value)
-            for name, kept in self._cached.items()
-            if kept is not None
-            and isinstance(kept.value, Value)
-            and kept.value.data is not None
+            name: self._seen[name]._replace(value=entry.value)
+            for name, entry in self._cached.items()
+            if entry is not None
+            and isinstance(entry.value, Value)
+            and entry.value.data is not None
             and name in self._seen
             and name not in self._changed
         }
@@ -512,15 +517,15 @@ class Rows:
                 else:
                     found.pop(name, None)
                 continue
-            kept = self._cached.get(name)
-            if kept is None or not isinstance(kept.value, Value):
+            entry = self._cached.get(name)
+            if entry is None or not isinstance(entry.value, Value):
                 continue
-            for tree in kept.value.trees:
+            for tree in entry.value.trees:
                 tree.release()
             assert isinstance(write, Put | Append) and isinstance(write.value, bytes)
             before = self._seen[name].data or b"" if isinstance(write, Append) else b""
-            kept.value.data, kept.value.effects = before + write.value, []
-            found[name] = ReadRow(kept.value.data, version, None, kept.value)
+            entry.value.data, entry.value.effects = before + write.value, []
+            found[name] = ReadRow(entry.value.data, version, None, entry.value)
         return found
 
 

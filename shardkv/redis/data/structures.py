@@ -31,7 +31,7 @@ class Value:
         effects: The effects applied since the value was read or created.
         data: The stored bytes that the value was decoded from.
         compact_at_bytes: Compaction is considered when the stored size exceeds this many bytes.
-        few: Compaction is also considered when the member count drops below this number.
+        compact_below: Compaction is also considered below this member count.
         trees: The trees that hold the value's elements once it is segmented.
         home: The prefix of the segments' keys (`redis_segments.py`), or empty for a small value.
         owner: The store key that the segments belong to.
@@ -46,7 +46,7 @@ class Value:
         self.effects: list[Effect] = []
         self.data: bytes | None = None
         self.compact_at_bytes = COMPACT_BYTES_MIN
-        self.few = 0
+        self.compact_below = 0
         self.trees = trees
         self.home = self.owner = b""
 

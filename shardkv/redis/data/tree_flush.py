@@ -216,13 +216,13 @@ def _join(run: Sequence[Child]) -> Node:
     return joined
 
 
-def _split_evenly(weights: Sequence[float], least: float) -> Iterator[tuple[int, int]]:
+def _split_evenly(weights: Sequence[float], min_weight: float) -> Iterator[tuple[int, int]]:
     """Split items into ranges of similar total weight, at most 1 unless one item weighs more.
 
     Args:
-        least: The minimum weight of an item.
+        min_weight: The minimum weight of an item.
     """
-    weights = [max(weight, least) for weight in weights]
+    weights = [max(weight, min_weight) for weight in weights]
     total = sum(weights)
     target = total / (int(total) + 1)
     start, taken = 0, 0.0

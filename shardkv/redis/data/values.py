@@ -201,20 +201,21 @@ def inline_write(
     """
     if len(value) > INLINE_BYTES_MAX:
         return None
-    more = None if before is None or value.data is not before else pack_effects(value.effects)
-    length = len(before or b"") + len(more or b"")
-    if more is not None and length <= value.compact_at_bytes and len(value) >= value.few:
-        return Append(name, more, version, ttl)
-    whole = MARK + pack_effects(value.as_effects())
-    if len(whole) > INLINE_BYTES_MAX:
+    appended = None if before is None or value.data is not before else pack_effects(value.effects)
+    length = len(before or b"") + len(appended or b"")
+    is_due = length > value.compact_at_bytes or len(value) < value.compact_below
+    if appended is not None and not is_due:
+        return Append(name, appended, version, ttl)
+    compacted = MARK + pack_effects(value.as_effects())
+    if len(compacted) > INLINE_BYTES_MAX:
         return None
-    worth = len(whole) + min(len(whole), INLINE_BYTES_MAX // 2) + COMPACT_BYTES_MIN
-    value.few = len(value) // 2
-    if more is None or length > worth:
-        value.compact_at_bytes = min(worth, INLINE_BYTES_MAX)
-        return Put(name, whole, version, ttl)
-    value.compact_at_bytes = min(worth, length + INLINE_BYTES_MAX - len(whole))
-    return Append(name, more, version, ttl)
+    threshold = len(compacted) + min(len(compacted), INLINE_BYTES_MAX // 2) + COMPACT_BYTES_MIN
+    value.compact_below = len(value) // 2
+    if appended is None or length > threshold:
+        value.compact_at_bytes = min(threshold, INLINE_BYTES_MAX)
+        return Put(name, compacted, version, ttl)
+    value.compact_at_bytes = min(threshold, length + INLINE_BYTES_MAX - len(compacted))
+    return Append(name, appended, version, ttl)
 
 
 def type_of(value: Any) -> bytes:

@@ -165,11 +165,11 @@ async def test_scripts_on_one_key_share_a_commit_but_no_state_or_failure(tmp_pat
         plain = Call("hincrby", [b"h", b"n", b"1"])
         answers = await together([script(count, "h"), plain] * 8)
         assert sorted(map(int, answers)) == [*range(1, 17)]
-        assert (batcher.executor.pace.commits, batcher.executor.pace.races_lost) == (2, 0)
+        assert (batcher.executor.backoff.commits, batcher.executor.backoff.conflicts) == (2, 0)
 
         too_large = script("redis.call('SET', 'big', string.rep('x', 2^23))", "h")
-        first, refused, last = await together([script(count, "h"), too_large, script(count, "h")])
-        assert (first, last) == ("17", "18") and refused.startswith("ERR")
+        first, error, last = await together([script(count, "h"), too_large, script(count, "h")])
+        assert (first, last) == ("17", "18") and error.startswith("ERR")
 
 
 @in_loop

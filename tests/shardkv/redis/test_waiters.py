@@ -65,7 +65,7 @@ async def test_waiters_are_served_in_fifo_order(world: World) -> None:
 
     await world.client(1).ask("RPUSH q 0")
     late = world.client()
-    late.send("BLPOP q 0")  # before the gateway has heard of the push
+    late.send("BLPOP q 0")  # The gateway's watch has not reported the push yet.
     await world.client(0).ask("RPUSH q 1 2")
     await world.client(1).ask(["RPUSH", "q", *map(str, range(3, 31))])
 
@@ -82,13 +82,13 @@ def test_push_between_the_read_and_the_watch_wakes_the_waiter(
         await asyncio.sleep(1)
         await run(feed)
 
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         client = await waiting(world, "BRPOP q 0")
         await world.client(1).ask("LPUSH q x")
         assert await client.next(5) == ["q", "x"]
 
     monkeypatch.setattr(Feed, "_run", late)
-    played(tell)
+    played(scenario)
 
 
 @pytest.mark.release
@@ -145,7 +145,7 @@ async def test_a_client_can_be_unblocked(world: World) -> None:
 
 @pytest.mark.release
 def test_keys_beyond_the_bound_on_watches_are_served(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         clients = [await waiting(world, f"BLPOP q{at} 0") for at in range(4)]
         assert world.account().waiters._watches == 2
         for at, client in enumerate(clients):
@@ -155,13 +155,13 @@ def test_keys_beyond_the_bound_on_watches_are_served(monkeypatch: pytest.MonkeyP
         assert world.account().waiters._watches == 0
 
     monkeypatch.setattr(waiters, "WATCHES_MAX", 2)
-    played(tell)
+    played(scenario)
 
 
 def crowd(count: int, kills: bool = False, seed: int = 1) -> dict[str, Any]:
-    """Fifty clients push so many elements each, and fifty pop them, through three gateways."""
+    """Have 50 clients push `count` elements each, and 50 pop them, through three gateways."""
 
-    async def tell(world: World) -> dict[str, Any]:
+    async def scenario(world: World) -> dict[str, Any]:
         time = asyncio.get_running_loop().time
         popped: list[str] = []
         waits = [0.0]
@@ -183,14 +183,14 @@ def crowd(count: int, kills: bool = False, seed: int = 1) -> dict[str, Any]:
         killing = [world.kill_leaders()] if kills else []
         await asyncio.gather(*map(push, range(50)), *map(pop, range(50)), *killing)
         assert sorted(popped) == sorted([f"{n}/{at}" for n in range(50) for at in range(count)])
-        paces = [world.account(at).batcher.executor.pace for at in range(3)]
+        backoffs = [world.account(at).batcher.executor.backoff for at in range(3)]
         return {
-            "commits": sum([pace.commits for pace in paces]),
-            "lost": sum([pace.races_lost for pace in paces]),
+            "commits": sum([backoff.commits for backoff in backoffs]),
+            "lost": sum([backoff.conflicts for backoff in backoffs]),
             "longest": max(waits),
         }
 
-    return played(tell, gateways=3, seed=seed)
+    return played(scenario, gateways=3, seed=seed)
 
 
 @pytest.mark.release
@@ -222,13 +222,13 @@ async def test_busy_gateway_does_not_starve_another(world: World) -> None:
     read, kv.get_with_ttl = kv.get_with_ttl, read_and_decode
     crowd = [asyncio.ensure_future(busy()) for _ in range(3)]
     await asyncio.sleep(0.1)
-    pace = world.account(0).batcher.executor.pace
+    backoff = world.account(0).batcher.executor.backoff
     commits = []
     for _ in range(6):
         await asyncio.sleep(0.02)
-        before = pace.commits
+        before = backoff.commits
         assert isinstance(await world.client(1).ask("HINCRBY h n 1"), int)
-        commits.append(pace.commits - before)
+        commits.append(backoff.commits - before)
     assert sum(commits) / len(commits) < 2 * STREAK_MAX, commits
     for task in crowd:
         task.cancel()
@@ -239,7 +239,7 @@ async def test_busy_gateway_does_not_starve_another(world: World) -> None:
 def test_busy_gateway_does_not_starve_another_with_slow_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As that of a large value does."""
+    """The other gateway gets its turn even if its reads are as slow as those of a large value."""
     read = Clerk.get_with_ttl
 
     async def slowly(kv: Clerk, *args: Any, **more: Any) -> Any:
@@ -247,7 +247,7 @@ def test_busy_gateway_does_not_starve_another_with_slow_reads(
         await asyncio.sleep(0.1)
         return row
 
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         busy, other = world.client(0), world.client(1)
         await busy.ask("HSET h n 0", "EXPIRE h 100")
         await other.ask("SET opens session")
@@ -262,4 +262,4 @@ def test_busy_gateway_does_not_starve_another_with_slow_reads(
 
     monkeypatch.setattr(Clerk, "get_with_ttl", slowly)
     monkeypatch.setattr(executor, "STARVATION_SECONDS", 0.3)
-    played(tell)
+    played(scenario)
