@@ -22,14 +22,14 @@ def asked(line: str) -> Call:
     return found
 
 
-async def ask(rounds: CommandBatcher, line: str) -> object:
-    answers = await rounds.run([asked(line)])
+async def ask(batcher: CommandBatcher, line: str) -> object:
+    answers = await batcher.run([asked(line)])
     assert answers is not None
     return answers[0]
 
 
 def counted(kv: Clerk, monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
-    """How often the store was asked, from now on."""
+    """Return live counts of the store calls that are made from now on."""
     counts = dict.fromkeys(("txn", "get_with_ttl", "get_ttl"), 0)
 
     def count(name: str) -> None:
@@ -51,12 +51,12 @@ def test_concurrent_pushes_are_batched_into_two_commits(
 ) -> None:
     async def use() -> None:
         async with aio.open(tmp_path / "store", shards=1) as kv:
-            rounds = CommandBatcher(CommandExecutor(kv, time.time))
+            batcher = CommandBatcher(CommandExecutor(kv, time.time))
             counts = counted(kv, monkeypatch)
 
-            lengths = await asyncio.gather(*[ask(rounds, f"RPUSH q {at}") for at in range(100)])
+            lengths = await asyncio.gather(*[ask(batcher, f"RPUSH q {at}") for at in range(100)])
             assert lengths == [*range(1, 101)]
-            popped = await asyncio.gather(*[ask(rounds, "LPOP q") for _ in range(100)])
+            popped = await asyncio.gather(*[ask(batcher, "LPOP q") for _ in range(100)])
 
             assert popped == [b"%d" % at for at in range(100)], "each its own"
             assert counts["txn"] == 2 and counts["get_with_ttl"] == 1
@@ -67,18 +67,18 @@ def test_concurrent_pushes_are_batched_into_two_commits(
 def test_failed_command_does_not_affect_other_replies_in_its_batch(tmp_path: Path) -> None:
     async def use() -> None:
         async with aio.open(tmp_path / "store", shards=1) as kv:
-            rounds = CommandBatcher(CommandExecutor(kv, time.time))
-            await ask(rounds, "HSET h a 1")
+            batcher = CommandBatcher(CommandExecutor(kv, time.time))
+            await ask(batcher, "HSET h a 1")
             wide = "x" * 600_000
             lines = ["HINCRBY h a 1", "LPUSH h b", f"HSET h c {wide}", f"HSET h d {wide * 2}"]
             answers = await asyncio.gather(
-                *[ask(rounds, line) for line in [*lines, "HGET h a"]], return_exceptions=True
+                *[ask(batcher, line) for line in [*lines, "HGET h a"]], return_exceptions=True
             )
 
             shown = [each.text[:9] if isinstance(each, ErrorReply) else each for each in answers]
             assert shown[:3] == [2, "WRONGTYPE", 1] and shown[4] == b"2"
             assert isinstance(answers[3], Exception), "the value fits no segment"
-            assert await ask(rounds, "HLEN h") == 2
+            assert await ask(batcher, "HLEN h") == 2
 
     asyncio.run(use())
 
@@ -86,7 +86,7 @@ def test_failed_command_does_not_affect_other_replies_in_its_batch(tmp_path: Pat
 def test_cached_value_is_revalidated_against_its_version(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two gateways in turn; and what is read from memory costs a question for its version."""
+    """Each gateway sees the other's writes, and a cache hit costs exactly one version query."""
 
     async def use() -> None:
         async with aio.open(tmp_path / "store", shards=1) as kv:
@@ -113,21 +113,21 @@ def test_a_request_does_not_join_a_round_that_was_just_abandoned(
 
     async def use() -> None:
         async with aio.open(tmp_path / "store", shards=1) as kv:
-            rounds = CommandBatcher(CommandExecutor(kv, time.time))
-            await ask(rounds, "RPUSH q a b")
+            batcher = CommandBatcher(CommandExecutor(kv, time.time))
+            await ask(batcher, "RPUSH q a b")
             latecomer = Request([asked("LPOP q")], Deadline(None))
 
             async def conflict(*args: object, **more: object) -> None:
                 monkeypatch.undo()
-                rounds.enqueue(latecomer)
+                batcher.enqueue(latecomer)
                 leaving.cancel()
                 await asyncio.sleep(0)
                 raise VersionMismatch(1)
 
             monkeypatch.setattr(kv, "txn", conflict)
-            leaving = asyncio.ensure_future(ask(rounds, "RPOP q"))
+            leaving = asyncio.ensure_future(ask(batcher, "RPOP q"))
 
             assert await latecomer.replies == [b"a"]
-            await rounds.close()
+            await batcher.close()
 
     asyncio.run(use())

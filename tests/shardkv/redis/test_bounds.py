@@ -26,7 +26,7 @@ ODD: Final = (
     b"18446744073709551615-18446744073709551615", b"\xff*[",
 )  # fmt: skip
 SECONDS_MAX: Final = 5.0
-"""Of processor time. Without its bound each of these commands takes minutes."""
+"""CPU time limit of one command. Without its own limit, each of them would take minutes."""
 BYTES_MAX: Final = 50_000_000
 STRINGS: Final = """SET s 5; SET s 5 EX 100 GET; SETEX s 100 v; PSETEX s 100 v; GETEX s PX 100;
 SETRANGE s 1 x; GETRANGE s 0 1; INCRBY s 1; DECRBY s 1; INCRBYFLOAT s 1; LCS s s MINMATCHLEN 1 IDX;
@@ -34,7 +34,7 @@ SETBIT s 1 1; GETBIT s 1; BITCOUNT s 0 1 BIT; BITPOS s 1 0 1 BIT; BITOP XOR t s 
 BITFIELD s SET u8 #1 1 INCRBY i64 0 1; PEXPIREAT s 9999999999999 GT; COPY s t DB 0; MOVE s 16;
 BLPOP l 1; BLMOVE l m LEFT LEFT 1; BZMPOP 1 1 z MIN COUNT 1; XREAD BLOCK 1 STREAMS x 0"""
 LARGE: Final = 10_000
-"""Members of a large value, and how often a command names it."""
+"""The number of members in a large value, and of times that a command repeats an argument."""
 MANY: Final = """MGET [text]; HMGET hash [long]; BITOP XOR t [text]; SINTER [set]; SUNION [set];
 SDIFF other [set]; SINTERCARD # [set]; ZUNION # [zset]; ZINTERSTORE t # [set]; ZDIFF # [zset];
 ZINTERCARD # [zset]; SORT set [GET #]; SORT set BY text* [GET #] STORE t; ZADD t [NX] 1 a;
@@ -42,7 +42,7 @@ XREAD STREAMS [stream] [0]; XADD t [NOMKSTREAM] * a b; LCS text text; SRANDMEMBE
 
 
 def examples() -> Iterator[tuple[dict[bytes, bytes], list[bytes]]]:
-    """Commands that make sense, each with what is stored before it; two or three of each kind."""
+    """Yield the stored keys and a valid command, once for each command and argument count."""
     recorded = Path(__file__).with_name("answers.txt").read_text()
     store, seen = Keys(), set()
     for line in [*[asked for asked, _ in session(recorded)], *STRINGS.split(";")]:
@@ -62,8 +62,8 @@ def _ran(store: Keys, words: Sequence[bytes]) -> object:
         assert asked is not None, words
         answer = store.run(asked)[0]
         encode(answer)
-    except ErrorReply as refused:
-        return refused
+    except ErrorReply as error:
+        return error
     return answer
 
 
@@ -116,7 +116,7 @@ def test_repeating_a_large_key_in_a_command_stays_within_bounds(
 
 @pytest.mark.release
 def test_no_command_returns_an_internal_error(tmp_path: Path) -> None:
-    """Also those of connections and of whole databases, and the quick ways."""
+    """A real gateway also covers the connection and keyspace commands, and the fast path."""
     ending = {"quit", "multi", "reset", "subscribe", "psubscribe", "unsubscribe", "punsubscribe"}
     waiting = {name for name in ARITIES if name[:2] in ("bl", "br", "bz")}
     words = b"GET SET LIST KILL INFO GETKEYS ID USAGE NUMSUB CHANNELS UNBLOCK 3".split()

@@ -58,7 +58,7 @@ async def warm_clients(world: World) -> list[Client]:
 def test_connections_share_frames(
     command: str, each_iteration: int, expected: list[int], frames: list[int]
 ) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         clients = await warm_clients(world)
         frames.clear()
 
@@ -70,7 +70,7 @@ def test_connections_share_frames(
         assert {await client.next() for client in clients} == {COMMANDS[command]}
         assert frames == expected
 
-    played(tell, gateways=1)
+    played(scenario, gateways=1)
 
 
 @pytest.mark.quick_cases(1)
@@ -91,7 +91,7 @@ def test_a_command_needs_few_calls_and_no_task_or_timer(command: str) -> None:
             if caller.f_code.co_filename.endswith("redis/connection.py"):
                 scheduled.append(name)
 
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         clients = await warm_clients(world)
 
         sys.setprofile(note)
@@ -104,7 +104,7 @@ def test_a_command_needs_few_calls_and_no_task_or_timer(command: str) -> None:
 
         assert replies == {COMMANDS[command]}
 
-    played(tell, gateways=1)
+    played(scenario, gateways=1)
 
     assert CONNECTIONS <= len(calls) <= CALLS_MAX[command[:3]] * CONNECTIONS, sorted(set(calls))
     assert not scheduled

@@ -16,7 +16,7 @@ NOT_AN_INTEGER = "ERR value is not an integer or out of range"
 def test_incr_rejects_a_padded_number_that_is_written_just_before_its_commit(
     before: tuple[str, ...], clients: int
 ) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         kv = world.account().kv
         await world.client().ask("PING", *before)
         txn = kv.txn
@@ -35,12 +35,12 @@ def test_incr_rejects_a_padded_number_that_is_written_just_before_its_commit(
         assert replies == [NOT_AN_INTEGER] * clients
         assert await world.kv.get("n") == b"007"
 
-    played(tell, gateways=1)
+    played(scenario, gateways=1)
 
 
 @pytest.mark.slow
 def test_gateways_that_share_a_counter_stop_conflicting() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         sent: list[bytes] = []
 
         async def increment(number: int) -> list[int]:
@@ -60,12 +60,12 @@ def test_gateways_that_share_a_counter_stop_conflicting() -> None:
         assert sorted(total for each in sums for total in each) == [*range(1, 201)]
         assert len(sent) < 300
 
-    played(tell, gateways=4)
+    played(scenario, gateways=4)
 
 
 @pytest.mark.slow
 def test_one_set_among_many_increments_does_not_suspend_the_check() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         kv, unchecked = world.account().kv, []
         txn, in_order = kv.txn, asyncio.Lock()
 
@@ -88,4 +88,4 @@ def test_one_set_among_many_increments_does_not_suspend_the_check() -> None:
             await asyncio.gather(*map(increment, range(20)))
         assert not unchecked
 
-    played(tell, gateways=1)
+    played(scenario, gateways=1)

@@ -33,11 +33,11 @@ GROUPS: Final = {
     "string": "s", "bitmap": "s", "hash": "h", "list": "l", "set": "e", "sorted-set": "z",
     "geo": "g", "hyperloglog": "p", "stream": "x", "generic": "shlezx",
 }  # fmt: skip
-"""The kinds of commands, and what the keys that they mostly get begin with."""
+"""Redis's command groups, and the first letters of the keys that each group mostly uses."""
 LEFT_OUT: Final = {"object", "randomkey", "scan", "wait", "move", "xinfo|help", "xgroup|help"}
-"""They tell of memory, or by chance; MOVE would leave keys where nobody looks."""
+"""Commands with random or implementation-specific replies, and MOVE, whose target is not reset."""
 NOT_QUEUED: Final = {"keys", "xgroup", "xinfo"}
-"""Not served behind MULTI, or their words are counted only when they run."""
+"""Commands that are not part of the transaction, or whose arity is checked only at EXEC."""
 UNORDERED: Final = {"smembers", "sinter", "sunion", "sdiff", "keys", "spop", "hkeys", "hvals"}
 BY_CHANCE: Final = {"srandmember", "hrandfield", "zrandmember"}
 OF_TIME: Final = {"ttl": 60, "pttl": 60_000, "expiretime": 60, "pexpiretime": 60_000}
@@ -74,7 +74,7 @@ def fields(pairs: list[Any]) -> dict[str, Any]:
 
 
 class Writer:
-    """Makes up commands by what the real server says of them."""
+    """Generates random commands from the real server's `COMMAND DOCS`."""
 
     def __init__(self, docs: list[Any], rng: Random) -> None:
         self.rng = rng
@@ -89,7 +89,7 @@ class Writer:
         self.kinds = dict(sorted(self.kinds.items()))
 
     def command(self, group: str) -> list[str]:
-        """Mostly of this group, and often one that adds: else most keys would be absent."""
+        """Return a command, usually of this group. Many add data, so that most keys exist."""
         rng = self.rng
         names = [n for n, doc in self.kinds.items() if doc["group"].decode() in (group, "generic")]
         own = [n for n in names if self.kinds[n]["group"].decode() == group]
@@ -97,9 +97,9 @@ class Writer:
         name = rng.choice(rng.choice([adds or own, own, own, own, names, [*self.kinds]]))
         self._name, self._group = name, self.kinds[name]["group"].decode()
         head, words = name.split("|"), self._all(self.kinds[name].get("arguments", []))
-        if "lex" in name:  # defined only where all scores are the same
+        if "lex" in name:  # The result is defined only if all scores are equal.
             words[0] = "t1"
-        if name == "spop":  # all or none, so that chance has no say
+        if name == "spop":  # Popping all members or none is deterministic.
             return [name, words[0], rng.choice(("0", "100", "-1"))]
         if words and rng.random() < 0.2 and not _waits(name, words):
             at = rng.randrange(len(words))
@@ -107,7 +107,7 @@ class Writer:
         return [*head, *words]
 
     def _all(self, arguments: list[Any]) -> list[str]:
-        count = self.rng.choice((1, 1, 2, 3))  # of keys, and of what there is one for each key
+        count = self.rng.choice((1, 1, 2, 3))  # The number of keys, and of per-key arguments.
         return [word for each in arguments for word in self._one(fields(each), count)]
 
     def _one(self, argument: dict[str, Any], count: int) -> list[str]:
@@ -143,7 +143,8 @@ class Writer:
             return rng.choice(letters) + rng.choice("112")
         if name == "timeout":
             return "0.001"
-        if kind == "unix-time" or "seconds" in name:  # long past, or far ahead and all different
+        # An expiry time is long past, or far ahead and distinct from the others.
+        if kind == "unix-time" or "seconds" in name:
             ahead = rng.randrange(1, 9999) * 5_000 * (1000 if "milli" in name else 1)
             return rng.choice(("0", "-5", *[str(ahead)] * (0 if kind == "unix-time" else 8)))
         if name in TEXTS:
@@ -172,7 +173,7 @@ def _waits(name: str, words: Sequence[str]) -> bool:
 
 
 def plain(words: Sequence[str], answer: Any) -> Any:
-    """The answer without what is left to chance, to memory, or to the clock."""
+    """Normalize the parts of a reply that depend on randomness, memory layout or the clock."""
     name, upper = words[0], {word.upper() for word in words}
     items = answer.value if isinstance(answer, Marked) else answer
     if name in BY_CHANCE and not is_error(answer):
@@ -188,7 +189,7 @@ def plain(words: Sequence[str], answer: Any) -> Any:
         return Marked(mark, _sorted_pairs(items))
     if name in UNORDERED or (name.startswith("sort") and "BY" in upper):
         return Marked(mark, sorted(items, key=repr))
-    if name.startswith(("georadius", "geosearch")):  # by cells, unless by distance: then with ties
+    if name.startswith(("georadius", "geosearch")):  # The order can differ, even if sorted.
         return len(items) if "COUNT" in upper else sorted(items, key=_first)
     if name == "xpending" and len(words) > 3:
         return [[entry[0], entry[1], entry[3]] for entry in items]
@@ -235,7 +236,7 @@ def _is_close(real: bytes | str, ours: bytes | str) -> bool:
 
 
 class Asked(NamedTuple):
-    """A command, and both answers."""
+    """A command, and the replies of Redis and of the gateway."""
 
     words: Sequence[str]
     real: Any
@@ -247,7 +248,7 @@ class Asked(NamedTuple):
 
 
 async def played(directory: Path, seed: int, rounds: int) -> AsyncIterator[list[Asked]]:
-    """The story of each round, from empty stores to its end or its first difference."""
+    """Yield each round's history, from empty stores to its end or its first difference."""
     async with AsyncExitStack() as stack:
         port = stack.enter_context(real_server(directory))
         kv = await stack.enter_async_context(aio.open(directory / "store", shards=4))
@@ -285,20 +286,20 @@ async def _round(writer: Writer, group: str, real: Wire, ours: Sequence[Wire]) -
 
 
 def _is_unforeseen(words: Sequence[str]) -> bool:
-    """What the documentation of Redis leaves open, or that of the gateway says to differ."""
+    """Return whether the reply is unspecified in Redis, or is documented to differ here."""
     name, upper = words[0], {word.upper() for word in words}
     keys = {word[0] for word in words[1:] if word[1:] in ("1", "2")}
     return (
         ("" in words[1:] and name not in ("set", "hset", "sadd", "zadd", "rpush"))
-        or "" in words[1:2]  # an empty key
+        or "" in words[1:2]  # The key is empty.
         or ("BYLEX" in upper)
         or (name.endswith("scan") and words[2:3] != ["0"])
-        or (name == "lindex" and not words[-1].lstrip("-").isdigit())  # refused here at once
-        or (name[0] == "z" and "(" in words and "lex" not in name)  # Redis reads it as (0
-        or (name.endswith("claim") and words[4:5] not in (["0"], ["99999999"]))  # by the clock
+        or (name == "lindex" and not words[-1].lstrip("-").isdigit())  # The gateway fails earlier.
+        or (name[0] == "z" and "(" in words and "lex" not in name)  # Redis reads it as `(0`.
+        or (name.endswith("claim") and words[4:5] not in (["0"], ["99999999"]))  # Timing.
         or (name == "xpending" and "IDLE" in upper and words[4:5] not in (["0"], ["99999999"]))
-        or (name == "sscan" and "COUNT" in upper)  # all comes at once here
-        or (name[0] == "x" and bool(upper & {" 1", "+1"}))  # Redis takes these for IDs
+        or (name == "sscan" and "COUNT" in upper)  # The gateway returns a single page.
+        or (name[0] == "x" and bool(upper & {" 1", "+1"}))  # Redis accepts these as IDs.
         or (name.startswith("geo") and "COUNT" in upper and "store" in " ".join(words).lower())
         or (name.startswith("sort") and "BY" in upper and bool(upper & {"LIMIT", "STORE"}))
         or (name[:2] != "pf" and "p" in keys)

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.retryable
 
 @asynccontextmanager
 async def served(path: Path) -> AsyncIterator[tuple[Gateway, Any]]:
-    """A gateway, and redis-py connected to it."""
+    """Start a gateway, and connect redis-py to it."""
     async with aio.open(path / "store", shards=4) as kv, serving(kv, "127.0.0.1", 0) as gateway:
         client = redis.Redis(port=gateway.port, socket_timeout=None)
         try:
@@ -33,7 +33,7 @@ async def served(path: Path) -> AsyncIterator[tuple[Gateway, Any]]:
 
 
 async def sent(gateway: Gateway, data: bytes) -> bytes:
-    """What is answered until the gateway closes the connection."""
+    """Return everything that the gateway sends until it closes the connection."""
     reader, writer = await asyncio.open_connection("127.0.0.1", gateway.port)
     try:
         writer.write(data)
@@ -84,7 +84,7 @@ def test_exec_commits_only_if_watched_keys_are_unchanged(tmp_path: Path) -> None
                 assert await pipe.execute() == [2, b"2", True, True]
 
                 await pipe.watch("a")
-                await client.set("a", "2")  # the same value, and yet a write
+                await client.set("a", "2")  # Writing the same value still counts as a change.
                 pipe.multi()
                 pipe.set("b", "lost")
                 with pytest.raises(WatchError):
@@ -172,7 +172,7 @@ def test_scan_resumed_at_another_gateway_misses_no_key(tmp_path: Path) -> None:
         ):
             names = {b"%03d" % n for n in range(800)}
             await kv.put_many(dict.fromkeys(names, b"x"))
-            await after.scan(count=700)  # somebody else's, which has come further
+            await after.scan(count=700)  # Another client's cursor is further ahead.
 
             cursor, found = await before.scan()
             while cursor:

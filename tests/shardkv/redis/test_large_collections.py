@@ -33,12 +33,12 @@ def test_a_random_pick_reads_only_the_leaves_of_its_members(
         reads.append(arguments[1])
         return read_segment(*arguments)
 
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.client().ask(["SADD", "s", *MEMBERS])
         monkeypatch.setattr(row_reader.RowReader, "_read_segment", counted)
         assert len(await world.client(1).ask("SRANDMEMBER s 4")) == 4
 
-    played(tell)
+    played(scenario)
     assert 0 < len(reads) <= 4 * 4  # The tree has four levels of segments.
 
 
@@ -70,7 +70,7 @@ async def test_a_collection_with_the_longest_name_grows(world: World) -> None:
 @pytest.mark.usefixtures("tiny")
 def test_deleting_several_collections_leaves_no_segment(monkeypatch: pytest.MonkeyPatch) -> None:
 
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         client = world.client()
         for key in "abc":
             await client.ask(["SADD", key, *MEMBERS[:60]])
@@ -80,7 +80,7 @@ def test_deleting_several_collections_leaves_no_segment(monkeypatch: pytest.Monk
         assert not [row.key async for row in world.kv.list("{")]
 
     monkeypatch.setattr(committer, "DROPPED_MAX", 2)
-    played(tell)
+    played(scenario)
 
 
 def test_a_long_list_of_version_0_3_is_read_and_modified() -> None:
@@ -191,7 +191,7 @@ async def test_a_stale_cached_collection_causes_no_error(world: World) -> None:
 def test_the_segments_of_a_stale_cached_head_do_not_count_toward_the_limit(
     command: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         reader, writer = world.client(), world.client(1)
         await writer.ask(["RPUSH", "q", *MEMBERS[:100]])
         await reader.ask("LLEN q")
@@ -200,7 +200,7 @@ def test_the_segments_of_a_stale_cached_head_do_not_count_toward_the_limit(
 
         assert await reader.ask(command) in ([], 0)
 
-    played(tell)
+    played(scenario)
 
 
 @pytest.mark.slow

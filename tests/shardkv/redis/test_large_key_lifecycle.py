@@ -54,7 +54,7 @@ REPLACING = [
 
 @pytest.mark.parametrize("way", ["alone", "multi"])
 def test_replacing_a_key_that_the_gateway_has_used_frees_its_segments(way: str) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         client, leaking = world.client(), []
         for at, command in enumerate(REPLACING if way == "alone" else REPLACING[:-2]):
             await client.ask("FLUSHALL", "SADD s 1")
@@ -64,12 +64,12 @@ def test_replacing_a_key_that_the_gateway_has_used_frees_its_segments(way: str) 
             leaking += [command] * bool(await leaked(world.kv))
         assert not leaking
 
-    played(tell, gateways=1)
+    played(scenario, gateways=1)
 
 
 @pytest.mark.parametrize("command", ["DEL k", "SET k v"])
 def test_a_gateway_remembers_a_large_key_whose_value_it_has_not_cached(command: str) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         one, other = world.client(), world.client(1)
         for use in ("GET k", "TYPE k", "SADD k x"):
             await one.ask("DEL k")
@@ -79,12 +79,12 @@ def test_a_gateway_remembers_a_large_key_whose_value_it_has_not_cached(command: 
             await other.ask(command)
             assert not await leaked(world.kv), use
 
-    played(tell)
+    played(scenario)
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_ttl_follows_a_large_key_until_it_expires(kind: str) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         one, other = world.client(), world.client(1)
         await fill(one, kind, "a")
         assert await other.ask("PEXPIRE a 3000") == 1
@@ -101,7 +101,7 @@ def test_a_ttl_follows_a_large_key_until_it_expires(kind: str) -> None:
         assert not await leaked(world.kv)
         assert await members(one, kind, "kept") == [*MEMBERS, "new"]
 
-    played(tell)
+    played(scenario)
 
 
 GENERIC = """RENAME k k|RENAME k k|RENAMENX k k|COPY k k|COPY k k REPLACE|COPY k k DB d REPLACE
@@ -133,7 +133,7 @@ def test_generic_commands_on_large_keys_reply_as_redis_does(
             return [f"DEL {(key := rng.choice(names))}", *filling(rng.choice(KINDS), key)]
         return [" ".join(picks[w]() if w in picks else w for w in rng.choice(templates).split())]
 
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         clients = [world.client(), world.client(1)]
 
         async def same(*commands: str, is_sorted: bool = False) -> Any:
@@ -166,12 +166,12 @@ def test_generic_commands_on_large_keys_reply_as_redis_does(
     options = {"protocol": 2, "decode_responses": True, "single_connection_client": True}
     with real_server(tmp_path) as port, redis.Redis("127.0.0.1", port, **options) as real:
         real.response_callbacks.clear()
-        played(tell, seed=seed)
+        played(scenario, seed=seed)
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_watch_sees_changes_to_a_large_key_but_not_garbage_collection(kind: str) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         one, other = world.client(), world.client(1)
         for change in (ADD[kind].format("k", "new", 99), "RENAME k gone", "DEL k"):
             await one.ask("DEL k")
@@ -193,7 +193,7 @@ def test_watch_sees_changes_to_a_large_key_but_not_garbage_collection(kind: str)
         assert await members(other, kind, "k") == [*MEMBERS, "new"]
         assert not await leaked(world.kv)
 
-    played(tell)
+    played(scenario)
 
 
 @story
@@ -232,7 +232,7 @@ def test_blocked_clients_get_each_element_of_a_large_key_once(
 ) -> None:
     kind, taken = BLOCKING[command]
 
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         producer = world.client()
         if kind == "stream":
             await producer.ask(*[f"XGROUP CREATE {key} g 0 MKSTREAM" for key in ("k", "new")])
@@ -257,7 +257,7 @@ def test_blocked_clients_get_each_element_of_a_large_key_once(
             assert (await producer.ask("XPENDING k g"))[0] == len(MEMBERS)
         assert not await leaked(world.kv)
 
-    played(tell)
+    played(scenario)
 
 
 @story

@@ -90,7 +90,7 @@ def first_of_window(found: Sequence[str]) -> int:
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(2)))
 def test_backup_contains_consistent_collections(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         transport = world.cluster.network.transport(Address("operator"))
         creator = BackupCreator(transport, world.opened[1], RateLimit(10**9), lambda _: None)
         firsts = set()
@@ -112,7 +112,7 @@ def test_backup_contains_consistent_collections(seed: int, monkeypatch: pytest.M
         return SimCluster(*arguments, **options, heal=HealPolicy(heal=False, uneven_seconds=1e6))
 
     monkeypatch.setattr(redis_cluster, "SimCluster", with_operator_commands)
-    played(tell, seed=seed)
+    played(scenario, seed=seed)
 
 
 async def exported(world: World, prefix: str = "") -> list[Row]:
@@ -171,7 +171,7 @@ async def test_an_import_replaces_a_collection_that_is_in_use(world: World) -> N
 def test_an_import_shares_no_segments_with_a_renamed_collection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         client = world.client()
         await fill(client, "set", "a")
         rows = await exported(world)
@@ -188,7 +188,7 @@ def test_an_import_shares_no_segments_with_a_renamed_collection(
             assert not await leaked(world.kv)
 
     monkeypatch.setattr(keys, "MOVED_BYTES_MAX", 0)
-    played(tell)
+    played(scenario)
 
 
 @story

@@ -17,7 +17,7 @@ ASKED = (
     "BLPOP q 0.05", "RPOPLPUSH q r", "LRANGE q 0 -1", "LLEN r", "HINCRBY h n 1;LPOP q;LPOP r",
     "LLEN q;LLEN r",
 )  # fmt: skip
-"""X stands for something new. Several commands are a transaction."""
+"""X stands for a unique value. Several commands form one transaction."""
 
 
 class Operation(NamedTuple):
@@ -28,7 +28,7 @@ class Operation(NamedTuple):
 
 
 class Server:
-    """A count and two lists, for the judge."""
+    """The linearizability checker's model: a counter and two lists."""
 
     start, blind = (0, (), ()), False
 
@@ -59,7 +59,7 @@ class Server:
 
 
 def history(seed: int, count: int, kills: bool) -> list[Operation]:
-    async def tell(world: World) -> list[Operation]:
+    async def scenario(world: World) -> list[Operation]:
         rng, time = Random(seed), asyncio.get_running_loop().time
         operations: list[Operation] = []
 
@@ -83,7 +83,7 @@ def history(seed: int, count: int, kills: bool) -> list[Operation]:
         await asyncio.gather(*map(use, range(4)), *([world.kill_leaders()] if kills else []))
         return operations
 
-    return played(tell, seed=seed)
+    return played(scenario, seed=seed)
 
 
 @pytest.fixture(autouse=True)

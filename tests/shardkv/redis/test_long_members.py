@@ -14,7 +14,7 @@ def member(number: int, prefix_bytes: int = SHARED_PREFIX_BYTES) -> str:
 
 
 def test_a_sorted_set_takes_members_that_share_a_long_prefix() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         client = world.client()
         for number in range(COUNT):
             assert await client.ask(["ZADD", "k", "0", member(number)]) == 1
@@ -23,23 +23,23 @@ def test_a_sorted_set_takes_members_that_share_a_long_prefix() -> None:
         for number in range(COUNT):
             assert await client.ask(["ZREM", "k", member(number)]) == 1
 
-    played(tell)
+    played(scenario)
 
 
 @pytest.mark.parametrize(("add", "count"), [("HSET k M v", "HLEN k"), ("SADD k M", "SCARD k")])
 def test_hashes_and_sets_take_members_that_share_any_prefix(add: str, count: str) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         client = world.client()
         for number in range(COUNT):
             assert await client.ask(add.replace("M", member(number, 700_000))) == 1
 
         assert await client.ask(count) == COUNT
 
-    played(tell, gateways=1)
+    played(scenario, gateways=1)
 
 
 def test_a_consumer_with_a_long_name_can_have_many_pending_entries() -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         client, name = world.client(), member(0, 200_000)
         await client.ask("XGROUP CREATE k g 0 MKSTREAM")
         for _ in range(COUNT):
@@ -47,12 +47,12 @@ def test_a_consumer_with_a_long_name_can_have_many_pending_entries() -> None:
 
         assert (await client.ask("XPENDING k g"))[0] == COUNT
 
-    played(tell, gateways=1)
+    played(scenario, gateways=1)
 
 
 @pytest.mark.parametrize("prefix_bytes", [400_000, 700_000])
 def test_a_longer_prefix_gets_a_clear_error_and_loses_nothing(prefix_bytes: int) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         client, members = world.client(), [member(n, prefix_bytes) for n in range(COUNT)]
         replies = [await client.ask(["ZADD", "k", "0", each]) for each in members]
 
@@ -62,4 +62,4 @@ def test_a_longer_prefix_gets_a_clear_error_and_loses_nothing(prefix_bytes: int)
         for each in added:
             assert await client.ask(["ZREM", "k", each]) == 1
 
-    played(tell, gateways=1)
+    played(scenario, gateways=1)

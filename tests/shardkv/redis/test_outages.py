@@ -49,7 +49,7 @@ def timeout_of(world: World) -> float:
 def test_a_command_gets_its_true_reply_after_an_outage(
     commands: list[str], reply: Any, left: list[str]
 ) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         client = world.client()
         await client.ask("RPUSH q a b")
         async with lost_quorum(world):
@@ -59,12 +59,12 @@ def test_a_command_gets_its_true_reply_after_an_outage(
         assert [await client.next() for _ in commands][-1] == reply
         assert await client.ask("LRANGE q 0 -1") == left
 
-    played(tell, gateways=1)
+    played(scenario, gateways=1)
 
 
 @pytest.mark.parametrize("command", ["GET q", "SET q 1", "DEL q", "HSET q f v", "SUBSCRIBE q"])
 def test_a_long_outage_closes_the_connection_without_a_reply(command: str) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         client = world.client()
         await client.ask("GET q", "DEL q")
         async with lost_quorum(world):
@@ -74,14 +74,14 @@ def test_a_long_outage_closes_the_connection_without_a_reply(command: str) -> No
             assert [*client.heard] == ["PONG"] and client.is_closing()
             assert not world.gateways[0].connections
 
-    played(tell, gateways=1)
+    played(scenario, gateways=1)
 
 
 @pytest.mark.parametrize("client_leaves", [False, True])
 def test_a_pop_whose_commit_is_caught_by_an_outage_loses_no_element(
     client_leaves: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         client, kv = world.client(), world.account().kv
         await client.ask("RPUSH q a b")
         is_committing, has_outage = asyncio.Event(), asyncio.Event()
@@ -106,7 +106,7 @@ def test_a_pop_whose_commit_is_caught_by_an_outage_loses_no_element(
         outcome = [*client.heard], await world.client().ask("LRANGE q 0 -1")
         assert outcome == (([], ["a", "b"]) if client_leaves else ([["q", "b"]], ["a"]))
 
-    played(tell, gateways=1)
+    played(scenario, gateways=1)
 
 
 @story

@@ -19,11 +19,11 @@ MANY = ["PING"] * (connection.WAITING_MAX + 1)
 
 
 class Slow(Client):
-    """One that heeds a pause, and whose socket can be full."""
+    """A client that obeys flow control, and whose socket buffer can fill up."""
 
     def __init__(self, gateway: Gateway) -> None:
         self.is_heard = True
-        self.room = 10**9  # so many more answers fit
+        self.room = 10**9  # The number of replies that still fit.
         super().__init__(gateway)
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
@@ -70,7 +70,7 @@ def test_client_can_send_a_whole_pipeline_before_reading(tmp_path: Path) -> None
 def test_full_buffer_pauses_a_client_and_closes_it_only_if_not_reading(
     bound: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         gateway = world.gateways[0]
         for reads in (True, False):
             client = Slow(gateway)
@@ -93,7 +93,7 @@ def test_full_buffer_pauses_a_client_and_closes_it_only_if_not_reading(
         assert await world.client().ask("GET n") == "1"
 
     monkeypatch.setattr(connection, bound, 20_000)
-    played(tell, gateways=1)
+    played(scenario, gateways=1)
 
 
 @story
@@ -129,7 +129,7 @@ async def test_client_kill_drops_pending_commands(world: World) -> None:
 
 @story
 async def test_blocked_client_connection_is_still_read(world: World) -> None:
-    """Or nobody would see it leave, and it would take an element with it."""
+    """The gateway must notice a disconnect, or it would pop an element that no client gets."""
     client = Slow(world.gateways[0])
     client.send("BLPOP q 0", *MANY)
     client.send(*MANY)
@@ -146,7 +146,7 @@ async def test_blocked_client_connection_is_still_read(world: World) -> None:
 def test_large_replies_are_computed_only_as_the_client_reads(
     first: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         client, items = Slow(world.gateways[0]), ["x" * 1000] * 4
         await client.ask(["RPUSH", "l", *items])
         client.room = 3
@@ -159,14 +159,14 @@ def test_large_replies_are_computed_only_as_the_client_reads(
         assert [*client.heard][1:] == [items] * 20
 
     monkeypatch.setattr(evaluation, "REPLY_BYTES_MAX", 20_000)
-    played(tell, gateways=1)
+    played(scenario, gateways=1)
 
 
 @pytest.mark.release
 def test_pipeline_is_abandoned_soon_after_its_client_disconnects(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         client = world.client()
         client.send(*["INCR n"] * 1000)
         client.close()
@@ -176,4 +176,4 @@ def test_pipeline_is_abandoned_soon_after_its_client_disconnects(
         assert 0 < int(await world.client().ask("GET n")) < 1000
 
     monkeypatch.setattr(connection, "STUCK_SECONDS", 0.05)
-    played(tell, gateways=1)
+    played(scenario, gateways=1)

@@ -67,7 +67,7 @@ async def test_publish_in_multi_is_atomic_with_its_writes(world: World) -> None:
 
 
 def in_order(count: int, kills: bool) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         hears, tells = world.client(), world.client(1)
         await hears.ask("SUBSCRIBE c")
         killing = asyncio.ensure_future(world.kill_leaders() if kills else asyncio.sleep(0))
@@ -81,7 +81,7 @@ def in_order(count: int, kills: bool) -> None:
         await asyncio.sleep(2)
         assert not hears.heard
 
-    played(tell)
+    played(scenario)
 
 
 @pytest.mark.slow
@@ -97,7 +97,7 @@ def test_messages_arrive_once_and_in_order_under_leader_kills() -> None:
 def test_small_message_does_not_overtake_large_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         hears, texts = world.client(), ["a" * 600, "b" * 600, "c"]
         await hears.ask("SUBSCRIBE c")
 
@@ -106,12 +106,12 @@ def test_small_message_does_not_overtake_large_ones(
         assert [(await hears.next())[2] for _ in texts] == texts
 
     monkeypatch.setattr(change_feed, "VALUES_BYTES_MAX", 1000)
-    played(tell)
+    played(scenario)
 
 
 @pytest.mark.release
 def test_channels_with_a_common_prefix_share_a_watch(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         hears, names = world.client(), [f"result-{at * 7919 % 1000}" for at in range(60)]
         await hears.ask(*[f"SUBSCRIBE {name}" for name in names])
         prefixes = [*world.account().channels._sources]
@@ -123,7 +123,7 @@ def test_channels_with_a_common_prefix_share_a_watch(monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr(pubsub, "NARROW_SOURCES_MAX", 8)
     monkeypatch.setattr(pubsub, "SHARED_PREFIX_WATCHES", 4)
-    played(tell)
+    played(scenario)
 
 
 @story

@@ -28,7 +28,7 @@ async def outage(world: World) -> AsyncIterator[None]:
     [["INCR k"], ["SET k 1"], ["RPUSH k x"], ["MULTI", "SET k 1", "EXEC"], ["SET a 1", "INCR k"]],
 )
 def test_a_write_is_not_sent_after_its_client_timed_out(commands: list[str]) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         client = world.client()
         async with outage(world):
             client.send(*commands)
@@ -39,7 +39,7 @@ def test_a_write_is_not_sent_after_its_client_timed_out(commands: list[str]) -> 
         assert await world.client().ask("EXISTS k a") == 0
         assert len(world.gateways[0].connections) == 1
 
-    played(tell, gateways=1)
+    played(scenario, gateways=1)
 
 
 @story

@@ -107,7 +107,7 @@ def test_arguments_are_coerced_and_checked_as_in_redis(script: str, answer: str)
 
 
 def test_sandbox_exposes_no_escape_route() -> None:
-    """Not even through functions of Python that they are given, or their errors."""
+    """Neither the Python functions that scripts can call nor their errors expose Python."""
     seen = evaluated(Keys(), "local r = {} for n in pairs(_G) do r[#r + 1] = n end return r")
 
     assert set(seen[2:-2].split('", "')) == {
@@ -140,7 +140,7 @@ def test_failed_script_keeps_its_earlier_writes_as_in_redis() -> None:
 
 
 def test_each_script_run_gets_its_own_random_seed() -> None:
-    """Rate limiters make members of it, which must differ."""
+    """Rate limiters use random numbers as set members, which must be distinct."""
     drawn = {evaluated(Keys(now), "return math.random(1e9)") for now in (1.0, 2.0, 3.0)}
 
     assert len(drawn) == 3
@@ -360,8 +360,8 @@ def test_a_gateway_without_scripts_refuses_them_and_serves_the_rest(
             serving(kv, "127.0.0.1", 0, scripts=False) as at,
             wired(at.port) as wire,
         ):
-            *refused, pushed = await wire.ask_all([*commands, ("RPUSH", "list", "x")])
-            assert [one.value for one in refused] == [f"ERR {scripts.DISABLED}"] * len(commands)
+            *error, pushed = await wire.ask_all([*commands, ("RPUSH", "list", "x")])
+            assert [one.value for one in error] == [f"ERR {scripts.DISABLED}"] * len(commands)
             assert pushed == 1
             together = [("MULTI",), ("SET", "a", "1"), commands[0], ("EXEC",)]
             assert "--no-scripts" in (await wire.ask_all(together))[-1].value
@@ -414,7 +414,7 @@ def test_eval_works_from_redis_py_and_an_endless_script_is_killed(
             sha = await client.script_load("return redis.call('INCRBY', KEYS[1], ARGV[1])")
             assert await client.evalsha(sha, 1, "n", 5) == 5
             assert await client.script_exists(sha, "0" * 40) == [True, False]
-            moved = "return redis.call('RENAME', ARGV[1], 'm')"  # keys that nobody named
+            moved = "return redis.call('RENAME', ARGV[1], 'm')"  # Neither key is declared.
             assert await client.eval(moved, 0, "n") == b"OK" and await client.get("m") == b"5"
 
             monkeypatch.setattr(scripts, "SECONDS_MAX", 0.5)

@@ -296,7 +296,7 @@ async def test_segments_are_hidden_and_deleted_with_their_list(world: World) -> 
         await one.ask("DEL r")
         await filled(one, "r")
 
-    await world.kv.delete("r")  # not through a gateway
+    await world.kv.delete("r")  # This bypasses the gateways.
     await filled(other, "r", ITEMS[:9])
     await asyncio.sleep(1)
     left = await stored(world)
@@ -329,7 +329,7 @@ def test_queue_stays_consistent_wherever_its_gateway_crashes(
 ) -> None:
     monkeypatch.setattr(committer, "DROPPED_MAX", 0)  # Every segment is deleted after the commit.
 
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         other, lengths = world.client(), set()
         for step in range(1, 9):
             await world.add_gateway()
@@ -350,7 +350,7 @@ def test_queue_stays_consistent_wherever_its_gateway_crashes(
         left = await stored(world)
         assert needed(left) == {*filter(is_segment_key, left)}
 
-    played(tell, gateways=1)
+    played(scenario, gateways=1)
 
 
 @pytest.mark.slow
@@ -361,7 +361,7 @@ def test_queue_stays_consistent_if_its_commit_fails(monkeypatch: pytest.MonkeyPa
     async def fail(*args: Any, **options: Any) -> None:
         raise InvalidArgument("the store rejects the commit")
 
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         await filled(world.client(), "q", ITEMS[:30])
         monkeypatch.setattr(world.account().kv, "txn", fail)
 
@@ -370,18 +370,18 @@ def test_queue_stays_consistent_if_its_commit_fails(monkeypatch: pytest.MonkeyPa
         await asyncio.sleep(0.5)
         assert await world.client(1).ask("LRANGE q 0 -1") == ITEMS[:30]
 
-    played(tell)
+    played(scenario)
 
 
 @pytest.mark.release
 @pytest.mark.usefixtures("small")
 def test_segments_of_an_expired_list_are_collected(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         client = world.client()
         await filled(client, "ends", ITEMS[:9])
         await filled(client, "a", ITEMS[:9])
         await client.ask("PEXPIRE ends 1")
-        for _ in range(20):  # it is never where it was
+        for _ in range(20):  # The head keeps moving between keys.
             await client.ask("RENAME a b")
             await client.ask("RENAME b a")
             await asyncio.sleep(0.5)
@@ -393,7 +393,7 @@ def test_segments_of_an_expired_list_are_collected(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(keys, "MOVED_BYTES_MAX", 0)  # Its segments stay where they are.
     monkeypatch.setattr(segment_gc, "SWEEP_SECONDS", 2)
     monkeypatch.setattr(segment_gc, "RECHECK_SECONDS", 1)
-    played(tell)
+    played(scenario)
 
 
 @pytest.mark.slow
@@ -402,7 +402,7 @@ def test_segments_of_an_expired_list_are_collected(monkeypatch: pytest.MonkeyPat
 def test_a_sweep_between_staging_and_commit_loses_nothing(
     exists: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         client, stagings = world.client(), []
         first = ITEMS[:10] * exists
         if exists:
@@ -424,14 +424,14 @@ def test_a_sweep_between_staging_and_commit_loses_nothing(
         left = await stored(world)
         assert needed(left) == left.keys() - {b"q"}
 
-    played(tell)
+    played(scenario)
 
 
 @pytest.mark.release
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_concurrent_writers_and_sweeps_lose_nothing_while_leaders_die(seed: int) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         added: set[str] = set()
         unknown: set[str] = set()
 
@@ -464,7 +464,7 @@ def test_concurrent_writers_and_sweeps_lose_nothing_while_leaders_die(seed: int)
         left = await stored(world)
         assert needed(left) == left.keys() - {b"z"}
 
-    played(tell, seed=seed)
+    played(scenario, seed=seed)
 
 
 @pytest.mark.slow

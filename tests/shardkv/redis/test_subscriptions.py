@@ -19,7 +19,7 @@ from tests.support.redis_cluster import World, played, story
 def test_a_subscription_starts_when_it_is_read(
     command: str, gateway: int, is_watched: bool
 ) -> None:
-    async def tell(world: World) -> None:
+    async def scenario(world: World) -> None:
         hears, tells = world.client(), world.client(gateway)
         if is_watched:
             await world.client().ask("PSUBSCRIBE room*")
@@ -32,7 +32,7 @@ def test_a_subscription_starts_when_it_is_read(
 
         assert [each[-1] for each in hears.heard] == [1, 2, 3, 4, 5, *map(str, range(20))]
 
-    played(tell)
+    played(scenario)
 
 
 @story

@@ -80,11 +80,11 @@ def test_a_gateway_that_is_paused_past_the_old_deadline_keeps_the_list(way: str,
 
 @story
 async def test_a_jump_of_the_gateways_clock_expires_nothing(world: World) -> None:
-    client, runner = world.client(0), world.account(0).batcher.executor
-    clock = runner._clock
+    client, executor = world.client(0), world.account(0).batcher.executor
+    clock = executor._clock
 
     async def jump() -> None:
-        runner._clock = lambda: clock() + 86_400
+        executor._clock = lambda: clock() + 86_400
 
     await client.ask("RPUSH k a b", "EXPIRE k 3600")
     after_next_read(world, jump)

@@ -15,7 +15,7 @@ from shardkv.redis.scripts import SCRIPTS
 from tests.support.redis_keys import Keys, session, told
 
 ANSWERS = [*session(Path(__file__).with_name("answers.txt").read_text())]
-"""As a server of version 7.0.15 gave them; see `record.py`."""
+"""The replies that `record.py` recorded from Redis 7.0.15."""
 
 
 def test_replies_match_redis() -> None:
@@ -24,8 +24,8 @@ def test_replies_match_redis() -> None:
     for line, _ in ANSWERS:
         try:
             answers.append(told(store.ask(*[word.encode() for word in shlex.split(line)])))
-        except ErrorReply as refused:  # too few words
-            answers.append(refused.text)
+        except ErrorReply as error:  # The command has too few arguments.
+            answers.append(error.text)
 
     assert [*zip([line for line, _ in ANSWERS], answers, strict=True)] == ANSWERS
 
@@ -53,7 +53,7 @@ RENAME k k|COPY k k REPLACE|EXPIRE k 100|PERSIST k|DEL k|SET k m
 
 @pytest.mark.parametrize("seed", range(4))
 def test_replaying_stored_effects_reproduces_the_value(seed: int) -> None:
-    """`Keys` looks after each transaction, of one command or of several."""
+    """After each transaction, `Keys` asserts that the stored bytes decode to the same value."""
     rng, store = Random(seed), Keys()
     templates = [each.split() for each in RANDOM.replace("\n", "|").split("|") if each]
     kinds = set()
