@@ -19,7 +19,7 @@ _ROWS = (
     (
         "Q03", "a cached value is used without checking its version",
         "linearizable.py::test_history_across_two_gateways_is_linearizable[0]",
-        "fast_path", " or known.row.version != ttl_result.version", "",
+        "fast_path", " or cached.row.version != ttl_result.version", "",
     ),
     (
         "Q04", "the appended record does not match the command's effect",
