@@ -270,24 +270,24 @@ def decode_plain_heartbeat(fields: Sequence[Any]) -> Heartbeat | HeartbeatReply 
     This is a fast path with inlined checks, because an idle node receives little else. Return None
     if the fields describe another kind of message or are invalid.
     """
-    version, kind, source, target, term, one, other, flag = fields
+    version, kind, source, target, term, first, second, flag = fields
     if not (
         type(version) is type(kind) is type(source) is type(target) is type(term) is int
-        and type(one) is type(other) is int
+        and type(first) is type(second) is int
         and type(flag) is bool
         and version == FORMAT
         and 0 < source < NUMBER_MAX
         and 0 < target < NUMBER_MAX
         and 0 <= term < NUMBER_MAX
-        and 0 <= one < NUMBER_MAX
-        and 0 <= other < NUMBER_MAX
+        and 0 <= first < NUMBER_MAX
+        and 0 <= second < NUMBER_MAX
     ):
         return None
     # `tuple.__new__` is three times as fast as the NamedTuple constructor.
     if kind == HEARTBEAT:
-        return tuple.__new__(Heartbeat, (source, target, term, one, other, flag, b"", 0))
+        return tuple.__new__(Heartbeat, (source, target, term, first, second, flag, b"", 0))
     if kind == HEARTBEAT_REPLY:
-        return tuple.__new__(HeartbeatReply, (source, target, term, one, other, flag, b""))
+        return tuple.__new__(HeartbeatReply, (source, target, term, first, second, flag, b""))
     return None
 
 
@@ -378,10 +378,10 @@ def _parse_replica_id(value: Any) -> ReplicaId:
 
 
 def _parse_entry_id(index: Any, term: Any) -> EntryId:
-    at, in_term = _parse_number(index, "index"), _parse_number(term, "term")
-    if at == 0 and in_term != 0:
+    valid_index, valid_term = _parse_number(index, "index"), _parse_number(term, "term")
+    if valid_index == 0 and valid_term != 0:
         raise BadMessage("the place before the first entry has term 0")
-    return EntryId(Index(at), Term(in_term))
+    return EntryId(Index(valid_index), Term(valid_term))
 
 
 def _parse_flag(value: Any) -> bool:

@@ -20,7 +20,7 @@ HALF_LIFE_SECONDS: Final = 5.0
 class LeaderDiskWait:
     """Measures how long the oldest non-durable entry has been waiting for a disk.
 
-    Each call of `waited` records a (last index, time) sample if the log has grown. An entry that is
+    Each call of `measure` records a (last index, time) sample if the log has grown. An entry that is
     still not durable has waited at least since its sample was taken. The result therefore never
     overestimates the wait, and underestimates it by at most one sampling interval. This detects a
     slow disk as well as a stalled one.
@@ -31,7 +31,7 @@ class LeaderDiskWait:
 
     @property
     def is_idle(self) -> bool:
-        """Whether every entry was durable at the last call of `waited`."""
+        """Whether every entry was durable at the last call of `measure`."""
         return not self._samples
 
     def measure(self, durable: Index, last: Index, now: float) -> float:

@@ -110,7 +110,7 @@ class RaftStatus:
 
     @property
     def deadline(self) -> float:
-        """The event loop time at which `timeout` must next be called, or infinity."""
+        """The event loop time at which `tick` must next be called, or infinity."""
         if self._leader is not None:
             return self._leader.deadline
         return self._state.election_deadline if self._state.promotable else NEVER

@@ -174,10 +174,10 @@ def _decode_chunk(fields: Any) -> SnapshotChunk:
 def _decode_chunk_reply(fields: Any) -> ChunkReply:
     if not isinstance(fields, list) or len(fields) != 4:
         raise BadMessage("malformed chunk reply")
-    source, target, stream, expects = fields
-    if not all(map(_is_number, (source, target, stream))) or type(expects) is not int:
+    source, target, stream, next_chunk = fields
+    if not all(map(_is_number, (source, target, stream))) or type(next_chunk) is not int:
         raise BadMessage("malformed chunk reply")
-    return ChunkReply(ReplicaId(source), ReplicaId(target), stream, expects)
+    return ChunkReply(ReplicaId(source), ReplicaId(target), stream, next_chunk)
 
 
 def _is_number(value: object) -> bool:

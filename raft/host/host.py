@@ -81,7 +81,7 @@ they use extra space only if a key was overwritten. Without this allowance, a fo
 unavailable for a few seconds during a file upload would need a full snapshot.
 """
 MIN_GAIN_DIVISOR: Final = 4
-"""A log is compacted only if that removes at least `1 / WORTH` of its limit."""
+"""A log is compacted only if that removes at least `1 / MIN_GAIN_DIVISOR` of its limit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -566,8 +566,8 @@ class Host:
             if isinstance(replica.store, ReplicaData):
                 more = replica.store.collect_garbage(GARBAGE_ROWS_MAX) or more
         if self._may_have_orphans:
-            held = {record.gid: None for record in self.records()} | self._dropping
-            self._may_have_orphans = self._sweep.delete_batch(held, GARBAGE_ROWS_MAX)
+            live_groups = {record.gid: None for record in self.records()} | self._dropping
+            self._may_have_orphans = self._sweep.delete_batch(live_groups, GARBAGE_ROWS_MAX)
         return more or self._may_have_orphans
 
     def _should_compact(self, replica: Replica) -> bool:
