@@ -124,6 +124,10 @@ class Directory:
         object.__setattr__(self, "groups", _frozen(self.groups))
         object.__setattr__(self, "nodes", _frozen(self.nodes))
 
+    def client_addresses(self) -> dict[str, str]:
+        """Return the client address of each registered node, by name."""
+        return {node: addresses.client for node, addresses in self.nodes.items()}
+
     def members(self, gid: GroupId) -> tuple[GroupMember, ...]:
         """Return a group's members with their latest registered addresses, or () if unknown."""
         record = self.groups.get(gid)

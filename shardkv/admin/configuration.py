@@ -123,7 +123,7 @@ async def join_groups(
     """
     left = deadline - asyncio.get_running_loop().time()
     view = await client.newest(timeout=left)
-    nodes = {str(node): found.client for node, found in view.directory.nodes.items()}
+    nodes = view.directory.client_addresses()
     if len({spec.gid for spec in specs}) != len(specs):
         raise ConfigError("a group is listed more than once")
     for spec in specs:
@@ -285,8 +285,7 @@ async def wait_for_groups(client: ControllerClient, operator: Operator, *, deadl
     while True:
         view = await client.newest(timeout=max(deadline - loop.time(), 0.1))
         ours = tuple(operator.nodes)
-        others = {str(node): found.client for node, found in view.directory.nodes.items()}
-        seen = await operator.with_nodes(others).observe()
+        seen = await operator.with_nodes(view.directory.client_addresses()).observe()
         missing = unready_reasons(view, seen, ours)
         if not missing:
             return
@@ -404,7 +403,7 @@ def preview_join(view: View, specs: Sequence[GroupSpec], *, few_copies: bool = F
     Raises:
         ConfigError, UnknownNode, GroupIsElsewhere, TooFewCopies, ChangeRefused: See `join`.
     """
-    nodes = {str(node): found.client for node, found in view.directory.nodes.items()}
+    nodes = view.directory.client_addresses()
     groups = []
     for spec in specs:
         check_join(spec, view, nodes, few_copies=few_copies)

@@ -188,8 +188,7 @@ class Drain:
     async def _observe(self) -> tuple[Directory, Observation]:
         """Read the states and then the groups. `placement_guard.py` relies on this order."""
         directory = (await self._client.newest(timeout=CONTROLLER_SECONDS)).directory
-        clients = {str(node): addresses.client for node, addresses in directory.nodes.items()}
-        operator = self._operator = Operator(self._transport, clients)
+        operator = self._operator = Operator(self._transport, directory.client_addresses())
         seen = await operator.observe()
         beats, dead = await asyncio.gather(operator.fetch_heartbeats(), operator.dead_nodes())
         self._moves.observe(seen)

@@ -98,9 +98,8 @@ def planned_moves(nodes: Sequence[str], cluster: Observation) -> tuple[MemberCha
             if isinstance(to, Refuse):
                 return to
             move = MemberChange(gid, (to,), (source,))
-            if not _is_changing(group) and isinstance(
-                step := next_step(move, cluster.seen), Refuse
-            ):
+            step = None if _is_changing(group) else next_step(move, cluster.seen)
+            if isinstance(step, Refuse):
                 return step
             voters = [to if node == source else node for node in voters]
             load[to] += 1

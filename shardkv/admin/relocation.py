@@ -62,8 +62,7 @@ class Relocation:
             never joined is known only from its nodes.
         deadline: The deadline for every call, on the event loop's clock.
         progress: Called with each step and each reason to wait.
-        factors: The replication factors, as last reported by the controller.
-        directory: The controller's directory, for the node states.
+        directory: The controller's directory, for the node states and replication factors.
     """
 
     def __init__(
@@ -74,7 +73,6 @@ class Relocation:
         *,
         deadline: float,
         progress: ProgressCallback,
-        factors: ReplicationFactors = ReplicationFactors(),  # noqa: B008  (a value)
         directory: Directory = Directory(),  # noqa: B008  (a value)
     ) -> None:
         self._client = client
@@ -82,7 +80,7 @@ class Relocation:
         self._operator = operator
         self._deadline = deadline
         self._progress = progress
-        self._factors = factors
+        self._factors = replication_factors_in(directory)
         self._directory = directory
 
     @classmethod
@@ -104,21 +102,14 @@ class Relocation:
             shardctrler.errors.Unavailable: The controller did not respond.
         """
         directory = (await client.newest(timeout=timeout)).directory
-        places = {str(node): found.client for node, found in directory.nodes.items()}
-        operator = Operator(transport, places)
+        operator = Operator(transport, directory.client_addresses())
         recorded = {CONTROLLER: ()} | {
             int(gid): tuple([str(member.node) for member in record.members])
             for gid, record in directory.groups.items()
             if record.uuid != RETIRED
         }
         return cls(
-            client,
-            operator,
-            recorded,
-            deadline=deadline,
-            progress=progress,
-            factors=replication_factors_in(directory),
-            directory=directory,
+            client, operator, recorded, deadline=deadline, progress=progress, directory=directory
         )
 
     async def plan_replacement(
@@ -150,10 +141,7 @@ class Relocation:
         """
         seen = await self._operator.observe()
         if seen.get(node) is not None and not groups_on(node, seen):
-            left = max(
-                self._deadline - asyncio.get_running_loop().time(), REPLICATION_FACTOR_SECONDS
-            )
-            await record_vacated(self._client, node, timeout=left)
+            await record_vacated(self._client, node, timeout=self._controller_timeout())
 
     async def apply_changes(self, changes: Sequence[MemberChange]) -> None:
         """Apply the changes in order, after validating all of them against the current state.
@@ -168,11 +156,8 @@ class Relocation:
                 await self._set_replication_factor(
                     change.gid, partial(replication_factor.factors_before_change, change)
                 )
-            await self._operator.run_plan(
-                lambda seen, change=change: next_step(change, seen, avoid),  # type: ignore[misc]
-                deadline=self._deadline,
-                progress=self._progress,
-            )
+            decide = partial(next_step, change, avoid=avoid)
+            await self._operator.run_plan(decide, deadline=self._deadline, progress=self._progress)
             if not change.departing:
                 await self._set_replication_factor(
                     change.gid,
@@ -198,9 +183,9 @@ class Relocation:
             await asyncio.sleep(PAUSE_SECONDS)
         if decide(found[1], self._factors) == self._factors:
             return
-        left = max(self._deadline - asyncio.get_running_loop().time(), REPLICATION_FACTOR_SECONDS)
+
         self._factors = await self._client.set_replication_factor(
-            partial(decide, found[1]), timeout=left
+            partial(decide, found[1]), timeout=self._controller_timeout()
         )
         self._progress(f"{title(gid)}: the replication factor is now {self._factors.of(gid)}")
 
@@ -212,11 +197,8 @@ class Relocation:
             Unavailable: The deadline passed.
         """
         await self.describe_transfer(gid, node)
-        await self._operator.run_plan(
-            lambda seen: next_transfer(gid, node, seen),
-            deadline=self._deadline,
-            progress=self._progress,
-        )
+        decide = partial(next_transfer, gid, node)
+        await self._operator.run_plan(decide, deadline=self._deadline, progress=self._progress)
 
     async def describe_transfer(self, gid: int, node: str) -> list[str]:
         """Describe what `transfer_leadership` would do, without changing anything.
@@ -282,10 +264,10 @@ class Relocation:
     async def _discover_new_nodes(self) -> None:
         """Refresh the node list, because nodes keep registering while a cluster is bootstrapped."""
         try:
-            nodes = (await self._client.newest(timeout=REPLICATION_FACTOR_SECONDS)).directory.nodes
+            view = await self._client.newest(timeout=REPLICATION_FACTOR_SECONDS)
         except ControllerUnavailable:
             return  # The caller also waits for the controller.
-        self._operator = self._operator.with_nodes({str(n): at.client for n, at in nodes.items()})
+        self._operator = self._operator.with_nodes(view.directory.client_addresses())
 
     async def forget_node(self, node: str) -> bool:
         """Unregister a permanently lost node, and return whether it was registered.
@@ -357,6 +339,9 @@ class Relocation:
                     "moved. To move the available groups one at a time, use GID:OLD"
                 )
             await asyncio.sleep(PAUSE_SECONDS)
+
+    def _controller_timeout(self) -> float:
+        return max(self._deadline - asyncio.get_running_loop().time(), REPLICATION_FACTOR_SECONDS)
 
     def _check_group(self, gid: int, seen: Statuses) -> None:
         if gid not in self._recorded and gid not in groups_of(seen):

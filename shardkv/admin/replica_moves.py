@@ -140,9 +140,8 @@ def next_transfer(gid: int, node: str, seen: Statuses) -> ReplicaMoveStep:
         return Complete()
     target = next((member for member in group.voters if member.node == node), None)
     if target is None:
-        return Refuse(
-            f"node {node} is not a voter of {title(gid)}; the voters are {_named(group.voters)}"
-        )
+        voters = ", ".join(sorted(member.node for member in group.voters))
+        return Refuse(f"node {node} is not a voter of {title(gid)}; the voters are {voters}")
     if not _is_intact(target, group, seen):
         return Refuse(f"node {node} is not running its replica of {title(gid)}")
     if group.outgoing or group.promote or group.leaving:
@@ -215,12 +214,9 @@ def groups_of(seen: Statuses) -> tuple[int, ...]:
 def quorum_risk(voters: int, alive: int) -> str:
     """Return why `alive` out of `voters` is not a quorum, or "" if it is."""
     needed = voters // 2 + 1
-    return (
-        ""
-        if alive >= needed
-        else f"the change would leave {alive} of {voters} voters alive, "
-        f"below the quorum of {needed}"
-    )
+    if alive >= needed:
+        return ""
+    return f"the change would leave {alive} of {voters} voters alive, below the quorum of {needed}"
 
 
 def title(gid: int) -> str:
@@ -404,10 +400,6 @@ def _successor(
             if best is None or held.applied > best[0]:
                 best = (held.applied, member)
     return None if best is None else best[1]
-
-
-def _named(members: Sequence[MemberStatus]) -> str:
-    return ", ".join(sorted(member.node for member in members))
 
 
 # Previews for `--dry-run`

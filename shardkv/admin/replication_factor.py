@@ -133,8 +133,7 @@ async def record_initial_replication(
     view = await client.newest(timeout=timeout)
     if replication_factors_in(view.directory).default:
         return True
-    nodes = {str(node): found.client for node, found in view.directory.nodes.items()}
-    seen = await operator.with_nodes(nodes).observe()
+    seen = await operator.with_nodes(view.directory.client_addresses()).observe()
     copies = voter_counts((CONTROLLER, *view.config.groups), seen)
     if copies is None:
         return False

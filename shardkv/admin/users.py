@@ -453,8 +453,7 @@ class UserAdmin:
 
     async def _node_addresses(self) -> dict[str, str]:
         """Return the client address of each registered node, by name."""
-        nodes = (await self._controller.newest()).directory.nodes
-        return {str(node): at.client for node, at in nodes.items()}
+        return (await self._controller.newest()).directory.client_addresses()
 
     async def _wait_for_version(self, version: int, nodes: Mapping[str, str]) -> tuple[str, ...]:
         """Wait for all nodes to reach a table version, and return those that time out.

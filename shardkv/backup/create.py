@@ -153,21 +153,16 @@ class BackupCreator:
                 seen = await self._observe(view)
                 paused = await self._pause_transactions(view, seen, TRANSACTION_PAUSE_SECONDS)
                 self._whole = any(one.level >= CROSS_GROUP_TXN_LEVEL for one in paused.values())
-                await self._open_all(view, seen, sources)
+                for turn, gid in enumerate((CONTROLLER, *view.config.groups)):
+                    sources[gid] = await self._open_snapshot(view, seen, gid, turn)
                 self._check_settled(view, sources)
                 if self._whole and await self._pause_transactions(view, seen, 0.0) != paused:
                     raise _TryAgain("cross-group transactions were in flight")
                 cuts, reads = cuts + 1, True
                 contents = await self._read_all(view, sources, sink)
                 check_cut(contents)
-                number = view.config.number
-                return ConsistentCut(
-                    number,
-                    len(view.config.shards),
-                    sources,
-                    contents,
-                    len(view.directory.nodes),
-                )
+                nshards, nodes = len(view.config.shards), len(view.directory.nodes)
+                return ConsistentCut(view.config.number, nshards, sources, contents, nodes)
             except _TryAgain as again:
                 reason = str(again)
                 if reads and cuts < CUTS_MAX:  # The read may have taken hours, so restart the wait.
@@ -226,16 +221,8 @@ class BackupCreator:
             return paused
         raise _TryAgain(f"group {gid} has no leader")
 
-    async def _open_all(
-        self, view: View, seen: Statuses, sources: dict[GroupId, SnapshotSource]
-    ) -> None:
-        for turn, gid in enumerate((CONTROLLER, *view.config.groups)):
-            sources[gid] = await self._open_snapshot(view, seen, gid, turn)
-
     async def _observe(self, view: View) -> Statuses:
-        addresses = {
-            str(node): found.client for node, found in view.directory.nodes.items() if found.client
-        }
+        addresses = {node: at for node, at in view.directory.client_addresses().items() if at}
         for gid in view.config.groups:
             for member in view.directory.members(gid):
                 addresses.setdefault(str(member.node), member.address)
@@ -247,20 +234,15 @@ class BackupCreator:
     ) -> SnapshotSource:
         """Pin a snapshot of a group, preferably on a follower."""
         uuid = b"" if gid == CONTROLLER else view.config.groups[gid].uuid
-        found = snapshot_candidates(seen, gid, uuid, turn)
+        request = OpenSnapshot(gid, uuid)
         last = "no replica responded"
-        for node, nodes in found:
+        for node, nodes in snapshot_candidates(seen, gid, uuid, turn):
             to = Address(self._addresses[node])
             if to in bad:
                 continue
             try:
                 opened = await call_node(
-                    self._transport,
-                    to,
-                    OPEN,
-                    SnapshotOpened,
-                    OpenSnapshot(gid, uuid),
-                    seconds=CALL_SECONDS,
+                    self._transport, to, OPEN, SnapshotOpened, request, seconds=CALL_SECONDS
                 )
                 return SnapshotSource(gid, to, opened, nodes)
             except (RpcError, BadAdmin) as error:

@@ -96,8 +96,8 @@ async def complete_restore(
 
 
 async def _try_plan(plan: RestorePlan, client: ControllerClient, transport: Transport) -> None:
-    registered = (await client.newest(timeout=ATTEMPT_SECONDS)).directory.nodes
-    operator = Operator(transport, {str(node): at.client for node, at in registered.items()})
+    registered = (await client.newest(timeout=ATTEMPT_SECONDS)).directory.client_addresses()
+    operator = Operator(transport, registered)
     # A node that will never start can be forgotten. Healing then places the missing replicas.
     groups = [
         GroupSpec(gid, tuple(node for node in nodes if node in registered))

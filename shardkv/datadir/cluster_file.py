@@ -7,7 +7,7 @@ is never partially written, even after a crash.
 
 import os
 import re
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from io import StringIO
 from pathlib import Path
 from typing import Final
@@ -91,16 +91,7 @@ class ClusterFile:
                 "cluster": self.cluster,
                 "shards": self.shards,
                 "endpoints": list(self.endpoints),
-                "nodes": {
-                    node: {
-                        "client": entry.client,
-                        "peer": entry.peer,
-                        "http": entry.http,
-                        "data": entry.data,
-                        "log": entry.log,
-                    }
-                    for node, entry in self.nodes.items()
-                },
+                "nodes": {node: asdict(entry) for node, entry in self.nodes.items()},
                 "controller": list(self.controller),
                 "groups": {gid: list(nodes) for gid, nodes in self.groups.items()},
                 **({"copies": self.copies} if self.copies else {}),

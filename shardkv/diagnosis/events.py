@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Statuses
+from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Statuses, leader_of
 
 EVENTS_MAX: Final = 500
 """The number of past events that a node retains for clients that connect later."""
@@ -74,15 +74,8 @@ class EventLog:
             self._keys.append(event.key)
             self._known[event.key] = None
             self.last += 1
-            self._documents.append(
-                {
-                    "number": self.last,
-                    "at": at,
-                    "kind": event.kind,
-                    "text": event.text,
-                    **event.facts,
-                }
-            )
+            head = {"number": self.last, "at": at, "kind": event.kind, "text": event.text}
+            self._documents.append({**head, **event.facts})
             added.append(event)
         return added
 
@@ -188,11 +181,11 @@ def _node_events(
     if now is None:
         if before is None:
             return []
-        return [_node_event(name, "silent", "is not responding", before.boot, before.uptime_ms)]
+        return [silent_event(name, before.boot, before.uptime_ms)]
     if before is not None and before.boot != now.boot:
         return [_node_event(name, "restarted", "has restarted", now.boot)]
     if known and before is None:
-        return [_node_event(name, "back", "is responding again", now.boot, now.uptime_ms)]
+        return [back_event(name, now.boot, now.uptime_ms)]
     return [] if known else [_node_event(name, "seen", f"runs version {now.version}", now.boot)]
 
 
@@ -202,7 +195,7 @@ def _node_event(name: str, what: str, words: str, *key: int) -> Event:
 
 def _group_events(gid: int, before: Statuses, after: Statuses) -> list[Event]:
     events: list[Event] = []
-    old, new = _find_leader(gid, before), _find_leader(gid, after)
+    old, new = leader_of(gid, before), leader_of(gid, after)
     if new is not None:
         events.append(_leader_event(gid, new[0], new[1].term))
         if old is not None:
@@ -283,12 +276,3 @@ def _config_event(number: int) -> Event:
 
 def _gids(seen: Statuses) -> dict[int, None]:
     return {r.gid: None for status in seen.values() if status for r in status.replicas}
-
-
-def _find_leader(gid: int, seen: Statuses) -> tuple[str, ReplicaStatus] | None:
-    found = [
-        (name, replica)
-        for name, status in seen.items()
-        if status is not None and (replica := status.replica(gid)) is not None and replica.leads
-    ]
-    return max(found, key=lambda pair: pair[1].term, default=None)

@@ -61,28 +61,23 @@ def find_outages(seen: Statuses, members: Mapping[int, Sequence[str]]) -> tuple[
         members: The last known nodes of each group, from any node or file. They are used for groups
             with no responding replica.
     """
-    held = {
-        replica.gid
-        for status in seen.values()
-        if status is not None
-        for replica in status.replicas
-        if not replica.superseded
-    }
-    return tuple(
-        _outage(gid, seen, members.get(gid, ()))
-        for gid in sorted(held | members.keys())
-        if leader_of(gid, seen) is None
-    )
-
-
-def _outage(gid: int, seen: Statuses, members: Sequence[str]) -> Outage:
-    found = [
+    replicas = [
         replica
         for status in seen.values()
         if status is not None
         for replica in status.replicas
-        if replica.gid == gid and not replica.superseded
+        if not replica.superseded
     ]
+    return tuple(
+        _outage(gid, seen, [one for one in replicas if one.gid == gid], members.get(gid, ()))
+        for gid in sorted({one.gid for one in replicas} | members.keys())
+        if leader_of(gid, seen) is None
+    )
+
+
+def _outage(
+    gid: int, seen: Statuses, found: Sequence[ReplicaStatus], members: Sequence[str]
+) -> Outage:
     heard = max(
         (r for r in found if r.leader and not r.stopped), key=lambda r: r.term, default=None
     )
@@ -204,7 +199,6 @@ def _describe_shortage(outage: Outage, commands: Mapping[str, str]) -> str:
         count = _responding(len(runs), total)
     else:  # Some node responds, but its replica is not running.
         count = f"{len(runs)} of {total} replicas {'is' if len(runs) == 1 else 'are'} running"
-    words = [f"{count}, but a quorum needs {outage.quorum}"]
     advice = []
     if starting:
         advice.append(
@@ -217,7 +211,7 @@ def _describe_shortage(outage: Outage, commands: Mapping[str, str]) -> str:
             f"the replica on {join_names(stopped, 'and')} is not running (see `shardkv status` "
             "for the reason)"
         )
-    return f"{words[0]}: {'; '.join(advice)}"
+    return f"{count}, but a quorum needs {outage.quorum}: {'; '.join(advice)}"
 
 
 def _start_advice(silent: Sequence[str], missing: int, commands: Mapping[str, str]) -> str:
@@ -237,12 +231,10 @@ def _start_advice(silent: Sequence[str], missing: int, commands: Mapping[str, st
 
 
 def _responding(answering: int, total: int) -> str:
+    if not answering and total == 1:
+        return "the only node is not responding"
     if not answering:
-        return (
-            "the only node is not responding"
-            if total == 1
-            else f"none of the {total} nodes is responding"
-        )
+        return f"none of the {total} nodes is responding"
     return f"{answering} of {total} nodes {'is' if answering == 1 else 'are'} responding"
 
 

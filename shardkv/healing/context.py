@@ -180,19 +180,16 @@ class PlanningContext:
         Moving a replica then costs no redundancy, and the group survives another failure during the
         move.
         """
-        lags = dict(group.lags)
         return not group.wiped and all(
             self.is_running(member.node)
-            and (
-                member.node == group.leader
-                or (
-                    member.node in group.heard
-                    and lags.get(member.node, self.policy.lag_entries_max + 1)
-                    <= self.policy.lag_entries_max
-                )
-            )
+            and (member.node == group.leader or self.is_keeping_up(group, member.node))
             for member in group.voters
         )
+
+    def is_keeping_up(self, group: GroupView, follower: str) -> bool:
+        """Return whether a follower is in contact with its leader and nearly caught up."""
+        lag = dict(group.lags).get(follower)
+        return follower in group.heard and lag is not None and lag <= self.policy.lag_entries_max
 
     def has_location(self, node: str) -> bool:
         seen = self.nodes[node]

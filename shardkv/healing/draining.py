@@ -46,10 +46,8 @@ def _drain_target(context: PlanningContext, group: GroupView, source: str) -> st
     to = min(free, key=lambda node: added_closeness(context.place(node), staying), default=None)
     restarting = context.restarting_nodes(members)
     if to is not None:
-        closer = added_closeness(context.place(to), staying) > added_closeness(
-            context.place(source), staying
-        )
-        if not (closer and restarting):
+        before, after = (added_closeness(context.place(node), staying) for node in (source, to))
+        if after <= before or not restarting:
             return to
     why = f"no active node with free space can take it; {context.target_advice(group)}"
     if restarting:

@@ -187,7 +187,7 @@ class Healer:
 
     async def _poll(self, view: View) -> None:
         directory = view.directory
-        loop, nodes = asyncio.get_running_loop(), directory.nodes
+        loop, clients = asyncio.get_running_loop(), directory.client_addresses()
         now = loop.time()
         observer = self._observer
         if observer is None or now - observer.polled_at > LATE_SECONDS:
@@ -196,28 +196,20 @@ class Healer:
                 for silent in self._reported.nodes:
                     observer.silent_since[silent.node] = now - silent.silent_ms / 1000
             self._reported, self._reported_at = SilentNodes(()), float("-inf")
-        names = [str(node) for node in nodes]
-        answers = await asyncio.gather(
-            *(self._poll_node(str(node), addresses.client) for node, addresses in nodes.items())
-        )
+        answers = await asyncio.gather(*(self._poll_node(*node) for node in clients.items()))
         began, now = now, loop.time()
         observer.polled_at = now
         if not self.leads or now - began > LATE_SECONDS:
             # This node was not listening, so missing responses prove nothing.
             self._observer = None
             return
+        replies = dict(zip(clients, answers, strict=True))
+        full = {name: found for name, found in replies.items() if isinstance(found, FullBeat)}
         beats = {
             name: found.beat if isinstance(found, FullBeat) else found
-            for name, found in zip(names, answers, strict=True)
+            for name, found in replies.items()
         }
-        full = {
-            name: found
-            for name, found in zip(names, answers, strict=True)
-            if isinstance(found, FullBeat)
-        }
-        for led in [
-            led for found in list(beats.values()) if found is not None for led in found.led
-        ]:
+        for led in [led for found in beats.values() if found is not None for led in found.led]:
             for member in (*led.voters, *led.outgoing, *led.learners):
                 # The node may have died before it could register.
                 beats.setdefault(member.node, None)
@@ -232,7 +224,6 @@ class Healer:
         owners = tuple(map(int, view.config.shards))
         measurements = self._samples.observe(owners, now)
         self._cluster_view = replace(seen, owners=owners, measurements=measurements)
-        clients = {str(node): found.client for node, found in nodes.items()}
         await self._send_silent_nodes(clients, beats, now)
         plan = self._plan = planner.plan(self._cluster_view, self._policy)
         if now - observer.started_at >= RECORD_AFTER_SECONDS:

@@ -94,20 +94,17 @@ def _successors(
     Args:
         need_rest: Exclude nodes that restarted recently and may crash again.
     """
-    lags = dict(group.lags)
     for member in group.voters:
         node = context.nodes.get(member.node)
         if (
             node is not None
             and member.node != group.leader
             and context.is_alive(member.node)
-            and member.node in group.heard
+            and context.is_keeping_up(group, member.node)
             and node.running
             and node.has_disk_space
             and node.quick
             and (node.backoff_over or not need_rest)
-            and lags.get(member.node, context.policy.lag_entries_max + 1)
-            <= context.policy.lag_entries_max
         ):
             yield member
 

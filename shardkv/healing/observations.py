@@ -277,13 +277,11 @@ class ClusterObserver:
             del self.started_changes[led.gid]
             return ()
         return tuple(
-            [
-                member.replica
-                for member in newcomers
-                if member.node in ours.to
-                and member.replica >= ours.next_id
-                and led.leaving == ours.leaving
-            ]
+            member.replica
+            for member in newcomers
+            if member.node in ours.to
+            and member.replica >= ours.next_id
+            and led.leaving == ours.leaving
         )
 
     def _orphaned_since(self, gid: int, orphans: Sequence[int], now: float) -> float:
@@ -307,9 +305,7 @@ def _missing_replicas(
 ) -> tuple[int, ...]:
     """Return the members whose node is running but does not hold their replica."""
     return tuple(
-        [
-            member.replica
-            for member in members
-            if member.node in held and (gid, member.replica) not in held[member.node]
-        ]
+        member.replica
+        for member in members
+        if member.node in held and (gid, member.replica) not in held[member.node]
     )

@@ -60,12 +60,8 @@ def cancel_change(context: PlanningContext, group: GroupView) -> AbortChange | N
         elif _is_orphan(context, group, member):
             reason, blamed = f"the replica was never created on {member.node}", member.node
     came_back = not group.spreads and bool(leaving) and all(map(context.is_running, leaving))
-    if (
-        not reason
-        and ours
-        and came_back
-        and not any(context.state(n).must_be_empty for n in leaving)
-    ):
+    is_draining = any(context.state(node).must_be_empty for node in leaving)
+    if not reason and ours and came_back and not is_draining:
         reason = with_verb(leaving, "is back", "are back")
     if not reason:
         return None

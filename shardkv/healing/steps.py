@@ -8,6 +8,7 @@ it is still valid, and a change that another process started in the meantime tak
 import asyncio
 import logging
 from collections.abc import Callable, Collection
+from functools import partial
 from types import UnionType
 from typing import Final
 
@@ -70,8 +71,7 @@ async def execute_step(
         command = move_shards_command(view, dict(step.moves))
         await controller.change(command, expect=ConfigNumber(step.number), timeout=STEP_SECONDS)
         return
-    clients = {str(node): addresses.client for node, addresses in view.directory.nodes.items()}
-    operator, avoid = Operator(transport, clients), out_of_service(view.directory)
+    operator = Operator(transport, view.directory.client_addresses())
     if isinstance(step, GatherLeaders):
         await operator.execute_concurrently(
             lambda seen: [
@@ -84,7 +84,7 @@ async def execute_step(
     last = (
         BeginChange if isinstance(step, MoveReplica) else BeginChange | MoveLeader | RemoveLearners
     )
-    decide = _stop_after(_decider_for(step, avoid), last)
+    decide = _stop_after(_decider_for(step, out_of_service(view.directory)), last)
     await operator.run_plan(decide, deadline=now + STEP_SECONDS)
 
 
@@ -93,19 +93,15 @@ def _decider_for(
     avoid: Collection[str],
 ) -> Callable[[Statuses], replica_moves.ReplicaMoveStep]:
     match step:
-        case ReplaceReplica(gid, _, dead, _, to):
-            change = MemberChange(gid, arriving=(to,), departing=(dead,))
-            return lambda seen: replica_moves.next_step(change, seen, avoid)
-        case MoveReplica(gid, _, away, _, to, _):
-            move = MemberChange(gid, arriving=(to,), departing=(away,))
-            return lambda seen: replica_moves.next_step(move, seen, avoid)
+        case ReplaceReplica(gid, _, source, _, to) | MoveReplica(gid, _, source, _, to, _):
+            change = MemberChange(gid, arriving=(to,), departing=(source,))
+            return partial(replica_moves.next_step, change, avoid=avoid)
         case AddVoters(gid, _, to, _):
-            more = MemberChange(gid, arriving=to)
-            return lambda seen: replica_moves.next_step(more, seen)
+            return partial(replica_moves.next_step, MemberChange(gid, arriving=to))
         case LeaderTransfer(gid, _, to, _, _):
-            return lambda seen: replica_moves.next_transfer(gid, to, seen)
+            return partial(replica_moves.next_transfer, gid, to)
         case AbortChange(gid, _, replicas, _, _):
-            return lambda seen: _abort_step(gid, replicas, seen)
+            return partial(_abort_step, gid, replicas)
 
 
 def _abort_step(

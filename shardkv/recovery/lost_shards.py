@@ -135,15 +135,11 @@ class _ShardTrace:
         """Handle the shard's departure. Nothing is lost if any later owner received it."""
         if self._outcome is None:
             return
-        reports = [
-            shard_states for shard_states in self._others.values() if shard_states is not None
-        ]
-        if any(self._record(shard_states).taken_in >= number for shard_states in reports):
+        reports = [states for states in self._others.values() if states is not None]
+        if any(self._record(states).taken_in >= number for states in reports):
             self._outcome = None
             return
-        silent = next(
-            (gid for gid, shard_states in self._others.items() if shard_states is None), None
-        )
+        silent = next((gid for gid, states in self._others.items() if states is None), None)
         if silent is not None:
             self._outcome = (self._outcome[0], silent)
 

@@ -325,10 +325,9 @@ class RecoveryService:
     async def _poll_for_successors(self) -> None:
         while True:
             replica = self._host.replicas.get(CONTROLLER)
-            runs = replica is not None and replica.stop_reason is None
             if (
                 replica is not None
-                and runs
+                and replica.stop_reason is None
                 and (replica.is_leader or replica.core.leader == NO_REPLICA)
             ):
                 nodes = self._client.endpoints

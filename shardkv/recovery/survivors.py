@@ -127,12 +127,9 @@ class Survivors:
         for gid, record in view.directory.groups.items():
             if gid != found.gid and record.uuid != RETIRED:
                 leader = leader_of(gid, seen)
-                meant = leader is not None and leader[1].uuid == record.uuid
-                others[gid] = (
-                    await self._shard_states(leader[0], gid)
-                    if leader is not None and meant
-                    else None
-                )
+                others[gid] = None
+                if leader is not None and leader[1].uuid == record.uuid:
+                    others[gid] = await self._shard_states(leader[0], gid)
         return shard_outcomes(GroupId(found.gid), survivor, history, others)
 
     async def missed_configs(self, found: Assessment) -> MissedChanges | None:

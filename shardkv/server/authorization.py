@@ -30,7 +30,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
-from labrpc.errors import Refused
 from labrpc.transport import CallHandler
 from raft.errors import RaftError
 from shardctrler.types import ShardId
@@ -95,7 +94,7 @@ from shardkv.server.chunk_owners import NO_FILE, ChunkOwners
 from shardkv.server.group import GroupServer, marked_shards
 from shardkv.server.invalid_operations import serve_valid_part, valid_part
 from shardkv.server.read_service import ReadService
-from shardkv.server.service import INVALID_ARGUMENT, StoreService
+from shardkv.server.service import StoreService, decode_or_refuse
 from shardkv.server.session_owners import Session, SessionOwners
 from shardkv.types import ABSENT, Answer, Code
 
@@ -362,25 +361,25 @@ def filter_reply(caller: RestrictedCaller, method: str, body: bytes, answer: byt
 def _authorize_request(permissions: KeyPermissions, method: str, body: bytes) -> None:
     """Raise `NotAllowed` unless the user may access the prefix or key that a request names."""
     if method in (LIST, LIST_EXPORT):
-        require_permission(permissions, needs.LIST, _decode_or_refuse(decode_list, body).prefix)
+        require_permission(permissions, needs.LIST, decode_or_refuse(decode_list, body).prefix)
     elif method in (LIST_RANGE, COUNT):
-        page = _decode_or_refuse(decode_range, body).page
+        page = decode_or_refuse(decode_range, body).page
         require_permission(permissions, needs.LIST, page.prefix)
     elif method == CHANGE_FEED:
-        request = _decode_or_refuse(decode_feed_request, body)
+        request = decode_or_refuse(decode_feed_request, body)
         needed = needs.READ if request.is_exact else needs.LIST
         require_permission(permissions, needed, request.prefix)
     elif method == SCAN:
-        scan = _decode_or_refuse(partial(admin.decode, ScanRequest), body)
+        scan = decode_or_refuse(partial(admin.decode, ScanRequest), body)
         require_permission(permissions, needs.LIST, scan.options.prefix)
     elif method == HOT:
-        hot = _decode_or_refuse(partial(admin.decode, HotRequest), body)
+        hot = decode_or_refuse(partial(admin.decode, HotRequest), body)
         if hot.limit:  # Otherwise, the reply names no keys.
             require_permission(permissions, needs.LIST, hot.prefix)
     elif method == QUEUE:
-        require_permission(permissions, needs.LIST, _decode_or_refuse(decode_queue, body).prefix)
+        require_permission(permissions, needs.LIST, decode_or_refuse(decode_queue, body).prefix)
     elif method in (HINT, HINT_2):
-        decoded = _decode_or_refuse(partial(decode_hinted_request, method=method), body)
+        decoded = decode_or_refuse(partial(decode_hinted_request, method=method), body)
         needed = needs.READ if decoded.op in _READS else needs.HINTED_WRITE
         require_permission(permissions, needed, decoded.key)
     else:  # an unknown method might access any key
@@ -467,10 +466,3 @@ def _merge_results(rejected: Mapping[int, T], others: Sequence[T]) -> tuple[T, .
     rest = iter(others)
     count = len(rejected) + len(others)
     return tuple([rejected[at] if at in rejected else next(rest) for at in range(count)])
-
-
-def _decode_or_refuse(decode: Callable[[bytes], T], body: bytes) -> T:
-    try:
-        return decode(body)
-    except (BadFrame, admin.BadAdmin) as error:
-        raise Refused(INVALID_ARGUMENT, str(error)) from None

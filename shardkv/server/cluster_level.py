@@ -103,7 +103,7 @@ def node_addresses(view: View) -> dict[str, str]:
         for record in directory.groups.values()
         for member in record.members
     }
-    return nodes | {str(node): found.client for node, found in directory.nodes.items()}
+    return nodes | directory.client_addresses()
 
 
 async def raise_cluster_level(

@@ -30,11 +30,11 @@ class GroupStateMachine(ReplicatedStateMachine):
         batcher: Batcher | None = None,
     ) -> None:
         services = services or NodeServices()
-        yield_cpu = services.give_way
+
         super().__init__(
             machine,
             wait_seconds_max=LATE_SECONDS,
-            yield_cpu=yield_cpu,
+            yield_cpu=services.give_way,
             tracer=tracer,
             batcher=batcher,
         )

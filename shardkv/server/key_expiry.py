@@ -284,14 +284,17 @@ class KeyExpirer:
         while not self._can_advance_time:
             if not self._rsm.is_leader:
                 raise NotLeader(self._replica.leader)
-            if self._start_task is None or self._start_task.done():
-                self._start_task = start_background_task(
-                    self._start_clocks(),
-                    "failed to start the shard clocks, so TTLs can neither be set nor expire",
-                )
-            await asyncio.shield(self._start_task)
+            await asyncio.shield(self._ensure_start_task())
             if not self._can_advance_time:
                 raise NotLeader(self._replica.leader)
+
+    def _ensure_start_task(self) -> "asyncio.Task[None]":
+        if self._start_task is None or self._start_task.done():
+            self._start_task = start_background_task(
+                self._start_clocks(),
+                "failed to start the shard clocks, so TTLs can neither be set nor expire",
+            )
+        return self._start_task
 
     async def _start_clocks(self) -> None:
         """Enable clock readings if a read barrier completes within the current term."""
@@ -416,11 +419,7 @@ class KeyExpirer:
         entry = None if isinstance(found, Answer) else found[1]
         if entry is None:
             return None
-        left = self.remaining_ttl(shard, key)
-        assert isinstance(left, TtlResult) and left.left_ms is not None, (
-            "the TTL entry was just found"
-        )
-        return TtlElapsed(entry.ttl, entry.ttl - left.left_ms)
+        return TtlElapsed(entry.ttl, entry.ttl - self._remaining_ms(shard, entry))
 
     def _wall_ms(self) -> int:
         return 0 if self._wall is None else max(self._wall(), 0)
@@ -439,11 +438,7 @@ class KeyExpirer:
         if not self._rsm.is_leader:
             return
         if not self._can_advance_time:
-            if self._start_task is None or self._start_task.done():
-                self._start_task = start_background_task(
-                    self._start_clocks(),
-                    "failed to start the shard clocks, so TTLs can neither be set nor expire",
-                )
+            self._ensure_start_task()
         elif self._expiry_task is None or self._expiry_task.done():
             if self._due_shards():
                 self._expiry_task = start_background_task(

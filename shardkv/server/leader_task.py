@@ -7,10 +7,6 @@ from raft.host.background import Work, cancel_and_wait, start_supervised_task
 from shardkv.server.group_machine import GroupStateMachine
 
 
-def _noop() -> None:
-    pass
-
-
 class LeaderTask:
     """A task that runs while this replica leads its group, and is restarted if it fails.
 
@@ -30,7 +26,7 @@ class LeaderTask:
         rsm: GroupStateMachine,
         run: Callable[[], Work],
         failure_message: str,
-        on_stop: Callable[[], None] = _noop,
+        on_stop: Callable[[], None] = lambda: None,
     ) -> None:
         self._rsm = rsm
         self._run = run

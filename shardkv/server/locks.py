@@ -24,13 +24,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
-from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.disk.range_heads import heads
 from raft.ports import Reader
 from shardctrler.types import ShardId
 from shardkv.limits import MIB
-from shardkv.protocol.kv import BadFrame, Status
+from shardkv.protocol.kv import Status
 from shardkv.protocol.locks import (
     QUEUE,
     LockInfo,
@@ -42,7 +41,7 @@ from shardkv.protocol.locks import (
 )
 from shardkv.server.change_feed import ChangeFeed, ChangeFeedService
 from shardkv.server.group import GroupServer
-from shardkv.server.service import INVALID_ARGUMENT
+from shardkv.server.service import decode_or_refuse
 from shardkv.statemachine.rows import DATA, DATA_KEY_BYTES, row_version
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer, Row
@@ -69,10 +68,7 @@ class QueueService:
 
     async def queue(self, body: bytes) -> bytes:
         """Handle a request for a key's position in a lock queue."""
-        try:
-            request = decode_queue(body)
-        except BadFrame as error:
-            raise Refused(INVALID_ARGUMENT, str(error)) from None
+        request = decode_or_refuse(decode_queue, body)
         change_feed = self._change_feed.feed_for(request.gid)
         if change_feed is None:
             return encode_queue_status(Status.NO_SUCH_GROUP)

@@ -1,7 +1,7 @@
 """RPC handlers for follower reads, stale reads, listings and counts, for all groups on a node."""
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from labrpc.errors import Refused
 from labrpc.transport import Transport
@@ -24,9 +24,7 @@ from shardkv.server.group import GroupServer
 from shardkv.server.invalid_operations import serve_valid_part
 from shardkv.server.ranges import serve_count, serve_range
 from shardkv.server.reads import ReplicaReads, serve_list
-from shardkv.server.service import INVALID_ARGUMENT, StoreService
-
-T = TypeVar("T")
+from shardkv.server.service import INVALID_ARGUMENT, StoreService, decode_or_refuse
 
 _BUSY: Final = encode_read_reply(ReadReply(Status.BUSY))
 
@@ -64,11 +62,7 @@ class ReadService:
 
     async def page(self, body: bytes) -> bytes:
         """Return a configuration from the local history, unconfirmed by a quorum."""
-        try:
-            number = decode_page_request(body)
-        except BadFrame as error:
-            raise Refused(INVALID_ARGUMENT, str(error)) from None
-        return encode_page(self._page(number))
+        return encode_page(self._page(decode_or_refuse(decode_page_request, body)))
 
     async def read(self, body: bytes) -> bytes:
         """Serve a frame of reads from the local replica, whether or not it is the leader."""
@@ -98,7 +92,7 @@ class ReadService:
 
     async def list_(self, body: bytes) -> bytes:
         """Serve a request for a page of keys."""
-        frame = _decode_or_refuse(decode_list, body)
+        frame = decode_or_refuse(decode_list, body)
 
         async def answer(server: GroupServer) -> bytes:
             return encode_list_reply(await serve_list(server, frame))
@@ -107,7 +101,7 @@ class ReadService:
 
     async def list_range(self, body: bytes) -> bytes:
         """Serve a request for a page of a range."""
-        frame = _decode_or_refuse(decode_range, body)
+        frame = decode_or_refuse(decode_range, body)
 
         async def answer(server: GroupServer) -> bytes:
             return encode_list_reply(await serve_range(server, frame))
@@ -116,14 +110,14 @@ class ReadService:
 
     async def list_export(self, body: bytes) -> bytes:
         """Serve a request for a page of keys that also lists those with a TTL."""
-        frame = _decode_or_refuse(decode_list, body)
+        frame = decode_or_refuse(decode_list, body)
         return await self._scan(
             frame, lambda server: serve_export(server, frame), encode_export_page
         )
 
     async def count(self, body: bytes) -> bytes:
         """Serve one step of a count."""
-        frame = _decode_or_refuse(decode_range, body)
+        frame = decode_or_refuse(decode_range, body)
 
         async def answer(server: GroupServer) -> bytes:
             return encode_count_reply(await serve_count(server, frame))
@@ -164,10 +158,3 @@ class ReadService:
             return reply
         finally:
             service.operations -= operations
-
-
-def _decode_or_refuse(decode: Callable[[bytes], T], body: bytes) -> T:
-    try:
-        return decode(body)
-    except BadFrame as error:
-        raise Refused(INVALID_ARGUMENT, str(error)) from None

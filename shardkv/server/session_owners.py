@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, TypeAlias
 
-from labrpc.errors import Refused, RpcError
+from labrpc.errors import RpcError
 from labrpc.transport import Address, Transport
 from raft.errors import RaftError
 from raft.host.background import cancel_and_wait
@@ -32,7 +32,7 @@ from shardkv.client.engine.cluster_view import members_of
 from shardkv.protocol.kv import FORMAT, BadFrame, pack
 from shardkv.protocol.session_owners import OWNER, decode_owner_reply, decode_owner_request
 from shardkv.server.group import GroupServer
-from shardkv.server.service import INVALID_ARGUMENT
+from shardkv.server.service import decode_or_refuse
 from shardkv.types import SessionId
 from shardkv.util.singleflight import SingleFlight
 
@@ -127,10 +127,7 @@ class SessionOwners:
         replies.put_nowait(owner)
 
     async def _handle_query(self, body: bytes) -> bytes:
-        try:
-            shard, session = decode_owner_request(body)
-        except BadFrame as error:
-            raise Refused(INVALID_ARGUMENT, str(error)) from None
+        shard, session = decode_or_refuse(decode_owner_request, body)
         return pack((FORMAT, await self._find_locally((shard, session))))
 
 

@@ -10,14 +10,14 @@ from collections.abc import Iterator, Sequence
 from heapq import nsmallest
 from typing import Final
 
-from raft.ports import Reader
 from shardctrler.types import ShardId
 from shardkv.file_errors import FileDamaged
 from shardkv.limits import KIB, MIB
-from shardkv.protocol.files import HEAD, HIDDEN, decode_head
+from shardkv.protocol.files import HEAD, decode_head
 from shardkv.protocol.usage import ScanOptions, ScanReply, ShardStep
 from shardkv.server.group import GroupServer
-from shardkv.statemachine.rows import DATA_KEY_BYTES, ROW_OVERHEAD_BYTES, after_prefix
+from shardkv.statemachine.range_delete import visible_rows
+from shardkv.statemachine.rows import DATA_KEY_BYTES, ROW_OVERHEAD_BYTES
 from shardkv.types import Answer
 
 STEP_ROWS_MAX: Final = 1000
@@ -27,7 +27,6 @@ STEP_KEY_BYTES_MAX: Final = 256 * KIB
 """A step ends once it has read this many bytes of keys, which limits the size of the reply."""
 _FILE_BYTES_MAX: Final = 2**50
 """A larger size in a file's head is invalid. The sum over a step then always fits in 63 bits."""
-_AFTER_HIDDEN: Final = after_prefix(HIDDEN)
 
 
 def scan_step(
@@ -43,7 +42,9 @@ def scan_step(
             refusal = server.machine.with_owner_hint(span, shard)
             results.append(ShardStep(refusal=(refusal.code, *refusal.facts)))
             continue
-        results.append(step.read(_visible_rows(server.replica.store.reader, *span)))
+        lo, hi = span
+        rows = visible_rows(server.replica.store.reader, lo[:DATA_KEY_BYTES], lo, hi)
+        results.append(step.read(rows))
         if results[-1].after:
             break
     return ScanReply(
@@ -92,14 +93,6 @@ def grouping_prefix(key: bytes, options: ScanOptions) -> bytes:
     prefix, delimiter, depth, _ = options
     rest = key[len(prefix) :].split(delimiter, depth)[-1]
     return key[: len(key) - len(rest)]
-
-
-def _visible_rows(reader: Reader, lo: bytes, hi: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the rows of a span without reading the hidden keys, which hold the chunks of files."""
-    shard = lo[:DATA_KEY_BYTES]
-    for start, end in ((lo, min(hi, shard + HIDDEN)), (max(lo, shard + _AFTER_HIDDEN), hi)):
-        if start < end:
-            yield from reader.range(start, end)
 
 
 def _file_sizes(value: bytes) -> tuple[int, int]:

@@ -261,13 +261,7 @@ class OwnedShards:
 
     def _configure(self, index: Index, command: Configure, rows: Rows) -> Answer:
         """Apply the next configuration, which starts the migration of every reassigned shard."""
-        try:
-            config = decode_config(command.config)
-        except BadConfig as error:
-            # The proposing leader could decode it, so it comes from a newer version.
-            raise StopReplica(
-                f"cannot decode the configuration in entry {index}: {error}"
-            ) from error
+        config = _decode_logged_config(command.config, index)
         if not self._has_same_shard_count(config, index):
             return _BAD_COMMAND
         if config.number == self.config_number:  # S7: a duplicate succeeds, an older one is a no-op
@@ -347,12 +341,7 @@ class OwnedShards:
 
     def _abandon(self, index: Index, command: Abandoned, rows: Rows) -> Answer:
         """Stop waiting for the groups that a later configuration abandons as permanently lost."""
-        try:
-            config = decode_config(command.config)
-        except BadConfig as error:
-            raise StopReplica(
-                f"cannot decode the configuration in entry {index}: {error}"
-            ) from error
+        config = _decode_logged_config(command.config, index)
         if not self._has_same_shard_count(config, index):
             return _BAD_COMMAND
         if config.number <= self.config_number:
@@ -655,3 +644,11 @@ class OwnedShards:
                 size += len(value)  # LevelDB reads and checksums the value
             del self._garbage_cursors[prefix]
         return deletes
+
+
+def _decode_logged_config(data: bytes, index: Index) -> ShardConfig:
+    try:
+        return decode_config(data)
+    except BadConfig as error:
+        # The proposing leader could decode it, so it comes from a newer version.
+        raise StopReplica(f"cannot decode the configuration in entry {index}: {error}") from error

@@ -55,7 +55,7 @@ def delete_step(held: HeldShard, command: DeleteRange, rows: Rows) -> StepResult
     bytes_left = command.keys_max * BYTES_PER_KEY
     is_blocked = resume is not None
     has_locks = bool(txns.parts)
-    for row_key, row in _visible_rows(rows, base, lo, hi):
+    for row_key, row in visible_rows(rows, base, lo, hi):
         key = row_key[DATA_KEY_BYTES:]
         if examined == command.keys_max or bytes_left <= 0:
             resume = key
@@ -86,7 +86,7 @@ def _is_protected(key: bytes) -> bool:
     return key.startswith(HIDDEN) or _CLAIM.fullmatch(key) is not None
 
 
-def _visible_rows(rows: Reader, base: bytes, lo: bytes, hi: bytes) -> Iterator[tuple[bytes, bytes]]:
+def visible_rows(rows: Reader, base: bytes, lo: bytes, hi: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield the rows in `[lo, hi)` without reading the hidden keys, which may be gigabytes."""
     for begin, end in ((lo, min(hi, base + HIDDEN)), (max(lo, base + _AFTER_HIDDEN), hi)):
         if begin < end:

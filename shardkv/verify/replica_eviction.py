@@ -16,9 +16,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from labrpc.errors import RpcError
-from labrpc.transport import Address, Transport
+from labrpc.transport import Transport
 from shardkv.admin.operator import Operator
-from shardkv.protocol import admin
+from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.protocol.admin import BadAdmin, ReplicaStatus, leader_of
 from shardkv.protocol.verify import MARK, Mark, Marked
 
@@ -41,11 +41,9 @@ async def can_still_commit(
     leader = await _find_leader(others, gid, uuid)
     if leader is None:
         return False
+    to = addresses[leader[0]]
     try:
-        body = await transport.call(
-            Address(addresses[leader[0]]), MARK, admin.encode(Mark(gid, uuid)), timeout=CALL_SECONDS
-        )
-        mark = admin.decode_reply(Marked, body)
+        mark = await call_node(transport, to, MARK, Marked, Mark(gid, uuid), seconds=CALL_SECONDS)
     except (RpcError, BadAdmin) as error:
         log.debug("group %d: %s did not append the marker entry: %s", gid, leader[0], error)
         return False

@@ -85,8 +85,6 @@ class Scrubber:
         self._recheck_at = 0.0
         self.compared = 0
         """The number of shards compared since startup."""
-        self.found = 0
-        """The number of divergent replicas found since startup."""
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -111,8 +109,8 @@ class Scrubber:
             led = {gid: one for gid, one in self._host.replicas.items() if one.is_leader}
             for gid in [gid for gid in self._due if gid not in led]:
                 del self._due[gid]
-            for gid, _ in [one for one in self._differences if one[0] not in led]:
-                self._clear_differences(gid)  # The new leader will detect the difference again.
+            for key in [key for key in self._differences if key[0] not in led]:
+                del self._differences[key]  # The new leader will detect the difference again.
             for gid, replica in led.items():
                 steps = max(1, len(self._shards_to_compare(gid)))
                 pause = max(PAUSE_SECONDS_MIN, self._round_seconds / steps)
@@ -136,10 +134,6 @@ class Scrubber:
                 self._differences.pop((gid, shard), None)  # The shard has moved to another group.
             else:
                 await self._scrub(gid, led[gid], () if shard == WHOLE_GROUP else (shard,))
-
-    def _clear_differences(self, gid: GroupId) -> None:
-        for key in [key for key in self._differences if key[0] == gid]:
-            del self._differences[key]
 
     def _shards_to_compare(self, gid: GroupId) -> Sequence[int]:
         """Return the shards to compare in turn, or none to compare the whole group at once.
@@ -194,7 +188,6 @@ class Scrubber:
                 "shows which is correct"
             )
         if (gid, shard) not in self._differences:
-            self.found += max(1, len(divergent))
             self._recheck_at = asyncio.get_running_loop().time() + RECHECK_SECONDS
             log.error("%s, at entry %d", text, found.index)
         self._differences[gid, shard] = f"{text} (run `shardkv ctl verify {gid}` for next steps)"

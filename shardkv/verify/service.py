@@ -185,19 +185,12 @@ class VerifyService:
     async def progress(self, request: ProgressQuery) -> VerifyProgress:
         """Return the progress of a comparison."""
         job = self._get_job(request.ticket)
-        if job.replica.stop_reason is not None and job.state == WAITING:
-            raise Refused(
-                "FAILED_PRECONDITION", f"the replica has stopped: {job.replica.stop_reason}"
-            )
+        if job.state == WAITING:
+            _check_running(job.replica)
         self._reset_idle_timer(request.ticket)
-        done = job.state == DONE
-        return VerifyProgress(
-            job.state,
-            job.index,
-            job.term,
-            job.bytes_read,
-            tuple(ShardDigest(*one) for one in sorted(job.digests.items())) if done else (),
-        )
+        finished = sorted(job.digests.items()) if job.state == DONE else []
+        shards = tuple(ShardDigest(*one) for one in finished)
+        return VerifyProgress(job.state, job.index, job.term, job.bytes_read, shards)
 
     async def condemn(self, request: Condemn) -> Condemned:
         """Stop a divergent replica, so that it cannot lead, serve reads or send snapshots.
