@@ -35,7 +35,7 @@ class BadConfig(Exception):
 
 
 def encode_config(config: ShardConfig) -> bytes:
-    return _pack(_config_fields(config))
+    return pack_fields(_config_fields(config))
 
 
 def decode_config(data: bytes) -> ShardConfig:
@@ -44,7 +44,7 @@ def decode_config(data: bytes) -> ShardConfig:
 
 
 def encode_group(record: GroupRecord) -> bytes:
-    return _pack([record.uuid, record.version, members_fields(record.members)])
+    return pack_fields([record.uuid, record.version, members_fields(record.members)])
 
 
 def decode_group(data: bytes) -> GroupRecord:
@@ -53,7 +53,7 @@ def decode_group(data: bytes) -> GroupRecord:
 
 
 def encode_addresses(addresses: NodeAddresses) -> bytes:
-    return _pack(list(addresses))
+    return pack_fields(list(addresses))
 
 
 def decode_addresses(data: bytes) -> NodeAddresses:
@@ -62,7 +62,7 @@ def decode_addresses(data: bytes) -> NodeAddresses:
 
 
 def encode_access(access: Access) -> bytes:
-    return _pack([access.version, access.table])
+    return pack_fields([access.version, access.table])
 
 
 def decode_access(data: bytes) -> Access:
@@ -80,7 +80,7 @@ def encode_view(view: View) -> bytes:
         for gid, record in directory.groups.items()
     ]
     nodes = [[node, *addresses] for node, addresses in directory.nodes.items()]
-    return _pack([_config_fields(view.config), directory.version, groups, nodes])
+    return pack_fields([_config_fields(view.config), directory.version, groups, nodes])
 
 
 def decode_view(data: bytes) -> View:
@@ -170,7 +170,8 @@ def parse_members(value: object) -> tuple[GroupMember, ...]:
     return tuple(GroupMember(parse_node_id(node), parse_str(address)) for node, address in pairs)
 
 
-def _pack(values: list[Any]) -> bytes:
+def pack_fields(values: list[Any]) -> bytes:
+    """Encode the format byte and these fields; the inverse of `unpack_fields`."""
     packed = msgpack.packb([FORMAT, *values])
     assert isinstance(packed, bytes)
     return packed
@@ -200,17 +201,17 @@ def _parse_config(values: list[Any]) -> ShardConfig:
     number, shards, groups, previous, departed, abandoned, lost = fields[:7]
     owners = tuple(parse_group_id(gid) for gid in parse_list(shards))
     holders = tuple(parse_group_id(gid) for gid in parse_list(previous, len(owners)))
-    active, gone = _parse_group_infos(groups), _parse_group_infos(departed)
+    active, departed_groups = _parse_group_infos(groups), _parse_group_infos(departed)
     if not owners or any(gid and gid not in active for gid in owners):
         raise BadConfig("a shard's owner is not among the groups")
-    if any(gid in active for gid in gone):
+    if any(gid in active for gid in departed_groups):
         raise BadConfig("a group is listed as both departed and active")
     return ShardConfig(
         ConfigNumber(parse_int(number)),
         owners,
         active,
         holders,
-        gone,
+        departed_groups,
         tuple(parse_group_id(gid) for gid in parse_list(abandoned)),
         tuple(ShardId(parse_int(shard, 0, len(owners) - 1)) for shard in parse_list(lost)),
     )

@@ -9,8 +9,6 @@ specific error.
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
-import msgpack
-
 from raft.errors import StopReplica
 from raft.host.sessions import digest
 from raft.types import GroupId, GroupUuid, NodeId
@@ -19,6 +17,7 @@ from shardctrler.codec import (
     decode_view,
     encode_view,
     members_fields,
+    pack_fields,
     parse_int,
     parse_list,
     parse_members,
@@ -181,7 +180,7 @@ class Request(NamedTuple):
     @property
     def digest(self) -> bytes:
         """An 8-byte digest that detects a different change with the same session and `seq`."""
-        return digest(_pack([_change_fields(self.change), _expect_field(self.expect)]))
+        return digest(pack_fields([_change_fields(self.change), _expect_field(self.expect)]))
 
 
 class OpenSession(NamedTuple):
@@ -250,7 +249,7 @@ class CommandResult(NamedTuple):
 
 def encode_result(result: CommandResult) -> bytes:
     """Encode a result. It must fit in 64 bytes, because sessions store it."""
-    return _pack([int(result.code), list(result.details)])
+    return pack_fields([int(result.code), list(result.details)])
 
 
 def decode_result(data: bytes) -> CommandResult:
@@ -286,13 +285,13 @@ def encode_command(command: Command) -> bytes:
     match command:
         case Request(session, seq, floor, change, expect):
             body = [session, seq, floor, _change_fields(change), _expect_field(expect)]
-            return _pack([_Kind.REQUEST, body])
+            return pack_fields([_Kind.REQUEST, body])
         case OpenSession():
-            return _pack([_Kind.OPEN_SESSION, []])
+            return pack_fields([_Kind.OPEN_SESSION, []])
         case CloseSession(session):
-            return _pack([_Kind.CLOSE_SESSION, [session]])
+            return pack_fields([_Kind.CLOSE_SESSION, [session]])
         case ExpireSessions(idle):
-            return _pack([_Kind.EXPIRE_SESSIONS, [list(pair) for pair in idle]])
+            return pack_fields([_Kind.EXPIRE_SESSIONS, [list(pair) for pair in idle]])
 
 
 def decode_command(data: bytes) -> Command:
@@ -436,9 +435,3 @@ def _parse_gid(value: object) -> GroupId:
 
 def _expect_field(expect: ConfigNumber | None) -> int:
     return NO_NUMBER if expect is None else expect
-
-
-def _pack(values: list[Any]) -> bytes:
-    packed = msgpack.packb([FORMAT, *values])
-    assert isinstance(packed, bytes)
-    return packed

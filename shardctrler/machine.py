@@ -428,12 +428,12 @@ class ControllerMachine:
             kept.get(ShardId(shard), NO_GROUP) if gid == change.gid else gid
             for shard, gid in enumerate(after.config.previous)
         )
-        gone = sorted({gid for gid in previous if gid != NO_GROUP and gid not in staying})
+        departed = sorted({gid for gid in previous if gid != NO_GROUP and gid not in staying})
         return View(
             replace(
                 after.config,
                 previous=previous,
-                departed={gid: _group_info(after.directory, gid) for gid in gone},
+                departed={gid: _group_info(after.directory, gid) for gid in departed},
                 abandoned=(change.gid,),
                 lost=tuple(sorted(lost)),
             ),

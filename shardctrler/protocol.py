@@ -7,9 +7,7 @@ request may have been applied, and may name the replica to try next.
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-import msgpack
-
-from shardctrler.codec import BadConfig, parse_int, unpack_fields
+from shardctrler.codec import BadConfig, pack_fields, parse_int, unpack_fields
 from shardctrler.types import ConfigNumber
 
 QUERY: Final = "ctrl.query"
@@ -22,14 +20,13 @@ polls continuously, so `WATCH` traffic is quadratic in the number of nodes. Clie
 `WATCH` on older servers.
 """
 CHANGE: Final = "ctrl.change"
-"""Apply a command. Takes a command encoded by `commands.py` and returns an `Answer`."""
+"""Apply a command. Takes a command encoded by `commands.py` and returns a `CommandResult`."""
 ACCESS: Final = "ctrl.access"
 """Linearizable read of the user table. Takes the client's version and returns an `Access`, or an
 empty payload if that version is current. Every change to the table also raises the directory
 version, so `WATCH_CHANGES` signals when to call this. A server without this RPC has no user table.
 """
 
-FORMAT: Final = 1
 NEWEST: Final = -1
 WAIT_SECONDS_MAX: Final = 30.0
 
@@ -63,7 +60,7 @@ class Reply(NamedTuple):
 
 
 def encode_query(query: Query) -> bytes:
-    return _pack(FORMAT, query.number)
+    return pack_fields([query.number])
 
 
 def decode_query(data: bytes) -> Query:
@@ -72,7 +69,7 @@ def decode_query(data: bytes) -> Query:
 
 
 def encode_watch(watch: Watch) -> bytes:
-    return _pack(FORMAT, *watch)
+    return pack_fields([*watch])
 
 
 def decode_watch(data: bytes) -> Watch:
@@ -85,7 +82,7 @@ def decode_watch(data: bytes) -> Watch:
 
 
 def encode_access_version(version: int) -> bytes:
-    return _pack(FORMAT, version)
+    return pack_fields([version])
 
 
 def decode_access_version(data: bytes) -> int:
@@ -94,7 +91,7 @@ def decode_access_version(data: bytes) -> int:
 
 
 def encode_reply(reply: Reply) -> bytes:
-    return _pack(FORMAT, int(reply.status), reply.payload)
+    return pack_fields([int(reply.status), reply.payload])
 
 
 def decode_reply(data: bytes) -> Reply:
@@ -103,9 +100,3 @@ def decode_reply(data: bytes) -> Reply:
     if not isinstance(payload, bytes):
         raise BadConfig("the reply payload must be bytes")
     return Reply(Status(parse_int(status, 0, max(Status))), payload)
-
-
-def _pack(*values: object) -> bytes:
-    packed = msgpack.packb(list(values))
-    assert isinstance(packed, bytes)
-    return packed

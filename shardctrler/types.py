@@ -186,13 +186,13 @@ def next_config(
             `departed`.
     """
     holders = tuple(config.holder(ShardId(shard)) for shard in range(len(config.shards)))
-    gone = sorted({gid for gid in holders if gid != NO_GROUP and gid not in groups})
+    departed = sorted({gid for gid in holders if gid != NO_GROUP and gid not in groups})
     return ShardConfig(
         ConfigNumber(config.number + 1),
         tuple(shards),
         groups,
         holders,
-        {gid: known[gid] for gid in gone},
+        {gid: known[gid] for gid in departed},
     )
 
 

@@ -225,8 +225,8 @@ class CallStream:
             The tail of the encoded message, and its head if that is sent separately.
         """
         now = asyncio.get_running_loop().time()
-        pack = wire.Requests()
-        batch = pack.requests
+        message = wire.Requests()
+        batch = message.requests
         size = 0
         for request_id, (method, body, cost, expires) in self._unsent.items():
             size += cost
@@ -243,7 +243,7 @@ class CallStream:
             batch.add(id=request_id, method=method, body=body, deadline_ms=left_ms)
         for request in batch:
             del self._unsent[request.id]
-        return pack.SerializeToString(), b""
+        return message.SerializeToString(), b""
 
     def _on_message(self, message: bytes) -> None:
         for answer in wire.Answers.FromString(message).answers:

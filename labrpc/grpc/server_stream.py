@@ -272,8 +272,8 @@ class ServerStream:
         Returns:
             The tail of the encoded message, and its head if that is sent separately.
         """
-        pack = wire.Answers()
-        batch = pack.answers
+        message = wire.Answers()
+        batch = message.answers
         size = 0
         while self._responses and len(batch) < BATCH_ITEMS_MAX:
             body: bytes = self._responses[0][0].get("body", b"")
@@ -286,7 +286,7 @@ class ServerStream:
                 header = wire.Answer(id=response["id"])
                 return body, large_head(ANSWERS, header, ANSWER_BODY, len(body))
             batch.add(**response)
-        return pack.SerializeToString(), b""
+        return message.SerializeToString(), b""
 
 
 def _error_response(number: int, refusal: Refused) -> ResponseFields:

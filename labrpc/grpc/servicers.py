@@ -98,9 +98,9 @@ class WireServices:
         }
         return tuple(
             grpc.method_handlers_generic_handler(
-                service, {method: grpc.stream_stream_rpc_method_handler(behaviour)}
+                service, {method: grpc.stream_stream_rpc_method_handler(handler)}
             )
-            for service, (method, behaviour) in methods.items()
+            for service, (method, handler) in methods.items()
         )
 
     def has_feed_from(self, name: str) -> bool:
@@ -139,10 +139,10 @@ class WireServices:
         async with self._message_stream(
             context, client.hello, lambda hello: wire.Answers(hello=hello)
         ) as messages:
-            own: Mapping[str, CallHandler] = {}
+            peer_handlers: Mapping[str, CallHandler] = {}
             if self._authorizer is not None:
-                own = self._authorizer.peer_handlers(client.peer, self._peers.values())
-            exchange = ServerStream(messages, self.call_handlers, self._in_flight, own)
+                peer_handlers = self._authorizer.peer_handlers(client.peer, self._peers.values())
+            exchange = ServerStream(messages, self.call_handlers, self._in_flight, peer_handlers)
             self._exchanges.append(exchange)
             self._peers[exchange] = client.peer, asyncio.get_running_loop().time()
 

@@ -50,5 +50,5 @@ class CallError(Exception):
 
 def call_errors() -> "tuple[type[CallError | AioRpcError], ...]":
     """Return the exception types of a failed call. The library cannot raise before it is loaded."""
-    of_library = getattr(sys.modules.get("grpc.aio"), "AioRpcError", None)
-    return (CallError,) if of_library is None else (CallError, of_library)
+    library_error = getattr(sys.modules.get("grpc.aio"), "AioRpcError", None)
+    return (CallError,) if library_error is None else (CallError, library_error)

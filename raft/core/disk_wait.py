@@ -20,8 +20,8 @@ HALF_LIFE_SECONDS: Final = 5.0
 class LeaderDiskWait:
     """Measures how long the oldest non-durable entry has been waiting for a disk.
 
-    Each call of `measure` records a (last index, time) sample if the log has grown. An entry that is
-    still not durable has waited at least since its sample was taken. The result therefore never
+    Each call of `measure` records a (last index, time) sample if the log has grown. An entry that
+    is still not durable has waited at least since its sample was taken. The result therefore never
     overestimates the wait, and underestimates it by at most one sampling interval. This detects a
     slow disk as well as a stalled one.
     """

@@ -415,10 +415,10 @@ class LargeValues:
         found = {int(file.name, 16) for file in files if _NAME.fullmatch(file.name)}
         self._dead += sorted(found - needed)
         self.dead_bytes = len(self._dead)  # a lower bound
-        if gone := needed - found:
+        if missing := needed - found:
             raise DataUnusable(
-                f"{self._file_path(min(gone))}: large-value file is missing, along with "
-                f"{len(gone) - 1} others. Restore the files if you have them. Otherwise: "
+                f"{self._file_path(min(missing))}: large-value file is missing, along with "
+                f"{len(missing) - 1} others. Restore the files if you have them. Otherwise: "
                 f"{REJOIN_ADVICE}"
             )
         return max(found, default=0)

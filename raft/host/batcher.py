@@ -50,8 +50,8 @@ class Batcher:
         self._queued += 1
         if self._release_scheduled:
             return False
-        is_free = is_idle and not (self._is_busy and self._round)
-        if is_free and self._queued >= self._policy.expected:
+        can_propose = is_idle and not (self._is_busy and self._round)
+        if can_propose and self._queued >= self._policy.expected:
             self.release_soon()
         elif self._timer is None:
             self._release_when_due()

@@ -85,12 +85,12 @@ class FrameSender:
         """Send the held replies whose time is up, and set a timer for the rest."""
         self._held_timer = None
         loop = asyncio.get_running_loop()
-        since_all, hold = self._held_since, self._hold_seconds
-        late = loop.time() - hold + TIMER_SLACK_SECONDS
-        for address in [a for a, since in since_all.items() if since <= late]:
+        held_since, hold = self._held_since, self._hold_seconds
+        cutoff = loop.time() - hold + TIMER_SLACK_SECONDS
+        for address in [a for a, since in held_since.items() if since <= cutoff]:
             self._urgent.setdefault(address, []).extend(self._pop_held(address))
-        if since_all:  # these are due more than `TIMER_SLACK_SECONDS` from now
-            self._held_timer = loop.call_at(min(since_all.values()) + hold, self._release_held)
+        if held_since:  # these are due more than `TIMER_SLACK_SECONDS` from now
+            self._held_timer = loop.call_at(min(held_since.values()) + hold, self._release_held)
         self.flush()
 
     def _pop_held(self, address: str) -> list[Envelope]:
@@ -121,8 +121,8 @@ class FrameSender:
         for address, envelopes in entries.items():
             urgent.setdefault(address, []).extend(envelopes)
         for address, envelopes in urgent.items():
-            bare = address not in entries and len(envelopes) <= SMALL_MESSAGES_MAX
-            if bare or len(envelopes) == 1:
+            fits_one_frame = address not in entries and len(envelopes) <= SMALL_MESSAGES_MAX
+            if fits_one_frame or len(envelopes) == 1:
                 self._send(address, envelopes, bulk=False)
             else:
                 self._send_in_frames(address, envelopes)

@@ -79,10 +79,10 @@ async def enable_initial_auth(
     salt = random_bytes(tokens.SALT_BYTES)
     if invisible := secret_files.describe_invisible(read_admin_password(file)):
         log.warning("admin_password_file: %s", invisible)
-    made = await loop.run_in_executor(
+    credential = await loop.run_in_executor(
         None, tokens.derive_credential, ADMIN, read_admin_password(file), salt
     )
-    stored = StoredSecret(SecretKind.PASSWORD, tokens.digest_of(made.secret))
+    stored = StoredSecret(SecretKind.PASSWORD, tokens.digest_of(credential.secret))
     table = UserTable(salt, (User(ANYBODY), User(ADMIN, is_operator=True, secrets=(stored,))))
     with suppress(AccessChanged):  # An earlier attempt succeeded, but its reply was lost.
         await client.set_access(encode_table(table), expected=0, timeout=deadline - loop.time())

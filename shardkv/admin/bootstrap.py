@@ -39,10 +39,9 @@ def under_replication_warning(gid: int, copies: int, replication_factor: int, no
     """Describe how a group falls short of its replication factor, or return "" if it does not.
 
     Args:
-        replication_factor: The replication factor, or 0 if none is set, as when an embedded store
-        became a
-            node. The target is then one replica per node, up to three, but no replica is added
-            until a factor is set.
+        replication_factor: The configured factor, or 0 if none is set, as when an embedded store
+            became a node. The target is then one replica per node, up to three, but no replica is
+            added until a factor is set.
         nodes: The number of nodes that hold or could hold a replica.
     """
     if not replication_factor and copies < min(COPIES, nodes):
@@ -54,9 +53,8 @@ def under_replication_warning(gid: int, copies: int, replication_factor: int, no
         return ""
     found = f"{group_name(gid)} has {copies} of {replication_factor} replicas"
     if nodes < replication_factor:
-        return (
-            f"{found}: add {replication_factor - nodes} node{'s'[: replication_factor - nodes > 1]}"
-        )
+        missing = replication_factor - nodes
+        return f"{found}: add {missing} node{'s'[: missing > 1]}"
     return f"{found}: `shardkv ctl plan` shows the planned repair"
 
 
@@ -118,11 +116,11 @@ def next_step(spec: GroupSpec, seen: Statuses) -> BootstrapStep:
     leader, group = found
     if group.outgoing:
         return Wait(f"group {spec.gid} is changing its voters")
-    orphans, filling, missing = _classify_nodes(spec, group, answered)
+    orphans, catching_up, missing = _classify_nodes(spec, group, answered)
     if orphans:
         return RemoveLearners(spec.gid, leader, tuple(orphans))
-    if filling:
-        return Wait(f"{with_verb(filling, 'is', 'are')} catching up in group {spec.gid}")
+    if catching_up:
+        return Wait(f"{with_verb(catching_up, 'is', 'are')} catching up in group {spec.gid}")
     if not missing:
         return Complete()
     reachable = tuple(node for node in missing if node in answered)
@@ -137,7 +135,7 @@ def _classify_nodes(
     """Return the learners without a replica, the nodes catching up, and the non-member nodes."""
     voters = {member.node for member in group.voters}
     learners = {member.node: member for member in group.learners}
-    orphans, filling, missing = [], [], []
+    orphans, catching_up, missing = [], [], []
     for node in spec.nodes:
         if node in voters:
             continue
@@ -149,10 +147,10 @@ def _classify_nodes(
         if status is None or (
             held is not None and (held.replica, held.uuid) == (learners[node].replica, group.uuid)
         ):
-            filling.append(node)
+            catching_up.append(node)
         else:
             orphans.append(learners[node].replica)
-    return orphans, filling, missing
+    return orphans, catching_up, missing
 
 
 def count_disjoint_groups(nodes: int, replicas: int) -> int:
@@ -181,13 +179,13 @@ def place_groups(nodes: Sequence[str], groups: int, replicas: int) -> tuple[Grou
         chosen = sorted(nodes, key=lambda node: (held[node], nodes.index(node)))[:replicas]
         for node in chosen:
             held[node] += 1
-        there = frozenset(chosen)
-        if there not in bootstrap_nodes:
-            bootstrap_nodes[there] = min(
+        node_set = frozenset(chosen)
+        if node_set not in bootstrap_nodes:
+            bootstrap_nodes[node_set] = min(
                 chosen, key=lambda node: (bootstrap_counts[node], chosen.index(node))
             )
-            bootstrap_counts[bootstrap_nodes[there]] += 1
-        bootstrap_node = bootstrap_nodes[there]
+            bootstrap_counts[bootstrap_nodes[node_set]] += 1
+        bootstrap_node = bootstrap_nodes[node_set]
         specs.append(
             GroupSpec(gid, (bootstrap_node, *(node for node in chosen if node != bootstrap_node)))
         )

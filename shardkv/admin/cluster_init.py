@@ -78,11 +78,11 @@ def new_cluster_file(plan: ClusterOptions, cluster: str) -> ClusterFile:
     names = [f"n{number}" for number in range(1, nodes + 1)]
     groups = count_disjoint_groups(nodes, replicas) if plan.groups is None else plan.groups
     specs = place_groups(names, groups, replicas)
-    places = {}
+    entries = {}
     for number, name in enumerate(names):
         port = base_port + PORT_STEP * number
         directory = plan.data / name
-        places[name] = NodeEntry(
+        entries[name] = NodeEntry(
             client=f"{HOST}:{port}",
             peer=f"{HOST}:{port + 1}",
             http=f"{HOST}:{port + 2}",
@@ -92,7 +92,7 @@ def new_cluster_file(plan: ClusterOptions, cluster: str) -> ClusterFile:
     return ClusterFile(
         cluster=cluster,
         shards=SHARDS_DEFAULT if plan.shards is None else plan.shards,
-        nodes=places,
+        nodes=entries,
         controller=specs[0].nodes,
         groups={spec.gid: spec.nodes for spec in specs[1:]},
         copies=REPLICAS_DEFAULT if plan.replicas is None else plan.replicas,
@@ -116,18 +116,18 @@ def preview_cluster(plan: ClusterOptions) -> ClusterFile:
 def check_options_match(plan: ClusterOptions, found: ClusterFile) -> None:
     """Raise `ConfigError` if a flag conflicts with the existing cluster."""
     first = next(iter(found.nodes.values()))
-    there = {
+    options = {
         "--nodes": (plan.nodes, len(found.nodes)),
         "--groups": (plan.groups, len(found.groups)),
         "--replicas": (plan.replicas, len(found.controller)),
         "--shards": (plan.shards, found.shards),
         "--base-port": (plan.base_port, int(first.client.rpartition(":")[2])),
     }
-    for flag, (requested, is_there) in there.items():
-        if requested is not None and requested != is_there:
+    for flag, (requested, actual) in options.items():
+        if requested is not None and requested != actual:
             raise ConfigError(
                 f"{flag} {requested} conflicts with the cluster in {plan.data}, which was created "
-                f"with {is_there}; omit the flag to resume that cluster, or use a different "
+                f"with {actual}; omit the flag to resume that cluster, or use a different "
                 "--data"
             )
 
@@ -182,12 +182,12 @@ def prepare_cluster(plan: ClusterOptions) -> ClusterFile:
                     f"the node (`shardkv init --join`, `shardkv ctl replace {name}`)"
                 )
             check_owner(plan.data / name, name, found.cluster)
-        here = with_actual_addresses(with_actual_directories(found, plan.data))
-        check_ports(replace(here, nodes={name: here.nodes[name] for name in members}))
+        actual = with_actual_addresses(with_actual_directories(found, plan.data))
+        check_ports(replace(actual, nodes={name: actual.nodes[name] for name in members}))
         ensure_node_secret(plan.data / name for name in members)
-        if here != found:  # The cluster has been moved, copied or reconfigured.
-            here.write(plan.data)
-        return here
+        if actual != found:  # The cluster has been moved, copied or reconfigured.
+            actual.write(plan.data)
+        return actual
     if location_check.is_present(unfinished):
         requested = cluster_file.read(unfinished)
         check_options_match(plan, requested)

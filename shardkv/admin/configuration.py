@@ -130,12 +130,11 @@ async def join_groups(
         check_join(spec, view, nodes, few_copies=few_copies)
     specs = unjoined_groups(specs, view)
     if not specs:
-        progress(
-            "nothing to do: the groups have already joined"
-        )  # This may be a retry after an interruption or a lost reply.
+        # This may be a retry after an interruption or a lost reply.
+        progress("nothing to do: the groups have already joined")
         return view.config.number
-    if thin := few_shards_warning(len(view.config.shards), len(view.config.groups) + len(specs)):
-        progress(thin)
+    if warning := few_shards_warning(len(view.config.shards), len(view.config.groups) + len(specs)):
+        progress(warning)
     addresses = {node: nodes[node] for spec in specs for node in spec.nodes}
     operator = Operator(transport, addresses)
 
@@ -152,9 +151,9 @@ async def join_groups(
         # Automatic scale-out would raise the factor to COPIES.
         few = {spec.gid: len(spec.nodes) for spec in specs}
         await client.set_replication_factor(
-            lambda said: said._replace(
-                overrides={**said.overrides}
-                | {gid: n for gid, n in few.items() if n < (said.of(gid) or COPIES)}
+            lambda factors: factors._replace(
+                overrides={**factors.overrides}
+                | {gid: n for gid, n in few.items() if n < (factors.of(gid) or COPIES)}
             ),
             timeout=deadline - asyncio.get_running_loop().time(),
         )
@@ -195,9 +194,8 @@ async def remove_groups(
     view = await client.newest(timeout=deadline - loop.time())
     groups = remaining_groups(gids, view)
     if not groups:
-        progress(
-            "nothing to do: the groups have already left"
-        )  # This may be a retry after a lost reply.
+        # This may be a retry after a lost reply.
+        progress("nothing to do: the groups have already left")
         return view.config.number
     return await client.leave(groups, timeout=deadline - loop.time())
 
@@ -207,16 +205,17 @@ def few_shards_warning(shards: int, groups: int) -> str:
 
     The groups' shard counts differ by at most 1, which is significant when each group has few.
     """
-    least, rest = divmod(shards, groups)
+    smallest, rest = divmod(shards, groups)
     if shards >= SHARDS_PER_GROUP * groups:
         return ""
-    most = least + bool(rest)
-    parts = f"{least}, and one more group would make the distribution uneven"
+    largest = smallest + bool(rest)
+    share = f"{smallest}, and one more group would make the distribution uneven"
     if rest:
-        parts = f"{least} to {most}, so the largest has {most * groups / shards:.2f} times the mean"
+        ratio = largest * groups / shards
+        share = f"{smallest} to {largest}, so the largest has {ratio:.2f} times the mean"
     return (
         f"{shards} shards are too few to balance {groups} groups well: each group owns "
-        f"{parts}. The shard count is fixed when a cluster is created; allow at least "
+        f"{share}. The shard count is fixed when a cluster is created; allow at least "
         f"{SHARDS_PER_GROUP} per group (`--shards`)"
     )
 
@@ -246,9 +245,9 @@ def check_join(spec: GroupSpec, view: View, nodes: Mapping[str, str], *, few_cop
         # The group no longer exists, but its ID stays reserved.
         raise ChangeRefused(Code.UUID_DIFFERS, (spec.gid,))
     if record is not None:
-        there = [str(member.node) for member in record.members]
-        if sorted(there) != sorted(spec.nodes):
-            raise GroupIsElsewhere(spec.gid, there)
+        member_nodes = [str(member.node) for member in record.members]
+        if sorted(member_nodes) != sorted(spec.nodes):
+            raise GroupIsElsewhere(spec.gid, member_nodes)
     if spec.gid not in view.config.groups:
         check_targets(view.directory, spec.nodes)
     risk = too_few_voters_warning(len(spec.nodes), len(nodes))
@@ -346,8 +345,7 @@ def _has_current_view(status: NodeStatus | None, view: View) -> bool:
     """Return whether a node knows the view's configuration and the address of every other node."""
     if status is None or status.config_number < view.config.number:
         return False
-    known = {(str(node), there.client) for node, there in view.directory.nodes.items()}
-    return known <= set(status.known)
+    return view.directory.client_addresses().items() <= set(status.known)
 
 
 def parse_group(text: str) -> GroupSpec:
@@ -401,7 +399,8 @@ def preview_join(view: View, specs: Sequence[GroupSpec], *, few_copies: bool = F
     A group that does not exist gets a placeholder UUID.
 
     Raises:
-        ConfigError, UnknownNode, GroupIsElsewhere, TooFewCopies, ChangeRefused: See `join`.
+        ConfigError, UnknownNode, GroupIsElsewhere, TooFewCopies, ChangeRefused: See
+            `join_groups`.
     """
     nodes = view.directory.client_addresses()
     groups = []

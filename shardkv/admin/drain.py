@@ -230,8 +230,8 @@ class _MoveLog:
                 expected = self._in_flight.get((gid, old), "")
                 to = expected if expected in arrived else arrived[0]
                 arrived.remove(to)
-                for node, went in self.moved.items():
-                    if old in (node, went.get(gid)):
-                        went[gid] = to
+                for node, targets in self.moved.items():
+                    if old in (node, targets.get(gid)):
+                        targets[gid] = to
             self._voters[gid] = voters
             self._in_flight |= {(gid, old): to for old, to in moves_in_flight(found[1]).items()}

@@ -23,8 +23,7 @@ from shardkv.admin.bootstrap import (
     Wait,
     next_step,
 )
-from shardkv.admin.replica_moves import BeginChange, MoveLeader, Refuse
-from shardkv.admin.replica_moves import ReplicaMoveStep as MovingStep
+from shardkv.admin.replica_moves import BeginChange, MoveLeader, Refuse, ReplicaMoveStep
 from shardkv.diagnosis.ask_nodes import call_node, try_call
 from shardkv.errors import ShardKVError, Unfinished
 from shardkv.protocol import admin
@@ -56,7 +55,7 @@ PAUSE_SECONDS: Final = 0.05
 REPORT_SECONDS: Final = 1.0
 """The minimum interval between "waiting" lines, since catch-up progress changes constantly."""
 
-AnyStep = BootstrapStep | MovingStep
+AnyStep = BootstrapStep | ReplicaMoveStep
 
 Answer = TypeVar("Answer", bound=tuple[object, ...])
 
@@ -211,7 +210,7 @@ class Operator:
 
     async def run_plan(
         self,
-        decide: Callable[[Statuses], MovingStep],
+        decide: Callable[[Statuses], ReplicaMoveStep],
         *,
         deadline: float,
         progress: Callable[[str], None] = log.info,
@@ -252,7 +251,7 @@ class Operator:
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def execute_concurrently(
-        self, decide: Callable[[Statuses], Sequence[MovingStep]]
+        self, decide: Callable[[Statuses], Sequence[ReplicaMoveStep]]
     ) -> None:
         """Observe the cluster once and execute all the resulting steps concurrently.
 

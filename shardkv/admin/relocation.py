@@ -183,7 +183,6 @@ class Relocation:
             await asyncio.sleep(PAUSE_SECONDS)
         if decide(found[1], self._factors) == self._factors:
             return
-
         self._factors = await self._client.set_replication_factor(
             partial(decide, found[1]), timeout=self._controller_timeout()
         )

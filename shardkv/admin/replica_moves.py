@@ -237,21 +237,20 @@ def _in_flight_step(
 
     The pending change continues if it is the requested one, and takes precedence otherwise.
     """
-    filling = [member for member in group.learners if member.replica in group.promote]
-    arriving = {member.node for member in filling}
+    learners = [member for member in group.learners if member.replica in group.promote]
+    arriving = {member.node for member in learners}
     departing = {member.node for member in group.voters if member.replica in group.leaving}
     voters = {member.node for member in group.voters}
     if not change.arriving and arriving and arriving <= set(change.departing):
-        return RemoveLearners(
-            change.gid, leader, tuple(member.replica for member in filling)
-        )  # The request cancels the pending change.
+        # The request cancels the pending change.
+        return RemoveLearners(change.gid, leader, tuple(member.replica for member in learners))
     renewed = set(change.arriving) & set(change.departing)
     desired = set(change.arriving) - (voters - renewed)
-    ours = arriving == desired and departing == set(change.departing) & voters
+    is_requested = arriving == desired and departing == set(change.departing) & voters
     # Self-healing adds several at once.
     if not departing and not change.departing and desired < arriving:
-        filling, ours = [member for member in filling if member.node in desired], True
-    if not ours:
+        learners, is_requested = [member for member in learners if member.node in desired], True
+    if not is_requested:
         parts = [f"adding {node}" for node in sorted(arriving)]
         parts += [f"removing {node}" for node in sorted(departing)]
         return Refuse(
@@ -259,20 +258,20 @@ def _in_flight_step(
             f"({', '.join(parts)}); retry when it has finished",
             busy=True,
         )
-    orphans = tuple(member.replica for member in filling if _is_orphan(member, group, seen))
+    orphans = tuple(member.replica for member in learners if _is_orphan(member, group, seen))
     if orphans:
         # Never create these replicas again: before losing its data, one may have acknowledged
         # entries.
         return RemoveLearners(change.gid, leader, orphans)
-    return Wait("; ".join(_describe_catch_up(member, group, seen) for member in filling))
+    return Wait("; ".join(_describe_catch_up(member, group, seen) for member in learners))
 
 
 def _refusal_for(change: MemberChange, group: ReplicaStatus, seen: Statuses) -> Refuse | None:
     """Return why the change must not start, or None if it may."""
     voters = {member.node for member in group.voters}
-    there = voters | {member.node for member in group.learners}
+    member_nodes = voters | {member.node for member in group.learners}
     for node in (*change.arriving, *change.departing):
-        if node not in seen and node not in there:
+        if node not in seen and node not in member_nodes:
             return Refuse(f"unknown node {node}")
     missing = _nodes_to_add(change, group, seen)
     leaving = {member.node for member in _voters_to_remove(change, group, seen)}
@@ -281,7 +280,7 @@ def _refusal_for(change: MemberChange, group: ReplicaStatus, seen: Statuses) -> 
         return Refuse(
             f"{names} already holds a replica of {title(change.gid)}; choose another node"
         )
-    if missing and change.departing and not there & set(change.departing):
+    if missing and change.departing and not member_nodes & set(change.departing):
         names = ", ".join(change.departing)
         return Refuse(f"{names} has no replica of {title(change.gid)} to replace")
     staying = [member for member in group.voters if member.node not in leaving]

@@ -89,18 +89,25 @@ def pick_spread_nodes(
         beside: The places of the group's existing members.
     """
     chosen: list[str] = []
-    left, there = dict(nodes), list(beside)
-    crowds = Counter(within for place in nodes.values() for within in _enclosing_domains(place))
+    remaining, occupied = dict(nodes), list(beside)
+    domain_sizes = Counter(
+        within for place in nodes.values() for within in _enclosing_domains(place)
+    )
 
-    def lonely(place: Place) -> list[int]:
-        return [-crowds[within] for within in _enclosing_domains(place)]
+    def rarity(place: Place) -> list[int]:
+        return [-domain_sizes[within] for within in _enclosing_domains(place)]
 
-    while left and len(chosen) < count:
+    while remaining and len(chosen) < count:
         best = min(
-            left, key=lambda node: (added_closeness(left[node], there), lonely(left[node]), node)
+            remaining,
+            key=lambda node: (
+                added_closeness(remaining[node], occupied),
+                rarity(remaining[node]),
+                node,
+            ),
         )
         chosen.append(best)
-        there.append(left.pop(best))
+        occupied.append(remaining.pop(best))
     return tuple(chosen)
 
 

@@ -38,9 +38,9 @@ def desired_replication(directory: Directory) -> ReplicationFactors:
 
     The default does not apply to a single-node cluster, which is assumed to be intentional.
     """
-    said = replication_factors_in(directory)
-    is_unset = not said.default and auto_grow_enabled(directory) and len(directory.nodes) > 1
-    return said._replace(default=COPIES) if is_unset else said
+    factors = replication_factors_in(directory)
+    is_unset = not factors.default and auto_grow_enabled(directory) and len(directory.nodes) > 1
+    return factors._replace(default=COPIES) if is_unset else factors
 
 
 def under_replication_warnings(

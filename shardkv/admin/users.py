@@ -111,10 +111,10 @@ def with_user_removed(table: UserTable, name: str) -> UserTable:
 def with_permissions(table: UserTable, name: str, permissions: UserPermissions) -> UserTable:
     """Return the table with a user's permissions replaced."""
     reads, writes = (tuple(dict.fromkeys(some)) for some in (permissions.reads, permissions.writes))
-    if (most := max(len(reads), len(writes))) > PREFIXES_MAX:
+    if (count := max(len(reads), len(writes))) > PREFIXES_MAX:
         raise InvalidArgument(
             f"a user is limited to {PREFIXES_MAX} read prefixes and {PREFIXES_MAX} write "
-            f"prefixes, got {most}"
+            f"prefixes, got {count}"
         )
     if (longest := max(map(len, (*reads, *writes)), default=0)) > PREFIX_BYTES_MAX:
         raise InvalidArgument(f"a prefix is limited to {PREFIX_BYTES_MAX} bytes, got {longest}")
@@ -191,8 +191,8 @@ def with_password(table: UserTable, name: str, password: str | None) -> UserTabl
     user = require_user(table, name)
     kept = [secret for secret in user.secrets if secret.kind is not SecretKind.PASSWORD]
     if password is not None:
-        made = tokens.derive_credential(name, tokens.check_password(password), table.salt)
-        kept.append(_stored_secret(SecretKind.PASSWORD, made))
+        credential = tokens.derive_credential(name, tokens.check_password(password), table.salt)
+        kept.append(_stored_secret(SecretKind.PASSWORD, credential))
     return _with_secrets(table, user, kept)
 
 
@@ -269,15 +269,19 @@ _UPGRADE_ADVICE: Final = "run an older version; upgrade them"
 def _check_secrets(statuses: Mapping[str, AccessStatus]) -> None:
     if all(reply.requires_certificates for reply in statuses.values()):
         return
-    marks = [reply.secret_fingerprint for reply in statuses.values() if reply.secret_fingerprint]
-    if not marks:
+    fingerprints = [
+        reply.secret_fingerprint for reply in statuses.values() if reply.secret_fingerprint
+    ]
+    if not fingerprints:
         raise InvalidArgument(
             "the nodes could not authenticate each other; write the same secret (`openssl "
             f"rand -hex 32`) to {SECRET_FILE} in each node's directory, or set "
             "node_secret_file, then restart the nodes one at a time"
         )
-    usual = max(marks, key=marks.count)
-    if others := [node for node, reply in statuses.items() if reply.secret_fingerprint != usual]:
+    most_common = max(fingerprints, key=fingerprints.count)
+    if others := [
+        node for node, reply in statuses.items() if reply.secret_fingerprint != most_common
+    ]:
         model = next(node for node in statuses if node not in others)
         raise InvalidArgument(
             f"{', '.join(others)} could not authenticate to the other nodes; copy "
@@ -439,10 +443,13 @@ class UserAdmin:
             return
         addresses = list(nodes.values())
         answers = await call_all(self._transport, addresses, access.VERSION, AccessStatus)
-        asks = any(
+        requests_certificates = any(
             isinstance(one, AccessStatus) and one.requires_certificates for one in answers.values()
         )
-        was, will_be = (operator_access_until(one, by_certificate=asks) for one in (before, after))
+        was, will_be = (
+            operator_access_until(one, by_certificate=requests_certificates)
+            for one in (before, after)
+        )
         if will_be < min(was, needed):
             raise InvalidArgument(
                 "this change would leave no operator who can log in: the remaining credentials "
@@ -463,14 +470,14 @@ class UserAdmin:
         using an older table.
         """
 
-        def has_it(reply: NodeResponse) -> bool:
+        def has_version(reply: NodeResponse) -> bool:
             return isinstance(reply, AccessStatus) and reply.version >= version
 
         def should_stop(reply: Collection[NodeResponse]) -> bool:
-            return all(map(has_it, reply)) or all(map(_is_refusal, reply))
+            return all(map(has_version, reply)) or all(map(_is_refusal, reply))
 
-        answers = await self._poll_nodes(nodes, has_it, should_stop)
-        is_new = has_it if any(map(has_it, answers.values())) else _is_refusal
+        answers = await self._poll_nodes(nodes, has_version, should_stop)
+        is_new = has_version if any(map(has_version, answers.values())) else _is_refusal
         return tuple(node for node, reply in answers.items() if not is_new(reply))
 
     async def _poll_nodes(

@@ -127,7 +127,7 @@ class BackupCreator:
         self._rate = rate
         self._progress = progress
         self._reported = ""
-        self._whole = True  # whether cross-group transactions are possible
+        self._has_txns = True  # whether cross-group transactions are possible
         self.bytes = 0  # bytes read for the current cut
 
     async def read_cut(self, sink: ChunkSink, *, settle_seconds: float) -> ConsistentCut:
@@ -146,26 +146,27 @@ class BackupCreator:
         cuts = 0
         while True:
             reason = ""
-            reads = False
+            is_reading = False
             sources: dict[GroupId, SnapshotSource] = {}
             try:
                 view = await self._controller.newest()
                 seen = await self._observe(view)
                 paused = await self._pause_transactions(view, seen, TRANSACTION_PAUSE_SECONDS)
-                self._whole = any(one.level >= CROSS_GROUP_TXN_LEVEL for one in paused.values())
+                self._has_txns = any(one.level >= CROSS_GROUP_TXN_LEVEL for one in paused.values())
                 for turn, gid in enumerate((CONTROLLER, *view.config.groups)):
                     sources[gid] = await self._open_snapshot(view, seen, gid, turn)
                 self._check_settled(view, sources)
-                if self._whole and await self._pause_transactions(view, seen, 0.0) != paused:
+                if self._has_txns and await self._pause_transactions(view, seen, 0.0) != paused:
                     raise _TryAgain("cross-group transactions were in flight")
-                cuts, reads = cuts + 1, True
+                cuts, is_reading = cuts + 1, True
                 contents = await self._read_all(view, sources, sink)
                 check_cut(contents)
                 nshards, nodes = len(view.config.shards), len(view.directory.nodes)
                 return ConsistentCut(view.config.number, nshards, sources, contents, nodes)
             except _TryAgain as again:
                 reason = str(again)
-                if reads and cuts < CUTS_MAX:  # The read may have taken hours, so restart the wait.
+                if is_reading and cuts < CUTS_MAX:
+                    # The read may have taken hours, so restart the wait.
                     deadline = loop.time() + settle_seconds
             finally:
                 await self._close_all(sources.values())
@@ -294,7 +295,7 @@ class BackupCreator:
             except (RpcError, BackupDamaged) as error:
                 bad.append(source.to)
                 self._progress(f"group {gid}: {source.opened.node} failed: {error}")
-                if self._whole:  # A later snapshot could contain half of a transaction.
+                if self._has_txns:  # A later snapshot could contain half of a transaction.
                     raise _TryAgain(
                         f"{source.opened.node} failed while its snapshot was being read"
                     ) from None

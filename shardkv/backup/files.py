@@ -102,7 +102,7 @@ class BackupWriter:
             raise ConfigError(f"{quoted(str(self._staging))} is a symbolic link; remove it")
         self._staging.mkdir(mode=0o700, exist_ok=True)
         self._leftovers()  # Check before locking, which creates a file there.
-        self._lock = _lock_staging(self._staging)
+        self._lock = lock_staging(self._staging / LOCK, "writing a backup", os.O_NOFOLLOW)
         self._files: dict[GroupId, IO[bytes]] = {}
         self._hashes: dict[GroupId, hashlib._Hash] = {}
         self._sizes: dict[GroupId, int] = {}
@@ -241,15 +241,16 @@ class BackupWriter:
         return [name for name in names if name != LOCK]
 
 
-def _lock_staging(staging: Path) -> int:
-    handle = os.open(staging / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+def lock_staging(lock: Path, activity: str, flags: int = 0) -> int:
+    """Lock a temporary directory through its lock file, and return the file descriptor."""
+    handle = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | flags, 0o600)
     try:
         fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         os.close(handle)
         if error.errno not in (errno.EWOULDBLOCK, errno.EAGAIN):
             raise
-        raise DataInUse(f"{staging}: another process is writing a backup there") from error
+        raise DataInUse(f"{lock.parent}: another process is {activity} there") from error
     return handle
 
 

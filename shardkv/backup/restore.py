@@ -28,8 +28,6 @@ through their Raft logs (`replication.py`).
 """
 
 import asyncio
-import errno
-import fcntl
 import os
 import re
 import secrets
@@ -44,7 +42,7 @@ from raft import file_checks
 from raft.disk.data_store import ReplicaData
 from raft.disk.log_store import LogStore, ReplicaRecord
 from raft.disk.records import NodeIdentity
-from raft.errors import DataInUse, StorageFailed
+from raft.errors import StorageFailed
 from raft.host.sessions import SessionTable
 from raft.ports import Disk, Rows
 from raft.types import (
@@ -245,12 +243,12 @@ def _plan_cluster(
         # A group that was given more voters than the replication factor keeps that number.
         extra = 0 if options.replicas else max(0, len(group.nodes) - len(nodes))
         members[group.gid] = (*nodes, *[name for name in names if name not in nodes][:extra])
-    places = {
+    entries = {
         name: replace(place, data=str(data / name), log=str(data / name / node_directory.LOG_FILE))
         for name, place in zip(names, file.nodes.values(), strict=True)
     }
     controller = members.pop(CONTROLLER)
-    return replace(file, nodes=places, controller=controller, groups=members, copies=factor)
+    return replace(file, nodes=entries, controller=controller, groups=members, copies=factor)
 
 
 def _choose_node_names(
@@ -294,14 +292,7 @@ def _prepare_staging(staging: Path) -> int:
             f"{quoted(str(staging))} already exists and is not an unfinished restore; remove it"
         )
     staging.mkdir(mode=0o700, exist_ok=True)
-    lock = os.open(staging / RESTORE_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
-        os.close(lock)
-        if error.errno not in (errno.EWOULDBLOCK, errno.EAGAIN):
-            raise
-        raise DataInUse(f"{staging}: another process is restoring there") from error
+    lock = files.lock_staging(staging / RESTORE_LOCK, "restoring")
     for path in staging.iterdir():
         if file_checks.is_dir(path):
             shutil.rmtree(path)

@@ -169,10 +169,10 @@ def directory_bytes(*directories: Path) -> int:
     """
     sizes: dict[tuple[int, int], int] = {}
     for directory in directories:
-        for place, _, files in os.walk(directory):
+        for parent, _, files in os.walk(directory):
             for file in files:
                 with contextlib.suppress(FileNotFoundError):
-                    found = (Path(place) / file).stat()
+                    found = (Path(parent) / file).stat()
                     sizes[found.st_dev, found.st_ino] = found.st_size
     return sum(sizes.values())
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
 from labrpc.errors import RpcError
@@ -75,28 +75,28 @@ async def fetch_newest_view(transport: Transport, nodes: Sequence[Address]) -> V
 
 async def views_of(transport: Transport, nodes: Sequence[Address]) -> list[View]:
     """Return the cached views of the nodes that respond and have one."""
-
-    async def ask(node: Address) -> View | None:
-        try:
-            return decode_view_reply(await transport.call(node, VIEW, b"", timeout=CALL_SECONDS))
-        except (RpcError, BadFrame):
-            return None  # Another node may respond.
-
-    answers = await asyncio.gather(*[ask(node) for node in nodes])
-    return [view for view in answers if view is not None]
+    return await _query_all(transport, nodes, VIEW, b"", decode_view_reply)
 
 
 async def pages_of(
     transport: Transport, nodes: Sequence[Address], number: ConfigNumber
 ) -> list[Page]:
     """Return what each responding node knows about one configuration."""
+    return await _query_all(transport, nodes, PAGE, encode_page_request(number), decode_page)
 
-    async def ask(node: Address) -> Page | None:
-        request = encode_page_request(number)
+
+async def _query_all(
+    transport: Transport,
+    nodes: Sequence[Address],
+    method: str,
+    body: bytes,
+    decode: Callable[[bytes], T | None],
+) -> list[T]:
+    async def query(node: Address) -> T | None:
         try:
-            return decode_page(await transport.call(node, PAGE, request, timeout=CALL_SECONDS))
+            return decode(await transport.call(node, method, body, timeout=CALL_SECONDS))
         except (RpcError, BadFrame):
-            return None
+            return None  # Another node may respond.
 
-    answers = await asyncio.gather(*[ask(node) for node in nodes])
-    return [page for page in answers if page is not None]
+    replies = await asyncio.gather(*[query(node) for node in nodes])
+    return [reply for reply in replies if reply is not None]

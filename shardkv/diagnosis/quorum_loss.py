@@ -78,7 +78,7 @@ def find_outages(seen: Statuses, members: Mapping[int, Sequence[str]]) -> tuple[
 def _outage(
     gid: int, seen: Statuses, found: Sequence[ReplicaStatus], members: Sequence[str]
 ) -> Outage:
-    heard = max(
+    follower = max(
         (r for r in found if r.leader and not r.stopped), key=lambda r: r.term, default=None
     )
     if not found:
@@ -93,7 +93,7 @@ def _outage(
     sets = [_voter_states(some, newest, seen) for some in both]
     # Report the voter set that is furthest from its quorum.
     worst = min(sets, key=_quorum_margin, default=())
-    return Outage(gid, heard.leader if heard is not None else "", worst)
+    return Outage(gid, follower.leader if follower is not None else "", worst)
 
 
 def _quorum_margin(voters: tuple[tuple[str, VoterState], ...]) -> int:

@@ -88,7 +88,7 @@ async def describe_unserved(
             f"shard{'s'[: len(shards) > 1]} {join_names([str(shard) for shard in shards], 'and')}"
         )
         found = leader_of(gid, seen)
-        assert found is not None, "unserved() returns only groups that have a leader"
+        assert found is not None, "unserved_shards() returns only groups that have a leader"
         lines.append(f"group {gid}, led by {found[0]}, is not serving {which}")
     leaders = [
         (int(gid), *found)

@@ -55,7 +55,7 @@ class Survey(NamedTuple):
             gid: If given, consider only this group.
         """
         found = self.outages
-        commands = {home.node: home.command for home in self.locations if home.directory}
+        commands = {one.node: one.command for one in self.locations if one.directory}
         if gid is not None:
             return describe_outages(
                 [outage for outage in found if outage.gid == gid], commands, (gid,)
@@ -80,7 +80,7 @@ async def survey(
     Args:
         locations: The nodes that the caller already knows.
     """
-    known = {home.client: home for home in locations}
+    known = {location.client: location for location in locations}
     answers = await call_all(
         transport, list(dict.fromkeys((*addresses, *known))), admin.STATUS, NodeStatus
     )
@@ -89,18 +89,16 @@ async def survey(
         call_all(transport, up, DATA_DIRECTORIES, NodeLocations),
         fetch_newest_view(transport, [Address(at) for at in up]),
     )
-    for home in [
-        home
-        for found in replies.values()
-        if isinstance(found, NodeLocations)
-        for home in found.nodes
-    ]:
-        if home.client not in known or not known[home.client].directory:
-            known[home.client] = home  # Otherwise keep the earlier, more complete entry.
+    for found in replies.values():
+        for location in found.nodes if isinstance(found, NodeLocations) else ():
+            if location.client not in known or not known[location.client].directory:
+                known[location.client] = location  # Otherwise keep the more complete entry.
     if view is not None and (registered := view.directory.nodes):
         # A node's directory or `cluster.yaml` may still list a node that the cluster has forgotten.
-        known = {at: home for at, home in known.items() if NodeId(home.node) in registered}
-    names = {client: home.node for client, home in known.items()} | {
+        known = {
+            at: location for at, location in known.items() if NodeId(location.node) in registered
+        }
+    names = {client: location.node for client, location in known.items()} | {
         client: name
         for status in answers.values()
         if isinstance(status, NodeStatus)

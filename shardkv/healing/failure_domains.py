@@ -24,11 +24,11 @@ from shardkv.util.text import group_name, with_verb
 
 
 def next_spreading_step(context: PlanningContext) -> MoveReplica | None:
-    own = spreading_move(context)
-    step = own or spreading_move(context, avoid_vacated=False)
+    automatic = spreading_move(context)
+    step = automatic or spreading_move(context, avoid_vacated=False)
     if step is None:
         return None
-    if context.view.growth is None or own is None:
+    if context.view.growth is None or automatic is None:
         context.reasons.append(
             f"{group_name(step.gid)}'s replica on {step.source} shares a failure domain with "
             f"another: {step.reason}; run `shardkv ctl replace {step.gid}:{step.source} "
@@ -50,34 +50,34 @@ def spreading_move(context: PlanningContext, *, avoid_vacated: bool = True) -> M
     places = {node: context.place(node) for node in context.live_nodes}
     if len(dict.fromkeys(places.values())) <= 1:
         return None  # There is only one machine, or no node reports a place.
-    if silent := context.without_location():
+    if unlocated := context.without_location():
         if avoid_vacated:
             context.reasons.append(
-                f"{with_verb(silent, 'has', 'have')} no `location`, so replicas are not spread "
+                f"{with_verb(unlocated, 'has', 'have')} no `location`, so replicas are not spread "
                 "across failure domains"
             )
         return None
     for group in context.led_groups():
-        there = {member.node: context.place(member.node) for member in group.voters}
-        now = closeness(there.values())
-        if not all(there.values()):
+        voter_places = {member.node: context.place(member.node) for member in group.voters}
+        current = closeness(voter_places.values())
+        if not all(voter_places.values()):
             continue  # A node runs an older version that does not even report its machine.
-        best = closeness(context.best_spread(len(there)))
-        if now <= best or group.learners or not context.is_caught_up(group):
+        best = closeness(context.best_spread(len(voter_places)))
+        if current <= best or group.learners or not context.is_caught_up(group):
             continue
-        is_at_risk = context.avoidable_risk(list(there)) is not None
+        is_at_risk = context.avoidable_risk(list(voter_places)) is not None
         # Try the leader last, because it would need a leadership transfer first.
         for member in sorted(group.voters, key=lambda member: member.node == group.leader):
-            rest = [place for node, place in there.items() if node != member.node]
-            before = added_closeness(there[member.node], rest)
+            rest = [place for node, place in voter_places.items() if node != member.node]
+            before = added_closeness(voter_places[member.node], rest)
             for to in context.targets(group, member.node):
                 if not context.is_active(to) or (avoid_vacated and to in group.left):
                     continue
-                takes_it = context.held[to] <= context.held[member.node] or (
+                may_receive = context.held[to] <= context.held[member.node] or (
                     is_at_risk and context.nodes[to].disk_usage < FULL_DISK
                 )
-                if takes_it and places[to] and added_closeness(places[to], rest) < before:
-                    why = _shared_domain(context, member.node, to, there)
+                if may_receive and places[to] and added_closeness(places[to], rest) < before:
+                    why = _shared_domain(context, member.node, to, voter_places)
                     return MoveReplica(
                         group.gid, group.leader, member.node, member.replica, to, why
                     )

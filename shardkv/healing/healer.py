@@ -437,5 +437,5 @@ class Healer:
 def _growth_view(view: View, copies: int) -> GrowthView:
     known = frozenset([int(gid) for gid in view.directory.groups if not is_metadata_record(gid)])
     config = view.config
-    taking_part = frozenset(map(int, config.groups))
-    return GrowthView(copies or COPIES, config.number, len(config.shards), taking_part, known)
+    joined = frozenset(map(int, config.groups))
+    return GrowthView(copies or COPIES, config.number, len(config.shards), joined, known)

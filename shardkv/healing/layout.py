@@ -176,9 +176,8 @@ def next_move(
             if held[relay] != held[source] - 1 or not (second := moves(source, relay)):
                 continue
             for target in [target for each, target in pairs if each == source]:
-                for gid in moves(
-                    relay, target
-                ):  # `relay` has this group, so it is not in `second`.
+                # `relay` has each of these groups, so none of them is in `second`.
+                for gid in moves(relay, target):
                     reason = f"{relay} can then take over group {second[0]} from {source}"
                     return Move(gid, relay, target, reason)
     return None

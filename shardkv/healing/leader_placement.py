@@ -88,8 +88,8 @@ def next_leader_transfers(
     if transfer is not None:
         return transfer
     for copyset in known:
-        if (gathering := _consolidating_transfers(copyset, loops)) is not None:
-            return gathering
+        if (transfers := _consolidating_transfers(copyset, loops)) is not None:
+            return transfers
     return _spreading_transfers(known, loops)
 
 

@@ -22,7 +22,7 @@ def move_off_full_disk(context: PlanningContext, group: GroupView) -> LeaderTran
     if node is None or node.has_disk_space or group.changing:
         return None
     to = min(
-        _successors(context, group, need_rest=False),
+        _successors(context, group, respect_backoff=False),
         key=lambda m: (
             not context.is_active(m.node),
             not context.nodes[m.node].backoff_over,
@@ -87,12 +87,12 @@ def next_placement_step(context: PlanningContext) -> LeaderTransfer | GatherLead
 
 
 def _successors(
-    context: PlanningContext, group: GroupView, *, need_rest: bool = True
+    context: PlanningContext, group: GroupView, *, respect_backoff: bool = True
 ) -> Iterable[MemberStatus]:
     """Yield the voters that could take over as leader without delaying clients.
 
     Args:
-        need_rest: Exclude nodes that restarted recently and may crash again.
+        respect_backoff: Exclude nodes that restarted recently and may crash again.
     """
     for member in group.voters:
         node = context.nodes.get(member.node)
@@ -104,7 +104,7 @@ def _successors(
             and node.running
             and node.has_disk_space
             and node.quick
-            and (node.backoff_over or not need_rest)
+            and (node.backoff_over or not respect_backoff)
         ):
             yield member
 

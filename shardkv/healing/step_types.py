@@ -26,7 +26,7 @@ class AddVoters(NamedTuple):
     gid: int
     leader: str
     to: tuple[str, ...]
-    replication_factor: int  # the replication factor
+    replication_factor: int
 
 
 class AbortChange(NamedTuple):
@@ -63,7 +63,7 @@ class MoveReplica(NamedTuple):
     gid: int
     leader: str
     source: str
-    replica: int  # the replica ID on `away`
+    replica: int  # the replica ID on `source`
     to: str
     reason: str
 
@@ -124,8 +124,8 @@ def describe(step: HealingStep) -> str:
         case GatherLeaders(to, transfers, reason):
             names = ", ".join(group_name(transfer.gid) for transfer in transfers)
             return f"transfer leadership of {names} to {to}: {reason}"
-        case MoveReplica(gid, _, away, _, to, reason):
-            return f"move {group_name(gid)}'s replica from {away} to {to}: {reason}"
+        case MoveReplica(gid, _, source, _, to, reason):
+            return f"move {group_name(gid)}'s replica from {source} to {to}: {reason}"
         case CreateGroups(groups, _):
             places = [f"{group_name(gid)} on {', '.join(nodes)}" for gid, nodes in groups]
             return f"create {_first_few(places)} to give every node its share of the shards"

@@ -63,7 +63,7 @@ async def plan_abandon(
     config = await _find_abandoning_config(number, migrating, feed)
     if config is None or feed.view is None:
         return None
-    lost = [(shard, it.phase) for shard, it in migrating if it.peer in config.abandoned]
+    lost = [(shard, record.phase) for shard, record in migrating if record.peer in config.abandoned]
     if any(phase is not Phase.ARRIVING for _, phase in lost):
         return Abandoned(encode_config(config), arriving=False)
     owners: dict[GroupId, None] = {}

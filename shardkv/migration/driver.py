@@ -79,7 +79,7 @@ Replicas apply a batch without yielding, and it should not block them much longe
 chunk of small rows does.
 """
 
-_ADVANCE, _GIVE_UP = ShardId(-1), ShardId(-2)
+_ADVANCE, _STOP_WAITING = ShardId(-1), ShardId(-2)
 """Placeholder shard IDs for the steps that concern the whole group."""
 
 
@@ -230,7 +230,7 @@ class MigrationDriver:
             case AdvanceConfig():
                 shard = _ADVANCE
             case StopWaiting():
-                shard = _GIVE_UP
+                shard = _STOP_WAITING
             case _:
                 shard = step.shard
         if shard in self._steps:
@@ -480,10 +480,10 @@ class MigrationDriver:
                 commands.append(reply.data)
                 decoded.append(reply.chunk)
                 self._meter(pull.shard, reply.chunk.copy_id).record_chunk(len(reply.data), reply)
-        last = due_install(pull, batch[-1].chunk, batch[-1].end)
-        if last is not None:
-            commands.append(encode(last))
-            decoded.append(last)
+        install = due_install(pull, batch[-1].chunk, batch[-1].end)
+        if install is not None:
+            commands.append(encode(install))
+            decoded.append(install)
         proposed_at = self._loop.time()
         rsm = self._server.rsm
         submit = rsm.submit_entry if len(batch) > 1 else rsm.submit_frame
@@ -598,8 +598,8 @@ class MigrationDriver:
 
     async def _applied_config_of(self, gid: GroupId) -> int:
         """Return the number of the configuration that a group has applied, or 0 without a reply."""
-        settled = await self._peers.query_takeover(gid, ShardId(0), ConfigNumber(1))
-        return 0 if settled is None else settled.config_number
+        reply = await self._peers.query_takeover(gid, ShardId(0), ConfigNumber(1))
+        return 0 if reply is None else reply.config_number
 
     # Progress reporting
 

@@ -38,7 +38,6 @@ import msgpack
 
 from labrpc.errors import Refused
 from raft.histogram import BOUNDS_US
-from shardkv.protocol import admin
 
 FORMAT: Final = 1
 STATUS: Final = "admin.status"
@@ -277,7 +276,7 @@ Reader: TypeAlias = Callable[[Any], Any]
 def _reader(kind: Any, path: str, is_reply: bool) -> Reader:
     """Return the reader for an int, str, bytes, NamedTuple or tuple; its errors name `path`.
 
-    Readers are cached by type and place. The self-healing node decodes every node's report on all
+    Readers are cached by type and path. The self-healing node decodes every node's report on all
     its groups once per second, and inspecting the types and building the names each time would cost
     more than the rest of the decoding.
     """
@@ -375,11 +374,11 @@ def rpc_handler(
 
     async def handler(body: bytes) -> bytes:
         try:
-            request = admin.decode(kind, body)
-        except admin.BadAdmin as error:
+            request = decode(kind, body)
+        except BadAdmin as error:
             raise Refused("INVALID_ARGUMENT", str(error)) from None
         reply = await handle(request)
-        return reply if isinstance(reply, bytes) else admin.encode(reply)
+        return reply if isinstance(reply, bytes) else encode(reply)
 
     return handler
 

@@ -1,6 +1,6 @@
 """Field validators, and declarative decoders for messages that are not on the hot path.
 
-    array(TransactionId, shard_id, session_id, whole("seq", 1))       decodes [3, 7, 5]
+    array(TransactionId, shard_id, session_id, uint("seq", 1))        decodes [3, 7, 5]
 
 Invalid data raises `BadCommand`, which names the field. Puts, gets and transactions use
 hand-written decoders instead, which validate the common case in one expression.
@@ -13,7 +13,13 @@ from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.errors import BadCommand
 from shardkv.limits import INTEGER_MAX, SLOTS
-from shardkv.protocol.commands import TOKEN_BYTES, IdempotencyKey, check_key
+from shardkv.protocol.commands import (
+    TOKEN_BYTES,
+    DeleteRange,
+    HintedWrite,
+    IdempotencyKey,
+    check_key,
+)
 from shardkv.types import CopyId, SessionId
 
 T = TypeVar("T")
@@ -79,6 +85,11 @@ def decode_idempotency_key(value: object) -> IdempotencyKey:
             f"an idempotency key digest must be {TOKEN_BYTES} bytes, got {len(value[0])}"
         )
     return IdempotencyKey(value[0])
+
+
+def check_floor(command: HintedWrite | DeleteRange) -> None:
+    if command.floor > command.seq:
+        raise BadCommand(f"floor {command.floor} must not exceed seq {command.seq}")
 
 
 def command_fields(fields: list[Any], what: str, count: int) -> list[Any]:

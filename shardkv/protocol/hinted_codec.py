@@ -10,13 +10,13 @@ A Chunk uses format 5 if its source group is at feature level 5.
 
 from typing import Final
 
-from shardkv.errors import BadCommand
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.commands import Base, HintedWrite, Stamp, TrackKeys
 from shardkv.protocol.fields import (
     Codec,
     array,
     blob,
+    check_floor,
     codec,
     decode_key,
     list_of,
@@ -34,16 +34,11 @@ read_base: Final = array(Base, uint("version"), uint("horizon"))
 read_stamp: Final = array(Stamp, uint("writer"), uint("counter"))
 
 
-def _check_floor(write: HintedWrite) -> None:
-    if write.floor > write.seq:
-        raise BadCommand(f"floor {write.floor} must not exceed seq {write.seq}")
-
-
 PLAIN: Final[tuple[Codec, ...]] = (
     codec(
         HintedWrite, FORMAT, 40, shard_id, session_id, uint("seq", 1), uint("floor"), decode_key,
         optional(blob("value", VALUE_BYTES_MAX)), optional(read_base), read_stamp,
-        rule=_check_floor,
+        rule=check_floor,
     ),
     codec(
         TrackKeys, FORMAT, 41, shard_id,

@@ -130,12 +130,14 @@ class HintQueueStatus(NamedTuple):
     def warnings(self) -> tuple[str, ...]:
         """Warnings for an operator about the queue, or an empty tuple if the queue is empty."""
         keys = f"{self.keys:,} key" + "s" * (self.keys != 1)
-        kept = (
+        undelivered = (
             f"{self.node} holds undelivered hinted writes to {keys}, stored on no other disk; "
             f"the oldest is {self.age_ms // 1000:,} s old"
         )
-        lost = f"{self.node} cannot read {self.damaged:,} hinted writes; its log lists the keys"
-        return (kept,) * bool(self.keys) + (lost,) * bool(self.damaged)
+        unreadable = (
+            f"{self.node} cannot read {self.damaged:,} hinted writes; its log lists the keys"
+        )
+        return (undelivered,) * bool(self.keys) + (unreadable,) * bool(self.damaged)
 
 
 def encode_hinted_request(request: HintedRequest, method: str = HINT) -> bytes:
@@ -148,7 +150,7 @@ def _check_value(request: HintedRequest) -> None:
 
 
 _REQUEST_FIELDS: Final = (
-    lambda act: HintedOp(uint("act", 1, max(HintedOp))(act)), decode_key,
+    lambda op: HintedOp(uint("act", 1, max(HintedOp))(op)), decode_key,
     optional(blob("value", VALUE_BYTES_MAX)), uint("ms", 1, WAIT_MS_MAX),
 )  # fmt: skip
 _REQUEST_BYTES_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX + KIB
@@ -171,7 +173,7 @@ def encode_hinted_reply(reply: HintedReply, method: str = HINT) -> bytes:
 
 
 _REPLY_FIELDS: Final = (
-    lambda end: HintedStatus(uint("end", 1, max(HintedStatus))(end)),
+    lambda status: HintedStatus(uint("end", 1, max(HintedStatus))(status)),
     lambda at: Version(uint("version")(at)),
     optional(blob("value", VALUE_BYTES_MAX)), string("node"), string("why"),
 )  # fmt: skip

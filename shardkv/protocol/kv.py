@@ -66,7 +66,7 @@ from shardkv.protocol.commands import (
 )
 from shardkv.protocol.fields import GID_MAX, T, array, decode_key, integer, octets, text
 from shardkv.protocol.transaction_codec import LARGE_FORMAT, commit_format
-from shardkv.protocol.ttl_codec import FORMAT as LIFE_FORMAT
+from shardkv.protocol.ttl_codec import FORMAT as TTL_FORMAT
 from shardkv.protocol.ttl_codec import oldest_format, shards_needing_clock
 from shardkv.types import Answer, Code, Row, Version
 
@@ -280,7 +280,7 @@ def decode_frame(body: bytes, method: str = KV) -> Frame:
         if method == KV:
             operations = tuple(map(_decode_operation, rows))
         else:
-            operations = _decode_txn_operations(rows, method)
+            operations = tuple([_decode_txn_operation(row, method) for row in rows])
         frame = (
             integer("gid", gid, 0, GID_MAX),
             integer("config number", config_number),
@@ -344,10 +344,8 @@ def decode_reply(body: bytes, marks: int | None = None) -> Reply:
         if len(more) not in (0, 2):
             raise BadFrame("a reply must contain both the applied index and the epochs, or neither")
         applied, epochs = more or (0, [])
-        if type(epochs) is not list or len(epochs) not in (
-            0,
-            len(rows) if marks is None else marks,
-        ):
+        expected = len(rows) if marks is None else marks
+        if type(epochs) is not list or len(epochs) not in (0, expected):
             raise BadFrame("a reply must contain one epoch for each shard of each operation")
         return Reply(
             _STATUSES[integer("status", status, 0, len(_STATUSES) - 1)],
@@ -359,10 +357,6 @@ def decode_reply(body: bytes, marks: int | None = None) -> Reply:
         )
     except InvalidArgument as error:
         raise BadFrame(str(error)) from None
-
-
-def _decode_txn_operations(rows: list[Any], method: str) -> tuple[Operation, ...]:
-    return tuple([_decode_txn_operation(row, method) for row in rows])
 
 
 def _decode_txn_operation(row: object, method: str) -> Operation:
@@ -383,7 +377,7 @@ def _decode_txn_operation(row: object, method: str) -> Operation:
         needed = oldest_format(command) if isinstance(command, Commit | Prepare | RenewTtls) else 0
         if needed == LARGE_FORMAT and method != KV_6:
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_6}")
-        if needed > LIFE_FORMAT and method == KV_3:
+        if needed > TTL_FORMAT and method == KV_3:
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_4}")
         return Proposal(row, command)
     raise BadFrame(f"{type(command).__name__} is not a transaction command")

@@ -13,10 +13,18 @@ deleted. Any others hold the key at which the next step starts, 7 bytes each aft
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from shardkv.errors import BadCommand
 from shardkv.limits import DELETE_KEYS_MAX, FACTS_MAX, KEY_BYTES_MAX
 from shardkv.protocol.commands import DeleteRange
-from shardkv.protocol.fields import Codec, blob, codec, optional, session_id, shard_id, uint
+from shardkv.protocol.fields import (
+    Codec,
+    blob,
+    check_floor,
+    codec,
+    optional,
+    session_id,
+    shard_id,
+    uint,
+)
 
 FORMAT: Final = 6
 _WORD_BYTES: Final = 7
@@ -42,16 +50,11 @@ def decode_step(facts: Sequence[int]) -> StepResult:
     return StepResult(facts[0], b"".join(words) or None)
 
 
-def _check_floor(command: DeleteRange) -> None:
-    if command.floor > command.seq:
-        raise BadCommand(f"floor {command.floor} must not exceed seq {command.seq}")
-
-
 PLAIN: Final[tuple[Codec, ...]] = (
     codec(
         DeleteRange, FORMAT, 42, shard_id, session_id, uint("seq", 1), uint("floor"),
         blob("prefix", KEY_BYTES_MAX), blob("start", KEY_BYTES_MAX),
         optional(blob("end", KEY_BYTES_MAX)), uint("keys_max", 1, DELETE_KEYS_MAX),
-        rule=_check_floor,
+        rule=check_floor,
     ),
 )  # fmt: skip

@@ -30,12 +30,12 @@ class Parts:
                 self._replace(0, 0, [*reversed(items)])
             case "RPUSH", items:
                 self._replace(self._length, 0, [*items])
-            case "LPOP", [gone]:
-                self._replace(0, gone, [])
-            case "RPOP", [gone]:
-                self._replace(self._length - gone, gone, [])
-            case "LPUT", [at, gone, *items]:
-                self._replace(at, gone, items)
+            case "LPOP", [removed]:
+                self._replace(0, removed, [])
+            case "RPOP", [removed]:
+                self._replace(self._length - removed, removed, [])
+            case "LPUT", [at, removed, *items]:
+                self._replace(at, removed, items)
             case "LCUT", [at, count, number]:
                 self._replace(at, count, _range(number, 0, count))
             case "RPIECES", numbers:
@@ -44,14 +44,14 @@ class Parts:
             case _:
                 raise ValueError(f"{verb} is not an effect of a list")
 
-    def _replace(self, at: int, gone: int, new: _Part) -> None:
-        if not (type(at) is type(gone) is int and 0 <= at <= at + gone <= self._length):
+    def _replace(self, at: int, removed: int, new: _Part) -> None:
+        if not (type(at) is type(removed) is int and 0 <= at <= at + removed <= self._length):
             raise IndexError("list range out of bounds")
         if isinstance(new, list) and not set(map(type, new)) <= {bytes}:
             raise TypeError("list items must be bytes")
         parts = self.parts
-        (first, begin), (last, end) = self._locate(at), self._locate(at + gone)
-        self._length += part_size(new) - gone
+        (first, begin), (last, end) = self._locate(at), self._locate(at + removed)
+        self._length += part_size(new) - removed
         low = max(first - 1, 0)  # Include a neighbor, with which the new part may merge.
         before = [*parts[low:first], *[_slice(part, 0, begin) for part in parts[first : first + 1]]]
         after = [_slice(part, end, part_size(part)) for part in parts[last : last + 1]]

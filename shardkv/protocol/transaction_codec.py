@@ -122,8 +122,8 @@ def _decode_commit(fields: list[Any]) -> Commit:
         if fields[0] == FORMAT and participants == [] and once is None:
             return _new(Commit, (home, session, seq, floor, plain, (), None))
         if fields[0] == TWO_PHASE_FORMAT and participants and once is None:
-            after = _decode_participants(participants, [part.shard for part in plain])
-            return _new(Commit, (home, session, seq, floor, plain, after, None))
+            others = _decode_participants(participants, [part.shard for part in plain])
+            return _new(Commit, (home, session, seq, floor, plain, others, None))
     if type(rows) is not list:
         raise BadCommand(f"parts must be an array, got {type(rows).__name__}")
     if len(rows) > TRANSACTION_OPERATIONS_MAX:

@@ -103,8 +103,8 @@ def without_time(command: bytes) -> bytes:
     """Return a logged command as the client sent it, removing the `At` wrapper if there is one."""
     if not command.startswith(_AT_HEAD):
         return command
-    bare: bytes = msgpack.unpackb(command)[-1]
-    return bare
+    unwrapped: bytes = msgpack.unpackb(command)[-1]
+    return unwrapped
 
 
 def _at_fields(command: At) -> tuple[Any, ...]:

@@ -87,7 +87,7 @@ class Condemn(NamedTuple):
     shard: int
     digest: bytes  # the digest on most replicas; b"" if they have no data for the shard
     others: tuple[str, ...]  # the nodes that agree
-    places: tuple[str, ...]  # the client address of each of those nodes
+    addresses: tuple[str, ...]  # the client address of each of those nodes
 
 
 class Condemned(NamedTuple):

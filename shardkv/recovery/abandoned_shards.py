@@ -49,16 +49,16 @@ def compute_losses(
     kept: list[tuple[ShardId, GroupId]] = []
     owned: list[ShardId] = []
     awaited: list[ShardId] = []
-    given_on: list[tuple[ShardId, GroupId]] = []
+    at_previous_owner: list[tuple[ShardId, GroupId]] = []
     stale: list[tuple[ShardId, GroupId]] = []
     for number, owner in enumerate(config.shards):
         shard = ShardId(number)
-        holder, way = _trace_shard(shard, history, others)
-        if gid not in way and (
+        holder, path = _trace_shard(shard, history, others)
+        if gid not in path and (
             holder is not None or not _may_have_owned(gid, shard, history, others)
         ):
             continue
-        if holder is not None and set(way) <= {gid, holder}:
+        if holder is not None and set(path) <= {gid, holder}:
             if owner == gid:
                 kept.append((shard, holder))
             if (shard, "leaving") in [one[:2] for one in others[holder].shards]:
@@ -66,8 +66,8 @@ def compute_losses(
             continue
         (owned if owner == gid else awaited).append(shard)
         if holder is not None:
-            given_on.append((shard, holder))
-    return Losses(tuple(kept), tuple(owned), tuple(awaited), tuple(given_on), tuple(stale))
+            at_previous_owner.append((shard, holder))
+    return Losses(tuple(kept), tuple(owned), tuple(awaited), tuple(at_previous_owner), tuple(stale))
 
 
 def _trace_shard(
@@ -82,17 +82,17 @@ def _trace_shard(
         for one in others[gid].shards:
             if one.shard == shard and one.phase != "arriving":
                 peer = one.peer if one.phase in ("moving", "leaving") else 0
-                has = (one.phase != "leaving", others[gid].config_number, gid, peer)
-                found = has if found is None else max(found, has)
+                candidate = (one.phase != "leaving", others[gid].config_number, gid, peer)
+                found = candidate if found is None else max(found, candidate)
     if found is None:
         return None, []
     _, at_config, holder, peer = found
-    way = [GroupId(peer)] if peer else []
+    path = [GroupId(peer)] if peer else []
     for config in history:
         owner = config.shards[shard]
-        if config.number > at_config and owner not in (NO_GROUP, way[-1] if way else holder):
-            way.append(owner)
-    return holder, way
+        if config.number > at_config and owner not in (NO_GROUP, path[-1] if path else holder):
+            path.append(owner)
+    return holder, path
 
 
 def _may_have_owned(

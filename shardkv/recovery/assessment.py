@@ -64,13 +64,13 @@ def assess(
     if not ranked:
         return Assessment(gid, (), tuple(silent), None, False, False, 0)
     voter_sets = [voters for voters in (ranked[0].voters, ranked[0].outgoing) if voters]
-    here = {one.replica for one in ranked}
+    surviving = {one.replica for one in ranked}
     alive = {one.replica for one in running if not one.stopped}
     has_quorum = all(
         sum(voter.replica in alive for voter in voters) >= _quorum(voters) for voters in voter_sets
     )
-    meets_all = all(
-        sum(voter.replica not in here for voter in voters) < _quorum(voters)
+    meets_every_quorum = all(
+        sum(voter.replica not in surviving for voter in voters) < _quorum(voters)
         for voters in voter_sets
     )
     nodes = {one.node for one in ranked}
@@ -83,7 +83,7 @@ def assess(
         tuple(dict.fromkeys(missing)),
         choice,
         has_quorum or any(one.leads for one in running),
-        meets_all and has_best_log and not former,
+        meets_every_quorum and has_best_log and not former,
         commit,
         former,
     )

@@ -57,17 +57,17 @@ async def find_missed_changes(
     queried = tuple(dict.fromkeys(nodes))
     pages = await pages_of(transport, queried, ConfigNumber(at_config))
     newest = max((page.newest for page in pages), default=0)
-    nowhere = []
+    unavailable = []
     for number in range(at_config + 1, newest + 1):
         found = await pages_of(transport, queried, ConfigNumber(number))
         if all(page.config is None for page in found):
-            nowhere.append(number)
-    return MissedChanges(at_config, newest, tuple(nowhere))
+            unavailable.append(number)
+    return MissedChanges(at_config, newest, tuple(unavailable))
 
 
-def describe_missed_changes(what: MissedChanges) -> list[str]:
+def describe_missed_changes(missed: MissedChanges) -> list[str]:
     """Return the missed configurations as lines of text."""
-    at_config, newest, nowhere = what
+    at_config, newest, unavailable = missed
     if newest <= at_config:
         return [
             "configurations: the survivor has every one that the responding nodes know, up to "
@@ -80,7 +80,7 @@ def describe_missed_changes(what: MissedChanges) -> list[str]:
     lines += [
         f"MISSING: no responding node has configuration {number}; start the nodes that are "
         "down first"
-        for number in nowhere
+        for number in unavailable
     ]
     return lines
 

@@ -124,11 +124,13 @@ class _ShardTrace:
         if shard_states is None:
             self._outcome = (forgotten, source)
             return
-        there = self._record(shard_states)
-        if there.number > number or (there.number == number and there.phase == Phase.ABSENT):
+        at_source = self._record(shard_states)
+        if at_source.number > number or (
+            at_source.number == number and at_source.phase == Phase.ABSENT
+        ):
             self._outcome = (forgotten, None)
         # Otherwise the source has yet to receive the shard that restarts empty here.
-        elif there.taken_in >= left:
+        elif at_source.taken_in >= left:
             self._outcome = None
 
     def _on_departure(self, number: int) -> None:
@@ -163,8 +165,8 @@ def describe_shard_outcomes(found: ShardOutcomes) -> list[str]:
         )
     silent = dict.fromkeys(group for _, group in found.unsure)
     for group in silent:
-        of_it = [one for one, reporter in found.unsure if reporter == group]
-        for (number, source), shards in _group_by_source(of_it).items():
+        affected = [one for one, reporter in found.unsure if reporter == group]
+        for (number, source), shards in _group_by_source(affected).items():
             lines.append(
                 f"MAY RESTART EMPTY: {shards}, received from group {source} in configuration "
                 f"{number}. Group {group} has no leader, so it is unknown whether the data "

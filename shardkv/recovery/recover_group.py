@@ -183,21 +183,24 @@ class Recoverer(Survivors):
             Whether the controller was updated.
         """
         view = await client.newest()
-        lacks = await find_missing_history(self._transport, self._addresses, view)
-        born = leader or sole_leader(CONTROLLER, (await self.find_survivors(CONTROLLER))[0])
+        missing = await find_missing_history(self._transport, self._addresses, view)
+        new_leader = leader or sole_leader(CONTROLLER, (await self.find_survivors(CONTROLLER))[0])
         # A group that has assigned 1,000 replica IDs on its own may be updated once too often,
         # which only skips more numbers.
-        recoveries = born.replica // IDS_SKIPPED if born is not None else 0
-        kept, heard = await client.access(), await newest_users(self._transport, self._addresses)
-        knows_all = not lacks and kept.version >= heard.version
-        if knows_all and leader is not None and has_recovery_marker(view.directory, recoveries):
+        recoveries = new_leader.replica // IDS_SKIPPED if new_leader is not None else 0
+        kept, heard = (
+            await client.access(),
+            await newest_users(self._transport, self._addresses),
+        )
+        is_current = not missing and kept.version >= heard.version
+        if is_current and leader is not None and has_recovery_marker(view.directory, recoveries):
             return False
-        directory = view.directory if lacks.directory is None else lacks.directory
-        configs = lacks.configs or (view.config,)
-        again = count_lost_skips(view.directory, directory) - len(configs)
-        for config in (*configs, *configs[-1:] * again):
+        directory = view.directory if missing.directory is None else missing.directory
+        configs = missing.configs or (view.config,)
+        extra_skips = count_lost_skips(view.directory, directory) - len(configs)
+        for config in (*configs, *configs[-1:] * extra_skips):
             newest = await client.change(Adopt(View(config, directory)))
-            if lacks.configs:
+            if missing.configs:
                 self._progress(f"restored configuration {newest} from other nodes")
         # Write the table after `Adopt`, so that its version exceeds all lost versions. Write it
         # even if no responding node has a newer one: an unresponsive node may, and would otherwise
@@ -207,9 +210,8 @@ class Recoverer(Survivors):
             await client.set_access(users.table, expected=kept.version)
             self._progress(f"restored version {users.version} of the user table, the newest known")
         view = await client.newest()
-        await client.change(
-            Adopt(View(view.config, with_recovery_marker(view.directory, recoveries)))
-        )  # The marker records that the recovery is complete.
+        completed = with_recovery_marker(view.directory, recoveries)
+        await client.change(Adopt(View(view.config, completed)))
         return True
 
     async def _bootstrap_survivor(self, choice: SurvivingReplica, uuid: GroupUuid) -> None:

@@ -260,10 +260,10 @@ class RecoveryService:
         """Return whether a node reports a replica that supersedes this one."""
         assert self._transport is not None, "serve() must be called first"
         request = SurvivorQuery(replica.gid)
-        left = await try_call(
+        survivor = await try_call(
             self._transport, to, SURVIVOR, SurvivingReplica, request, seconds=SURVIVOR_QUERY_SECONDS
         )
-        return left is not None and left.descends_from(replica.record.uuid, replica.id)
+        return survivor is not None and survivor.descends_from(replica.record.uuid, replica.id)
 
     # Superseded replicas
 
@@ -296,7 +296,9 @@ class RecoveryService:
         therefore listed first and then checked with a linearizable controller read. That is
         sufficient because a new UUID is in the controller's log before its first replica exists.
         """
-        here = {gid: replica for gid, replica in self._host.replicas.items() if gid != CONTROLLER}
+        replicas = {
+            gid: replica for gid, replica in self._host.replicas.items() if gid != CONTROLLER
+        }
         while True:
             try:
                 view = await self._client.newest(timeout=CONTROLLER_SECONDS)
@@ -305,7 +307,7 @@ class RecoveryService:
             except ShardCtrlerError as error:
                 log.info("cannot check whether a group was recovered: %s", error)
                 await asyncio.sleep(PAUSE_SECONDS)
-        for gid, replica in sorted(here.items(), key=lambda item: item[1].installing):
+        for gid, replica in sorted(replicas.items(), key=lambda item: item[1].installing):
             record = view.directory.groups.get(gid)
             if record is not None and record.uuid != replica.record.uuid:
                 # A replica stopped during a snapshot installation would never finish it, and cannot

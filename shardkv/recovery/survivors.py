@@ -98,9 +98,9 @@ class Survivors:
             superseded = {one.uuid for one in latest if one.stopped == SUPERSEDED}
             former = all(one.uuid in superseded for one in latest)
             return assess(gid, latest, silent, former=former)
-        meant = [one for one in found if one.uuid == record.uuid]
-        former = not meant and decided_survivor(found, record) is None
-        return assess(gid, meant or found, silent, former=former)
+        current = [one for one in found if one.uuid == record.uuid]
+        former = not current and decided_survivor(found, record) is None
+        return assess(gid, current or found, silent, former=former)
 
     async def predict_lost_shards(
         self, client: ControllerClient, view: View, found: Assessment

@@ -79,6 +79,7 @@ from shardkv.protocol.locks import QUEUE, decode_queue
 from shardkv.protocol.ranges import COUNT, LIST_RANGE, decode_range
 from shardkv.protocol.reads import (
     READ,
+    ReadFailureReason,
     ReadFrame,
     ReadReply,
     Refusal,
@@ -87,7 +88,6 @@ from shardkv.protocol.reads import (
     decode_read_reply,
     encode_read_reply,
 )
-from shardkv.protocol.reads import ReadFailureReason as ReadTrouble
 from shardkv.protocol.reads import Result as ReadResult
 from shardkv.protocol.usage import HOT, SCAN, HotRequest, ScanRequest
 from shardkv.server.chunk_owners import NO_FILE, ChunkOwners
@@ -112,7 +112,7 @@ _GONE: Final = Answer(Code.GONE)
 `_EXPIRED` would refer to the session in the participant shard.
 """
 _NO_CHUNK: Final[ReadResult] = ServedRow(ABSENT, 0)
-_UNCONFIRMED: Final[ReadResult] = Refusal(ReadTrouble.UNCONFIRMED)
+_UNCONFIRMED: Final[ReadResult] = Refusal(ReadFailureReason.UNCONFIRMED)
 
 
 class RestrictedCaller:
@@ -156,7 +156,7 @@ class AuthorizingService:
         self._service, self._reads, self._owners, self._files = service, reads, owners, files
 
     def handler(
-        self, caller: RestrictedCaller, method: str, body: bytes, usual: CallHandler
+        self, caller: RestrictedCaller, method: str, body: bytes, default: CallHandler
     ) -> CallHandler:
         """Return the handler for a call that accesses keys.
 
@@ -169,7 +169,7 @@ class AuthorizingService:
         if method == READ:
             return partial(self._handle_read, caller)
         _authorize_request(caller.permissions, method, body)
-        return usual
+        return default
 
     async def _handle_kv(self, caller: RestrictedCaller, method: str, body: bytes) -> bytes:
         try:

@@ -335,7 +335,7 @@ class ChangeFeed:
         await self._wait(_Waiter(self._loop.create_future(), key, True, ()), deadline)
 
     async def _wait_for_changes(self, request: ChangeFeedRequest, deadline: float) -> None:
-        """Wait until the request may have changes to report, or until the deadline `deadline`."""
+        """Wait until the request may have changes to report, or until time `deadline`."""
         shards = chain.from_iterable(position.shards for position in request.positions)
         future = self._loop.create_future()
         await self._wait(_Waiter(future, request.prefix, request.is_exact, shards), deadline)

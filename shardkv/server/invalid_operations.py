@@ -86,7 +86,7 @@ class ValidPart(NamedTuple):
 async def serve_valid_part(
     method: str, body: bytes, reason: str, handler: Callable[[bytes], Awaitable[bytes]]
 ) -> bytes:
-    """Run the valid operations of a frame that failed to decode for the reason `reason`.
+    """Run the valid operations of a frame that failed to decode for the given reason.
 
     Raises:
         Refused: The frame is invalid as a whole, and nothing was applied.

@@ -452,14 +452,14 @@ class KeyExpirer:
 
     def _due_shards(self) -> list[ShardId]:
         """Return the shards that have keys to check, most overdue first."""
-        waiting = []
+        overdue = []
         for shard in self._clocks.shards:
             ttls = self._machine.ttl_table(shard)
             if ttls is not None and ttls.next_check != NEVER:
-                late = self._cutoff(shard) - ttls.next_check
-                if late >= 0 and self._is_grace_over(shard):
-                    waiting.append((-late, shard))
-        return [shard for _, shard in sorted(waiting)[:ENTRY_SHARDS_MAX]]
+                overdue_ms = self._cutoff(shard) - ttls.next_check
+                if overdue_ms >= 0 and self._is_grace_over(shard):
+                    overdue.append((-overdue_ms, shard))
+        return [shard for _, shard in sorted(overdue)[:ENTRY_SHARDS_MAX]]
 
     async def _expire_due(self) -> None:
         while self._can_advance_time and (

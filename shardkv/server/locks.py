@@ -99,7 +99,7 @@ class QueueService:
         return QueueStatus.UNKNOWN
 
     async def _wait_for_batch(self, server: GroupServer, until: float) -> None:
-        """Wait until the next batch is applied, or until the deadline `until`."""
+        """Wait until the next batch is applied, or until time `until`."""
         batch = self._loop.create_future()
         server.rsm.batch_waiters.append(batch)
         with suppress(TimeoutError):

@@ -201,13 +201,13 @@ class LeaderExpiryState:
         for (shard, session), (last, since) in self._idle_since.items():
             if cutoff < since < self._scanned_at and (shard, (session, last)) not in noted:
                 idle.setdefault(shard, []).append((since, (session, last)))
-        parts = [
+        batches = [
             (shard, sorted(sessions)[at : at + SESSION_WINDOW])
             for shard, sessions in idle.items()
             for at in range(0, len(sessions), SESSION_WINDOW)
         ]
-        parts.sort(key=lambda part: part[1][-1][0])
-        for shard, sessions in parts[:NOTES_PER_SCAN_MAX]:
+        batches.sort(key=lambda batch: batch[1][-1][0])
+        for shard, sessions in batches[:NOTES_PER_SCAN_MAX]:
             (opened,) = await self._propose([OpenSession(shard)])
             stats = self._server.machine.idempotency_stats(self._server.replica.store.reader, shard)
             if opened is None or stats is None:

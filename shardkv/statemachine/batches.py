@@ -36,7 +36,7 @@ Applying a batch removes the records below its floor (the lowest sequence number
 still waits for). The row therefore never holds more batches than the session window.
 
 The row changes with every batch and transaction but is rarely read. Like the session's own row
-(`raft/host/sessions.py`), it is cached in decoded form and written as a *late row*, which is
+(`raft/host/sessions.py`), it is cached in decoded form and written as a *lazy row*, which is
 encoded only on demand.
 """
 

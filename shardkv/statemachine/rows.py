@@ -100,7 +100,7 @@ class ShardRecord(NamedTuple):
     `number` is the highest configuration that has changed the shard's state in this group. A
     migration step for an older configuration has no effect (S7).
 
-    Invariants: `taken <= number`, and a migrating shard's `number` equals the group's current
+    Invariants: `taken_in <= number`, and a migrating shard's `number` equals the group's current
     configuration, because the group applies the next one only when no shard is migrating.
     """
 

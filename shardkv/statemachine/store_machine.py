@@ -22,7 +22,7 @@ from typing import Final, TypeAlias, cast
 
 from raft.disk.overlay import Overlay
 from raft.disk.range_heads import Range
-from raft.host.sessions import Command as KnownBy
+from raft.host.sessions import Command as SessionCommand
 from raft.host.sessions import Recorded, Verdict
 from raft.mypyc_attributes import mypyc_attr
 from raft.ports import Reader, Rows
@@ -665,7 +665,7 @@ class StoreMachine(OwnedShards):
         self,
         held: HeldShard,
         command: _MultiResultCommand,
-        identity: KnownBy,
+        identity: SessionCommand,
         answer: Answer,
         rows: Rows,
     ) -> None:

@@ -60,11 +60,11 @@ def digests(
         wanted: The shards to hash, or all that have a record if empty.
     """
     count = size = 0
-    for shard, part in _rows_by_shard(rows, gid):
+    for shard, shard_rows in _rows_by_shard(rows, gid):
         if wanted and shard not in wanted:
             continue
         hash_ = blake2b(digest_size=DIGEST_BYTES)
-        for key, value in part:
+        for key, value in shard_rows:
             hash_.update(_LENGTHS.pack(len(key), len(value)) + key)
             hash_.update(value)
             count, size = count + 1, size + len(key) + len(value)

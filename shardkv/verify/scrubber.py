@@ -109,7 +109,7 @@ class Scrubber:
             led = {gid: one for gid, one in self._host.replicas.items() if one.is_leader}
             for gid in [gid for gid in self._due if gid not in led]:
                 del self._due[gid]
-            for key in [key for key in self._differences if key[0] not in led]:
+            for key in [one for one in self._differences if one[0] not in led]:
                 del self._differences[key]  # The new leader will detect the difference again.
             for gid, replica in led.items():
                 steps = max(1, len(self._shards_to_compare(gid)))
@@ -144,11 +144,11 @@ class Scrubber:
 
     def _next_shard(self, gid: GroupId) -> tuple[int, ...]:
         """Return the shard after the last one compared. A new leader starts at a random shard."""
-        parts = self._shards_to_compare(gid)
-        if not parts:
+        shards = self._shards_to_compare(gid)
+        if not shards:
             return ()
-        last = self._last.get(gid, self._rng.choice(parts))
-        return (next((part for part in parts if part > last), parts[0]),)
+        last = self._last.get(gid, self._rng.choice(shards))
+        return (next((shard for shard in shards if shard > last), shards[0]),)
 
     async def _scrub(self, gid: GroupId, replica: Replica, shards: tuple[int, ...]) -> None:
         """Compare one shard of a group, or the whole group if `shards` is empty."""

@@ -175,12 +175,12 @@ class VerifyService:
         """Append a marker to the log of a group that this node leads."""
         replica = self._replica(request.gid, request.uuid)
         try:
-            placed = replica.propose(NO_COMMANDS)
+            entry_id = replica.propose(NO_COMMANDS)
         except Overloaded as error:
             raise Refused("RESOURCE_EXHAUSTED", str(error)) from None
-        if placed is None:
+        if entry_id is None:
             raise Refused("ABORTED", "this node is not the group's leader; retry")
-        return Marked(placed.index, placed.term)
+        return Marked(entry_id.index, entry_id.term)
 
     async def progress(self, request: ProgressQuery) -> VerifyProgress:
         """Return the progress of a comparison."""
@@ -213,7 +213,7 @@ class VerifyService:
             log.error("group %d: stopping replica %d: %s", gid, replica.id, reason)
             replica.stop(reason)
         if gid not in self._dropping:
-            addresses = dict(zip(request.others, request.places, strict=False))
+            addresses = dict(zip(request.others, request.addresses, strict=False))
             work = start_background_task(
                 self._drop(replica, addresses), "a diverged replica was not deleted"
             )
