@@ -188,10 +188,8 @@ class Recoverer(Survivors):
         # A group that has assigned 1,000 replica IDs on its own may be updated once too often,
         # which only skips more numbers.
         recoveries = new_leader.replica // IDS_SKIPPED if new_leader is not None else 0
-        kept, heard = (
-            await client.access(),
-            await newest_users(self._transport, self._addresses),
-        )
+        kept = await client.access()
+        heard = await newest_users(self._transport, self._addresses)
         is_current = not missing and kept.version >= heard.version
         if is_current and leader is not None and has_recovery_marker(view.directory, recoveries):
             return False

@@ -85,6 +85,8 @@ class Scrubber:
         self._recheck_at = 0.0
         self.compared = 0
         """The number of shards compared since startup."""
+        self.found = 0
+        """The number of divergent replicas found since startup."""
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -188,6 +190,7 @@ class Scrubber:
                 "shows which is correct"
             )
         if (gid, shard) not in self._differences:
+            self.found += max(1, len(divergent))
             self._recheck_at = asyncio.get_running_loop().time() + RECHECK_SECONDS
             log.error("%s, at entry %d", text, found.index)
         self._differences[gid, shard] = f"{text} (run `shardkv ctl verify {gid}` for next steps)"
