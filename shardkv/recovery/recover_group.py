@@ -188,9 +188,9 @@ class Recoverer(Survivors):
         # A group that has assigned 1,000 replica IDs on its own may be updated once too often,
         # which only skips more numbers.
         recoveries = new_leader.replica // IDS_SKIPPED if new_leader is not None else 0
-        kept = await client.access()
-        heard = await newest_users(self._transport, self._addresses)
-        is_current = not missing and kept.version >= heard.version
+        stored = await client.access()
+        known = await newest_users(self._transport, self._addresses)
+        is_current = not missing and stored.version >= known.version
         if is_current and leader is not None and has_recovery_marker(view.directory, recoveries):
             return False
         directory = view.directory if missing.directory is None else missing.directory
@@ -203,9 +203,9 @@ class Recoverer(Survivors):
         # Write the table after `Adopt`, so that its version exceeds all lost versions. Write it
         # even if no responding node has a newer one: an unresponsive node may, and would otherwise
         # keep using it forever.
-        users = heard if heard.version > kept.version else kept
+        users = known if known.version > stored.version else stored
         if users.version:
-            await client.set_access(users.table, expected=kept.version)
+            await client.set_access(users.table, expected=stored.version)
             self._progress(f"restored version {users.version} of the user table, the newest known")
         view = await client.newest()
         completed = with_recovery_marker(view.directory, recoveries)
