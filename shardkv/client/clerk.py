@@ -1607,8 +1607,7 @@ class Clerk:
     def start_get(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
         """Start a `get_with_ttl` that also accepts files, and return its future.
 
-        Gateways use this to run many requests without a task for each. The future must not be
-        cancelled.
+        Gateways use this to run many requests without a task for each.
         """
         # `submit` checks that the engine is open.
         client = self._ttl.get(KV_4) or self._ttl_client(is_fine=True)

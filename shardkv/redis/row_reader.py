@@ -128,7 +128,7 @@ class RowReader:
         try:
             row = await self._kv.get_with_ttl(name, timeout=retry_policy.remaining)
         except IsAFile:
-            return ReadRow(*await asyncio.shield(self._kv.start_get(name)))
+            return ReadRow(*await self._kv.start_get(name))
         self._cache.large.update(name, row.value)
         ttl_ms = None if row.remaining is None else round(row.remaining * 1000)
         if known is not None and known.version == row.version:

@@ -277,10 +277,11 @@ class Operations:
             raise
 
     def submit(self, pending: Pending, timeout: object) -> "asyncio.Future[Any]":
-        """Start an operation and return its future, which must not be cancelled.
+        """Start an operation and return its future.
 
         This serves callers that run many operations without a task for each. Errors that prevent
-        sending are raised immediately.
+        sending are raised immediately. If the future is cancelled, the operation is not retried,
+        and its budget and sequence number are released by its deadline at the latest.
         """
         if self._closed:
             raise self._closed_error()
@@ -373,12 +374,12 @@ class Operations:
         future = pending.future
         if not future.done():
             future.set_result(value)
-            self._release(pending)
+        self._release(pending)
 
     def _fail(self, pending: Pending, error: ShardKVError) -> None:
         if not pending.future.done():
             pending.future.set_exception(error)
-            self._release(pending)
+        self._release(pending)
 
     def _release(self, pending: Pending) -> None:
         """Release a finished operation. Its sequence number now counts as acknowledged."""

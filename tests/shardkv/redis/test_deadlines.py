@@ -171,3 +171,22 @@ async def test_a_fast_path_read_starts_its_deadline_after_the_store_timeout(worl
 
     with pytest.raises(ConnectionError):
         await reply_after(client, timeout + OUTAGE_SECONDS)
+
+
+@pytest.mark.parametrize("command", ["SET k 1", "GET k", "TTL k"])
+def test_a_fast_path_command_that_its_client_abandons_frees_its_capacity(command: str) -> None:
+    """Otherwise outages would use up the account's budget, and it would stay overloaded."""
+
+    async def scenario(world: World) -> None:
+        client = await client_of_a_dead_cluster(world)
+        budget = world.account().kv.engine.shared.budget
+
+        client.send(command)
+        await asyncio.sleep(0.5)
+        assert budget.operations == 1
+        client.close()
+        await asyncio.sleep(world.account().batcher.executor.timeout)
+
+        assert (budget.operations, budget.size) == (0, 0)
+
+    played(scenario, gateways=1)
