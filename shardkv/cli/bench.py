@@ -19,9 +19,10 @@ from typing import Any, Final, Protocol
 
 import click
 
+from shardkv.cli.failures import Exit, Failure, usage_error
 from shardkv.cli.options import single_option
 from shardkv.cli.request import BoundedInt, Request, Seconds, cluster_options, print_json
-from shardkv.errors import ShardKVError
+from shardkv.errors import ShardKVError, Unavailable
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.settings import sources
 
@@ -305,8 +306,6 @@ def bench(
     Each client sends its next request as soon as it receives a response. The benchmark writes keys
     under --prefix and does not delete them afterward.
     """
-    from shardkv.cli.failures import usage_error
-
     if len(os.fsencode(prefix)) > KEY_BYTES_MAX - len(str(keys)):
         raise usage_error(f"--prefix is too long: keys are limited to {KEY_BYTES_MAX} bytes")
     loads = [
@@ -351,7 +350,6 @@ def bench(
 
 def _run(work: "Coroutine[Any, Any, Measurements]") -> "Measurements":
     """Run a coroutine on the same event loop implementation that nodes use."""
-    from shardkv.cli.failures import Exit, Failure
     from shardkv.process.run import loop_factory
 
     try:
@@ -389,8 +387,6 @@ async def _several(
     request: Request, load: "Workload", processes: int, *, fills: bool
 ) -> "Measurements":
     """Generate load from several child processes that run this command."""
-    from shardkv.errors import Unavailable
-
     if fills:
         async with request.store() as store:
             await fill(store, load, Random(load.keys))

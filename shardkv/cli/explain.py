@@ -19,6 +19,7 @@ from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId
 from shardkv.admin.replication_factor import spare_node_advice
 from shardkv.cli.connection import connect_cluster, connect_controller
+from shardkv.cli.failures import refused
 from shardkv.cli.request import Request, cluster_options, print_json, run
 from shardkv.diagnosis.balance import balance_json, fetch_balance, format_peaks, notes_not_in
 from shardkv.diagnosis.controller_reports import fetch_report
@@ -492,8 +493,6 @@ def plan(request: Request) -> None:
 
     found, report, balance, faults = run(work())
     if report is None:
-        from shardkv.cli.failures import refused
-
         raise refused(explain_missing_plan(found))
     if request.as_json:
         print_json({**health_json(report), "not_served": faults, "balance": balance_json(balance)})
@@ -554,8 +553,6 @@ def explain(request: Request, target: str) -> None:
     try:
         found = run(work())
     except NoSuchThing as error:
-        from shardkv.cli.failures import refused
-
         raise refused(str(error)) from error
     if request.as_json:
         print_json(_explanation_json(found))
@@ -563,8 +560,6 @@ def explain(request: Request, target: str) -> None:
         title = f"{found.target.kind} {found.target.name}: {found.state}\n"
         sys.stdout.write(title + "".join(f"  {line}\n" for line in found.lines))
     if found.state in UNSERVED:
-        from shardkv.cli.failures import refused
-
         raise refused(
             f"{found.target.kind} {found.target.name} is {found.state}: {found.lines[-1]}"
         )

@@ -30,6 +30,7 @@ from shardkv.cli.file_transfer import PIECE_BYTES
 from shardkv.cli.options import ReadOptions, read_options
 from shardkv.cli.request import PathType, Request, cluster_options, print_json, run
 from shardkv.cli.siblings import with_siblings
+from shardkv.file_errors import NoSuchFile, NotAFile
 from shardkv.interchange.native import (
     FORMAT,
     FORMAT_WITH_TTLS,
@@ -42,6 +43,7 @@ from shardkv.interchange.omissions import Omission, warnings_for
 from shardkv.interchange.rows import ExportResult
 from shardkv.interchange.writers import FORMAT_OF_SUFFIX, WRITERS
 from shardkv.limits import MIB
+from shardkv.protocol.files import is_head
 from shardkv.protocol.lists import Listed
 from shardkv.util.output_files import STANDARD_OUTPUT, Output, descriptor_of, is_stream, open_output
 from shardkv.util.text import shown, text_fields
@@ -363,7 +365,6 @@ async def write_rows(
     """Export listed rows with the contents of their files and collections, and finish the file."""
     from shardkv.client.export_filter import ExportFilter
     from shardkv.client.import_export import with_ttls
-    from shardkv.protocol.files import is_head
     from shardkv.redis.segment_export import SegmentExporter
 
     selection, segments = ExportFilter(store, keep_ttl=keep_ttl), SegmentExporter(store)
@@ -387,8 +388,6 @@ async def write_rows(
 
 async def _add_file(store: "Clerk", key: bytes, writer: "ExportWriter") -> None:
     """Export a stored file, one part at a time."""
-    from shardkv.file_errors import NoSuchFile, NotAFile
-
     try:
         source = await store.files.open(key)
     except (NoSuchFile, NotAFile):

@@ -11,6 +11,7 @@ import click
 
 from raft import file_checks
 from shardkv.cli import output
+from shardkv.cli.failures import refused, usage_error
 from shardkv.cli.file_transfer import (
     PIECE_BYTES,
     Skipped,
@@ -109,8 +110,6 @@ def put(request: Request, source: str, prefix: str) -> None:
     Symbolic links to directories inside the tree are not followed. Unreadable files are skipped,
     and the command then exits with status 1.
     """
-    from shardkv.cli.failures import refused, usage_error
-
     start = os.fsencode(prefix)
     place, skipped = Path(source), list[Skipped]()
     if is_stream(source):
@@ -181,8 +180,6 @@ def get(request: Request, key: str, to: str | None, escaped: bool) -> None:
     do not map to a path inside PATH, such as `../x`, are skipped, and the command then exits with
     status 1.
     """
-    from shardkv.cli.failures import refused, usage_error
-
     name = key_bytes(key, escaped=escaped)
     if to == "":
         raise usage_error("PATH must not be empty")

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, Protocol
 import click
 
 from raft import file_checks
+from shardkv.cli.failures import Exit, Failure, refused, report_for, usage_error
 from shardkv.cli.file_transfer import (
     NothingToWrite,
     Skipped,
@@ -142,8 +143,6 @@ def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
     `key` and `value`. The whole file is checked first: an invalid row is reported by line number,
     and nothing is written. The last row for a key wins, and a warning counts the duplicates.
     """
-    from shardkv.cli.failures import refused, usage_error
-
     source = Path("/dev/stdin") if place == "-" else _resolve_export_path(Path(place))
     if place != "-" and not file_checks.exists(source):
         raise usage_error(f"{shown(place)}: no such directory or export file")
@@ -212,7 +211,6 @@ async def _import(request: Request, directory: Path, prefix: bytes) -> ImportPro
 async def _import_export(
     request: Request, source: Path, file: BinaryIO, prefix: bytes, options: ImportOptions
 ) -> ImportProgress:
-    from shardkv.cli.failures import refused
     from shardkv.client.import_export import prepare_import
 
     try:
@@ -229,8 +227,6 @@ async def _import_export(
 @contextmanager
 def _report_malformed(source: Path) -> Iterator[None]:
     """Report a file that is found to be malformed before anything is written."""
-    from shardkv.cli.failures import Exit, Failure
-
     try:
         yield
     except MalformedFile as error:
@@ -244,8 +240,6 @@ def _report_malformed(source: Path) -> Iterator[None]:
 
 def _validate_source(source: Path, file: BinaryIO, prefix: bytes, options: ImportOptions) -> Source:
     """Check a whole CSV or JSON file, and print the assumptions that were needed to read it."""
-    from shardkv.cli.failures import usage_error
-
     assumptions: list[str] = []
     try:
         with _report_malformed(source):
@@ -369,8 +363,6 @@ def _with_progress_in_errors(written: Callable[[], str]) -> Iterator[None]:
     Raises:
         Failure: A write failed, and other writes were or may have been applied.
     """
-    from shardkv.cli.failures import Exit, Failure, report_for
-
     try:
         yield
     except ShardKVError as error:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from shardkv.cli.failures import Failure, not_found, refused, report_for, usage_error
 from shardkv.cli.options import (
     ReadOptions,
     escaped_option,
@@ -31,6 +32,7 @@ from shardkv.cli.request import (
     run,
 )
 from shardkv.consistency import allows_hinted_write
+from shardkv.errors import NotAllowed, ShardKVError, ValueTooLong
 from shardkv.limits import (
     INTEGER_MAX,
     KEY_BYTES_MAX,
@@ -38,13 +40,14 @@ from shardkv.limits import (
     TTL_SECONDS_MIN,
     VALUE_BYTES_MAX,
 )
+from shardkv.protocol.commands import check_key
 from shardkv.protocol.lists import Listed
+from shardkv.types import KEEP, Keep, Living, Row
 from shardkv.util.text import quoted, shown, text_fields
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
     from shardkv.protocol.kv import TtlResult
-    from shardkv.types import Keep
 
 
 T = TypeVar("T")
@@ -84,8 +87,6 @@ class Ttl(TtlSeconds):
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> Any:
-        from shardkv.types import KEEP
-
         is_keep = value is KEEP or str(value).lower() == KEEP.value
         return KEEP if is_keep else super().convert(value, param, ctx)
 
@@ -127,7 +128,7 @@ def put(
     key: str,
     value: str,
     if_version: int | None,
-    ttl: "float | Keep | None",
+    ttl: float | Keep | None,
     request_id: str | None,
     escaped: bool,
     consistency: str | None,
@@ -179,7 +180,7 @@ def append(
     request: Request,
     key: str,
     value: str,
-    ttl: "float | Keep | None",
+    ttl: float | Keep | None,
     request_id: str | None,
     escaped: bool,
 ) -> None:
@@ -235,9 +236,6 @@ def get(
 
     Exits with status 1 if KEY does not exist, and 3 if no replica is fresh enough for a stale read.
     """
-    from shardkv.cli.failures import not_found
-    from shardkv.types import Living, Row
-
     name = key_bytes(key, escaped=escaped)
     if shows_life and (how["consistency"] != "linearizable" or how["max_age"] is not None):
         raise click.UsageError(
@@ -299,7 +297,6 @@ def _print_with_siblings(request: Request, name: bytes, typed: str) -> None:
     Args:
         typed: The key as it should appear in a suggested command.
     """
-    from shardkv.cli.failures import not_found
     from shardkv.client.siblings import read_siblings
 
     found = run(_with_store(request, lambda kv: read_siblings(kv, name)))
@@ -392,8 +389,6 @@ def delete(
     deleted. This is not atomic: if it is interrupted, some keys remain. --timeout applies to each
     step.
     """
-    from shardkv.protocol.commands import check_key
-
     bounds = [None if b is None else key_bytes(b, escaped=escaped) for b in (prefix, start, end)]
     is_range = all_keys or any(bound is not None for bound in bounds)
     if not keys and not is_range:
@@ -493,9 +488,6 @@ async def _delete_each(names: Sequence[bytes], delete: Callable[[bytes], Awaitab
     Raises:
         Failure: One of several deletes failed. The message says how many succeeded.
     """
-    from shardkv.cli.failures import Failure, report_for
-    from shardkv.errors import NotAllowed, ShardKVError
-
     waiting = iter(names)
     done: list[bytes] = []
     failed: list[tuple[bytes, ShardKVError]] = []
@@ -535,9 +527,6 @@ async def _with_store(request: Request, act: Callable[["Clerk"], Awaitable[T]]) 
 
 def value_bytes(text: str) -> bytes:
     """Return the bytes of a value argument, reading standard input for `-`."""
-    from shardkv.cli.failures import refused, usage_error
-    from shardkv.errors import ValueTooLong
-
     if text != "-":
         return os.fsencode(text)
     if sys.stdin is None:  # closed with `<&-`
@@ -732,7 +721,6 @@ def persist(request: Request, key: str, escaped: bool) -> None:
 
 def _set_ttl(request: Request, name: bytes, seconds: float | None) -> None:
     """Set a key's TTL, or remove it if `seconds` is None."""
-    from shardkv.cli.failures import not_found
 
     async def work() -> bool:
         async with request.store(writes=True) as store:
@@ -746,8 +734,6 @@ def _set_ttl(request: Request, name: bytes, seconds: float | None) -> None:
 
 
 def _show_ttl(request: Request, name: bytes) -> None:
-    from shardkv.cli.failures import not_found
-
     async def work() -> "TtlResult":
         async with request.store() as store:
             return await store.get_ttl(name)

@@ -21,6 +21,7 @@ from shardkv.cli.request import (
     run,
 )
 from shardkv.cli.run_command import SignalInterceptor, exit_like_child, no_deadline, run_while
+from shardkv.errors import LockLost, LockTimeout, ShardKVError
 from shardkv.limits import KEY_BYTES_MAX, LEASE_SECONDS
 from shardkv.util.text import quoted, shown, text_fields
 
@@ -114,8 +115,6 @@ def lock(
             click.echo(f"shardkv lock: {quoted(place)} is not held", err=True)
             raise click.exceptions.Exit(1)
         return
-    from shardkv.errors import LockTimeout
-
     try:
         code = run(_run_with_lock(request, place, command, wait, ttl, value))
     except LockTimeout as error:
@@ -182,8 +181,6 @@ async def _run_with_lock(
     If a signal interrupts the wait for the lock, withdraw the claim and return the negated signal
     number.
     """
-    from shardkv.errors import LockLost
-
     with SignalInterceptor() as signals:
         try:
             async with request.store() as store:
@@ -283,8 +280,6 @@ async def _run_with_lease(
 
 async def _restore_on_expiry(store: "Clerk", lease: "Lease", key: bytes, value: bytes) -> None:
     """Rewrite the key whenever it expires, until another client takes it over."""
-    from shardkv.errors import ShardKVError
-
     may_be_ours = False  # A write with an unknown outcome may have been applied.
     while True:
         await lease.lost.wait()

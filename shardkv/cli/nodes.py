@@ -28,6 +28,7 @@ from shardkv.admin.cluster_init import (
     ClusterOptions,
     preview_cluster,
 )
+from shardkv.cli.failures import refused
 from shardkv.cli.options import port_conflict_hint
 from shardkv.cli.request import (
     BoundedInt,
@@ -47,9 +48,11 @@ from shardkv.client_environment import (
 from shardkv.datadir import cluster_file as datadir_cluster_file
 from shardkv.datadir import location_check, node_directory, node_secret
 from shardkv.datadir.node_directory import SETTINGS_FILE
+from shardkv.datadir.shard_count import agreed_count
 from shardkv.errors import Unavailable
 from shardkv.process.standard_streams import make_streams_nonblocking
 from shardkv.protocol.admin import NodeStatus
+from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
 from shardkv.settings import sources, table, values
 from shardkv.settings.shared import check_shareable, own_settings
 from shardkv.settings.table import ConfigError, NodeConfig
@@ -560,12 +563,9 @@ async def _query_cluster(
     from labrpc.grpc.transport import GrpcTransport
     from shardkv.admin.auth_setup import check_join_auth
     from shardkv.cli.connection import fetch_statuses
-    from shardkv.cli.failures import refused
     from shardkv.cli.hinted_writes import prefixes_of
     from shardkv.client.discovery import find_cluster
-    from shardkv.datadir.shard_count import agreed_count
     from shardkv.diagnosis.survey import call_all
-    from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
 
     node, endpoints, files = settings.node, request.addresses(), request.tls()
     tls = files.dialling() if files is not None else None

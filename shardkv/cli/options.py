@@ -13,6 +13,7 @@ from typing import Any, Final, TypedDict, TypeVar
 import click
 
 from labrpc.errors import AddressInUse
+from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.request import Seconds
 from shardkv.consistency import ONE, STALE_SECONDS_MAX
 from shardkv.settings.values import boolean
@@ -66,8 +67,6 @@ def port_conflict_hint(advice: str) -> Iterator[None]:
     try:
         yield
     except AddressInUse as error:
-        from shardkv.cli.failures import Exit, Failure
-
         hint = f"stop the process that uses the port, or choose another port {advice}"
         raise Failure(Exit.IN_USE, str(error), type(error).__name__, hint) from error
 

@@ -17,6 +17,7 @@ from shardctrler.types import CONTROLLER, RETIRED, GroupRecord, View
 from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.cordons import check_targets
 from shardkv.cli.connection import connect_controller, fetch_statuses
+from shardkv.cli.failures import Exit, Failure, refused
 from shardkv.cli.request import BoundedInt, PathType, Request, cluster_options, print_json, run
 from shardkv.errors import Unavailable as GroupUnavailable
 from shardkv.protocol.admin import NodeStatus
@@ -68,8 +69,6 @@ class ReachableCluster(NamedTuple):
         Raises:
             Failure: The controller is not responding, or the group does not exist.
         """
-        from shardkv.cli.failures import Exit, Failure, refused
-
         if gid == CONTROLLER:
             return None
         if self.view is None:
@@ -448,8 +447,6 @@ def _read_directories(directories: Sequence[Path]) -> "list[DirectoryContents]":
 
 
 def _check_cluster(typed: str, cluster: bytes) -> None:
-    from shardkv.cli.failures import refused
-
     if typed != cluster.hex():
         raise refused(
             "--cluster is not the ID of the cluster at these endpoints; nothing was changed. "

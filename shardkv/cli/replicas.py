@@ -15,6 +15,7 @@ from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.relocation import Relocation
 from shardkv.admin.replica_moves import MemberChange, title
 from shardkv.cli.connection import ClusterConnection, connect_cluster, connect_controller
+from shardkv.cli.failures import refused
 from shardkv.cli.hinted_writes import pending_on_disk
 from shardkv.cli.request import (
     TIMEOUT_SECONDS,
@@ -291,7 +292,6 @@ def forget(request: Request, node: str, dry_run: bool, lose_kept: bool) -> None:
     still responds, if a group still has a replica on it, or if its directory is on this machine and
     contains undelivered hinted writes.
     """
-    from shardkv.cli.failures import refused
 
     async def work() -> bool:
         async with _relocation(request, "forget") as relocation:

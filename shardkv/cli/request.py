@@ -23,6 +23,7 @@ import click
 
 from raft import file_checks
 from shardkv.cli import output
+from shardkv.cli.failures import Exit, Failure
 from shardkv.client_environment import (
     ENDPOINTS_VARIABLE,
     TLS_KEYS,
@@ -165,7 +166,6 @@ class Request:
             writes: Whether to fence writes with the lock of an enclosing `shardkv lock`, if any.
         """
         from shardkv import aio
-        from shardkv.errors import Unavailable
 
         addresses = self.addresses()
         try:
@@ -354,8 +354,6 @@ def cluster_options_with_timeout(seconds: float) -> Callable[[Callable[..., R]],
 
 def run(work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
     """Run a command's coroutine. Ctrl-C aborts it, leaving the outcome of a write unknown."""
-    from shardkv.cli.failures import Exit, Failure
-
     if write:
         output.defer_output_errors()
     try:

@@ -26,6 +26,7 @@ from shardctrler.types import CONTROLLER
 from shardkv.admin.replication_factor import spare_node_advice, under_replication_warnings
 from shardkv.cli.connection import ClusterConnection, connect_cluster, fetch_loads
 from shardkv.cli.explain import fetch_health_report, format_disk_problem, health_json
+from shardkv.cli.failures import Failure, refused
 from shardkv.cli.hinted_writes import hinted_writes_by_node, prefix_mismatches, prefixes_of
 from shardkv.cli.node_health import (
     ALIVE,
@@ -99,8 +100,6 @@ TEXT_CHARACTERS_MAX: Final = 400
 
 async def show_events(request: Request, *, watch: bool) -> None:
     """Print the event log. With `watch`, follow it until Ctrl-C."""
-    from shardkv.cli.failures import refused
-
     shown: list[dict[str, Any]] = []
     last: dict[str, int] = {}  # node -> sequence number of its last processed event
     async with connect_cluster(request, "status") as conn:
@@ -219,8 +218,6 @@ def status(request: Request, watch: bool, events: bool) -> None:
     replica has stopped or lost log entries. The command reads one key from each group to check
     this. With --events, it exits with status 0.
     """
-    from shardkv.cli.failures import Failure, refused
-
     try:
         if events:
             run(show_events(request, watch=watch))

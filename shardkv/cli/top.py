@@ -31,6 +31,7 @@ from shardkv.cli.connection import (
     fetch_statuses,
 )
 from shardkv.cli.explain import fetch_health_report
+from shardkv.cli.failures import Failure
 from shardkv.cli.node_health import ALIVE, DEAD, SUSPECT
 from shardkv.cli.request import Request, Seconds, cluster_options, known_locations, print_json, run
 from shardkv.diagnosis.ask_nodes import fetch_newest_view
@@ -268,8 +269,6 @@ def top(request: Request, interval: float, once: bool) -> None:
 
     Press `q` or Ctrl-C to quit. If the output is not a terminal, prints one sample and exits.
     """
-    from shardkv.cli.failures import Failure
-
     live = sys.stdout.isatty() and not (once or request.as_json or Console().is_dumb_terminal)
     try:
         run(_show_live(request, interval) if live else _print_frames(request, interval, once=once))

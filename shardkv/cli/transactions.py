@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
+from shardkv.cli.failures import Exit, Failure, report_for
 from shardkv.cli.keys import ttl_option, value_bytes
 from shardkv.cli.options import escaped_option, key_bytes, write_options
 from shardkv.cli.request import (
@@ -23,6 +24,15 @@ from shardkv.cli.request import (
     print_result,
     run,
 )
+from shardkv.errors import (
+    BatchCount,
+    BatchTooLong,
+    CheckFailed,
+    NotOneShard,
+    OutcomeUnknown,
+    SessionExpired,
+    ShardKVError,
+)
 from shardkv.limits import INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.transactions import Add, AtLeast, Checked, Done, Value, Version, Written
 from shardkv.types import Append, BatchOperation, Delete, Put, Row
@@ -30,7 +40,6 @@ from shardkv.util.text import quoted, shown, text_fields
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
-    from shardkv.errors import ShardKVError
     from shardkv.types import Keep
 
 
@@ -112,8 +121,6 @@ def txn(request: Request, **given: Any) -> None:
         raise click.UsageError("only one value can be read from standard input")
 
     async def work() -> Done:
-        from shardkv.errors import ShardKVError
-
         async with request.store(writes=True) as store:
             try:
                 return await store.txn(checks, changes)
@@ -137,12 +144,9 @@ def txn(request: Request, **given: Any) -> None:
 
 
 def _with_key_in_error(
-    error: "ShardKVError", checks: Sequence[Checked], changes: Sequence[Written]
+    error: ShardKVError, checks: Sequence[Checked], changes: Sequence[Written]
 ) -> Exception:
     """Add the affected key to an error's message."""
-    from shardkv.cli.failures import Failure, report_for
-    from shardkv.errors import CheckFailed
-
     if isinstance(error, CheckFailed):
         at = f"at version {error.version}" if error.version else "absent"
         key = checks[error.check].key
@@ -177,8 +181,6 @@ def add(request: Request, key: str, number: int, ttl: "float | Keep | None", esc
     name = key_bytes(key, escaped=escaped)
 
     async def work() -> Done:
-        from shardkv.errors import ShardKVError
-
         adding = Add(name, number, ttl=ttl)
         async with request.store(writes=True) as store:
             try:
@@ -235,7 +237,7 @@ class ShardBatch(NamedTuple):
     shard: int
     operations: tuple[BatchOperation, ...]
     versions: tuple[int, ...] = ()  # one per operation, on success
-    error: "ShardKVError | None" = None
+    error: ShardKVError | None = None
     is_all: bool = False
     """Whether this part was atomic with the parts of all other shards."""
 
@@ -339,8 +341,6 @@ async def _send_batches(
 
     Otherwise send one batch per shard, sequentially, in the order in which the shards first appear.
     """
-    from shardkv.errors import BatchCount, BatchTooLong, NotOneShard, ShardKVError
-
     shards: Sequence[int] = await store.shards_of([one.key for one in operations])
     by_shard: dict[int, list[BatchOperation]] = {}
     for shard, one in zip(shards, operations, strict=True):
@@ -366,7 +366,7 @@ async def _send_batches(
 def _split_by_shard(
     operations: Sequence[BatchOperation],
     shards: Sequence[int],
-    outcome: "Sequence[int] | ShardKVError",
+    outcome: Sequence[int] | ShardKVError,
 ) -> tuple[ShardBatch, ...]:
     """Split the outcome of an atomic batch by shard.
 
@@ -429,13 +429,11 @@ def _format_error(part: ShardBatch) -> str:
     return f"{quoted(key)}: {Exception.__str__(part.error)}"
 
 
-def _describe_error(error: "ShardKVError") -> str:
+def _describe_error(error: ShardKVError) -> str:
     return "outcome unknown (all or nothing)" if _is_unknown(error) else "not applied"
 
 
-def _is_unknown(error: "ShardKVError") -> bool:
-    from shardkv.errors import OutcomeUnknown, SessionExpired
-
+def _is_unknown(error: ShardKVError) -> bool:
     return isinstance(error, OutcomeUnknown | SessionExpired)
 
 
@@ -467,8 +465,6 @@ def _json_octets(operation: BatchOperation) -> bytes:
 
 def _raise_if_failed(parts: Sequence[ShardBatch]) -> None:
     """Raise `Failure` if any part failed. An unknown outcome determines the exit status."""
-    from shardkv.cli.failures import Exit, Failure, report_for
-
     failed = [part for part in parts if part.error is not None]
     if not failed:
         return

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from shardkv.cli.failures import Failure
 from shardkv.cli.fenced_by_env import for_environment
 from shardkv.cli.options import WrapperCommand, escaped_option, key_bytes
 from shardkv.cli.request import BoundedInt, Request, cluster_options, print_json, run
@@ -61,8 +62,6 @@ def watch(
     the key in SHARDKV_KEY and the version in SHARDKV_VERSION (0 if the key was deleted). If COMMAND
     fails, the watch exits with its status.
     """
-    from shardkv.cli.failures import Failure
-
     name = key_bytes(prefix, escaped=escaped)
 
     async def work(signals: SignalInterceptor | None) -> int:
