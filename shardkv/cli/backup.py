@@ -12,13 +12,14 @@ import click
 
 from raft.host.background import cancel_and_wait
 from raft.types import GroupId
-from shardkv.admin.cluster_init import BASE_PORT_DEFAULT, NODES_MAX, REPLICAS_MAX
+from shardkv.admin.cluster_init import NODES_MAX, REPLICAS_MAX
 from shardkv.backup import files, retention
 from shardkv.backup.completion import report_completion
 from shardkv.backup.create import CALL_SECONDS, BackupCreator
 from shardkv.backup.manifest import Manifest
 from shardkv.cli.connection import ClusterConnection, connect_controller
 from shardkv.cli.hinted_writes import backup_warnings, prefixes_of
+from shardkv.cli.nodes import base_port_option
 from shardkv.cli.options import single_option
 from shardkv.cli.request import (
     BoundedInt,
@@ -285,12 +286,7 @@ Examples:
     help="Replication factor (voters per group). [default: as in the old cluster, or "
     "--nodes if that is smaller]",
 )
-@click.option(
-    "--base-port",
-    type=BoundedInt(1024, 65000),
-    help="First port of the first node. Each node uses 3 consecutive ports, and nodes are "
-    f"10 ports apart. [default: {BASE_PORT_DEFAULT}]",
-)
+@base_port_option
 @click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
 def restore(
     directory: Path,

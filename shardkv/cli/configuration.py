@@ -3,7 +3,8 @@
 import asyncio
 import sys
 from collections.abc import Callable
-from typing import Any, NoReturn
+from functools import partial
+from typing import Any
 
 import click
 
@@ -25,6 +26,8 @@ from shardkv.cli.request import (
     cluster_options,
     few_copies_option,
     print_json,
+    print_progress,
+    print_result,
     run,
 )
 from shardkv.protocol.admin import leader_of
@@ -42,21 +45,12 @@ class _GroupSpecType(click.ParamType[GroupSpec]):
         try:
             return configuration.parse_group(str(value))
         except ValueError as error:
-            self._fail(value, error, param, ctx)
-
-    def _fail(
-        self,
-        value: object,
-        error: ValueError,
-        param: click.Parameter | None,
-        ctx: click.Context | None,
-    ) -> NoReturn:
-        self.fail(f"{quoted(str(value))} {error}", param, ctx)
+            self.fail(f"{quoted(str(value))} {error}", param, ctx)
 
 
-def _dry_run_option(command: Any) -> Any:
-    text = "Show which shards would move, without changing anything."
-    return click.option("--dry-run", is_flag=True, help=text)(command)
+_dry_run_option = click.option(
+    "--dry-run", is_flag=True, help="Show which shards would move, without changing anything."
+)
 
 
 @click.command(
@@ -98,7 +92,7 @@ def join(request: Request, groups: tuple[GroupSpec, ...], dry_run: bool, few_cop
                 groups,
                 few_copies=few_copies,
                 deadline=deadline,
-                progress=_progress_printer("join"),
+                progress=partial(print_progress, "join"),
             )
 
     _print_number(request, run(work(), write=True))
@@ -127,7 +121,7 @@ def leave(request: Request, gids: tuple[int, ...], dry_run: bool) -> None:
         async with connect_controller(request, "ctl") as (client, _):
             deadline = asyncio.get_running_loop().time() + request.timeout
             return await configuration.remove_groups(
-                client, gids, deadline=deadline, progress=_progress_printer("leave")
+                client, gids, deadline=deadline, progress=partial(print_progress, "leave")
             )
 
     _print_number(request, run(work(), write=True))
@@ -179,14 +173,7 @@ def query(request: Request, number: int | None) -> None:
             )
 
     config = run(work())
-    if request.as_json:
-        print_json(_as_json(config))
-    else:
-        sys.stdout.write(_as_text(config))
-
-
-def _progress_printer(command: str) -> Callable[[str], None]:
-    return lambda line: click.echo(f"shardkv ctl {command}: {line}", err=True)
+    print_result(request, _as_json(config), _as_text(config))
 
 
 def _preview(request: Request, change: Callable[[View], Change]) -> None:
@@ -221,10 +208,7 @@ def _group_name(gid: GroupId) -> str:
 
 
 def _print_number(request: Request, number: int) -> None:
-    if request.as_json:
-        print_json({"config": number})
-    else:
-        sys.stdout.write(f"config {number}\n")
+    print_result(request, {"config": number}, f"config {number}\n")
 
 
 def _as_json(config: ShardConfig) -> dict[str, Any]:
@@ -366,8 +350,5 @@ def growth(request: Request, when: str | None, dry_run: bool) -> None:
             view = await client.newest(timeout=request.timeout)
             return auto_grow_enabled(view.directory) if when is None else when == "auto"
 
-    said = "auto" if run(work(), write=when is not None and not dry_run) else "off"
-    if request.as_json:
-        print_json({"growth": said})
-    else:
-        sys.stdout.write(f"{said}\n")
+    mode = "auto" if run(work(), write=when is not None and not dry_run) else "off"
+    print_result(request, {"growth": mode}, f"{mode}\n")

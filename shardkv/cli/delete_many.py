@@ -7,8 +7,8 @@ import click
 
 from shardkv.cli.failures import Exit, Failure, report_for
 from shardkv.cli.file_transfer import progress
-from shardkv.cli.request import Request, print_result, run
-from shardkv.client.range_delete import KeyRange, selected_range
+from shardkv.cli.request import Request, print_result, run, run_on_store
+from shardkv.client.range_delete import selected_range
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.util.text import shown, text_fields
 
@@ -22,7 +22,7 @@ def delete_selected(
     except InvalidArgument as error:
         raise click.UsageError(str(error)) from None
     if dry_run:
-        count = run(_count(request, keys))
+        count = run_on_store(request, lambda kv: keys.count_in(kv, None))
         print_result(request, {"would_delete": count}, f"would delete {_format_key_count(count)}\n")
         return
     deleted = 0
@@ -55,23 +55,13 @@ def delete_selected(
 
 def delete_and_report(request: Request, names: Sequence[bytes]) -> None:
     """Delete keys, and print whether each one existed."""
-
-    async def delete() -> dict[bytes, bool]:
-        async with request.store(writes=True) as store:
-            return await store.delete_many(names)
-
-    existed = run(delete(), write=True)
+    existed = run_on_store(request, lambda kv: kv.delete_many(names), write=True)
     rows = [{**text_fields("key", key), "existed": found} for key, found in existed.items()]
     lines = [
         f"{'deleted' if found else 'absent'}\t{shown(key, 4 * len(key))}\n"
         for key, found in existed.items()
     ]
     print_result(request, {"deleted": sum(existed.values()), "keys": rows}, "".join(lines))
-
-
-async def _count(request: Request, keys: KeyRange) -> int:
-    async with request.store() as store:
-        return await keys.count_in(store, None)
 
 
 def _format_key_count(count: int) -> str:

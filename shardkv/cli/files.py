@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -32,6 +32,7 @@ from shardkv.cli.request import (
     print_json,
     print_result,
     run,
+    run_on_store,
 )
 from shardkv.errors import KeyTooLong
 from shardkv.limits import KIB, MIB
@@ -40,7 +41,6 @@ from shardkv.util.text import shown, text_fields
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
-    from shardkv.client.recipes.files import FileInfo
 
 CONCURRENCY: Final = 6
 """Number of concurrent transfers. Each large file has a few MiB in flight."""
@@ -120,7 +120,9 @@ def put(request: Request, source: str, prefix: str) -> None:
         if source == "-" and sys.stdin is None:  # closed with `<&-`
             raise usage_error("cannot read `-`: standard input is closed")
         handle = 0 if source == "-" else os.open(place, os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY)
-        size = run(_put_stream(request, handle, start), write=True)
+        size = run_on_store(
+            request, lambda kv: upload_stream(kv.files, handle, start, request.timeout), write=True
+        )
         print_result(request, {"files": 1, "bytes": size, "skipped": []}, f"1 file, {size} bytes\n")
         return
     if file_checks.is_dir(place):
@@ -147,11 +149,6 @@ def _upload_jobs(directory: Path, start: bytes, skipped: list[Skipped]) -> list[
             jobs.append(Job(start + os.fsencode(path.relative_to(directory)), path, size))
     skipped += [skipped_for(os.fsencode(error.filename), error) for error in unread]
     return jobs
-
-
-async def _put_stream(request: Request, handle: int, key: bytes) -> int:
-    async with request.store(writes=True) as kv:
-        return await upload_stream(kv.files, handle, key, request.timeout)
 
 
 async def _put_one(kv: "Clerk", job: Job, seconds: float, moved: Callable[[int], None]) -> int:
@@ -291,12 +288,8 @@ Examples:
 def ls(request: Request, prefix: str, long: bool) -> None:
     """List the files whose keys start with PREFIX, in key order."""
 
-    async def work() -> None:
-        async with request.store() as kv:
-            await _show(kv.files.list(os.fsencode(prefix), timeout=request.timeout))
-
-    async def _show(found: "AsyncIterator[FileInfo]") -> None:
-        async for info in found:
+    async def show(kv: "Clerk") -> None:
+        async for info in kv.files.list(os.fsencode(prefix), timeout=request.timeout):
             if request.as_json:
                 fields = {"size": info.size, "modified": info.modified, "etag": info.etag}
                 print_json(text_fields("key", info.key) | fields)
@@ -306,7 +299,7 @@ def ls(request: Request, prefix: str, long: bool) -> None:
             else:
                 sys.stdout.write(f"{shown(info.key, 4 * KIB)}\n")
 
-    run(work())
+    run_on_store(request, show)
 
 
 @click.command(

@@ -7,8 +7,8 @@ import stat
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, Protocol
@@ -451,8 +451,13 @@ class _ByteSemaphore:
         self._free = bytes_max
         self._changed = asyncio.Condition()
 
-    def reserve(self, size: int) -> "_Reservation":
-        return _Reservation(self, size)
+    @asynccontextmanager
+    async def reserve(self, size: int) -> AsyncIterator[None]:
+        await self.acquire(size)
+        try:
+            yield
+        finally:
+            await self.release(size)
 
     async def acquire(self, size: int) -> None:
         async with self._changed:
@@ -463,17 +468,6 @@ class _ByteSemaphore:
         async with self._changed:
             self._free += size
             self._changed.notify_all()
-
-
-class _Reservation:
-    def __init__(self, semaphore: _ByteSemaphore, size: int) -> None:
-        self._semaphore, self._size = semaphore, size
-
-    async def __aenter__(self) -> None:
-        await self._semaphore.acquire(self._size)
-
-    async def __aexit__(self, *_: object) -> None:
-        await self._semaphore.release(self._size)
 
 
 assert VALUE_BYTES_MAX <= BYTES_IN_FLIGHT_MAX, "the largest value must fit in the in-flight limit"

@@ -7,7 +7,7 @@ import shlex
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -30,6 +30,7 @@ from shardkv.cli.request import (
     print_json,
     print_result,
     run,
+    run_on_store,
 )
 from shardkv.consistency import allows_hinted_write
 from shardkv.errors import NotAllowed, ShardKVError, ValueTooLong
@@ -47,10 +48,7 @@ from shardkv.util.text import quoted, shown, text_fields
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
-    from shardkv.protocol.kv import TtlResult
 
-
-T = TypeVar("T")
 
 IN_FLIGHT_MAX: Final = 128
 """Maximum number of concurrent deletes."""
@@ -143,22 +141,19 @@ def put(
     """
     name, data = key_bytes(key, escaped=escaped), value_bytes(value)
     if allows_hinted_write(consistency, ttl, if_version, request_id):
-        taken = run(_with_store(request, lambda kv: kv.write_or_keep(name, data)), write=True)
+        taken = run_on_store(request, lambda kv: kv.write_or_keep(name, data), write=True)
         if taken.kept_by:
             print_result(request, {"kept_by": taken.kept_by}, f"kept on {taken.kept_by}\n")
         else:
             _print_version(request, taken.version)
         return
-
-    async def work() -> int:
-        return await _with_store(
-            request,
-            lambda kv: kv.put(
-                name, data, ttl=ttl, if_version=if_version, once=_name_bytes(request_id)
-            ),
-        )
-
-    _print_version(request, run(work(), write=True))
+    once = _name_bytes(request_id)
+    version = run_on_store(
+        request,
+        lambda kv: kv.put(name, data, ttl=ttl, if_version=if_version, once=once),
+        write=True,
+    )
+    _print_version(request, version)
 
 
 @click.command(
@@ -189,13 +184,11 @@ def append(
     Prints the key's new version. Use `-` to read the value from standard input.
     """
     name, data = key_bytes(key, escaped=escaped), value_bytes(value)
-
-    async def work() -> int:
-        return await _with_store(
-            request, lambda kv: kv.append(name, data, ttl=ttl, once=_name_bytes(request_id))
-        )
-
-    _print_version(request, run(work(), write=True))
+    once = _name_bytes(request_id)
+    version = run_on_store(
+        request, lambda kv: kv.append(name, data, ttl=ttl, once=once), write=True
+    )
+    _print_version(request, version)
 
 
 @click.command(
@@ -249,12 +242,11 @@ def get(
         _print_with_siblings(request, name, _shell_key(key, escaped))
         return
 
-    async def work() -> Row | Living:
-        if shows_life:
-            return await _with_store(request, lambda kv: kv.get_with_ttl(name))
-        return await _with_store(request, lambda kv: kv.get_row(name, **how))
-
-    row = run(work())
+    row: Row | Living
+    if shows_life:
+        row = run_on_store(request, lambda kv: kv.get_with_ttl(name), check_lock=True)
+    else:
+        row = run_on_store(request, lambda kv: kv.get_row(name, **how), check_lock=True)
     if row.value is None:
         absent = not_found(name)
         if "\\" in key and not escaped:
@@ -299,7 +291,7 @@ def _print_with_siblings(request: Request, name: bytes, typed: str) -> None:
     """
     from shardkv.client.siblings import read_siblings
 
-    found = run(_with_store(request, lambda kv: read_siblings(kv, name)))
+    found = run_on_store(request, lambda kv: read_siblings(kv, name), check_lock=True)
     own = Listed(key=name, version=found.row.version, value=found.row.value)
     if own.value is None and not found.copies:
         raise not_found(name)
@@ -430,7 +422,7 @@ def delete(
         else:
             await kv.delete(name, if_version=if_version, once=_name_bytes(request_id))
 
-    run(_with_store(request, lambda kv: _delete_each(names, partial(delete_one, kv))), write=True)
+    run_on_store(request, lambda kv: _delete_each(names, partial(delete_one, kv)), write=True)
     if by := ", ".join(sorted(hint_nodes - {""})):
         print_result(request, {"deleted": True, "kept_by": by}, f"kept on {by}\n")
     else:
@@ -475,9 +467,7 @@ def merge(
     if as_it_is == (value is not None):
         raise click.UsageError("specify exactly one of VALUE and --as-it-is")
     name, data = key_bytes(key, escaped=escaped), None if value is None else value_bytes(value)
-    version, count = run(
-        _with_store(request, lambda kv: merge_seen(kv, name, data, seen)), write=True
-    )
+    version, count = run_on_store(request, lambda kv: merge_seen(kv, name, data, seen), write=True)
     text = f"version {version}, {count} {'sibling' if count == 1 else 'siblings'} merged\n"
     print_result(request, {"version": version, "merged": count}, text)
 
@@ -517,12 +507,6 @@ async def _delete_each(names: Sequence[bytes], delete: Callable[[bytes], Awaitab
 
 def _name_bytes(name: str | None) -> bytes | None:
     return None if name is None else os.fsencode(name)
-
-
-async def _with_store(request: Request, act: Callable[["Clerk"], Awaitable[T]]) -> T:
-    """Connect to the store, run `act`, and disconnect."""
-    async with request.store(writes=True) as store:
-        return await act(store)
 
 
 def value_bytes(text: str) -> bytes:
@@ -624,7 +608,7 @@ def list_(
     if copies:
         if values or how["consistency"] != "linearizable":
             raise click.UsageError("--copies cannot be combined with --values or --consistency")
-        keys = run(_with_store(request, lambda kv: kv.with_copies(begin)))
+        keys = run_on_store(request, lambda kv: kv.with_copies(begin), check_lock=True)
         for key in [key for key in keys if above is None or key > above][:limit]:
             print_result(request, {**text_fields("key", key)}, shown(key, _SHOWN_MAX) + "\n")
         return
@@ -722,27 +706,17 @@ def persist(request: Request, key: str, escaped: bool) -> None:
 def _set_ttl(request: Request, name: bytes, seconds: float | None) -> None:
     """Set a key's TTL, or remove it if `seconds` is None."""
 
-    async def work() -> bool:
-        async with request.store(writes=True) as store:
-            if seconds is None:
-                return await store.persist(name)
-            return await store.expire(name, seconds)
+    def change(kv: "Clerk") -> Awaitable[bool]:
+        return kv.persist(name) if seconds is None else kv.expire(name, seconds)
 
-    if not run(work(), write=True):
+    if not run_on_store(request, change, write=True):
         raise not_found(name)
     print_result(request, {"ttl": seconds}, "")
 
 
 def _show_ttl(request: Request, name: bytes) -> None:
-    async def work() -> "TtlResult":
-        async with request.store() as store:
-            return await store.get_ttl(name)
-
-    ttl_info = run(work())
+    ttl_info = run_on_store(request, lambda kv: kv.get_ttl(name))
     if not ttl_info.version:
         raise not_found(name)
     left = None if ttl_info.left_ms is None else ttl_info.left_ms / 1000
-    if request.as_json:
-        print_json({"ttl": left})
-    else:
-        sys.stdout.write("stays\n" if left is None else f"{left:.1f}\n")
+    print_result(request, {"ttl": left}, "stays\n" if left is None else f"{left:.1f}\n")

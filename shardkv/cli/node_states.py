@@ -16,12 +16,13 @@ from shardkv.admin.drain import Drain
 from shardkv.admin.replica_moves import title
 from shardkv.cli.connection import connect_cluster, connect_controller
 from shardkv.cli.hinted_writes import wait_for_handoff
-from shardkv.cli.replicas import MOVE_SECONDS, dry_run_option, print_dry_run, print_progress
+from shardkv.cli.replicas import MOVE_SECONDS, dry_run_option, print_dry_run
 from shardkv.cli.request import (
     TIMEOUT_SECONDS,
     Request,
     cluster_options_with_timeout,
     print_json,
+    print_progress,
     run,
 )
 

@@ -116,15 +116,18 @@ def _metavar(row: table.Key) -> str:
     return words.replace(" ", "-").replace("TRUE|FALSE", "true|false").replace("|OFF", "|off")
 
 
+_lifeline_option = click.option(
+    "--lifeline", type=BoundedInt(0, 2**20), hidden=True, help="Stop when this pipe is closed."
+)
+
+
 @click.command(epilog="Example: shardkv node --data ./data/n1")
 @click.option("--data", type=PathType(), required=True, help="The node's data directory.")
 @config_option(
     "Configuration file, which nodes can share. The node's name, and any addresses, seeds or "
     "shard count that the file omits, come from DIR/node.yaml. [default: DIR/node.yaml]"
 )
-@click.option(
-    "--lifeline", type=BoundedInt(0, 2**20), hidden=True, help="Stop when this pipe is closed."
-)
+@_lifeline_option
 @with_settings(but=INIT_ONLY)
 def node(data: Path, file: Path | None, lifeline: int | None, **flags: str | None) -> int:
     """Run one node until SIGINT or SIGTERM.
@@ -166,6 +169,24 @@ processes_option = click.option(
     "SHARDKV_PROCESSES). They are named NAME, NAME-2, ..., with directories next to "
     "DIR and ports 10 apart.",
 )
+base_port_option = click.option(
+    "--base-port",
+    type=BoundedInt(1024, 65000),
+    help="First port of the first node. Each node uses 3 consecutive ports, and nodes are "
+    f"10 ports apart. [default: {BASE_PORT_DEFAULT}]",
+)
+
+
+def replicas_option(title: str) -> Callable[[Any], Any]:
+    """Add `--replicas` to a command whose node may bootstrap a cluster."""
+    return click.option(
+        "--replicas",
+        type=BoundedInt(1, REPLICAS_MAX),
+        envvar="SHARDKV_REPLICAS",
+        default=REPLICAS_DEFAULT,
+        show_default=True,
+        help=f"{title} of a new cluster; replicas are added as nodes join (env: SHARDKV_REPLICAS).",
+    )
 
 
 @click.command(
@@ -183,20 +204,10 @@ Example, on each of three machines, with its own name and address:
     help="The node's data directory, created on first start (env: SHARDKV_DATA).",
 )
 @groups_option
-@click.option(
-    "--replicas",
-    type=BoundedInt(1, REPLICAS_MAX),
-    envvar="SHARDKV_REPLICAS",
-    default=REPLICAS_DEFAULT,
-    show_default=True,
-    help="Replication factor of a new cluster; replicas are added as nodes join (env: "
-    "SHARDKV_REPLICAS).",
-)
+@replicas_option("Replication factor")
 @config_option("Configuration file, which nodes can share. [default: DIR/node.yaml]")
 @processes_option
-@click.option(
-    "--lifeline", type=BoundedInt(0, 2**20), hidden=True, help="Stop when this pipe is closed."
-)
+@_lifeline_option
 @with_settings(but=())
 def auto(
     data: Path,
@@ -300,12 +311,7 @@ Examples:
     type=BoundedInt(1, SHARDS_MAX),
     help=f"Number of shards; cannot be changed later. [default: {SHARDS_DEFAULT}]",
 )
-@click.option(
-    "--base-port",
-    type=BoundedInt(1024, 65000),
-    help="First port of the first node. Each node uses 3 consecutive ports, and nodes are "
-    f"10 ports apart. [default: {BASE_PORT_DEFAULT}]",
-)
+@base_port_option
 @click.option(
     "--data",
     type=PathType(),

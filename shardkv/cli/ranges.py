@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 import click
 
 from shardkv.cli.options import ReadOptions, escaped_option, key_bytes, read_options
-from shardkv.cli.request import Request, cluster_options, print_result, run
+from shardkv.cli.request import Request, cluster_options, print_result, run_on_store
 from shardkv.util.text import quoted
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -66,12 +66,7 @@ def count(
     """
     begin = key_bytes(prefix, escaped=escaped)
     low, high = optional_key(start, escaped), optional_key(end, escaped)
-
-    async def work() -> int:
-        async with request.store() as store:
-            return await store.count(begin, start=low, end=high, **how)
-
-    keys = run(work())
+    keys = run_on_store(request, lambda kv: kv.count(begin, start=low, end=high, **how))
     print_result(request, {"count": keys}, f"{keys}\n")
     if not keys:
         explain_empty("count", prefix, low, high)

@@ -18,7 +18,15 @@ from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.cordons import check_targets
 from shardkv.cli.connection import connect_controller, fetch_statuses
 from shardkv.cli.failures import Exit, Failure, refused
-from shardkv.cli.request import BoundedInt, PathType, Request, cluster_options, print_json, run
+from shardkv.cli.request import (
+    BoundedInt,
+    PathType,
+    Request,
+    cluster_options,
+    print_json,
+    print_result,
+    run,
+)
 from shardkv.errors import Unavailable as GroupUnavailable
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.recovery import SurvivingReplica
@@ -89,25 +97,19 @@ class ReachableCluster(NamedTuple):
 _dry_run_option = click.option(
     "--dry-run", is_flag=True, help="Show what would be done, without changing anything."
 )
-
-
-def _cluster_option(command: Any) -> Any:
-    return click.option(
-        "--cluster",
-        metavar="ID",
-        required=True,
-        help="Cluster ID, as shown by `shardkv status`. Guards against changing the wrong cluster.",
-    )(command)
-
-
-def _directories_option(command: Any) -> Any:
-    return click.option(
-        "--data-dir",
-        "directories",
-        type=PathType(),
-        multiple=True,
-        help="Data directory of a stopped node; it is only read. Can be repeated.",
-    )(command)
+_cluster_option = click.option(
+    "--cluster",
+    metavar="ID",
+    required=True,
+    help="Cluster ID, as shown by `shardkv status`. Guards against changing the wrong cluster.",
+)
+_directories_option = click.option(
+    "--data-dir",
+    "directories",
+    type=PathType(),
+    multiple=True,
+    help="Data directory of a stopped node; it is only read. Can be repeated.",
+)
 
 
 @click.group(
@@ -276,10 +278,7 @@ def _print_preview(
             return [*_format_plan(planned)[:-1], f"group {gid}: recover from {choice.node}", *grown]
 
     lines = run(work())
-    if request.as_json:
-        print_json({"dry_run": True, "steps": lines})
-    else:
-        sys.stdout.write("\n".join(lines) + "\n")
+    print_result(request, {"dry_run": True, "steps": lines}, "\n".join(lines) + "\n")
 
 
 @click.command(
@@ -347,10 +346,8 @@ def abandon(
 
     number, lost = run(work(), write=not dry_run)
     if lost is None:
-        if request.as_json:
-            print_json({"config": number})
-        else:
-            sys.stdout.write(f"nothing to do: group {gid} was already abandoned\n")
+        text = f"nothing to do: group {gid} was already abandoned\n"
+        print_result(request, {"config": number}, text)
         return
     if request.as_json:
         head = {"dry_run": True} if dry_run else {}
@@ -392,10 +389,9 @@ def retire(request: Request, gid: int, node: str, cluster: str, dry_run: bool) -
     if request.as_json:
         head = {"dry_run": True} if dry_run else {}
         print_json({**head, "gid": gid, "node": node, "held": held})
-    elif held and dry_run:
-        sys.stdout.write(f"delete the replica of the former group {gid} on {node}\n")
     elif held:
-        sys.stdout.write(f"deleted the replica of the former group {gid} on {node}\n")
+        verb = "delete" if dry_run else "deleted"
+        sys.stdout.write(f"{verb} the replica of the former group {gid} on {node}\n")
     else:
         sys.stdout.write(f"nothing to do: {node} has no replica of group {gid}\n")
 

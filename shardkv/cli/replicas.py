@@ -24,6 +24,8 @@ from shardkv.cli.request import (
     cluster_options_with_timeout,
     few_copies_option,
     print_json,
+    print_progress,
+    print_result,
     run,
 )
 from shardkv.diagnosis.shard_availability import describe_unserved
@@ -140,13 +142,8 @@ def add_replica(request: Request, gid: int, node: str, dry_run: bool) -> None:
     The replica joins as a learner and is promoted to voter once it has caught up. Does nothing if
     NODE is already a voter.
     """
-    _change(
-        request,
-        "add-replica",
-        MemberChange(gid, (node,)),
-        dry_run,
-        f"{node} is a voter in group {gid}",
-    )
+    done = f"{node} is a voter in group {gid}"
+    _change(request, "add-replica", MemberChange(gid, (node,)), dry_run, done)
 
 
 @click.command(
@@ -199,12 +196,8 @@ def transfer(request: Request, gid: int, node: str, dry_run: bool) -> None:
                 await relocation.transfer_leadership(gid, node)
 
     run(work(), write=not dry_run)
-    if dry_run:
-        return
-    if request.as_json:
-        print_json({"group": gid, "leader": node})
-    else:
-        sys.stdout.write(f"{node} leads group {gid}\n")
+    if not dry_run:
+        print_result(request, {"group": gid, "leader": node}, f"{node} leads group {gid}\n")
 
 
 @click.command(epilog="Example: shardkv ctl wait && kill $(cat data/n1/LOCK)")
@@ -232,7 +225,7 @@ def wait(request: Request) -> None:
                     raise
                 if str(error) != said:
                     said = str(error)
-                    click.echo(f"shardkv ctl wait: waiting: {said}", err=True)
+                    print_progress("wait", f"waiting: {said}")
             await asyncio.sleep(POLL_SECONDS)
 
     fragile = run(work())
@@ -325,17 +318,8 @@ def _change(request: Request, verb: str, change: MemberChange, dry_run: bool, do
                 await relocation.apply_changes([change])
 
     run(work(), write=not dry_run)
-    if dry_run:
-        return
-    if request.as_json:
-        print_json({"group": change.gid, "done": done})
-    else:
-        sys.stdout.write(f"{done}\n")
-
-
-def print_progress(verb: str, line: str) -> None:
-    """Print a progress line on standard error."""
-    click.echo(f"shardkv ctl {verb}: {line}", err=True)
+    if not dry_run:
+        print_result(request, {"group": change.gid, "done": done}, f"{done}\n")
 
 
 def print_dry_run(request: Request, lines: Sequence[str]) -> None:

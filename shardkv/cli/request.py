@@ -12,7 +12,7 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import wraps
@@ -366,6 +366,31 @@ def run(work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
             else "interrupted"
         )
         raise Failure(Exit.UNKNOWN, message, "Interrupted") from None
+
+
+def run_on_store(
+    request: Request,
+    act: Callable[["Clerk"], Awaitable[R]],
+    *,
+    write: bool = False,
+    check_lock: bool = False,
+) -> R:
+    """Connect to the store, `run` one action, and disconnect.
+
+    Args:
+        check_lock: Whether a read rejects a malformed SHARDKV_LOCK, as every write does.
+    """
+
+    async def work() -> R:
+        async with request.store(writes=write or check_lock) as store:
+            return await act(store)
+
+    return run(work(), write=write)
+
+
+def print_progress(verb: str, line: str) -> None:
+    """Print a progress line of `shardkv ctl VERB` on standard error."""
+    click.echo(f"shardkv ctl {verb}: {line}", err=True)
 
 
 def print_json(value: object) -> None:

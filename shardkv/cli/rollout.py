@@ -40,6 +40,7 @@ from shardkv.cli.request import (
     BoundedInt,
     Request,
     cluster_options_with_timeout,
+    print_progress,
     print_result,
     run,
 )
@@ -138,7 +139,9 @@ def pre_rollout(request: Request, pods: int, no_wait: bool, cordon: bool, dry_ru
         try:
             await _wait_until_clear(check, "pre-rollout", deadline - clock())
         except (Failure, Unfinished):
-            _report("pre-rollout", f"to undo the cordon: shardkv ctl uncordon {' '.join(cordoned)}")
+            print_progress(
+                "pre-rollout", f"to undo the cordon: shardkv ctl uncordon {' '.join(cordoned)}"
+            )
             raise
 
     run(work(), write=cordon)
@@ -156,10 +159,10 @@ async def _cordon_surplus(request: Request, pods: _Pods) -> list[str]:
             if nodes:
                 conn.require_operator()
                 await client.set_node_states(partial(states_after_cordon, nodes=nodes))
-                _report("pre-rollout", f"cordoned {', '.join(nodes)}")
+                print_progress("pre-rollout", f"cordoned {', '.join(nodes)}")
     except (Unavailable, ControllerUnavailable) as error:
         # Healing runs on the controller's leader, so without one it places no replicas either.
-        _report("pre-rollout", f"not cordoning any pod: {error}")
+        print_progress("pre-rollout", f"not cordoning any pod: {error}")
     return nodes
 
 
@@ -248,7 +251,7 @@ def post_rollout(request: Request, pods: int, dry_run: bool) -> None:
                     conn.transport,
                     timeout=CONNECT_SECONDS,
                     deadline=asyncio.get_running_loop().time() + CONNECT_SECONDS,
-                    progress=partial(_report, "post-rollout"),
+                    progress=partial(print_progress, "post-rollout"),
                 )
                 for node in found.target.removed_nodes(directory.nodes):
                     if only_check:
@@ -294,9 +297,5 @@ async def _wait_until_clear(
             raise Unfinished(f"timed out waiting for the cluster: {reason}")
         if reason and reason != reported:
             reported = reason
-            _report(verb, f"waiting: {reason}")
+            print_progress(verb, f"waiting: {reason}")
         await asyncio.sleep(PAUSE_SECONDS)
-
-
-def _report(verb: str, line: str) -> None:
-    click.echo(f"shardkv ctl {verb}: {line}", err=True)

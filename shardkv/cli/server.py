@@ -14,8 +14,14 @@ import click
 from click.core import ParameterSource
 
 from raft.errors import DataUnusable
-from shardkv.admin.cluster_init import REPLICAS_DEFAULT, REPLICAS_MAX
-from shardkv.cli.nodes import config_option, groups_option, processes_option, run_auto
+from shardkv.admin.cluster_init import REPLICAS_MAX
+from shardkv.cli.nodes import (
+    config_option,
+    groups_option,
+    processes_option,
+    replicas_option,
+    run_auto,
+)
 from shardkv.cli.options import port_conflict_hint
 from shardkv.cli.request import BoundedInt, PathType, display_path
 from shardkv.client_environment import parse_endpoints
@@ -70,15 +76,7 @@ Example with three nodes on this machine, each in its own terminal:
     help="Nodes of the cluster to join. Without this flag or the `seeds` setting, the node "
     "bootstraps a new cluster.",
 )
-@click.option(
-    "--replicas",
-    type=BoundedInt(1, REPLICAS_MAX),
-    envvar="SHARDKV_REPLICAS",
-    default=REPLICAS_DEFAULT,
-    show_default=True,
-    help="Replication factor N of a new cluster; replicas are added as nodes join (env: "
-    "SHARDKV_REPLICAS).",
-)
+@replicas_option("Replication factor N")
 @click.option(
     "--read-quorum",
     type=BoundedInt(1, REPLICAS_MAX),

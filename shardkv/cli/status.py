@@ -331,23 +331,22 @@ class StatusView:
         self.differences = tuple(dict.fromkeys(differences))
         self.outages = found.outages
         self.outage_reason = found.outage_reason()
-        answered = [status for status in found.seen.values() if status is not None]
+        self.nodes = [status for status in found.seen.values() if status is not None]
         at_risk = report.at_risk if report is not None else ()
         self.kept = kept
         keeping = [line for about in kept.values() for line in about.warnings]
         self.warnings = (
-            *under_replication_warnings(found.view, answered),
+            *under_replication_warnings(found.view, self.nodes),
             *at_risk,
             *keeping,
             *prefix_mismatches(kept),
         )
-        self.spare = spare_node_advice(found.view, answered)
+        self.spare = spare_node_advice(found.view, self.nodes)
         self.view = found.view
         self.states = {} if found.view is None else states_in(found.view.directory)
         self.totals = totals(node_loads)
         self.locks = locks
         self.stored = stored
-        self.nodes = [status for status in found.seen.values() if status is not None]
         self.clients = found.clients
         self.commands = {home.node: home.command for home in found.locations if home.directory}
         self.silent = {name: str(error) for name, error in found.silent.items()}

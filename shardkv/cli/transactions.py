@@ -22,7 +22,7 @@ from shardkv.cli.request import (
     cluster_options,
     print_json,
     print_result,
-    run,
+    run_on_store,
 )
 from shardkv.errors import (
     BatchCount,
@@ -35,7 +35,7 @@ from shardkv.errors import (
 )
 from shardkv.limits import INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.transactions import Add, AtLeast, Checked, Done, Value, Version, Written
-from shardkv.types import Append, BatchOperation, Delete, Put, Row
+from shardkv.types import Append, BatchOperation, Delete, Put
 from shardkv.util.text import quoted, shown, text_fields
 
 if TYPE_CHECKING:
@@ -119,15 +119,7 @@ def txn(request: Request, **given: Any) -> None:
         raise click.UsageError("nothing to do: specify --put, --append, --add, --delete or a check")
     if [value for _, value in (*given["if_value"], *given["put"], *given["append"])].count("-") > 1:
         raise click.UsageError("only one value can be read from standard input")
-
-    async def work() -> Done:
-        async with request.store(writes=True) as store:
-            try:
-                return await store.txn(checks, changes)
-            except ShardKVError as error:
-                raise _with_key_in_error(error, checks, changes) from error
-
-    done = run(work(), write=True)
+    done = _run_transaction(request, checks, changes)
     rows = [
         {"op": type(one).__name__.lower(), **text_fields("key", _octets(one)), "version": version}
         | ({} if number is None else {"number": number})
@@ -141,6 +133,18 @@ def txn(request: Request, **given: Any) -> None:
     ]
     text = "".join(f"{line}\n" for line in (lines or ["all checks passed"]))
     print_result(request, {"done": True, "operations": rows}, text)
+
+
+def _run_transaction(
+    request: Request, checks: Sequence[Checked], changes: Sequence[Written]
+) -> Done:
+    async def commit(store: "Clerk") -> Done:
+        try:
+            return await store.txn(checks, changes)
+        except ShardKVError as error:
+            raise _with_key_in_error(error, checks, changes) from error
+
+    return run_on_store(request, commit, write=True)
 
 
 def _with_key_in_error(
@@ -179,16 +183,8 @@ def add(request: Request, key: str, number: int, ttl: "float | Keep | None", esc
     A missing key is treated as 0.
     """
     name = key_bytes(key, escaped=escaped)
-
-    async def work() -> Done:
-        adding = Add(name, number, ttl=ttl)
-        async with request.store(writes=True) as store:
-            try:
-                return await store.txn([], [adding])
-            except ShardKVError as error:
-                raise _with_key_in_error(error, [], [adding]) from error
-
-    (total,), (version,) = (done := run(work(), write=True)).numbers, done.versions
+    done = _run_transaction(request, [], [Add(name, number, ttl=ttl)])
+    (total,), (version,) = done.numbers, done.versions
     print_result(request, {"number": total, "version": version}, f"{total}\n")
 
 
@@ -209,12 +205,7 @@ def snapshot(request: Request, keys: tuple[str, ...], escaped: bool) -> None:
     characters are escaped. --json prints one object per line and preserves every byte.
     """
     names = [key_bytes(key, escaped=escaped) for key in keys]
-
-    async def work() -> dict[bytes, Row]:
-        async with request.store() as store:
-            return await store.snapshot(names)
-
-    for key, row in run(work()).items():
+    for key, row in run_on_store(request, lambda kv: kv.snapshot(names)).items():
         if request.as_json:
             fields: dict[str, Any] = {**text_fields("key", key), "version": row.version}
             print_json(fields if row.value is None else fields | text_fields("value", row.value))
@@ -291,12 +282,9 @@ def batch(
     if twice := [key for key, count in Counter(key for key, _ in conditions).items() if count > 1]:
         raise click.UsageError(f"--if-version was given twice for {quoted(twice[0])}")
     operations = _operations(pairs, appends, deletes, dict(conditions))
-
-    async def work() -> tuple[ShardBatch, ...]:
-        async with request.store(writes=True) as store:
-            return await _send_batches(store, operations, atomic=atomic)
-
-    parts = run(work(), write=True)
+    parts = run_on_store(
+        request, lambda kv: _send_batches(kv, operations, atomic=atomic), write=True
+    )
     print_result(request, _as_json(parts), _as_text(parts))
     _raise_if_failed(parts)
 
@@ -449,7 +437,7 @@ def _as_json(parts: Sequence[ShardBatch]) -> dict[str, Any]:
                 "error": None if part.error is None else _format_error(part),
                 "code": None if part.error is None else type(part.error).__name__,
                 "operations": [
-                    {"op": kind, **text_fields("key", _json_octets(one)), "version": version}
+                    {"op": kind, **text_fields("key", _octets(one)), "version": version}
                     for kind, one, version in _operation_results(part)
                 ],
             }
@@ -458,30 +446,22 @@ def _as_json(parts: Sequence[ShardBatch]) -> dict[str, Any]:
     }
 
 
-def _json_octets(operation: BatchOperation) -> bytes:
-    assert isinstance(operation.key, bytes), "keys must already be encoded as bytes"
-    return operation.key
-
-
 def _raise_if_failed(parts: Sequence[ShardBatch]) -> None:
     """Raise `Failure` if any part failed. An unknown outcome determines the exit status."""
-    failed = [part for part in parts if part.error is not None]
+    failed = [
+        (report_for(part.error), part.error.operation is not None, part)
+        for part in parts
+        if part.error is not None
+    ]
     if not failed:
         return
-    ends = [(report_for(part.error), part) for part in failed if part.error is not None]
-    end, part = max(
-        ends, key=lambda one: (one[0].status is Exit.UNKNOWN, _blames_one_operation(one[1]))
+    end, names_operation, part = max(
+        failed, key=lambda one: (one[0].status is Exit.UNKNOWN, one[1])
     )
-    is_general = part.error is None or part.error.operation is None
-    message = end.message if is_general else _format_error(part)
+    message = _format_error(part) if names_operation else end.message
     if len(parts) > 1 and not part.is_all:
         message = (
             f"{len(parts) - len(failed)} of {len(parts)} shards succeeded and were not rolled "
             f"back, {len(failed)} failed: {message}"
         )
     raise Failure(end.status, message, end.code, end.hint)
-
-
-def _blames_one_operation(part: ShardBatch) -> bool:
-    """Return whether a part's error concerns a single operation."""
-    return part.error is not None and part.error.operation is not None

@@ -8,7 +8,7 @@ from typing import Final
 import click
 
 from shardkv.cli.options import escaped_option, key_bytes
-from shardkv.cli.request import BoundedInt, Request, cluster_options, print_json, run
+from shardkv.cli.request import BoundedInt, Request, cluster_options, print_json, run_on_store
 from shardkv.client.usage_reports import HotReport, UsageReport, hot_document, usage_document
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.usage import DEPTH_MAX, LIMIT_DEFAULT, LIMIT_MAX
@@ -59,12 +59,10 @@ def du(
     the keys in small steps without sending any values. --timeout applies to each step.
     """
     start = key_bytes(prefix, escaped=escaped)
-
-    async def work() -> UsageReport:
-        async with request.store() as kv:
-            return await kv.usage(start, delimiter=os.fsencode(delimiter), depth=depth, limit=limit)
-
-    report = run(work())
+    report = run_on_store(
+        request,
+        lambda kv: kv.usage(start, delimiter=os.fsencode(delimiter), depth=depth, limit=limit),
+    )
     if request.as_json:
         print_json(usage_document(report, text_fields))
     else:
@@ -95,12 +93,7 @@ def hot(request: Request, prefix: str, only_shards: bool, limit: int, escaped: b
     if only_shards and prefix:
         raise click.UsageError("--shards shows the traffic of all keys, so omit PREFIX")
     start = key_bytes(prefix, escaped=escaped)
-
-    async def work() -> HotReport:
-        async with request.store() as kv:
-            return await kv.hot(start, limit=0 if only_shards else limit)
-
-    report = run(work())
+    report = run_on_store(request, lambda kv: kv.hot(start, limit=0 if only_shards else limit))
     if request.as_json:
         print_json(hot_document(report, text_fields))
     else:

@@ -10,12 +10,12 @@ import os
 import secrets
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import wraps
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import unquote
 
 import click
@@ -26,7 +26,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
 from shardctrler.errors import ShardCtrlerError
 from shardkv.access import tokens
-from shardkv.access.table import ALL, ANYBODY, SecretKind, User, UserIndex, UserTable
+from shardkv.access.table import ALL, ANYBODY, SecretKind, User, UserTable
 from shardkv.access.tokens import Credential
 from shardkv.admin import users as edits
 from shardkv.admin.users import TableEdit, UserAdmin, UserChangeResult, UserPermissions
@@ -59,6 +59,8 @@ from shardkv.settings.secret_files import describe_invisible
 from shardkv.settings.values import ConfigError
 from shardkv.util.pem import has_token
 from shardkv.util.text import quoted, shown
+
+T = TypeVar("T")
 
 SENDER: Final = "shardkv-user"
 """The sender name of these commands, used to exclude them from the list of connected clients."""
@@ -417,12 +419,7 @@ def remove(request: Request, name: str) -> None:
 @operator_options
 def list_(request: Request) -> None:
     """List all users with their permissions and authentication methods."""
-
-    async def work() -> UserIndex:
-        async with connect_controller(request, SENDER) as (client, conn):
-            return await user_admin(client, conn).users()
-
-    known = run(work())
+    known = _query(request, UserAdmin.users)
     if request.as_json:
         print_json({"version": known.version, "users": [*map(_user_details, known.table.users)]})
         return
@@ -457,13 +454,11 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
     def closed(table: UserTable) -> UserTable:
         return edits.with_permissions(table, ANYBODY, permissions)
 
-    async def preview() -> tuple[UserTable, list[tuple[str, ConnectedClient]]]:
-        async with connect_controller(request, SENDER) as (client, conn):
-            admin = user_admin(client, conn)
-            table = (await admin.dry_run(closed)).table
-            return table, _client_connections(await admin.connected_clients())
+    async def preview(admin: UserAdmin) -> tuple[UserTable, list[tuple[str, ConnectedClient]]]:
+        table = (await admin.dry_run(closed)).table
+        return table, _client_connections(await admin.connected_clients())
 
-    seen, programs = run(preview())
+    seen, programs = _query(request, preview)
     if closed(seen) != seen:
         click.echo(f"operators: {', '.join(_operators(seen))}", err=True)
         if count := sum(not one.stays_connected for _, one in programs):
@@ -525,13 +520,11 @@ def who(request: Request) -> None:
     their gateway, `redis-gateway`.
     """
 
-    async def work() -> dict[str, ConnectedClients | RpcError]:
-        async with connect_controller(request, SENDER) as (client, conn):
-            admin = user_admin(client, conn)
-            await admin.users()  # Rejects non-operators with the usual error.
-            return await admin.connected_clients()
+    async def fetch(admin: UserAdmin) -> dict[str, ConnectedClients | RpcError]:
+        await admin.users()  # Rejects non-operators with the usual error.
+        return await admin.connected_clients()
 
-    answers = run(work())
+    answers = _query(request, fetch)
     programs = _client_connections(answers)
     if request.as_json:
         print_json({"connections": [{"node": at, **_connection_json(one)} for at, one in programs]})
@@ -629,14 +622,19 @@ def user_admin(client: ControllerClient, conn: ClusterConnection) -> UserAdmin:
     return UserAdmin(conn.transport, client, secrets.token_bytes, time.time)
 
 
+def _query(request: Request, act: Callable[[UserAdmin], Awaitable[T]]) -> T:
+    """Connect to the controller, run an action that changes nothing, and disconnect."""
+
+    async def work() -> T:
+        async with connect_controller(request, SENDER) as (client, conn):
+            return await act(user_admin(client, conn))
+
+    return run(work())
+
+
 def _dry_run(request: Request, edit: TableEdit) -> None:
     """Dry-run an edit, so that it fails before the user is prompted for a password."""
-
-    async def work() -> None:
-        async with connect_controller(request, SENDER) as (client, conn):
-            await user_admin(client, conn).dry_run(edit)
-
-    run(work())
+    _query(request, lambda admin: admin.dry_run(edit))
 
 
 def _change(request: Request, edit: TableEdit) -> _AppliedChange:

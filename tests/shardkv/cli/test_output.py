@@ -14,14 +14,14 @@ from shardkv.cli.output import BROKEN_PIPE_STATUS
 pytestmark = pytest.mark.slow
 
 DONE = """
-import sys
-import shardkv.cli.keys as store
+import contextlib, sys, types
 from shardkv.cli.main import main
+from shardkv.cli.request import Request
 
-async def done(*_):
+async def append(*_, **options):
     return 7
 
-store._with_store = done
+Request.store = lambda *_, **options: contextlib.nullcontext(types.SimpleNamespace(append=append))
 main(sys.argv[1:])
 """
 """The command line, with a store that has done each write."""
