@@ -9,7 +9,7 @@ The throttle maintains these invariants:
   the queue is full. Otherwise an immediate rejection would tell a guesser, at no cost, that the
   guess is not the cached correct password. A password that turns out to be correct is refunded.
 - *A repeated password is not a new guess.* It is counted once per address, so a program that
-  retries an old password locks nobody out.
+  retries an old password does not lock the user out.
 - *Past the limit every password is rejected unchecked*, including cached ones, for the same reason
   as in the first point.
 - *The verdict is never cached*, only the credential. A password starts and stops working as soon as

@@ -16,11 +16,10 @@ from shardkv.http.replies import NDJSON, Reply, StreamingReply, json_reply
 from shardkv.http.requests import (
     JSON,
     RequestContext,
-    expect_json,
     negotiate_media_type,
-    parse_json,
     parse_query,
     parse_timeout,
+    read_json_request,
 )
 from shardkv.http.transactions import json_keys
 from shardkv.node.auth.principal import ClerkOf
@@ -66,12 +65,8 @@ class DeleteHandlers:
         return StreamingReply(NDJSON, _progress_lines(running), running.stop)
 
     async def delete_many(self, request: RequestContext) -> Reply:
-        timeout = parse_timeout(parse_query(request.query, "timeout"))
-        negotiate_media_type(request.headers, JSON)
-        expect_json(request.headers)
-        fields = parse_json(
-            await request.body.read(BATCH_BODY_BYTES_MAX), {"keys": json_keys}, "keys"
-        )
+        known = {"keys": json_keys}
+        fields, timeout = await read_json_request(request, BATCH_BODY_BYTES_MAX, known, "keys")
         existed = await self._clerk(request.principal).delete_many(fields["keys"], timeout=timeout)
         rows = [{**bytes_field("key", key), "existed": found} for key, found in existed.items()]
         return json_reply({"deleted": sum(existed.values()), "keys": rows})

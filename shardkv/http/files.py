@@ -27,7 +27,7 @@ from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.listing import bytes_field
 from shardkv.http.message import ClientGone
 from shardkv.http.message import Headers as RequestHeaders
-from shardkv.http.problems import Problem, retry_after
+from shardkv.http.problems import Problem, overloaded
 from shardkv.http.replies import Headers, Reply, StreamingReply, json_reply
 from shardkv.http.requests import (
     OCTETS,
@@ -81,7 +81,7 @@ class FileHandlers:
 
     async def get(self, request: RequestContext) -> Reply | StreamingReply:
         """Handle `GET /files/{key}`: return the whole file or a range."""
-        key, seconds = parse_key(request.rest), _step_timeout(request, "timeout")
+        key, seconds = parse_key(request.rest), _step_timeout(request)
         condition = parse_condition(request.headers, reads=True)
         source = await self._clerk(request.principal).files.open(key, timeout=seconds)
         source.ahead_max = CHUNKS_PER_UPLOAD
@@ -112,8 +112,7 @@ class FileHandlers:
             place = b"bytes %d-%d/%d" % (part.begin, part.end - 1, info.size)
             headers = (*headers, (b"content-range", place))
         if self._streams >= STREAMS_MAX:
-            words = f"the limit of {STREAMS_MAX} concurrent downloads has been reached; retry later"
-            raise Problem(429, "overloaded", words, retry_after())
+            raise overloaded(STREAMS_MAX, "downloads")
         self._streams += 1  # Counted before the first await, or concurrent requests would all pass.
         try:
             # Read before sending the headers, so that an early error gets its own status.
@@ -131,7 +130,7 @@ class FileHandlers:
 
     async def put(self, request: RequestContext) -> Reply:
         """Handle `PUT /files/{key}`: store the body as a file."""
-        key, seconds = parse_key(request.rest), _step_timeout(request, "timeout")
+        key, seconds = parse_key(request.rest), _step_timeout(request)
         condition, name = parse_condition(request.headers), parse_idempotency_key(request.headers)
         _check_not_form(request.headers)
         clerk = self._clerk(request.principal)
@@ -177,7 +176,7 @@ class FileHandlers:
 
     async def delete(self, request: RequestContext) -> Reply:
         """Handle `DELETE /files/{key}`."""
-        key, seconds = parse_key(request.rest), _step_timeout(request, "timeout")
+        key, seconds = parse_key(request.rest), _step_timeout(request)
         condition = parse_condition(request.headers)
         clerk = self._clerk(request.principal)
         while True:
@@ -279,9 +278,9 @@ def _precondition_failed(state: ResourceState) -> Problem:
     return Problem(412, "version-mismatch", words)
 
 
-def _step_timeout(request: RequestContext, *known: str) -> float:
+def _step_timeout(request: RequestContext) -> float:
     """Return the timeout of each step, in seconds."""
-    query = parse_query(request.query, *known)
+    query = parse_query(request.query, "timeout")
     return parse_timeout(query) if "timeout" in query else STEP_SECONDS
 
 

@@ -17,7 +17,7 @@ from shardkv.errors import ShardKVError
 from shardkv.http.conditions import Condition
 from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.listing import query_flag, row_document
-from shardkv.http.problems import BadRequest, Problem, problem_of, retry_after
+from shardkv.http.problems import BadRequest, overloaded, problem_of
 from shardkv.http.replies import EVENT_STREAM, RETRY_MS, StreamingReply
 from shardkv.http.requests import RequestContext, parse_query, parse_timeout
 from shardkv.limits import KIB
@@ -115,12 +115,7 @@ class KeyWatches:
 
     def _acquire_slot(self) -> None:
         if self.count >= STREAMS_MAX:
-            raise Problem(
-                429,
-                "overloaded",
-                f"the limit of {STREAMS_MAX} concurrent watches has been reached; retry later",
-                retry_after(),
-            )
+            raise overloaded(STREAMS_MAX, "watches")
         self.count += 1
 
     async def close(self) -> None:

@@ -105,14 +105,14 @@ class KeyHandlers:
         """Handle `GET /kv/{key}`."""
         key = parse_key(request.rest)
         query = parse_query(request.query, "consistency", "max_age", "timeout", "ttl", "wait")
-        how = parse_read_options(query)
+        consistency, max_age, timeout = parse_read_options(query)
         form = negotiate_media_type(request.headers, JSON, OCTETS)
         condition = parse_condition(request.headers, reads=True)
         request.principal.is_long_running = "wait" in query
         clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
         if "ttl" in query and _wants_ttl(query, session):
-            row_with_ttl = await clerk.get_with_ttl(key, timeout=how.timeout)
+            row_with_ttl = await clerk.get_with_ttl(key, timeout=timeout)
             row = Row(row_with_ttl.value, row_with_ttl.version)
             return _not_modified(row, condition) or row_with_ttl_reply(key, row_with_ttl, form)
         if "wait" in query:
@@ -122,17 +122,13 @@ class KeyHandlers:
                     request.body.while_connected(half_close_seconds=0),
                     request.principal.while_authorized(),
                 ):
-                    row = await self._wait_for_change(clerk, key, condition, seconds, how.timeout)
+                    row = await self._wait_for_change(clerk, key, condition, seconds, timeout)
             except HalfClosed:  # The client may be gone, so free its slot and answer at once.
-                row = await clerk.get_row(key, timeout=how.timeout)
+                row = await clerk.get_row(key, timeout=timeout)
             return _not_modified(row, condition) or row_reply(key, row, form)
         with session_token_on_errors(session):
             row = await clerk.get_row(
-                key,
-                consistency=how.consistency,
-                max_age=how.max_age,
-                session=session,
-                timeout=how.timeout,
+                key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
             )
             reply = _not_modified(row, condition) or row_reply(key, row, form)
             return with_session_token(reply, session)
@@ -209,17 +205,14 @@ class KeyHandlers:
     async def legacy_get(self, request: RequestContext) -> Reply:
         """Handle `GET /get?key=`: return the value as text."""
         query = parse_query(request.query, "key", "consistency", "max_age", "timeout")
-        key, how = _query_key(query), parse_read_options(query)
+        key = _query_key(query)
+        consistency, max_age, timeout = parse_read_options(query)
         condition = parse_condition(request.headers, reads=True)
         clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
         with session_token_on_errors(session):
             row = await clerk.get_row(
-                key,
-                consistency=how.consistency,
-                max_age=how.max_age,
-                session=session,
-                timeout=how.timeout,
+                key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
             )
             if row.value is None:
                 raise Problem(404, "key-not-found", "the key does not exist")

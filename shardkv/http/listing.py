@@ -14,7 +14,13 @@ from shardctrler.errors import ShardCtrlerError
 from shardkv.errors import ShardKVError
 from shardkv.http.keys import SESSION
 from shardkv.http.limits import LISTINGS_MAX
-from shardkv.http.problems import BadRequest, Problem, internal_error, problem_of, retry_after
+from shardkv.http.problems import (
+    BadRequest,
+    Problem,
+    internal_error,
+    overloaded,
+    problem_of,
+)
 from shardkv.http.replies import NDJSON, Reply, StreamingReply, json_reply
 from shardkv.http.requests import (
     JSON,
@@ -48,7 +54,7 @@ class ListHandler:
             *("after", "limit", "token", "values"),
             *("consistency", "max_age", "timeout"),
         )
-        how = parse_read_options(query)
+        consistency, max_age, timeout = parse_read_options(query)
         values = query_flag(query, "values")
         form = negotiate_media_type(request.headers, JSON, NDJSON)
         if header(request.headers, SESSION) is not None:
@@ -70,9 +76,9 @@ class ListHandler:
                 after=after,
                 limit=limit,
                 values=values,
-                consistency=how.consistency,
-                max_age=how.max_age,
-                timeout=how.timeout,
+                consistency=consistency,
+                max_age=max_age,
+                timeout=timeout,
             )
             return await self._stream(rows)
         token = query.get("token")
@@ -86,9 +92,9 @@ class ListHandler:
             token=None if token is None else decode_text(token, "token"),
             limit=min(query_integer(query, "limit", PAGE_ROWS_MAX, 1, INTEGER_MAX), PAGE_ROWS_MAX),
             values=values,
-            consistency=how.consistency,
-            max_age=how.max_age,
-            timeout=how.timeout,
+            consistency=consistency,
+            max_age=max_age,
+            timeout=timeout,
         )
         return json_reply({"keys": [_entry_json(row) for row in page.rows], "token": page.token})
 
@@ -96,7 +102,7 @@ class ListHandler:
         query = parse_query(
             request.query, "prefix", "start", "end", "consistency", "max_age", "timeout"
         )
-        how = parse_read_options(query)
+        consistency, max_age, timeout = parse_read_options(query)
         negotiate_media_type(request.headers, JSON)
         if header(request.headers, SESSION) is not None:
             raise BadRequest("counting keys over HTTP does not support sessions")
@@ -104,22 +110,16 @@ class ListHandler:
             query.get("prefix", b""),
             start=query.get("start"),
             end=query.get("end"),
-            consistency=how.consistency,
-            max_age=how.max_age,
-            timeout=how.timeout,
+            consistency=consistency,
+            max_age=max_age,
+            timeout=timeout,
         )
         return json_reply({"count": keys})
 
     async def _stream(self, rows: AsyncIterator[Listed]) -> StreamingReply:
         """Stream a list, fetching the first key up front so that an early error gets its status."""
         if self._streams >= LISTINGS_MAX:
-            raise Problem(
-                429,
-                "overloaded",
-                f"the limit of {LISTINGS_MAX} concurrent streamed lists has been reached; "
-                "retry later",
-                retry_after(),
-            )
+            raise overloaded(LISTINGS_MAX, "streamed lists")
         self._streams += 1
         try:
             first = await anext(rows, None)

@@ -211,14 +211,12 @@ def _access_metrics(access: AccessStats) -> Iterator[Family]:
         "the user table.",
         access.age,
     )  # fmt: skip
-    refusals = CounterMetricFamily(
-        "shardkv_access_refusals", "Rejected logins and calls, by endpoint (door); audit.log has "
-        "the details.",
-        labels=("door",),
-    )  # fmt: skip
-    for door in AUDIT_ENDPOINTS:
-        refusals.add_metric((door,), access.refusals.get(door, 0))
-    yield refusals
+    yield _counters(
+        "shardkv_access_refusals",
+        "Rejected logins and calls, by endpoint (door); audit.log has the details.",
+        "door",
+        [(endpoint, access.refusals.get(endpoint, 0)) for endpoint in AUDIT_ENDPOINTS],
+    )
     yield _counter(
         "shardkv_audit_lost", "Lines of audit.log lost because the disk was too slow or the "
         "write failed.",
@@ -246,24 +244,21 @@ def _hinted_write_metrics(hint_queue: HintedWriteQueue) -> Iterator[Family]:
         "Number of hinted writes that are corrupt and cannot be read.",
         about.damaged,
     )
-    writes = CounterMetricFamily(
+    yield _counters(
         "shardkv_kept_writes",
         "Hinted writes accepted by this node (kept), applied to their key (delivered) or "
         "stored as siblings (copied), and the deletes among those siblings (dropped).",
-        labels=("what",),
+        "what",
+        hint_queue.counts.items(),
     )
-    for what, count in hint_queue.counts.items():
-        writes.add_metric((what,), count)
-    yield writes
 
 
 def _scrubber_metrics(compared: int, differing: int) -> Iterator[Family]:
-    total = CounterMetricFamily(
+    yield _counter(
         "shardkv_shards_compared",
         "Shards whose replicas were compared, for groups that this node leads.",
+        compared,
     )
-    total.add_metric((), compared)
-    yield total
     yield _gauge(
         "shardkv_shards_differing",
         "Number of shards whose replicas have diverged, for groups that this node leads.",
@@ -290,29 +285,25 @@ def _http(http: HttpStats) -> Iterator[Family]:
         "shardkv_http_requests_under_way", "Number of HTTP requests in flight.", measures.in_flight
     )
     yield _gauge("shardkv_http_connections", "Number of open HTTP connections.", http.connections)
-    refused = CounterMetricFamily(
+    yield _counters(
         "shardkv_http_refused_connections",
         "HTTP connections that the server rejected or evicted before handling a request, by "
         "reason.",
-        labels=("why",),
+        "why",
+        sorted({"bad-request": 0, **http.refused}.items()),
     )
-    for why, count in sorted({"bad-request": 0, **http.refused}.items()):
-        refused.add_metric((why,), count)
-    yield refused
     yield _gauge("shardkv_http_watchers", "Number of clients reading /events.", http.watchers)
 
 
 def _operation_metrics(node: RunningNode) -> Iterator[Family]:
     service = node.assembly.service
     meter = service.metrics
-    operations = CounterMetricFamily(
-        "shardkv_operations", "Operations completed by the groups on this node, for clients of "
-        "any protocol.",
-        labels=("kind",),
-    )  # fmt: skip
-    for kind, count in zip(("read", "write"), meter.operations, strict=True):
-        operations.add_metric((kind,), count)
-    yield operations
+    yield _counters(
+        "shardkv_operations",
+        "Operations completed by the groups on this node, for clients of any protocol.",
+        "kind",
+        zip(("read", "write"), meter.operations, strict=True),
+    )
     yield _histograms(
         "shardkv_operation_seconds",
         "Latency of the frames (batched RPCs) that carried the operations; a frame that "
@@ -328,21 +319,18 @@ def _operation_metrics(node: RunningNode) -> Iterator[Family]:
         "this node leads.",
         node.assembly.change_feed.pending,
     )
-    proposals = GaugeMetricFamily(
-        "shardkv_proposals_waiting", "Number of proposals waiting to be committed and applied.",
-        labels=("group",),
-    )  # fmt: skip
-    for gid, group in sorted(node.assembly.groups.items()):
-        proposals.add_metric((str(gid),), group.server.rsm.pending)
-    yield proposals
-    rejected = CounterMetricFamily(
-        "shardkv_operations_rejected", "Operations rejected before they had any effect, by "
-        "reason.",
-        labels=("why",),
-    )  # fmt: skip
-    for why in sorted({"node_full": 0, "group_late": 0, "no_room": 0, **meter.rejected}):
-        rejected.add_metric((why,), meter.rejected.get(why, 0))
-    yield rejected
+    yield _gauges(
+        "shardkv_proposals_waiting",
+        "Number of proposals waiting to be committed and applied.",
+        "group",
+        [(gid, group.server.rsm.pending) for gid, group in sorted(node.assembly.groups.items())],
+    )
+    yield _counters(
+        "shardkv_operations_rejected",
+        "Operations rejected before they had any effect, by reason.",
+        "why",
+        sorted({"node_full": 0, "group_late": 0, "no_room": 0, **meter.rejected}.items()),
+    )
     yield _histograms(
         "shardkv_apply_seconds",
         "Time to apply a batch of committed entries in memory.",
@@ -370,14 +358,12 @@ _RAFT: Final[tuple[tuple[str, str, Callable[[ReplicaStatus], int]], ...]] = (
 
 
 def _placement_metric(current: str | None) -> Family:
-    family = GaugeMetricFamily(
+    return _gauges(
         "shardkv_node_placement",
         "1 for this node's placement state, 0 for the others; all 0 until it has registered.",
-        labels=("state",),
+        "state",
+        {state.label: int(state.label == current) for state in NodeState}.items(),
     )
-    for label in dict.fromkeys(state.label for state in NodeState):
-        family.add_metric((label,), int(label == current))
-    return family
 
 
 def _balance_metrics(report: BalanceReport | None) -> Iterator[Family]:
@@ -404,24 +390,19 @@ def _balance_metrics(report: BalanceReport | None) -> Iterator[Family]:
 
 
 def _desired_voters_metric(status: NodeStatus, replication_factor: Callable[[int], int]) -> Family:
-    family = GaugeMetricFamily(
+    return _gauges(
         "shardkv_raft_voters_wished",
         "Desired number of voters in the group (replication factor); 0 if not set.",
-        labels=("group",),
+        "group",
+        [(one.gid, replication_factor(one.gid)) for one in status.replicas if not one.superseded],
     )
-    for replica in status.replicas:
-        if not replica.superseded:
-            family.add_metric((str(replica.gid),), replication_factor(replica.gid))
-    return family
 
 
 def _replica_metrics(status: NodeStatus) -> Iterator[Family]:
+    current = [replica for replica in status.replicas if not replica.superseded]
     for name, help_text, value in _RAFT:
-        family = GaugeMetricFamily(f"shardkv_raft_{name}", help_text, labels=("group",))
-        for replica in status.replicas:
-            if not replica.superseded:
-                family.add_metric((str(replica.gid),), value(replica))
-        yield family
+        values = [(replica.gid, value(replica)) for replica in current]
+        yield _gauges(f"shardkv_raft_{name}", help_text, "group", values)
 
 
 def _raft_metrics(host: Host) -> Iterator[Family]:
@@ -464,26 +445,22 @@ def _raft_metrics(host: Host) -> Iterator[Family]:
         reads.add_metric((str(gid), "hit"), read.reads - read.disk_reads)
         reads.add_metric((str(gid), "miss"), read.disk_reads)
     yield reads
-    dropped = CounterMetricFamily(
-        "shardkv_raft_messages_dropped", "Raft messages from other nodes that were dropped, by "
-        "reason.",
-        labels=("why",),
-    )  # fmt: skip
-    for why, count in sorted({"no such replica": 0, **host.messages_dropped()}.items())[:50]:
-        dropped.add_metric((why,), count)
-    yield dropped
+    yield _counters(
+        "shardkv_raft_messages_dropped",
+        "Raft messages from other nodes that were dropped, by reason.",
+        "why",
+        sorted({"no such replica": 0, **host.messages_dropped()}.items())[:50],
+    )
 
 
 def _frame_metric(counts: Mapping[str, int]) -> Family:
-    frames = CounterMetricFamily(
+    return _counters(
         "shardkv_peer_frames",
         "Frames exchanged with other nodes: sent, dropped (the channel was full or "
         "disconnected), received, and received but failed (a bug on either side; see the log).",
-        labels=("outcome",),
+        "outcome",
+        sorted(counts.items()),
     )
-    for outcome, count in sorted(counts.items()):
-        frames.add_metric((outcome,), count)
-    return frames
 
 
 def _shard_metrics(status: NodeStatus, node: RunningNode) -> Iterator[Family]:
@@ -498,15 +475,13 @@ def _shard_metrics(status: NodeStatus, node: RunningNode) -> Iterator[Family]:
         for phase, count in sorted(phases.items()):
             shards.add_metric((str(replica.gid), phase), count)
     yield shards
-    missing = GaugeMetricFamily(
+    yield _gauges(
         "shardkv_shards_not_served",
         "Number of shards that the latest configuration assigns to the group but that it is "
         "neither serving nor receiving; reported by the leader.",
-        labels=("group",),
+        "group",
+        [(gid, len(unserved)) for gid, unserved in sorted(node.unserved_shards().items())],
     )
-    for gid, those in sorted(node.unserved_shards().items()):
-        missing.add_metric((str(gid),), len(those))
-    yield missing
     yield _counter(
         "shardkv_migration_received_bytes", "Bytes of shard data received by groups that this "
         "node leads.",
@@ -547,15 +522,13 @@ def _transaction_metrics(assembly: GroupServices) -> Iterator[Family]:
 
 
 def _feature_level_metric(assembly: GroupServices) -> Family:
-    family = GaugeMetricFamily(
+    return _gauges(
         "shardkv_command_format",
         "Feature level (newest command format) of the group; releases that do not support it "
         "can no longer run the group.",
-        labels=("group",),
+        "group",
+        [(gid, group.server.machine.level) for gid, group in sorted(assembly.groups.items())],
     )
-    for gid, group in sorted(assembly.groups.items()):
-        family.add_metric((str(gid),), group.server.machine.level)
-    return family
 
 
 def _database_metrics(databases: NodeDatabases | None) -> Iterator[Family]:
@@ -613,15 +586,13 @@ def _compaction_metrics(compactor: Compactor | None) -> Iterator[Family]:
 
 
 def _disk_metrics(node: StartingNode, database_bytes: Mapping[str, int]) -> Iterator[Family]:
-    sizes = GaugeMetricFamily(
+    yield _gauges(
         "shardkv_database_bytes",
         "Size of a database's files, up to 1 minute old. Large values shared by both "
         "databases count toward each.",
-        labels=("database",),
-    )  # fmt: skip
-    for name, size in sorted(database_bytes.items()):
-        sizes.add_metric((name,), size)
-    yield sizes
+        "database",
+        sorted(database_bytes.items()),
+    )
     yield _gauge(
         "shardkv_disk_full",
         "1 while less than free_percent_min of the disk is free and client writes are rejected.",
@@ -700,6 +671,24 @@ def _gauge(name: str, help_text: str, value: float) -> GaugeMetricFamily:
 
 def _counter(name: str, help_text: str, value: float) -> CounterMetricFamily:
     return CounterMetricFamily(name, help_text, value=value)
+
+
+def _gauges(
+    name: str, help_text: str, label: str, values: Iterable[tuple[object, float]]
+) -> Family:
+    family = GaugeMetricFamily(name, help_text, labels=(label,))
+    for key, value in values:
+        family.add_metric((str(key),), value)
+    return family
+
+
+def _counters(
+    name: str, help_text: str, label: str, values: Iterable[tuple[object, float]]
+) -> Family:
+    family = CounterMetricFamily(name, help_text, labels=(label,))
+    for key, value in values:
+        family.add_metric((str(key),), value)
+    return family
 
 
 def _histograms(

@@ -132,10 +132,8 @@ class Problem(Exception):
 class BadRequest(Problem):
     """An invalid request (status 400)."""
 
-    def __init__(
-        self, detail: str, name: str = "bad-request", *, operation: int | None = None
-    ) -> None:
-        super().__init__(400, name, detail, operation=operation)
+    def __init__(self, detail: str, *, operation: int | None = None) -> None:
+        super().__init__(400, "bad-request", detail, operation=operation)
 
 
 class UnknownOption(BadRequest):
@@ -160,6 +158,12 @@ def retry_after(seconds: float = RETRY_SECONDS) -> tuple[tuple[bytes, bytes], ..
 def not_ready(detail: str) -> Problem:
     """Return the 503 problem for a request that cannot be served now and had no effect."""
     return Problem(503, "unavailable", detail, retry_after())
+
+
+def overloaded(limit: int, what: str) -> Problem:
+    """Return the 429 problem for a request that would exceed a limit on concurrent `what`."""
+    detail = f"the limit of {limit} concurrent {what} has been reached; retry later"
+    return Problem(429, "overloaded", detail, retry_after())
 
 
 def problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:

@@ -566,9 +566,8 @@ def json_ttl(value: object, what: str) -> float | Keep:
 
 def json_new_ttl(value: object, what: str) -> float:
     """Parse a TTL in seconds for an existing key. Raise `BadRequest` if it is invalid."""
-    if type(value) not in (int, float):
+    if type(value) is not int and type(value) is not float:
         raise BadRequest(f"field {quoted(what)} must be a number of seconds")
-    assert isinstance(value, int | float)
     return checked_ttl(value)
 
 
@@ -590,3 +589,19 @@ class RequestContext(NamedTuple):
     body: Body
     client: str  # The source address.
     principal: Principal
+
+
+async def read_json_request(
+    request: RequestContext,
+    bytes_max: int,
+    fields: Mapping[str, Callable[[object, str], Any]],
+    needed: str = "",
+) -> tuple[dict[str, Any], float]:
+    """Return the body's fields (see `parse_json`) and the timeout, the only query parameter.
+
+    The query and the media types are validated before the body is read.
+    """
+    timeout = parse_timeout(parse_query(request.query, "timeout"))
+    negotiate_media_type(request.headers, JSON)
+    expect_json(request.headers)
+    return parse_json(await request.body.read(bytes_max), fields, needed), timeout

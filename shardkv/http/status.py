@@ -11,10 +11,10 @@ from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.load_history import LoadHistory
 from shardkv.http.metrics import MEDIA_TYPE
 from shardkv.http.node_view import RunningNode
-from shardkv.http.problems import BadRequest, Problem, retry_after
+from shardkv.http.problems import BadRequest, overloaded
 from shardkv.http.replies import EVENT_STREAM, Reply, StreamingReply, json_reply, text_reply
 from shardkv.http.requests import RequestContext, header, parse_query
-from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus
+from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 
 
 def health_document(
@@ -75,17 +75,13 @@ def replica_document(replica: ReplicaStatus) -> dict[str, Any]:
         "voters": [member.node for member in replica.voters],
         "outgoing": [member.node for member in replica.outgoing],
         "learners": [member.node for member in replica.learners],
-        "lost": _nodes(replica.lost),
+        "lost": [member.node for member in replica.lost],
         "config": replica.config_number,
         "shards": [
             {"shard": s.shard, "phase": s.phase, "other": s.peer or None, "progress": s.progress}
             for s in replica.shards
         ],
     }
-
-
-def _nodes(members: tuple[MemberStatus, ...]) -> list[str]:
-    return [member.node for member in members]
 
 
 _NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,14}")
@@ -169,13 +165,7 @@ class StatusHandlers:
             raise BadRequest("Last-Event-ID must be an event number")
         monitor = self._monitor()
         if monitor.watchers >= STREAMS_MAX:
-            raise Problem(
-                429,
-                "overloaded",
-                f"the limit of {STREAMS_MAX} concurrent event streams has been reached; retry "
-                "later",
-                retry_after(),
-            )
+            raise overloaded(STREAMS_MAX, "event streams")
         return StreamingReply(EVENT_STREAM, monitor.stream(int(raw)), lambda: None)
 
     async def history(self, request: RequestContext) -> Reply:

@@ -43,6 +43,7 @@ from shardkv.http.requests import (
     parse_json,
     parse_query,
     parse_timeout,
+    read_json_request,
 )
 from shardkv.limits import BATCH_OPERATIONS_MAX, INTEGER_MAX, TRANSACTION_OPERATIONS_MAX
 from shardkv.node.auth.principal import ClerkOf
@@ -154,11 +155,8 @@ class TransactionHandlers:
 
     async def txn(self, request: RequestContext) -> Reply:
         """Handle `POST /txn`: apply all writes if all checks pass, and none otherwise."""
-        timeout = _validated_timeout(request)
-        fields = parse_json(
-            await request.body.read(BATCH_BODY_BYTES_MAX),
-            {"if": _parse_checks, "then": _parse_writes},
-        )
+        known = {"if": _parse_checks, "then": _parse_writes}
+        fields, timeout = await read_json_request(request, BATCH_BODY_BYTES_MAX, known)
         checks, writes = fields.get("if", ()), fields.get("then", ())
         clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
@@ -170,9 +168,8 @@ class TransactionHandlers:
 
     async def add(self, request: RequestContext) -> Reply:
         """Handle `POST /add`: add a number to the key's numeric value."""
-        timeout = _validated_timeout(request)
         known = {**KEY_FIELDS, "number": _parse_signed, "ttl": json_ttl}
-        fields = parse_json(await request.body.read(JSON_BODY_BYTES_MAX), known)
+        fields, timeout = await read_json_request(request, JSON_BODY_BYTES_MAX, known)
         key, number = bytes_from_field(fields, "key"), fields.get("number", 1)
         clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
@@ -184,22 +181,12 @@ class TransactionHandlers:
 
     async def snapshot(self, request: RequestContext) -> Reply:
         """Handle `POST /snapshot`: read several keys at a single point in time."""
-        timeout = _validated_timeout(request)
-        fields = parse_json(
-            await request.body.read(BATCH_BODY_BYTES_MAX), {"keys": json_keys}, "keys"
-        )
+        known = {"keys": json_keys}
+        fields, timeout = await read_json_request(request, BATCH_BODY_BYTES_MAX, known, "keys")
         rows = await self._clerk(request.principal).snapshot(fields["keys"], timeout=timeout)
         await request.principal.ensure_authorized()
         shown = [row_document(Listed(key, row.version, row.value)) for key, row in rows.items()]
         return json_reply({"keys": shown})
-
-
-def _validated_timeout(request: RequestContext) -> float:
-    """Validate the request's media types, and return its timeout in seconds."""
-    timeout = parse_timeout(parse_query(request.query, "timeout"))
-    negotiate_media_type(request.headers, JSON)
-    expect_json(request.headers)
-    return timeout
 
 
 def _parse_checks(value: object, what: str) -> tuple[Checked, ...]:

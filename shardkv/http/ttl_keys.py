@@ -28,6 +28,7 @@ from shardkv.http.requests import (
     parse_key,
     parse_query,
     parse_timeout,
+    read_json_request,
 )
 from shardkv.http.transactions import KEY_FIELDS, bytes_from_field
 from shardkv.node.auth.principal import ClerkOf
@@ -81,12 +82,8 @@ class TtlHandlers:
 
     async def renew(self, request: RequestContext) -> Reply:
         """Reset the TTL of each key to its full duration."""
-        timeout = parse_timeout(parse_query(request.query, "timeout"))
-        negotiate_media_type(request.headers, JSON)
-        expect_json(request.headers)
-        fields = parse_json(
-            await request.body.read(BATCH_BODY_BYTES_MAX), {"keys": _parse_renewals}, "keys"
-        )
+        known = {"keys": _parse_renewals}
+        fields, timeout = await read_json_request(request, BATCH_BODY_BYTES_MAX, known, "keys")
         keys: dict[bytes, Version] = fields["keys"]
         gone = frozenset(await self._clerk(request.principal).renew(keys, timeout=timeout))
         return json_reply({"gone": [at for at, key in enumerate(keys) if key in gone]})

@@ -7,7 +7,7 @@ command therefore has no effect on a node that has restarted since, possibly wit
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import Final, Protocol
 
@@ -326,6 +326,7 @@ class AdminService:
     def _replica_status(self, replica: Replica) -> ReplicaStatus:
         core, gid = replica.core, replica.gid
         membership = core.membership
+        everyone = (*membership.learners, *membership.voters)
         leader = replica.leader if replica.has_leader_contact else None
         return ReplicaStatus(
             gid=gid,
@@ -344,9 +345,7 @@ class AdminService:
             learners=_member_statuses(membership.learners),
             config_number=self._groups.config_number(gid),
             shards=self._groups.shards(gid),
-            lost=_member_statuses(
-                tuple(member for member in _all_members(replica) if member.id in core.lost_replicas)
-            ),
+            lost=_member_statuses(one for one in everyone if one.id in core.lost_replicas),
             promote=membership.promote,
             leaving=membership.leaving,
             membership_at=core.log.membership_index,
@@ -367,10 +366,5 @@ def membership_of(id: ReplicaId, replica: Replica) -> str:
     return "removed" if id < membership.next_id else "unknown"
 
 
-def _all_members(replica: Replica) -> tuple[Member, ...]:
-    membership = replica.core.membership
-    return (*membership.learners, *membership.voters)
-
-
-def _member_statuses(members: tuple[Member, ...]) -> tuple[MemberStatus, ...]:
+def _member_statuses(members: Iterable[Member]) -> tuple[MemberStatus, ...]:
     return tuple(MemberStatus(member.id, member.node, member.address) for member in members)

@@ -50,7 +50,7 @@ from shardkv.protocol.recovery import ShardState, ShardStates
 from shardkv.protocol.views import Page
 from shardkv.recovery.replay import concerns_shards, replay_log
 from shardkv.recovery.service import RecoveryService
-from shardkv.routing import Routing, SlotRouting
+from shardkv.routing import SlotRouting
 from shardkv.server.abandoned_transactions import TransactionResolver
 from shardkv.server.authorization import AuthorizingService
 from shardkv.server.change_feed import ChangeFeedService
@@ -114,7 +114,6 @@ class GroupServices:
         nshards: The number of shards in the cluster.
         endpoints: Client addresses of nodes that host the controller or can redirect to it.
         rng: The RNG for jitter.
-        routing: Maps keys to shards. Defaults to slot routing.
         new_machine: Creates a group's state machine. The simulator uses it to observe them.
         services: The dependencies that the node provides to its groups. If None, the defaults are
             used.
@@ -129,7 +128,6 @@ class GroupServices:
         nshards: int,
         endpoints: Sequence[Address],
         rng: Random,
-        routing: Routing | None = None,
         new_machine: Callable[[GroupId, int], StoreMachine] = StoreMachine,
         services: NodeServices | None = None,
     ) -> None:
@@ -166,7 +164,7 @@ class GroupServices:
         host.set_disk_space_check(services.has_disk_space)
         self._services = services
         self._rng = rng
-        self._routing = routing or SlotRouting(nshards)
+        self._routing = SlotRouting(nshards)
         self._new_machine = new_machine
         self._registrar = Registrar(host, self.feed, self.client, addresses)
         self._redirect = ControllerRedirect(self.client, Address(addresses.client))
@@ -461,10 +459,8 @@ class GroupServices:
             *named,
             shards.config_number,
             tuple(
-                [
-                    ShardState(shard, record.phase, record.number, record.taken_in, record.peer)
-                    for shard, record in known
-                ]
+                ShardState(shard, record.phase, record.number, record.taken_in, record.peer)
+                for shard, record in known
             ),
         )
 

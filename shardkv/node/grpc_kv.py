@@ -544,17 +544,15 @@ class TypedService:
             return reply
         reply.node, reply.config_number = status.node, status.config_number
         reply.groups.extend(
-            [
-                kv.GroupStatus(
-                    gid=replica.gid,
-                    role="stopped" if replica.stopped else replica.role,
-                    leader=replica.leader,
-                    term=replica.term,
-                    commit=replica.commit,
-                    applied=replica.applied,
-                )
-                for replica in status.replicas
-            ]
+            kv.GroupStatus(
+                gid=replica.gid,
+                role="stopped" if replica.stopped else replica.role,
+                leader=replica.leader,
+                term=replica.term,
+                commit=replica.commit,
+                applied=replica.applied,
+            )
+            for replica in status.replicas
         )
         return reply
 

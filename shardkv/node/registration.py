@@ -48,7 +48,7 @@ class Registrar:
         await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
-        while self._feed.view is None:  # noqa: ASYNC110 - the first view, and no other news
+        while self._feed.view is None:  # noqa: ASYNC110 - only the first view is awaited
             await asyncio.sleep(STARTUP_POLL_SECONDS)
         while True:
             view = self._feed.view

@@ -58,10 +58,11 @@ from shardkv.process.cluster_formation import (
     next_for_bootstrap_node,
     next_for_new_node,
 )
-from shardkv.process.node import run_in_thread
+from shardkv.process.node import run_in_thread, transport_as_node
 from shardkv.process.run import loop_factory
 from shardkv.process.run import run as run_node
 from shardkv.process.startup import restore_sigterm
+from shardkv.process.status import http_address
 from shardkv.protocol import admin
 from shardkv.protocol.admin import NodeStatus
 from shardkv.settings import sources, values
@@ -266,7 +267,7 @@ class _UninitializedNode:
         return NodeStatus(
             node=settings.node, cluster=b"", version=__version__, pid=os.getpid(), boot=self._boot,
             uptime_ms=0, client=settings.client, peer=settings.peer,
-            http="" if settings.http == values.OFF else settings.http, nshards=settings.shards,
+            http=http_address(settings), nshards=settings.shards,
             state="starting", config_number=0, known=(), replicas=(),
         )  # fmt: skip
 
@@ -473,12 +474,7 @@ class _Bootstrapper:
 
     async def run(self) -> None:
         """Retry until the cluster is bootstrapped and its replication factor is recorded."""
-        files = tls_files_of(self._settings)
-        tls = files.dialling(time.monotonic) if files is not None else None
-        cluster = node_directory.identity(self._directory).cluster
-        secret = node_secret.read(self._directory, self._settings.node_secret_file)
-        shown = node_secret.proof(secret, cluster, self._settings.node)
-        transport = GrpcTransport(cluster, self._settings.node, tls=tls, credential=shown)
+        transport = transport_as_node(self._directory, self._settings)
         seeds = self._settings.seeds
         client = ControllerClient(
             transport,

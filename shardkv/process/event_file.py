@@ -20,7 +20,7 @@ FIELDS: Final = {"number": int, "at": str, "kind": str, "text": str}
 
 
 def time_text(seconds: float) -> str:
-    """Format a Unix timestamp for an event."""
+    """Format a Unix timestamp for an event or a log line, in UTC with milliseconds."""
     at = datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds")
     return at.replace("+00:00", "Z")
 

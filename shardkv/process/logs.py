@@ -13,7 +13,6 @@ import json
 import logging
 import time
 from collections.abc import Mapping
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, Final
 
@@ -41,18 +40,12 @@ def extra_fields(record: logging.LogRecord) -> Mapping[str, object]:
     return {key: value for key, value in vars(record).items() if key not in _STANDARD_FIELDS}
 
 
-def time_of(record: logging.LogRecord) -> str:
-    """Return the record's UTC timestamp with millisecond precision."""
-    moment = datetime.fromtimestamp(record.created, UTC)
-    return moment.strftime("%Y-%m-%dT%H:%M:%S.") + f"{moment.microsecond // 1000:03d}Z"
-
-
 class TextFormatter(logging.Formatter):
     """A formatter for `time LEVEL logger message key=value ...`, with any traceback escaped."""
 
     def format(self, record: logging.LogRecord) -> str:
         parts = [
-            time_of(record),
+            time_text(record.created),
             record.levelname,
             record.name,
             shown(record.getMessage(), LINE_CHARACTERS_MAX),
@@ -69,7 +62,7 @@ class JsonFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         line: dict[str, object] = {
-            "time": time_of(record),
+            "time": time_text(record.created),
             "level": record.levelname.lower(),
             "logger": record.name,
             "message": shown(record.getMessage(), LINE_CHARACTERS_MAX),

@@ -1,16 +1,14 @@
 """Startup behavior of a node whose directory was created by `shardkv restore`."""
 
 import secrets
-import time
 from pathlib import Path
 from random import Random
 
-from labrpc.grpc.transport import GrpcTransport
 from shardctrler.client import ControllerClient
 from shardkv.admin.configuration import endpoints_of
 from shardkv.backup.replication import complete_restore, pending_plan
-from shardkv.datadir import cluster_file, location_check, node_directory, node_secret
-from shardkv.node.auth.node_tls import tls_files_of
+from shardkv.datadir import cluster_file, location_check, node_directory
+from shardkv.process.node import transport_as_node
 from shardkv.settings import sources
 from shardkv.settings.backup_settings import SAVED_KEYS
 from shardkv.settings.table import NodeConfig
@@ -42,12 +40,7 @@ def must_complete_restore(directory: Path, *, is_child: bool) -> bool:
 
 async def replicate(directory: Path, settings: NodeConfig) -> None:
     """Give the restored groups their replicas, acting with this node's credentials."""
-    files = tls_files_of(settings)
-    tls = files.dialling(time.monotonic) if files is not None else None
-    cluster = node_directory.identity(directory).cluster
-    secret = node_secret.read(directory, settings.node_secret_file)
-    proof = node_secret.proof(secret, cluster, settings.node)
-    transport = GrpcTransport(cluster, settings.node, tls=tls, credential=proof)
+    transport = transport_as_node(directory, settings)
     endpoints = endpoints_of((settings.client,))  # the plan is on the controller's first node
     client = ControllerClient(transport, endpoints, Random(secrets.randbits(64)))
     try:

@@ -7,6 +7,7 @@ contribute zeros or empty lists.
 import os
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING
 
 from labrpc.transport import Transport
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from shardkv.http.node_view import AccessStats
 
 
+@dataclass(repr=False, eq=False)  # A repr would show the secret.
 class StatusReporter:
     """The builder of one node's status reports.
 
@@ -44,33 +46,18 @@ class StatusReporter:
         secret: The secret that the cluster's nodes share. Only its fingerprint is reported.
     """
 
-    def __init__(
-        self,
-        settings: Settings,
-        cluster: bytes,
-        state: ProcessState,
-        components: Components,
-        *,
-        access: AccessFeed,
-        secret: bytes,
-        tls: NodeTls | None,
-        audit_writer: LogWriter,
-        disk_space: DiskSpace,
-        database_sizes: DatabaseSizes,
-        peer_directories: PeerDirectories,
-    ) -> None:
-        self._config = settings.config
-        self._config_warnings = settings.warnings
-        self._cluster = cluster
-        self._state = state
-        self._components = components
-        self._access = access
-        self._secret = secret
-        self._tls = tls
-        self._audit_writer = audit_writer
-        self._disk_space = disk_space
-        self._database_sizes = database_sizes
-        self._peer_directories = peer_directories
+    settings: Settings
+    cluster: bytes
+    state: ProcessState
+    components: Components
+    _: KW_ONLY
+    access: AccessFeed
+    secret: bytes
+    tls: NodeTls | None
+    audit_writer: LogWriter
+    disk_space: DiskSpace
+    database_sizes: DatabaseSizes
+    peer_directories: PeerDirectories
 
     def serve(self, transport: Transport) -> None:
         """Register the RPCs that return reports.
@@ -84,31 +71,33 @@ class StatusReporter:
         transport.serve(LOAD, _handler(self.load))
         transport.serve(STORAGE, storage)
         transport.serve(
-            DATA_DIRECTORIES, _handler(lambda: NodeLocations(self._peer_directories.known()))
+            DATA_DIRECTORIES, _handler(lambda: NodeLocations(self.peer_directories.known()))
         )
         transport.serve(ALARMS, _handler(self._alarms))
         transport.serve(LOCKS, _handler(self._held_locks))
-        backup_settings = backups.NodeSettings(tuple(settings_for_backup(self._config).items()))
+        backup_settings = backups.NodeSettings(
+            tuple(settings_for_backup(self.settings.config).items())
+        )
         transport.serve(backups.SETTINGS, _handler(lambda: backup_settings))
         transport.serve(access_protocol.VERSION, _handler(self._auth_status))
         transport.serve(admin.STATUS, _handler(self.node_status))
 
     def node_status(self) -> NodeStatus:
         """Return the node's status without its replicas."""
-        view, config = self._components.view, self._config
+        view, config = self.components.view, self.settings.config
         nodes = view.directory.nodes if view is not None else {}
         return NodeStatus(
             node=config.node,
-            cluster=self._cluster,
+            cluster=self.cluster,
             version=__version__,
             pid=os.getpid(),
-            boot=self._state.boot_id,
-            uptime_ms=self._state.uptime_ms(),
+            boot=self.state.boot_id,
+            uptime_ms=self.state.uptime_ms(),
             client=config.client,
             peer=config.peer,
             http=http_address(config),
-            nshards=self._state.shards.nshards,
-            state=self._state.phase,
+            nshards=self.state.shards.nshards,
+            state=self.state.phase,
             config_number=view.config.number if view is not None else 0,
             known=tuple((str(node), addresses.client) for node, addresses in nodes.items()),
             replicas=(),
@@ -116,16 +105,16 @@ class StatusReporter:
 
     def full_status(self) -> NodeStatus:
         """Return the node's status, including the replicas that are running."""
-        replicas = self._components.replicas
+        replicas = self.components.replicas
         return replicas.admin.full_status() if replicas is not None else self.node_status()
 
     def load(self) -> NodeLoad:
         """Return the node's request and disk sync statistics."""
-        components = self._components
+        components = self.components
         http = components.http.metrics if components.http is not None else None
         service = components.replicas.assembly.service if components.replicas is not None else None
         return node_load(
-            self._state.boot_id,
+            self.state.boot_id,
             service.metrics if service is not None else None,
             service.operations if service is not None else 0,
             (http.total, http.errors) if http is not None else (0, 0),
@@ -134,8 +123,8 @@ class StatusReporter:
 
     async def storage(self) -> NodeStorage:
         """Return the sizes of the databases and the read counters of the data database."""
-        data_bytes, log_bytes = await self._database_sizes.get()
-        databases = self._components.databases
+        data_bytes, log_bytes = await self.database_sizes.get()
+        databases = self.components.databases
         disk = databases.data_disk if databases is not None else None
         reads = (disk.buffer_reads, disk.table_reads) if disk is not None else (0, 0)
         return NodeStorage(*reads, data_bytes, log_bytes)
@@ -144,10 +133,8 @@ class StatusReporter:
         """Return the authentication and audit metrics for the HTTP server."""
         from shardkv.http.node_view import AccessStats
 
-        refusals = self._access.authenticator.audit.refusals
-        return AccessStats(
-            self._users_version(), self._access.age, refusals, self._audit_writer.lost
-        )
+        refusals = self.access.authenticator.audit.refusals
+        return AccessStats(self._users_version(), self.access.age, refusals, self.audit_writer.lost)
 
     def health_warnings(self, show_keys: bool) -> tuple[str, ...]:
         """Return the warnings that `/health` lists.
@@ -155,22 +142,22 @@ class StatusReporter:
         Args:
             show_keys: Whether the caller is allowed to see the names of all keys.
         """
-        background, authenticator = self._components.background, self._access.authenticator
-        expiring = self._tls.warnings(time.time()) if self._tls is not None else ()
+        background, authenticator = self.components.background, self.access.authenticator
+        expiring = self.tls.warnings(time.time()) if self.tls is not None else ()
         at_risk = background.maintenance.healer.warnings() if background is not None else ()
         is_open = not authenticator.has_table or authenticator.users.is_open
         return (
-            *(warning for warning in self._config_warnings if is_open or AUTH_HINT not in warning),
-            *self._disk_space.warnings,
+            *(warning for warning in self.settings.warnings if is_open or AUTH_HINT not in warning),
+            *self.disk_space.warnings,
             *expiring,
-            *((NODE_AUTH_REQUIRED,) if self._access.is_refused else ()),
+            *((NODE_AUTH_REQUIRED,) if self.access.is_refused else ()),
             *self._alarms(show_keys).messages,
             *at_risk,
         )
 
     def _alarms(self, show_keys: bool = True) -> Alarms:
         """Return warnings about diverged replicas, duplicate nodes and stuck transactions."""
-        background, replicas = self._components.background, self._components.replicas
+        background, replicas = self.components.background, self.components.replicas
         diverged = background.scrubber.warnings if background is not None else ()
         duplicates = background.duplicate_detector.warnings if background is not None else ()
         groups = replicas.assembly.groups.values() if replicas is not None else ()
@@ -179,7 +166,7 @@ class StatusReporter:
 
     def _held_locks(self) -> Locks:
         """Return the locks of the groups that this node leads."""
-        replicas = self._components.replicas
+        replicas = self.components.replicas
         groups = replicas.assembly.locks().values() if replicas is not None else ()
         held = sorted(lock for locks in groups for lock in locks)
         return Locks(len(held), sum(lock.waiting for lock in held), tuple(held[:LISTED_LOCKS_MAX]))
@@ -187,14 +174,14 @@ class StatusReporter:
     def _auth_status(self) -> access_protocol.AccessStatus:
         return access_protocol.AccessStatus(
             self._users_version(),
-            int(self._access.age * 1000),
-            secret_fingerprint(self._secret),
-            int(self._tls is not None and self._config.tls_client_auth),
+            int(self.access.age * 1000),
+            secret_fingerprint(self.secret),
+            int(self.tls is not None and self.settings.config.tls_client_auth),
         )
 
     def _users_version(self) -> int:
         """Return the version of the user table, or 0 if the node has not received one."""
-        authenticator = self._access.authenticator
+        authenticator = self.access.authenticator
         return authenticator.users.version if authenticator.has_table else 0
 
 

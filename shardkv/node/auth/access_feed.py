@@ -256,4 +256,4 @@ class AccessFeed:
 
 
 async def _no_marker() -> None:
-    """Do nothing. This is the value of `sign` until `start` provides one."""
+    """Do nothing. This is the value of `write_marker` until `start` provides one."""

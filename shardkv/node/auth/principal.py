@@ -21,9 +21,9 @@ _BOOTSTRAP_USERS: Final = UserIndex(0, OPEN)
 class Principal:
     """The caller of one request, and the client that serves it.
 
-    A long-running request, such as a stream, calls `still` before each message and waits for the
-    next one inside `while_authorized`. A removed user therefore receives no more data and gets an
-    error immediately, while other users are unaffected.
+    A long-running request, such as a stream, calls `ensure_authorized` before each message and
+    waits for the next one inside `while_authorized`. A removed user therefore receives no more data
+    and gets an error immediately, while other users are unaffected.
 
     Args:
         rule: The access rule of the call.
@@ -51,12 +51,10 @@ class Principal:
         authenticate: Callable[[], Awaitable[User]],
         audit_event: Callable[[str, str], AuditEvent],
     ) -> None:
-        self._authenticator, self._rule, self._authenticate, self._audit_event = (
-            authenticator,
-            rule,
-            authenticate,
-            audit_event,
-        )
+        self._authenticator = authenticator
+        self._rule = rule
+        self._authenticate = authenticate
+        self._audit_event = audit_event
         self._checked_users: UserIndex | None = None
         self._clerk: Store | None = None
         self.is_long_running = False
@@ -87,7 +85,7 @@ class Principal:
     async def ensure_authorized(self) -> None:
         """Authorize the request, unless that was already done against the current user table.
 
-        This also raises the errors of `who`.
+        This also raises the errors of `authenticate`.
 
         Raises:
             NotAllowed: The request is not allowed, or is no longer allowed.
@@ -121,8 +119,8 @@ class Principal:
         """Run a block that is interrupted if the caller loses its permission.
 
         The request is authorized before and after the block, and whenever the user table changes in
-        between. This raises the same errors as `still`. A generator must not yield inside the
-        block.
+        between. This raises the same errors as `ensure_authorized`. A generator must not yield
+        inside the block.
         """
         await self.ensure_authorized()
         loop = asyncio.get_running_loop()
@@ -134,7 +132,7 @@ class Principal:
             except NotAllowed as refusal:
                 allowed.reschedule(loop.time())
                 return refusal
-            except ShardKVError:  # transient: nothing is sent until `still` succeeds
+            except ShardKVError:  # transient: nothing is sent until `ensure_authorized` succeeds
                 pass
             return None
 

@@ -102,7 +102,7 @@ async def three_nodes(directory: Path, recorder: Recorder) -> AsyncIterator[list
                 _must_not_run,
             )
         )
-        nodes[-1].set_tracing(Tracing(recorder.provider, name))
+        nodes[-1]._tracing = Tracing(recorder.provider, name)  # instead of an OTLP exporter
     transport = GrpcTransport(CLUSTER, "test")
     client = ControllerClient(transport, [Address(a) for a in addresses.values()], Random(1))
     try:
