@@ -165,6 +165,6 @@ def _covers_name(prefixes: tuple[bytes, ...], key: bytes, *, whole: bool) -> boo
     return key.startswith(prefixes)
 
 
-def _partly_overlaps(beginning: bytes, others: tuple[bytes, ...]) -> bool:
+def _partly_overlaps(prefix: bytes, others: tuple[bytes, ...]) -> bool:
     """Return whether some, but not all, keys with this prefix start with one of `others`."""
-    return any(other != beginning and other.startswith(beginning) for other in others)
+    return any(other != prefix and other.startswith(prefix) for other in others)

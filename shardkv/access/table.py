@@ -134,8 +134,8 @@ class UserTable(NamedTuple):
         users = (new if user.name == new.name else user for user in self.users)
         return self._replace(users=tuple(users))
 
-    def without_user(self, gone: str) -> "UserTable":
-        return self._replace(users=tuple(user for user in self.users if user.name != gone))
+    def without_user(self, name: str) -> "UserTable":
+        return self._replace(users=tuple(user for user in self.users if user.name != name))
 
 
 OPEN: Final = UserTable(b"", (User(ANYBODY, is_operator=True),))

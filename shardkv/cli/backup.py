@@ -140,8 +140,8 @@ async def _take_backup(
         watch = asyncio.get_running_loop().create_task(_report_bytes_read(creator))
         try:
             cut = await creator.read_cut(writer, settle_seconds=wait)
-            made = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-            manifest = writer.finish(cut, cluster=conn.cluster, made=made, settings=settings)
+            created = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+            manifest = writer.finish(cut, cluster=conn.cluster, made=created, settings=settings)
         finally:
             await cancel_and_wait(watch)
         # The backup is complete, so later problems are only warnings. A scheduler would retry a
@@ -173,10 +173,10 @@ async def _fetch_settings(conn: ClusterConnection) -> BackupSettings | None:
         reply = await try_call(conn.transport, to, SETTINGS, NodeSettings, seconds=CALL_SECONDS)
         if reply is not None:
             return dict(reply.items), None
-        about = await try_call(
+        hints = await try_call(
             conn.transport, to, HINT_STATUS, HintQueueStatus, seconds=CALL_SECONDS
         )
-        return None, None if about is None else {"keep_writes": prefixes_of([about])}
+        return None, None if hints is None else {"keep_writes": prefixes_of([hints])}
 
     answers = await asyncio.gather(*map(settings_at, nodes))
     full = [one for one, _ in answers if one is not None]
@@ -201,12 +201,12 @@ async def _fetch_settings(conn: ClusterConnection) -> BackupSettings | None:
 
 async def _report_bytes_read(creator: BackupCreator) -> None:
     """Report the number of bytes read, once per second."""
-    said = 0
+    reported = 0
     while True:
         await asyncio.sleep(PROGRESS_SECONDS)
-        if creator.bytes != said:
-            said = creator.bytes
-            _report(f"{said / MIB:.0f} MiB")
+        if creator.bytes != reported:
+            reported = creator.bytes
+            _report(f"{reported / MIB:.0f} MiB")
 
 
 def _report(line: str) -> None:

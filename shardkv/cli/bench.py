@@ -169,11 +169,11 @@ async def fill(store: Store, load: Workload, rng: Random) -> None:
     capacity = FILL_BYTES_IN_FLIGHT // max(load.value_bytes, 1)
     in_flight = max(1, min(FILL_IN_FLIGHT, capacity))
 
-    async def some(first: int) -> None:
+    async def put_keys(first: int) -> None:
         for number in range(first, load.keys, in_flight):
             await store.put(_key(load, number), values.next_value())
 
-    await asyncio.gather(*(some(first) for first in range(in_flight)))
+    await asyncio.gather(*(put_keys(first) for first in range(in_flight)))
 
 
 async def measure(store: Store, load: Workload, rng: Random) -> Measurements:
@@ -187,8 +187,8 @@ async def measure(store: Store, load: Workload, rng: Random) -> Measurements:
     took: list[int] = []
     errors = 0
     began, used = time.time(), time.process_time()
-    begun = clock()
-    until = begun + load.seconds
+    sent_at = clock()
+    until = sent_at + load.seconds
 
     async def client(client_rng: Random) -> None:
         nonlocal errors
@@ -205,7 +205,7 @@ async def measure(store: Store, load: Workload, rng: Random) -> Measurements:
                 took.append(int((clock() - started) * 1e6))
 
     await asyncio.gather(*(client(Random(rng.random())) for _ in range(load.clients)))
-    seconds, used = clock() - begun, time.process_time() - used
+    seconds, used = clock() - sent_at, time.process_time() - used
     return Measurements(seconds, tuple(took), errors, began, used)
 
 

@@ -279,7 +279,7 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
         async with connect_controller(request, "ctl") as (client, conn):
             if number is not None and not dry_run:
                 await client.set_replication_factor(
-                    lambda said: updated_replication_factors(said, number, group),
+                    lambda current: updated_replication_factors(current, number, group),
                     timeout=request.timeout,
                 )
             view = await client.newest(timeout=request.timeout)
@@ -297,12 +297,14 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
                 for gid, found in leaders.items()
             }
 
-    factors, there = run(work(), write=number is not None and not dry_run)
+    factors, voter_counts = run(work(), write=number is not None and not dry_run)
     if request.as_json:
-        groups = {str(gid): {"copies": n, "wished": factors.of(gid)} for gid, n in there.items()}
+        groups = {
+            str(gid): {"copies": n, "wished": factors.of(gid)} for gid, n in voter_counts.items()
+        }
         print_json({"wished": factors.default, "groups": groups})
         return
-    for gid, count in there.items():
+    for gid, count in voter_counts.items():
         desired = factors.of(gid)
         has = "has no leader" if count is None else f"has {count} replica{'s' * (count != 1)}"
         words = f"replication factor {desired}" if desired else "replication factor not set"
@@ -310,12 +312,12 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
 
 
 def updated_replication_factors(
-    said: ReplicationFactors, number: int, group: int | None
+    factors: ReplicationFactors, number: int, group: int | None
 ) -> ReplicationFactors:
     """Return the replication factors after setting `number` for one group, or for all if None."""
     if group is None:
         return ReplicationFactors(number)
-    return said._replace(overrides={**said.overrides, group: number})
+    return factors._replace(overrides={**factors.overrides, group: number})
 
 
 @click.command(

@@ -47,8 +47,8 @@ def delete_selected(
         if isinstance(error, ShardKVError):
             error.deleted = None  # The message below has the count.
         end = report_for(error)
-        least = "at least " if end.status is Exit.UNKNOWN else ""
-        message = f"stopped after deleting {least}{_format_key_count(deleted)}: {end.message}"
+        qualifier = "at least " if end.status is Exit.UNKNOWN else ""
+        message = f"stopped after deleting {qualifier}{_format_key_count(deleted)}: {end.message}"
         raise Failure(end.status, message, end.code, "run the command again to continue") from None
     print_result(request, {"deleted": deleted}, f"deleted {_format_key_count(deleted)}\n")
 

@@ -214,8 +214,8 @@ class Probes:
     def longest(self, since: float, shards: frozenset[int] | None = None) -> float:
         """Return the longest time that a probe of these shards was in flight after `since`."""
         took = [
-            ended - max(begun, since)
-            for shard, begun, ended in self.done
+            ended - max(started, since)
+            for shard, started, ended in self.done
             if ended > since and (shards is None or shard in shards)
         ]
         return max(took, default=0.0)
@@ -277,14 +277,14 @@ class Cluster:
     async def grow(self, size: int) -> None:
         """Add nodes until there are `size`, with the commands that an operator would use."""
         for node in list(self.clients)[INITIAL_NODES + len(self._joined) : size]:
-            made = await _shardkv(
+            process = await _shardkv(
                 "init", "--data", str(self.directory / node), "--node", node,
                 "--client", self.clients[node], "--join", self.clients["n1"], "--timeout", "60",
                 stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE,
             )  # fmt: skip
-            _, said = await made.communicate()  # start instructions or an error message
-            if made.returncode:
-                raise DemoFailed(f"`shardkv init` failed for {node}: {said.decode().strip()}")
+            _, errors = await process.communicate()  # start instructions or an error message
+            if process.returncode:
+                raise DemoFailed(f"`shardkv init` failed for {node}: {errors.decode().strip()}")
             self._joined.append(node)
             await self.restart(node)
 
@@ -451,9 +451,9 @@ class Workload:
 
     async def _probe(self, shard: int, key: bytes) -> None:
         while not self._stopping:
-            begun = self._loop.time()
+            started = self._loop.time()
             await retry_until_answered(partial(self._clerks[-1].get, key), reads=True)
-            self.probes.done.append((shard, begun, self._loop.time()))
+            self.probes.done.append((shard, started, self._loop.time()))
             await asyncio.sleep(PROBE_PAUSE_SECONDS)
 
 
@@ -572,7 +572,7 @@ class Demo:
         self._log(f"kill -9 of {node}, the leader of group 1")
 
         async def served() -> bool:
-            return shards <= {shard for shard, begun, _ in load.probes.done if begun > killed}
+            return shards <= {shard for shard, started, _ in load.probes.done if started > killed}
 
         await self._wait_until("failover to complete", served, load)
         outage = load.probes.longest(killed, shards)
@@ -753,16 +753,16 @@ def check_counter(log: bytes, appended: list[int], unknown: set[tuple[int, int]]
     """
     lines = [tuple(map(int, line.split())) for line in log.splitlines()]
     for number, last in enumerate(appended):
-        there = [line for clerk, line in lines if clerk == number]
-        expected = [n for n in range(1, last + 1) if n in there or (number, n) not in unknown]
-        if there != expected:
+        own_lines = [line for clerk, line in lines if clerk == number]
+        expected = [n for n in range(1, last + 1) if n in own_lines or (number, n) not in unknown]
+        if own_lines != expected:
             at = next(
-                (i for i, (a, b) in enumerate(zip(there, expected, strict=False)) if a != b),
-                min(len(there), len(expected)),
+                (i for i, (a, b) in enumerate(zip(own_lines, expected, strict=False)) if a != b),
+                min(len(own_lines), len(expected)),
             )
             raise DemoFailed(
                 f"clerk {number}: append {at + 1} of the counter log is "
-                f"{there[at] if at < len(there) else 'missing'}, not "
+                f"{own_lines[at] if at < len(own_lines) else 'missing'}, not "
                 f"{expected[at] if at < len(expected) else 'absent'}"
             )
     return len(lines)
@@ -793,17 +793,17 @@ def run(*, base_port: int, keep: Path | None, report: Callable[[str], None]) -> 
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, lambda *_: signal.raise_signal(signal.SIGINT))
-    stays = True
+    keep_data = True
     try:
         with asyncio.Runner(loop_factory=loop_factory()) as runner:
             status = runner.run(_run(directory, base_port, report))
         was_initialized = file_checks.exists(directory / cluster_file.NAME)
-        stays = keep is not None or (status != 0 and was_initialized)
+        keep_data = keep is not None or (status != 0 and was_initialized)
     except KeyboardInterrupt:  # An interrupted run leaves nothing to investigate.
-        stays = keep is not None
+        keep_data = keep is not None
         raise
     finally:
-        if stays:
+        if keep_data:
             report(f"data and logs are kept in {directory}: {_disk_usage(directory) / 1e9:.1f} GB")
         else:
             shutil.rmtree(directory)

@@ -271,7 +271,7 @@ def export(
     place: str,
     kind: str | None,
     keep_ttl: bool | None,
-    how: ReadOptions,
+    options: ReadOptions,
 ) -> None:
     """Export the keys and files that start with PREFIX to DIRECTORY/keys.jsonl.
 
@@ -291,13 +291,13 @@ def export(
     """
     to = place if place == STANDARD_OUTPUT else PathType().convert(place, None, None)
     if kind is not None:
-        work = _export_plain(request, os.fsencode(prefix), to, how, kind, keep_ttl is not False)
+        work = _export_plain(request, os.fsencode(prefix), to, options, kind, keep_ttl is not False)
     else:
-        work = _export(request, os.fsencode(prefix), to, how, bool(keep_ttl))
-        if (meant := FORMAT_OF_SUFFIX.get(Path(to).suffix.lower())) and not is_stream(to):
+        work = _export(request, os.fsencode(prefix), to, options, bool(keep_ttl))
+        if (implied := FORMAT_OF_SUFFIX.get(Path(to).suffix.lower())) and not is_stream(to):
             click.echo(
                 f"shardkv export: warning: {shown(place)} is used as a directory; add "
-                f"--format {meant} to write a file",
+                f"--format {implied} to write a file",
                 err=True,
             )
     if descriptor_of(to) != 1:
@@ -329,7 +329,7 @@ def _print_summary(request: Request, summary: _Summary) -> None:
 
 
 async def _export_plain(
-    request: Request, prefix: bytes, to: str | Path, how: ReadOptions, kind: str, keep_ttl: bool
+    request: Request, prefix: bytes, to: str | Path, options: ReadOptions, kind: str, keep_ttl: bool
 ) -> _Summary:
     from shardkv.client.import_export import export_rows
 
@@ -337,19 +337,19 @@ async def _export_plain(
     async with request.store() as store:
         with _progress_line() as show:
             result, omitted = await export_rows(
-                store, prefix, to, kind, keep_ttl=keep_ttl, advance=show, **how
+                store, prefix, to, kind, keep_ttl=keep_ttl, advance=show, **options
             )
     return _Summary(result, omitted, time.monotonic() - started)
 
 
 async def _export(
-    request: Request, prefix: bytes, to: str | Path, how: ReadOptions, keep_ttl: bool
+    request: Request, prefix: bytes, to: str | Path, options: ReadOptions, keep_ttl: bool
 ) -> _Summary:
     started = time.monotonic()
     async with request.store() as store:
         with ExportWriter(to, prefix, keep_ttl=keep_ttl) as writer, _progress_line() as show:
-            listing = store.list_for_export(prefix, **how)
-            rows = with_siblings(request, store, prefix, True, how, listing)
+            listing = store.list_for_export(prefix, **options)
+            rows = with_siblings(request, store, prefix, True, options, listing)
             result, omitted = await write_rows(store, rows, writer, keep_ttl=keep_ttl, show=show)
     return _Summary(result, omitted, time.monotonic() - started)
 

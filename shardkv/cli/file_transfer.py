@@ -48,15 +48,17 @@ class Skipped(NamedTuple):
 
 def skipped_for(name: bytes, error: Exception) -> Skipped:
     """Describe a file or key that was skipped because of an error."""
-    shows = shown(name, NAME_SHOWN_CHARACTERS_MAX)
+    display_name = shown(name, NAME_SHOWN_CHARACTERS_MAX)
     match error:
         case OSError():
             why = error.strerror or str(error)
-            return Skipped(shows, why, why, is_lost=not isinstance(error, NothingToWrite))
+            return Skipped(display_name, why, why, is_lost=not isinstance(error, NothingToWrite))
         case ValueTooLong():
-            return Skipped(shows, str(error), f"larger than {VALUE_BYTES_MAX} bytes")
+            return Skipped(display_name, str(error), f"larger than {VALUE_BYTES_MAX} bytes")
         case _:
-            return Skipped(shows, str(error), f"with a key longer than {KEY_BYTES_MAX} bytes")
+            return Skipped(
+                display_name, str(error), f"with a key longer than {KEY_BYTES_MAX} bytes"
+            )
 
 
 def summarize_skipped(skipped: Sequence[Skipped]) -> list[str]:
@@ -115,8 +117,8 @@ def progress(
         TransferSpeedColumn,
     )
 
-    bytes_too = (DownloadColumn(binary_units=True), TransferSpeedColumn(), TimeRemainingColumn())
-    columns = (BarColumn(), *bytes_too) if in_bytes else Progress.get_default_columns()
+    byte_columns = (DownloadColumn(binary_units=True), TransferSpeedColumn(), TimeRemainingColumn())
+    columns = (BarColumn(), *byte_columns) if in_bytes else Progress.get_default_columns()
     with Progress(*columns, console=Console(stderr=True)) as bar:
         task = bar.add_task(label, total=total or None)
         yield lambda size: bar.advance(task, size)
@@ -159,12 +161,12 @@ async def upload_stream(
     Raises:
         OSError: The descriptor cannot be read.
     """
-    coming = select.poll()
-    coming.register(handle, select.POLLIN)
+    poller = select.poll()
+    poller.register(handle, select.POLLIN)
     wanted = True
 
     def piece() -> bytes:
-        while not coming.poll(POLL_SECONDS * 1000):
+        while not poller.poll(POLL_SECONDS * 1000):
             if not wanted:  # Otherwise this thread would block process exit until data arrives.
                 return b""
         return os.read(handle, PIECE_BYTES)

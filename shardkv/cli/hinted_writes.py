@@ -27,12 +27,12 @@ async def hinted_writes_by_node(
     """Return the hint queue status of each node that reports one."""
     clients = [status.client for status in found.seen.values() if status is not None]
     answers = await call_all(conn.transport, clients, HINT_STATUS, HintQueueStatus)
-    return {about.node: about for about in answers.values() if isinstance(about, HintQueueStatus)}
+    return {queue.node: queue for queue in answers.values() if isinstance(queue, HintQueueStatus)}
 
 
 def prefixes_of(statuses: Iterable[HintQueueStatus]) -> tuple[str, ...]:
     """Return the union of the nodes' hinted handoff prefixes, in the syntax of the setting."""
-    return tuple(sorted({prefix or EVERY_KEY for about in statuses for prefix in about.prefixes}))
+    return tuple(sorted({prefix or EVERY_KEY for queue in statuses for prefix in queue.prefixes}))
 
 
 def prefix_mismatches(queues: Mapping[str, HintQueueStatus]) -> list[str]:
@@ -41,8 +41,8 @@ def prefix_mismatches(queues: Mapping[str, HintQueueStatus]) -> list[str]:
     return [
         f"hinted_handoff_prefixes is [{', '.join(own)}] on {node}, but [{', '.join(every)}] "
         "across all nodes"
-        for node, about in queues.items()
-        if (own := prefixes_of([about])) != every and EVERY_KEY not in own
+        for node, queue in queues.items()
+        if (own := prefixes_of([queue])) != every and EVERY_KEY not in own
     ]
 
 
@@ -60,8 +60,8 @@ async def backup_warnings(conn: ClusterConnection) -> list[str]:
     """Return warnings about acknowledged writes that a backup starting now would miss."""
     found = await conn.survey()
     queues = await hinted_writes_by_node(conn, found)
-    lacking = [f"not in this backup: {line}" for one in queues.values() for line in one.warnings]
-    return lacking + [line for node in found.silent for line in _unresponsive_warning(node, queues)]
+    omitted = [f"not in this backup: {line}" for one in queues.values() for line in one.warnings]
+    return omitted + [line for node in found.silent for line in _unresponsive_warning(node, queues)]
 
 
 async def wait_for_handoff(
@@ -76,24 +76,24 @@ async def wait_for_handoff(
         Unfinished: The node still has hinted writes at the deadline, or it is stopped and its local
             directory contains some.
     """
-    loop, said = asyncio.get_running_loop(), 0
-    keeps: HintQueueStatus | None = None
+    loop, reported = asyncio.get_running_loop(), 0
+    queue: HintQueueStatus | None = None
     while True:
         found = await conn.survey()
         queues = await hinted_writes_by_node(conn, found)
-        keeps = queues.get(node, keeps)  # A node that stops responding may still hold its writes.
-        if keeps is None or not keeps.keys or deadline is None:
+        queue = queues.get(node, queue)  # A node that stops responding may still hold its writes.
+        if queue is None or not queue.keys or deadline is None:
             break
         if loop.time() >= deadline:
             raise Unfinished(
-                f"{keeps.warnings[0]}; leave the node running until the target groups have a quorum"
+                f"{queue.warnings[0]}; leave the node running until the target groups have a quorum"
             )
-        if keeps.keys != said:
-            said = keeps.keys
-            report(f"waiting: {keeps.warnings[0]}")
+        if queue.keys != reported:
+            reported = queue.keys
+            report(f"waiting: {queue.warnings[0]}")
         await asyncio.sleep(POLL_SECONDS)
-    if keeps is not None:
-        for line in keeps.warnings:
+    if queue is not None:
+        for line in queue.warnings:
             report(line)
     elif node in found.silent and _unresponsive_warning(node, queues):
         left = await pending_on_disk(conn, node, report)
@@ -116,11 +116,12 @@ async def pending_on_disk(conn: ClusterConnection, node: str, report: ProgressCa
         except (DataUnusable, DataInUse, offline.NoRoom, OSError):
             break  # The directory is remote or missing; warn below.
         if left.cluster == conn.cluster:
+            if not left.hinted_keys:
+                return ""
             keys = f"{left.hinted_keys:,} key" + "s" * (left.hinted_keys != 1)
-            how = f"run `{home.command}` to deliver them"
             return (
-                f"{node} holds undelivered hinted writes to {keys}, stored on no other disk; {how}"
-                * bool(left.hinted_keys)
+                f"{node} holds undelivered hinted writes to {keys}, stored on no other disk; "
+                f"run `{home.command}` to deliver them"
             )
     for line in _unresponsive_warning(node, await hinted_writes_by_node(conn, found)):
         report(line)

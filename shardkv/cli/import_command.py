@@ -190,8 +190,8 @@ def _resolve_export_path(source: Path) -> Path:
     from shardkv.cli.export_command import NAME, PARTIAL, is_export
 
     names = [entry.name for entry in source.iterdir()] if file_checks.is_dir(source) else []
-    alone = [name for name in names if not name.startswith(PARTIAL)] == [NAME]
-    if alone and is_export(source / NAME):
+    is_only_file = [name for name in names if not name.startswith(PARTIAL)] == [NAME]
+    if is_only_file and is_export(source / NAME):
         return source / NAME
     return source
 
@@ -388,7 +388,7 @@ async def put_files(
     """
     tally = ImportProgress()
     waiting = iter(paths)
-    alone = asyncio.Semaphore(LARGE_UPLOADS_MAX)
+    large_uploads = asyncio.Semaphore(LARGE_UPLOADS_MAX)
     semaphore = _ByteSemaphore(BYTES_IN_FLIGHT_MAX)
     started = time.monotonic()
 
@@ -397,7 +397,7 @@ async def put_files(
             key = prefix + os.fsencode(file.relative_to(directory))
             try:
                 if files is not None and _is_large_file(file):
-                    async with alone:
+                    async with large_uploads:
                         size = await upload_file(files, file, key)
                 else:
                     data = read_file(file)

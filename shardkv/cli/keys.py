@@ -220,7 +220,12 @@ Examples:
 @read_options
 @cluster_options
 def get(
-    request: Request, key: str, shows_life: bool, shows_all: bool, escaped: bool, how: ReadOptions
+    request: Request,
+    key: str,
+    shows_life: bool,
+    shows_all: bool,
+    escaped: bool,
+    options: ReadOptions,
 ) -> None:
     """Print the value of KEY to standard output, byte for byte.
 
@@ -230,12 +235,12 @@ def get(
     Exits with status 1 if KEY does not exist, and 3 if no replica is fresh enough for a stale read.
     """
     name = key_bytes(key, escaped=escaped)
-    if shows_life and (how["consistency"] != "linearizable" or how["max_age"] is not None):
+    if shows_life and (options["consistency"] != "linearizable" or options["max_age"] is not None):
         raise click.UsageError(
             "--ttl reads from the leader and cannot be combined with --consistency"
         )
     if shows_all:
-        if shows_life or how["consistency"] != "linearizable":
+        if shows_life or options["consistency"] != "linearizable":
             raise click.UsageError(
                 "--all reads from the leader and cannot be combined with --consistency or --ttl"
             )
@@ -246,7 +251,7 @@ def get(
     if shows_life:
         row = run_on_store(request, lambda kv: kv.get_with_ttl(name), check_lock=True)
     else:
-        row = run_on_store(request, lambda kv: kv.get_row(name, **how), check_lock=True)
+        row = run_on_store(request, lambda kv: kv.get_row(name, **options), check_lock=True)
     if row.value is None:
         absent = not_found(name)
         if "\\" in key and not escaped:
@@ -264,8 +269,8 @@ def get(
         sys.stdout.buffer.write(row.value)
     elif _is_text(row.value):
         sys.stdout.buffer.write(row.value.removesuffix(b"\n") + b"\n")
-    elif (made_by := _redis_commands(row.value)) is not None:
-        click.echo("\n".join(made_by))
+    elif (commands := _redis_commands(row.value)) is not None:
+        click.echo("\n".join(commands))
     else:  # Binary output could leave the terminal unusable.
         size = f"{len(row.value)} bytes of binary data"
         click.echo(
@@ -583,7 +588,7 @@ def list_(
     copies: bool,
     everything: bool,
     escaped: bool,
-    how: ReadOptions,
+    options: ReadOptions,
 ) -> None:
     """List the keys that start with PREFIX, or all keys, in byte order.
 
@@ -606,7 +611,7 @@ def list_(
     if everything and (copies or not is_whole):
         raise click.UsageError("--all cannot be combined with --copies, --limit or --after")
     if copies:
-        if values or how["consistency"] != "linearizable":
+        if values or options["consistency"] != "linearizable":
             raise click.UsageError("--copies cannot be combined with --values or --consistency")
         keys = run_on_store(request, lambda kv: kv.with_copies(begin), check_lock=True)
         for key in [key for key in keys if above is None or key > above][:limit]:
@@ -619,18 +624,18 @@ def list_(
         count = 0
         async with request.store() as store:
             if everything:
-                rows = with_siblings(request, store, begin, values, how)
+                rows = with_siblings(request, store, begin, values, options)
             else:
                 rows = store.list(
                     begin, start=low, end=high, reverse=reverse, delimiter=separator,
-                    after=above, limit=limit, values=values, **how,
+                    after=above, limit=limit, values=values, **options,
                 )  # fmt: skip
             async for row in rows:
                 _print_row(row, request.as_json)
                 count += 1
             if is_whole and not everything:
                 sys.stdout.flush()
-                await warn_of_unlisted(store, begin, how)
+                await warn_of_unlisted(store, begin, options)
         return count
 
     if not run(work()):

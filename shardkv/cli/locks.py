@@ -145,9 +145,9 @@ async def _list_locks(request: Request) -> None:
             sys.stdout.write(f"{name}\t{value}\t{lock.waiting} waiting\n")
     if more := sum(one.held for one in answers) - len(found):
         click.echo(f"shardkv lock: and {more} more", err=True)
-    if mute := len(replies) - len(answers):
+    if silent := len(replies) - len(answers):
         click.echo(
-            f"shardkv lock: {mute} of {len(replies)} nodes did not report their locks", err=True
+            f"shardkv lock: {silent} of {len(replies)} nodes did not report their locks", err=True
         )
 
 
@@ -260,7 +260,7 @@ async def _run_with_lease(
             async with request.store(writes=True) as store, store.lease(ttl) as lease:
                 await lease.put(key, value)
                 signals.queue_signals()  # Signals now go to the command.
-                keeping = start_background_task(
+                restorer = start_background_task(
                     _restore_on_expiry(store, lease, key, value),
                     "an expired lease key will not be rewritten",
                 )
@@ -269,7 +269,7 @@ async def _run_with_lease(
                 )
                 # Let a signal interrupt the cleanup if the cluster is unresponsive.
                 signals.cancel_on_signal()
-                await cancel_and_wait(keeping)
+                await cancel_and_wait(restorer)
                 assert code is not None, "a command without a deadline cannot time out"
                 return code
         except asyncio.CancelledError:

@@ -86,12 +86,14 @@ def login(request: Request, name: str | None) -> None:
             ]
     if name not in (None, tokens[0].name):
         raise usage_error(f"the token belongs to another user, {tokens[0].name}")
-    token, who = _first_accepted(request, tokens)
+    token, identity = _first_accepted(request, tokens)
     if token != tokens[0]:
         click.echo(f"warning: {credentials.STORED_WITH_BOM.format(name=name)}", err=True)
     save_token(found.cluster, token)
     print_result(
-        request, user_json(who), f"logged in as {who.name}, who may {format_permissions(who)}\n"
+        request,
+        user_json(identity),
+        f"logged in as {identity.name}, who may {format_permissions(identity)}\n",
     )
     _warn_if_env_overrides()
 
@@ -101,13 +103,13 @@ def _first_accepted(request: Request, tokens: Sequence[Credential]) -> tuple[Cre
     clear = credentials.allows_cleartext_login(sources.environment())
     for token in tokens:
         try:
-            who = run(current_identity(request, Login(token, allow_cleartext=clear)))
+            identity = run(current_identity(request, Login(token, allow_cleartext=clear)))
         except TokenExpired:
             raise
         except WrongLogin:
             continue
-        if who.name == token.name:  # A cluster without authentication ignores a wrong secret.
-            return token, who
+        if identity.name == token.name:  # A cluster without authentication ignores a wrong secret.
+            return token, identity
     raise WrongLogin
 
 
@@ -119,11 +121,9 @@ def logout(request: Request) -> None:
     Copies of the token file remain valid. To revoke them, run `shardkv user password`.
     """
     file = token_file(run(discover_cluster(request)).cluster)
-    was_there = file_checks.exists(file)
+    existed = file_checks.exists(file)
     file.unlink(missing_ok=True)
-    print_result(
-        request, {"logged_out": was_there}, "logged out\n" if was_there else "not logged in\n"
-    )
+    print_result(request, {"logged_out": existed}, "logged out\n" if existed else "not logged in\n")
     _warn_if_env_overrides()
 
 
@@ -131,20 +131,24 @@ def logout(request: Request) -> None:
 @cluster_options
 def whoami(request: Request) -> None:
     """Show the authenticated user and its permissions."""
-    who = run(current_identity(request))
-    why = " (not logged in)" if who.name == ANYBODY else ""
-    print_result(request, user_json(who), f"{who.name}{why} may {format_permissions(who)}\n")
+    identity = run(current_identity(request))
+    why = " (not logged in)" if identity.name == ANYBODY else ""
+    print_result(
+        request, user_json(identity), f"{identity.name}{why} may {format_permissions(identity)}\n"
+    )
 
 
 async def current_identity(request: Request, login: Login | None = None) -> Identity:
     """Return the caller's authenticated identity. Raises NotLoggedIn or Unavailable."""
     async with connect_cluster(request, "whoami", login) as conn:
-        who = conn.identity or await fetch_identity(conn.transport, conn.addresses, request.timeout)
-    if who is None:
+        identity = conn.identity or await fetch_identity(
+            conn.transport, conn.addresses, request.timeout
+        )
+    if identity is None:
         raise Unavailable(
             "the node did not report your identity; it is still starting or runs an older version"
         )
-    return who
+    return identity
 
 
 def read_password(prompt: str) -> StdinSecret:

@@ -321,13 +321,13 @@ def _usage_outcome(error: click.ClickException, arguments: Sequence[str]) -> _Ou
     command = context.command_path if context is not None else _command_name(arguments)
     message = " ".join(error.format_message().split()).rstrip(".")
     hint = f"see `{command} --help`"
-    meant = None
+    suggestion = None
     if context is not None and isinstance(error, click.NoSuchOption):
-        meant = hints.for_option(error.option_name, context)
+        suggestion = hints.for_option(error.option_name, context)
         # Omit Click's own suggestions, which are based only on spelling.
-        message = error.message.rstrip(".") + (f"; {meant}" if meant else "")
-    if context is not None and not meant and (about := hints.for_stray_words(error, context)):
-        hint += f"; {about}"
+        message = error.message.rstrip(".") + (f"; {suggestion}" if suggestion else "")
+    if context is not None and not suggestion and (advice := hints.for_stray_words(error, context)):
+        hint += f"; {advice}"
     return _Outcome(Exit.USAGE, ErrorReport(Exit.USAGE, "UsageError", message, hint), command)
 
 

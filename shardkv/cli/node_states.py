@@ -92,9 +92,9 @@ def drain(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
     async def work() -> dict[str, dict[int, str]]:
         deadline = asyncio.get_running_loop().time() + request.timeout
         progress = partial(print_progress, "drain")
-        reaching = replace(request, timeout=min(request.timeout, TIMEOUT_SECONDS))
+        connect_request = replace(request, timeout=min(request.timeout, TIMEOUT_SECONDS))
         moved = {}
-        async with connect_controller(reaching, "ctl") as (client, conn):
+        async with connect_controller(connect_request, "ctl") as (client, conn):
             conn.require_operator()
             command = Drain(client, conn.transport, nodes, deadline=deadline, progress=progress)
             if dry_run:
@@ -121,8 +121,8 @@ def _print_drained(request: Request, moved: Mapping[str, Mapping[int, str]]) -> 
         print_json(document | {"nodes": nodes})
         return
     for node, targets in moved.items():
-        went = ", ".join(f"{title(gid)} to {to}" for gid, to in sorted(targets.items()))
-        sys.stdout.write(f"{node} holds no replica{f': {went}' if went else ''}\n")
+        moves = ", ".join(f"{title(gid)} to {to}" for gid, to in sorted(targets.items()))
+        sys.stdout.write(f"{node} holds no replica{f': {moves}' if moves else ''}\n")
 
 
 def _set_states(

@@ -390,8 +390,8 @@ def up(
     def warn(line: str) -> None:
         click.echo(f"shardkv up: {line}", err=True)
 
-    way = "with --base-port" if is_new else f"in {SETTINGS_FILE} in the node's directory"
-    with port_conflict_hint(way):
+    advice = "with --base-port" if is_new else f"in {SETTINGS_FILE} in the node's directory"
+    with port_conflict_hint(advice):
         return launch(plan, report=report, warn=warn, redis=redis)
 
 
@@ -531,11 +531,13 @@ def default_address(node: str, known: Mapping[str, str]) -> str | None:
         ConfigError: The nodes are on different machines, so there is no default.
     """
     place = _address_from_number(node, known)
-    far = [there for there in known.values() if not values.is_loopback(values.host_of(there))]
-    if place is None and far:
+    remote = [
+        address for address in known.values() if not values.is_loopback(values.host_of(address))
+    ]
+    if place is None and remote:
         raise ConfigError(
             "--client is required because the other nodes are on separate machines, such as "
-            f"{far[0]}; pass the HOST:PORT at which they can reach {node}"
+            f"{remote[0]}; pass the HOST:PORT at which they can reach {node}"
         )
     return place
 
@@ -588,7 +590,7 @@ async def _query_cluster(
             *(check_join_auth(transport, to, found, proves=proves) for to in endpoints)
         )
         seen = await fetch_statuses(transport, endpoints)
-        kept = await call_all(transport, endpoints, HINT_STATUS, HintQueueStatus)
+        queues = await call_all(transport, endpoints, HINT_STATUS, HintQueueStatus)
         known = {
             name: client
             for status in seen.values()
@@ -605,9 +607,9 @@ async def _query_cluster(
         client = addresses["client"]
         displaced = tuple(name for name, at in known.items() if name != node and at == client)
         if displaced:
-            there = (await fetch_statuses(transport, [client]))[client]
-            if isinstance(there, NodeStatus | Refused):
-                name = there.node if isinstance(there, NodeStatus) else displaced[0]
+            occupant = (await fetch_statuses(transport, [client]))[client]
+            if isinstance(occupant, NodeStatus | Refused):
+                name = occupant.node if isinstance(occupant, NodeStatus) else displaced[0]
                 raise refused(
                     f"{client} is the address of node {name}, which is running; choose another "
                     "--client"
@@ -619,7 +621,7 @@ async def _query_cluster(
     if shards is None:
         raise refused("no running node reported its status; try again")
     seeds = tuple(dict.fromkeys((*known.values(), *endpoints)))
-    keeps = prefixes_of(about for about in kept.values() if isinstance(about, HintQueueStatus))
+    prefixes = prefixes_of(queue for queue in queues.values() if isinstance(queue, HintQueueStatus))
     return DiscoveredCluster(
-        answered[0].cluster, shards, seeds, secret, keeps, displaced
+        answered[0].cluster, shards, seeds, secret, prefixes, displaced
     ), addresses

@@ -169,7 +169,7 @@ class ReadOptions(TypedDict):
 
 
 def read_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the read options to a command, and pass them as a `ReadOptions` named `how`."""
+    """Add the read options to a command, and pass them as a `ReadOptions` named `options`."""
 
     @click.option(
         "--consistency",
@@ -189,8 +189,8 @@ def read_options(command: Callable[..., Any]) -> Callable[..., Any]:
         chosen = REPLICAS.get(consistency, consistency)
         if max_age is not None and chosen != "stale":
             raise click.UsageError("--max-age requires --consistency stale (or one)")
-        how = ReadOptions(consistency=ONE if consistency == ONE else chosen, max_age=max_age)
-        return command(*args, how=how, **kwargs)
+        options = ReadOptions(consistency=ONE if consistency == ONE else chosen, max_age=max_age)
+        return command(*args, options=options, **kwargs)
 
     return reading
 

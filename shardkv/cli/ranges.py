@@ -57,7 +57,7 @@ def count(
     start: str | None,
     end: str | None,
     escaped: bool,
-    how: ReadOptions,
+    options: ReadOptions,
 ) -> None:
     """Count the keys that start with PREFIX, or all keys.
 
@@ -66,7 +66,7 @@ def count(
     """
     begin = key_bytes(prefix, escaped=escaped)
     low, high = optional_key(start, escaped), optional_key(end, escaped)
-    keys = run_on_store(request, lambda kv: kv.count(begin, start=low, end=high, **how))
+    keys = run_on_store(request, lambda kv: kv.count(begin, start=low, end=high, **options))
     print_result(request, {"count": keys}, f"{keys}\n")
     if not keys:
         explain_empty("count", prefix, low, high)

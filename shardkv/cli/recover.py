@@ -89,7 +89,7 @@ class ReachableCluster(NamedTuple):
         record = self.view.directory.groups.get(GroupId(gid))
         if record is None or record.uuid == RETIRED:
             groups = self.view.directory.groups.items()
-            known = ", ".join(str(known) for known, there in groups if there.uuid != RETIRED)
+            known = ", ".join(str(known) for known, group in groups if group.uuid != RETIRED)
             raise refused(f"group {gid} does not exist; known groups: {known or 'none'}")
         return record
 

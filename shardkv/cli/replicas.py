@@ -212,7 +212,7 @@ def wait(request: Request) -> None:
 
     async def work() -> tuple[int, ...]:
         clock = asyncio.get_running_loop().time
-        deadline, said = clock() + request.timeout, ""
+        deadline, reported = clock() + request.timeout, ""
         while True:
             try:
                 once = changed(request, timeout=deadline - clock(), retries_connect=False)
@@ -223,9 +223,9 @@ def wait(request: Request) -> None:
                 # Keep waiting if no node responds or there is no leader.
                 if clock() + POLL_SECONDS >= deadline:
                     raise
-                if str(error) != said:
-                    said = str(error)
-                    print_progress("wait", f"waiting: {said}")
+                if str(error) != reported:
+                    reported = str(error)
+                    print_progress("wait", f"waiting: {reported}")
             await asyncio.sleep(POLL_SECONDS)
 
     fragile = run(work())
@@ -333,14 +333,14 @@ def print_dry_run(request: Request, lines: Sequence[str]) -> None:
 @asynccontextmanager
 async def _relocation(request: Request, verb: str) -> AsyncIterator[Relocation]:
     deadline = asyncio.get_running_loop().time() + request.timeout
-    reaching = changed(request, timeout=min(request.timeout, TIMEOUT_SECONDS))
-    async with connect_controller(reaching, "ctl") as (client, conn):
+    connect_request = changed(request, timeout=min(request.timeout, TIMEOUT_SECONDS))
+    async with connect_controller(connect_request, "ctl") as (client, conn):
         if verb != "wait":
             conn.require_operator()
         yield await Relocation.create(
             client,
             conn.transport,
-            timeout=reaching.timeout,
+            timeout=connect_request.timeout,
             deadline=deadline,
             progress=partial(print_progress, verb),
         )

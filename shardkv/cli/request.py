@@ -245,8 +245,8 @@ class Seconds(click.ParamType[float]):
 
     name = "seconds"
 
-    def __init__(self, most: float = TIMEOUT_SECONDS_MAX, *, allow_zero: bool = False) -> None:
-        self._most, self._allow_zero = most, allow_zero
+    def __init__(self, maximum: float = TIMEOUT_SECONDS_MAX, *, allow_zero: bool = False) -> None:
+        self._maximum, self._allow_zero = maximum, allow_zero
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
@@ -256,11 +256,11 @@ class Seconds(click.ParamType[float]):
         text = str(value)
         found = _SECONDS.fullmatch(text)
         seconds = float(found[1]) * _UNITS[found[2]] if found else math.nan
-        if not 0 <= seconds <= self._most or (seconds == 0 and not self._allow_zero):
-            least = "from 0" if self._allow_zero else "above 0"
+        if not 0 <= seconds <= self._maximum or (seconds == 0 and not self._allow_zero):
+            lower_bound = "from 0" if self._allow_zero else "above 0"
             self.fail(
-                f"{quoted(text)} must be a number of seconds {least}, at most {self._most:.12g}, "
-                "such as 2.5, or with a unit, such as 500ms, 5m, 12h or 7d",
+                f"{quoted(text)} must be a number of seconds {lower_bound}, at most "
+                f"{self._maximum:.12g}, such as 2.5, or with a unit, such as 500ms, 5m, 12h or 7d",
                 param,
                 ctx,
             )
@@ -330,7 +330,7 @@ def cluster_options_with_timeout(seconds: float) -> Callable[[Callable[..., R]],
         )
         @click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
         @wraps(command)
-        def asking(
+        def with_request(
             *args: Any,
             endpoints: str | None,
             timeout: float,
@@ -347,7 +347,7 @@ def cluster_options_with_timeout(seconds: float) -> Callable[[Callable[..., R]],
             request = Request(endpoints, timeout, as_json, tls, token_file, retries_connect)
             return command(request, *args, **kwargs)
 
-        return asking
+        return with_request
 
     return decorate
 

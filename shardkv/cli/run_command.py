@@ -58,40 +58,40 @@ async def run_while(
     """
     supervisor.adopt_orphans()  # in case the supervisor is killed
     read_end, write_end = _pipe()
-    heard, says = _pipe()
-    program = (sys.executable, "-I", "-S", supervisor.__file__, str(read_end), str(says))
+    result_read, result_write = _pipe()
+    program = (sys.executable, "-I", "-S", supervisor.__file__, str(read_end), str(result_write))
     try:
         process = await asyncio.create_subprocess_exec(
             *(*program, str(_terminal_job()), f"{grace_seconds:.3f}", *command),
             stdin=None if given is None else asyncio.subprocess.PIPE,
             env={**environment(), **more},
-            pass_fds=(read_end, says),
+            pass_fds=(read_end, result_write),
             process_group=0,
         )
     except BaseException:
-        for end in (write_end, heard):
+        for end in (write_end, result_read):
             os.close(end)
         raise
     finally:
         os.close(read_end)
-        os.close(says)
+        os.close(result_write)
     ended = asyncio.ensure_future(process.communicate(given))
     try:
         await _drive_supervisor(ended, until, write_end, signals)
     finally:
         os.close(write_end)  # To the supervisor, this looks as if this process had been killed.
         await asyncio.wait([ended])
-        said = os.read(heard, 4096).split()
-        os.close(heard)
-    if not said:
+        result = os.read(result_read, 4096).split()
+        os.close(result_read)
+    if not result:
         await asyncio.to_thread(supervisor.terminate_descendants, grace_seconds)
         return -signal.SIGKILL
-    if said[0] == b"refused":
-        number = int(said[1])
+    if result[0] == b"refused":
+        number = int(result[1])
         why = os.strerror(number)
         click.echo(f"shardkv: cannot run {shown(os.fsencode(command[0]))}: {why}", err=True)
         return EXIT_NOT_FOUND if number == errno.ENOENT else EXIT_NOT_EXECUTABLE
-    return int(said[1]) if said[0] == b"ended" else None
+    return int(result[1]) if result[0] == b"ended" else None
 
 
 async def _drive_supervisor(

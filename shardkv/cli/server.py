@@ -195,13 +195,13 @@ def own_addresses(address: str | None, given: Mapping[str, RawValue]) -> dict[st
             f"on all interfaces, set {sources.variable('listen_host')}={host}"
         )
     found = {"client": client}
-    for key, further in PORT_OFFSETS.items():
-        if key not in given and int(port) + further > PORT_MAX:
+    for key, offset in PORT_OFFSETS.items():
+        if key not in given and int(port) + offset > PORT_MAX:
             raise ConfigError(
-                f"{where} {client}: a port above {PORT_MAX - further} requires "
+                f"{where} {client}: a port above {PORT_MAX - offset} requires "
                 f"{sources.variable(key)} to be set"
             )
-        found[key] = given[key].joined if key in given else f"{host}:{int(port) + further}"
+        found[key] = given[key].joined if key in given else f"{host}:{int(port) + offset}"
     return found
 
 

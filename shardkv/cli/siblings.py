@@ -23,7 +23,7 @@ async def with_siblings(
     store: "Clerk",
     prefix: bytes,
     values: bool,
-    how: ReadOptions,
+    options: ReadOptions,
     listing: AsyncIterator[Listed] | None = None,
 ) -> AsyncIterator[Listed]:
     """Yield the keys with this prefix and then their siblings, or warn that those are missing.
@@ -33,10 +33,10 @@ async def with_siblings(
     """
     from shardkv.client.export_listing import unlisted_siblings
 
-    async for row in listing or store.list(prefix, values=values, **how):
+    async for row in listing or store.list(prefix, values=values, **options):
         yield row
     try:
-        async for row in unlisted_siblings(store, prefix, values, **how):
+        async for row in unlisted_siblings(store, prefix, values, **options):
             yield row
     except NotAllowed:
         if await _accepts_hinted_writes(request, prefix):
@@ -47,12 +47,12 @@ async def with_siblings(
             )
 
 
-async def warn_of_unlisted(store: "Clerk", prefix: bytes, how: ReadOptions) -> None:
+async def warn_of_unlisted(store: "Clerk", prefix: bytes, options: ReadOptions) -> None:
     """Warn if a plain listing of the prefix omitted siblings."""
     from shardkv.client.export_listing import unlisted_siblings
 
     try:
-        count = sum([1 async for _ in unlisted_siblings(store, prefix, False, **how)])
+        count = sum([1 async for _ in unlisted_siblings(store, prefix, False, **options)])
     except NotAllowed:
         return  # the user asked only for the keys; `--all` explains the missing permission
     if count:
@@ -67,5 +67,5 @@ async def _accepts_hinted_writes(request: Request, prefix: bytes) -> bool:
 
     async with connect_cluster(request, "cli") as conn:
         nodes = await hinted_writes_by_node(conn, await conn.survey())
-    covered = [each.encode() for about in nodes.values() for each in about.prefixes]
+    covered = [each.encode() for queue in nodes.values() for each in queue.prefixes]
     return any(each.startswith(prefix) or prefix.startswith(each) for each in covered)

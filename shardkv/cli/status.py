@@ -141,12 +141,12 @@ def merge_event_logs(logs: Iterable[Sequence[dict[str, Any]]]) -> list[dict[str,
     first, *others = logs
     found = list(first)
     times = {event["text"]: _event_time(event) for event in found}
-    ways = {_aspect(event): event["is"] for event in found if _aspect(event)}
+    states = {_aspect(event): event["is"] for event in found if _aspect(event)}
     for event in sorted((event for log in others for event in log), key=_event_time):
         before, at, aspect = times.get(event["text"]), _event_time(event), _aspect(event)
         if aspect is not None:
-            known = ways.get(aspect) == event["is"]
-            ways[aspect] = event["is"]
+            known = states.get(aspect) == event["is"]
+            states[aspect] = event["is"]
         else:
             known = before is not None and (
                 event["kind"] in UNIQUE_KINDS or (at - before).total_seconds() < DEDUP_SECONDS
@@ -334,11 +334,11 @@ class StatusView:
         self.nodes = [status for status in found.seen.values() if status is not None]
         at_risk = report.at_risk if report is not None else ()
         self.kept = kept
-        keeping = [line for about in kept.values() for line in about.warnings]
+        hint_warnings = [line for queue in kept.values() for line in queue.warnings]
         self.warnings = (
             *under_replication_warnings(found.view, self.nodes),
             *at_risk,
-            *keeping,
+            *hint_warnings,
             *prefix_mismatches(kept),
         )
         self.spare = spare_node_advice(found.view, self.nodes)
@@ -358,10 +358,10 @@ class StatusView:
         self.liveness_by_node = node_liveness(
             [node.node for node in self.nodes], self.silent, report
         )
-        there = {r.gid for node in self.nodes for r in node.replicas if not r.superseded}
+        running = {r.gid for node in self.nodes for r in node.replicas if not r.superseded}
         config = () if found.config is None else (CONTROLLER, *found.config.groups)
-        self.gids = sorted(there.union(config))  # All nodes of a group may be unresponsive.
-        self.unjoined = there.difference(config) if config else set()
+        self.gids = sorted(running.union(config))  # All nodes of a group may be unresponsive.
+        self.unjoined = running.difference(config) if config else set()
         """Groups that are running but are not in the configuration."""
 
     def replicas(self, gid: int) -> list[tuple[NodeStatus, ReplicaStatus]]:
@@ -622,12 +622,12 @@ class StatusView:
             if replica.stopped:
                 word += " stopped"
             words.append(word + (" learner" if node.node in learners else ""))
-        there = {node.node for node, _ in self.replicas(gid)}
+        running = {node.node for node, _ in self.replicas(gid)}
         named = (*leader.voters, *leader.learners) if leader is not None else ()
         words += [
             f"{member.node} {'unresponsive' if member.node in self.silent else 'missing'}"
             for member in named
-            if member.node not in there
+            if member.node not in running
         ]
         return words
 

@@ -129,14 +129,14 @@ def terminate_descendants(grace_seconds: float) -> None:
         reap()
         left = descendants(os.getpid())
         is_over = time.monotonic() >= until
-        heard = [
+        delivered = [
             send_signal(pid, number)
             for pid in left
             if is_over or pid not in signaled
             for number in ((signal.SIGKILL,) if is_over else (signal.SIGTERM, signal.SIGCONT))
         ]
         signaled |= left.keys()
-        if not left or (is_over and not any(heard)):
+        if not left or (is_over and not any(delivered)):
             break
         time.sleep(POLL_SECONDS)
     reap()
@@ -239,8 +239,8 @@ class Supervisor:
 
 if __name__ == "__main__":
     from_parent, to_parent, job, grace_seconds = sys.argv[1:5]
-    said = Supervisor(int(from_parent), int(to_parent), int(job), float(grace_seconds)).run(
+    result = Supervisor(int(from_parent), int(to_parent), int(job), float(grace_seconds)).run(
         [os.fsencode(word) for word in sys.argv[5:]]
     )
     with contextlib.suppress(BrokenPipeError):  # The parent has exited.
-        os.write(int(to_parent), said.encode())
+        os.write(int(to_parent), result.encode())

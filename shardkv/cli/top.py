@@ -316,8 +316,8 @@ def _handle_quit_keys() -> Iterator[None]:
         signal.raise_signal(signal.SIGINT)
 
     def pressed() -> None:
-        said = os.read(keyboard, 64)
-        if not said or any(key in b"qQ\x04" for key in said):
+        typed = os.read(keyboard, 64)
+        if not typed or any(key in b"qQ\x04" for key in typed):
             end()
 
     before = termios.tcgetattr(keyboard) if sys.stdin.isatty() else None

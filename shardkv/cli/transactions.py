@@ -342,10 +342,10 @@ async def _send_batches(
                 raise
         except ShardKVError as error:
             return _split_by_shard(operations, shards, error)
-    for shard, mine in by_shard.items():
-        part = ShardBatch(shard, tuple(mine))
+    for shard, shard_operations in by_shard.items():
+        part = ShardBatch(shard, tuple(shard_operations))
         try:
-            parts.append(part._replace(versions=tuple(await store.batch(mine))))
+            parts.append(part._replace(versions=tuple(await store.batch(shard_operations))))
         except ShardKVError as error:
             parts.append(part._replace(error=error))
     return tuple(parts)

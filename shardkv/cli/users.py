@@ -123,10 +123,10 @@ def operator_options(command: Callable[..., None]) -> Callable[..., None]:
     )
     @cluster_options
     @wraps(command)
-    def asking(request: Request, *args: Any, as_node: Path | None, **kwargs: Any) -> None:
+    def with_node(request: Request, *args: Any, as_node: Path | None, **kwargs: Any) -> None:
         command(dataclasses.replace(request, as_node=as_node), *args, **kwargs)
 
-    return asking
+    return with_node
 
 
 def permission_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -166,7 +166,7 @@ def permission_options(command: Callable[..., None]) -> Callable[..., None]:
     )
     @escaped_option
     @wraps(command)
-    def granting(
+    def with_permissions(
         *args: Any,
         read: Sequence[str],
         write: Sequence[str],
@@ -189,7 +189,7 @@ def permission_options(command: Callable[..., None]) -> Callable[..., None]:
         writes = _prefixes("--write", write, write_all, escaped)
         command(*args, permissions=UserPermissions(operate, reads, writes, backup), **kwargs)
 
-    return granting
+    return with_permissions
 
 
 expires_option = single_option(
@@ -714,8 +714,8 @@ def _expiry(lifetime: float | None) -> int:
 def _new_password(name: str) -> str:
     if name == ANYBODY:
         raise refused(f"{ANYBODY} represents unauthenticated clients and cannot have credentials")
-    least = tokens.PASSWORD_CHARACTERS_MIN
-    typed = read_password(f"New password for {name} (at least {least} characters): ").text
+    minimum = tokens.PASSWORD_CHARACTERS_MIN
+    typed = read_password(f"New password for {name} (at least {minimum} characters): ").text
     try:
         tokens.check_password(typed)
     except InvalidArgument as error:
@@ -735,11 +735,11 @@ def _log_in(request: Request, done: _AppliedChange, name: str, typed: str) -> li
     """
     table, file = done.changed.users.table, token_file(done.cluster)
     try:
-        was_kept = read_token_file(file).name == name
+        was_saved = read_token_file(file).name == name
     except ConfigError:
-        was_kept = False
-    was_nobody = done.by_anybody or request.as_node is not None
-    if not was_kept and not (was_nobody and edits.require_user(table, name).is_operator):
+        was_saved = False
+    had_no_user = done.by_anybody or request.as_node is not None
+    if not was_saved and not (had_no_user and edits.require_user(table, name).is_operator):
         return []
     try:
         save_token(done.cluster, tokens.derive_credential(name, typed, table.salt))
@@ -762,14 +762,14 @@ def _token_file(file: Path | None, token: Credential) -> Iterator[Callable[[], N
         )
     if file is not None and (str(file) == "-" or file_checks.lexists(file)):
         raise usage_error(f"{shown(str(file))}: a token can only be written to a new file")
-    made: list[Path] = []
+    created: list[Path] = []
 
     def write() -> None:
         if file is not None:
             with os.fdopen(
                 os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w"
             ) as stream:
-                made.append(file)
+                created.append(file)
                 stream.write(token.token + "\n")
                 stream.flush()
                 os.fsync(stream.fileno())
@@ -780,7 +780,7 @@ def _token_file(file: Path | None, token: Credential) -> Iterator[Callable[[], N
         yield write
     except (ShardKVError, ShardCtrlerError, OSError) as error:
         if not isinstance(error, ChangeUnknown):
-            for one in made:
+            for one in created:
                 one.unlink()
         raise
 
@@ -808,12 +808,12 @@ def _describe_credentials(one: User) -> str:
     if one.name == ANYBODY:
         return "no credentials"
     held = _count_secrets(one, SecretKind.TOKEN)
-    ways = ["a password"] * _count_secrets(one, SecretKind.PASSWORD)
-    ways += [] if not held else ["a token" if held == 1 else f"{held} tokens"]
+    methods = ["a password"] * _count_secrets(one, SecretKind.PASSWORD)
+    methods += [] if not held else ["a token" if held == 1 else f"{held} tokens"]
     if expired := sum(token.is_expired(time.time()) for token in one.tokens):
-        ways[-1] += " (expired)" if expired == held else f" ({expired} expired)"
-    ways += [f"a certificate for {shown(name)}" for name in one.certificates]
-    return ", ".join(ways) or "nothing"
+        methods[-1] += " (expired)" if expired == held else f" ({expired} expired)"
+    methods += [f"a certificate for {shown(name)}" for name in one.certificates]
+    return ", ".join(methods) or "nothing"
 
 
 def _user_details(one: User) -> dict[str, object]:

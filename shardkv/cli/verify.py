@@ -102,13 +102,13 @@ def format_comparison(found: Comparison) -> list[str]:
     if found.failure:
         return [f"{name}: not compared: {found.failure}"]
     verdict = found.verdict
-    odd = [one.node for one in verdict.divergent]
-    agreeing = sorted(node for node in found.digests if node not in odd)
+    divergent = [one.node for one in verdict.divergent]
+    agreeing = sorted(node for node in found.digests if node not in divergent)
     what = "" if gid == 0 else f"{found.shards} shards "
     output = []
     if not _differs(found) and (len(agreeing) > 1 or not found.skipped):
-        how = "identical on" if len(agreeing) > 1 else "only on"
-        output.append(f"{name}: {what}{how} {', '.join(agreeing)} at entry {found.index}")
+        relation = "identical on" if len(agreeing) > 1 else "only on"
+        output.append(f"{name}: {what}{relation} {', '.join(agreeing)} at entry {found.index}")
     for one in verdict.divergent:
         output.append(
             f"{name}: {one.node} differs from {', '.join(agreeing)} at entry {found.index}"
@@ -124,14 +124,14 @@ def format_comparison(found: Comparison) -> list[str]:
     return output + [f"{name}: {node} not compared: {why}" for node, why in found.skipped.items()]
 
 
-def repair_command(gid: int, odd: DivergentReplica) -> str:
+def repair_command(gid: int, divergent: DivergentReplica) -> str:
     """Return the command that replaces a divergent replica.
 
     The replica is removed first, so that it can never send its state to the replacement.
     """
     return (
-        f"`shardkv ctl remove-replica {gid} {odd.node} --few-copies && "
-        f"shardkv ctl add-replica {gid} {odd.node}`"
+        f"`shardkv ctl remove-replica {gid} {divergent.node} --few-copies && "
+        f"shardkv ctl add-replica {gid} {divergent.node}`"
     )
 
 

@@ -166,7 +166,7 @@ class App:
     def __init__(
         self,
         routes: Iterable["Route"],
-        measures: HttpMetrics,
+        metrics: HttpMetrics,
         authenticator: RequestAuthenticator,
         *,
         host: str | None,
@@ -175,14 +175,14 @@ class App:
         self._exact: dict[bytes, Methods] = {}
         below: dict[bytes, Methods] = {}
         for route in routes:
-            path, is_beginning, _ = route.path.partition("{")
-            methods = (below if is_beginning else self._exact).setdefault(path.encode(), {})
+            path, is_prefix, _ = route.path.partition("{")
+            methods = (below if is_prefix else self._exact).setdefault(path.encode(), {})
             methods[route.method] = route
             if route.method == "GET":
                 methods["HEAD"] = route
         self._by_prefix = tuple(below.items())
         self._tracing = tracing
-        self._metrics = measures
+        self._metrics = metrics
         self._authenticator = authenticator
         self._host = host
         self._budget = BodyBudget()
@@ -193,7 +193,7 @@ class App:
         kind = "other" if route is None else route.kind
         if request.query and kind == "get" and b"wait=" in request.query:
             kind = "wait"  # A long poll's duration says nothing about the node's latency.
-        begun = self._metrics.start_request()
+        started = self._metrics.start_request()
         status = CLIENT_CLOSED_STATUS
         try:
             reply = await (
@@ -210,7 +210,7 @@ class App:
         except ClientGone:
             log.debug("client disconnected before the response was sent")
         finally:
-            self._metrics.end_request(kind, status, begun)
+            self._metrics.end_request(kind, status, started)
 
     def _match(self, raw: bytes) -> tuple[Methods, bytes]:
         """Return the routes that match a raw path (possibly none), and the rest of the path."""
@@ -358,16 +358,16 @@ def _is_event_source(headers: Headers) -> bool:
 def _trace_attributes(request: Request) -> dict[str, str | int]:
     """Return a request's trace attributes, omitting anything that could hold a key or value."""
     peer = request.connection.peer
-    about: dict[str, str | int] = {
+    attributes: dict[str, str | int] = {
         "url.scheme": peer.scheme,
         "network.protocol.version": request.version,
     }
     if request.query:
-        about["url.query"] = "REDACTED"
+        attributes["url.query"] = "REDACTED"
     for name, place in (("server", peer.server), ("client", peer.client)):
         if place is not None:
-            about |= {f"{name}.address": place[0], f"{name}.port": place[1]}
-    return about
+            attributes |= {f"{name}.address": place[0], f"{name}.port": place[1]}
+    return attributes
 
 
 def method_not_allowed(handlers: Iterable[str]) -> Reply:

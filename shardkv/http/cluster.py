@@ -88,7 +88,7 @@ def cluster_document(
         "outage": describe_outages(tuple(missing.values()), commands, _gids(view, now)) or None,
         "warnings": [
             *(now.health.at_risk if now.health is not None else ()),
-            *(line for about in now.kept.values() if about is not None for line in about.warnings),
+            *(line for queue in now.kept.values() if queue is not None for line in queue.warnings),
         ],
         "healing": list(now.health.planned_steps) if now.health is not None else [],
         "balance": balance_json(now.balance),
@@ -142,14 +142,14 @@ def storage_json(stored: NodeStorage | None) -> dict[str, Any]:
     }
 
 
-def hinted_writes_json(about: HintQueueStatus | None) -> dict[str, Any] | None:
+def hinted_writes_json(queue: HintQueueStatus | None) -> dict[str, Any] | None:
     """Return a node's undelivered hinted writes and the prefixes for which it accepts them."""
-    return about and {
-        "prefixes": list(about.prefixes),
-        "keys": about.keys,
-        "bytes": about.size,
-        "oldest_seconds": about.age_ms / 1000 if about.keys else None,
-        "damaged": about.damaged,
+    return queue and {
+        "prefixes": list(queue.prefixes),
+        "keys": queue.keys,
+        "bytes": queue.size,
+        "oldest_seconds": queue.age_ms / 1000 if queue.keys else None,
+        "damaged": queue.damaged,
     }
 
 

@@ -204,12 +204,12 @@ class ClusterMonitor:
         seen: dict[str, NodeStatus | None] = {context.node: context.status()}
         loads: dict[str, NodeLoad | None] = {context.node: context.load()}
         storage: dict[str, NodeStorage | None] = {context.node: stored}
-        kept = {context.node: context.hint_status()}
+        hint_queues = {context.node: context.hint_status()}
         for name, reply in zip(others, answers, strict=True):
-            seen[name], loads[name], storage[name], kept[name] = reply
+            seen[name], loads[name], storage[name], hint_queues[name] = reply
             if (status := seen[name]) is not None and status.node != name:
                 # Another node has taken over the address, so this node counts as unresponsive.
-                seen[name] = loads[name] = storage[name] = kept[name] = None
+                seen[name] = loads[name] = storage[name] = hint_queues[name] = None
         names = sorted(seen)
         for name in names:
             if seen[name] is not None:
@@ -221,7 +221,7 @@ class ClusterMonitor:
             {name: at for name, at in self._last_seen.items() if name in seen},
             health,
             storage,
-            kept,
+            hint_queues,
             await fetch_balance(context.transport, seen, RPC_SECONDS),
         )
         if self._sample is not None:
@@ -245,8 +245,8 @@ class ClusterMonitor:
 
     def _baseline_sample(self, now: float) -> Sample | None:
         """Return the baseline for rates: the newest sample about 1 second old, or the oldest."""
-        least = now - POLL_SECONDS + FAST_POLL_SECONDS / 2
-        while len(self._recent_samples) > 1 and self._recent_samples[1].at <= least:
+        cutoff = now - POLL_SECONDS + FAST_POLL_SECONDS / 2
+        while len(self._recent_samples) > 1 and self._recent_samples[1].at <= cutoff:
             self._recent_samples.popleft()
         return self._recent_samples[0] if self._recent_samples else None
 

@@ -89,15 +89,15 @@ class Condition(NamedTuple):
         """
         match, none_match, modified = self.match, self.none_match, state.modified
         if match is not None:
-            is_meant = match.matches(state) and bool(state.tags)
+            matches = match.matches(state) and bool(state.tags)
         else:
             since = self.unmodified_since
             if since is None or modified is None:
                 # A value has no date, and may have replaced the file that the writer expects.
-                is_meant = since is None or reads or state.is_free
+                matches = since is None or reads or state.is_free
             else:
-                is_meant = modified <= since
-        if not is_meant:
+                matches = modified <= since
+        if not matches:
             return PreconditionResult.FAILED
         if none_match is not None:
             is_known = none_match.matches(state) and not state.is_free

@@ -89,16 +89,16 @@ class FileHandlers:
         now = self._wall_clock()
         # `Last-Modified` must not be later than the response (RFC 9110, section 8.8.2.1).
         state = ResourceState((info.etag.encode(),), int(min(info.modified, now)))
-        about = _validator_headers(state)
+        validators = _validator_headers(state)
         match condition.evaluate(state, reads=True):
             case PreconditionResult.FAILED:
                 raise _precondition_failed(state)
             case PreconditionResult.NOT_MODIFIED:
-                return Reply(304, b"", about)
+                return Reply(304, b"", validators)
         if request.method == "HEAD":  # `Range` applies only to GET (section 14.2).
             nothing = _iter_body(source, b"", 0)
             return StreamingReply(
-                OCTETS, nothing, lambda: None, 200, _with_length(about, info.size)
+                OCTETS, nothing, lambda: None, 200, _with_length(validators, info.size)
             )
         part = (
             parse_range(request.headers, info.size)
@@ -106,7 +106,7 @@ class FileHandlers:
             else None
         )
         size = info.size if part is None else part.end - part.begin
-        headers = _with_length(about, size)
+        headers = _with_length(validators, size)
         if part is not None:
             source.seek(part.begin)
             place = b"bytes %d-%d/%d" % (part.begin, part.end - 1, info.size)
@@ -285,8 +285,8 @@ def _step_timeout(request: RequestContext) -> float:
 
 
 def _file_json(info: FileInfo) -> dict[str, object]:
-    about = {"size": info.size, "modified": info.modified, "etag": info.etag}
-    return {**bytes_field("key", info.key), **about, "version": info.version}
+    fields = {"size": info.size, "modified": info.modified, "etag": info.etag}
+    return {**bytes_field("key", info.key), **fields, "version": info.version}
 
 
 def _quoted_etag(state: ResourceState) -> bytes:
@@ -301,8 +301,8 @@ def _validator_headers(state: ResourceState) -> Headers:
     )
 
 
-def _with_length(about: Headers, size: int) -> Headers:
-    return (*about, (b"content-length", b"%d" % size))
+def _with_length(validators: Headers, size: int) -> Headers:
+    return (*validators, (b"content-length", b"%d" % size))
 
 
 async def _iter_body(source: FileReader, first: bytes, size: int) -> AsyncIterator[bytes]:

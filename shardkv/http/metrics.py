@@ -56,12 +56,12 @@ class HttpMetrics:
         self.in_flight += 1
         return self._clock()
 
-    def end_request(self, kind: str, status: int, begun: float) -> None:
+    def end_request(self, kind: str, status: int, started: float) -> None:
         """Record the end of a request.
 
         Args:
             kind: The route's metric label, from a small fixed set.
-            begun: The value that `start_request` returned.
+            started: The value that `start_request` returned.
         """
         self.in_flight -= 1
         label = (kind, status)
@@ -69,7 +69,7 @@ class HttpMetrics:
         histogram = self.latency.get(kind)
         if histogram is None:
             histogram = self.latency[kind] = Histogram()
-        histogram.observe(self._clock() - begun)
+        histogram.observe(self._clock() - started)
 
     @property
     def total(self) -> int:
@@ -225,24 +225,24 @@ def _access_metrics(access: AccessStats) -> Iterator[Family]:
 
 
 def _hinted_write_metrics(hint_queue: HintedWriteQueue) -> Iterator[Family]:
-    about = hint_queue.status()
+    status = hint_queue.status()
     yield _gauge(
         "shardkv_kept_keys",
         "Number of keys with hinted writes stored only on this node.",
-        about.keys,
+        status.keys,
     )
     yield _gauge(
-        "shardkv_kept_bytes", "Approximate size of the hinted writes in bytes.", about.size
+        "shardkv_kept_bytes", "Approximate size of the hinted writes in bytes.", status.size
     )
     yield _gauge(
         "shardkv_kept_age_seconds",
         "Age of the oldest hinted write in seconds.",
-        about.age_ms / 1000,
+        status.age_ms / 1000,
     )
     yield _gauge(
         "shardkv_kept_damaged",
         "Number of hinted writes that are corrupt and cannot be read.",
-        about.damaged,
+        status.damaged,
     )
     yield _counters(
         "shardkv_kept_writes",
@@ -267,22 +267,22 @@ def _scrubber_metrics(compared: int, differing: int) -> Iterator[Family]:
 
 
 def _http(http: HttpStats) -> Iterator[Family]:
-    measures = http.metrics
+    metrics = http.metrics
     requests = CounterMetricFamily(
         "shardkv_http_requests", "Completed HTTP requests; status 499 means that the client "
         "disconnected first.",
         labels=("kind", "status"),
     )  # fmt: skip
-    for (kind, status), count in sorted(measures.requests.items()):
+    for (kind, status), count in sorted(metrics.requests.items()):
         requests.add_metric((kind, str(status)), count)
     yield requests
     yield _histograms(
         "shardkv_http_request_seconds", "HTTP request latency, from receiving the headers to the "
         "end of the response.",
-        "kind", measures.latency,
+        "kind", metrics.latency,
     )  # fmt: skip
     yield _gauge(
-        "shardkv_http_requests_under_way", "Number of HTTP requests in flight.", measures.in_flight
+        "shardkv_http_requests_under_way", "Number of HTTP requests in flight.", metrics.in_flight
     )
     yield _gauge("shardkv_http_connections", "Number of open HTTP connections.", http.connections)
     yield _counters(

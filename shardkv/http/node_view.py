@@ -126,8 +126,8 @@ class RunningNode(NamedTuple):
         ]
         outage = survey.outage_reason() if survey is not None else ""
         few = under_replication_warnings(self.view, [self.start.status()])
-        kept = self.hint_status()
-        return (*few, *missing, *([outage] if outage else []), *(kept.warnings if kept else ()))
+        hints = self.hint_status()
+        return (*few, *missing, *([outage] if outage else []), *(hints.warnings if hints else ()))
 
     def unserved_shards(self) -> Mapping[int, Sequence[int]]:
         """See `unserved_here`."""
@@ -137,8 +137,10 @@ class RunningNode(NamedTuple):
     def replication_factor_of(self, gid: int) -> int:
         """Return a group's desired replication factor, or 0 if none is set."""
         view = self.view
-        takes_part = view is not None and gid in (CONTROLLER, *view.config.groups)
-        return desired_replication(view.directory).of(gid) if view is not None and takes_part else 0
+        is_configured = view is not None and gid in (CONTROLLER, *view.config.groups)
+        return (
+            desired_replication(view.directory).of(gid) if view is not None and is_configured else 0
+        )
 
     def _replicas(self) -> Iterable[LocalGroupView]:
         for gid, replica in sorted(self.host.replicas.items()):

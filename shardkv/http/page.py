@@ -124,13 +124,15 @@ class WebUiHandlers:
 def build_asset(name: str, body: bytes) -> Asset:
     """Compress a file, and compute its headers and ETags."""
     digest = blake2b(body, digest_size=12).hexdigest().encode()
-    kept = b"public, max-age=31536000, immutable" if name.startswith(ASSETS_PREFIX) else b"no-cache"
+    cache_control = (
+        b"public, max-age=31536000, immutable" if name.startswith(ASSETS_PREFIX) else b"no-cache"
+    )
     return Asset(
         body,
         compress(body, _GZIP_LEVEL, mtime=0),
         (
             (b"content-type", TYPES[Path(name).suffix].encode()),
-            (b"cache-control", kept),
+            (b"cache-control", cache_control),
         ),
         b'"%b"' % digest,
         b'"%b-gzip"' % digest,

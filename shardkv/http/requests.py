@@ -402,10 +402,10 @@ async def while_connected(request: Request, half_close_seconds: float) -> AsyncI
     loop = asyncio.get_running_loop()
     leaving = loop.create_task(request.wait_closed(half_close_seconds))
     try:
-        async with asyncio.timeout(None) as there:
+        async with asyncio.timeout(None) as scope:
 
             def left(_: object) -> None:
-                there.reschedule(loop.time())
+                scope.reschedule(loop.time())
 
             leaving.add_done_callback(left)
             try:
@@ -413,7 +413,7 @@ async def while_connected(request: Request, half_close_seconds: float) -> AsyncI
             finally:
                 leaving.remove_done_callback(left)
     except TimeoutError:
-        if there.expired():
+        if scope.expired():
             raise (ClientGone if request.is_closed else HalfClosed) from None
         raise
     finally:

@@ -43,8 +43,8 @@ class SiblingHandlers:
         negotiate_media_type(request.headers, JSON)
         clerk = self._clerk(request.principal)
         keys = await clerk.with_copies(query.get("prefix", b""), timeout=timeout)
-        some = [bytes_field("key", key) for key in keys[:PAGE_ROWS_MAX]]
-        return json_reply({"keys": some, "count": len(keys)})
+        listed = [bytes_field("key", key) for key in keys[:PAGE_ROWS_MAX]]
+        return json_reply({"keys": listed, "count": len(keys)})
 
     async def get(self, request: RequestContext) -> Reply:
         """Handle `GET /copies/{key}`: return the key and its siblings."""

@@ -246,8 +246,8 @@ def json_keys(value: object, what: str) -> tuple[bytes, ...]:
 
 def _parse_list(value: object, what: str) -> list[object]:
     if type(value) is not list or len(value) > TRANSACTION_OPERATIONS_MAX:
-        most = TRANSACTION_OPERATIONS_MAX
-        raise BadRequest(f"field {quoted(what)} must be a list of at most {most} items")
+        maximum = TRANSACTION_OPERATIONS_MAX
+        raise BadRequest(f"field {quoted(what)} must be a list of at most {maximum} items")
     return value
 
 

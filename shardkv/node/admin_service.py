@@ -246,17 +246,19 @@ class AdminService:
         """
         core = replica.core
         voters = core.membership.voters
-        staying = [member.id for member in voters if member.id not in remove]
-        if not staying or (len(staying) == len(voters) and not adding):
+        remaining = [member.id for member in voters if member.id not in remove]
+        if not remaining or (len(remaining) == len(voters) and not adding):
             return  # the voters do not change, or another check rejects the change
         active_since = asyncio.get_running_loop().time() - core.config.election_seconds_max
-        heard = {replica.id: True}  # possibly live replica -> whether it has responded in this term
+        responded = {
+            replica.id: True
+        }  # possibly live replica -> whether it has responded in this term
         for id, progress in core.progress.items():
             if progress.last_contact >= active_since and not progress.lost_data:
-                heard[id] = progress.acked_round > 0
-        count = len(staying) + adding
-        reason = quorum_risk(count, sum(heard.get(id, False) for id in staying) + adding)
-        if reason and not quorum_risk(count, sum(id in heard for id in staying) + adding):
+                responded[id] = progress.acked_round > 0
+        count = len(remaining) + adding
+        reason = quorum_risk(count, sum(responded.get(id, False) for id in remaining) + adding)
+        if reason and not quorum_risk(count, sum(id in responded for id in remaining) + adding):
             raise Refused(
                 "ABORTED",
                 "the leader was just elected and does not know yet which members are alive",

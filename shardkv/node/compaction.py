@@ -252,13 +252,13 @@ class Compactor:
         for piece in pieces:
             if not requested and self._requested.is_set():
                 break
-            begun = self._clock()
+            started = self._clock()
             try:
                 shrunk = await database.space.compact(piece)
             except CompactionDeferred as reason:  # a smaller piece may still fit
                 deferred = str(reason)
                 continue
-            took = self._clock() - begun
+            took = self._clock() - started
             done, expected, freed = done + 1, expected + piece.dead, freed + shrunk
             seconds += took
             database.dead_bytes -= piece.dead

@@ -181,11 +181,13 @@ class EventRecorder:
             if 0 < node.silent_seconds < UNRESPONSIVE_SECONDS:
                 continue
             before = self._node_conditions.get(node.node)
-            way = NodeCondition(node.silent_seconds > 0, not node.has_disk_space, not node.quick)
-            if way.silent and before is not None:
-                way = before._replace(silent=True)
-            self._node_conditions[node.node] = way
-            notices += _health_events(node, before, way)
+            condition = NodeCondition(
+                node.silent_seconds > 0, not node.has_disk_space, not node.quick
+            )
+            if condition.silent and before is not None:
+                condition = before._replace(silent=True)
+            self._node_conditions[node.node] = condition
+            notices += _health_events(node, before, condition)
         view = self._context.view()
         if not notices or view is None:
             return

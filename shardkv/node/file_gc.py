@@ -89,7 +89,7 @@ class _DeleteProgress(NamedTuple):
     """How many of those chunks no longer existed."""
 
 
-async def _yield_to_clients(begun: float) -> None:
+async def _yield_to_clients(started: float) -> None:
     """Let the event loop run between two shards, and pause if the search since `begun` was slow.
 
     Even an empty shard can be slow to search, because LevelDB steps over all deleted rows that
@@ -97,7 +97,7 @@ async def _yield_to_clients(begun: float) -> None:
     iterations of the loop, so it would wait for as many searches if there were no pause.
     """
     await asyncio.sleep(0)  # also makes uvloop update its cached time
-    took = asyncio.get_running_loop().time() - begun
+    took = asyncio.get_running_loop().time() - started
     if took > SLOW_SEARCH_SECONDS:
         await asyncio.sleep(took)
 
@@ -134,7 +134,7 @@ class FileGarbageCollector:
             shard = ShardId((begin.shard + turn) % nshards)
             lo = begin.key if turn == 0 else None
             hi = begin.key if turn == nshards else None
-            begun = loop.time()
+            started = loop.time()
             for key, version, value in self._iter_records(shard, lo, hi):
                 # A client can write anything under this prefix. An invalid record must not block
                 # the others.
@@ -148,9 +148,9 @@ class FileGarbageCollector:
                 except ShardKVError as error:  # retry in the next scan
                     log.debug("garbage collection of file %s postponed: %s", file, error)
                 await asyncio.sleep(PAUSE_SECONDS)
-                begun = loop.time()
+                started = loop.time()
             if self._server.machine.serves(shard):
-                await _yield_to_clients(begun)
+                await _yield_to_clients(started)
 
     def _iter_records(
         self, shard: ShardId, after: bytes | None, end: bytes | None
@@ -160,12 +160,12 @@ class FileGarbageCollector:
         Each batch of records is read from the current state.
         """
         while True:
-            some = self._read_record_batch(shard, after)
-            for after, version, value in some:
+            records = self._read_record_batch(shard, after)
+            for after, version, value in records:
                 if end is not None and after > end:
                     return
                 yield after, version, value
-            if not some:
+            if not records:
                 return
 
     def _read_record_batch(

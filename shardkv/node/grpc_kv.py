@@ -154,14 +154,14 @@ class TypedAuthenticator:
 
         return TypedService(store, self._status, self._limits, principal)
 
-    def _authenticate(self, asking: CallerInfo) -> Awaitable[User]:
+    def _authenticate(self, caller: CallerInfo) -> Awaitable[User]:
         # A credential overrides the certificate, whose names are expensive to get.
-        shown = asking.authorization
-        return self._logins.authenticate(shown, asking.address, () if shown else asking.names)
+        shown = caller.authorization
+        return self._logins.authenticate(shown, caller.address, () if shown else caller.names)
 
 
-def _audit_event(asking: CallerInfo, method: str, name: str, action: str) -> AuditEvent:
-    return AuditEvent(name, asking.address, "grpc", action or method)
+def _audit_event(caller: CallerInfo, method: str, name: str, action: str) -> AuditEvent:
+    return AuditEvent(name, caller.address, "grpc", action or method)
 
 
 class TypedService:

@@ -56,18 +56,18 @@ class Rediscovery:
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            alone = [
+            leaderless = [
                 replica
                 for replica in self._host.replicas.values()
                 if replica.stop_reason is None and not replica.has_leader_contact
             ]
-            if not alone:
+            if not leaderless:
                 continue
             answers = await asyncio.gather(*map(self._query_seed, self._seeds))
             for seed, status in zip(self._seeds, answers, strict=True):
                 if status is not None and status.node != self._host.node:
                     self._on_discovered(status.node, seed)
-                    for replica in alone:
+                    for replica in leaderless:
                         replica.override_address(NodeId(status.node), status.peer)
 
     async def _query_seed(self, seed: str) -> NodeStatus | None:

@@ -76,7 +76,7 @@ class Tracing:
 
     @contextmanager
     def request(
-        self, method: str, route: str, parent: str, about: Mapping[str, str | int]
+        self, method: str, route: str, parent: str, attributes: Mapping[str, str | int]
     ) -> Iterator[Callable[[int], None]]:
         """Trace one HTTP request until its response is ready.
 
@@ -87,7 +87,7 @@ class Tracing:
             route: The route template, with placeholders such as `{key}` instead of user data. Empty
                 if no route matches.
             parent: The request's `traceparent`.
-            about: Additional attributes.
+            attributes: Additional attributes.
 
         Yields:
             A function to call with the response's status code.
@@ -101,7 +101,7 @@ class Tracing:
                 "http.request.method": method,
                 "url.path": route or "REDACTED",
                 **({"http.route": route} if route else {}),
-                **about,
+                **attributes,
             },
             record_exception=False,
             set_status_on_exception=False,
@@ -126,7 +126,7 @@ class Tracing:
         """Start a span for each traced operation of an incoming frame."""
         if not frame.traces:
             return ()
-        begun: list[Span] = []
+        started: list[Span] = []
         for at, parent in frame.traces:
             context = context_of(parent)
             if context is None:
@@ -143,10 +143,10 @@ class Tracing:
                     "shardkv.operations": len(frame.operations),
                 },
             )
-            begun.append(span)
+            started.append(span)
             if isinstance(operation, Proposal) and frame.gid in self._groups:
                 self._groups[frame.gid].expect(operation.data, span)
-        return begun
+        return started
 
     def end(self, frame: Frame, spans: Sequence[Span]) -> None:
         """End the spans of a frame that was completed or canceled."""
@@ -180,9 +180,9 @@ class _TracedEntry:
 class GroupTracer:
     """Traces the entries of one replica; implements `raft.host.tracing.EntryTracer`."""
 
-    def __init__(self, spans: trace.Tracer, about: Mapping[str, str | int]) -> None:
+    def __init__(self, spans: trace.Tracer, attributes: Mapping[str, str | int]) -> None:
         self._tracer = spans
-        self._attributes = about
+        self._attributes = attributes
         # command -> the context of its `node.write`, and its `raft.propose`
         self._expected: dict[bytes, tuple[Context, Span]] = {}
         self._traced: dict[EntryId, _TracedEntry] = {}
@@ -269,14 +269,14 @@ class GroupTracer:
 
     def before_apply(self, entries: Sequence[Entry]) -> None:
         if self._traced:
-            begun: list[Span] = []
+            started: list[Span] = []
             for entry in entries:
                 traced = self._traced.get(entry.id)
                 if traced is not None:
-                    begun += self._start_spans("raft.apply", traced.parents, entry.id)
-            for span in begun:
+                    started += self._start_spans("raft.apply", traced.parents, entry.id)
+            for span in started:
                 span.set_attribute("shardkv.entries", len(entries))
-            self._applying = begun
+            self._applying = started
 
     def after_apply(self, entries: Sequence[Entry]) -> None:
         self._applied = entries[-1].index
@@ -331,10 +331,10 @@ class GroupTracer:
         id: EntryId | None = None,
         kind: SpanKind = SpanKind.INTERNAL,
     ) -> Span:
-        about: dict[str, str | int] = dict(self._attributes)
+        attributes: dict[str, str | int] = dict(self._attributes)
         if id is not None:
-            about |= {"shardkv.index": id.index, "shardkv.term": id.term}
-        return self._tracer.start_span(name, parent, kind, about)
+            attributes |= {"shardkv.index": id.index, "shardkv.term": id.term}
+        return self._tracer.start_span(name, parent, kind, attributes)
 
 
 def _end_spans(spans: Iterable[Span]) -> None:

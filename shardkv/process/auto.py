@@ -144,8 +144,8 @@ def run(
                 return 0
             restore_sigterm()  # Closing the event loop removed its signal handlers.
         leads = settings.config.client == settings.config.seeds[0]
-        beside = partial(_bootstrap, directory, bootstrap) if leads else None
-        return run_node(directory, flags=given, file=file, lifeline=lifeline, background=beside)
+        background = partial(_bootstrap, directory, bootstrap) if leads else None
+        return run_node(directory, flags=given, file=file, lifeline=lifeline, background=background)
     finally:
         os.close(lock)
 
@@ -172,9 +172,9 @@ def with_default_addresses(
     except ValueError as error:
         raise ConfigError(f"client: {error}") from error
     host, port = client.rpartition(":")[0], int(client.rpartition(":")[2])
-    for key, beside in PORT_OFFSETS.items():
+    for key, offset in PORT_OFFSETS.items():
         if key not in given and variable(key) not in environment:
-            given[key] = f"{host}:{port + beside}"
+            given[key] = f"{host}:{port + offset}"
     return given
 
 
@@ -249,18 +249,20 @@ class _UninitializedNode:
             return admin.encode(self._status())
 
         transport.serve(admin.STATUS, status)
-        nobody = Authenticator(None, _noop)  # Without a cluster, there are no users.
-        logins = CredentialVerifier(nobody, run_in_thread, time.monotonic, secrets.token_bytes)
+        authenticator = Authenticator(None, _noop)  # Without a cluster, there are no users.
+        logins = CredentialVerifier(
+            authenticator, run_in_thread, time.monotonic, secrets.token_bytes
+        )
         transport.serve_kv(TypedAuthenticator(lambda: None, self._status, logins))
         close_http = await self._open_http()
         try:
             await transport.server.set_serving(False)
             await transport.start()
-            made = await self._discover_cluster(transport)
+            create_directory = await self._discover_cluster(transport)
         finally:
             await close_http()
             await transport.close()
-        await asyncio.get_running_loop().run_in_executor(None, made)
+        await asyncio.get_running_loop().run_in_executor(None, create_directory)
 
     def _status(self) -> NodeStatus:
         settings = self._config
@@ -316,7 +318,7 @@ class _UninitializedNode:
                 case JoinCluster(cluster, address):
                     secret = self._secret(cluster)
                     await self._check_join_auth(cluster, address)
-                    at = [seed for seed, said in answers.items() if said and said.cluster]
+                    at = [seed for seed, reply in answers.items() if reply and reply.cluster]
                     fetches = (self._fetch_status(cluster, seed) for seed in at)
                     found = await asyncio.gather(*fetches)
                     statuses = [status for status in found if status is not None]
@@ -436,8 +438,14 @@ class _UninitializedNode:
                 transport, address, admin.STATUS, NodeStatus, seconds=SEED_TIMEOUT_SECONDS
             )
         except (RpcError, admin.BadAdmin) as error:
-            lacks = self._config.admin_password_file is not None and not self._secret(cluster)
-            hint = "; with admin_password_file, every node needs node_secret_file" if lacks else ""
+            needs_secret = self._config.admin_password_file is not None and not self._secret(
+                cluster
+            )
+            hint = (
+                "; with admin_password_file, every node needs node_secret_file"
+                if needs_secret
+                else ""
+            )
             self._report_wait(f"cannot get the cluster status from {address}: {error}{hint}")
             return None
         finally:

@@ -76,8 +76,8 @@ def next_for_new_node(own: str, boot: int, seeds: Sequence[str], answers: Answer
         seeds: The seed addresses, at least one.
         answers: The response of every seed, including this node if it is one.
     """
-    itself = [address for address, reply in answers.items() if reply and reply.boot == boot]
-    wrong = [address for address in itself if address != own]
+    own_addresses = [address for address, reply in answers.items() if reply and reply.boot == boot]
+    wrong = [address for address in own_addresses if address != own]
     if wrong:
         return Wait(
             f"seed {wrong[0]} resolves to this node, whose configured address is {own}; the "
@@ -101,8 +101,8 @@ def next_for_new_node(own: str, boot: int, seeds: Sequence[str], answers: Answer
             f"no cluster yet: {', '.join(silent)} must respond before the bootstrap, because "
             "an unresponsive seed may already belong to a cluster"
         )
-    myself = answers[own]
-    if myself is not None and myself.boot != boot:
+    own_reply = answers[own]
+    if own_reply is not None and own_reply.boot != boot:
         return Wait(f"another process is responding at {own}, which is this node's address")
     return CreateCluster()
 
@@ -158,10 +158,10 @@ def next_for_bootstrap_node(
     names = [status.node for status in found]
     if len(dict.fromkeys(names)) < len(names):
         return Conflict(f"two seeds have the same name: {', '.join(names)}")
-    heard = max(found, key=lambda status: status.config_number)
-    if heard.config_number > 0:
+    newest = max(found, key=lambda status: status.config_number)
+    if newest.config_number > 0:
         return Wait(
-            f"{heard.node} has configuration {heard.config_number}, so the cluster already "
+            f"{newest.node} has configuration {newest.config_number}, so the cluster already "
             "exists, but its controller is not responding"
         )
     held = {replica.gid for status in found for replica in status.replicas}

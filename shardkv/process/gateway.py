@@ -128,9 +128,9 @@ class ClusterStore:
         if credential == NOBODY and found.is_protected:
             raise NotLoggedIn
         shown = await login.credential_provider(found, self._tls)
-        dialling = partial(GrpcTransport, found.cluster, tls=self._tls, credential=shown)
+        make_transport = partial(GrpcTransport, found.cluster, tls=self._tls, credential=shown)
         sender = GATEWAY_ITSELF if credential == NOBODY else GATEWAY
-        transport, name = dialling(sender), sender
+        transport, name = make_transport(sender), sender
         nodes = list(config.endpoints)
 
         async def ask(is_used: bool) -> Identity | None:
@@ -138,16 +138,16 @@ class ClusterStore:
             nonlocal transport, name
             if name != (wanted := GATEWAY if is_used else sender):
                 await transport.close()
-                transport, name = dialling(wanted), wanted
+                transport, name = make_transport(wanted), wanted
             for _ in config.endpoints:
-                if who := await fetch_identity(transport, nodes[:1], aio.IDENTITY_SECONDS):
-                    return who
+                if identity := await fetch_identity(transport, nodes[:1], aio.IDENTITY_SECONDS):
+                    return identity
                 nodes.append(nodes.pop(0))  # Try this node last next time.
             return None
 
         try:
-            who = await ask(False)
-            if who is None:
+            identity = await ask(False)
+            if identity is None:
                 raise Unavailable("no node has reported the user's permissions yet")
             async with aio.connected(
                 config.endpoints,
@@ -157,7 +157,7 @@ class ClusterStore:
                 login=login,
                 sender=sender,
             ) as kv:
-                yield StoreSession(kv, ask), who
+                yield StoreSession(kv, ask), identity
         finally:
             await transport.close()
 

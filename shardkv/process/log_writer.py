@@ -182,12 +182,12 @@ class FileSink:
 
     def _current_size(self) -> int | None:
         """Return the open file's size, or None if the path no longer refers to it."""
-        ours = os.fstat(self._file.fileno())
+        opened = os.fstat(self._file.fileno())
         try:
-            there = self._path.stat()
+            on_disk = self._path.stat()
         except FileNotFoundError:
             return None
-        return ours.st_size if os.path.samestat(ours, there) else None
+        return opened.st_size if os.path.samestat(opened, on_disk) else None
 
     def _rotate(self) -> None:
         for number in range(self._files, 0, -1):

@@ -128,9 +128,11 @@ def _open_log(directory: Path, settings: Settings) -> None:
     except OSError as error:
         raise ConfigError(f"{directory / node_directory.LOG_FILE}: {error.strerror}") from error
     given = {key: origin for key, origin in settings.origins.items() if origin != "default"}
-    won = ", ".join(f"{key} from {origin}" for key, origin in given.items())
+    overrides = ", ".join(f"{key} from {origin}" for key, origin in given.items())
     log.info(
-        "starting with settings: %s; defaults for the rest", won, extra={"version": __version__}
+        "starting with settings: %s; defaults for the rest",
+        overrides,
+        extra={"version": __version__},
     )
     for warning in settings.warnings:
         log.warning("%s", warning)

@@ -577,14 +577,14 @@ class Launcher:
         for node in running:
             with suppress(ProcessLookupError):
                 node.process.send_signal(signal.SIGINT)
-        began, told = asyncio.get_running_loop().time(), False
+        began, warned = asyncio.get_running_loop().time(), False
         while left := [node.name for node in running if not node.exit_reason()]:
             waited = asyncio.get_running_loop().time() - began
             if waited > STOP_SECONDS:
                 self._kill_all()
                 return True
-            if waited > 1 and not told:
-                told = True
+            if waited > 1 and not warned:
+                warned = True
                 self._warn(f"waiting for {', '.join(left)} to stop")
             await asyncio.sleep(0.02)
         return False

@@ -53,8 +53,10 @@ def merge_settings(nodes: Sequence[BackupSettings]) -> BackupSettings:
     The other settings constrain each other, so they are taken together from the largest set of
     nodes that agree on them.
     """
-    apart = ("keep_writes", "rights_age_max_seconds")
-    votes = Counter(tuple(sorted(i for i in node.items() if i[0] not in apart)) for node in nodes)
+    merged_separately = ("keep_writes", "rights_age_max_seconds")
+    votes = Counter(
+        tuple(sorted(i for i in node.items() if i[0] not in merged_separately)) for node in nodes
+    )
     found = dict(votes.most_common(1)[0][0]) if votes else {}
     if prefixes := {prefix for node in nodes for prefix in node.get("keep_writes", ())}:
         found["keep_writes"] = tuple(sorted(prefixes))

@@ -41,10 +41,12 @@ def own_settings(own: Path, shared: Path, environment: Mapping[str, str]) -> dic
     """
     if not _exists(own):
         return {}
-    mine, theirs = sources.read_file(own), sources.read_file(shared)
-    keys = ["node", *(key for key in PER_NODE_KEYS if key not in theirs)]
+    own_values, shared_values = sources.read_file(own), sources.read_file(shared)
+    keys = ["node", *(key for key in PER_NODE_KEYS if key not in shared_values)]
     return {
-        key: mine[key].joined for key in keys if key in mine and variable(key) not in environment
+        key: own_values[key].joined
+        for key in keys
+        if key in own_values and variable(key) not in environment
     }
 
 

@@ -373,12 +373,12 @@ class NodeConfig:
             ConfigError: Only some of the TLS files are set.
         """
         files = {"tls_cert": self.tls_cert, "tls_key": self.tls_key, "tls_ca": self.tls_ca}
-        lacking = [key for key, file in files.items() if file is None]
-        if lacking and len(lacking) < len(files):
+        missing = [key for key, file in files.items() if file is None]
+        if missing and len(missing) < len(files):
             raise ConfigError(
-                f"{', '.join(lacking)} must also be set: TLS requires tls_cert, tls_key and tls_ca"
+                f"{', '.join(missing)} must also be set: TLS requires tls_cert, tls_key and tls_ca"
             )
-        return not lacking
+        return not missing
 
     @property
     def exposing_setting(self) -> tuple[str, str] | None:

@@ -159,11 +159,13 @@ def check_names(files: TlsFiles | None, addresses: Iterable[str]) -> None:
         return
     named = tls_contexts.certificate_names(files.read())
     hosts = dict.fromkeys(host_of(address) for address in addresses)
-    lacking = [host for host in hosts if not any(tls_contexts.covers(name, host) for name in named)]
-    if lacking:
+    uncovered = [
+        host for host in hosts if not any(tls_contexts.covers(name, host) for name in named)
+    ]
+    if uncovered:
         raise ConfigError(
             f"tls_cert: {tls_reading.place(files.certificate)}: the certificate does not cover "
-            f"the node hosts {', '.join(lacking)}, so connections to them would fail; it "
+            f"the node hosts {', '.join(uncovered)}, so connections to them would fail; it "
             f"covers {shown(', '.join(named) or 'no host')}"
         )
 
@@ -233,12 +235,12 @@ class CertificateReloader:
         before = found._replace(certificate=self._material.certificate, key=self._material.key)
         if found == before or not before.certificate or not found.certificate:
             return found, ""
-        flaw = tls_contexts.verification_problem(found)
-        if not flaw or tls_contexts.verification_problem(before):
+        problem = tls_contexts.verification_problem(found)
+        if not problem or tls_contexts.verification_problem(before):
             return found, ""
         place = tls_reading.place(self._files.certificate or "")
         return before, (
-            f"tls_cert: {place}: {flaw}; the previous certificate stays in use while it is valid"
+            f"tls_cert: {place}: {problem}; the previous certificate stays in use while it is valid"
         )
 
 

@@ -37,8 +37,10 @@ def read(ca: Source, certificate: Source | None, key: Source | None) -> TlsMater
         ConfigError: One is unusable. The message gives the setting, file, problem and remedy.
     """
     if (certificate is None) != (key is None):
-        there, lacks = ("certificate", "key") if key is None else ("key", "certificate")
-        raise ConfigError(f"TLS: a {there} was given without its {lacks}; specify both or neither")
+        given, missing = ("certificate", "key") if key is None else ("key", "certificate")
+        raise ConfigError(
+            f"TLS: a {given} was given without its {missing}; specify both or neither"
+        )
     trusted = _read_certificates("tls_ca", ca)
     _check_ca(ca, trusted)
     if certificate is None or key is None:

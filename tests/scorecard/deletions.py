@@ -153,7 +153,7 @@ _ROWS = (
     (
         "N26", "a failed user change deletes a token file that it did not create",
         BYSTANDERS + "a_failed_user_change_spares_a_token_file_that_it_did_not_create",
-        Edit("shardkv.cli.users", "for one in made:", "for one in [file]:"),
+        Edit("shardkv.cli.users", "for one in created:", "for one in [file]:"),
     ),
     (
         "N27", "a node is created in a directory that contains other files",
@@ -174,7 +174,7 @@ _ROWS = (
     (
         "N30", "the demo deletes the directory that was passed to `--keep`",
         BYSTANDERS + "the_demo_deletes_only_a_directory_that_it_created",
-        Edit("shardkv.cli.demo", "stays = keep is not None or (", "stays = ("),
+        Edit("shardkv.cli.demo", "keep_data = keep is not None or (", "keep_data = ("),
     ),
     (
         "N31", "a test cluster accepts a directory that is not empty",

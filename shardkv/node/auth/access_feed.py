@@ -84,7 +84,7 @@ class AccessFeed:
             bootstrapping=new and not starts_protected,
             wall_clock=wall_clock,
         )
-        self._born_protected = starts_protected
+        self._starts_protected = starts_protected
         self.is_refused = False
         """Whether the controller's last response rejected this node's credentials."""
         self._loop = asyncio.get_running_loop()
@@ -225,7 +225,7 @@ class AccessFeed:
                 return False
             self.is_refused = False
             if (
-                self._born_protected
+                self._starts_protected
                 and self._access is None
                 and not (newest.version or is_bootstrapped)
             ):

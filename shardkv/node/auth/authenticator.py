@@ -44,9 +44,11 @@ class AnonymousCallers:
     def recent(self, now: float) -> list[ConnectedClient]:
         """Return one entry per address and endpoint, with its most recent request."""
         return [
-            ConnectedClient(ANYBODY, address, f"{door}: {visits.what}", int(now - visits.first), 0)
-            for (address, door), visits in self._activity.items()
-            if now - visits.last < REMEMBERED_SECONDS
+            ConnectedClient(
+                ANYBODY, address, f"{endpoint}: {activity.what}", int(now - activity.first), 0
+            )
+            for (address, endpoint), activity in self._activity.items()
+            if now - activity.last < REMEMBERED_SECONDS
         ]
 
 

@@ -65,26 +65,26 @@ class NodeTls:
         """Validate the current certificates as a peer would, and log any problems."""
         used = self._validated
         self._not_after = tls_contexts.not_after(used)
-        flaws = []
-        if flaw := tls_contexts.verification_problem(used):
-            flaws.append(f"peers and clients will reject this node: {flaw}")
+        problems = []
+        if problem := tls_contexts.verification_problem(used):
+            problems.append(f"peers and clients will reject this node: {problem}")
         named = tls_contexts.certificate_names(used)
-        lacking = [
+        uncovered = [
             f"{setting} {shown(address)}"
             for setting, address in self._addresses
             if address != OFF
             and not any(tls_contexts.covers(name, host_of(address)) for name in named)
         ]
-        if lacking:
-            flaws.append(
-                f"peers and clients cannot connect to {', '.join(lacking)}: this node's "
+        if uncovered:
+            problems.append(
+                f"peers and clients cannot connect to {', '.join(uncovered)}: this node's "
                 f"certificate is valid for {shown(', '.join(named) or 'no host')}, but must "
                 "cover each of these hosts"
             )
-        for flaw in flaws:
-            log.warning("TLS: %s", flaw)
+        for problem in problems:
+            log.warning("TLS: %s", problem)
         # `warnings` reports expiry itself, based on the time of the call.
-        self._problems = tuple(flaw for flaw in flaws if not flaw.endswith(EXPIRED))
+        self._problems = tuple(problem for problem in problems if not problem.endswith(EXPIRED))
 
     def _validate_if_changed(self) -> None:
         now = self._reloader.current()

@@ -40,11 +40,17 @@ class TokenMonitor:
 
     Args:
         directory: The node's directory.
-        aside: Runs blocking disk I/O in a thread.
+        run_in_thread: Runs blocking disk I/O in a thread.
     """
 
-    def __init__(self, authenticator: Authenticator, directory: Path, aside: RunInThread) -> None:
-        self._authenticator, self._directory, self._aside = authenticator, directory, aside
+    def __init__(
+        self, authenticator: Authenticator, directory: Path, run_in_thread: RunInThread
+    ) -> None:
+        self._authenticator, self._directory, self._run_in_thread = (
+            authenticator,
+            directory,
+            run_in_thread,
+        )
         self._saved = token_usage_file.read(directory)
         authenticator.last_used.update(self._saved)
         self._checked_at = authenticator.wall_clock()
@@ -107,7 +113,9 @@ class TokenMonitor:
             if last_used == self._saved:
                 return
             try:
-                await self._aside(partial(token_usage_file.write, self._directory, last_used))
+                await self._run_in_thread(
+                    partial(token_usage_file.write, self._directory, last_used)
+                )
             except OSError as error:
                 log.warning("failed to save the last-use times of tokens: %s", error)
             else:
