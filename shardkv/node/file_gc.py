@@ -90,7 +90,7 @@ class _DeleteProgress(NamedTuple):
 
 
 async def _yield_to_clients(started: float) -> None:
-    """Let the event loop run between two shards, and pause if the search since `begun` was slow.
+    """Let the event loop run between two shards, and pause if the search since `started` was slow.
 
     Even an empty shard can be slow to search, because LevelDB steps over all deleted rows that
     follow it, such as those of a shard that has just moved away. A request needs several
