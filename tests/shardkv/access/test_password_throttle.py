@@ -39,9 +39,9 @@ class Server:
         self._authenticator = Authenticator(None, lambda: asyncio.sleep(0))
         time = asyncio.get_running_loop().time
         self._logins = CredentialVerifier(
-            self._authenticator, self._aside, time, Random(1).randbytes
+            self._authenticator, self._run_in_thread, time, Random(1).randbytes
         )
-        self.accounts = Accounts(self, time, Random(1), self._aside)
+        self.accounts = Accounts(self, time, Random(1), self._run_in_thread)
         self.set_password(NEW)
 
     def set_password(self, password: str) -> None:
@@ -62,7 +62,7 @@ class Server:
     def checker(self) -> PasswordChecker:
         return (self._logins if self._kind == "node" else self.accounts)._passwords
 
-    async def _aside(self, work: Callable[[], Credential]) -> Credential:
+    async def _run_in_thread(self, work: Callable[[], Credential]) -> Credential:
         self.hashes += 1
         await asyncio.sleep(0.2)
         return work()

@@ -117,10 +117,10 @@ def test_inconsistent_user_table_is_rejected(table: UserTable, why: str) -> None
 
 
 def test_corrupt_user_table_raises_only_invalid_argument() -> None:
-    chance, whole = random.Random(7), encode_table(TABLE)
+    rng, whole = random.Random(7), encode_table(TABLE)
     for _ in range(2_000):
-        at = chance.randrange(len(whole))
-        damaged = whole[:at] + chance.randbytes(chance.randrange(3)) + whole[at + 1 :]
+        at = rng.randrange(len(whole))
+        damaged = whole[:at] + rng.randbytes(rng.randrange(3)) + whole[at + 1 :]
         with suppress(InvalidArgument):
             check_table(decode_table(damaged))
 
@@ -151,8 +151,8 @@ def test_list_permission_never_exposes_unreadable_keys() -> None:
     """All short prefixes and keys over the letters that matter."""
     letters = [b"a", b"{", b"}"]
     texts = [b"".join(some) for length in range(5) for some in product(letters, repeat=length)]
-    rights = [text for text in texts if 0 < len(text) < 3]
-    for right in rights:
+    prefixes = [text for text in texts if 0 < len(text) < 3]
+    for right in prefixes:
         reach = KeyPermissions("", (right,), ())
         for prefix in filter(reach.may_list, texts):
             below = [key for key in texts if key.startswith(prefix)]

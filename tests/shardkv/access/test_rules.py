@@ -10,7 +10,7 @@ from shardkv.access.table import ANYBODY, User
 from shardkv.errors import NotAllowed, NotLoggedIn, ShardKVError
 from shardkv.http.routes import ROUTES
 
-NOBODY = User(ANYBODY)
+ANONYMOUS = User(ANYBODY)
 GUEST = User(ANYBODY, reads=(b"public/",))
 WATCHER = User("prometheus")
 WEB = User("web", writes=(b"web/",))
@@ -21,10 +21,13 @@ OPS = User("ops", is_operator=True)
     ("rule", "refused"),
     [
         (AccessRule.OPEN, {}),
-        (AccessRule.USER, {NOBODY: NotLoggedIn}),
-        (AccessRule.KEYS, {NOBODY: NotLoggedIn}),
+        (AccessRule.USER, {ANONYMOUS: NotLoggedIn}),
+        (AccessRule.KEYS, {ANONYMOUS: NotLoggedIn}),
         *(
-            (rule, {NOBODY: NotLoggedIn, GUEST: NotLoggedIn, WATCHER: NotAllowed, WEB: NotAllowed})
+            (
+                rule,
+                {ANONYMOUS: NotLoggedIn, GUEST: NotLoggedIn, WATCHER: NotAllowed, WEB: NotAllowed},
+            )
             for rule in (AccessRule.OPERATE, None)
         ),
     ],
@@ -34,7 +37,7 @@ def test_access_rules_allow_and_deny_each_role(
 ) -> None:
     """A call without a rule is an operator's, whoever forgot it."""
     found = {}
-    for user in (NOBODY, GUEST, WATCHER, WEB, OPS):
+    for user in (ANONYMOUS, GUEST, WATCHER, WEB, OPS):
         try:
             check_access(rule, user)
         except NotAllowed as error:
@@ -55,13 +58,13 @@ def test_security_docs_match_route_access_rules() -> None:
     page = (Path(__file__).parents[3] / "docs/security.md").read_text()
     rows = [line for line in page.splitlines() if line.startswith("|") and "`/" in line]
     rules = (AccessRule.OPEN, AccessRule.USER, AccessRule.OPERATE)
-    said = {
+    outcomes = {
         (path, rule)
         for line, rule in zip(rows, rules, strict=True)
         for path in re.findall(r"`(/[^`]*)`", line)
     }
 
-    assert said == {
+    assert outcomes == {
         (route.path, route.rule)
         for route in ROUTES
         if route.rule is not AccessRule.KEYS and route.kind != "page"

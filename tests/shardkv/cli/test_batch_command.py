@@ -53,7 +53,7 @@ def test_operations_are_ordered_puts_appends_deletes_with_conditions() -> None:
 
 
 @pytest.mark.parametrize(
-    ("pairs", "options", "says"),
+    ("pairs", "options", "expected"),
     [
         (("a", "1", "b"), {}, "the last key, 'b', has no value"),
         ((), {}, "nothing to do"),
@@ -66,9 +66,9 @@ def test_operations_are_ordered_puts_appends_deletes_with_conditions() -> None:
     ],
 )
 def test_invalid_batch_is_a_usage_error(
-    pairs: tuple[str, ...], options: dict[str, Any], says: str
+    pairs: tuple[str, ...], options: dict[str, Any], expected: str
 ) -> None:
-    with pytest.raises(click.UsageError, match=says):
+    with pytest.raises(click.UsageError, match=expected):
         operations(*pairs, **options)
 
 
@@ -77,10 +77,10 @@ def test_keys_of_one_shard_are_one_batch() -> None:
 
     (part,) = parts
     assert part.versions == (1, 2, 0)
-    said = transactions._as_text(parts)
-    assert said.splitlines()[0].endswith(": 3 operations, applied atomically")
-    assert "not atomic" not in said
-    assert "put '{u}b'  version 2" in said
+    printed = transactions._as_text(parts)
+    assert printed.splitlines()[0].endswith(": 3 operations, applied atomically")
+    assert "not atomic" not in printed
+    assert "put '{u}b'  version 2" in printed
     document = transactions._as_json(parts)
     assert (document["atomic"], document["done"]) == (True, True)
     assert document["shards"][0]["operations"][2] == {"op": "delete", "key": "{u}c", "version": 0}
@@ -97,11 +97,13 @@ def test_multi_shard_batch_runs_per_shard_and_reports_failures() -> None:
     refused, done = parts
     assert isinstance(refused.error, VersionMismatch)
     assert done.versions == (1,)
-    said = transactions._as_text(parts).splitlines()
-    assert said[0].startswith("not atomic as a whole: the keys span 2 shards (keys with the same")
-    assert said[1].endswith("2 operations, not applied: '{u}b': the key is absent (version 0)")
-    assert "  put '{u}a'" in said, "without a version"
-    assert said[-2].endswith("1 operation, applied atomically")
+    printed = transactions._as_text(parts).splitlines()
+    assert printed[0].startswith(
+        "not atomic as a whole: the keys span 2 shards (keys with the same"
+    )
+    assert printed[1].endswith("2 operations, not applied: '{u}b': the key is absent (version 0)")
+    assert "  put '{u}a'" in printed, "without a version"
+    assert printed[-2].endswith("1 operation, applied atomically")
     document = transactions._as_json(parts)
     assert (document["atomic"], document["done"]) == (False, False)
     assert [shard["done"] for shard in document["shards"]] == [False, True]

@@ -39,7 +39,7 @@ def somewhere_without_a_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
             monkeypatch.delenv(name)
 
 
-def said(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
+def run_cli(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
     status = run(arguments)
     captured = capsys.readouterr()
     assert "Traceback" not in captured.err
@@ -48,7 +48,7 @@ def said(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str,
 
 @pytest.mark.parametrize("arguments", [["help"], ["--help"], ["-h"]])
 def test_help_is_usage_on_stdout(capsys: pytest.CaptureFixture[str], arguments: list[str]) -> None:
-    status, out, err = said(capsys, *arguments)
+    status, out, err = run_cli(capsys, *arguments)
 
     assert (status, err) == (0, "")
     assert out.startswith("Usage: shardkv")
@@ -58,7 +58,7 @@ def test_help_is_usage_on_stdout(capsys: pytest.CaptureFixture[str], arguments: 
 def test_cli_docs_list_every_command(capsys: pytest.CaptureFixture[str]) -> None:
     """Copy what `--help` prints."""
     page = " ".join((ROOT / "docs/cli.md").read_text().split())
-    listed = said(capsys, "--help")[1].partition("Keys:\n")[2]
+    listed = run_cli(capsys, "--help")[1].partition("Keys:\n")[2]
     verbs = shardkv.get_command(click.Context(shardkv), "ctl")
 
     assert f"```text Keys: {' '.join(listed.split())} ```" in page
@@ -71,11 +71,11 @@ def test_cli_docs_list_every_command(capsys: pytest.CaptureFixture[str]) -> None
 def test_every_command_has_help_with_an_example(
     capsys: pytest.CaptureFixture[str], command: str
 ) -> None:
-    status, out, _ = said(capsys, command, "--help")
+    status, out, _ = run_cli(capsys, command, "--help")
 
     assert status == 0
     assert out.startswith(f"Usage: shardkv {command}")
-    assert said(capsys, "help", command)[1] == out
+    assert run_cli(capsys, "help", command)[1] == out
     assert "Example" in out
 
 
@@ -148,7 +148,7 @@ def test_drain_help_waits_for_the_node_to_exit_before_forget(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """Right after `kill` it still answers, and `ctl forget` is refused."""
-    _, out, _ = said(capsys, "ctl", "drain", "--help")
+    _, out, _ = run_cli(capsys, "ctl", "drain", "--help")
 
     assert "&& kill $(cat data/n4/LOCK)\n" in out
     assert "flock data/n4/LOCK true && shardkv ctl forget n4" in out
@@ -179,14 +179,14 @@ def parse(
 def test_every_ctl_command_has_help_with_an_example(
     capsys: pytest.CaptureFixture[str], words: tuple[str, ...]
 ) -> None:
-    status, out, _ = said(capsys, "ctl", *words, "--help")
+    status, out, _ = run_cli(capsys, "ctl", *words, "--help")
 
     assert status == 0
     assert "Example" in out
 
 
 def test_no_arguments_is_usage_on_stderr(capsys: pytest.CaptureFixture[str]) -> None:
-    status, out, err = said(capsys)
+    status, out, err = run_cli(capsys)
 
     assert (status, out) == (2, "")
     assert "Usage: shardkv" in err
@@ -194,7 +194,7 @@ def test_no_arguments_is_usage_on_stderr(capsys: pytest.CaptureFixture[str]) -> 
 
 @pytest.mark.parametrize("arguments", [["--version"], ["version"]])
 def test_version_is_printed(capsys: pytest.CaptureFixture[str], arguments: list[str]) -> None:
-    assert said(capsys, *arguments)[:2] == (0, f"shardkv {__version__}\n")
+    assert run_cli(capsys, *arguments)[:2] == (0, f"shardkv {__version__}\n")
 
 
 @pytest.mark.parametrize(
@@ -353,7 +353,7 @@ def test_version_is_printed(capsys: pytest.CaptureFixture[str], arguments: list[
 def test_usage_error_prints_one_line_and_exits_2(
     capsys: pytest.CaptureFixture[str], arguments: list[str], message: str
 ) -> None:
-    status, out, err = said(capsys, *arguments)
+    status, out, err = run_cli(capsys, *arguments)
 
     assert (status, out) == (2, "")
     assert message in err
@@ -392,7 +392,7 @@ def test_unreachable_cluster_exits_3_and_lists_each_endpoint(
 ) -> None:
     endpoints = f"{DEAD},{ALSO_DEAD}"
     at = [endpoints] if command[0] == "init" else ["--endpoints", endpoints]
-    status, out, err = said(capsys, *command, *at, "--timeout", "1")
+    status, out, err = run_cli(capsys, *command, *at, "--timeout", "1")
 
     assert (status, out) == (3, "")
     assert "no node is reachable" in err
@@ -421,15 +421,15 @@ def test_option_aliases_and_options_before_the_command_work(
     capsys: pytest.CaptureFixture[str], arguments: list[str]
 ) -> None:
     """Where an option does not decide what is written, the last one counts."""
-    status, _, err = said(capsys, *arguments)
+    status, _, err = run_cli(capsys, *arguments)
 
     assert status == 3
     assert DEAD in err and "localhost" not in err
 
 
 def test_options_without_a_command_are_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
-    assert said(capsys, "--json")[0] == 2
-    assert said(capsys, "--server", DEAD, "--help") == said(capsys, "--help")
+    assert run_cli(capsys, "--json")[0] == 2
+    assert run_cli(capsys, "--server", DEAD, "--help") == run_cli(capsys, "--help")
 
 
 def test_unknown_outcome_is_not_reported_as_a_rejection() -> None:
@@ -476,7 +476,7 @@ def test_node_joining_remote_peers_needs_an_explicit_address() -> None:
 
 @pytest.mark.retryable
 def test_json_mode_has_errors_in_json(capsys: pytest.CaptureFixture[str]) -> None:
-    status, out, err = said(capsys, "get", "k", "--endpoints", DEAD, "--json", "--timeout", "1")
+    status, out, err = run_cli(capsys, "get", "k", "--endpoints", DEAD, "--json", "--timeout", "1")
 
     assert (status, out) == (3, "")
     error = json.loads(err)
@@ -489,7 +489,7 @@ def test_endpoints_variable_takes_precedence_over_the_cluster_file(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SHARDKV_ENDPOINTS", "nonsense")
-    status, _, err = said(capsys, "get", "k")
+    status, _, err = run_cli(capsys, "get", "k")
 
     assert status == 2
     assert "SHARDKV_ENDPOINTS: 'nonsense' must be HOST:PORT" in err
@@ -502,9 +502,9 @@ def test_seeds_variable_is_used_when_there_is_no_cluster_file(
 ) -> None:
     """A file of `up` comes first: whoever has both found that cluster before, too."""
     monkeypatch.setenv("SHARDKV_SEEDS", f"{DEAD},nonsense")
-    assert "SHARDKV_SEEDS: 'nonsense' must be HOST:PORT" in said(capsys, "get", "k")[2]
+    assert "SHARDKV_SEEDS: 'nonsense' must be HOST:PORT" in run_cli(capsys, "get", "k")[2]
     monkeypatch.setenv("SHARDKV_SEEDS", DEAD)
-    status, _, err = said(capsys, "get", "k", "--timeout", "1")
+    status, _, err = run_cli(capsys, "get", "k", "--timeout", "1")
     assert status == 3
     assert DEAD in err
 
@@ -513,7 +513,7 @@ def test_seeds_variable_is_used_when_there_is_no_cluster_file(
     )
     Path("data").mkdir()
     made.write(Path("data"))
-    assert "none of the 3 nodes is responding" in said(capsys, "get", "k", "--timeout", "1")[2]
+    assert "none of the 3 nodes is responding" in run_cli(capsys, "get", "k", "--timeout", "1")[2]
 
 
 @pytest.mark.retryable
@@ -525,7 +525,7 @@ def test_endpoints_are_discovered_from_local_data_directories(
         Path(f"data{number}").mkdir()
         Path(f"data{number}/node.yaml").write_text(f"node: n{number}\nclient: {address}\n")
 
-    status, _, err = said(capsys, "get", "k")
+    status, _, err = run_cli(capsys, "get", "k")
 
     assert status == 3
     assert DEAD in err
@@ -546,7 +546,7 @@ def test_endpoints_are_discovered_from_local_data_directories(
 def test_server_explains_unsupported_compatibility_flags(
     capsys: pytest.CaptureFixture[str], flags: str, why: str
 ) -> None:
-    status, _, err = said(capsys, "server", "-node-id=n1", *flags.split())
+    status, _, err = run_cli(capsys, "server", "-node-id=n1", *flags.split())
 
     assert status == 2
     assert why in err
@@ -554,19 +554,19 @@ def test_server_explains_unsupported_compatibility_flags(
 
 
 @pytest.mark.parametrize(
-    ("copies", "read", "write", "told"),
+    ("copies", "read", "write", "has_note"),
     [(3, None, None, False), (3, 2, 2, False), (3, 1, 1, True), (5, 3, 2, True), (1, 1, 1, True)],
 )
 def test_quorum_flags_below_a_majority_produce_a_note(
-    copies: int, read: int | None, write: int | None, told: bool
+    copies: int, read: int | None, write: int | None, has_note: bool
 ) -> None:
-    assert bool(quorum_notes(copies, read, write)) is told
+    assert bool(quorum_notes(copies, read, write)) is has_note
 
 
 def test_corrupt_cluster_file_exits_2(capsys: pytest.CaptureFixture[str]) -> None:
     Path("data").mkdir()
     Path("data/cluster.yaml").write_text("format: 1\nnodes: [\n")
-    status, _, err = said(capsys, "get", "k")
+    status, _, err = run_cli(capsys, "get", "k")
 
     assert status == 2
     assert "data/cluster.yaml line 2: invalid YAML" in err
@@ -577,7 +577,7 @@ def test_a_value_that_is_too_long_is_refused_before_anything_is_sent(
 ) -> None:
     stdin = SimpleNamespace(buffer=io.BytesIO(b"x" * (1024 * 1024 + 1)))
     monkeypatch.setattr(sys, "stdin", stdin)
-    status, _, err = said(capsys, "put", "k", "-", "--endpoints", DEAD)
+    status, _, err = run_cli(capsys, "put", "k", "-", "--endpoints", DEAD)
 
     assert status == 1
     assert "value must be at most 1048576 bytes" in err
@@ -614,7 +614,7 @@ def test_port_in_use_error_suggests_base_port(
     # port may belong to any outgoing connection on this machine.
     port = free_base_port(3) + 1
     with socket.create_server(("127.0.0.1", port)):
-        status, _, err = said(capsys, "up", "--base-port", str(port - 1))
+        status, _, err = run_cli(capsys, "up", "--base-port", str(port - 1))
 
     assert status == Exit.IN_USE
     assert f"cannot listen on 127.0.0.1:{port}" in err
@@ -675,25 +675,25 @@ def test_stopped_local_cluster_error_suggests_shardkv_up(
     assert run(["get", "k", "--timeout", "2"]) == Exit.UNKNOWN
 
     near = "./data" if here == "." else "."
-    said = capsys.readouterr().err
-    assert said.endswith(
+    stderr = capsys.readouterr().err
+    assert stderr.endswith(
         f"none of the 3 nodes is responding: start them (shardkv up --data {near})\n"
-    ), said
+    ), stderr
 
 
 def test_help_accepts_nested_subcommands(capsys: pytest.CaptureFixture[str]) -> None:
     """`help ctl join` was an unexpected argument, of the commands that one looks up at night."""
-    assert said(capsys, "help", "ctl", "recover", "plan") == said(
+    assert run_cli(capsys, "help", "ctl", "recover", "plan") == run_cli(
         capsys, "ctl", "recover", "plan", "--help"
     )
-    assert "has no subcommands" in said(capsys, "help", "put", "greeting")[2]
+    assert "has no subcommands" in run_cli(capsys, "help", "put", "greeting")[2]
 
 
 def test_node_help_shows_setting_defaults(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """But for its addresses: each node has its own."""
-    out = " ".join(said(capsys, "node", "--help")[1].split())
+    out = " ".join(run_cli(capsys, "node", "--help")[1].split())
 
     assert "between Raft leader heartbeats. [default: 100 ms]" in out
     assert "--heal true|false" in out
@@ -703,6 +703,6 @@ def test_node_help_shows_setting_defaults(
 @pytest.mark.slow
 def test_key_commands_import_grpc_lazily() -> None:
     """Its help, and what it says about wrong arguments, take half the time."""
-    told = "import shardkv.cli.keys, sys; sys.exit('grpc' in sys.modules)"
+    program = "import shardkv.cli.keys, sys; sys.exit('grpc' in sys.modules)"
 
-    assert subprocess.run([sys.executable, "-c", told], check=False).returncode == 0
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

@@ -16,7 +16,7 @@ def test_a_log_with_every_append_once_and_in_order_passes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("log", "said"),
+    ("log", "expected"),
     [
         pytest.param(b"0 1\n1 1\n1 2\n", "clerk 0: append 2 .* missing", id="lost"),
         pytest.param(
@@ -27,8 +27,8 @@ def test_a_log_with_every_append_once_and_in_order_passes() -> None:
         pytest.param(b"", "clerk 0: append 1 .* missing", id="all lost"),
     ],
 )
-def test_counter_check_rejects_incorrect_log(log: bytes, said: str) -> None:
-    with pytest.raises(DemoFailed, match=said):
+def test_counter_check_rejects_incorrect_log(log: bytes, expected: str) -> None:
+    with pytest.raises(DemoFailed, match=expected):
         check_counter(log, [2, 2], set())
 
 
@@ -50,7 +50,7 @@ class Held:
 
 
 @pytest.mark.parametrize(
-    ("value", "version", "said"),
+    ("value", "version", "expected"),
     [
         (b"data", 3, None),
         (b"data", 4, None),  # the one of unknown outcome was done
@@ -59,13 +59,15 @@ class Held:
         (None, 0, "does not contain the bytes"),
     ],
 )
-def test_file_check_compares_each_file(value: bytes | None, version: int, said: str | None) -> None:
+def test_file_check_compares_each_file(
+    value: bytes | None, version: int, expected: str | None
+) -> None:
     files = Files({b"lib/a": b"data"}, {b"lib/a": 3}, unknown={b"lib/a"})
     check = check_files(Held(value, version), files, iter(files.contents.items()))
-    if said is None:
+    if expected is None:
         asyncio.run(check)
     else:
-        with pytest.raises(DemoFailed, match=said):
+        with pytest.raises(DemoFailed, match=expected):
             asyncio.run(check)
 
 
@@ -78,10 +80,10 @@ def test_duplicated_write_is_detected() -> None:
 
 def test_demo_rejects_a_non_empty_directory(tmp_path: Path) -> None:
     (tmp_path / "cluster.yaml").touch()
-    said: list[str] = []
+    reported: list[str] = []
 
-    assert run(base_port=7900, keep=tmp_path, report=said.append) == 1
-    assert "is not empty" in said[0]
+    assert run(base_port=7900, keep=tmp_path, report=reported.append) == 1
+    assert "is not empty" in reported[0]
 
 
 def test_longest_wait_is_measured_from_the_event() -> None:

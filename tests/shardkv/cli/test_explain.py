@@ -73,9 +73,11 @@ def report(
 
 
 def explain(
-    text: str, seen: Statuses = SEEN, told: HealthReport | None = None, config: bool = True
+    text: str, seen: Statuses = SEEN, health: HealthReport | None = None, config: bool = True
 ) -> Explanation:
-    return Explainer(seen, CONFIG if config else None, told or report()).explain(parse_target(text))
+    return Explainer(seen, CONFIG if config else None, health or report()).explain(
+        parse_target(text)
+    )
 
 
 @pytest.mark.parametrize(
@@ -95,7 +97,7 @@ def test_target_is_parsed(text: str, target: Target) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "seen", "state", "healthy", "says"),
+    ("text", "seen", "state", "healthy", "expected"),
     [
         ("s0", SEEN, "serving", True, "group 1, led by n1, serves the shard"),
         (
@@ -170,14 +172,14 @@ def test_target_is_parsed(text: str, target: Target) -> None:
     ],
 )  # fmt: skip
 def test_explanation_reports_state_and_health(
-    text: str, seen: Statuses, state: str, healthy: bool, says: str
+    text: str, seen: Statuses, state: str, healthy: bool, expected: str
 ) -> None:
     silent = [name for name, status in seen.items() if status is None]
 
     found = explain(text, seen, report(*silent))
 
     assert (found.state, found.healthy) == (state, healthy)
-    assert says in found.lines
+    assert expected in found.lines
 
 
 @pytest.mark.parametrize("key", ["greeting", "{user:7}name", "s1", "ключ", "a\udcff"])
@@ -209,11 +211,11 @@ def test_key_cannot_be_explained_if_no_node_responds() -> None:
 
 def test_next_healing_step_is_shown_only_for_affected_targets() -> None:
     step = "re-create group 1's replica of n3 on n4"
-    told = report("n3", step=step, why=("n3 is dead: silent for 70 s",))
+    health = report("n3", step=step, why=("n3 is dead: silent for 70 s",))
 
     for text in ("1", "n3", "n4"):
-        assert f"next: {step}" in explain(text, told=told).lines
-    assert not any(step in line for line in explain("n2", told=told).lines)
+        assert f"next: {step}" in explain(text, health=health).lines
+    assert not any(step in line for line in explain("n2", health=health).lines)
 
 
 def test_explanation_without_a_controller_states_what_is_unknown() -> None:
@@ -231,7 +233,7 @@ def test_explanation_without_a_controller_states_what_is_unknown() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "expected"),
     [
         ("s4", "shard 4 does not exist; valid shards are 0 to 3"),
         ("7", "group 7 does not exist; known groups: 0, 1, 2"),
@@ -239,8 +241,8 @@ def test_explanation_without_a_controller_states_what_is_unknown() -> None:
         ("n9", "unknown node 'n9'; known nodes: n1, n2, n3, n4. To explain a key, use key:NAME"),
     ],
 )
-def test_unknown_target_is_an_error(text: str, says: str) -> None:
+def test_unknown_target_is_an_error(text: str, expected: str) -> None:
     with pytest.raises(NoSuchThing) as caught:
         explain(text)
 
-    assert str(caught.value) == says
+    assert str(caught.value) == expected

@@ -12,13 +12,13 @@ import pytest
 
 from shardkv.cli.files import Job, _get_one
 
-ROOM = 300_000
+FREE_BYTES = 300_000
 
 
 class Source:
     """An open file of the store with one piece."""
 
-    size = 2 * ROOM
+    size = 2 * FREE_BYTES
 
     def __init__(self) -> None:
         self.pieces = [b"x" * self.size]
@@ -37,7 +37,7 @@ def test_full_destination_disk_leaves_no_partial_file(tmp_path: Path) -> None:
     kv: Any = SimpleNamespace(files=SimpleNamespace(open=opened))
     path = tmp_path / "f"
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (ROOM, limits[1]))
+    resource.setrlimit(resource.RLIMIT_FSIZE, (FREE_BYTES, limits[1]))
     try:
         with pytest.raises(OSError):
             asyncio.run(_get_one(kv, Job(b"f", path, 0), 5.0, lambda _: None))

@@ -54,8 +54,8 @@ def test_successful_write_exits_0_if_stdout_is_full() -> None:
         0, "shardkv append: the command succeeded, but the output could not be written: "
         "No space left on device\n"
     )  # fmt: skip
-    status, said = ended(DONE, *APPEND, "--json", to=FULL)
-    assert (status, json.loads(said)["code"]) == (0, "AnswerLost")
+    status, stderr = ended(DONE, *APPEND, "--json", to=FULL)
+    assert (status, json.loads(stderr)["code"]) == (0, "AnswerLost")
 
 
 def test_successful_write_exits_0_if_stdout_is_a_closed_pipe(closed_pipe: int) -> None:

@@ -98,7 +98,7 @@ def test_errors_follow_the_json_switch(capsys: pytest.CaptureFixture[str]) -> No
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "expected"),
     [
         *(
             (
@@ -130,9 +130,9 @@ def test_errors_follow_the_json_switch(capsys: pytest.CaptureFixture[str]) -> No
     ],
 )
 def test_error_suggests_the_intended_spelling(
-    capsys: pytest.CaptureFixture[str], line: str, said: str
+    capsys: pytest.CaptureFixture[str], line: str, expected: str
 ) -> None:
-    assert said in error_of(capsys, line)
+    assert expected in error_of(capsys, line)
 
 
 @pytest.mark.parametrize(
@@ -157,8 +157,8 @@ def test_error_suggests_the_intended_spelling(
 def test_error_makes_no_misleading_suggestion(
     capsys: pytest.CaptureFixture[str], line: str
 ) -> None:
-    said = error_of(capsys, line).lower()
-    assert not any(hint in said for hint in ("you mean", "without a name", "put -- before"))
+    message = error_of(capsys, line).lower()
+    assert not any(hint in message for hint in ("you mean", "without a name", "put -- before"))
 
 
 @pytest.mark.parametrize("verb", sorted(CTL_COMMANDS.keys() - COMMANDS.keys()))

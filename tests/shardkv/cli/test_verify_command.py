@@ -24,20 +24,20 @@ ALONE = NodeStatus(
 
 
 @pytest.mark.parametrize(
-    ("gid", "says"),
+    ("gid", "expected"),
     [
         (1, "group 1: not compared: the group has no leader: 1 of 3 nodes is responding, "
             "but a quorum needs 2: start n2 or n3"),
         (7, "group 7: not compared: no responding node has a replica of the group"),
     ],
 )  # fmt: skip
-def test_leaderless_group_is_reported_with_the_nodes_to_start(gid: int, says: str) -> None:
+def test_leaderless_group_is_reported_with_the_nodes_to_start(gid: int, expected: str) -> None:
     """It only said that there was no leader, where every other command says what to start."""
     survey = Survey({"n1": ALONE, "n2": None, "n3": None}, {}, None, ())
 
     found = asyncio.run(compare(None, gid, survey, deadline=0.0))
 
-    assert format_comparison(found) == [says]
+    assert format_comparison(found) == [expected]
 
 
 def test_the_worst_group_decides_the_exit_status() -> None:

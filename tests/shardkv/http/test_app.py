@@ -27,10 +27,10 @@ def test_handler_exception_is_logged_and_hidden_behind_a_500(
     async def handler(asked: Any) -> Reply:
         raise ZeroDivisionError("a secret")
 
-    said = through(handler)
+    response = through(handler)
 
-    assert said.status == 500
-    assert b"secret" not in said.body
+    assert response.status == 500
+    assert b"secret" not in response.body
     assert "a secret" in caplog.text
 
 

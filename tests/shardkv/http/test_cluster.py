@@ -73,8 +73,8 @@ def held(gid: int, phase: str, other: int | None, **more: Any) -> dict[str, Any]
     return facts | {"bytes_left": 0, "bytes_per_second": 0} | more
 
 
-def health(name: str, how: str, quick: int = 1) -> NodeHealth:
-    return NodeHealth(name, how, 0, 1, quick, 0, 0)
+def health(name: str, state: str, quick: int = 1) -> NodeHealth:
+    return NodeHealth(name, state, 0, 1, quick, 0, 0)
 
 
 def texts(events: list[Event]) -> list[str]:
@@ -247,14 +247,14 @@ def test_event_stream_shows_a_migration_and_polling_stops_afterwards(
 
         assert answer.headers["content-type"] == "text/event-stream"
         assert answer.headers["cache-control"] == "no-store, no-transform"
-        told = messages(answer.body)
-        snapshots = [data for kind, data in told if kind == "cluster"]
+        received = messages(answer.body)
+        snapshots = [data for kind, data in received if kind == "cluster"]
         assert 14 <= len(snapshots) <= 20, "one a second, and four while shards move"
         numbers = [snapshot["number"] for snapshot in snapshots]
         assert numbers == sorted(dict.fromkeys(numbers)), "each look is told once"
         last = snapshots[-1]["shards"][0]
         assert (last["owner"], last["phase"]) == (3 - owner, "serving")
-        logged = [data["text"] for kind, data in told if kind == "log"]
+        logged = [data["text"] for kind, data in received if kind == "log"]
         assert "configuration 2" in logged
         assert any(f"shard 0 is serving at group {3 - owner}" in text for text in logged), logged
 
@@ -280,13 +280,13 @@ def test_dead_node_is_shown_as_unresponsive_and_loses_its_leaderships(tmp_path: 
         watching = asyncio.ensure_future(http.ask("GET", "/events", read_seconds=9.0))
         await asyncio.sleep(2)
         world.cluster.nodes[victim].crash()
-        told = messages((await watching).body)
-        last = [data for kind, data in told if kind == "cluster"][-1]
+        received = messages((await watching).body)
+        last = [data for kind, data in received if kind == "cluster"][-1]
         shown = next(n for n in last["nodes"] if n["node"] == victim)
         assert shown["state"] == "silent"
         assert shown["last_seen_seconds"] > 3
         assert all(group["leader"] not in (None, victim) for group in last["groups"])
-        assert f"{victim} is not responding" in [d["text"] for k, d in told if k == "log"]
+        assert f"{victim} is not responding" in [d["text"] for k, d in received if k == "log"]
 
     with_world(tmp_path, story, fronts=3)
 

@@ -45,7 +45,7 @@ class Cluster:
         raise Unreachable("no connection")
 
 
-def told(story: Callable[[Cluster], Awaitable[None]]) -> None:
+def run_scenario(story: Callable[[Cluster], Awaitable[None]]) -> None:
     async def main() -> None:
         cluster = Cluster()
         await story(cluster)
@@ -61,7 +61,7 @@ def test_concurrent_requests_share_one_poll() -> None:
         )
         assert first is second and len(cluster.looks) == 1
 
-    told(story)
+    run_scenario(story)
 
 
 def test_polling_runs_while_watched_and_lingers_briefly() -> None:
@@ -85,7 +85,7 @@ def test_polling_runs_while_watched_and_lingers_briefly() -> None:
         assert left + LINGER_SECONDS - 2 * POLL_SECONDS < cluster.looks[-1]
         assert cluster.looks[-1] < left + LINGER_SECONDS + POLL_SECONDS
 
-    told(story)
+    run_scenario(story)
 
 
 def test_rates_span_about_a_second_at_any_poll_frequency() -> None:
@@ -97,7 +97,7 @@ def test_rates_span_about_a_second_at_any_poll_frequency() -> None:
 
         assert base is not None and base.at == 1.0
 
-    told(story)
+    run_scenario(story)
 
 
 def test_health_report_is_accepted_only_from_the_controller_leader(
@@ -113,4 +113,4 @@ def test_health_report_is_accepted_only_from_the_controller_leader(
             found = await watching._fetch_health({"n2": "n2:1"})
             assert found == (cluster.report if leads else None)
 
-    told(story)
+    run_scenario(story)

@@ -121,8 +121,8 @@ def test_precondition_is_rechecked_when_the_upload_completes(tmp_path: Path) -> 
             ({"if-none-match": '"of-another"'}, 200),
         ):
             await http.ask("PUT", "/files/f", b"old")
-            said, _ = await asyncio.gather(sent(headers), meanwhile())
-            assert said == status, headers
+            response, _ = await asyncio.gather(sent(headers), meanwhile())
+            assert response == status, headers
             assert (await http.get("/files/f")).body == (b"new" if status == 412 else DATA)
 
     with_world(tmp_path, story)

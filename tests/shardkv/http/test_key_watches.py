@@ -45,16 +45,18 @@ def test_watch_streams_each_changed_key(tmp_path: Path) -> None:
         )
 
         assert answer.headers["content-type"] == "text/event-stream"
-        told = events(answer)
-        assert [kind for kind, _ in told] == ["change", "ready", "change", "change", "change"]
-        assert [{name: data[name] for name in data if name != "version"} for _, data in told] == [
+        received = events(answer)
+        assert [kind for kind, _ in received] == ["change", "ready", "change", "change", "change"]
+        assert [
+            {name: data[name] for name in data if name != "version"} for _, data in received
+        ] == [
             {"key": "a/old", "value": "x"},
             {},
             {"key": "a/1", "value": "one"},
             {"key": "a/2", "value_base64": "/w=="},
             {"key": "a/old"},
         ]
-        assert told[-1][1]["version"] == 0
+        assert received[-1][1]["version"] == 0
         assert b": still here" in answer.body
 
     with_world(tmp_path, story)
@@ -175,10 +177,10 @@ def test_event_source_gets_transient_errors_as_events_so_it_reconnects(tmp_path:
         asks = {"accept": "text/event-stream"}
         assert (await http.ask("GET", "/watch", headers=asks)).problem == "unavailable"
 
-        told = await http.ask("GET", "/watch", headers=asks | {"sec-fetch-site": "same-origin"})
-        assert (told.status, told.headers["content-type"]) == (200, "text/event-stream")
-        assert told.body.startswith(b"retry: 1000\n\n")
-        assert [(kind, data["status"]) for kind, data in events(told)] == [("problem", 503)]
+        received = await http.ask("GET", "/watch", headers=asks | {"sec-fetch-site": "same-origin"})
+        assert (received.status, received.headers["content-type"]) == (200, "text/event-stream")
+        assert received.body.startswith(b"retry: 1000\n\n")
+        assert [(kind, data["status"]) for kind, data in events(received)] == [("problem", 503)]
         front.clerk = clerk
 
     with_world(tmp_path, story)

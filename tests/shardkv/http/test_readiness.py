@@ -22,7 +22,7 @@ def reasons(**what: object) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("what", "told"),
+    ("what", "expected"),
     [
         pytest.param({}, "", id="fresh"),
         pytest.param({"age_ms": STATE_AGE_MS_MAX}, "", id="a little old"),
@@ -39,10 +39,10 @@ def reasons(**what: object) -> list[str]:
         pytest.param({"stopped": "broken"}, "has stopped: broken", id="it stopped"),
     ],
 )
-def test_a_replica_that_catches_up_is_not_ready(what: dict[str, object], told: str) -> None:
+def test_a_replica_that_catches_up_is_not_ready(what: dict[str, object], expected: str) -> None:
     found = reasons(**what)
 
-    assert (len(found) == 1 and told in found[0]) if told else found == []
+    assert (len(found) == 1 and expected in found[0]) if expected else found == []
 
 
 def test_superseded_replica_does_not_block_readiness() -> None:

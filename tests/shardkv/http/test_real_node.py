@@ -181,11 +181,13 @@ def test_write_on_any_node_is_readable_on_the_others(cluster: Cluster) -> None:
     reads = {labels["source"]: n for labels, n in counted["shardkv_row_reads_total"]}
     assert set(reads) == {"memory", "leveldb"} and sum(reads.values()) > 0
     shown = {node["node"]: node for node in get_json(port(cluster), "/cluster")["nodes"]}
-    told = {node["node"]: node for node in json.loads(cluster.cli("status", "--json").out)["nodes"]}
+    by_name = {
+        node["node"]: node for node in json.loads(cluster.cli("status", "--json").out)["nodes"]
+    }
     for name in cluster.nodes:  # a node each: what it keeps, and how much of what it read was there
-        assert min(node[name]["data_bytes"] for node in (shown, told)) > 0
-        assert min(node[name]["log_bytes"] for node in (shown, told)) > 0
-        assert 0 <= told[name]["cache_hit_percent"] <= 100
+        assert min(node[name]["data_bytes"] for node in (shown, by_name)) > 0
+        assert min(node[name]["log_bytes"] for node in (shown, by_name)) > 0
+        assert 0 <= by_name[name]["cache_hit_percent"] <= 100
     assert counted["process_open_fds"][0][1] > 10
     frames = {labels["outcome"]: n for labels, n in counted["shardkv_peer_frames_total"]}
     assert frames["sent"] > 0 and frames["received"] > 0 and frames["failed"] == 0

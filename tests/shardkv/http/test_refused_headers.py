@@ -65,8 +65,8 @@ def test_a_write_does_what_its_headers_ask_for_or_is_refused(
             await http.put("/kv/k", "1")
             await http.ask("PUT", "/files/f", b"1")
             tag = (await http.get("/kv/k")).headers["etag"]
-            said = tag if name == "if-match" else value
-            answer = await http.ask(method, target, body, JSON | {name: said})
+            header_value = tag if name == "if-match" else value
+            answer = await http.ask(method, target, body, JSON | {name: header_value})
             if name in done:
                 assert answer.status in (200, 204), (name, answer)
                 continue

@@ -20,17 +20,17 @@ async def app(request: Request) -> None:
     """Answers what it was asked: in pieces, and with their length below `/whole`."""
     await request.receive(SECONDS)
     hosts = b" ".join(request.headers.values(b"host"))
-    told = b"%b %b?%b %b" % (request.method.encode(), request.path, request.query, hosts)
+    echo = b"%b %b?%b %b" % (request.method.encode(), request.path, request.query, hosts)
     headers = []
     if request.path.startswith(b"/whole"):
-        headers = [(b"content-length", b"%d" % (len(told) + 1))]
+        headers = [(b"content-length", b"%d" % (len(echo) + 1))]
     request.connection.start_stream(request, 200, headers)
-    await request.connection.write_stream(request, told)
+    await request.connection.write_stream(request, echo)
     await request.connection.write_stream(request, b".")
     request.connection.end_stream(request)
 
 
-def said(*requests: bytes) -> list[tuple[bytes, bytes]]:
+def responses_to(*requests: bytes) -> list[tuple[bytes, bytes]]:
     """What one connection gets for each: its head and, as far as the server closes, its body."""
 
     async def main() -> list[tuple[bytes, bytes]]:
@@ -61,7 +61,7 @@ def port_of(server: HttpServer) -> int:
 @pytest.mark.parametrize("more", [b"", b"Connection: keep-alive\r\n"])
 def test_http_1_0_gets_no_chunks(more: bytes) -> None:
     """RFC 9112, section 6.1: its clients would take the lengths for a part of the value."""
-    pieces, whole, head = said(
+    pieces, whole, head = responses_to(
         b"GET /kv HTTP/1.0\r\n" + more + b"\r\n",
         b"GET /whole HTTP/1.0\r\n" + more + b"\r\n",
         b"HEAD /kv HTTP/1.0\r\n" + more + b"\r\n",
@@ -76,7 +76,7 @@ def test_http_1_0_gets_no_chunks(more: bytes) -> None:
 
 def test_http_1_0_gets_no_100_continue() -> None:
     """RFC 9110, section 10.1.1."""
-    ((head, body),) = said(
+    ((head, body),) = responses_to(
         b"PUT /whole HTTP/1.0\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\na"
     )
 
@@ -87,7 +87,7 @@ CLOSE = H + b"Connection: close\r\n\r\n"
 
 
 @pytest.mark.parametrize(
-    ("target", "told"),
+    ("target", "expected"),
     [
         (b"http://b:1/whole/x?y=1", b"GET /whole/x?y=1 b:1"),
         (b"HTTP://b/whole", b"GET /whole? b"),
@@ -96,22 +96,22 @@ CLOSE = H + b"Connection: close\r\n\r\n"
         (b"/whole//http://c", b"GET /whole//http://c? a:7402"),
     ],
 )
-def test_absolute_form_target_overrides_the_host_header(target: bytes, told: bytes) -> None:
+def test_absolute_form_target_overrides_the_host_header(target: bytes, expected: bytes) -> None:
     """RFC 9112, section 3.2.2: as a client speaks to a proxy; `Host` is ignored then."""
-    ((_, body),) = said(b"GET " + target + b" HTTP/1.1\r\n" + CLOSE)
+    ((_, body),) = responses_to(b"GET " + target + b" HTTP/1.1\r\n" + CLOSE)
 
-    assert told in body
+    assert expected in body
 
 
 def test_options_asterisk_is_routed_to_the_root() -> None:
-    ((head, body),) = said(b"OPTIONS * HTTP/1.1\r\n" + CLOSE)
+    ((head, body),) = responses_to(b"OPTIONS * HTTP/1.1\r\n" + CLOSE)
 
     assert head.startswith(b"http/1.1 200 ") and b"OPTIONS /? a:7402" in body
 
 
 def test_error_response_to_head_has_no_body() -> None:
     """RFC 9110, section 9.3.2."""
-    refused, long = said(
+    refused, long = responses_to(
         b"HEAD / HTTP/1.1\r\n\r\n", b"HEAD /" + b"a" * 20_000 + b" HTTP/1.1\r\n" + CLOSE
     )
 

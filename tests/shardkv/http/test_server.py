@@ -748,16 +748,16 @@ def test_unauthenticated_connections_cannot_lock_out_users(monkeypatch: pytest.M
         held = [await asyncio.open_connection("127.0.0.1", port) for _ in range(8)]
         await until(lambda: server.connections == 8)
 
-        said = []
+        received = []
         for _ in range(8):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             held.append((reader, writer))
             writer.write(b"GET /user HTTP/1.1\r\nHost: a\r\n\r\n")
-            said.append(status(await reader.readline()))
+            received.append(status(await reader.readline()))
         for _, writer in held:
             writer.close()
 
-        assert said == [200] * 7 + [503], "an eighth is theirs, and no user gives way"
+        assert received == [200] * 7 + [503], "an eighth is theirs, and no user gives way"
 
     with_server(story)
 
@@ -904,12 +904,12 @@ def test_a_small_chunk_does_not_copy_the_buffered_body() -> None:
     assert request.feed(b"\0")  # The buffer may grow here, with room to spare.
     tracemalloc.start()
     try:
-        has_room = request.feed(b"x")
+        has_capacity = request.feed(b"x")
         _, allocated = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
     assert allocated < BUFFER_BYTES_MAX // 2
-    assert not has_room
+    assert not has_capacity
     request.feed_end()
     assert asyncio.run(request.receive(SECONDS)) == bytes(BUFFER_BYTES_MAX) + b"x"
     assert request.feed(b"y"), "receiving empties the buffer"

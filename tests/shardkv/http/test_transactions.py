@@ -73,7 +73,7 @@ def test_every_check_type_and_binary_keys(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("path", "body", "says"),
+    ("path", "body", "expected"),
     [
         ("/txn", {}, "1 to 32768"),
         (
@@ -94,13 +94,13 @@ def test_every_check_type_and_binary_keys(tmp_path: Path) -> None:
     ],
 )
 def test_invalid_transaction_gets_400_with_the_reason(
-    path: str, body: dict[str, Any], says: str, tmp_path: Path
+    path: str, body: dict[str, Any], expected: str, tmp_path: Path
 ) -> None:
     async def story(world: World) -> None:
         answer = await world.http.ask("POST", path, json.dumps(body).encode(), JSON)
 
         assert answer.status == 400
-        assert says in answer.json()["detail"]
+        assert expected in answer.json()["detail"]
 
     with_world(tmp_path, story)
 

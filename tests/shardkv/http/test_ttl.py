@@ -59,10 +59,10 @@ def test_write_can_keep_the_ttl_and_read_reports_it(tmp_path: Path) -> None:
         await http.put("/kv/k", "2", shardkv_ttl="keep")
         await post(http, "/add", {"key": "k", "ttl": "keep"})
 
-        told = await http.get("/kv/k?ttl=true")
+        response = await http.get("/kv/k?ttl=true")
 
-        assert 50 < told.json().pop("ttl") <= 60
-        assert told.json()["value"] == "3"
+        assert 50 < response.json().pop("ttl") <= 60
+        assert response.json()["value"] == "3"
         raw = await http.ask("GET", "/kv/k?ttl=true", headers={"accept": OCTETS["content-type"]})
         assert raw.body == b"3" and 50 < float(raw.headers["shardkv-ttl"]) <= 60
         known = {"if-none-match": raw.headers["etag"]}

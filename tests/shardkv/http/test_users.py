@@ -102,7 +102,9 @@ def test_every_route_requires_its_permission(tmp_path: Path) -> None:
             answers = {
                 one: await asked(world, route.method, example, bearer(one)) for one in TABLE.users
             }
-            refused = {one.name for one, said in answers.items() if said.status in (401, 403)}
+            refused = {
+                one.name for one, response in answers.items() if response.status in (401, 403)
+            }
             assert refused == {one.name for one in TABLE.users} - {one.name for one in may}, name
             for one in LOGGED_IN - may:
                 assert answers[one].problem == "not-allowed", name
@@ -134,9 +136,11 @@ def test_permission_error_reveals_nothing_about_the_key(tmp_path: Path) -> None:
                 ("PUT", (f"/kv/other/{name}", {"value": "1"})),
             ):
                 terms = {"if-none-match": '"3"'} if "wait" in str(example[0]) else {}
-                said = await asked(world, method, example, bearer(WRITER) | terms)
-                may_not = "read" if b"may not read" in said.body else "write"
-                answers.add((said.status, may_not, said.body.replace(name.encode(), b"NAME")))
+                response = await asked(world, method, example, bearer(WRITER) | terms)
+                may_not = "read" if b"may not read" in response.body else "write"
+                answers.add(
+                    (response.status, may_not, response.body.replace(name.encode(), b"NAME"))
+                )
         assert len(answers) == 2, answers
         assert (await world.http.get("/kv/web/a", **bearer(OPS))).status == 404, "half was done"
 
@@ -302,13 +306,15 @@ def test_only_operators_see_key_names_in_warnings(tmp_path: Path) -> None:
 
     async def story(world: World) -> None:
         ready = {"status": "healthy", "node": "n1", "reasons": []}
-        for one, path, told in (
+        for one, path, expected in (
             (OPS, "/health", ["secret/7 is locked"]),
             (WRITER, "/health", ["1 key is locked"]),
             (NOBODY, "/readyz", []),
         ):
-            said = await world.http.get(path, **bearer(one))
-            assert (said.status, said.json()) == (200, ready | {"warnings": told}), one.name
+            response = await world.http.get(path, **bearer(one))
+            assert (response.status, response.json()) == (200, ready | {"warnings": expected}), (
+                one.name
+            )
 
     with_world(tmp_path, story, table=TABLE, warnings=warnings)
 
@@ -337,12 +343,12 @@ def test_ui_login_needs_both_a_cookie_and_a_second_secret(tmp_path: Path) -> Non
             return await http.ask("POST", "/login", body, JSON)
 
         assert (await log_in("wrong")).problem == "wrong-login"
-        said = await log_in(secret("ops").token)
-        cookie, _, terms = said.headers["set-cookie"].partition("; ")
+        response = await log_in(secret("ops").token)
+        cookie, _, terms = response.headers["set-cookie"].partition("; ")
         assert cookie.startswith("shardkv-7402=")
         assert terms == "Max-Age=43200; Path=/; HttpOnly; SameSite=Strict"
         alone = {"cookie": f"other=1; {cookie}"}
-        both = alone | {"shardkv-page": said.json()["page"]}
+        both = alone | {"shardkv-page": response.json()["page"]}
 
         assert (await http.get("/cluster", **alone)).status == 200
         for headers in (alone, alone | {"shardkv-page": "1"}, {"shardkv-page": "1"}):

@@ -119,7 +119,7 @@ def test_request_with_wrong_boot_id_is_aborted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("here", "uuid", "makes_room"),
+    ("here", "uuid", "is_replaced"),
     [
         pytest.param(FakeReplica(core(1)), UUID, True, id="blank"),
         pytest.param(FakeReplica(core(1, term=3)), UUID, False, id="it may have voted"),
@@ -134,12 +134,12 @@ def test_request_with_wrong_boot_id_is_aborted() -> None:
     ],
 )
 def test_create_replica_replaces_only_a_replica_without_promises(
-    here: FakeReplica, uuid: GroupUuid, makes_room: bool
+    here: FakeReplica, uuid: GroupUuid, is_replaced: bool
 ) -> None:
     host = FakeHost({G: here})
     wanted = CreateReplica(G, uuid, 5, BOOT)
 
-    if makes_room:
+    if is_replaced:
         assert run(service_of(host).create_replica(wanted)) == Done()
         assert host.did == ["dropped", (uuid, 5), "started"]
     else:

@@ -18,7 +18,7 @@ from shardkv.server.config_feed import ConfigFeed
 OTHER = "other:1"
 
 
-class News:
+class FakeFeed:
     """A feed whose newest view has n1 at the other process's address."""
 
     view = View(
@@ -50,7 +50,7 @@ def meets(other_uptime_ms: int) -> tuple[list[Exception], tuple[str, ...]]:
         transport = InprocTransport(Address(OTHER))
         transport.serve(admin.STATUS, status)
         namesakes = DuplicateNodeDetector(
-            transport, cast(ConfigFeed, News()), node="n1", client="here:1", boot=1,
+            transport, cast(ConfigFeed, FakeFeed()), node="n1", client="here:1", boot=1,
             uptime=lambda: 1000, on_duplicate=ends.append,
         )  # fmt: skip
         namesakes.start()
@@ -66,10 +66,10 @@ def meets(other_uptime_ms: int) -> tuple[list[Exception], tuple[str, ...]]:
 def test_earlier_duplicate_keeps_running_and_warns(caplog: pytest.LogCaptureFixture) -> None:
     ends, warnings = meets(other_uptime_ms=10)
 
-    said = f"another process with this node's name is running at {OTHER} (process 7)"
+    expected = f"another process with this node's name is running at {OTHER} (process 7)"
     assert ends == []
-    assert warnings == (f"{said}: stop it, because both processes vote as n1",)
-    assert said in caplog.text
+    assert warnings == (f"{expected}: stop it, because both processes vote as n1",)
+    assert expected in caplog.text
 
 
 def test_later_duplicate_exits() -> None:

@@ -197,7 +197,7 @@ def test_a_disk_that_fails_closes_the_store_and_not_the_program(tmp_path: Path) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("values", "size", "pattern", "told"),
+    ("values", "size", "pattern", "expected"),
     [
         (600, 90_000, "data/*.ldb", "checksum mismatch"),  # so many are put into tables
         (1, 900_000, "log/large/*", "wrong length or checksum"),
@@ -205,7 +205,7 @@ def test_a_disk_that_fails_closes_the_store_and_not_the_program(tmp_path: Path) 
     ids=["a table", "a large value"],
 )
 def test_corrupt_data_raises_data_unusable(
-    tmp_path: Path, values: int, size: int, pattern: str, told: str
+    tmp_path: Path, values: int, size: int, pattern: str, expected: str
 ) -> None:
     path = tmp_path / "store"
     with shardkv.open(path, shards=1) as kv:
@@ -216,7 +216,7 @@ def test_corrupt_data_raises_data_unusable(
     content[len(content) // 2] ^= 1
     file.write_bytes(content)
 
-    with pytest.raises(shardkv.DataUnusable, match=told):
+    with pytest.raises(shardkv.DataUnusable, match=expected):
         shardkv.open(path)
 
 
@@ -618,11 +618,11 @@ def test_signal_handler_may_use_the_store(
     store at SIGTERM is a usual thing to do."""
     kv = shardkv.open(tmp_path)
     kv.put("k", "v")
-    hand_over, heard = loop_thread.LoopResult, []
+    hand_over, received = loop_thread.LoopResult, []
 
     def handler(*_: object) -> None:
         monkeypatch.undo()
-        heard.append(kv.close() if closes else kv.get("k"))
+        received.append(kv.close() if closes else kv.get("k"))
 
     def interrupted(*arguments: Any) -> Any:
         signal.raise_signal(signal.SIGUSR1)
@@ -639,7 +639,7 @@ def test_signal_handler_may_use_the_store(
     finally:
         signal.signal(signal.SIGUSR1, before)
         kv.close()
-    assert heard == [None if closes else b"v"]
+    assert received == [None if closes else b"v"]
 
 
 def test_ctrl_c_interrupts_call_and_store_stays_usable(tmp_path: Path) -> None:
@@ -649,7 +649,7 @@ def test_ctrl_c_interrupts_call_and_store_stays_usable(tmp_path: Path) -> None:
         store = kv._wrapped
         asked = threading.Event()
 
-        async def never(key: object, **how: object) -> bytes | None:
+        async def never(key: object, **options: object) -> bytes | None:
             asked.set()
             await asyncio.Event().wait()
             return None

@@ -16,7 +16,7 @@ from shardkv.node.grpc_kv import TypedService
 SECONDS = 5.0
 
 
-def told(tmp_path: Path, story: Callable[[TypedService], Awaitable[None]]) -> None:
+def run_scenario(tmp_path: Path, story: Callable[[TypedService], Awaitable[None]]) -> None:
     async def main() -> None:
         async with aio.open(tmp_path / "store") as clerk:
             await story(TypedService(lambda: clerk, lambda: None))  # type: ignore[arg-type, return-value]
@@ -37,7 +37,7 @@ def test_get_supports_every_consistency_level_and_sessions(tmp_path: Path) -> No
         plain = await service.get(kv.GetRequest(key=b"k"), SECONDS)
         assert plain.session == "", "who has no session is given none"
 
-    told(tmp_path, story)
+    run_scenario(tmp_path, story)
 
 
 def test_list_and_count_support_ranges_and_delimiters(tmp_path: Path) -> None:
@@ -57,7 +57,7 @@ def test_list_and_count_support_ranges_and_delimiters(tmp_path: Path) -> None:
         ):
             assert (await service.count(asked, SECONDS)).count == count
 
-    told(tmp_path, story)
+    run_scenario(tmp_path, story)
 
 
 def test_lists_come_in_pages(tmp_path: Path) -> None:
@@ -77,7 +77,7 @@ def test_lists_come_in_pages(tmp_path: Path) -> None:
         assert [row.key for row in after.rows] == keys[4:]
         assert not after.rows[0].HasField("value"), "keys alone were asked for"
 
-    told(tmp_path, story)
+    run_scenario(tmp_path, story)
 
 
 def operation(key: bytes, **write: Any) -> kv.BatchOperation:
@@ -116,7 +116,7 @@ def test_batch_is_atomic_and_errors_name_the_operation(tmp_path: Path) -> None:
         assert caught.value.code == "FAILED_PRECONDITION"
         assert (await service.get(kv.GetRequest(key=b"{t}b"), SECONDS)).value == b"2"
 
-    told(tmp_path, story)
+    run_scenario(tmp_path, story)
 
 
 def test_transaction_is_atomic_and_reports_failed_check(tmp_path: Path) -> None:
@@ -157,7 +157,7 @@ def test_transaction_is_atomic_and_reports_failed_check(tmp_path: Path) -> None:
         with pytest.raises(Refused, match="operation 0 of the batch"):
             await service.batch(kv.BatchRequest(operations=[operation(b"a", add=1)]), SECONDS)
 
-    told(tmp_path, story)
+    run_scenario(tmp_path, story)
 
 
 def test_watch_splits_large_existing_values_across_messages(tmp_path: Path) -> None:
@@ -179,7 +179,7 @@ def test_watch_splits_large_existing_values_across_messages(tmp_path: Path) -> N
                 sizes.append(reply.ByteSize())
         assert len(sizes) == len(keys) and max(sizes) < 2**20
 
-    told(tmp_path, story)
+    run_scenario(tmp_path, story)
 
 
 def test_watch_splits_backlog_for_slow_client_across_messages(
@@ -202,7 +202,7 @@ def test_watch_splits_backlog_for_slow_client_across_messages(
                 changed += [change.key for change in reply.changes]
         assert sorted(changed) == keys
 
-    told(tmp_path, story)
+    run_scenario(tmp_path, story)
 
 
 def test_retry_with_idempotency_key_is_applied_once(tmp_path: Path) -> None:
@@ -231,7 +231,7 @@ def test_retry_with_idempotency_key_is_applied_once(tmp_path: Path) -> None:
         assert caught.value.code == "FAILED_PRECONDITION"
         assert (await service.get(kv.GetRequest(key=b"log"), SECONDS)).value == b"paid "
 
-    told(tmp_path, story)
+    run_scenario(tmp_path, story)
 
 
 @pytest.mark.slow
@@ -270,4 +270,4 @@ def test_invalid_request_returns_invalid_argument(tmp_path: Path, request_: Any,
             await getattr(service, name)(request_, SECONDS)
         assert caught.value.code == "INVALID_ARGUMENT"
 
-    told(tmp_path, story)
+    run_scenario(tmp_path, story)

@@ -131,8 +131,8 @@ def test_no_read_is_stale_while_the_shard_moves_back_and_forth(tmp_path: Path) -
 
         async def read(front: SimFront) -> None:
             while not moving.done():
-                least = acknowledged
-                assert (await front.clerk.get_row("key", timeout=SECONDS)).version >= least
+                minimum = acknowledged
+                assert (await front.clerk.get_row("key", timeout=SECONDS)).version >= minimum
                 await asyncio.sleep(0.01)
 
         reading = asyncio.gather(*map(read, world.fronts))

@@ -109,9 +109,11 @@ async def three_nodes(directory: Path, recorder: Recorder) -> AsyncIterator[list
         await asyncio.gather(*(node.start() for node in nodes))
         deadline = asyncio.get_running_loop().time() + SECONDS
         operator = Operator(transport, addresses)
-        founders = [GroupSpec(1, NAMES)]
-        await operator.bootstrap_groups([GroupSpec(0, NAMES[:1]), *founders], deadline=deadline)
-        await join_initial_groups(client, operator, founders, deadline=deadline)
+        initial_groups = [GroupSpec(1, NAMES)]
+        await operator.bootstrap_groups(
+            [GroupSpec(0, NAMES[:1]), *initial_groups], deadline=deadline
+        )
+        await join_initial_groups(client, operator, initial_groups, deadline=deadline)
         yield list(addresses.values())
     finally:
         await client.close()

@@ -64,10 +64,10 @@ def test_typed_calls_support_keep_ttl_and_with_ttl(tmp_path: Path) -> None:
             await service.put(kv.PutRequest(key=b"5", value=b"2"), SECONDS)
 
             ask = [kv.GetRequest(key=b"%d" % number, with_ttl=True) for number in range(1, 7)]
-            told = [await service.get(each, SECONDS) for each in ask]
-            assert [each.value for each in told] == [b"2", b"12", b"2", b"2", b"2", b""]
-            assert all(50 < each.ttl_seconds <= 60 for each in told[:4])
-            assert not any(each.HasField("ttl_seconds") for each in told[4:])
+            replies = [await service.get(each, SECONDS) for each in ask]
+            assert [each.value for each in replies] == [b"2", b"12", b"2", b"2", b"2", b""]
+            assert all(50 < each.ttl_seconds <= 60 for each in replies[:4])
+            assert not any(each.HasField("ttl_seconds") for each in replies[4:])
             both = kv.PutRequest(key=b"1", value=b"2", keep_ttl=True, ttl_seconds=60)
             with pytest.raises(Refused, match="mutually exclusive"):
                 await service.put(both, SECONDS)
@@ -85,8 +85,8 @@ def test_typed_calls_change_and_renew_ttls(tmp_path: Path) -> None:
             asked = kv.RemainingRequest(key=b"k")
             assert await service.remaining(asked, SECONDS) == kv.RemainingReply(found=True)
 
-            life = kv.ExpireRequest(key=b"k", ttl_seconds=60)
-            assert (await service.expire(life, SECONDS)).found
+            expire = kv.ExpireRequest(key=b"k", ttl_seconds=60)
+            assert (await service.expire(expire, SECONDS)).found
             left = await service.remaining(asked, SECONDS)
             assert left.found and 50 < left.seconds <= 60
             keys = [kv.RenewedKey(key=b"k", version=version), kv.RenewedKey(key=b"no", version=1)]

@@ -161,7 +161,7 @@ def test_no_second_cluster_forms_while_any_disk_survives(seed: int) -> None:
     assert set(world.disks.values()) == {b"\x01" * 16}
 
 
-def node(name: str, *gids: int, state: str = "running", heard_of: int = 0) -> NodeStatus:
+def node(name: str, *gids: int, state: str = "running", config_number: int = 0) -> NodeStatus:
     held = tuple(
         ReplicaStatus(
             gid=gid, uuid=b"u" * 16, replica=1, role="leader", stopped="", term=1, leader=name,
@@ -172,12 +172,12 @@ def node(name: str, *gids: int, state: str = "running", heard_of: int = 0) -> No
     )  # fmt: skip
     return NodeStatus(
         node=name, cluster=ONE, version="0", pid=1, boot=1, uptime_ms=0, client="", peer="",
-        http="", nshards=1, state=state, config_number=heard_of, known=(), replicas=held,
+        http="", nshards=1, state=state, config_number=config_number, known=(), replicas=held,
     )  # fmt: skip
 
 
-def knowing(heard_of: int, **known: str) -> NodeStatus:
-    return node("x", heard_of=heard_of)._replace(known=tuple(known.items()))
+def knowing(config_number: int, **known: str) -> NodeStatus:
+    return node("x", config_number=config_number)._replace(known=tuple(known.items()))
 
 
 @pytest.mark.parametrize(
@@ -200,7 +200,7 @@ def test_duplicate_node_name_is_detected(
     assert found == where or type(found) is where
 
 
-def founder(*statuses: NodeStatus | None, drew: bool = True, answers: bool = True) -> object:
+def bootstrap_step(*statuses: NodeStatus | None, drew: bool = True, answers: bool = True) -> object:
     seen = dict(zip(SEEDS, statuses, strict=True))
     return next_for_bootstrap_node(
         SEEDS, seen, answers=answers, generated_id=drew, groups=2, replicas=5
@@ -209,17 +209,19 @@ def founder(*statuses: NodeStatus | None, drew: bool = True, answers: bool = Tru
 
 def test_unresponsive_controller_is_not_regrown_onto_seeds() -> None:
     """It may have been moved elsewhere since, and all nodes have just started again."""
-    step = founder(node("x"), node("y", 1), node("z", 0), answers=False)
+    step = bootstrap_step(node("x"), node("y", 1), node("z", 0), answers=False)
 
     assert isinstance(step, Wait) and "is not responding" in step.reason
-    assert not isinstance(founder(node("x"), node("y"), node("z"), answers=False), Wait), "born"
+    assert not isinstance(bootstrap_step(node("x"), node("y"), node("z"), answers=False), Wait), (
+        "born"
+    )
 
 
 def test_bootstrap_groups_are_spread_over_the_seeds() -> None:
-    wishes = founder(node("x"), node("y"), node("z"))
+    wishes = bootstrap_step(node("x"), node("y"), node("z"))
 
     assert wishes == tuple([GroupSpec(gid, ("x", "y", "z")) for gid in (0, 1, 2)])
-    assert founder(node("x", 0), node("y", 1), node("z")) == wishes  # it was cut off there
+    assert bootstrap_step(node("x", 0), node("y", 1), node("z")) == wishes  # it was cut off there
 
 
 @pytest.mark.parametrize(
@@ -232,7 +234,7 @@ def test_bootstrap_groups_are_spread_over_the_seeds() -> None:
         pytest.param((node("x"), node("x"), node("z")), "the same name: x, x, z", id="twins"),
         pytest.param((node("x"), node("y", 1), node("z")), "was lost", id="no controller left"),
         pytest.param(
-            (node("x"), node("y", heard_of=9), node("z")),
+            (node("x"), node("y", config_number=9), node("z")),
             "y has configuration 9",
             id="all replicas have moved off the seeds",
         ),
@@ -241,18 +243,18 @@ def test_bootstrap_groups_are_spread_over_the_seeds() -> None:
 def test_bootstrap_waits_or_conflicts_on_unclear_seed_state(
     statuses: tuple[NodeStatus | None, ...], reason: str
 ) -> None:
-    step = founder(*statuses)
+    step = bootstrap_step(*statuses)
 
     assert isinstance(step, Wait | Conflict) and reason in step.reason
 
 
 def test_wiped_first_seed_does_not_bootstrap_second_controller() -> None:
     """All seeds were just started, so none has heard of a configuration yet."""
-    step = founder(node("x"), node("y"), node("z"), drew=False)
+    step = bootstrap_step(node("x"), node("y"), node("z"), drew=False)
 
     assert isinstance(step, Conflict) and "the controller is on other nodes" in step.reason
-    begun = founder(node("x"), node("y", 0), node("z"), drew=False)
-    assert begun == founder(node("x"), node("y"), node("z")), "what was begun is finished"
+    begun = bootstrap_step(node("x"), node("y", 0), node("z"), drew=False)
+    assert begun == bootstrap_step(node("x"), node("y"), node("z")), "what was begun is finished"
 
 
 def test_peer_and_http_addresses_default_from_client_address() -> None:

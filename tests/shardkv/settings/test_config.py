@@ -51,7 +51,7 @@ def test_precedence_is_flag_then_environment_then_file_then_default(
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         pytest.param("electon_min_ms: 1", "line 2: unknown key 'electon_min_ms'; did you mean "
                      "'election_min_ms'?", id="a key with a letter missing"),
@@ -96,8 +96,8 @@ def test_precedence_is_flag_then_environment_then_file_then_default(
         pytest.param("\x1b[31mred: 1", "invalid YAML", id="an escape in the file"),
     ],
 )  # fmt: skip
-def test_settings_file_error_names_the_problem(tmp_path: Path, text: str, said: str) -> None:
-    assert said in refused(tmp_path, f"node: n1\n{text}\n")
+def test_settings_file_error_names_the_problem(tmp_path: Path, text: str, expected: str) -> None:
+    assert expected in refused(tmp_path, f"node: n1\n{text}\n")
 
 
 @pytest.mark.parametrize("text", ["", "# nothing\n", "---\n"])
@@ -116,11 +116,11 @@ def test_unreadable_file_error_includes_its_path(tmp_path: Path) -> None:
         ".": "is a directory",
         "bytes": "line 1: is not UTF-8",
     }
-    for name, said in cases.items():
+    for name, message in cases.items():
         with pytest.raises(ConfigError) as caught:
             load(file=tmp_path / name)
         assert str(tmp_path) in str(caught.value)
-        assert said in str(caught.value)
+        assert message in str(caught.value)
 
 
 def test_a_huge_file_is_refused_before_it_is_parsed(tmp_path: Path) -> None:
@@ -188,7 +188,7 @@ def test_election_timeout_below_recommended_ratio_warns(tmp_path: Path) -> None:
 
 def test_misspelled_environment_variable_warns() -> None:
     """Files and flags refuse what they do not know; the environment holds much that is not ours."""
-    said = load(
+    message = load(
         environment={
             "SHARDKV_NODE": "n1",
             "SHARDKV_HEAL_GRACE_SECOND": "60",
@@ -202,7 +202,7 @@ def test_misspelled_environment_variable_warns() -> None:
         }
     ).warnings
 
-    assert said == (
+    assert message == (
         "SHARDKV_HEAL_GRACE_SECOND is not a setting and is ignored; did you mean "
         "SHARDKV_HEAL_GRACE_SECONDS?",
     )

@@ -164,19 +164,19 @@ def test_variables_filled_from_such_files_work_or_name_the_cause() -> None:
 
 
 @pytest.mark.parametrize(
-    ("password", "said"),
+    ("password", "expected"),
     [("two words", ""), ("echo in cmd ", "ends with a space"), ("a\u200bb", "U+200B")],
 )
-def test_invisible_parts_of_a_new_password_are_pointed_out(password: str, said: str) -> None:
+def test_invisible_parts_of_a_new_password_are_pointed_out(password: str, expected: str) -> None:
     found = secret_files.describe_invisible(password)
 
-    assert said in found and bool(found) == bool(said)
+    assert expected in found and bool(found) == bool(expected)
 
 
 def with_locals(error: BaseException) -> str:
     """The message, its causes, and the variables in the product's frames."""
-    told = traceback.TracebackException.from_exception(error, capture_locals=True)
-    ours = [str(frame.locals) for frame in told.stack if "/tests/" not in frame.filename]
+    captured = traceback.TracebackException.from_exception(error, capture_locals=True)
+    ours = [str(frame.locals) for frame in captured.stack if "/tests/" not in frame.filename]
     return f"{error} {error.__context__!r} {ours}"
 
 

@@ -59,7 +59,7 @@ def test_shared_file_and_environment_override_node_addresses(own: Path, shared: 
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "expected"),
     [
         ("client: 127.0.0.1:7400", "client is a per-node setting, but `up` runs several"),
         ("seeds: ['h:1']", "seeds is a per-node setting"),
@@ -69,13 +69,13 @@ def test_shared_file_and_environment_override_node_addresses(own: Path, shared: 
     ],
 )
 def test_node_specific_setting_in_shared_file_is_rejected(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], line: str, said: str
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], line: str, expected: str
 ) -> None:
     file = tmp_path / "shared.yaml"
     file.write_text(f"node: n1\n{line}\n")
 
     assert run(["up", "--data", str(tmp_path / "d"), "--config", str(file)]) == 2
-    assert said in capsys.readouterr().err
+    assert expected in capsys.readouterr().err
     assert not (tmp_path / "d").exists()
 
 

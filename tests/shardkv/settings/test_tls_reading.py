@@ -144,7 +144,7 @@ def open_key(good: TlsFiles, to: Path) -> TlsFiles:
 
 
 @pytest.mark.parametrize(
-    ("spoils", "says"),
+    ("spoils", "expected"),
     [
         (swapped, "tls_cert and tls_key are swapped: "),
         (der_certificate, "is DER, not PEM; convert it with `openssl x509 -inform der -in "),
@@ -162,12 +162,12 @@ def open_key(good: TlsFiles, to: Path) -> TlsFiles:
     ids=lambda value: value.__name__ if callable(value) else "",
 )
 def test_unusable_tls_file_gives_one_line_advice(
-    spoils: Spoils, says: str, good: TlsFiles, tmp_path: Path
+    spoils: Spoils, expected: str, good: TlsFiles, tmp_path: Path
 ) -> None:
     with pytest.raises(ConfigError) as caught:
         spoils(good, tmp_path).read()
 
-    assert says in str(caught.value)
+    assert expected in str(caught.value)
     assert "\n" not in str(caught.value)
 
 

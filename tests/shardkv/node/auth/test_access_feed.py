@@ -25,7 +25,7 @@ WITHOUT = encode_table(UserTable(bytes(16), (User(ANYBODY), OPS)))
 WITH = encode_table(UserTable(bytes(16), (User(ANYBODY), OPS, WEB)))
 
 
-async def aside(work: Callable[[], None]) -> None:
+async def run_inline(work: Callable[[], None]) -> None:
     work()
 
 
@@ -36,10 +36,10 @@ async def sign() -> None:
 class Hearing:
     """A node that hears the controller of a world, and its directory."""
 
-    def __init__(self, world: ControllerWorld, directory: Path, **how: Any) -> None:
+    def __init__(self, world: ControllerWorld, directory: Path, **options: Any) -> None:
         self.world, self.client = world, world.client()
         self.feed = ConfigFeed(self.client, world.chance.rng("feed"))
-        self.access = AccessFeed(directory, aside, proves=True, **how)
+        self.access = AccessFeed(directory, run_inline, proves=True, **options)
         self.authenticator = self.access.authenticator
 
     def start(self) -> "Hearing":
@@ -47,7 +47,7 @@ class Hearing:
         self.feed.start()
         return self
 
-    async def until_heard(self, version: int) -> float:
+    async def until_received(self, version: int) -> float:
         began = asyncio.get_running_loop().time()
         await self.world.until(
             lambda: self.authenticator.has_table and self.authenticator.users.version == version
@@ -68,12 +68,12 @@ def test_permission_changes_propagate_quickly_and_are_persisted(tmp_path: Path) 
         world = ControllerWorld(1)
         await world.start()
         ops, node = world.client(), Hearing(world, tmp_path).start()
-        await node.until_heard(0)
+        await node.until_received(0)
 
         first = await ops.set_access(WITHOUT, expected=0)
-        assert await node.until_heard(first.version) < 0.3
+        assert await node.until_received(first.version) < 0.3
         second = await ops.set_access(WITH, expected=first.version)
-        assert await node.until_heard(second.version) < 0.3
+        assert await node.until_received(second.version) < 0.3
         await node.close()
 
         assert (tmp_path / access_file.FILE).stat().st_mode & 0o777 == 0o600
@@ -92,7 +92,7 @@ def test_unknown_login_triggers_rate_limited_table_refresh(tmp_path: Path) -> No
         await world.start()
         node = Hearing(world, tmp_path).start()
         first = await world.client().set_access(WITHOUT, expected=0)
-        await node.until_heard(first.version)
+        await node.until_received(first.version)
         await node.feed.close()  # no news any more
 
         await world.client().set_access(WITH, expected=first.version)
@@ -111,7 +111,7 @@ def test_unknown_login_triggers_rate_limited_table_refresh(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    ("written", "heard"),
+    ("written", "is_known"),
     [
         (None, True),
         (b"", False),
@@ -120,7 +120,7 @@ def test_unknown_login_triggers_rate_limited_table_refresh(tmp_path: Path) -> No
     ids=["of an older version", "new", "damaged"],
 )
 def test_node_without_user_table_rejects_all_logins(
-    written: bytes | None, heard: bool, tmp_path: Path
+    written: bytes | None, is_known: bool, tmp_path: Path
 ) -> None:
     async def main() -> None:
         if written is not None:
@@ -129,14 +129,14 @@ def test_node_without_user_table_rejects_all_logins(
         await world.start()
         node = Hearing(world, tmp_path)
 
-        assert node.authenticator.has_table is heard
+        assert node.authenticator.has_table is is_known
         node.access.expect_user_table()  # there were users: the file was lost
         with pytest.raises(Unavailable, match="not received the user table"):
             await node.authenticator.authenticate(None)
 
         version = (await world.client().set_access(WITH, expected=0)).version
         node.start()
-        await node.until_heard(version)
+        await node.until_received(version)
         assert await node.authenticator.authenticate(SHOWN) == WEB
 
     run(main())
@@ -164,16 +164,16 @@ def test_new_node_is_open_until_first_configuration(tmp_path: Path) -> None:
         node = Hearing(world, tmp_path)
         assert node.authenticator.is_bootstrapping
         assert not node.authenticator.has_users
-        told: list[bool] = []
-        node.authenticator.listen(lambda: told.append(node.authenticator.has_users))
+        notified: list[bool] = []
+        node.authenticator.listen(lambda: notified.append(node.authenticator.has_users))
 
         await world.client().join([group(1)])
         node.feed.start()
         await world.until(lambda: node.feed.number > 0)
         node.access.start(node.client, node.feed, world.chance.rng("access"), sign)
-        await node.until_heard(0)
+        await node.until_received(0)
 
-        assert told == [True, False]
+        assert notified == [True, False]
 
     run(main())
 
@@ -188,7 +188,7 @@ def test_cluster_bootstrapped_with_auth_is_never_open(tmp_path: Path) -> None:
         await asyncio.sleep(10)
         assert not node.authenticator.is_bootstrapping and not node.authenticator.has_table
 
-        await node.until_heard((await world.client().set_access(WITH, expected=0)).version)
+        await node.until_received((await world.client().set_access(WITH, expected=0)).version)
         assert node.authenticator.users.is_protected
 
     run(main())
@@ -202,7 +202,7 @@ def test_failed_logins_do_not_make_user_table_stale(tmp_path: Path) -> None:
         await world.start()
         version = (await world.client().set_access(WITH, expected=0)).version
         node = Hearing(world, tmp_path, age_max=5.0).start()
-        await node.until_heard(version)
+        await node.until_received(version)
         await asyncio.sleep(100)
 
         wrong = asyncio.ensure_future(node.authenticator.authenticate(Credential("web", bytes(32))))
@@ -221,7 +221,7 @@ def test_long_partitioned_node_rejects_all_logins(tmp_path: Path) -> None:
         await world.start()
         version = (await world.client().set_access(WITH, expected=0)).version
         node = Hearing(world, tmp_path, age_max=60.0).start()
-        await node.until_heard(version)
+        await node.until_received(version)
         await asyncio.sleep(300)
         assert node.access.age < 5
         assert await node.authenticator.authenticate(SHOWN) == WEB
@@ -235,7 +235,7 @@ def test_long_partitioned_node_rejects_all_logins(tmp_path: Path) -> None:
             await node.authenticator.authenticate(SHOWN)
 
         world.network.heal()
-        assert await node.until_heard(version) < 5
+        assert await node.until_received(version) < 5
 
     run(main())
 
@@ -265,15 +265,17 @@ def test_an_update_is_retried_after_the_file_could_not_be_written(tmp_path: Path
         world = ControllerWorld(1)
         await world.start()
         node = Hearing(world, tmp_path).start()
-        await node.until_heard(0)
+        await node.until_received(0)
         reported: list[dict[str, Any]] = []
-        asyncio.get_running_loop().set_exception_handler(lambda _, said: reported.append(said))
+        asyncio.get_running_loop().set_exception_handler(
+            lambda _, context: reported.append(context)
+        )
 
         node.access._run_in_thread = full
         table = await world.client().set_access(WITH, expected=0)
         await world.until(lambda: bool(reported))
-        node.access._run_in_thread = aside
-        assert await node.until_heard(table.version) < 5
+        node.access._run_in_thread = run_inline
+        assert await node.until_received(table.version) < 5
 
     run(main())
 
@@ -284,7 +286,7 @@ def test_user_table_arrives_from_new_leader_if_old_one_hangs(seed: int, tmp_path
         world = ControllerWorld(seed)
         await world.start()
         node = Hearing(world, tmp_path).start()
-        await node.until_heard(0)
+        await node.until_received(0)
         await asyncio.sleep(2 + seed / 3)
         hung = node.client.leader
         assert hung is not None
@@ -293,6 +295,6 @@ def test_user_table_arrives_from_new_leader_if_old_one_hangs(seed: int, tmp_path
         world.network.isolate(hung, [*map(Address, world.nodes.keys() - {hung}), *clients])
 
         table = await ops.set_access(WITH, expected=0)
-        assert await node.until_heard(table.version) < WATCH_SECONDS + 0.2
+        assert await node.until_received(table.version) < WATCH_SECONDS + 0.2
 
     run(main())

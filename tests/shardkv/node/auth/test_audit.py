@@ -166,7 +166,7 @@ def test_native_protocol_audits_logins_denials_and_user_changes() -> None:
     async def main() -> None:
         lines, authenticator = Lines(), Authenticator(UserIndex(1, TABLE), silent)
         authenticator.audit = lines.audit
-        judge = AuditedCalls(
+        authorizer = AuditedCalls(
             RpcAuthorizer(authenticator, CLUSTER, b"", None), authenticator, "clients"
         )
         table = TABLE.without_user("other").with_user(user("new", reads=[b"a/"], writes=[b""]))
@@ -174,11 +174,11 @@ def test_native_protocol_audits_logins_denials_and_user_changes() -> None:
         change = encode_command(Request(1, 1, 0, SetAccess(1, encode_table(table))))
 
         with pytest.raises(Refused):
-            await judge.authenticate(peer(Credential("ops", bytes(32))))
-        await judge.authenticate(peer(secret("ops")))
+            await authorizer.authenticate(peer(Credential("ops", bytes(32))))
+        await authorizer.authenticate(peer(secret("ops")))
         ops, writer = (
-            judge.policy_for(peer(secret("ops"))),
-            judge.policy_for(peer(secret("writer"))),
+            authorizer.policy_for(peer(secret("ops"))),
+            authorizer.policy_for(peer(secret("writer"))),
         )
         assert ops is not None and writer is not None
         assert ops.authorize_call("kv", b"", echo) is echo
@@ -188,12 +188,14 @@ def test_native_protocol_audits_logins_denials_and_user_changes() -> None:
             await ops.authorize_call(ctrl.CHANGE, change, controller)(change)
         lines.audit.close()
 
-        said = "users: change credentials of writer; add new (write all, read 'a/'); remove other"
+        expected = (
+            "users: change credentials of writer; add new (write all, read 'a/'); remove other"
+        )
         assert lines.of("event", "user", "address", "what") == [
             ("refusal", "ops", "::1", "login"),
             ("login", "ops", "::1", "login"),
             ("refusal", "writer", "::1", ctrl.CHANGE),
-            ("change", "ops", "::1", said),
+            ("change", "ops", "::1", expected),
         ]
 
     run(main())

@@ -64,14 +64,14 @@ def test_login_just_after_bootstrap_waits_for_user_table() -> None:
 
 
 def test_listeners_are_notified_synchronously_of_new_table() -> None:
-    authenticator, heard = Authenticator(UserIndex(1, TABLE), silent), list[int]()
-    end = authenticator.listen(lambda: heard.append(authenticator.users.version))
+    authenticator, notified = Authenticator(UserIndex(1, TABLE), silent), list[int]()
+    end = authenticator.listen(lambda: notified.append(authenticator.users.version))
 
     authenticator.replace(UserIndex(2, TABLE))
     end()
     authenticator.replace(UserIndex(3, TABLE))
 
-    assert heard == [2]
+    assert notified == [2]
 
 
 def test_anonymous_caller_list_is_bounded_and_expires() -> None:

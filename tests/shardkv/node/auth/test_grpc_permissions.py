@@ -107,14 +107,14 @@ def test_every_grpc_call_enforces_its_permission(tmp_path: Path) -> None:
             assert {*METHODS} == {*kv.DESCRIPTOR.services_by_name["Kv"].methods_by_name}
             for name in (name for name, rule in METHODS.items() if rule is AccessRule.KEYS):
                 request = READS.get(name) or WRITES[name]
-                said = {
+                replies = {
                     one.name: await asked.ask(name, request, one)
                     for one in (NOBODY, WATCHER, OTHER, READER, WRITER, OPS)
                 }
-                refused = {one for one, answer in said.items() if answer in REFUSED}
+                refused = {one for one, answer in replies.items() if answer in REFUSED}
                 may_read = {"reader"} if name in READS else set()
                 assert refused == {"anybody", "watcher", "other", "reader"} - may_read, name
-                assert said["anybody"] is grpc.StatusCode.UNAUTHENTICATED, name
+                assert replies["anybody"] is grpc.StatusCode.UNAUTHENTICATED, name
             assert asked.authenticator.audit.refusals == {"grpc": 3 * len(READS) + 4 * len(WRITES)}
 
     asyncio.run(main())
@@ -157,10 +157,10 @@ def test_a_stream_ends_when_its_user_is_removed(tmp_path: Path) -> None:
             await asked.ask("Put", WRITES["Put"], OPS)
             assert (await watches[1].read()).changes
             try:
-                heard = await watches[0].read()
+                received = await watches[0].read()
             except grpc.aio.AioRpcError as error:
-                heard = error.code()
-            assert heard is grpc.StatusCode.UNAUTHENTICATED
+                received = error.code()
+            assert received is grpc.StatusCode.UNAUTHENTICATED
 
     asyncio.run(main())
 

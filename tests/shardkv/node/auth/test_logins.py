@@ -29,20 +29,20 @@ USERS = UserIndex(1, TABLE.with_user(with_password(OPS)))
 WRONG = "wrong horse battery"
 
 
-class Door:
+class Endpoint:
     """A door in virtual time, where a password takes a fifth of a second."""
 
     def __init__(self, users: UserIndex = USERS) -> None:
         self.computed = 0
         self.authenticator = Authenticator(users, self._silent)
         self.logins = CredentialVerifier(
-            self.authenticator, self._aside, asyncio.get_running_loop().time, bytes
+            self.authenticator, self._run_in_thread, asyncio.get_running_loop().time, bytes
         )
 
     async def _silent(self) -> None:
         """The controller does not answer."""
 
-    async def _aside(self, work: Callable[[], Credential]) -> Credential:
+    async def _run_in_thread(self, work: Callable[[], Credential]) -> Credential:
         self.computed += 1
         await asyncio.sleep(0.2)
         return work()
@@ -72,54 +72,57 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_secrets_from_a_file_with_a_bom_and_crlf_are_accepted() -> None:
     async def play() -> None:
-        door = Door()
-        assert await door.ask(f"\ufeff{PASSWORD}\r") == "ops"
-        assert await door.ask(f"\ufeff{WRONG}\r") == "WrongLogin"
+        endpoint = Endpoint()
+        assert await endpoint.ask(f"\ufeff{PASSWORD}\r") == "ops"
+        assert await endpoint.ask(f"\ufeff{WRONG}\r") == "WrongLogin"
         header = f"Bearer \ufeff{RIGHT.token}".encode()
-        assert (await door.logins.authenticate([header], HERE)).name == "ops"
+        assert (await endpoint.logins.authenticate([header], HERE)).name == "ops"
 
     story(play)
 
 
 def test_password_is_hashed_once_and_cached() -> None:
     async def play() -> None:
-        door = Door()
-        assert await asyncio.gather(*[door.ask() for _ in range(100)]) == ["ops"] * 100
-        assert await door.ask() == "ops"
-        assert door.computed == 1
+        endpoint = Endpoint()
+        assert await asyncio.gather(*[endpoint.ask() for _ in range(100)]) == ["ops"] * 100
+        assert await endpoint.ask() == "ops"
+        assert endpoint.computed == 1
 
-        door.authenticator.replace(UserIndex(2, TABLE))  # without that password
-        assert await door.ask() == "WrongLogin"
+        endpoint.authenticator.replace(UserIndex(2, TABLE))  # without that password
+        assert await endpoint.ask() == "WrongLogin"
 
     story(play)
 
 
 def test_password_guesses_are_throttled_per_source() -> None:
     async def play() -> None:
-        door = Door()
-        assert await door.ask() == "ops"
+        endpoint = Endpoint()
+        assert await endpoint.ask() == "ops"
         for number in range(GUESSES_MAX):
-            assert await door.ask(f"{WRONG} {number}") == "WrongLogin"
-        computed = door.computed
+            assert await endpoint.ask(f"{WRONG} {number}") == "WrongLogin"
+        computed = endpoint.computed
 
         # Even the right one is refused, though it is remembered: else a guess would be free.
-        assert [await door.ask(some) for some in (WRONG, PASSWORD)] == ["TooManyLogins"] * 2
-        assert door.computed == computed
-        assert await door.ask(address=THERE) == "ops"
-        assert await door.ask(secret("ops").token) == "ops", "tokens cannot be guessed"
+        assert [await endpoint.ask(some) for some in (WRONG, PASSWORD)] == ["TooManyLogins"] * 2
+        assert endpoint.computed == computed
+        assert await endpoint.ask(address=THERE) == "ops"
+        assert await endpoint.ask(secret("ops").token) == "ops", "tokens cannot be guessed"
 
         await asyncio.sleep(GUESS_SECONDS)
-        assert [await door.ask(WRONG), await door.ask(WRONG)] == ["WrongLogin", "TooManyLogins"]
+        assert [await endpoint.ask(WRONG), await endpoint.ask(WRONG)] == [
+            "WrongLogin",
+            "TooManyLogins",
+        ]
 
     story(play)
 
 
 def test_concurrent_guesses_do_not_bypass_the_throttle() -> None:
     async def play() -> None:
-        door = Door()
-        guesses = [door.ask(f"{WRONG} {number}") for number in range(WAITING_MAX)]
-        said = await asyncio.gather(*guesses)
-        assert said == ["WrongLogin"] * GUESSES_MAX + ["TooManyLogins"] * (
+        endpoint = Endpoint()
+        guesses = [endpoint.ask(f"{WRONG} {number}") for number in range(WAITING_MAX)]
+        outcomes = await asyncio.gather(*guesses)
+        assert outcomes == ["WrongLogin"] * GUESSES_MAX + ["TooManyLogins"] * (
             WAITING_MAX - GUESSES_MAX
         )
 
@@ -128,21 +131,21 @@ def test_concurrent_guesses_do_not_bypass_the_throttle() -> None:
 
 def test_login_queue_is_bounded_under_a_flood() -> None:
     async def play() -> None:
-        door = Door()
-        flood = [door.ask(WRONG, f"10.0.1.{number}", f"user{number}") for number in range(100)]
-        said = await asyncio.gather(*flood)
-        assert said.count("Overloaded") == 100 - WAITING_MAX - 1
+        endpoint = Endpoint()
+        flood = [endpoint.ask(WRONG, f"10.0.1.{number}", f"user{number}") for number in range(100)]
+        outcomes = await asyncio.gather(*flood)
+        assert outcomes.count("Overloaded") == 100 - WAITING_MAX - 1
 
     story(play)
 
 
 def test_ipv6_addresses_in_one_prefix_share_a_throttle() -> None:
     async def play() -> None:
-        door = Door()
+        endpoint = Endpoint()
         for number in range(GUESSES_MAX):
-            await door.ask(f"{WRONG} {number}", f"2001:db8:1:2::{number:x}")
-        assert await door.ask(WRONG, "2001:db8:1:2:ffff::1") == "TooManyLogins"
-        assert await door.ask(WRONG, "2001:db8:1:3::1") == "WrongLogin"
+            await endpoint.ask(f"{WRONG} {number}", f"2001:db8:1:2::{number:x}")
+        assert await endpoint.ask(WRONG, "2001:db8:1:2:ffff::1") == "TooManyLogins"
+        assert await endpoint.ask(WRONG, "2001:db8:1:3::1") == "WrongLogin"
 
     story(play)
 
@@ -152,30 +155,30 @@ def test_basic_and_bearer_authorization_headers_are_accepted() -> None:
         return [b"Basic " + b64encode(text.encode())]
 
     async def play() -> None:
-        door = Door()
+        endpoint = Endpoint()
         token = secret("ops").token
         for shown in (
             [f"bearer {token}".encode()],
             basic(f"ops:{PASSWORD}"),
             basic(f"ops:{token}"),
         ):
-            assert (await door.logins.authenticate(shown, HERE)).name == "ops"
+            assert (await endpoint.logins.authenticate(shown, HERE)).name == "ops"
         wrong = (basic(f"web:{token}"), basic("ops"), [b"Basic ?"], [b"Bearer x"], basic("A b:x"))
         for shown in wrong:
             with pytest.raises(WrongLogin):
-                await door.logins.authenticate(shown, THERE)
+                await endpoint.logins.authenticate(shown, THERE)
         with pytest.raises(NotLoggedIn):
-            await door.logins.authenticate([b"Digest x"], HERE)
+            await endpoint.logins.authenticate([b"Digest x"], HERE)
         with pytest.raises(InvalidArgument):
-            await door.logins.authenticate(basic(f"ops:{PASSWORD}") * 2, HERE)
+            await endpoint.logins.authenticate(basic(f"ops:{PASSWORD}") * 2, HERE)
 
     story(play)
 
 
 def test_open_cluster_hashes_no_passwords() -> None:
     async def play() -> None:
-        door = Door(UserIndex(0, OPEN))
-        assert (await door.ask(WRONG), door.computed) == ("anybody", 0)
+        endpoint = Endpoint(UserIndex(0, OPEN))
+        assert (await endpoint.ask(WRONG), endpoint.computed) == ("anybody", 0)
 
     story(play)
 
@@ -192,16 +195,16 @@ def header(password: str = PASSWORD) -> list[bytes]:
 
 def test_a_cached_password_is_refused_while_its_address_is_throttled() -> None:
     async def play() -> None:
-        door = Door()
+        endpoint = Endpoint()
         for address in (HERE, THERE):
-            assert (await door.logins.authenticate(header(), address)).name == "ops"
+            assert (await endpoint.logins.authenticate(header(), address)).name == "ops"
         for guess in range(GUESSES_MAX):
             with pytest.raises(WrongLogin):
-                await door.logins.authenticate(header(f"{WRONG} {guess}"), HERE)
+                await endpoint.logins.authenticate(header(f"{WRONG} {guess}"), HERE)
 
         with pytest.raises(TooManyLogins):
-            await door.logins.authenticate(header(), HERE)
-        assert (await door.logins.authenticate(header(), THERE)).name == "ops"
+            await endpoint.logins.authenticate(header(), HERE)
+        assert (await endpoint.logins.authenticate(header(), THERE)).name == "ops"
 
     story(play)
 
@@ -209,15 +212,15 @@ def test_a_cached_password_is_refused_while_its_address_is_throttled() -> None:
 @pytest.mark.parametrize("shown", [header(), [f"Bearer {secret('ops').token}".encode()]])
 def test_a_cached_login_follows_every_change_of_the_users(shown: list[bytes]) -> None:
     async def play() -> None:
-        door = Door()
-        assert (await door.logins.authenticate(shown, HERE)).is_operator
+        endpoint = Endpoint()
+        assert (await endpoint.logins.authenticate(shown, HERE)).is_operator
 
         demoted = with_password(OPS)._replace(is_operator=False)
-        door.authenticator.replace(UserIndex(2, TABLE.with_user(demoted)))
-        assert not (await door.logins.authenticate(shown, HERE)).is_operator
+        endpoint.authenticator.replace(UserIndex(2, TABLE.with_user(demoted)))
+        assert not (await endpoint.logins.authenticate(shown, HERE)).is_operator
 
-        door.authenticator.replace(UserIndex(3, TABLE.without_user("ops")))
+        endpoint.authenticator.replace(UserIndex(3, TABLE.without_user("ops")))
         with pytest.raises(WrongLogin):
-            await door.logins.authenticate(shown, HERE)
+            await endpoint.logins.authenticate(shown, HERE)
 
     story(play)

@@ -91,7 +91,7 @@ def test_only_http_port_logs_plain_http_handshake_hint(
     node = NodeTls(files, ask_clients=True, known=None, clock=time.monotonic)
     assert node.peers.server_context is not None
 
-    async def says_hello_in_the_clear(to: ssl.SSLContext) -> None:
+    async def send_cleartext(to: ssl.SSLContext) -> None:
         listener = await asyncio.start_server(lambda *_: None, "127.0.0.1", 0, ssl=to)
         reader, writer = await asyncio.open_connection(*listener.sockets[0].getsockname())
         writer.write(b"GET / HTTP/1.1\r\n\r\n")
@@ -100,9 +100,9 @@ def test_only_http_port_logs_plain_http_handshake_hint(
         writer.close()
         listener.close()
 
-    run(says_hello_in_the_clear(node.peers.server_context()))
+    run(send_cleartext(node.peers.server_context()))
     assert "HTTP" not in caplog.text
-    run(says_hello_in_the_clear(node.http_context()))
+    run(send_cleartext(node.http_context()))
     assert "HTTP: rejected a connection: the client sent plain HTTP" in caplog.text
 
 
@@ -168,14 +168,14 @@ def test_key_is_reloaded_after_its_permissions_are_fixed(
     assert watched.current() != first
 
 
-@pytest.mark.parametrize(("days", "said"), [(-1, "has expired"), (1, "expires in 1 days")])
-def test_node_warns_of_certificate_expiry(days: int, said: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("days", "expected"), [(-1, "has expired"), (1, "expires in 1 days")])
+def test_node_warns_of_certificate_expiry(days: int, expected: str, tmp_path: Path) -> None:
     """Connections that stand outlive it: all is well until nodes dial each other again."""
     files = Authority(tmp_path).sign("n1", ("n1",), days=days)
     node = NodeTls(files, ask_clients=False, known=None, clock=time.monotonic)
 
     assert node.not_after() == pytest.approx(time.time() + days * 86_400, abs=100)
-    assert said in "".join(node.warnings(time.time()))
+    assert expected in "".join(node.warnings(time.time()))
     assert node.warnings(time.time() - 30 * 86_400) == ()
 
 

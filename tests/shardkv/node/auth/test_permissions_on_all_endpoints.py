@@ -197,8 +197,8 @@ class No(NamedTuple):
 
 
 def drawn(rng: Random, number: int) -> Step:
-    def keys(least: int, most: int) -> tuple[str, ...]:
-        count = rng.randint(least, most)
+    def keys(minimum: int, maximum: int) -> tuple[str, ...]:
+        count = rng.randint(minimum, maximum)
         return tuple({rng.choice(rng.choice((OWN, OWN, KEYS))): 0 for _ in range(count)})
 
     match kind := rng.choice(("get", "get", "snapshot", "list", "put", "delete", "txn", "txn")):
@@ -281,21 +281,21 @@ async def by_http(world: World, step: Step) -> object:
         }),
     }[step.kind]  # fmt: skip
     body = b"" if given is None else json.dumps(given).encode()
-    said = await world.http.ask(method, target, body, JSON | bearer(TWIN))
-    if said.status == 403:
-        return No(frozenset({said.json()["detail"]}))
+    response = await world.http.ask(method, target, body, JSON | bearer(TWIN))
+    if response.status == 403:
+        return No(frozenset({response.json()["detail"]}))
     match step.kind:
         case "get":
-            return [said.json().get("value")]
+            return [response.json().get("value")]
         case "snapshot":
-            return [row.get("value") for row in said.json()["keys"]]
+            return [row.get("value") for row in response.json()["keys"]]
         case "list":
-            return [row["key"] for row in said.json()["keys"]]
-    assert said.status in (200, 412), said
-    return said.status == 200
+            return [row["key"] for row in response.json()["keys"]]
+    assert response.status in (200, 412), response
+    return response.status == 200
 
 
-async def by_typed(door: TypedAuthenticator, step: Step) -> object:
+async def by_typed(authenticator: TypedAuthenticator, step: Step) -> object:
     keys, value = [key.encode() for key in step.keys], step.value.encode()
     writes = [typed.BatchOperation(key=key.encode(), put=value) for key in step.writes]
     first = (*step.keys, *step.writes)[0].encode()
@@ -311,9 +311,9 @@ async def by_typed(door: TypedAuthenticator, step: Step) -> object:
     shown = (bearer(TWIN)["authorization"].encode(),)
     asking = SimpleNamespace(authorization=shown, address="127.0.0.1", names=())
     try:
-        said = await getattr(await door.authorize(name, cast(Any, asking)), name.lower())(
-            request, 9
-        )
+        response = await getattr(
+            await authenticator.authorize(name, cast(Any, asking)), name.lower()
+        )(request, 9)
     except Refused as refused:
         if refused.code == "PERMISSION_DENIED":
             return No(frozenset({refused.message}))
@@ -321,11 +321,11 @@ async def by_typed(door: TypedAuthenticator, step: Step) -> object:
         return False
     match step.kind:
         case "get":
-            return [said.value.decode() if said.found else None]
+            return [response.value.decode() if response.found else None]
         case "snapshot":
-            return [row.value.decode() if row.version else None for row in said.rows]
+            return [row.value.decode() if row.version else None for row in response.rows]
         case "list":
-            return [row.key.decode() for row in said.rows]
+            return [row.key.decode() for row in response.rows]
     return True
 
 
@@ -336,22 +336,22 @@ def test_limited_user_matches_model_on_every_endpoint(seed: int, tmp_path: Path)
     async def story(world: World) -> None:
         rng, front = Random(seed), world.fronts[0]
         judged = Judged(world.cluster, front.logins.authenticator)
-        clerk, door = (
+        clerk, authenticator = (
             judged.clerk(TWIN),
             TypedAuthenticator(lambda: front.clerk, front.facts, front.logins),
         )
-        doors: dict[str, Callable[[Step], Awaitable[object]]] = {
+        endpoints: dict[str, Callable[[Step], Awaitable[object]]] = {
             "leaders": lambda step: by_clerk(clerk, step, "linearizable"),
             "replicas": lambda step: by_clerk(clerk, step, "spread"),
             "HTTP": lambda step: by_http(world, step),
-            "typed gRPC": lambda step: by_typed(door, step),
+            "typed gRPC": lambda step: by_typed(authenticator, step),
         }
         stored = dict.fromkeys(("shared/a", "web", "other/a", "{other/a}web/"), "1")
         async with judged.closing:
             await judged.ops.put_many(stored)
             for number in range(300):
-                step, name = drawn(rng, number), rng.choice([*doors])
-                found, before = await doors[name](step), dict(stored)
+                step, name = drawn(rng, number), rng.choice([*endpoints])
+                found, before = await endpoints[name](step), dict(stored)
                 expected = in_the_model(stored, step)
                 if isinstance(found, No) and isinstance(expected, No):
                     assert found.texts <= expected.texts, (name, step)

@@ -23,8 +23,10 @@ OPS = Credential("ops", bytes(32))
 WEB = Credential("web", bytes(range(32)))
 
 
-def user(shown: Credential, **rights: Any) -> User:
-    return User(shown.name, secrets=(StoredSecret(Kind.TOKEN, digest_of(shown.secret)),), **rights)
+def user(shown: Credential, **permissions: Any) -> User:
+    return User(
+        shown.name, secrets=(StoredSecret(Kind.TOKEN, digest_of(shown.secret)),), **permissions
+    )
 
 
 PROTECTED = UserIndex(
@@ -33,7 +35,7 @@ PROTECTED = UserIndex(
 )
 
 
-async def asks_nobody() -> None:
+async def no_refresh() -> None:
     """The controller knows no more than this node."""
 
 
@@ -42,7 +44,7 @@ def peer(credential: bytes = b"", *names: str, sender: str = "clerk") -> PeerInf
 
 
 def callers(users: UserIndex | None = PROTECTED, **options: Any) -> RpcAuthorizer:
-    return RpcAuthorizer(Authenticator(users, asks_nobody), CLUSTER, SECRET, None, **options)
+    return RpcAuthorizer(Authenticator(users, no_refresh), CLUSTER, SECRET, None, **options)
 
 
 def refusal(ask: Callable[[], object]) -> str:
@@ -81,8 +83,8 @@ def test_missing_or_wrong_credentials_are_rejected() -> None:
         peer(Credential("web", stored).wire_form): wrong,
         peer(Credential("nobody", WEB.secret).wire_form): wrong,
     }
-    for stranger, said in cases.items():
-        assert refusal(lambda stranger=stranger: callers().policy_for(stranger)) == said
+    for stranger, message in cases.items():
+        assert refusal(lambda stranger=stranger: callers().policy_for(stranger)) == message
     older = peer()._replace(version=1)
     assert refusal(lambda: callers().policy_for(older)).startswith(
         "PERMISSION_DENIED: this cluster"
@@ -98,8 +100,8 @@ def test_peer_port_admits_only_nodes_once_users_exist() -> None:
     callers(UserIndex(0, OPEN), only_nodes=True).policy_for(peer(sender="n2"))
     for stranger in (peer(sender="n2"), peer(OPS.wire_form)):
         for users in (UserIndex(1, OPEN), PROTECTED, None):
-            said = refusal(lambda: callers(users, only_nodes=True).policy_for(stranger))  # noqa: B023
-            assert said.startswith("PERMISSION_DENIED"), said
+            message = refusal(lambda: callers(users, only_nodes=True).policy_for(stranger))  # noqa: B023
+            assert message.startswith("PERMISSION_DENIED"), message
 
 
 @pytest.mark.parametrize("can_back_up", [False, True])
@@ -127,12 +129,14 @@ def test_certificate_authenticates_node_or_user(tmp_path: Path) -> None:
     known.update_registered([("n2", ("10.0.0.2:7400",))])
     nightly = User("nightly", reads=(ALL,), certificates=("nightly.example",))
     table = PROTECTED.table.with_user(nightly)
-    judge = RpcAuthorizer(Authenticator(UserIndex(2, table), asks_nobody), CLUSTER, b"", known)
+    authorizer = RpcAuthorizer(Authenticator(UserIndex(2, table), no_refresh), CLUSTER, b"", known)
 
-    assert isinstance(judge.policy_for(peer(b"", "10.0.0.2", sender="n2")), NodeGuard)
-    assert isinstance(judge.policy_for(peer(b"", "n2", sender="n2")), NodeGuard)
-    limited = judge.policy_for(peer(b"", "nightly.example"))
+    assert isinstance(authorizer.policy_for(peer(b"", "10.0.0.2", sender="n2")), NodeGuard)
+    assert isinstance(authorizer.policy_for(peer(b"", "n2", sender="n2")), NodeGuard)
+    limited = authorizer.policy_for(peer(b"", "nightly.example"))
     assert limited is not None and not isinstance(limited, NodeGuard)
     # A secret decides alone.
-    assert "no user has" in refusal(lambda: judge.policy_for(peer(b"tx", "10.0.0.2", sender="n2")))
-    assert "asks who" in refusal(lambda: judge.policy_for(peer(b"", "app.example")))
+    assert "no user has" in refusal(
+        lambda: authorizer.policy_for(peer(b"tx", "10.0.0.2", sender="n2"))
+    )
+    assert "asks who" in refusal(lambda: authorizer.policy_for(peer(b"", "app.example")))

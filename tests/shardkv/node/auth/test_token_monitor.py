@@ -119,9 +119,9 @@ def test_a_web_ui_session_ends_with_its_token(tmp_path: Path) -> None:
         http, authenticator = world.http, world.fronts[0].logins.authenticator
         body = json.dumps({"name": WRITER.name, "secret": secret(WRITER.name).token}).encode()
         authenticator.wall_clock = lambda: START
-        said = await http.ask("POST", "/login", body, JSON)
-        cookie = said.headers["set-cookie"].partition(";")[0]
-        session = {"cookie": cookie, "shardkv-page": said.json()["page"]}
+        response = await http.ask("POST", "/login", body, JSON)
+        cookie = response.headers["set-cookie"].partition(";")[0]
+        session = {"cookie": cookie, "shardkv-page": response.json()["page"]}
         assert (await http.get("/kv/web/a", **session)).status == 404
 
         authenticator.wall_clock = lambda: EXPIRES
