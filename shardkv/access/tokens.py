@@ -59,7 +59,7 @@ class Credential(NamedTuple):
         return TOKEN_SCHEME + self.token.encode()
 
 
-NOBODY: Final = Credential("anybody", bytes(SECRET_BYTES))
+ANONYMOUS: Final = Credential("anybody", bytes(SECRET_BYTES))
 """The credential that a proxy presents on behalf of unauthenticated clients.
 
 It keeps them from inheriting the permissions of the proxy's certificate.

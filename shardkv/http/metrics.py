@@ -7,7 +7,7 @@ unauthenticated.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
@@ -83,7 +83,6 @@ class HttpMetrics:
 
 MEDIA_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
-Aside = Callable[[Callable[[], Any]], Awaitable[Any]]
 Family = CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily
 
 

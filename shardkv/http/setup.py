@@ -20,7 +20,7 @@ from shardkv.http.keys import KeyHandlers
 from shardkv.http.listing import ListHandler
 from shardkv.http.load_history import LoadHistory
 from shardkv.http.login import UiSessions
-from shardkv.http.metrics import Aside, HttpMetrics, HttpStats, NodeMetrics
+from shardkv.http.metrics import HttpMetrics, HttpStats, NodeMetrics
 from shardkv.http.node_view import RunningNode, StartingNode
 from shardkv.http.openapi import OpenApiHandlers
 from shardkv.http.page import WebUiHandlers
@@ -78,7 +78,6 @@ class NodeHttp:
     Args:
         clock: Returns monotonic time in seconds, with enough resolution to time a single call.
         wall_clock: Returns seconds since the epoch.
-        aside: Runs blocking work in a thread.
         tls: The TLS context for HTTPS, or None for plain HTTP.
         warnings: See `StatusHandlers`.
     """
@@ -91,7 +90,6 @@ class NodeHttp:
         *,
         clock: Callable[[], float],
         wall_clock: Callable[[], float],
-        aside: Aside,
         tls: ssl.SSLContext | None = None,
         warnings: Warnings = no_warnings,
     ) -> None:

@@ -19,7 +19,7 @@ from prometheus_client.registry import Collector
 from labrpc.grpc.discovery import ClusterInfo
 from labrpc.grpc.transport import GrpcTransport
 from shardkv import aio
-from shardkv.access.tokens import NOBODY, Credential
+from shardkv.access.tokens import ANONYMOUS, Credential
 from shardkv.client.credentials import Login, fetch_identity
 from shardkv.client.discovery import find_cluster
 from shardkv.errors import NotLoggedIn, Unavailable
@@ -122,14 +122,14 @@ class ClusterStore:
         self, credential: Credential
     ) -> AsyncIterator[tuple[StoreSession, Identity]]:
         config = self._config
-        login = Login(credential, allow_cleartext=config.allow_cleartext or credential == NOBODY)
+        login = Login(credential, allow_cleartext=config.allow_cleartext or credential == ANONYMOUS)
         login.check(config.endpoints, self._tls)
         found = await self._discover()
-        if credential == NOBODY and found.is_protected:
+        if credential == ANONYMOUS and found.is_protected:
             raise NotLoggedIn
         shown = await login.credential_provider(found, self._tls)
         make_transport = partial(GrpcTransport, found.cluster, tls=self._tls, credential=shown)
-        sender = GATEWAY_ITSELF if credential == NOBODY else GATEWAY
+        sender = GATEWAY_ITSELF if credential == ANONYMOUS else GATEWAY
         transport, name = make_transport(sender), sender
         nodes = list(config.endpoints)
 

@@ -207,7 +207,7 @@ class Accounts:
         if self.anonymous is not None:
             return
         try:
-            await self._get_or_open(tokens.NOBODY)
+            await self._get_or_open(tokens.ANONYMOUS)
         except NotLoggedIn:
             self.failure = None
         except ShardKVError as error:
@@ -320,7 +320,7 @@ class Accounts:
             del self._open[credential]
         else:
             self._open[credential] = account
-        self.anonymous = self._open.get(tokens.NOBODY)
+        self.anonymous = self._open.get(tokens.ANONYMOUS)
         for each in self._open.values():
             each.batcher.cache.resize(CACHE_BYTES_MAX // len(self._open))
 

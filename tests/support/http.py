@@ -272,7 +272,6 @@ class SimFront:
             self.logins,
             clock=loop.time,
             wall_clock=lambda: start + loop.time(),
-            aside=at_once,
             warnings=warnings,
         )
         local = node.assembly.local_reads()

@@ -5,7 +5,7 @@ from copy import copy
 from typing import NamedTuple
 
 from shardkv.access.table import ANYBODY, TIME_MAX, SecretKind, User, UserIndex
-from shardkv.access.tokens import NOBODY, Credential
+from shardkv.access.tokens import ANONYMOUS, Credential
 from shardkv.errors import TokenExpired, Unavailable, WrongLogin
 from shardkv.node.auth.audit import AuditEndpoint, AuditEvent, AuditLog
 from shardkv.protocol.access import CALLERS_MAX, REMEMBERED_SECONDS, ConnectedClient
@@ -196,7 +196,7 @@ class Authenticator:
                 if secret.kind is SecretKind.TOKEN:
                     self.last_used[secret.id] = int(now)
                 return user
-        if users.is_open or credential == NOBODY:
+        if users.is_open or credential == ANONYMOUS:
             return users.table.anybody
         wrong = TokenExpired() if found else WrongLogin()
         wrong.known_name = self.known_name(credential.name)
