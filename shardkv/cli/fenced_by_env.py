@@ -7,16 +7,19 @@ colon.
 """
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from shardkv.client.recipes.fenced import Fenced
 from shardkv.client.siblings import merge
-from shardkv.errors import InvalidArgument, VersionMismatch
+from shardkv.errors import CheckFailed, InvalidArgument, ShardKVError, Unavailable, VersionMismatch
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.hinted_handoff import HintedWriteResult
+from shardkv.protocol.lists import Listed
+from shardkv.protocol.locks import is_claim
 from shardkv.transactions import Checked, Done, Written
-from shardkv.types import BatchOperation, Keep, Version
+from shardkv.transactions import Version as VersionCheck
+from shardkv.types import BatchOperation, Delete, Keep, Version
 from shardkv.util.text import quoted, shown, unescaped
 
 if TYPE_CHECKING:
@@ -26,6 +29,9 @@ if TYPE_CHECKING:
 
 
 ESCAPED: Final = "/escaped"
+DELETES_PER_TRANSACTION: Final = 128
+"""Even with the longest keys, this many deletes fit in a fenced transaction."""
+Progress = Callable[[int], object]
 
 
 def lock_variable_value(claim: bytes, token: int) -> str:
@@ -59,7 +65,11 @@ def fenced_clerk(clerk: "Clerk", text: str) -> "FencedClerk":
 
 
 class FencedClerk:
-    """A clerk whose writes are applied only while a lock is held. Reads are unaffected."""
+    """A clerk whose writes are applied only while a lock is held.
+
+    Any other method is passed to the plain clerk, so every write that a command uses must be
+    defined here.
+    """
 
     def __init__(self, clerk: "Clerk", fenced: Fenced) -> None:
         self._clerk = clerk
@@ -106,6 +116,51 @@ class FencedClerk:
         _reject_idempotency_key(idempotency_key, once)
         await self._fenced.delete(key, if_version=if_version, timeout=timeout)
 
+    async def delete_many(self, keys: Iterable[bytes]) -> dict[bytes, bool]:
+        """Delete the keys one at a time, and return whether each one existed."""
+        existed = dict.fromkeys(keys, False)
+        for key in existed:
+            try:
+                await self._fenced.txn([VersionCheck(key)], [Delete(key)])
+            except CheckFailed:
+                continue
+            except ShardKVError as error:
+                error.deleted = sum(existed.values())
+                raise
+            existed[key] = True
+        return existed
+
+    async def delete_prefix(self, prefix: bytes, *, progress: Progress, **_: object) -> int:
+        return await self._delete_listed(self._clerk.list(prefix), progress)
+
+    async def delete_range(
+        self, start: bytes, end: bytes | None, *, progress: Progress, **_: object
+    ) -> int:
+        if end is not None and start >= end:
+            return 0
+        return await self._delete_listed(self._clerk.list(start=start, end=end), progress)
+
+    async def _delete_listed(self, rows: AsyncIterator[Listed], progress: Progress) -> int:
+        """Delete listed keys in transactions, because the servers' range delete has no fence."""
+        deleted = 0
+        batch: list[Delete] = []
+
+        async def flush() -> None:
+            nonlocal deleted
+            await self._fenced.txn((), batch)
+            deleted += len(batch)
+            batch.clear()
+            progress(deleted)
+
+        async for row in rows:
+            if not is_claim(row.key):
+                batch.append(Delete(row.key))
+            if len(batch) == DELETES_PER_TRANSACTION:
+                await flush()
+        if batch:
+            await flush()
+        return deleted
+
     async def write_or_keep(self, key: bytes, value: bytes | None) -> HintedWriteResult:
         """Write without hinted handoff, because only a quorum can confirm that the lock is held."""
         if value is not None:
@@ -138,7 +193,7 @@ class FencedClerk:
         return await self._rewrite_with_ttl(key, None)
 
     async def _rewrite_with_ttl(self, key: bytes, ttl: float | None) -> bool:
-        while True:
+        for _ in self._clerk.retry_policy(None).attempts():
             row = await self._clerk.get_row(key)
             if row.value is None:
                 return False
@@ -147,6 +202,7 @@ class FencedClerk:
             except VersionMismatch:
                 continue  # Another client wrote the key first.
             return True
+        raise Unavailable("timed out changing the TTL because the key kept being overwritten")
 
     def lease(self, ttl: float) -> "Lease":
         from shardkv.client.recipes.leases import Lease, lease_seconds

@@ -249,9 +249,9 @@ def get(
 
     row: Row | Living
     if shows_life:
-        row = run_on_store(request, lambda kv: kv.get_with_ttl(name), check_lock=True)
+        row = run_on_store(request, lambda kv: kv.get_with_ttl(name))
     else:
-        row = run_on_store(request, lambda kv: kv.get_row(name, **options), check_lock=True)
+        row = run_on_store(request, lambda kv: kv.get_row(name, **options))
     if row.value is None:
         absent = not_found(name)
         if "\\" in key and not escaped:
@@ -296,7 +296,7 @@ def _print_with_siblings(request: Request, name: bytes, typed: str) -> None:
     """
     from shardkv.client.siblings import read_siblings
 
-    found = run_on_store(request, lambda kv: read_siblings(kv, name), check_lock=True)
+    found = run_on_store(request, lambda kv: read_siblings(kv, name))
     own = Listed(key=name, version=found.row.version, value=found.row.value)
     if own.value is None and not found.copies:
         raise not_found(name)
@@ -613,7 +613,7 @@ def list_(
     if copies:
         if values or options["consistency"] != "linearizable":
             raise click.UsageError("--copies cannot be combined with --values or --consistency")
-        keys = run_on_store(request, lambda kv: kv.with_copies(begin), check_lock=True)
+        keys = run_on_store(request, lambda kv: kv.with_copies(begin))
         for key in [key for key in keys if above is None or key > above][:limit]:
             print_result(request, {**text_fields("key", key)}, shown(key, _SHOWN_MAX) + "\n")
         return

@@ -369,20 +369,12 @@ def run(work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
 
 
 def run_on_store(
-    request: Request,
-    act: Callable[["Clerk"], Awaitable[R]],
-    *,
-    write: bool = False,
-    check_lock: bool = False,
+    request: Request, act: Callable[["Clerk"], Awaitable[R]], *, write: bool = False
 ) -> R:
-    """Connect to the store, `run` one action, and disconnect.
-
-    Args:
-        check_lock: Whether a read rejects a malformed SHARDKV_LOCK, as every write does.
-    """
+    """Connect to the store, `run` one action, and disconnect."""
 
     async def work() -> R:
-        async with request.store(writes=write or check_lock) as store:
+        async with request.store(writes=write) as store:
             return await act(store)
 
     return run(work(), write=write)

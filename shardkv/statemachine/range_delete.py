@@ -17,7 +17,6 @@ A step has the following properties:
 Every replica must select the same keys, so the rules in this module are part of command format 6.
 """
 
-import re
 from collections.abc import Iterator
 from typing import Final
 
@@ -25,14 +24,13 @@ from raft.ports import Reader, Rows
 from shardkv.limits import KIB
 from shardkv.protocol.commands import DeleteRange
 from shardkv.protocol.files import HIDDEN
+from shardkv.protocol.locks import is_claim
 from shardkv.protocol.range_delete_codec import StepResult
 from shardkv.statemachine.rows import DATA, DATA_KEY_BYTES, after_prefix, row_version
 from shardkv.statemachine.shard import HeldShard
 
 BYTES_PER_KEY: Final = 4 * KIB
 """A step ends once it has read this many bytes for each key that it may examine."""
-_CLAIM: Final = re.compile(rb"[^{]*\{[^}]+\}.*/lock/[0-9a-f]{32}", re.DOTALL)
-"""The key of a lock's holder or waiter (`shardkv/client/recipes/lock_queue.py`)."""
 _OPEN_BRACE: Final = ord("{")
 _AFTER_HIDDEN: Final = after_prefix(HIDDEN)
 
@@ -83,7 +81,7 @@ def delete_step(held: HeldShard, command: DeleteRange, rows: Rows) -> StepResult
 
 
 def _is_protected(key: bytes) -> bool:
-    return key.startswith(HIDDEN) or _CLAIM.fullmatch(key) is not None
+    return key.startswith(HIDDEN) or is_claim(key)
 
 
 def visible_rows(rows: Reader, base: bytes, lo: bytes, hi: bytes) -> Iterator[tuple[bytes, bytes]]:

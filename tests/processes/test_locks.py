@@ -9,6 +9,7 @@ import sys
 
 import pytest
 
+import shardkv
 from shardkv.cli.supervisor import descendants, processes
 from tests.support.processes import PROGRAM, Cluster, environment, wait_for
 from tests.support.seeds import some
@@ -241,6 +242,26 @@ def test_lock_lost_during_the_command_exits_1(cluster: Cluster) -> None:
     assert "no longer held" in err
 
 
+def test_bulk_deletes_work_while_the_lock_is_held_and_spare_its_claim(cluster: Cluster) -> None:
+    keys = [f"{{bulk}}{number:03}" for number in range(300)]
+    with shardkv.connect(cluster.endpoints) as kv:
+        kv.put_many(dict.fromkeys([*keys, "bulk-a", "bulk-b", "bulk-c"], "v"), ttl=600)
+        with kv.files.open("{bulk}file", "wb") as file:
+            file.write(b"x" * 1_100_000)
+    script = (
+        f"{SHARDKV} delete --prefix '{{bulk}}' && {SHARDKV} delete --start bulk-a --end bulk-b"
+        f" && {SHARDKV} delete bulk-a bulk-b --report"
+    )
+
+    with locked(cluster, "bulk", "--", "sh", "-c", script) as job:
+        out, err = job.communicate(timeout=60)
+
+    assert job.returncode == 0, err
+    assert out == "deleted 301 keys\ndeleted 1 key\nabsent\tbulk-a\ndeleted\tbulk-b\n"
+    assert cluster.cli("list", "{bulk}").out == b""
+    assert cluster.cli("list", "bulk-").out == b"bulk-c\n"
+
+
 def test_all_writes_are_fenced_after_the_lock_is_lost(cluster: Cluster) -> None:
     """This covers keys, files of any size, whole directories and TTLs."""
     source = cluster.directory / "source"
@@ -256,6 +277,10 @@ def test_all_writes_are_fenced_after_the_lock_is_lost(cluster: Cluster) -> None:
         ("append", "late-k", "w"),
         ("add", "late-n"),
         ("delete", "late-k"),
+        ("delete", "late-k", "--report"),
+        ("delete", "--prefix", "late-"),
+        ("delete", "--start", "late-", "--end", "late."),
+        ("delete", "--all-keys"),
         ("batch", "late-a", "1", "late-b", "2"),
         ("txn", "--put", "late-a", "1"),
         ("expire", "late-k", "60"),

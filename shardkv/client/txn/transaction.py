@@ -414,11 +414,12 @@ def to_wire_write(at: int, write: Written) -> Write:
             case Put() | Append():
                 key, value, if_version, ttl = fields
                 content = to_bytes(value, "value")
-                if content.startswith(HEAD):
+                # Test `fields`, because mypyc assumes that `write` cannot be a `Put` here.
+                is_append = isinstance(fields, Append)
+                if is_append and content.startswith(HEAD):  # Files publish it with a `PutHead`.
                     raise file_head_error()
                 return BatchWrite(
-                    # Test `fields`, because mypyc assumes that `write` cannot be a `Put` here.
-                    Op.APPEND if isinstance(fields, Append) else Op.PUT,
+                    Op.APPEND if is_append else Op.PUT,
                     to_bytes(key, "key"),
                     content,
                     check_version(if_version),

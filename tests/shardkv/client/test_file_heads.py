@@ -9,11 +9,6 @@ import shardkv
 from shardkv import Append, Put
 from shardkv.protocol.files import HEAD
 
-
-class PutSubclass(Put):
-    """Does not take the fast path that transactions have for `Put`."""
-
-
 WRITES: dict[str, Callable[[shardkv.Store, bytes], Any]] = {
     "put": lambda kv, value: kv.put("k", value),
     "put with a TTL": lambda kv, value: kv.put("k", value, ttl=60),
@@ -22,7 +17,6 @@ WRITES: dict[str, Callable[[shardkv.Store, bytes], Any]] = {
     "batch put": lambda kv, value: kv.batch([Put("k", value)]),
     "batch append": lambda kv, value: kv.batch([Append("k", value)]),
     "txn put": lambda kv, value: kv.txn([], [Put("k", value)]),
-    "txn put subclass": lambda kv, value: kv.txn([], [PutSubclass("k", value)]),
     "txn append": lambda kv, value: kv.txn([], [Append("k", value)]),
     "transact": lambda kv, value: kv.transact(lambda txn: txn.put("k", value)),
 }
