@@ -14,7 +14,7 @@ import pytest
 
 import raft.core.raft
 from labrpc.sim.loop import GC_THRESHOLDS
-from tests.support.progress import tell_progress
+from tests.support.progress import install_progress
 from tests.support.quick_cases import mark_other_cases_slow
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ def pytest_configure(config: pytest.Config) -> None:
     worker = getattr(config, "workerinput", {}).get("workerid", "")
     if worker and worker not in REAL_WORKERS:
         os.nice(NICE)
-    tell_progress(config)
+    install_progress(config)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -49,7 +49,7 @@ def _notes(context: PlanningContext) -> list[str]:
         return ["rebalancing is disabled (heal: false)"]
     if context.view.growth is None:
         return ["rebalancing is disabled; run `shardkv ctl growth auto` to enable it"]
-    if any(group.moving for group in context.view.groups):
+    if any(group.is_migrating for group in context.view.groups):
         return [_MIGRATING]
     if not context.is_stable():
         return [_UNSETTLED]

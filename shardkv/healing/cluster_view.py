@@ -88,7 +88,7 @@ class NodeView(NamedTuple):
     silent_seconds: float  # continuous time without a response; 0 if the node responded
     replicas: tuple[tuple[int, int], ...] = ()  # the (group ID, replica ID) pairs it reports
     has_disk_space: bool = True  # free disk space is above the watermark
-    quick: bool = True  # its disk has not stalled a group recently
+    is_disk_fast: bool = True  # its disk has not stalled a group recently
     running: bool = True  # False while it is starting or stopping
     backoff_over: bool = True  # False during the backoff after a restart
     avoided: bool = False  # creating a replica on it failed recently
@@ -115,11 +115,11 @@ class GroupView(NamedTuple):
     leaving: tuple[int, ...] = ()  # voters that leave in the same step
     next_id: int = 0
     settled: bool = True  # membership is committed and no leadership transfer is in flight
-    moving: bool = False  # shards are migrating
+    is_migrating: bool = False  # shards are migrating
     lags: tuple[tuple[str, int], ...] = ()  # (follower's node, lag in entries)
-    heard: tuple[str, ...] = ()  # nodes whose replica responded to the leader recently
+    in_contact: tuple[str, ...] = ()  # nodes whose replica responded to the leader recently
     silent: tuple[tuple[str, float], ...] = ()  # (node, seconds since its last response)
-    ours: tuple[int, ...] = ()  # learners added by this healer
+    own_learners: tuple[int, ...] = ()  # learners added by this healer
     in_backoff: bool = False  # a step for this group failed recently
     orphan_seconds: float = 0.0  # how long a learner has been seen without its replica
     wiped: tuple[int, ...] = ()  # voters whose node is running but does not hold them
@@ -128,8 +128,8 @@ class GroupView(NamedTuple):
     work: float = 0.0  # the fraction of the leader's time spent on this group
     placed_seconds: float = float("inf")  # time since a transfer not made by the healer
     # the change in progress moves a live voter instead of replacing a dead one
-    spreads: bool = False
-    left: tuple[str, ...] = ()  # active, running nodes whose voter an operator just removed
+    moves_live_voter: bool = False
+    vacated: tuple[str, ...] = ()  # active, running nodes whose voter an operator just removed
 
     @property
     def changing(self) -> bool:
@@ -183,7 +183,7 @@ def node_health(node: NodeView, view: ClusterView, policy: HealPolicy) -> Health
 
 def groups_in_contact(node: str, view: ClusterView) -> tuple[int, ...]:
     """Return the groups whose leaders are in contact with a node."""
-    return tuple(group.gid for group in view.groups if group.leader and node in group.heard)
+    return tuple(group.gid for group in view.groups if group.leader and node in group.in_contact)
 
 
 def leader_counts(view: ClusterView) -> dict[str, int]:

@@ -115,7 +115,7 @@ class PlanningContext:
 
     def is_at_repair_limit(self, name: str) -> bool:
         """Return whether the limit on concurrent repairs has been reached."""
-        repairs = sum(bool(other.ours and other.promote) for other in self.view.groups)
+        repairs = sum(bool(other.own_learners and other.promote) for other in self.view.groups)
         if repairs < self.policy.changes_max:
             return False
         self.reasons.append(
@@ -189,7 +189,9 @@ class PlanningContext:
     def is_keeping_up(self, group: GroupView, follower: str) -> bool:
         """Return whether a follower is in contact with its leader and nearly caught up."""
         lag = dict(group.lags).get(follower)
-        return follower in group.heard and lag is not None and lag <= self.policy.lag_entries_max
+        return (
+            follower in group.in_contact and lag is not None and lag <= self.policy.lag_entries_max
+        )
 
     def has_location(self, node: str) -> bool:
         seen = self.nodes[node]
@@ -199,7 +201,7 @@ class PlanningContext:
         """Return whether every member is running, and no group is changing or migrating shards."""
         return all(
             group.leader
-            and not (group.changing or group.moving or group.in_backoff or group.wiped)
+            and not (group.changing or group.is_migrating or group.in_backoff or group.wiped)
             and all(self.is_running(member.node) for member in group.members)
             for group in self.view.groups
         )

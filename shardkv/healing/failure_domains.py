@@ -45,7 +45,9 @@ def spreading_move(context: PlanningContext, *, avoid_vacated: bool = True) -> M
     Args:
         avoid_vacated: Exclude the nodes that a replica of the group was recently moved off.
     """
-    if any(group.changing or group.moving or group.in_backoff for group in context.view.groups):
+    if any(
+        group.changing or group.is_migrating or group.in_backoff for group in context.view.groups
+    ):
         return None
     places = {node: context.place(node) for node in context.live_nodes}
     if len(dict.fromkeys(places.values())) <= 1:
@@ -71,7 +73,7 @@ def spreading_move(context: PlanningContext, *, avoid_vacated: bool = True) -> M
             rest = [place for node, place in voter_places.items() if node != member.node]
             before = added_closeness(voter_places[member.node], rest)
             for to in context.targets(group, member.node):
-                if not context.is_active(to) or (avoid_vacated and to in group.left):
+                if not context.is_active(to) or (avoid_vacated and to in group.vacated):
                     continue
                 may_receive = context.held[to] <= context.held[member.node] or (
                     is_at_risk and context.nodes[to].disk_usage < FULL_DISK

@@ -75,7 +75,7 @@ def next_growth_step(context: PlanningContext) -> CreateGroups | MoveReplica | M
 
 def usable_nodes(context: PlanningContext) -> tuple[str, ...]:
     """Return the nodes that may receive a replica now, sorted by name."""
-    vacated = {node for group in context.view.groups for node in group.left}
+    vacated = {node for group in context.view.groups for node in group.vacated}
     return tuple(
         node
         for node in sorted(context.active)

@@ -419,7 +419,7 @@ class Healer:
                     node_health(node, seen, policy).value,
                     int(node.silent_seconds * 1000),
                     int(node.has_disk_space),
-                    int(node.quick),
+                    int(node.is_disk_fast),
                     led[node.node],
                     sum(
                         any(member.node == node.node for member in group.members)

@@ -56,7 +56,7 @@ def placement_transfers(
             node.machine,
             is_eligible=node.running
             and node.has_disk_space
-            and node.quick
+            and node.is_disk_fast
             and context.is_active(node.node),
         )
         for node in context.view.nodes
@@ -103,7 +103,7 @@ def _successors(
             and context.is_keeping_up(group, member.node)
             and node.running
             and node.has_disk_space
-            and node.quick
+            and node.is_disk_fast
             and (node.backoff_over or not respect_backoff)
         ):
             yield member
@@ -115,7 +115,7 @@ def _placement_input(context: PlanningContext, group: GroupView, ready: bool) ->
     stays = (
         group.changing
         or any(one.placed_seconds < context.policy.manual_transfer_seconds for one in placed)
-        or (ready and (group.moving or group.led_seconds < context.policy.led_seconds))
+        or (ready and (group.is_migrating or group.led_seconds < context.policy.led_seconds))
     )
     successors = [
         successor for successor in _successors(context, group) if context.is_active(successor.node)

@@ -34,7 +34,7 @@ class StartedChange(NamedTuple):
     to: tuple[str, ...]
     leaving: tuple[int, ...]  # the replicas being replaced
     next_id: int  # a lower bound on the new replicas' IDs
-    spreads: bool = False  # whether the change moves a live replica
+    moves_live_voter: bool = False  # whether the change moves a live replica
 
 
 class _Leader(NamedTuple):
@@ -121,7 +121,7 @@ class ClusterObserver:
             self._group_view(*leaders[gid], held, now)._replace(
                 replication_factor=replication_factor.get(GroupId(gid), 0),
                 work=shares.get((leaders[gid][0], gid), 0.0),
-                left=self._vacated_nodes(
+                vacated=self._vacated_nodes(
                     leaders[gid][1], active & held.keys(), now - policy.manual_transfer_seconds, now
                 ),
             )
@@ -175,7 +175,7 @@ class ClusterObserver:
             0.0,
             found.replicas,
             has_disk_space=bool(found.has_disk_space),
-            quick=bool(found.is_disk_fast),
+            is_disk_fast=bool(found.is_disk_fast),
             running=bool(found.running),
             backoff_over=found.running != 2,
             avoided=now - self.avoided_at.get(node, float("-inf")) < AVOID_SECONDS,
@@ -220,16 +220,16 @@ class ClusterObserver:
             leaving=led.leaving,
             next_id=led.next_id,
             settled=bool(led.settled),
-            moving=bool(led.moving),
+            is_migrating=bool(led.moving),
             lags=tuple((follower.node, follower.lag) for follower in led.followers),
-            heard=tuple(
+            in_contact=tuple(
                 follower.node
                 for follower in led.followers
                 if follower.silent_ms <= CONTACT_SECONDS * 1000
             ),
             silent=tuple((follower.node, follower.silent_ms / 1000) for follower in led.followers),
-            ours=(ours := self._added_by_healer(led, newcomers)),
-            spreads=bool(ours) and self.started_changes[led.gid].spreads,
+            own_learners=(ours := self._added_by_healer(led, newcomers)),
+            moves_live_voter=bool(ours) and self.started_changes[led.gid].moves_live_voter,
             in_backoff=now - self.failed_at.get(led.gid, float("-inf")) < BACKOFF_SECONDS,
             orphan_seconds=now - self._orphaned_since(led.gid, orphans, now),
             wiped=wiped,

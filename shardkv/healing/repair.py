@@ -38,7 +38,7 @@ def cancel_change(context: PlanningContext, group: GroupView) -> AbortChange | N
     if not group.settled or group.outgoing or not group.promote:
         return None
     newcomers = [member for member in group.learners if member.replica in group.promote]
-    ours = all(member.replica in group.ours for member in newcomers)
+    ours = all(member.replica in group.own_learners for member in newcomers)
     leaving = [
         member.node
         for member in group.voters
@@ -59,7 +59,9 @@ def cancel_change(context: PlanningContext, group: GroupView) -> AbortChange | N
             blamed = member.node
         elif _is_orphan(context, group, member):
             reason, blamed = f"the replica was never created on {member.node}", member.node
-    came_back = not group.spreads and bool(leaving) and all(map(context.is_running, leaving))
+    came_back = (
+        not group.moves_live_voter and bool(leaving) and all(map(context.is_running, leaving))
+    )
     is_draining = any(context.state(node).must_be_empty for node in leaving)
     if not reason and ours and came_back and not is_draining:
         reason = with_verb(leaving, "is back", "are back")

@@ -182,7 +182,7 @@ class EventRecorder:
                 continue
             before = self._node_conditions.get(node.node)
             condition = NodeCondition(
-                node.silent_seconds > 0, not node.has_disk_space, not node.quick
+                node.silent_seconds > 0, not node.has_disk_space, not node.is_disk_fast
             )
             if condition.silent and before is not None:
                 condition = before._replace(silent=True)

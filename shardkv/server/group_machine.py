@@ -34,7 +34,7 @@ class GroupStateMachine(ReplicatedStateMachine):
         super().__init__(
             machine,
             wait_seconds_max=LATE_SECONDS,
-            yield_cpu=services.give_way,
+            yield_cpu=services.yield_cpu,
             tracer=tracer,
             batcher=batcher,
         )

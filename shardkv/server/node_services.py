@@ -54,7 +54,7 @@ class NodeServices:
     """Returns whether the node has enough free disk space for client writes."""
     is_saturated: Callable[[], bool] = never
     """Returns whether the event loop has used nearly all the CPU time that it can get."""
-    give_way: Callable[[], object] | None = None
+    yield_cpu: Callable[[], object] | None = None
     """See `ReplicatedStateMachine`."""
     now: Callable[[], float] | None = None
     """Returns the time in seconds for `key_expiry.py`. Defaults to the event loop's clock."""

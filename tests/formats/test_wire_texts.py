@@ -179,8 +179,8 @@ def test_a_line_about_a_group_starts_with_its_name(problem: str, gid: int, name:
         "too few replicas": cluster(n1, n2, n3, group(gid, nodes="n1 n2")),
         "below its factor": cluster(n1, n2, n3, group(gid, replication_factor=5)),
         "one zone": cluster(*in_zones("a", "a", "b", "c"), group(gid)),
-        "no spare": cluster(n1, n2, dead3, group(gid, heard=("n2",))),
-        "no quorum": cluster(n1, dead2, dead3, group(gid, heard=())),
+        "no spare": cluster(n1, n2, dead3, group(gid, in_contact=("n2",))),
+        "no quorum": cluster(n1, dead2, dead3, group(gid, in_contact=())),
     }[problem]
     lines = [line for line in report(view).why if name in line]
 
@@ -192,7 +192,7 @@ def test_a_line_about_a_silent_node_starts_with_its_name(
     silent: float, heard: tuple[str, ...]
 ) -> None:
     """`shardkv explain` skips these lines by this prefix, because it reports the silence itself."""
-    view = cluster(node("n1"), node("n2"), node("n3", silent), group(heard=("n2", *heard)))
+    view = cluster(node("n1"), node("n2"), node("n3", silent), group(in_contact=("n2", *heard)))
 
     assert any(line.startswith("n3 ") for line in report(view).why)
 

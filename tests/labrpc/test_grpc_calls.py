@@ -269,7 +269,7 @@ def test_without_a_hello_nothing_is_sent() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("direct", [True, False], ids=["directly", "by gRPC"])
-def test_a_client_that_closes_is_no_error(direct: bool, caplog: pytest.LogCaptureFixture) -> None:
+def test_client_disconnect_logs_no_error(direct: bool, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         async with server(echo=echo) as peer:
             async with client(direct=direct) as me:

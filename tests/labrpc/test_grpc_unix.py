@@ -31,7 +31,7 @@ async def ask(address: Address) -> None:
     await asking.close()
 
 
-def test_a_call_on_a_socket_in_the_working_directory(
+def test_call_works_over_a_socket_in_the_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -62,7 +62,7 @@ def test_socket_with_a_live_listener_is_not_replaced(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_a_killed_process_s_socket_is_replaced(tmp_path: Path) -> None:
+def test_stale_socket_of_a_killed_process_is_replaced(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as left_behind:
         left_behind.bind(str(tmp_path / "s"))
     address = Address(f"unix:{tmp_path}/s")

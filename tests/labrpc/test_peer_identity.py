@@ -302,7 +302,7 @@ def test_a_node_that_took_over_an_address_is_accepted(direct: bool) -> None:
         pytest.param("balancer:1", Peer("n2", "b:1"), False, id="an address of no node"),
     ],
 )
-def test_the_book_tells_the_wrong_node_from_a_new_owner(
+def test_address_book_distinguishes_wrong_node_from_new_owner(
     address: str, peer: Peer, is_wrong: bool
 ) -> None:
     book = AddressBook()

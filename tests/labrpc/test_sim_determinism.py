@@ -83,11 +83,11 @@ def trace_in_a_new_process(seed: int, hash_seed: str) -> str:
     return done.stdout.strip()
 
 
-def test_the_same_seed_is_the_same_run() -> None:
+def test_same_seed_produces_the_same_trace() -> None:
     assert trace(1) == trace(1)
 
 
-def test_another_seed_is_another_run() -> None:
+def test_different_seed_produces_a_different_trace() -> None:
     assert trace(1) != trace(2)
 
 

@@ -164,7 +164,7 @@ def hunt(cluster: Cluster, spans: list[bytes]) -> None:
     wait_for(lambda: any(b"GET /kv/{key}" in span for span in spans), "traces")
     assert cluster.interrupt() == 0
 
-    places |= {"metrics": metrics, "traces": b"".join(spans), "up": cluster.complaints().encode()}
+    places |= {"metrics": metrics, "traces": b"".join(spans), "up": cluster.up_stderr().encode()}
     kept = [path for root in (cluster.data, backup) for path in root.rglob("*") if path.is_file()]
     places |= {str(path): path.read_bytes() for path in kept if path.name != "node.secret"}
     secrets = [

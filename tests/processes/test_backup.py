@@ -30,7 +30,7 @@ from tests.support.processes import (
     PROGRAM,
     ROOT,
     Cluster,
-    Ended,
+    ProgramResult,
     environment,
     free_base_port,
     replicas_in,
@@ -60,7 +60,7 @@ async def fill(cluster: Cluster) -> None:
         await asyncio.gather(*(kv.put(b"big %d" % n, BULK) for n in range(40)))
 
 
-def refused(done: Ended, status: int, *words: str) -> None:
+def refused(done: ProgramResult, status: int, *words: str) -> None:
     assert done.status == status, done
     assert done.out == b""
     line = done.err.strip().splitlines()[-1]
@@ -124,14 +124,14 @@ def test_a_cluster_is_backed_up_under_load_and_restored(cluster: Cluster, tmp_pa
 
     async def under_load() -> int:
         async with Load(cluster.endpoints, clients=4) as load:
-            await load.some(100)
+            await load.wait_for_operations(100)
             loop = asyncio.get_running_loop()
             done = await loop.run_in_executor(
                 None, lambda: cluster.cli("backup", str(tmp_path / "b"), "--json")
             )
             assert done.status == 0, done
             assert json.loads(done.out)["keys"] >= len(KEYS)
-            await load.some(100)
+            await load.wait_for_operations(100)
             await load.finish()
             return load.acknowledged
 
@@ -152,7 +152,7 @@ def test_a_cluster_is_backed_up_under_load_and_restored(cluster: Cluster, tmp_pa
             kv.put("after", "the restore")
         run(grown(new))
         assert not (new.data / "growing").exists()
-        run(strangers(cluster, new))
+        run(check_mutual_rejection(cluster, new))
         assert new.interrupt() == 0
         start(new)  # it must be reachable after a restart
         with shardkv.connect(new.endpoints) as kv:
@@ -162,8 +162,8 @@ def test_a_cluster_is_backed_up_under_load_and_restored(cluster: Cluster, tmp_pa
 
 
 async def grown(new: Cluster) -> None:
-    async with new.eyes() as eyes:
-        await eyes.whole()
+    async with new.status_poller() as eyes:
+        await eyes.wait_caught_up()
         await eyes.until(
             lambda seen: all(
                 len(list(replicas_in(seen, gid))) == 3
@@ -174,7 +174,7 @@ async def grown(new: Cluster) -> None:
         )
 
 
-async def strangers(old: Cluster, new: Cluster) -> None:
+async def check_mutual_rejection(old: Cluster, new: Cluster) -> None:
     """Check that each cluster rejects a process of the other, whichever side connects."""
     for mine, theirs in ((old, new), (new, old)):
         transport = GrpcTransport(mine.cluster, "stranger")
@@ -238,7 +238,7 @@ def test_node_kill_during_a_backup_never_yields_a_partial_backup(tmp_path: Path,
         run(fill(cluster))
 
         async def leads() -> str:
-            async with cluster.eyes() as eyes:
+            async with cluster.status_poller() as eyes:
                 return await eyes.leader(led)
 
         leader = run(leads())
@@ -247,7 +247,7 @@ def test_node_kill_during_a_backup_never_yields_a_partial_backup(tmp_path: Path,
         assert warm is not None
         nodes = ",".join(cluster.endpoints)
         warm.begin("backup", str(tmp_path / "b"), "--rate", "2", SHARDKV_ENDPOINTS=nodes)
-        wait_for(lambda: "MiB" in warm.said(), "the backup under way")
+        wait_for(lambda: "MiB" in warm.stderr_so_far(), "the backup under way")
         cluster.kill(leader)
         done = warm.end()
         assert not (tmp_path / "b.partial").exists()
@@ -297,7 +297,7 @@ def test_invalid_backup_destination_is_rejected(cluster: Cluster, tmp_path: Path
     (tmp_path / "b3.partial" / "mine").touch()
     before = sorted(tmp_path.rglob("*"))
 
-    def backup(place: object, *flags: str) -> Ended:
+    def backup(place: object, *flags: str) -> ProgramResult:
         return cluster.cli("backup", str(place), *flags)
 
     refused(backup(tmp_path / "file"), 1, "exists and is not a directory")
@@ -449,7 +449,7 @@ def test_invalid_restore_destination_is_rejected(
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "mine").touch()
 
-    def restore(place: object, *flags: str) -> Ended:
+    def restore(place: object, *flags: str) -> ProgramResult:
         return cluster.cli("restore", str(backup), "--data", str(place), *flags)
 
     refused(restore(tmp_path / "full"), 1, "not empty")

@@ -72,7 +72,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @dataclass(frozen=True)
-class Facts:
+class ClusterState:
     """The state that a rejected request must not change."""
 
     pids: tuple[int, ...]
@@ -82,12 +82,12 @@ class Facts:
     replicas: tuple[tuple[str, int, str], ...]
 
 
-async def facts_of(cluster: Cluster) -> Facts:
-    async with cluster.eyes() as eyes:
-        await eyes.whole()
+async def facts_of(cluster: Cluster) -> ClusterState:
+    async with cluster.status_poller() as eyes:
+        await eyes.wait_caught_up()
         seen: Seen = await eyes.until(lambda seen: seen, "any answer")
     statuses = [status for status in seen.values() if status is not None]
-    return Facts(
+    return ClusterState(
         tuple(status.pid for status in statuses),
         tuple(status.boot for status in statuses),
         max(status.config_number for status in statuses),
@@ -120,7 +120,7 @@ async def nothing_happens(cluster: Cluster, *, logged: bool = False) -> AsyncIte
     assert after.replicas == before.replicas
     if not logged:
         assert after.commits == before.commits, "a rejected request was logged"
-    wait_for(lambda: not cluster.left_connections(), "connections closed again")
+    wait_for(lambda: not cluster.leaked_connections(), "connections closed again")
     grown = resident(cluster) - memory
     assert grown <= GROWTH_BYTES_MAX, f"resident memory grew by {grown} bytes"
 
@@ -128,7 +128,7 @@ async def nothing_happens(cluster: Cluster, *, logged: bool = False) -> AsyncIte
 # D: keys and values, on the client and again on the server
 
 
-class Hand:
+class RawClient:
     """Builds raw frames, like a client that does no validation."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -143,7 +143,7 @@ class Hand:
             await clerk.get("any")
             assert clerk.config is not None
             self._owners = clerk.config.shards
-        async with self._cluster.eyes() as eyes:
+        async with self._cluster.status_poller() as eyes:
             for gid in (1, 2):
                 self._leaders[gid] = await eyes.leader(gid)
 
@@ -188,8 +188,8 @@ class Hand:
 
 
 @asynccontextmanager
-async def by_hand(cluster: Cluster) -> AsyncIterator[Hand]:
-    hand = Hand(cluster)
+async def by_hand(cluster: Cluster) -> AsyncIterator[RawClient]:
+    hand = RawClient(cluster)
     await hand.open()
     try:
         yield hand
@@ -301,7 +301,7 @@ def test_batch_limits_are_enforced_on_client_and_server(cluster: Cluster) -> Non
 
 
 async def refuse_everywhere(
-    clerk: Clerk, hand: Hand, key: bytes, value: bytes, error: type[InvalidArgument]
+    clerk: Clerk, hand: RawClient, key: bytes, value: bytes, error: type[InvalidArgument]
 ) -> None:
     rule = RULES[error]
     attempts = [clerk.put(key, value), clerk.append(key, value)]
@@ -513,7 +513,7 @@ def test_wrong_replica_redirects_and_serves_nothing(cluster: Cluster) -> None:
             version = await clerk.put(key, "here")
             leader = hand.leader(key)
             other_group = 3 - hand.group(key)
-            async with cluster.eyes() as eyes:
+            async with cluster.status_poller() as eyes:
                 other_leader = await eyes.leader(other_group)
             async with nothing_happens(cluster):
                 for name in cluster.nodes.keys() - {leader}:
@@ -641,7 +641,7 @@ def test_invalid_member_removal_is_rejected(cluster: Cluster) -> None:
     async def scenario() -> None:
         transport = GrpcTransport(cluster.cluster, "admin")
         try:
-            async with cluster.eyes() as eyes, nothing_happens(cluster):
+            async with cluster.status_poller() as eyes, nothing_happens(cluster):
                 leader = cluster.nodes[await eyes.leader(1)]
                 body = await transport.call(
                     Address(leader.client), admin.STATUS, admin.encode(Nothing()), timeout=5
@@ -715,8 +715,8 @@ def test_join_with_a_node_down_completes_when_retried(cluster: Cluster) -> None:
     assert ended.status == 0, ended
 
     async def serves() -> None:
-        async with cluster.eyes() as eyes, aio.connect(cluster.endpoints) as clerk:
-            await eyes.whole()
+        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as clerk:
+            await eyes.wait_caught_up()
             assert await clerk.put("served by three groups", "1") > 0
 
     run(serves())

@@ -30,7 +30,7 @@ async def some(clients: BankWorkload, transactions: int, seconds: float = 30.0) 
 @pytest.mark.release
 def test_transfers_keep_their_sum_while_leaders_die_and_shards_move(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.eyes() as eyes, AsyncExitStack() as stack:
+        async with cluster.status_poller() as eyes, AsyncExitStack() as stack:
             clerks = [
                 await stack.enter_async_context(aio.connect(cluster.endpoints))
                 for _ in range(CLIENTS)

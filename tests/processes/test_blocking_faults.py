@@ -18,7 +18,7 @@ from tests.support import certs, proxied_cluster
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.blocking_load import BlockingLoad, check
 from tests.support.blocking_worker import PREFIX
-from tests.support.processes import Cluster, Eyes, run, running
+from tests.support.processes import Cluster, StatusPoller, run, running
 from tests.support.proxy import Links
 
 CALLS = 40
@@ -31,7 +31,12 @@ class Faults:
     """Each public coroutine injects one fault at a group's leader, and then repairs it."""
 
     def __init__(
-        self, cluster: Cluster, links: Links, eyes: Eyes, load: BlockingLoad, env: dict[str, str]
+        self,
+        cluster: Cluster,
+        links: Links,
+        eyes: StatusPoller,
+        load: BlockingLoad,
+        env: dict[str, str],
     ) -> None:
         self._cluster, self._links, self._eyes, self._load = cluster, links, eyes, load
         self._env = env
@@ -95,18 +100,18 @@ def play(directory: Path, faults: Sequence[str], *, protected: bool) -> None:
         transport = GrpcTransport(
             cluster.cluster, "test", tls=tls and certs.tls(tls), credential=lambda _: shown
         )
-        eyes = Eyes(Operator(transport, {n.name: n.client for n in cluster.nodes.values()}))
+        eyes = StatusPoller(Operator(transport, {n.name: n.client for n in cluster.nodes.values()}))
         login = {"SHARDKV_TOKEN_FILE": str(token)} if token else {}
         try:
             async with proxied_cluster.through_proxies(cluster) as links:
-                await eyes.whole(60)
+                await eyes.wait_caught_up(60)
                 load = BlockingLoad(cluster.directory / "load", cluster.endpoints, env | login)
                 with closing(load):
                     inject = Faults(cluster, links, eyes, load, env)
                     await load.progress(5 * CALLS)
                     for fault in faults:
                         await getattr(inject, fault)(await eyes.leader(1))
-                        await eyes.whole(60)
+                        await eyes.wait_caught_up(60)
                         await load.progress(2 * CALLS)
                     await load.finish()
                 await asyncio.to_thread(verify, cluster, load, token)

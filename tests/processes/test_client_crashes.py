@@ -110,13 +110,13 @@ class Programs:
         notes = [json.loads(line) for line in lines if line.endswith("\n")]  # the last may be torn
         return [about for verb, about in notes if verb == what]
 
-    def go_on(self) -> None:
+    def wait_for_progress(self) -> None:
         """Wait for ten more transfers, and for another increment under the lock."""
         done, counted = len(self.said("done")), len(self.said("counted"))
         wait_for(lambda: len(self.said("done")) >= done + 10, "ten transfers", 60)
         wait_for(lambda: len(self.said("counted")) > counted, "a count", 60)
 
-    def put_to_sleep(self) -> str:
+    def pause_holder(self) -> str:
         """Pause a program that holds the lock, between its read and its write."""
         slept = Counter(self.said("sleeps"))
         (self._cluster.directory / "bed").touch()
@@ -136,7 +136,7 @@ def test_killed_or_paused_clients_leave_no_partial_updates(tmp_path: Path) -> No
             for _ in range(PROGRAMS):
                 programs.start()
             for cycle in range(CYCLES):
-                sleeper = programs.put_to_sleep()
+                sleeper = programs.pause_holder()
                 programs.kill(rng.choice(sorted(programs.running.keys() - {sleeper})))
                 programs.start()
                 node = rng.choice(sorted(cluster.nodes))
@@ -145,17 +145,17 @@ def test_killed_or_paused_clients_leave_no_partial_updates(tmp_path: Path) -> No
                 move = ("ctl", "move", str(cycle), str(cycle % 2 + 1), "--timeout", "60")
                 moved = cluster.cli(*move)
                 assert moved.status == 0, moved
-                programs.go_on()
+                programs.wait_for_progress()
                 programs.running[sleeper].send_signal(signal.SIGCONT)
                 cluster.restart(node)
-                programs.go_on()
+                programs.wait_for_progress()
         finally:
             for name in list(programs.running):
                 programs.kill(name)
-        judge(kv, programs)
+        check_logs(kv, programs)
 
 
-def judge(kv: shardkv.Store, programs: Programs) -> None:
+def check_logs(kv: shardkv.Store, programs: Programs) -> None:
     """Check that each transfer was atomic and applied at most once, and no increment was lost."""
     assert set(programs.said("sum")) == {ACCOUNTS * EACH}
     orders = {

@@ -125,8 +125,8 @@ def test_stopping_node_is_unready_before_it_transfers_leadership(tmp_path: Path)
         cluster.start()
 
         async def leader() -> str:
-            async with cluster.eyes() as eyes:
-                await eyes.whole()
+            async with cluster.status_poller() as eyes:
+                await eyes.wait_caught_up()
                 return await eyes.leader(1)
 
         name = asyncio.run(leader())

@@ -21,8 +21,8 @@ from shardkv.admin.cluster_init import ClusterOptions, prepare_cluster
 from shardkv.datadir import node_directory
 from tests.support.processes import (
     Cluster,
+    ForkServer,
     Seen,
-    Warm,
     free_base_port,
     is_running,
     processes_naming,
@@ -77,7 +77,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """
 
     async def fill(cluster: Cluster) -> None:
-        async with cluster.eyes() as eyes, aio.connect(cluster.endpoints) as clerk:
+        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as clerk:
             for turn in range(3):
                 for number in range(60):
                     await clerk.put(f"key {number}", f"{turn}" * 2000)
@@ -85,7 +85,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
                     cluster.send("n3", signal.SIGTERM)
                     cluster.wait_ended("n3")
                     await asyncio.to_thread(cluster.restart, "n3")
-                await eyes.whole()
+                await eyes.wait_caught_up()
 
             def has_tables() -> bool:
                 return any((cluster.nodes["n3"].data / "data").glob("*.ldb"))
@@ -122,13 +122,13 @@ def copy_of(cluster: Cluster, node: str, to: Path) -> Path:
 
 
 @pytest.fixture(scope="module")
-def warm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
-    warm = Warm(tmp_path_factory.mktemp("warm"))
+def warm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ForkServer]:
+    warm = ForkServer(tmp_path_factory.mktemp("warm"))
     yield warm
     warm.close()
 
 
-def refusal(warm: Warm, directory: Path, *, status: int = 4) -> str:
+def refusal(warm: ForkServer, directory: Path, *, status: int = 4) -> str:
     """Return the one-line error of a node that refuses to start on the directory."""
     log = directory / "node.log"
     before = log.stat().st_size if log.exists() else 0
@@ -154,7 +154,7 @@ def files_of(directory: Path, patterns: tuple[str, ...]) -> list[str]:
 @pytest.mark.parametrize("kind", some(KINDS))
 @pytest.mark.parametrize("database", ["log", "data"])
 def test_corrupt_database_is_refused_with_its_path_and_a_remedy(
-    cluster: Cluster, warm: Warm, tmp_path: Path, database: str, kind: str
+    cluster: Cluster, warm: ForkServer, tmp_path: Path, database: str, kind: str
 ) -> None:
     original = cluster.nodes["n3"].data
     names = files_of(original, NEEDED if database == "log" else NEEDED_DATA)
@@ -196,13 +196,13 @@ def test_node_starts_with_corrupt_optional_files_and_one_bad_promise(
 
 
 async def catches_up(cluster: Cluster) -> None:
-    async with cluster.eyes() as eyes:
-        await eyes.whole()
+    async with cluster.status_poller() as eyes:
+        await eyes.wait_caught_up()
 
 
 @pytest.mark.parametrize("kind", some(KINDS))
 def test_node_refuses_to_start_if_both_promise_files_are_corrupt(
-    cluster: Cluster, warm: Warm, tmp_path: Path, kind: str
+    cluster: Cluster, warm: ForkServer, tmp_path: Path, kind: str
 ) -> None:
     copy = copy_of(cluster, "n3", tmp_path / "copy")
     damage(copy / "promise-a", kind)
@@ -212,7 +212,7 @@ def test_node_refuses_to_start_if_both_promise_files_are_corrupt(
 
 
 def test_corrupt_settings_file_is_named_in_the_error(
-    cluster: Cluster, warm: Warm, tmp_path: Path
+    cluster: Cluster, warm: ForkServer, tmp_path: Path
 ) -> None:
     for number, kind in enumerate(("cut", "empty", "delete")):
         copy = copy_of(cluster, "n3", tmp_path / f"copy-{number}")
@@ -235,7 +235,7 @@ EXCHANGES = {
 
 @pytest.mark.parametrize("what", release_except(EXCHANGES, "its promises", "its data"))
 def test_another_nodes_files_are_refused(
-    cluster: Cluster, warm: Warm, tmp_path: Path, what: str
+    cluster: Cluster, warm: ForkServer, tmp_path: Path, what: str
 ) -> None:
     names, complaint = EXCHANGES[what]
     copy = copy_of(cluster, "n3", tmp_path / "copy")
@@ -253,7 +253,9 @@ def replace(directory: Path, other: Path, names: list[str]) -> None:
             shutil.copy(other / name, directory / name)
 
 
-def test_another_clusters_log_is_refused(cluster: Cluster, warm: Warm, tmp_path: Path) -> None:
+def test_another_clusters_log_is_refused(
+    cluster: Cluster, warm: ForkServer, tmp_path: Path
+) -> None:
     copy = copy_of(cluster, "n3", tmp_path / "copy")
     node_directory.create(tmp_path / "other", cluster=bytes(16), settings={"node": "n3"})
     replace(copy, tmp_path / "other", ["log"])
@@ -294,7 +296,9 @@ def contents(directory: Path) -> dict[str, str]:
 
 
 @pytest.mark.release
-def test_rolled_back_node_is_excluded_and_reported_by_status(warm: Warm, tmp_path: Path) -> None:
+def test_rolled_back_node_is_excluded_and_reported_by_status(
+    warm: ForkServer, tmp_path: Path
+) -> None:
     """The node cannot detect the rollback, but the leader that received its acknowledgments can.
 
     That leader must stay in office, so elections and leader balancing are suppressed.
@@ -306,7 +310,7 @@ def test_rolled_back_node_is_excluded_and_reported_by_status(warm: Warm, tmp_pat
     }
 
     async def append(cluster: Cluster, letter: str) -> str:
-        async with cluster.eyes() as eyes, aio.connect(cluster.endpoints) as clerk:
+        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as clerk:
             for _ in range(20):
                 await clerk.append("letters", letter)
             value = await clerk.get("letters")
@@ -353,7 +357,7 @@ def listener() -> Iterator[socket.socket]:
 
 @pytest.mark.parametrize("port", ["--client", "--peer"])
 def test_a_port_in_use_is_refused_before_data_is_touched(
-    cluster: Cluster, warm: Warm, tmp_path: Path, listener: socket.socket, port: str
+    cluster: Cluster, warm: ForkServer, tmp_path: Path, listener: socket.socket, port: str
 ) -> None:
     copy = copy_of(cluster, "n3", tmp_path / "copy")
     before = contents(copy)
@@ -364,7 +368,7 @@ def test_a_port_in_use_is_refused_before_data_is_touched(
     assert contents(copy) == before
 
 
-def test_a_second_process_on_a_directory_is_refused(cluster: Cluster, warm: Warm) -> None:
+def test_a_second_process_on_a_directory_is_refused(cluster: Cluster, warm: ForkServer) -> None:
     running = cluster.nodes["n1"].data
     ended = warm.run("node", "--data", str(running))
     assert ended.status == 5 and "in use by process " in ended.err
@@ -376,7 +380,7 @@ def test_a_second_process_on_a_directory_is_refused(cluster: Cluster, warm: Warm
 
 
 def test_a_directory_without_a_node_is_refused_and_nothing_is_created(
-    warm: Warm, tmp_path: Path
+    warm: ForkServer, tmp_path: Path
 ) -> None:
     for directory in (tmp_path / "absent", tmp_path):
         ended = warm.run("node", "--data", str(directory))
@@ -385,7 +389,9 @@ def test_a_directory_without_a_node_is_refused_and_nothing_is_created(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_init_refuses_a_non_empty_directory(cluster: Cluster, warm: Warm, tmp_path: Path) -> None:
+def test_init_refuses_a_non_empty_directory(
+    cluster: Cluster, warm: ForkServer, tmp_path: Path
+) -> None:
     """`init` refuses a directory that holds a node or any other file."""
     copy = copy_of(cluster, "n3", tmp_path / "copy")
     (tmp_path / "stuff").mkdir()

@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.load import Load
-from tests.support.processes import Cluster, Eyes, longest_log, run, running, wait_for
+from tests.support.processes import Cluster, StatusPoller, longest_log, run, running, wait_for
 from tests.support.seeds import some
 from tests.support.timeouts import Stopwatch
 
@@ -33,8 +33,8 @@ NO_LOG_FLUSH = 2
 @pytest.mark.parametrize("which", ["leader", "follower"])
 def test_full_disk_stops_only_that_node(tmp_path: Path, which: str) -> None:
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
-            await load.some(100)
+        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+            await load.wait_for_operations(100)
             victim = await pick(cluster, eyes, which)
             node = cluster.nodes[victim]
             # Every write past the end of a file now fails as on a full disk, including the log's
@@ -47,19 +47,19 @@ def test_full_disk_stops_only_that_node(tmp_path: Path, which: str) -> None:
             assert full.seconds() < 3, "the node must exit at the first failed write"
             how, _ = cluster.exit_report(victim)
             assert how == "exited with status 4"
-            assert "storage failed" in cluster.complaints()
+            assert "storage failed" in cluster.up_stderr()
             assert "storage failed" in (node.data / "node.log").read_text()
-            await load.some(150)  # the other nodes keep serving
+            await load.wait_for_operations(150)  # the other nodes keep serving
             await asyncio.to_thread(cluster.restart, victim)  # there is free space again
-            await eyes.whole()
-            await load.some(50)
+            await eyes.wait_caught_up()
+            await load.wait_for_operations(50)
             await load.finish()
 
     with running(tmp_path) as cluster:
         run(scenario(cluster))
 
 
-async def pick(cluster: Cluster, eyes: Eyes, which: str) -> str:
+async def pick(cluster: Cluster, eyes: StatusPoller, which: str) -> str:
     """Return the leader of group 1, or a node that does not lead it."""
     leader = await eyes.leader(1)
     return leader if which == "leader" else min(cluster.nodes.keys() - {leader})
@@ -87,8 +87,8 @@ def test_disk_io_error_stops_the_node_immediately(tmp_path: Path, call: str) -> 
     """
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
-            await load.some(50)
+        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+            await load.wait_for_operations(50)
             victim = await pick(cluster, eyes, "follower")
             cluster.kill(victim)
             node = cluster.nodes[victim]
@@ -109,9 +109,9 @@ def test_disk_io_error_stops_the_node_immediately(tmp_path: Path, call: str) -> 
             ends = re.compile(r"exited|\?\?\?\(")
             rest = [line for line in trace[failed + 1 :] if not ends.search(line)]
             assert not rest, "nothing may be written after a write that failed"
-            await load.some(100)
+            await load.wait_for_operations(100)
             await asyncio.to_thread(cluster.restart, victim)
-            await eyes.whole()
+            await eyes.wait_caught_up()
             await load.finish()
 
     with running(tmp_path) as cluster:
@@ -212,9 +212,9 @@ def test_a_power_cut_under_load_loses_nothing_acknowledged(tmp_path: Path) -> No
     """All three nodes share one disk, so all of them lose whatever was not synced."""
 
     async def scenario(cluster: Cluster, disk: Disk) -> None:
-        async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
+        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
             for _ in range(3):
-                await load.some(150)
+                await load.wait_for_operations(150)
                 disk.cut_power()
                 await asyncio.to_thread(end_all, cluster)
                 cluster.up.send_signal(signal.SIGTERM)
@@ -222,8 +222,8 @@ def test_a_power_cut_under_load_loses_nothing_acknowledged(tmp_path: Path) -> No
                 disk.unmount()
                 disk.mount()
                 await asyncio.to_thread(cluster.start, "--nodes", "3")
-            await load.some(150)
-            await eyes.whole()
+            await load.wait_for_operations(150)
+            await eyes.wait_caught_up()
             await load.finish()
 
     with (

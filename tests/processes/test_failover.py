@@ -7,7 +7,7 @@ import pytest
 
 import shardkv
 from tests.support import certs, proxied_cluster
-from tests.support.processes import Cluster, Eyes, replicas_in, run, running
+from tests.support.processes import Cluster, StatusPoller, replicas_in, run, running
 
 pytestmark = pytest.mark.release
 
@@ -41,8 +41,8 @@ def test_a_killed_leader_is_replaced_before_any_timeout(tmp_path: Path, use_tls:
 def test_proxies_that_reset_connections_depose_no_leader(tmp_path: Path) -> None:
     """The nodes use gRPC streams here, because direct connections would bypass the proxies."""
 
-    async def terms(eyes: Eyes) -> list[int]:
-        await eyes.whole(40)
+    async def terms(eyes: StatusPoller) -> list[int]:
+        await eyes.wait_caught_up(40)
         return await eyes.until(
             lambda seen: [one.term for gid in (0, 1) for _, one in replicas_in(seen, gid)], "terms"
         )
@@ -51,7 +51,10 @@ def test_proxies_that_reset_connections_depose_no_leader(tmp_path: Path) -> None
         return (cluster.nodes[name].data / "node.log").read_text().count(" is down: ")
 
     async def scenario(cluster: Cluster) -> None:
-        async with proxied_cluster.through_proxies(cluster) as links, cluster.eyes() as eyes:
+        async with (
+            proxied_cluster.through_proxies(cluster) as links,
+            cluster.status_poller() as eyes,
+        ):
             before = await terms(eyes)
             leader = await eyes.leader(1)
             follower, other = (name for name in cluster.nodes if name != leader)

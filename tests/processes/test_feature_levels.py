@@ -24,7 +24,7 @@ from shardkv.protocol.commands import (
 from shardkv.protocol.kv import KV_3, Status, decode_reply, encode_frame
 from shardkv.routing import SlotRouting
 from shardkv.types import Answer, Code, SessionId
-from tests.processes.test_transactions import begin_again, bootstrapped_by
+from tests.processes.test_transactions import bootstrapped_by, restart_as
 from tests.support.processes import Cluster, run, running
 from tests.support.versions import FIRST, SECOND, version_of
 
@@ -67,8 +67,8 @@ def test_old_client_blocks_only_on_a_locked_key(tmp_path: Path, commit: str) -> 
         return subprocess.run(asked, capture_output=True, text=True, check=True).stdout.strip()
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.eyes() as eyes, aio.connect(cluster.endpoints) as kv:
-            await eyes.whole()
+        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as kv:
+            await eyes.wait_caught_up()
             for key in ("locked", "free"):
                 await kv.put(key, "before")
             for words in (("put", "locked", "after"), ("get", "locked"), ("list", "lo")):
@@ -96,10 +96,10 @@ def test_each_transaction_type_waits_until_all_nodes_support_it(tmp_path: Path) 
     keys = [f"{number} account" for number in range(12)]
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.eyes() as eyes, aio.connect(cluster.endpoints) as kv:
-            await eyes.whole()
-            await begin_again(cluster, eyes, "n2", second)
-            await begin_again(cluster, eyes, "n1", None)
+        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as kv:
+            await eyes.wait_caught_up()
+            await restart_as(cluster, eyes, "n2", second)
+            await restart_as(cluster, eyes, "n1", None)
             await plain(kv)
             config = kv.config
             assert config is not None
@@ -110,7 +110,7 @@ def test_each_transaction_type_waits_until_all_nodes_support_it(tmp_path: Path) 
 
             with pytest.raises(shardkv.Unavailable, match="older version"):
                 await kv.txn([], [Add(key) for key in ours], timeout=3.0)
-            await begin_again(cluster, eyes, "n3", None)
+            await restart_as(cluster, eyes, "n3", None)
             assert (await kv.txn([], [Add(key) for key in ours], timeout=30.0)).numbers == (
                 1,
             ) * len(ours)
@@ -118,7 +118,7 @@ def test_each_transaction_type_waits_until_all_nodes_support_it(tmp_path: Path) 
                 await kv.txn([], [Add(key) for key in keys], timeout=3.0)
             await plain(kv)
 
-            await begin_again(cluster, eyes, "n2", None)
+            await restart_as(cluster, eyes, "n2", None)
             done = None
             for _ in range(50):  # the client retries once a second
                 done = done or await added(kv, keys)

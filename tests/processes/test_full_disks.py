@@ -24,7 +24,7 @@ from shardkv.datadir.disk_space import BALLAST_FILE
 from shardkv.errors import DiskFull
 from shardkv.settings.table import TABLE
 from tests.support.load import Load
-from tests.support.processes import Cluster, Eyes, Seen, leader_in, run, running, wait_for
+from tests.support.processes import Cluster, Seen, StatusPoller, leader_in, run, running, wait_for
 from tests.support.small_disk import SmallDisk, small_disk
 
 pytestmark = [
@@ -58,8 +58,8 @@ def with_disks(directory: Path) -> Iterator[tuple[Cluster, Disks]]:
 
 def test_leader_with_a_full_disk_steps_down_and_restarts_on_its_ballast(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster, disks: Disks) -> None:
-        async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
-            await load.some(300)
+        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+            await load.wait_for_operations(300)
             victim = await eyes.leader(1)
             disk, node = disks[victim], cluster.nodes[victim]
 
@@ -69,22 +69,22 @@ def test_leader_with_a_full_disk_steps_down_and_restarts_on_its_ballast(tmp_path
                 lambda seen: leads_nothing(seen, victim), "led from where there is room", 30
             )
             print(f"led from elsewhere {time.monotonic() - begun:.1f} s after the watermark")
-            await load.some(300)
+            await load.wait_for_operations(300)
 
             disk.fill_up()
             await asyncio.to_thread(cluster.wait_ended, victim, 30)
             assert cluster.exit_report(victim)[0] == "exited with status 4"
-            assert "storage failed" in cluster.complaints()
-            await load.some(300)
+            assert "storage failed" in cluster.up_stderr()
+            await load.wait_for_operations(300)
 
             disk.fill_up()
             await asyncio.to_thread(cluster.restart, victim)
-            await eyes.whole(60)
+            await eyes.wait_caught_up(60)
             assert not (node.data / BALLAST_FILE).exists(), (
                 "the ballast must be freed to open the databases"
             )
             assert leads_nothing(await looked(eyes), victim)
-            await load.some(300)
+            await load.wait_for_operations(300)
 
             os.kill(node.pid, signal.SIGKILL)
             await asyncio.to_thread(cluster.wait_ended, victim)
@@ -96,13 +96,13 @@ def test_leader_with_a_full_disk_steps_down_and_restarts_on_its_ballast(tmp_path
             said = (cluster.directory / f"{victim}.err").read_text()
             assert "bytes are free, but a node needs" in said and "Free some space" in said
             assert "Traceback" not in said
-            await load.some(300)
+            await load.wait_for_operations(300)
 
             disk.empty()
             await asyncio.to_thread(cluster.restart, victim)
-            await eyes.whole(60)
+            await eyes.wait_caught_up(60)
             wait_for((node.data / BALLAST_FILE).exists, "a ballast again")
-            await load.some(300)
+            await load.wait_for_operations(300)
             await load.finish()
 
     with with_disks(tmp_path) as (cluster, disks):
@@ -113,7 +113,7 @@ def test_majority_of_full_disks_rejects_puts_but_accepts_deletes(tmp_path: Path)
     """Two of the three disks are full, whichever node leads, and then all three are."""
 
     async def scenario(cluster: Cluster, disks: Disks) -> None:
-        async with cluster.eyes() as eyes, aio.connect(cluster.endpoints) as clerk:
+        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as clerk:
             await clerk.put("kept", "before")
             await clerk.put("deleted", "x" * 1000)
             leader = await eyes.leader(1)
@@ -128,18 +128,18 @@ def test_majority_of_full_disks_rejects_puts_but_accepts_deletes(tmp_path: Path)
                 assert await clerk.get("kept") == b"before", "reads must continue"
                 await clerk.delete("deleted")
                 for name in full:
-                    assert_it_says_so(cluster, name)
+                    assert_reports_full_disk(cluster, name)
 
             for disk in disks.values():
                 disk.empty()
-            await taken_again(clerk)
-            await eyes.whole()
+            await wait_until_writable(clerk)
+            await eyes.wait_caught_up()
 
     with with_disks(tmp_path) as (cluster, disks):
         run(scenario(cluster, disks))
 
 
-def assert_it_says_so(cluster: Cluster, name: str) -> None:
+def assert_reports_full_disk(cluster: Cluster, name: str) -> None:
     """Check that probes promptly report that the node serves, but rejects client writes."""
     host, _, port = cluster.nodes[name].client.rpartition(":")
     base = f"http://{host}:{int(port) + 2}"
@@ -169,7 +169,7 @@ async def refused(clerk: Clerk, seconds: float = 30.0) -> None:
             return
 
 
-async def taken_again(clerk: Clerk, seconds: float = 30.0) -> None:
+async def wait_until_writable(clerk: Clerk, seconds: float = 30.0) -> None:
     """Wait until a put succeeds."""
     deadline = time.monotonic() + seconds
     while True:
@@ -186,6 +186,6 @@ def leads_nothing(seen: Seen, name: str) -> bool:
     return all(leader_in(seen, gid) not in ("", name) for gid in (0, 1))
 
 
-async def looked(eyes: Eyes) -> Seen:
+async def looked(eyes: StatusPoller) -> Seen:
     """Return the nodes' current status."""
     return await eyes.until(lambda seen: seen, "a look")

@@ -17,8 +17,8 @@ from simulator.transfers import BankWorkload
 from tests.processes.test_moving_nodes import add_node
 from tests.support.processes import (
     Cluster,
-    Eyes,
     Seen,
+    StatusPoller,
     leader_in,
     replicas_in,
     run,
@@ -90,7 +90,7 @@ def is_even(seen: Seen) -> bool:
 def test_transactions_stay_strictly_serializable_while_the_cluster_grows(tmp_path: Path) -> None:
     """A fourth and then a fifth node join, and each time a node is killed during rebalancing."""
 
-    async def transactions(eyes: Eyes, bank: BankWorkload) -> None:
+    async def transactions(eyes: StatusPoller, bank: BankWorkload) -> None:
         """Wait until 30 more operations have succeeded."""
         since = asyncio.get_running_loop().time()
         await eyes.until(
@@ -107,7 +107,7 @@ def test_transactions_stay_strictly_serializable_while_the_cluster_grows(tmp_pat
             status = seen[name]
             return status is not None and any(replica.shards for replica in status.replicas)
 
-        async with cluster.eyes() as eyes:
+        async with cluster.status_poller() as eyes:
             await eyes.until(has_a_shard, f"a shard on {name}", SECONDS_MAX)
             victim = await eyes.leader(leader_of)
             await asyncio.to_thread(cluster.kill, victim)

@@ -19,8 +19,8 @@ from shardkv.errors import DiskFull
 from tests.support.load import Load
 from tests.support.processes import (
     Cluster,
-    Eyes,
     Seen,
+    StatusPoller,
     leader_in,
     run,
     running,
@@ -81,8 +81,8 @@ def test_permanently_lost_node_is_replaced_automatically(tmp_path: Path, victim:
     """Four nodes host three groups of three under load, and one node never returns."""
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
-            await load.some(100)
+        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+            await load.wait_for_operations(100)
             await eyes.until(all_registered, "every node known to every other")
             leader = await eyes.leader(0)
             gone = leader if victim == "the controller's leader" else pick(cluster, leader)
@@ -93,7 +93,7 @@ def test_permanently_lost_node_is_replaced_automatically(tmp_path: Path, victim:
             took = time.monotonic() - died
             print(f"replicas of {gone} made anew {took:.1f} s after it was killed, grace {GRACE} s")
             assert took > GRACE - 1, "the replacement must wait for the grace period"
-            await load.some(100)
+            await load.wait_for_operations(100)
             await load.finish()
             report = await told(cluster)
             assert report["nodes"][gone]["health"] == "dead"
@@ -113,7 +113,7 @@ def pick(cluster: Cluster, leader: str) -> str:
 
 @pytest.mark.release
 def test_disabled_healing_only_reports_problems(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster, eyes: Eyes) -> None:
+    async def scenario(cluster: Cluster, eyes: StatusPoller) -> None:
         gone = pick(cluster, await eyes.leader(0))
         cluster.kill(gone)
         await eyes.until(lambda seen: bool(leader_in(seen, 1)), "led")
@@ -126,7 +126,7 @@ def test_disabled_healing_only_reports_problems(tmp_path: Path) -> None:
         assert any("heal: false" in line for line in report["why"])
 
     async def main(cluster: Cluster) -> None:
-        async with cluster.eyes() as eyes:
+        async with cluster.status_poller() as eyes:
             await scenario(cluster, eyes)
 
     settings = {"SHARDKV_HEAL_GRACE_SECONDS": "2", "SHARDKV_HEAL": "false"}
@@ -140,7 +140,7 @@ def test_full_disk_rejects_writes_until_space_is_freed(tmp_path: Path) -> None:
     """All three nodes share a 2 GiB disk. One then dies, and restarts by freeing its ballast."""
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.eyes() as eyes, aio.connect(cluster.endpoints) as clerk:
+        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as clerk:
             await clerk.put("key", "before")
             disk.fill(percent_left=4.0)
             deadline = time.monotonic() + 10
@@ -161,14 +161,14 @@ def test_full_disk_rejects_writes_until_space_is_freed(tmp_path: Path) -> None:
             status = await asyncio.to_thread(cluster.cli, "status")
             assert "disk full" in status.out.decode()
             assert status.status == 1 and "free_percent_min" in status.err
-            await eyes.whole()
+            await eyes.wait_caught_up()
 
             disk.fill(percent_left=1.0)
             cluster.kill("n1")
             ballast = cluster.nodes["n1"].data / BALLAST_FILE
             assert ballast.stat().st_size == 64 * MIB
             await asyncio.to_thread(cluster.restart, "n1")
-            await eyes.whole()
+            await eyes.wait_caught_up()
             assert not ballast.exists(), "the ballast must be freed to open the databases"
 
             disk.empty()
@@ -194,8 +194,8 @@ def test_a_node_with_a_full_disk_leads_nothing(tmp_path: Path) -> None:
     """Only this node sees the shared disk as full, because its watermark exceeds the free space."""
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
-            await load.some(50)
+        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+            await load.wait_for_operations(50)
             full = await eyes.leader(1)
             await asyncio.to_thread(cluster.kill, full)
             cluster.exit_report(full)
@@ -203,7 +203,7 @@ def test_a_node_with_a_full_disk_leads_nothing(tmp_path: Path) -> None:
             disk.fill(percent_left=30.0)
             node.process = cluster.start_node(node.data, "--free-percent-min", "50")
             node.pid = node.process.pid
-            await eyes.whole()
+            await eyes.wait_caught_up()
             report = await told(cluster)
             deadline = time.monotonic() + 30
             while report.get("nodes", {}).get(full, {}).get("roomy", True):
@@ -214,7 +214,7 @@ def test_a_node_with_a_full_disk_leads_nothing(tmp_path: Path) -> None:
                 "led from elsewhere",
                 30,
             )
-            await load.some(100)
+            await load.wait_for_operations(100)
             await load.finish()
 
     with (
@@ -249,8 +249,8 @@ def test_node_with_slow_disk_transfers_leadership(tmp_path: Path) -> None:
     """Each of the leader's syncs takes 3 s, three times the longest election timeout of 1 s."""
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
-            await load.some(100)
+        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+            await load.wait_for_operations(100)
             slow = await eyes.leader(1)
             with slow_disk(cluster.nodes[slow].pid, 3.0):
                 began = time.monotonic()
@@ -258,7 +258,7 @@ def test_node_with_slow_disk_transfers_leadership(tmp_path: Path) -> None:
                     lambda seen: leader_in(seen, 1) not in ("", slow), "led from elsewhere"
                 )
                 print(f"group 1 is led from elsewhere after {time.monotonic() - began:.1f} s")
-                await load.some(200)
+                await load.wait_for_operations(200)
                 assert await eyes.leader(1) != slow, "leadership must not return to the slow node"
                 report = await told(cluster)
                 assert (
@@ -267,7 +267,7 @@ def test_node_with_slow_disk_transfers_leadership(tmp_path: Path) -> None:
                     or report["nodes"][slow]["health"] != "alive"
                 )
             await load.finish()
-            await eyes.whole(60)
+            await eyes.wait_caught_up(60)
 
     with running(tmp_path) as cluster:
         run(scenario(cluster))

@@ -4,13 +4,13 @@ import socket
 from pathlib import Path
 
 from shardkv.version import __version__
-from tests.support.processes import Warm, is_running, wait_for
+from tests.support.processes import ForkServer, is_running, wait_for
 from tests.support.progress import Progress
 
 
 def test_timed_out_command_does_not_leak_its_reply_to_the_next(tmp_path: Path) -> None:
     """Otherwise, after one timeout, every command would get the result of the previous one."""
-    warm = Warm(tmp_path)
+    warm = ForkServer(tmp_path)
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         silent.listen()

@@ -38,7 +38,7 @@ def is_alone(seen: Seen, name: str) -> bool:
     return status is not None and not any(replica.leader for replica in status.replicas)
 
 
-async def surely(kv: Clerk, key: str, value: str | None) -> str:
+async def write_until_acknowledged(kv: Clerk, key: str, value: str | None) -> str:
     """Retry a write until it is acknowledged, even on a busy machine. Return the hinting node."""
     while True:
         with suppress(Unavailable, OutcomeUnknown):
@@ -62,12 +62,12 @@ def test_writes_on_both_sides_of_a_partition_are_not_lost(
             await asyncio.to_thread(cluster.kill, name)
             proxied_cluster.start(cluster, name, peers, clients)
             stack.push_async_callback(asyncio.to_thread, cluster.kill, name)  # stops its dialing
-        eyes = await enter(cluster.eyes())
-        await eyes.whole(60)
+        eyes = await enter(cluster.status_poller())
+        await eyes.wait_caught_up(60)
         one, two = [await enter(shardkv.aio.connect(nodes[name].client)) for name in ("n1", "n2")]
         names = ("both", "gone", "stays")
         await two.put_many({f"cart/{n}/{name}": "old" for n in range(most) for name in names})
-        await eyes.whole(60)
+        await eyes.wait_caught_up(60)
 
         for links in (peers, clients):
             links.keep_only(("n2", "n3"))
@@ -79,9 +79,9 @@ def test_writes_on_both_sides_of_a_partition_are_not_lost(
             rounds += 1
             written = {"both": "first", "one": f"one {n}", "gone": None, "stays": None}
             for name, value in (*written.items(), ("both", f"one {n}")):
-                assert await surely(one, f"cart/{n}/{name}", value) == "n1"
+                assert await write_until_acknowledged(one, f"cart/{n}/{name}", value) == "n1"
             for name in ("both", "stays", "two"):
-                await surely(two, f"cart/{n}/{name}", f"two {n}")
+                await write_until_acknowledged(two, f"cart/{n}/{name}", f"two {n}")
         assert await one.get("cart/0/both", consistency="one") == b"one 0"
         assert (await asyncio.to_thread(kept_keys, cluster))["n1"] == 4 * rounds
 

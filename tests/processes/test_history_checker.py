@@ -12,8 +12,8 @@ from tests.support.history_checker import (
     Violation,
     _search,
     _step,
-    judge,
-    judge_register,
+    check_history,
+    check_register,
 )
 
 END = 1000.0
@@ -77,10 +77,10 @@ LISTS = {
 def test_list_histories_get_the_expected_verdict(name: str) -> None:
     complaint, history = LISTS[name]
     if complaint is None:
-        judge(history)
+        check_history(history)
         return
     with pytest.raises(Violation, match=complaint):
-        judge(history)
+        check_history(history)
 
 
 def put(value: str, call: float, ret: float, version: int = 0, outcome: str = "ok") -> Operation:
@@ -193,10 +193,10 @@ REGISTERS = {
 def test_register_histories_get_the_expected_verdict(name: str) -> None:
     complaint, history = REGISTERS[name]
     if complaint is None:
-        judge(history)
+        check_history(history)
         return
     with pytest.raises(Violation, match=complaint):
-        judge(history)
+        check_history(history)
 
 
 def test_exhausted_search_raises_undecided() -> None:
@@ -204,7 +204,7 @@ def test_exhausted_search_raises_undecided() -> None:
     history.append(put("x", 11, inf, outcome="unknown"))
     history.append(get(None, 13, 14, 0))
     with pytest.raises(Undecided):
-        judge_register(history, steps_max=500)
+        check_register(history, steps_max=500)
 
 
 def legal(history: list[Operation]) -> bool:

@@ -70,7 +70,7 @@ def back_to(cluster: Cluster, before: dict[str, float]) -> Callable[[], bool]:
         return (
             now["shardkv_http_connections"] <= before["shardkv_http_connections"]
             and now["shardkv_tasks"] <= before["shardkv_tasks"] + 10
-            and not cluster.left_connections()
+            and not cluster.leaked_connections()
         )
 
     return settled

@@ -26,14 +26,14 @@ import pytest
 from tests.processes.test_disk_faults import disk_of_its_own, end_all, strace_works
 from tests.processes.test_moves_under_fire import Operator
 from tests.support.load import Load
-from tests.support.processes import Cluster, Eyes, longest_log, run, running, wait_for
+from tests.support.processes import Cluster, StatusPoller, longest_log, run, running, wait_for
 
 pytestmark = pytest.mark.real
 
 FOR_SECONDS = 24.0
 KILL_EVERY_SECONDS = 3.0
 
-Body = Callable[[Cluster, Eyes, Load], Coroutine[Any, Any, None]]
+Body = Callable[[Cluster, StatusPoller, Load], Coroutine[Any, Any, None]]
 
 
 def play(
@@ -49,11 +49,11 @@ def play(
         load = Load(
             cluster.endpoints, clients=10, lists=24, registers=64, pause=0.002, timeout=25.0
         )
-        async with cluster.eyes() as eyes, load:
-            await load.some(200)
+        async with cluster.status_poller() as eyes, load:
+            await load.wait_for_operations(200)
             await body(cluster, eyes, load)
-            await eyes.whole(60)
-            judged = await load.dense()
+            await eyes.wait_caught_up(60)
+            judged = await load.fill_history()
             await load.finish()
             return judged
 
@@ -67,13 +67,13 @@ async def after(seconds: float) -> None:
 
 
 def test_1_the_leader_is_killed_every_three_seconds(tmp_path: Path) -> None:
-    async def body(cluster: Cluster, eyes: Eyes, load: Load) -> None:
+    async def body(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
         until = time.monotonic() + FOR_SECONDS
         while time.monotonic() < until:
             leader = await eyes.leader(1)
             begun = time.monotonic()
             cluster.kill(leader)
-            await load.some(50)
+            await load.wait_for_operations(50)
             await asyncio.to_thread(cluster.restart, leader)
             await after(begun + KILL_EVERY_SECONDS - time.monotonic())
 
@@ -84,9 +84,9 @@ def test_1_the_leader_is_killed_every_three_seconds(tmp_path: Path) -> None:
 def test_2_everything_is_killed_and_the_power_is_cut(tmp_path: Path) -> None:
     with disk_of_its_own(tmp_path) as disk:
 
-        async def body(cluster: Cluster, eyes: Eyes, load: Load) -> None:
+        async def body(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
             for cycle in range(4):
-                await load.some(2000, 60)
+                await load.wait_for_operations(2000, 60)
                 if cycle % 2:
                     cluster.crash()
                 else:
@@ -102,16 +102,16 @@ def test_2_everything_is_killed_and_the_power_is_cut(tmp_path: Path) -> None:
 
 
 def test_3_the_leader_is_paused_for_two_to_ten_election_timeouts(tmp_path: Path) -> None:
-    async def body(cluster: Cluster, eyes: Eyes, load: Load) -> None:
+    async def body(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
         for seconds in (2.0, 8.0, 4.0):
             leader = await eyes.leader(1)
             cluster.pause(leader)
             paused = time.monotonic()
             await eyes.leader(1, other_than=leader)
-            await load.some(300)
+            await load.wait_for_operations(300)
             await after(paused + seconds - time.monotonic())
             cluster.resume(leader)
-            await load.some(300)
+            await load.wait_for_operations(300)
 
     play(tmp_path, body)
 
@@ -121,7 +121,7 @@ def test_3_the_leader_is_paused_for_two_to_ten_election_timeouts(tmp_path: Path)
 def test_8_disk_error_on_the_leader_stops_only_that_node(tmp_path: Path, call: str) -> None:
     """The leader's next call gets EIO, on whichever file. A retry would succeed."""
 
-    async def body(cluster: Cluster, eyes: Eyes, load: Load) -> None:
+    async def body(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
         for cycle in range(2):
             leader = await eyes.leader(1)
             process = cluster.nodes[leader].pid
@@ -131,11 +131,11 @@ def test_8_disk_error_on_the_leader_stops_only_that_node(tmp_path: Path, call: s
                 await asyncio.to_thread(cluster.wait_ended, leader)
             finally:
                 end(strace)
-            await load.some(300)
+            await load.wait_for_operations(300)
             log = (cluster.nodes[leader].data / "node.log").read_text()
             assert "storage failed" in log, log[-2000:]
             await asyncio.to_thread(cluster.restart, leader)
-            await eyes.whole(40)
+            await eyes.wait_caught_up(40)
 
     play(tmp_path, body)
 
@@ -172,24 +172,24 @@ def end(strace: "subprocess.Popen[bytes]") -> None:
 def test_9_a_leader_whose_disk_is_slow_does_not_hold_up_its_group(tmp_path: Path) -> None:
     """Each sync takes 2 s (a gray failure), so it transfers leadership and the others serve."""
 
-    async def body(cluster: Cluster, eyes: Eyes, load: Load) -> None:
+    async def body(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
         for _ in range(2):
             leader = await eyes.leader(1)
             strace = attach(cluster.nodes[leader].pid, [], "inject=fdatasync:delay_enter=2000000")
             slow = time.monotonic()
             try:
                 await eyes.leader(1, other_than=leader)
-                await load.some(1000, 60)
+                await load.wait_for_operations(1000, 60)
                 print(f"{load.longest_gap(slow, time.monotonic()):.2f} s without service")
             finally:
                 end(strace)
-            await eyes.whole(40)
+            await eyes.wait_caught_up(40)
 
     play(tmp_path, body)
 
 
 def test_7_a_disk_fills_up_on_the_leader_and_then_on_a_follower(tmp_path: Path) -> None:
-    async def body(cluster: Cluster, eyes: Eyes, load: Load) -> None:
+    async def body(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
         for which in ("leader", "follower", "leader", "follower"):
             leader = await eyes.leader(1)
             victim = leader if which == "leader" else min(cluster.nodes.keys() - {leader})
@@ -199,10 +199,10 @@ def test_7_a_disk_fills_up_on_the_leader_and_then_on_a_follower(tmp_path: Path) 
                 node.pid, resource.RLIMIT_FSIZE, (longest + 4096, resource.RLIM_INFINITY)
             )
             await asyncio.to_thread(cluster.wait_ended, victim)
-            await load.some(500)
+            await load.wait_for_operations(500)
             assert "storage failed" in (node.data / "node.log").read_text()
             await asyncio.to_thread(cluster.restart, victim)
-            await eyes.whole(40)
+            await eyes.wait_caught_up(40)
 
     play(tmp_path, body)
 
@@ -214,7 +214,7 @@ def test_10_damaged_files_are_refused_while_the_others_serve(tmp_path: Path) -> 
     must always start once the file is restored.
     """
 
-    async def body(cluster: Cluster, eyes: Eyes, load: Load) -> None:
+    async def body(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
         rng = Random(10)
         refused = 0
         for cycle in range(12):
@@ -234,14 +234,14 @@ def test_10_damaged_files_are_refused_while_the_others_serve(tmp_path: Path) -> 
             status = process.poll()
             assert status in (None, 4), f"{path.name} {how}: status {status}"
             refused += status == 4
-            await load.some(200)
+            await load.wait_for_operations(200)
             if status == 4:
                 shutil.rmtree(data)
                 kept.rename(data)
                 await asyncio.to_thread(cluster.restart, victim)
             else:  # it has moved on, so the old copy would now be a rollback
                 shutil.rmtree(kept)
-            await eyes.whole(40)
+            await eyes.wait_caught_up(40)
         print(f"{refused} of 12 damages were refused")
         assert refused >= 5
 
@@ -285,7 +285,7 @@ def damage(path: Path, rng: Random, cycle: int) -> str:
 def test_11_shards_migrate_continuously_while_nodes_are_killed(tmp_path: Path) -> None:
     """A group joins or leaves every two seconds, with a kill -9 between any two changes."""
 
-    async def body(cluster: Cluster, eyes: Eyes, load: Load) -> None:
+    async def body(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
         operator = Operator(cluster, eyes)
         changes = [("leave", "2"), ("join", "2=n1,n2,n3")]
         for cycle in range(8):
@@ -293,7 +293,7 @@ def test_11_shards_migrate_continuously_while_nodes_are_killed(tmp_path: Path) -
             await operator.ctl(*changes[cycle % 2])
             if cycle % 2 == 0:
                 await operator.kill_leader_of((2, 0, 1)[cycle // 2 % 3])
-            await load.some(100)
+            await load.wait_for_operations(100)
             await operator.settle()
             await after(begun + 2.0 - time.monotonic())
 

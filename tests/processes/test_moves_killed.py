@@ -13,7 +13,7 @@ import pytest
 from tests.processes.test_moves_under_fire import is_settled
 from tests.support import crashing_node
 from tests.support.load import Load
-from tests.support.processes import Cluster, Eyes, Seen, run, running, wait_for
+from tests.support.processes import Cluster, Seen, StatusPoller, run, running, wait_for
 
 pytestmark = pytest.mark.patches  # `crashing_node.py` patches the group's state machine
 
@@ -29,11 +29,11 @@ STEPS = [
 """Each migration step, and the side whose leader performs it."""
 
 
-async def moves(cluster: Cluster, eyes: Eyes, load: Load, dooms: Path) -> None:
+async def moves(cluster: Cluster, eyes: StatusPoller, load: Load, dooms: Path) -> None:
     """Run one migration per step, and kill a leader in each."""
     owner, number = 1 + (1 in dict(await owners(eyes, 2))), 1
     for step, where in STEPS:
-        await load.some(40)
+        await load.wait_for_operations(40)
         source, owner = owner, 3 - owner
         doom = dooms / f"{step}-{source if where == 'source' else owner}"
         doom.touch()
@@ -43,7 +43,7 @@ async def moves(cluster: Cluster, eyes: Eyes, load: Load, dooms: Path) -> None:
         )
         assert moved.status == 0, moved
         await asyncio.to_thread(until_struck, cluster, doom)
-        await load.some(20)
+        await load.wait_for_operations(20)
         for name in [name for name in cluster.nodes if not cluster.runs(name)]:
             crashing_node.start(cluster, name, dooms)
         await eyes.until(settled_in(number), f"{step} survived", 40)
@@ -65,17 +65,17 @@ def test_either_leader_is_killed_at_each_step_of_a_migration(tmp_path: Path) -> 
             await asyncio.to_thread(cluster.kill, name)
             await asyncio.to_thread(cluster.exit_report, name)
             crashing_node.start(cluster, name, dooms)
-        async with cluster.eyes() as eyes:
-            await eyes.whole()
+        async with cluster.status_poller() as eyes:
+            await eyes.wait_caught_up()
             async with Load(cluster.endpoints) as load:
                 await moves(cluster, eyes, load, dooms)
-            await eyes.whole()
+            await eyes.wait_caught_up()
 
     with running(tmp_path, groups=2, shards=SHARDS) as cluster:
         run(scenario(cluster), seconds=170)
 
 
-async def owners(eyes: Eyes, gid: int) -> list[tuple[int, str]]:
+async def owners(eyes: StatusPoller, gid: int) -> list[tuple[int, str]]:
     """Return a group's shards and their phases, according to its leader."""
     await eyes.leader(gid)
 

@@ -9,8 +9,8 @@ from shardkv import aio
 from tests.support.load import Load
 from tests.support.processes import (
     Cluster,
-    Eyes,
     Seen,
+    StatusPoller,
     leader_in,
     replicas_in,
     run,
@@ -26,37 +26,37 @@ BALLAST_BYTES = 40_000
 @pytest.mark.release
 def test_shard_migration_survives_leader_and_full_cluster_kills(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
+        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
             await put_ballast(cluster)
             operator = Operator(cluster, eyes)
 
-            await load.some(80)
+            await load.wait_for_operations(80)
             await operator.ctl("move", "0", "2")
             await operator.ctl("move", "0", "1")
             await operator.settle()
 
             await operator.ctl("leave", "2")  # its leader dies during the transfer
             await operator.kill_leader_of(2)
-            await load.some(80)
+            await load.wait_for_operations(80)
             await operator.settle()
 
             await operator.ctl("join", "2=n1,n2,n3")  # the controller's leader dies too
             await operator.kill_leader_of(0)
-            await load.some(80)
+            await load.wait_for_operations(80)
             await operator.settle()
 
             await operator.ctl("leave", "1")  # now all processes die
             cluster.crash()
             await asyncio.to_thread(cluster.start, "--nodes", "3")
-            await load.some(80)
+            await load.wait_for_operations(80)
             await operator.settle()
 
             await operator.ctl("join", "1=n1,n2,n3")  # the receiving leader dies
             await operator.kill_leader_of(1)
-            await load.some(80)
+            await load.wait_for_operations(80)
             await operator.settle()
 
-            await eyes.whole()
+            await eyes.wait_caught_up()
             await load.finish()
             await check_ballast(cluster)
 
@@ -67,7 +67,7 @@ def test_shard_migration_survives_leader_and_full_cluster_kills(tmp_path: Path) 
 class Operator:
     """Changes configurations through the CLI, and waits for the migrations to finish."""
 
-    def __init__(self, cluster: Cluster, eyes: Eyes) -> None:
+    def __init__(self, cluster: Cluster, eyes: StatusPoller) -> None:
         self._cluster, self._eyes = cluster, eyes
         self._number = 1
         self._killed = ""

@@ -16,7 +16,16 @@ from ruamel.yaml import YAML
 from shardkv import aio
 from shardkv.protocol.admin import NodeStatus
 from tests.support.load import Load
-from tests.support.processes import Cluster, Ended, Eyes, Node, replicas_in, run, running, wait_for
+from tests.support.processes import (
+    Cluster,
+    Node,
+    ProgramResult,
+    StatusPoller,
+    replicas_in,
+    run,
+    running,
+    wait_for,
+)
 
 GAP_SECONDS_MAX = 0.3
 """The longest that a client may wait for a response during a rolling restart."""
@@ -55,12 +64,12 @@ def lose_disk(cluster: Cluster, name: str) -> None:
     place.rename(place.with_name(f"{name}.lost"))
 
 
-async def cli(cluster: Cluster, *words: str) -> Ended:
+async def cli(cluster: Cluster, *words: str) -> ProgramResult:
     """Run a command while the clients continue."""
     return await asyncio.to_thread(cluster.cli, *words)
 
 
-async def holds(eyes: Eyes, name: str, gids: list[int]) -> None:
+async def holds(eyes: StatusPoller, name: str, gids: list[int]) -> None:
     """Wait until the node holds replicas of exactly these groups."""
 
     def so(seen: object) -> bool:
@@ -79,7 +88,7 @@ async def holds(eyes: Eyes, name: str, gids: list[int]) -> None:
 def test_a_dead_node_with_a_lost_disk_is_replaced_under_load(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         async with Load(cluster.endpoints) as load:
-            await load.some(150)
+            await load.wait_for_operations(150)
             lose_disk(cluster, "n2")
             await asyncio.to_thread(add_node, cluster, 4)
             begun = time.monotonic()
@@ -89,21 +98,21 @@ def test_a_dead_node_with_a_lost_disk_is_replaced_under_load(tmp_path: Path) -> 
             assert replaced.status == 0, replaced
             assert replaced.out == b"n4 replaces n2 in groups 0, 1, 2\n"
             print(f"seconds to replace a node of three groups: {replaced.seconds:.2f}")
-            await load.some(150)
+            await load.wait_for_operations(150)
             gap = load.longest_gap(begun, time.monotonic())
             print(f"longest gap between answers meanwhile: {gap:.3f} s")
 
             # The new replica must be a voter: after another old node dies, the remaining two serve.
-            async with cluster.eyes() as eyes:
-                await eyes.whole()
+            async with cluster.status_poller() as eyes:
+                await eyes.wait_caught_up()
                 await asyncio.to_thread(cluster.kill, "n3")
-                await load.some(150)
+                await load.wait_for_operations(150)
                 await asyncio.to_thread(cluster.restart, "n3")
-                await eyes.whole()
+                await eyes.wait_caught_up()
             again = await cli(cluster, "ctl", "replace", "n2", "n4")
             assert (again.status, again.err) == (0, "")
             assert again.out == b"nothing to do: n2 holds no replica of any group\n"
-            await load.some(50)
+            await load.wait_for_operations(50)
             await load.finish()
 
     with running(tmp_path, groups=2) as cluster:
@@ -139,20 +148,20 @@ def test_interrupted_node_replacement_completes_when_retried(
     """The command is killed after each of its first steps, and the new node in between."""
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.eyes() as eyes, Load(cluster.endpoints, clients=3) as load:
+        async with cluster.status_poller() as eyes, Load(cluster.endpoints, clients=3) as load:
             for seconds in (0.05, 0.12, 0.2, 0.3, 0.4):
                 words = ["ctl", "replace", "n2", "n4", "--timeout", f"{seconds}"]
                 ended = await cli(cluster, *words)
                 assert ended.status in (0, 3), ended
                 if seconds == 0.2:
                     cluster.kill("n4")
-                    await load.some(30)
+                    await load.wait_for_operations(30)
                     await asyncio.to_thread(cluster.restart, "n4")
             ended = await cli(cluster, "ctl", "replace", "n2", "n4")
             assert ended.status == 0, ended
             await holds(eyes, "n2", [])
             await holds(eyes, "n4", [0, 1, 2])
-            await load.some(50)
+            await load.wait_for_operations(50)
             await load.finish()
 
     with running(tmp_path, groups=2) as cluster:
@@ -171,8 +180,8 @@ def test_all_nodes_are_restarted_one_by_one_under_load(tmp_path: Path) -> None:
 
     async def scenario(cluster: Cluster) -> list[float]:
         waits = []
-        async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
-            await load.some(150)
+        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+            await load.wait_for_operations(150)
             for name in [*cluster.nodes, *cluster.nodes]:
                 asked = time.monotonic()
                 cluster.send(name, signal.SIGTERM)
@@ -180,10 +189,10 @@ def test_all_nodes_are_restarted_one_by_one_under_load(tmp_path: Path) -> None:
                 stopped = time.monotonic() - asked
                 status = await asyncio.to_thread(how_it_ended, cluster, name)
                 assert status == 0, (name, status)
-                await load.some(60)
+                await load.wait_for_operations(60)
                 await asyncio.to_thread(cluster.restart, name)
-                await eyes.whole()
-                await load.some(60)
+                await eyes.wait_caught_up()
+                await load.wait_for_operations(60)
                 waits.append(longest_wait(load, asked))
                 handed = handed_over(cluster.nodes[name])
                 print(f"{name}: stopped in {stopped:.3f} s, {handed}, waited {waits[-1]:.3f} s")
@@ -233,8 +242,8 @@ def test_node_removed_while_down_drops_its_data_on_restart(
     """
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.eyes() as eyes, Load(cluster.endpoints, clients=3) as load:
-            await load.some(50)
+        async with cluster.status_poller() as eyes, Load(cluster.endpoints, clients=3) as load:
+            await load.wait_for_operations(50)
             cluster.kill("n2")
             ended = await cli(cluster, "ctl", "replace", "n2", "n4")
             assert ended.status == 0, ended
@@ -257,10 +266,10 @@ def test_node_removed_while_down_drops_its_data_on_restart(
             assert ended.status == 0, ended
             await holds(eyes, "n1", [])
             await holds(eyes, "n2", [0, 1, 2])
-            await load.some(50)
+            await load.wait_for_operations(50)
             await load.finish()
 
-    async def leaders_terms(eyes: Eyes) -> list[int]:
+    async def leaders_terms(eyes: StatusPoller) -> list[int]:
         def all_lead(seen: object) -> list[int]:
             found = [
                 max((r.term for _, r in replicas_in(seen, gid) if r.leads), default=0)  # type: ignore[arg-type]
@@ -292,7 +301,7 @@ def test_cluster_stays_reachable_after_every_node_is_replaced(tmp_path: Path) ->
                 ended = await cli(cluster, "ctl", "replace", old, new)
                 assert ended.status == 0, ended
             await clerk.put("between", "1")
-            async with cluster.eyes() as eyes:
+            async with cluster.status_poller() as eyes:
                 for old in ("n1", "n2", "n3"):
                     await holds(eyes, old, [])
             for old in ("n1", "n2", "n3"):
@@ -330,7 +339,7 @@ def test_concurrent_membership_changes_are_serialized(tmp_path: Path) -> None:
             ["add-replica", "1", "n5"],
             ["transfer", "2", "n1"],
         ]
-        async with cluster.eyes() as eyes, Load(cluster.endpoints, clients=3) as load:
+        async with cluster.status_poller() as eyes, Load(cluster.endpoints, clients=3) as load:
             for turn in range(2):
                 ended = await asyncio.gather(
                     *(begun(cluster, "ctl", *wish, "--timeout", "20") for wish in wishes)
@@ -340,7 +349,7 @@ def test_concurrent_membership_changes_are_serialized(tmp_path: Path) -> None:
                     assert status in (0, 1), (wish, out, err)
                     assert (status == 0) == bool(out), (wish, out, err)
                     assert "Traceback" not in err
-                await load.some(30)
+                await load.wait_for_operations(30)
             both = [status for status, _, _ in ended[:2]]
             assert 0 in both, "one of the two replacements of n2 must succeed"
 

@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from tests.support.load import Load
-from tests.support.processes import Cluster, Eyes, run, running
+from tests.support.processes import Cluster, StatusPoller, run, running
 from tests.support.proxied_cluster import through_proxies
 from tests.support.proxy import Links
 
-Scenario = Callable[[Cluster, Eyes, Links, Load, int, int], Coroutine[Any, Any, None]]
+Scenario = Callable[[Cluster, StatusPoller, Links, Load, int, int], Coroutine[Any, Any, None]]
 SHORT = (1, 120)
 LONG = (2, 1200)
 """Cycles, and acknowledged operations in each state of the network."""
@@ -41,8 +41,8 @@ def play(
     """Run a scenario on a cluster with proxied links, and check the client history."""
 
     async def whole(cluster: Cluster) -> int:
-        async with through_proxies(cluster) as links, cluster.eyes() as eyes:
-            await eyes.whole(40)
+        async with through_proxies(cluster) as links, cluster.status_poller() as eyes:
+            await eyes.wait_caught_up(40)
             dense = operations > SHORT[1]
             load = Load(
                 cluster.endpoints,
@@ -52,12 +52,12 @@ def play(
                 pause=0.002 if dense else 0.012,
             )
             async with load:
-                await load.some(operations, 60)
+                await load.wait_for_operations(operations, 60)
                 await scenario(cluster, eyes, links, load, cycles, operations)
                 links.reconnect()
-                await eyes.whole(60)
-                await load.some(operations, 90)
-                judged = await load.dense() if dense else len(load.history)
+                await eyes.wait_caught_up(60)
+                await load.wait_for_operations(operations, 90)
+                judged = await load.fill_history() if dense else len(load.history)
                 await load.finish()
                 return judged
 
@@ -66,7 +66,7 @@ def play(
 
 
 async def one_way(
-    cluster: Cluster, eyes: Eyes, links: Links, load: Load, cycles: int, operations: int
+    cluster: Cluster, eyes: StatusPoller, links: Links, load: Load, cycles: int, operations: int
 ) -> None:
     """(4) Block the leader's messages to its followers, and then theirs to the leader."""
     for cycle in range(cycles):
@@ -78,9 +78,9 @@ async def one_way(
             for other in others:
                 links.stall_one_way(other, [leader])
         await eyes.leader(1, other_than=leader)
-        await load.some(operations, 90)
+        await load.wait_for_operations(operations, 90)
         links.reconnect()
-        await eyes.whole(60)
+        await eyes.wait_caught_up(60)
 
 
 @pytest.mark.release
@@ -92,21 +92,21 @@ def test_a_leader_that_is_cut_off_one_way_is_replaced(
 
 
 async def partial(
-    cluster: Cluster, eyes: Eyes, links: Links, load: Load, cycles: int, operations: int
+    cluster: Cluster, eyes: StatusPoller, links: Links, load: Load, cycles: int, operations: int
 ) -> None:
     """(5) Howard's five nodes: n1, n2 and n3 are connected, n4 reaches only n2, and n5 only n3."""
     for _ in range(cycles):
         links.keep_only(("n1", "n2"), ("n1", "n3"), ("n2", "n3"), ("n2", "n4"), ("n3", "n5"))
         await asyncio.sleep(3)
         before = await load_leader(eyes)
-        await load.some(operations, 90)
+        await load.wait_for_operations(operations, 90)
         await asyncio.sleep(2)
         assert await load_leader(eyes) == before, "the leader must not change"
         links.reconnect()
-        await eyes.whole(60)
+        await eyes.wait_caught_up(60)
 
 
-async def load_leader(eyes: Eyes) -> str:
+async def load_leader(eyes: StatusPoller) -> str:
     return await eyes.leader(1)
 
 
@@ -119,7 +119,7 @@ def test_five_nodes_keep_a_stable_leader_in_a_partial_partition(
 
 
 async def far_apart(
-    cluster: Cluster, eyes: Eyes, links: Links, load: Load, cycles: int, operations: int
+    cluster: Cluster, eyes: StatusPoller, links: Links, load: Load, cycles: int, operations: int
 ) -> None:
     """(6) Add latency, stalls and resets.
 
@@ -136,7 +136,7 @@ async def far_apart(
         link.reconnect()
         link.delay_seconds = (0.02, 0.08)
         every[cycle * 3 % len(every)].reset()
-        await load.some(max(5, operations // 60), 90)
+        await load.wait_for_operations(max(5, operations // 60), 90)
 
 
 @pytest.mark.parametrize(("cycles", "operations"), LENGTHS[1:])
@@ -148,7 +148,7 @@ def test_cluster_tolerates_slow_stalled_and_broken_links(
 
 
 async def noise(
-    cluster: Cluster, eyes: Eyes, links: Links, load: Load, cycles: int, operations: int
+    cluster: Cluster, eyes: StatusPoller, links: Links, load: Load, cycles: int, operations: int
 ) -> None:
     """Inject garbage into new connections, limit links to 300 kB/s, then refuse connections."""
     every = list(links)
@@ -158,9 +158,9 @@ async def noise(
         link.reset()
         every[(cycle + 2) % len(every)].bytes_per_second = 300_000
         every[(cycle + 4) % len(every)].refuse()
-        await load.some(operations // 3, 90)
+        await load.wait_for_operations(operations // 3, 90)
         links.reconnect()
-        await load.some(operations // 3, 90)
+        await load.wait_for_operations(operations // 3, 90)
     for name in cluster.nodes:
         assert cluster.runs(name), "garbage must not crash a node"
         log = (cluster.nodes[name].data / "node.log").read_text()

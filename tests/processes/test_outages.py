@@ -15,7 +15,7 @@ import pytest
 import shardkv
 from shardkv import aio
 from shardkv.errors import OutcomeUnknown, Unavailable
-from tests.support.processes import PROGRAM, Cluster, Warm, environment, running, wait_for
+from tests.support.processes import PROGRAM, Cluster, ForkServer, environment, running, wait_for
 
 SAID = "1 of 3 nodes is responding, but a quorum needs 2: start n1 or n3 "
 
@@ -121,7 +121,7 @@ def test_an_inaccessible_default_directory_fails_only_discovery(tmp_path: Path) 
     (here / "data").symlink_to("data")
     with running(here, data=tmp_path / "elsewhere") as cluster:
         endpoints = ",".join(cluster.endpoints)
-        assert f"export SHARDKV_ENDPOINTS={endpoints}" in cluster.complaints().splitlines()
+        assert f"export SHARDKV_ENDPOINTS={endpoints}" in cluster.up_stderr().splitlines()
 
         assert told(cluster, "put", "a", "1", "--endpoints", endpoints) == (0, "")
         assert told(cluster, "status", "--endpoints", endpoints)[0] == 0
@@ -133,7 +133,7 @@ def test_cluster_with_a_custom_data_directory_is_found(tmp_path: Path) -> None:
     """Commands find it through the line that `up` prints, and when run inside that directory."""
     data = tmp_path / "elsewhere"
     with running(tmp_path / "here", data=data) as cluster:
-        lines = cluster.complaints().splitlines()
+        lines = cluster.up_stderr().splitlines()
         assert f"export SHARDKV_ENDPOINTS={','.join(cluster.endpoints)}" in lines
 
         assert "no cluster found: pass --endpoints" in told(cluster, "get", "a")[1]
@@ -143,7 +143,7 @@ def test_cluster_with_a_custom_data_directory_is_found(tmp_path: Path) -> None:
 
 @pytest.mark.release
 def test_command_with_a_timeout_waits_for_a_node_to_start(tmp_path: Path) -> None:
-    with running(tmp_path, nodes=1, replicas=1) as cluster, closing(Warm(tmp_path)) as shell:
+    with running(tmp_path, nodes=1, replicas=1) as cluster, closing(ForkServer(tmp_path)) as shell:
         assert shell.run("put", "a", "1", "--endpoints", cluster.endpoints[0]).status == 0
         cluster.kill("n1")
         cluster.exit_report("n1")  # only now have all its threads exited and freed its port

@@ -25,8 +25,8 @@ def test_a_leader_paused_for_ten_seconds_serves_no_stale_read_and_loses_no_write
     tmp_path: Path,
 ) -> None:
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.eyes() as eyes, Load(cluster.endpoints) as load:
-            await load.some(150)
+        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+            await load.wait_for_operations(150)
             old = await eyes.leader(1)
             reader = DirectReader(cluster, old, load.history)
             assert await reader.ask(KEYS[0]), "the leader must serve the read"
@@ -35,11 +35,13 @@ def test_a_leader_paused_for_ten_seconds_serves_no_stale_read_and_loses_no_write
             paused = time.monotonic()
             await eyes.leader(1, other_than=old)
             while time.monotonic() < paused + PAUSE_SECONDS - 0.5:
-                await load.some(50)  # the group advances far beyond the old leader's log
+                await load.wait_for_operations(
+                    50
+                )  # the group advances far beyond the old leader's log
             gap = load.longest_gap(paused, time.monotonic())
             waiting = [asyncio.create_task(reader.ask(key)) for key in KEYS * 3]
             while time.monotonic() < paused + PAUSE_SECONDS:
-                await load.some(1)
+                await load.wait_for_operations(1)
             cluster.resume(old)
             awake = time.monotonic()
             while time.monotonic() < awake + 1.5:
@@ -49,8 +51,8 @@ def test_a_leader_paused_for_ten_seconds_serves_no_stale_read_and_loses_no_write
             await reader.close()
             assert reader.asked > 50, "it must be queried as soon as it resumes"
 
-            await eyes.whole()
-            await load.some(100)
+            await eyes.wait_caught_up()
+            await load.wait_for_operations(100)
             await load.finish()  # also checks the old leader's responses
         assert gap < 4, f"{gap:.1f} s without service after the pause"
         print(

@@ -16,7 +16,7 @@ from shardkv.routing import SlotRouting
 from shardkv.statemachine.epochs import CONFIG_SPAN
 from tests.support.processes import (
     Cluster,
-    Ended,
+    ProgramResult,
     run,
     run_program,
     running,
@@ -31,8 +31,8 @@ KEYS = {b"key %d" % number: b"value %d" % number for number in range(200)}
 async def fill(cluster: Cluster) -> None:
     async with aio.connect(cluster.endpoints) as kv:
         await asyncio.gather(*(kv.put(key, value) for key, value in KEYS.items()))
-    async with cluster.eyes() as eyes:
-        await eyes.whole()
+    async with cluster.status_poller() as eyes:
+        await eyes.wait_caught_up()
 
 
 def lose(cluster: Cluster, *names: str) -> None:
@@ -48,7 +48,7 @@ def contents(directory: Path) -> list[tuple[Path, int]]:
     return sorted((path.relative_to(directory), path.stat().st_size) for path in files)
 
 
-def done(ended: Ended) -> str:
+def done(ended: ProgramResult) -> str:
     assert ended.status == 0, ended
     return ended.out.decode()
 
@@ -57,7 +57,7 @@ def succeeds(cluster: Cluster, words: tuple[str, ...]) -> bool:
     return cluster.cli(*words).status == 0
 
 
-def refused(ended: Ended, status: int, *words: str) -> None:
+def refused(ended: ProgramResult, status: int, *words: str) -> None:
     assert ended.status == status, ended
     assert ended.out == b""
     line = ended.err.strip().splitlines()[-1]

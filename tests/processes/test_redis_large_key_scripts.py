@@ -8,7 +8,7 @@ from redis.exceptions import NoPermissionError
 
 import shardkv
 from shardkv.sync import Store
-from tests.processes.test_redis_users import Door, door  # noqa: F401
+from tests.processes.test_redis_users import TlsGateway, door  # noqa: F401
 from tests.support.processes import wait_for
 from tests.support.redis_large import ADD, KINDS, READ_ALL
 
@@ -31,7 +31,7 @@ class Users(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def users(door: Door) -> Iterator[Users]:  # noqa: F811
+def users(door: TlsGateway) -> Iterator[Users]:  # noqa: F811
     with (
         door.user("writer", "--write", "web/") as writer,
         door.user("reader", "--read", "web/") as reader,

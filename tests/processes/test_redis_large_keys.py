@@ -102,7 +102,7 @@ class Writer:
 
 def kill_a_leader(cluster: Cluster, group: int) -> None:
     async def leader() -> str:
-        async with cluster.eyes() as eyes:
+        async with cluster.status_poller() as eyes:
             return await eyes.leader(group)
 
     cluster.kill(name := run(leader()))

@@ -42,8 +42,8 @@ def test_no_job_is_lost_while_a_leader_is_killed(
     jobs = (sys.executable, "-m", "tests.support.redis_jobs")
 
     async def leader() -> str:
-        async with cluster.eyes() as eyes:
-            await eyes.whole()
+        async with cluster.status_poller() as eyes:
+            await eyes.wait_caught_up()
             return await eyes.leader(1 + len(name) // 4 % 2)
 
     victim = run(leader())

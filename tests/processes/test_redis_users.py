@@ -30,7 +30,7 @@ from tests.support.users import PASSWORD
 pytestmark = pytest.mark.release
 
 
-class Door(NamedTuple):
+class TlsGateway(NamedTuple):
     """A gateway that uses TLS with the same certificate as the nodes."""
 
     cluster: Cluster
@@ -56,8 +56,8 @@ class Door(NamedTuple):
 
 
 @contextmanager
-def gateway(cluster: Cluster, files: TlsFiles) -> Iterator[Door]:
-    door = Door(cluster, files, free_port(), free_port())
+def gateway(cluster: Cluster, files: TlsFiles) -> Iterator[TlsGateway]:
+    door = TlsGateway(cluster, files, free_port(), free_port())
     words = [*PROGRAM, "redis", "--listen", f"127.0.0.1:{door.port}", "--listen-tls"]
     words += ["--http", f"127.0.0.1:{door.http}", "--endpoints", f"127.0.0.1:{cluster.base_port}"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, env=environment(**variables(files))) as it:
@@ -78,7 +78,7 @@ def answers(client: Any, *words: str) -> bool:
 
 
 @pytest.fixture(scope="module")
-def door(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Door]:
+def door(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsGateway]:
     """Start the gateway before the cluster, which initially has no authentication."""
     directory: Path = tmp_path_factory.mktemp("redis")
     files = Authority(directory).sign("all", ["n1", "localhost", "IP:127.0.0.1"])
@@ -100,7 +100,7 @@ def door(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Door]:
         cluster.close()
 
 
-def test_clients_do_not_inherit_the_gateways_certificate_identity(door: Door) -> None:
+def test_clients_do_not_inherit_the_gateways_certificate_identity(door: TlsGateway) -> None:
     door.operate("user", "add", "certified", "--write-all", "--cert", "localhost")
     with door.client(certified=True) as anybody:
         with pytest.raises(AuthenticationError, match="Authentication required"):
@@ -112,7 +112,7 @@ def test_clients_do_not_inherit_the_gateways_certificate_identity(door: Door) ->
             anybody.get("billing/7")
 
 
-def test_users_have_separate_permissions_and_state(door: Door) -> None:
+def test_users_have_separate_permissions_and_state(door: TlsGateway) -> None:
     with door.user("web", "--write", "web/") as web, door.user("eve", "--read-all") as eve:
         assert web.acl_whoami() == b"web"
         assert web.hset("web/h", "a", 1) == 1 and web.keys("web/*") == [b"web/h"]
@@ -142,7 +142,7 @@ def test_users_have_separate_permissions_and_state(door: Door) -> None:
             web.hgetall("web/h")
 
 
-def test_permission_prefix_can_have_a_hash_tag_or_another_database(door: Door) -> None:
+def test_permission_prefix_can_have_a_hash_tag_or_another_database(door: TlsGateway) -> None:
     with door.user("tagged", "--escaped", "--write", "{t1}:", "--write", r"\x00\x01one/") as own:
         items = [b"x" * 1000] * 100
         assert own.rpush("{t1}:q", *items) == 100 and own.lrange("{t1}:q", 0, -1) == items
@@ -156,7 +156,7 @@ def test_permission_prefix_can_have_a_hash_tag_or_another_database(door: Door) -
         assert own.pipeline(transaction=False).select(1).set("one/a", 1).execute() == [True] * 2
 
 
-def test_subscribers_on_another_gateway_are_counted_within_permissions(door: Door) -> None:
+def test_subscribers_on_another_gateway_are_counted_within_permissions(door: TlsGateway) -> None:
     with (
         gateway(door.cluster, door.files) as far,
         far.user("listener", "--write", "chat/", "--write", "pay/", "--read", "ro/") as listener,
@@ -174,7 +174,7 @@ def test_subscribers_on_another_gateway_are_counted_within_permissions(door: Doo
         assert speaker.publish("chat/a", "x") == 2
 
 
-def test_wrong_passwords_are_throttled_but_tokens_are_not(door: Door) -> None:
+def test_wrong_passwords_are_throttled_but_tokens_are_not(door: TlsGateway) -> None:
     with door.user("ada", "--write-all") as by_token:
         door.operate("user", "password", "ada", stdin=f"{PASSWORD}\n{PASSWORD}\n".encode())
         with door.client(username="ada", password=PASSWORD) as ada:

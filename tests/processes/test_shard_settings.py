@@ -8,7 +8,7 @@ import pytest
 
 from shardkv import aio
 from shardkv.datadir.shard_count import FILE
-from tests.support.processes import Cluster, Eyes, Seen, replicas_in, run, running
+from tests.support.processes import Cluster, Seen, StatusPoller, replicas_in, run, running
 from tests.support.seeds import some
 
 SHARDS = 128
@@ -23,9 +23,9 @@ def at_one_configuration(seen: Seen) -> bool:
     return found == [(1, SHARDS)] * 3
 
 
-async def restarted(cluster: Cluster, eyes: Eyes, name: str) -> None:
+async def restarted(cluster: Cluster, eyes: StatusPoller, name: str) -> None:
     await asyncio.to_thread(cluster.restart, name)
-    await eyes.whole()
+    await eyes.wait_caught_up()
     await eyes.until(at_one_configuration, f"{name} at configuration 1, with all shards")
 
 
@@ -43,8 +43,8 @@ def test_missing_shard_count_is_harmless_and_a_wrong_one_is_refused(
     """
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.eyes() as eyes, aio.connect(cluster.endpoints) as kv:
-            await eyes.whole()
+        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as kv:
+            await eyes.wait_caught_up()
             for number in range(100):
                 await kv.put(f"k{number}", str(number))
             node = cluster.nodes["n2"]

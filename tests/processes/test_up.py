@@ -12,7 +12,7 @@ import pytest
 from google.protobuf.message import Message
 
 from labrpc.grpc import kv_pb2 as kv
-from tests.support.processes import Cluster, Ended, free_base_port, run_program, wait_for
+from tests.support.processes import Cluster, ProgramResult, free_base_port, run_program, wait_for
 from tests.support.terminal import Terminal
 
 
@@ -47,7 +47,7 @@ def test_up_bootstraps_serves_stops_and_restarts_a_cluster(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     """Follow a new user's steps, from the first `up` to a restart."""
-    assert cluster.complaints().startswith("starting 3 nodes in ./data ...\n")
+    assert cluster.up_stderr().startswith("starting 3 nodes in ./data ...\n")
     assert list(cluster.nodes) == ["n1", "n2", "n3"]
     for node in cluster.nodes.values():
         command = Path(f"/proc/{node.pid}/cmdline").read_bytes().split(b"\0")
@@ -75,7 +75,7 @@ def test_a_new_cluster_serves_batches_admin_commands_and_typed_grpc(cluster: Clu
     _status_and_ctl(cluster)
     _the_live_view(cluster)
     _the_typed_service(cluster)
-    _nobody_else_gets_in(cluster)
+    _check_conflicts_rejected(cluster)
 
 
 def _every_operation(cluster: Cluster) -> None:
@@ -266,7 +266,7 @@ def _the_typed_service(cluster: Cluster) -> None:
             assert refused.value.code() == code
 
 
-def _nobody_else_gets_in(cluster: Cluster) -> None:
+def _check_conflicts_rejected(cluster: Cluster) -> None:
     """Check that conflicting directories, ports and flags are promptly rejected, with no effect."""
     second = run_program("up", "--data", str(cluster.data))
     assert second.status == 5
@@ -293,7 +293,7 @@ def test_up_adopts_a_manually_started_node(cluster: Cluster) -> None:
     cluster.start("--nodes", "3")
     assert (
         f"n2 is already running as process {by_hand.pid}; it will not be stopped"
-        in cluster.complaints()
+        in cluster.up_stderr()
     )
     assert cluster.nodes["n2"].pid == by_hand.pid
     assert ask(cluster, "get", "kept") == b"value"
@@ -391,7 +391,7 @@ def test_a_node_joins_with_a_group_and_the_first_group_leaves(
     assert n4.wait(10) == 0
 
 
-def _init_n4(cluster: Cluster, tmp_path: Path) -> Ended:
+def _init_n4(cluster: Cluster, tmp_path: Path) -> ProgramResult:
     return run_program(
         "init", "--data", str(tmp_path / "n4"), "--node", "n4", "--client",
         f"127.0.0.1:{cluster.base_port + 30}", "--join", ",".join(cluster.endpoints),

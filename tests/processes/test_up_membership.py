@@ -33,9 +33,9 @@ def test_up_leaves_out_a_forgotten_node_and_names_its_replacement(tmp_path: Path
             cluster.start()
 
             assert list(cluster.nodes) == ["n1", "n2"]
-            assert "n3 was forgotten and is not started" in cluster.complaints()
-            assert "n4 is not running, so its replica is missing" in cluster.complaints()
-            assert f"shardkv node --data {n4}" in cluster.complaints()
+            assert "n3 was forgotten and is not started" in cluster.up_stderr()
+            assert "n4 is not running, so its replica is missing" in cluster.up_stderr()
+            assert f"shardkv node --data {n4}" in cluster.up_stderr()
             assert cluster.interrupt() == 0
             shutil.rmtree(n3, ignore_errors=True)
 
@@ -51,7 +51,7 @@ def test_up_starts_a_node_that_only_an_outdated_list_lacks(tmp_path: Path) -> No
         cluster.start()
 
         assert list(cluster.nodes) == ["n1", "n2", "n3"]
-        assert "forgotten" not in cluster.complaints()
+        assert "forgotten" not in cluster.up_stderr()
 
 
 def test_up_waits_for_a_node_that_was_starting_when_its_up_was_killed(tmp_path: Path) -> None:
@@ -64,7 +64,7 @@ def test_up_waits_for_a_node_that_was_starting_when_its_up_was_killed(tmp_path: 
         cluster.up.wait()
 
         cluster.begin()
-        wait_for(lambda: "an earlier `shardkv up`" in cluster.complaints(), "up to wait")
+        wait_for(lambda: "an earlier `shardkv up`" in cluster.up_stderr(), "up to wait")
         os.kill(orphan, signal.SIGCONT)
         cluster.wait_ready()
 

@@ -22,7 +22,7 @@ from tests.support.processes import (
     PROGRAM,
     SOON,
     Cluster,
-    Ended,
+    ProgramResult,
     environment,
     run,
     running,
@@ -55,7 +55,7 @@ def ask(cluster: Cluster, node: int, path: str, token: Path | None) -> str:
     return text
 
 
-def told(ended: Ended) -> tuple[int, str]:
+def told(ended: ProgramResult) -> tuple[int, str]:
     """Return the exit status and the last message, without the command's name."""
     return ended.status, ended.err.rstrip().rpartition("\n")[2].partition(": ")[2]
 
@@ -217,7 +217,7 @@ def test_authentication_stays_enabled_after_a_restart(cluster: Cluster) -> None:
 def test_enabling_auth_does_not_disrupt_clients_with_tokens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def ops(*words: str) -> Ended:
+    async def ops(*words: str) -> ProgramResult:
         return await asyncio.to_thread(as_ops, cluster, *words)
 
     async def scenario() -> None:
@@ -236,7 +236,7 @@ def test_enabling_auth_does_not_disrupt_clients_with_tokens(
                     ("load", True),
                 }
                 for step, is_open in (("on -y --keep-keys", True), ("on -y", False), ("off", True)):
-                    await load.some(100, 60)
+                    await load.wait_for_operations(100, 60)
                     await ops("access", *step.split())
                     await held.put("step", step)
                     if "--keep-keys" in step:
@@ -253,7 +253,7 @@ def test_enabling_auth_does_not_disrupt_clients_with_tokens(
                     else:
                         with pytest.raises(NotAllowed):
                             await stranger.get("live")
-                await load.some(100, 60)
+                await load.wait_for_operations(100, 60)
                 await load.finish()
         assert {one.outcome for one in load.history} <= {"ok", "refused"}  # refused by `if_version`
 

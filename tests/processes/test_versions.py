@@ -17,7 +17,7 @@ import pytest
 from raft.disk.promise import decode_promise
 from shardkv.datadir.node_directory import PROMISES
 from tests.support.load import Load
-from tests.support.processes import Cluster, Eyes, run, running, wait_for
+from tests.support.processes import Cluster, StatusPoller, run, running, wait_for
 from tests.support.versions import program
 
 NEXT = program(3, 2)
@@ -45,17 +45,17 @@ def test_nodes_are_upgraded_one_after_another_and_two_versions_apart_is_refused(
             pause=0.002 if dense else 0.012,
             timeout=25.0,
         )
-        async with cluster.eyes() as eyes, load:
-            await load.some(100)
+        async with cluster.status_poller() as eyes, load:
+            await load.wait_for_operations(100)
             for name in ("n1", "n2", "n3"):  # from n1's upgrade to n3's, the versions are mixed
-                await begin_again(cluster, eyes, name, NEXT)
+                await restart_as(cluster, eyes, name, NEXT)
                 await load_for(load, seconds / 4)
-            await begin_again(cluster, eyes, "n1", None)  # and back
+            await restart_as(cluster, eyes, "n1", None)  # and back
             await load_for(load, seconds / 4)
             await refused_on_the_wire(cluster, eyes, load)
             await refused_on_the_disk(cluster, eyes, load)
-            await load.some(100)
-            judged = await load.dense() if dense else len(load.history)
+            await load.wait_for_operations(100)
+            judged = await load.fill_history() if dense else len(load.history)
             await load.finish()
             return judged
 
@@ -63,24 +63,24 @@ def test_nodes_are_upgraded_one_after_another_and_two_versions_apart_is_refused(
         print(f"{run(scenario(cluster), 280)} operations judged")
 
 
-async def begin_again(
-    cluster: Cluster, eyes: Eyes, name: str, version: tuple[str, ...] | None
+async def restart_as(
+    cluster: Cluster, eyes: StatusPoller, name: str, version: tuple[str, ...] | None
 ) -> None:
     """Stop a node gracefully and restart it as another version, or as the current one if None."""
     cluster.send(name, signal.SIGTERM)
     await asyncio.to_thread(cluster.wait_ended, name)
     await asyncio.to_thread(cluster.restart, name, program=version)
-    await eyes.whole(60)
+    await eyes.wait_caught_up(60)
 
 
 async def load_for(load: Load, seconds: float) -> None:
     until = time.monotonic() + seconds
-    await load.some(50, 60)
+    await load.wait_for_operations(50, 60)
     while time.monotonic() < until:
-        await load.some(100, 60)
+        await load.wait_for_operations(100, 60)
 
 
-async def refused_on_the_wire(cluster: Cluster, eyes: Eyes, load: Load) -> None:
+async def refused_on_the_wire(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
     """Check that nodes two versions apart reject each other, and that each names both versions.
 
     n1 runs the current version and n2 is two versions newer. n3 is in between and talks to both, so
@@ -95,11 +95,11 @@ async def refused_on_the_wire(cluster: Cluster, eyes: Eyes, load: Load) -> None:
     await asyncio.to_thread(
         wait_for, lambda: text in log_of(cluster, "n1"), f"a refusal of n2 in the log of n1: {text}"
     )
-    await load.some(200, 60)
-    await begin_again(cluster, eyes, "n2", NEXT)
+    await load.wait_for_operations(200, 60)
+    await restart_as(cluster, eyes, "n2", NEXT)
 
 
-async def refused_on_the_disk(cluster: Cluster, eyes: Eyes, load: Load) -> None:
+async def refused_on_the_disk(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
     """Check that an older version leaves newer data alone, exits with 4 and names both versions."""
     cluster.send("n3", signal.SIGTERM)
     await asyncio.to_thread(cluster.wait_ended, "n3")
@@ -111,11 +111,11 @@ async def refused_on_the_disk(cluster: Cluster, eyes: Eyes, load: Load) -> None:
     assert await asyncio.to_thread(process.wait, 60) == 4
     said = (cluster.directory / "n3.err").read_text()
     assert "has format 2, but this version reads format 1. Start the newer version" in said
-    await load.some(200, 60)
+    await load.wait_for_operations(200, 60)
     for slot, ours in zip(slots, kept, strict=True):
         slot.write_bytes(ours)
     await asyncio.to_thread(cluster.restart, "n3")
-    await eyes.whole(60)
+    await eyes.wait_caught_up(60)
 
 
 def of_the_next_format(promise: bytes) -> bytes:

@@ -12,7 +12,7 @@ from typing import Any
 import redis
 
 from tests.programs.accounting import Account, account_for
-from tests.support.processes import Cluster, Patience, run, wait_for
+from tests.support.processes import Cluster, PollingTimeout, run, wait_for
 from tests.support.redis_gateways import program
 
 GROUPS = (1, 2)
@@ -32,7 +32,7 @@ def leader_of(cluster: Cluster, gid: int) -> str:
     """Return the name of the node that leads a group."""
 
     async def leader() -> str:
-        async with cluster.eyes() as eyes:
+        async with cluster.status_poller() as eyes:
             return await eyes.leader(gid)
 
     return run(leader())
@@ -107,9 +107,9 @@ class Deployment:
         A stall is no failure here, so that the accounting can say what became of the jobs.
         """
         while (seen := remaining()) > 0:
-            patience = Patience(STALL_SECONDS)
+            patience = PollingTimeout(STALL_SECONDS)
             while remaining() == seen:
-                if patience.ended():
+                if patience.has_expired():
                     return
                 self._check_processes()
                 time.sleep(0.1)

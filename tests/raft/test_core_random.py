@@ -34,7 +34,7 @@ def test_core_keeps_its_invariants_and_converges(seed: int) -> None:
     faults = Faults(**BUSY, loss=0.1, repeat=0.1, late=0.05)
     cluster = Cluster(seed, size=3 + 2 * (seed % 2), faults=faults, mode=mode)
 
-    cluster.harass(40.0)
+    cluster.inject_faults(40.0)
     cluster.converge()
 
     assert cluster.elections >= 3, "a run without elections proves nothing"
@@ -49,7 +49,7 @@ def test_stable_leader_converges_with_small_limits(seed: int) -> None:
         seed, size=3, faults=Faults(**BUSY, loss=0.1, repeat=0.1, late=0.1, outages=False)
     )
 
-    cluster.harass(40.0)
+    cluster.inject_faults(40.0)
     cluster.converge()
 
     assert len(cluster.canonical) > 20
@@ -62,7 +62,7 @@ def test_members_change_under_faults(seed: int) -> None:
     faults = Faults(**BUSY, loss=0.05, repeat=0.05, late=0.02, members_change=True)
     cluster = Cluster(seed, size=3, faults=faults, spare=4)
 
-    cluster.harass(40.0)
+    cluster.inject_faults(40.0)
     cluster.converge()
 
     assert cluster.committed_memberships >= 3
@@ -73,7 +73,7 @@ def test_random_runs_reach_the_rare_branches() -> None:
     """Check the probes, because a simulator that never reaches the hard states proves nothing."""
     cluster = Cluster(4711, size=5, faults=Faults(**BUSY, loss=0.1, repeat=0.1, late=0.1))
 
-    cluster.harass(60.0)
+    cluster.inject_faults(60.0)
     cluster.converge()
 
     assert cluster.snapshots_installed >= 1

@@ -25,7 +25,7 @@ from tests.support.builders import (
     leader,
     log_of,
     membership,
-    said,
+    sent_messages,
     snapshot,
 )
 from tests.support.scripted import E, Scripted
@@ -64,7 +64,7 @@ def test_etcd_raft_76f1249_a_compacted_term_matches_nothing() -> None:
     follower = core(2, log=log_of("2 2", snapshot(5, 1, membership(1, 2, 3))))
     gap = AppendEntries(N1, N2, Term(2), id_of(9, 0), entries("2", after=9))
     follower.step(gap, NOW)
-    (reply,) = [m for m in said(follower) if isinstance(m, AppendReply)]
+    (reply,) = [m for m in sent_messages(follower) if isinstance(m, AppendReply)]
     assert reply.rejected == 9, "the missing entry 9 must not match term 0"
 
     lead = leader(1, "1 1 1 1 1 1")

@@ -42,7 +42,7 @@ from tests.support.builders import (
     id_of,
     leader,
     membership,
-    said,
+    sent_messages,
     settle,
 )
 
@@ -466,7 +466,9 @@ def test_mismatched_append_is_rejected_with_conflict_hint(
 
     replica.step(AppendEntries(N2, N1, Term(5), prev, (entry(prev.index + 1, 5),)), NOW)
 
-    assert said(replica) == [AppendReply(N1, N2, Term(5), rejected=Index(rejected), hint=hint)]
+    assert sent_messages(replica) == [
+        AppendReply(N1, N2, Term(5), rejected=Index(rejected), hint=hint)
+    ]
     assert replica.log.last == id_of(3, 2)
 
 
@@ -517,7 +519,7 @@ def test_a_committed_entry_is_never_touched_by_a_late_message() -> None:
     replica.step(AppendEntries(N2, N1, T2, id_of(0, 0), entries("1 1")), NOW)
     replica.step(AppendEntries(N2, N1, T2, id_of(1, 1), (*entries("1 1", 1), entry(4, 2))), NOW)
 
-    assert said(replica) == [AppendReply(N1, N2, T2, Index(4))] * 2
+    assert sent_messages(replica) == [AppendReply(N1, N2, T2, Index(4))] * 2
     assert replica.log.last == id_of(4, 2)
 
 
@@ -565,11 +567,11 @@ def rejections(leader_log: str, follower_log: str) -> int:
             break
         for message in outgoing:
             follows.step(message, NOW)
-        replies = said(follows)
+        replies = sent_messages(follows)
         count += sum(isinstance(m, AppendReply) and m.rejected > 0 for m in replies)
         for reply in replies:
             leads.step(reply, NOW + 10)
-        outgoing = [m for m in said(leads) if m.target == N2]
+        outgoing = [m for m in sent_messages(leads) if m.target == N2]
     assert follows.log.last == leads.log.last
     assert all(follows.log.term(Index(n)) == leads.log.term(Index(n)) for n in range(1, 5))
     return count
@@ -642,7 +644,9 @@ def test_figure_8() -> None:
     assert s1.commit == 0, "(2, term 2) is on S1, S2 and S3, and not committed"
 
     s2.step(vote_request(5, 5, id_of(2, 3), target=2), NOW)
-    assert said(s2) == [VoteReply(N2, N5, Term(5), True)], "(d) S5 may still win and overwrite it"
+    assert sent_messages(s2) == [VoteReply(N2, N5, Term(5), True)], (
+        "(d) S5 may still win and overwrite it"
+    )
 
     for follower in (2, 3):  # (e) unless an entry of term 4 reached the majority first
         s1.step(ack(follower, s1, 3), NOW)
@@ -650,7 +654,7 @@ def test_figure_8() -> None:
     s3 = core(3, voters=FIVE, config=LAB, term=4)
     s3.step(AppendEntries(N1, N3, Term(4), id_of(0, 0), (*entries("1 2"), empty(3, 4))), NOW)
     s3.step(vote_request(5, 5, id_of(2, 3), target=3), NOW)
-    assert VoteReply(N3, N5, Term(5), False) in said(s3), "now S5 cannot win"
+    assert VoteReply(N3, N5, Term(5), False) in sent_messages(s3), "now S5 cannot win"
 
 
 def test_new_leader_commits_earlier_terms_with_no_op_entry() -> None:

@@ -32,7 +32,7 @@ from tests.support.builders import (
     id_of,
     leader,
     membership,
-    said,
+    sent_messages,
 )
 
 T1, T2, T3 = Term(1), Term(2), Term(3)
@@ -117,7 +117,7 @@ def test_a_pre_vote_is_refused_to_a_stale_log() -> None:
 
     replica.step(pre_vote(2, 9, 5, 1), NOW)
 
-    assert said(replica) == [VoteReply(N1, N2, T2, False, pre=True)]
+    assert sent_messages(replica) == [VoteReply(N1, N2, T2, False, pre=True)]
 
 
 def test_lower_term_pre_vote_is_rejected_with_current_term() -> None:
@@ -126,7 +126,7 @@ def test_lower_term_pre_vote_is_rejected_with_current_term() -> None:
 
     replica.step(pre_vote(2, 2, 1, 1), NOW)
 
-    assert said(replica) == [VoteReply(N1, N2, Term(5), False, pre=True)]
+    assert sent_messages(replica) == [VoteReply(N1, N2, Term(5), False, pre=True)]
 
 
 def test_pre_candidate_adopts_higher_term_from_rejection() -> None:
@@ -151,7 +151,7 @@ def test_pre_candidate_forgets_leader_and_grants_pre_votes() -> None:
     replica.step(pre_vote(2, 2, 1, 1), NOW + 0.1)
 
     assert replica.leader == NO_REPLICA
-    assert said(replica) == [VoteReply(N1, N2, T2, True, pre=True)]
+    assert sent_messages(replica) == [VoteReply(N1, N2, T2, True, pre=True)]
 
 
 # Rejecting votes while a leader is active
@@ -168,11 +168,11 @@ def test_vote_is_refused_while_leader_is_active(pre: bool) -> None:
     replica.step(request, NOW + E_MIN - 0.01)
 
     refusal = [VoteReply(N1, N3, T1, False, pre=True)] if pre else []
-    assert said(replica) == refusal
+    assert sent_messages(replica) == refusal
     assert (replica.term, replica.leader) == (1, N2)
 
     replica.step(request, NOW + E_MIN)
-    (reply,) = said(replica)
+    (reply,) = sent_messages(replica)
     assert reply == VoteReply(N1, N3, Term(7), True, pre)
 
 
@@ -183,7 +183,7 @@ def test_a_leader_refuses_votes_as_long_as_it_leads() -> None:
 
     replica.step(RequestVote(N3, N1, Term(7), id_of(9, 6)), NOW + 10)
 
-    assert (replica.role, replica.term, said(replica)) == (Role.LEADER, 1, [])
+    assert (replica.role, replica.term, sent_messages(replica)) == (Role.LEADER, 1, [])
 
 
 def test_leadership_transfer_bypasses_leader_stickiness() -> None:
@@ -194,7 +194,7 @@ def test_leadership_transfer_bypasses_leader_stickiness() -> None:
 
     replica.step(RequestVote(N3, N1, T2, id_of(1, 1), transfer=True), NOW + 0.01)
 
-    assert said(replica) == [VoteReply(N1, N3, T2, True)]
+    assert sent_messages(replica) == [VoteReply(N1, N3, T2, True)]
 
 
 def test_follower_with_known_leader_grants_no_vote_in_that_term() -> None:
@@ -205,10 +205,10 @@ def test_follower_with_known_leader_grants_no_vote_in_that_term() -> None:
     before = replica.deadline
 
     replica.step(RequestVote(N3, N1, T2, id_of(9, 1)), NOW + 0.1)
-    assert said(replica) == [VoteReply(N1, N3, T2, False)]
+    assert sent_messages(replica) == [VoteReply(N1, N3, T2, False)]
     assert (replica.vote, replica.deadline) == (NO_REPLICA, before)
     replica.step(RequestVote(N3, N1, T3, id_of(9, 1)), NOW + 0.1)
-    assert said(replica) == [VoteReply(N1, N3, T3, True)]
+    assert sent_messages(replica) == [VoteReply(N1, N3, T3, True)]
 
 
 @pytest.mark.parametrize(("first", "role"), [(False, Role.CANDIDATE), (True, Role.LEADER)])
@@ -230,7 +230,7 @@ def test_lab_mode_has_no_leader_stickiness() -> None:
 
     replica.step(RequestVote(N3, N1, T2, id_of(1, 1)), NOW + 0.01)
 
-    assert said(replica) == [VoteReply(N1, N3, T2, True)]
+    assert sent_messages(replica) == [VoteReply(N1, N3, T2, True)]
 
 
 def test_a_follower_stuck_in_a_higher_term_makes_its_leader_step_down() -> None:
@@ -239,7 +239,7 @@ def test_a_follower_stuck_in_a_higher_term_makes_its_leader_step_down() -> None:
     replica = core(3, "1", term=6)
 
     replica.step(Heartbeat(N1, N3, T1), NOW)
-    (answer,) = said(replica)
+    (answer,) = sent_messages(replica)
     assert answer == AppendReply(N3, N1, Term(6))
 
     old = leader(1)
@@ -256,7 +256,7 @@ def test_pre_vote_protects_leader_under_partial_connectivity() -> None:
 
     follower.step(RequestVote(N4, N2, T2, id_of(1, 1), pre=True), NOW + 0.1)
 
-    assert said(follower) == [VoteReply(N2, N4, T1, False, pre=True)]
+    assert sent_messages(follower) == [VoteReply(N2, N4, T1, False, pre=True)]
     assert (follower.term, follower.leader) == (1, N1)
 
 
@@ -269,7 +269,7 @@ def run_leader(replica_now: float, until: float, answers: bool) -> tuple[Role, f
     while replica.role is Role.LEADER and replica.deadline <= until:
         now = replica.deadline
         replica.tick(now)
-        for message in said(replica, now):
+        for message in sent_messages(replica, now):
             if answers and isinstance(message, Heartbeat) and message.target == N2:
                 replica.step(beat_reply(2, replica, message.token, 1), now)
     return replica.role, now
@@ -370,7 +370,7 @@ def test_heartbeat_commit_is_clamped_to_match_index() -> None:
 
     replica.tick(replica.deadline)
 
-    beats = {m.target: m.commit for m in said(replica) if isinstance(m, Heartbeat)}
+    beats = {m.target: m.commit for m in sent_messages(replica) if isinstance(m, Heartbeat)}
     assert beats == {N2: 2, N3: 1}
 
 
@@ -441,7 +441,7 @@ def test_a_learner_never_campaigns_but_votes() -> None:
     replica.tick(NOW + 100)
     replica.step(RequestVote(N1, N4, T2, id_of(1, 1)), NOW)
 
-    assert said(replica) == [VoteReply(N4, N1, T2, True)]
+    assert sent_messages(replica) == [VoteReply(N4, N1, T2, True)]
 
 
 def test_the_only_voter_campaigns_at_once() -> None:

@@ -48,7 +48,7 @@ from tests.support.builders import (
     id_of,
     leader,
     membership,
-    said,
+    sent_messages,
     settle,
 )
 
@@ -247,7 +247,7 @@ def test_joint_candidate_requests_each_vote_once() -> None:
     replica = core(1, "1", voters=membership(1, 4, 5, 6, outgoing=(1, 2, 3)))
     replica.tick(replica.deadline)
 
-    assert [m.target for m in said(replica)] == [2, 3, 4, 5, 6]
+    assert [m.target for m in sent_messages(replica)] == [2, 3, 4, 5, 6]
 
 
 # A membership takes effect on append and is undone by truncation
@@ -390,7 +390,7 @@ def test_ongaro_2015_single_server_change_bug_is_prevented(first: str, second: s
     s3.step(AppendEntries(N2, N3, Term(3), id_of(1, 1), (empty(2, 3),)), NOW)
     effects(s3)
     s3.step(RequestVote(N1, N3, Term(4), lonely, transfer=True), NOW + 5)
-    assert said(s3) == [VoteReply(N3, N1, Term(4), False)]
+    assert sent_messages(s3) == [VoteReply(N3, N1, Term(4), False)]
 
 
 def test_a_snapshot_replaces_an_uncommitted_membership() -> None:
@@ -426,7 +426,9 @@ def test_removed_leader_transfers_after_its_removal_commits() -> None:
     assert (replica.role, replica.commit, replica.deadline) == (
         Role.FOLLOWER, removal, float("inf"),
     )  # fmt: skip
-    assert TimeoutNow(N1, N2, T1) in said(replica), "the others need not wait for a timeout"
+    assert TimeoutNow(N1, N2, T1) in sent_messages(replica), (
+        "the others need not wait for a timeout"
+    )
 
 
 def test_a_group_shrinks_to_one_voter_that_is_not_its_leader() -> None:
@@ -516,7 +518,7 @@ def test_removed_follower_learns_of_commit_and_is_then_dropped() -> None:
     told = []
     for _ in range(3):
         replica.tick(replica.deadline)
-        for message in said(replica):
+        for message in sent_messages(replica):
             if isinstance(message, Heartbeat) and message.target == N3:
                 told.append(message.commit)
                 replica.step(ack(3, replica, removal), NOW + 10)
@@ -538,7 +540,7 @@ def test_a_removed_follower_that_is_dead_is_not_waited_for() -> None:
     while now < NOW + 25:
         now = replica.deadline
         replica.tick(now)
-        for message in said(replica, now):
+        for message in sent_messages(replica, now):
             if isinstance(message, Heartbeat) and message.target == N2:
                 replica.step(beat_reply(2, replica, message.token, 4), now)
 

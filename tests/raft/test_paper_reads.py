@@ -249,7 +249,7 @@ def test_follower_request_completes_read_quorum_of_three() -> None:
     assert (beats(done), done.messages) == ([], (ReadReply(N1, N2, T1, b"r", Index(1)),))
 
 
-def test_request_from_learner_or_lossy_voter_is_no_confirmation() -> None:
+def test_request_from_learner_or_lossy_voter_confirms_no_read() -> None:
     """A request confirms nothing if it comes from a learner, if it does not complete both
     majorities of a joint change, or if its sender lost acknowledged entries and so may have lost a
     vote."""

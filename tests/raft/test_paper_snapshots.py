@@ -29,7 +29,7 @@ from tests.support.builders import (
     leader,
     log_of,
     membership,
-    said,
+    sent_messages,
     snapshot,
 )
 
@@ -116,7 +116,7 @@ def test_no_append_ack_or_campaign_during_snapshot_install() -> None:
 
     replica.on_persisted(*meta.last)
     replica.step(Heartbeat(N2, N1, T3, Index(5), 5), NOW)
-    assert said(replica) == [HeartbeatReply(N1, N2, T3, 5, Index(5))]
+    assert sent_messages(replica) == [HeartbeatReply(N1, N2, T3, 5, Index(5))]
     assert (replica.applied, replica.deadline < float("inf")) == (5, True)
 
 
@@ -165,7 +165,7 @@ def test_campaign_after_compaction_uses_correct_last_entry() -> None:
 
     replica.tick(replica.deadline)
 
-    assert {m.last for m in said(replica)} == {id_of(7, 2)}  # type: ignore[union-attr]
+    assert {m.last for m in sent_messages(replica)} == {id_of(7, 2)}  # type: ignore[union-attr]
 
 
 # The leader
@@ -219,7 +219,7 @@ def test_replication_resumes_after_snapshot_ack() -> None:
     replica.step(ack(2, replica, 4), NOW + 10)
     replica.propose(b"5/2")
 
-    (append, _) = [m for m in said(replica) if isinstance(m, AppendEntries)]
+    (append, _) = [m for m in sent_messages(replica) if isinstance(m, AppendEntries)]
     assert (append.target, append.prev, append.entries) == (N2, id_of(4, 2), (entry(5, 2),))
 
 
@@ -246,9 +246,11 @@ def test_heartbeat_reply_recovers_from_lost_snapshot_ack() -> None:
         effects(replica)
         replica.report_snapshot(N2, True)
         replica.step(beat_reply(2, replica, replica.progress[N2].acked_round + 1, last), NOW + 10)
-        assert said(replica) == [], "that heartbeat was sent before the stream ended"
+        assert sent_messages(replica) == [], "that heartbeat was sent before the stream ended"
         replica.tick(replica.deadline)
-        beat = next(m for m in said(replica) if isinstance(m, Heartbeat) and m.target == N2)
+        beat = next(
+            m for m in sent_messages(replica) if isinstance(m, Heartbeat) and m.target == N2
+        )
 
         replica.step(beat_reply(2, replica, beat.token, last), NOW + 11)
         done = effects(replica)

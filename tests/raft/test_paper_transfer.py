@@ -21,7 +21,7 @@ from tests.support.builders import (
     id_of,
     leader,
     membership,
-    said,
+    sent_messages,
 )
 
 T1, T2 = Term(1), Term(2)
@@ -34,7 +34,7 @@ def test_up_to_date_target_gets_timeout_now_immediately() -> None:
 
     replica.transfer_leadership(N2)
 
-    assert said(replica) == [TimeoutNow(N1, N2, T1)]
+    assert sent_messages(replica) == [TimeoutNow(N1, N2, T1)]
     assert replica.transfer_target == N2
 
 
@@ -44,14 +44,14 @@ def test_a_target_that_lags_is_brought_up_to_date_first() -> None:
     replica.propose(b"2/1")
     effects(replica)
     replica.transfer_leadership(N2)
-    assert said(replica) == []
+    assert sent_messages(replica) == []
 
     replica.step(ack(3, replica, 2), NOW + 10)
-    assert said(replica) == []
+    assert sent_messages(replica) == []
 
     replica.step(ack(2, replica, 2), NOW + 10)
     replica.step(ack(2, replica, 2), NOW + 10)
-    assert said(replica) == [TimeoutNow(N1, N2, T1)], "TimeoutNow must be sent only once"
+    assert sent_messages(replica) == [TimeoutNow(N1, N2, T1)], "TimeoutNow must be sent only once"
 
 
 def test_proposals_are_rejected_during_transfer() -> None:
@@ -130,7 +130,7 @@ def test_repeated_transfer_to_same_target_is_a_no_op() -> None:
 
     replica.transfer_leadership(N2)
 
-    assert said(replica) == []
+    assert sent_messages(replica) == []
     with pytest.raises(TransferRefused, match="to replica 2 is already in progress"):
         replica.transfer_leadership(N3)
 
@@ -153,7 +153,7 @@ def test_timeout_now_from_stale_leader_is_ignored() -> None:
 
     replica.step(TimeoutNow(N1, N2, T1), NOW)
 
-    assert (replica.role, said(replica)) == (Role.FOLLOWER, [])
+    assert (replica.role, sent_messages(replica)) == (Role.FOLLOWER, [])
 
 
 def test_learner_and_leader_ignore_timeout_now() -> None:

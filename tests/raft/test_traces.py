@@ -266,12 +266,12 @@ class Story:
             yield line
 
 
-def test_there_are_traces() -> None:
+def test_trace_files_exist() -> None:
     assert len(TRACES) >= 6
 
 
 @pytest.mark.parametrize("path", TRACES, ids=lambda path: path.stem)
-def test_trace(path: Path) -> None:
+def test_scenario_matches_golden_trace(path: Path) -> None:
     check(path, Story().run)
 
 

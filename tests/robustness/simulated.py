@@ -43,7 +43,7 @@ from tests.robustness.steps import KEYS, Call, Plan
 from tests.support import redis_cluster
 from tests.support.blocking_process import BlockingProcess
 from tests.support.http import SimFront, silent
-from tests.support.limited_users import Judged
+from tests.support.limited_users import AuthorizedCluster
 from tests.support.redis_keys import use_tiny_segments
 from tests.support.simulated_restore import restore_backup
 from tests.support.users import NOBODY, SALT, bearer, secret, user
@@ -128,7 +128,9 @@ class SimulatedDeployment:
     async def _connect(self, cluster: SimCluster) -> None:
         """Start the clients and front ends of a running cluster."""
         self.cluster = cluster
-        self._users = Judged(cluster, Authenticator(UserIndex(1, TABLE), silent), self._clusters)
+        self._users = AuthorizedCluster(
+            cluster, Authenticator(UserIndex(1, TABLE), silent), self._clusters
+        )
         self._clerks = {name: self.new_clerk(name) for name in USERS}
         self.admin = self._clerks["admin"]
         await self._settle()

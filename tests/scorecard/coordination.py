@@ -44,7 +44,7 @@ def guests(*known: int, **more: Any) -> Callable[[], Iterator[Trial]]:
 
     def trials() -> Iterator[Trial]:
         for seed in (*known, *range(12)):
-            play = partial(lives.visited, seed, **more)
+            play = partial(lives.run_ttl_workload, seed, **more)
             yield Trial(f"TTL workload, seed {seed}", lambda p=play: _quietly(p))
 
     return trials
@@ -52,7 +52,7 @@ def guests(*known: int, **more: Any) -> Callable[[], Iterator[Trial]]:
 
 def story(play: Any) -> Callable[[], Iterator[Trial]]:
     def trials() -> Iterator[Trial]:
-        yield Trial(f"script `{play.__name__}`", lambda: _quietly(lives.lived, play))
+        yield Trial(f"script `{play.__name__}`", lambda: _quietly(lives.run_scenario, play))
 
     return trials
 

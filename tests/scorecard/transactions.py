@@ -412,7 +412,7 @@ def late_backups() -> Iterator[Trial]:
     def play(seed: int) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(create, "TRANSACTION_PAUSE_SECONDS", 0.001)
-            whole.taken(seed, 12)
+            whole.take_backups(seed, 12)
 
     for seed in range(6):
         yield Trial(f"late backups, seed {seed}", lambda s=seed: _quietly(play, s))
@@ -425,13 +425,13 @@ def transfers() -> Iterator[Trial]:
 
 def struck_backups() -> Iterator[Trial]:
     for seed in range(6):
-        play = partial(whole.taken, seed, 12, whole.FAULTS)
+        play = partial(whole.take_backups, seed, 12, whole.FAULTS)
         yield Trial(f"backups under faults, seed {seed}", lambda p=play: _quietly(p))
 
 
 def backups() -> Iterator[Trial]:
     for seed in range(6):
-        yield Trial(f"backups, seed {seed}", lambda s=seed: _quietly(whole.taken, s, 20))
+        yield Trial(f"backups, seed {seed}", lambda s=seed: _quietly(whole.take_backups, s, 20))
 
 
 def nobody_settles(patch: pytest.MonkeyPatch) -> None:
@@ -520,7 +520,7 @@ def rows() -> list[Row]:
         Row("T18", "old sessions decide outcomes after data loss", old_sessions_decide, ("test",),
             tests("tests/shardkv/statemachine/test_two_phase_commit.py::"
                   "test_recovered_home_rejects_a_late_commit_from_an_old_session")),
-        Row("T19", "a backup does not pause new transactions", whole.nobody_stands_still,
+        Row("T19", "a backup does not pause new transactions", whole.skip_transaction_pause,
             ("X7",), backups),
         Row("T20", "transactions of dead clients are never resolved", nobody_settles, ("test",),
             tests("tests/simulation/test_transaction_scenarios.py")),

@@ -257,33 +257,33 @@ def test_second_change_with_the_same_expected_config_is_rejected(
 
 def test_retried_change_is_deduplicated(controller: Controller) -> None:
     request = Request(controller.session, 1, 1, Join((group(1),)))
-    assert controller.tell(request) == ok(1)
+    assert controller.apply_entry(request) == ok(1)
     controller.seq = 1
     controller.leave(1)
     controller.join(2)
 
-    assert controller.tell(request) == CommandResult(Code.SEQUENCE_STALE)
+    assert controller.apply_entry(request) == CommandResult(Code.SEQUENCE_STALE)
     again = Request(controller.session, controller.seq, controller.seq, Join((group(2),)))
-    assert controller.tell(again) == ok(2)
+    assert controller.apply_entry(again) == ok(2)
     assert controller.machine.config().number == 2
 
 
 def test_retry_of_a_rejected_change_is_rejected_again(controller: Controller) -> None:
     """Scorecard H06: a retry gets the original result, even if it would now succeed."""
     refused = Request(controller.session, 1, 1, Move(ShardId(0), GroupId(2)))
-    assert controller.tell(refused) == CommandResult(Code.UNKNOWN_GROUP, (2,))
-    other = controller.tell(OpenSession()).details[0]
-    controller.tell(Request(other, 1, 1, Join((group(1), group(2)))))
+    assert controller.apply_entry(refused) == CommandResult(Code.UNKNOWN_GROUP, (2,))
+    other = controller.apply_entry(OpenSession()).details[0]
+    controller.apply_entry(Request(other, 1, 1, Join((group(1), group(2)))))
 
-    assert controller.tell(refused) == CommandResult(Code.UNKNOWN_GROUP, (2,))
+    assert controller.apply_entry(refused) == CommandResult(Code.UNKNOWN_GROUP, (2,))
 
 
 def test_session_rejects_reused_out_of_window_and_expired_requests(controller: Controller) -> None:
     session, change = controller.session, Join((group(1),))
-    controller.tell(Request(session, 1, 1, change))
+    controller.apply_entry(Request(session, 1, 1, change))
 
     def answer(session: int, seq: int, change: Change) -> CommandResult:
-        return controller.tell(Request(session, seq, 1, change))
+        return controller.apply_entry(Request(session, seq, 1, change))
 
     assert answer(session, 1, Join((group(2),))) == CommandResult(Code.SEQUENCE_REUSED)
     assert answer(session, 65, change) == CommandResult(Code.SEQUENCE_OVER_WINDOW, (64,))
@@ -295,9 +295,9 @@ def test_retry_with_another_expected_config_is_sequence_reuse(
     controller: Controller,
 ) -> None:
     change = Join((group(1),))
-    controller.tell(Request(controller.session, 1, 1, change))
+    controller.apply_entry(Request(controller.session, 1, 1, change))
 
-    answer = controller.tell(Request(controller.session, 1, 1, change, ConfigNumber(0)))
+    answer = controller.apply_entry(Request(controller.session, 1, 1, change, ConfigNumber(0)))
 
     assert answer == CommandResult(Code.SEQUENCE_REUSED)
 
@@ -305,7 +305,7 @@ def test_retry_with_another_expected_config_is_sequence_reuse(
 def test_commands_of_one_entry_see_each_other(controller: Controller) -> None:
     """Scorecard H07."""
     session = controller.session
-    answer = controller.tell(
+    answer = controller.apply_entry(
         Request(session, 1, 1, Join((group(1),))),
         Request(session, 2, 1, Join((group(2),)), ConfigNumber(1)),
         Request(session, 3, 1, Join((group(2),)), ConfigNumber(2)),
@@ -318,15 +318,15 @@ def test_commands_of_one_entry_see_each_other(controller: Controller) -> None:
 
 def test_idle_and_closed_sessions_end(controller: Controller) -> None:
     controller.join(1)
-    idle = controller.tell(OpenSession()).details[0]
+    idle = controller.apply_entry(OpenSession()).details[0]
     seen = controller.machine.session_activity()
     assert seen == {controller.session: 1, idle: 0}
     controller.join(2)
 
-    controller.tell(ExpireSessions(tuple(seen.items())))
+    controller.apply_entry(ExpireSessions(tuple(seen.items())))
     assert controller.machine.session_activity() == {controller.session: 2}
 
-    controller.tell(CloseSession(controller.session))
+    controller.apply_entry(CloseSession(controller.session))
     assert controller.machine.session_activity() == {}
     assert controller.join(3) == CommandResult(Code.SESSION_EXPIRED)
 
@@ -355,11 +355,11 @@ def test_the_directory_follows_members_and_nodes_without_a_new_configuration(
 def test_retry_can_raise_the_session_floor(controller: Controller) -> None:
     one, two = (Join((group(number),)) for number in (1, 2))
     for seq, change in ((1, one), (2, two)):
-        assert controller.tell(Request(controller.session, seq, 1, change)) == ok(seq)
+        assert controller.apply_entry(Request(controller.session, seq, 1, change)) == ok(seq)
 
-    assert controller.tell(Request(controller.session, 2, 2, two)) == ok(2)
+    assert controller.apply_entry(Request(controller.session, 2, 2, two)) == ok(2)
 
-    again = controller.tell(Request(controller.session, 1, 1, one))
+    again = controller.apply_entry(Request(controller.session, 1, 1, one))
     assert again == CommandResult(Code.SEQUENCE_STALE)
 
 

@@ -175,7 +175,7 @@ def test_a_moved_shard_stays_where_it_is_while_balance_allows() -> None:
 
 
 @pytest.mark.parametrize("groups", [1, 10, 15, 64])
-def test_more_groups_than_shards_is_defined(groups: int) -> None:
+def test_rebalance_handles_more_groups_than_shards(groups: int) -> None:
     """A single group holds all shards. With more groups than shards, each shard has its own
     group."""
     after = balance((NO_GROUP,) * 10, gids(*range(100, 100 + groups)))

@@ -287,11 +287,11 @@ def test_adopt_keeps_nodes_known_only_to_the_survivor() -> None:
 
 def test_session_ids_are_not_reused_after_adopt() -> None:
     was, survivor = behind()
-    given = was.tell(OpenSession()).details[0]
+    given = was.apply_entry(OpenSession()).details[0]
 
     assert survivor.ask(Adopt(was.machine.view)) == ok(1)
 
-    assert survivor.tell(OpenSession()).details[0] > given + 1000
+    assert survivor.apply_entry(OpenSession()).details[0] > given + 1000
 
 
 def test_a_configuration_of_another_history_is_refused() -> None:
@@ -374,6 +374,6 @@ def test_restored_controller_has_new_groups_and_keeps_its_history(
     gone = view.directory.groups[G2]
     assert (gone.uuid, gone.members) == (RETIRED, ()), "a group that had left must be retired"
     assert controller.ask(Join((group(2),))).code is Code.UUID_DIFFERS
-    assert controller.tell(OpenSession()) == ok(controller.session + SESSIONS_SKIPPED + 1)
+    assert controller.apply_entry(OpenSession()) == ok(controller.session + SESSIONS_SKIPPED + 1)
     forgotten = Request(controller.session + 1, 1, 1, Leave((G1,)))
-    assert controller.tell(forgotten) == CommandResult(Code.SESSION_EXPIRED)
+    assert controller.apply_entry(forgotten) == CommandResult(Code.SESSION_EXPIRED)

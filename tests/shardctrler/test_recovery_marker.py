@@ -73,7 +73,7 @@ def test_restored_controller_has_no_recovery_marker(
     assert not has_recovery_marker(controller.restarted().view.directory, 1)
 
 
-def test_skips_lost_counts_lost_replication_factor_changes(controller: Controller) -> None:
+def test_count_lost_skips_includes_replication_factor_changes(controller: Controller) -> None:
     survivor = directory(controller)
     for copies in (3, 5):
         controller.ask(

@@ -18,7 +18,7 @@ from simulator.cluster import SimCluster
 ONE, TWO, THREE = GroupId(1), GroupId(2), GroupId(3)
 
 
-def left_by_a_client(step: str, *, leaders_die: bool = False) -> tuple[bool, float]:
+def abandon_after(step: str, *, leaders_die: bool = False) -> tuple[bool, float]:
     """Cut off the client of a two-group transaction when `step` is first applied.
 
     Return whether the transaction committed, and how long its keys were unreadable.
@@ -70,7 +70,7 @@ def left_by_a_client(step: str, *, leaders_die: bool = False) -> tuple[bool, flo
 @pytest.mark.slow
 @pytest.mark.parametrize(("step", "done"), [("prepare", False), ("commit", True)])
 def test_leaders_resolve_transaction_of_dead_client(step: str, done: bool) -> None:
-    was_done, seconds = left_by_a_client(step)
+    was_done, seconds = abandon_after(step)
 
     assert was_done is done
     assert 1.0 < seconds < 4.0
@@ -79,7 +79,7 @@ def test_leaders_resolve_transaction_of_dead_client(step: str, done: bool) -> No
 @pytest.mark.release
 @pytest.mark.parametrize(("step", "done"), [("prepare", False), ("commit", True)])
 def test_new_leaders_resolve_transaction_of_dead_client(step: str, done: bool) -> None:
-    was_done, seconds = left_by_a_client(step, leaders_die=True)
+    was_done, seconds = abandon_after(step, leaders_die=True)
 
     assert was_done is done
     assert seconds < 8.0
@@ -190,7 +190,7 @@ def test_unavailable_coordinator_does_not_block_other_resolutions(
 
 def test_coordinator_forgets_finished_transaction_of_dead_client() -> None:
     """The client finished every participant, but died before reporting that to the home shard."""
-    was_done, seconds = left_by_a_client("finish")
+    was_done, seconds = abandon_after("finish")
 
     assert was_done
     assert seconds < 4.0

@@ -21,7 +21,7 @@ DATA = Random(5).randbytes(1_100_000)
 LIFE = b"l"
 
 
-class WithLives(Rows):
+class RowsWithTtls(Rows):
     """A reader that also records which keys have a TTL."""
 
     def __init__(self, gid: GroupId, last: EntryId) -> None:
@@ -43,7 +43,7 @@ def files_in(cut: ConsistentCut, memory: Memory) -> int:
     for gid, source in cut.sources.items():
         if gid:
             opened = source.opened
-            reader = WithLives(gid, EntryId(Index(opened.index), Term(opened.term)))
+            reader = RowsWithTtls(gid, EntryId(Index(opened.index), Term(opened.term)))
             for chunk in memory.chunks[gid]:
                 reader.add(chunk)
             kept |= reader.kept

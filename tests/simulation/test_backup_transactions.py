@@ -19,7 +19,7 @@ from tests.support.seeds import some
 FAULTS = ("delay", "kill", "pause")
 
 
-def taken(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int:
+def take_backups(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int:
     """Take backups during continuous transfers by clients that sometimes crash.
 
     Return the number of backups taken.
@@ -80,16 +80,16 @@ def taken(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int:
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_a_backup_has_all_of_a_transaction_or_none(seed: int) -> None:
-    assert taken(seed) >= 4
+    assert take_backups(seed) >= 4
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("seed", range(6))
 def test_backup_keeps_transactions_atomic_across_failovers(seed: int) -> None:
-    assert taken(seed, faults=FAULTS) >= 1
+    assert take_backups(seed, faults=FAULTS) >= 1
 
 
-def nobody_stands_still(patch: pytest.MonkeyPatch) -> None:
+def skip_transaction_pause(patch: pytest.MonkeyPatch) -> None:
     """Capture the groups' states without pausing transactions first."""
 
     async def broken(self: BackupCreator, *_: object) -> dict[object, object]:
@@ -99,7 +99,7 @@ def nobody_stands_still(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("shortcut", [nobody_stands_still])
+@pytest.mark.parametrize("shortcut", [skip_transaction_pause])
 def test_checker_detects_partial_transaction_in_backup(
     shortcut: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -107,4 +107,4 @@ def test_checker_detects_partial_transaction_in_backup(
 
     with pytest.raises(AssertionError, match="X7"):
         for seed in range(6):
-            taken(seed, backups=20)
+            take_backups(seed, backups=20)

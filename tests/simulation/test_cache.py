@@ -23,7 +23,9 @@ from simulator.cluster import SimCluster
 HOUR = 3600
 
 
-def played(story: Callable[[SimCluster, Clerk, Clerk], Awaitable[None]], seed: int = 1) -> None:
+def run_scenario(
+    story: Callable[[SimCluster, Clerk, Clerk], Awaitable[None]], seed: int = 1
+) -> None:
     """Run a scenario with the cluster and two clients."""
 
     async def main() -> None:
@@ -59,7 +61,7 @@ def test_key_is_cached_until_it_changes() -> None:
         with pytest.raises(Closed):
             await config.get("config/size")
 
-    played(story)
+    run_scenario(story)
 
 
 def test_cache_serves_during_outage_until_max_age() -> None:
@@ -76,7 +78,7 @@ def test_cache_serves_during_outage_until_max_age() -> None:
         with pytest.raises(Unavailable):
             await cache.get("a", timeout=1)
 
-    played(story)
+    run_scenario(story)
 
 
 def test_cache_respects_size_limit_and_keeps_hot_keys() -> None:
@@ -91,10 +93,10 @@ def test_cache_respects_size_limit_and_keeps_hot_keys() -> None:
         assert cache.misses == 30
         assert sum(cache.kept(b"%02d" % number) is not None for number in range(30)) == 10
 
-    played(story)
+    run_scenario(story)
 
 
-def with_a_deaf_watch(story: Callable[[Cache, Clerk, asyncio.Event], Awaitable[None]]) -> None:
+def with_isolated_watch(story: Callable[[Cache, Clerk, asyncio.Event], Awaitable[None]]) -> None:
     """Run a scenario in which the cache's watch is cut off and read replies wait for an event.
 
     Afterwards, the cache must converge to the store's contents.
@@ -125,7 +127,7 @@ def with_a_deaf_watch(story: Callable[[Cache, Clerk, asyncio.Event], Awaitable[N
         await kv.close()
         await controller.close()
 
-    played(whole)
+    run_scenario(whole)
 
 
 @pytest.mark.patches
@@ -136,7 +138,7 @@ def test_key_created_and_deleted_without_event_is_not_cached() -> None:
         assert await cache.get("a") == b"1"
         await other.delete("a")
 
-    with_a_deaf_watch(story)
+    with_isolated_watch(story)
 
 
 @pytest.mark.patches
@@ -152,7 +154,7 @@ def test_in_flight_read_does_not_hide_own_later_write(waits: bool) -> None:
 
         assert (await cache.get("a"), await before) == (b"1", None)
 
-    with_a_deaf_watch(story)
+    with_isolated_watch(story)
 
 
 @pytest.mark.release
@@ -203,4 +205,4 @@ def test_cache_is_monotonic_reads_own_writes_and_converges(seed: int) -> None:
             assert [await cache.get(key) for key in keys] == [None] * 8
         assert cache.hits > cache.misses
 
-    played(story, seed)
+    run_scenario(story, seed)

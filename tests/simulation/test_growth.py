@@ -18,7 +18,14 @@ from shardkv.errors import ShardKVError
 from shardkv.healing import shard_samples
 from shardkv.healing.cluster_view import HealPolicy
 from simulator.cluster import SimCluster
-from tests.support.healing_cluster import all_known, controller, given, lasting, until, voters
+from tests.support.healing_cluster import (
+    all_known,
+    assert_holds_for,
+    controller,
+    next_replica_ids,
+    until,
+    voters,
+)
 from tests.support.seeds import some
 
 pytestmark = pytest.mark.slow
@@ -128,7 +135,7 @@ def test_new_nodes_get_their_share_despite_crashes(seed: int) -> None:
         await until(lambda: shares(cluster) == {1: 6, 2: 6}, 60, "each group has half")
         cluster.placement[SECOND] = list(NEW)
         await until(lambda: cluster.is_stable_at(2), 30, "and serves it")
-        await lasting(10.0, lambda: shares(cluster) == {1: 6, 2: 6}, "that was all")
+        await assert_holds_for(10.0, lambda: shares(cluster) == {1: 6, 2: 6}, "that was all")
 
         leader = cluster.leader(SECOND)
         assert leader is not None and leader.host is not None
@@ -159,7 +166,7 @@ def test_growth_to_five_nodes_rebalances_despite_faults(seed: int) -> None:
             )
             assert all(len(voters(cluster, GroupId(gid))) == 3 for gid in shares(cluster))
 
-        await lasting(10.0, lambda: shard_peak(cluster) == 1, "nothing moves any more")
+        await assert_holds_for(10.0, lambda: shard_peak(cluster) == 1, "nothing moves any more")
         await writer.check()
         cluster.observer.finish()
         await clerk.close()
@@ -174,7 +181,7 @@ def test_node_loss_creates_no_group_and_replacement_gets_its_share() -> None:
 
         cluster.nodes["n6"].kill()
         await until(lambda: "n6" not in voters(cluster, SECOND), 90, "its replica is replaced")
-        await lasting(10.0, lambda: len(shares(cluster)) == 2, "no group is created")
+        await assert_holds_for(10.0, lambda: len(shares(cluster)) == 2, "no group is created")
         await cluster.add_node()
 
         await until(lambda: shard_peak(cluster) == 1, 30, "the successor has its share")
@@ -223,7 +230,9 @@ def test_hot_shards_spread_despite_faults_and_then_stay(
         await strike(cluster, Random(seed), 3, 8.0)
 
         await until(lambda: shares(cluster) == {1: 4, 2: 8}, 90, "two tenants have moved")
-        await lasting(30.0, lambda: shares(cluster) in ({1: 4, 2: 8}, {}), "nothing moves any more")
+        await assert_holds_for(
+            30.0, lambda: shares(cluster) in ({1: 4, 2: 8}, {}), "nothing moves any more"
+        )
         assert (
             len(tenants.keys() & {*controller(cluster).assembly.feed.view.config.shards_of(FIRST)})
             == 2
@@ -268,8 +277,10 @@ def test_replicas_spread_across_zones_despite_crashes(seed: int) -> None:
             lambda: all(zones(gid) == ["eu/a", "eu/b", "eu/c"] for gid in placement), 90, "apart"
         )
         await until(lambda: shard_peak(cluster) == 1, 60, "every node has its share")
-        ids = given(cluster)
-        await lasting(30.0, lambda: given(cluster) == ids, "and nothing moves any more")
+        ids = next_replica_ids(cluster)
+        await assert_holds_for(
+            30.0, lambda: next_replica_ids(cluster) == ids, "and nothing moves any more"
+        )
         await writer.check()
         cluster.observer.finish()
         await clerk.close()

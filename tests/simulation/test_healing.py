@@ -22,10 +22,10 @@ from tests.support.healing_cluster import (
     GRACE,
     POLICY,
     Clients,
+    assert_holds_for,
     controller,
-    given,
     healer,
-    lasting,
+    next_replica_ids,
     play,
     until,
     voters,
@@ -36,7 +36,7 @@ BOUND = 15.0
 """The time allowed after the grace period to detect, plan, copy and commit a replacement."""
 
 
-def whole_without(cluster: SimCluster, *gone: str) -> bool:
+def is_replicated_without(cluster: SimCluster, *gone: str) -> bool:
     """Return whether every group has three live, caught-up voters, none on these nodes."""
     return all(
         len(voters(cluster, gid)) == 3
@@ -75,14 +75,16 @@ def test_permanently_lost_node_is_replaced(seed: int, victim: str) -> None:
         cluster.nodes[victim].crash()
         died = asyncio.get_running_loop().time()
 
-        await until(lambda: given(cluster), 5.0, "every group is led again")
-        ids = given(cluster)
+        await until(lambda: next_replica_ids(cluster), 5.0, "every group is led again")
+        ids = next_replica_ids(cluster)
         left = died + GRACE - asyncio.get_running_loop().time() - 0.1
-        await lasting(left, lambda: given(cluster) in ({}, ids), "nothing within the grace period")
-        await until(lambda: whole_without(cluster, victim), BOUND, "replicas made anew")
-        mended = given(cluster)
+        await assert_holds_for(
+            left, lambda: next_replica_ids(cluster) in ({}, ids), "nothing within the grace period"
+        )
+        await until(lambda: is_replicated_without(cluster, victim), BOUND, "replicas made anew")
+        mended = next_replica_ids(cluster)
         await asyncio.sleep(1.0)
-        await clients.judged()
+        await clients.stop_and_check()
 
         assert sum(mended.values()) == sum(ids.values()) + 2, (
             "expected one change in each of two groups"
@@ -96,7 +98,9 @@ def test_replacement_replicas_go_to_least_loaded_nodes() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         cluster.nodes["n2"].crash()
 
-        await until(lambda: whole_without(cluster, "n2"), GRACE + BOUND, "replicas made anew")
+        await until(
+            lambda: is_replicated_without(cluster, "n2"), GRACE + BOUND, "replicas made anew"
+        )
 
         held = [
             sum(name in voters(cluster, gid) for gid in cluster.placement)
@@ -120,11 +124,11 @@ def test_cluster_heals_after_successive_node_losses() -> None:
         for gone in (["n2"], ["n2", "n3"], ["n2", "n3", "n4"]):
             cluster.nodes[gone[-1]].crash()
             await until(
-                lambda gone=gone: whole_without(cluster, *gone),  # type: ignore[misc]
+                lambda gone=gone: is_replicated_without(cluster, *gone),  # type: ignore[misc]
                 GRACE + BOUND,
                 f"whole without {gone}",
             )
-        await clients.judged()
+        await clients.stop_and_check()
 
     play(story, "two")
 
@@ -143,8 +147,8 @@ def test_groups_without_quorum_wait_for_nodes_to_return() -> None:
         assert leaderless == ["group 1 has no leader", "group 3 has no leader"]
         for name in ("n4", "n5"):
             await cluster.nodes[name].start()
-        await until(lambda: whole_without(cluster), 10.0, "they came back, and all is well")
-        assert set(given(cluster).values()) == {4}, "no replica may be created"
+        await until(lambda: is_replicated_without(cluster), 10.0, "they came back, and all is well")
+        assert set(next_replica_ids(cluster).values()) == {4}, "no replica may be created"
 
     play(story, "together")
 
@@ -160,9 +164,11 @@ def test_replacement_is_cancelled_if_node_returns_first() -> None:
 
         await until(lambda: voters(cluster, CONTROLLER) == {"n1", "n2", "n3"}, BOUND, "taken back")
         cluster.nodes["n7"].resume()
-        await until(lambda: whole_without(cluster, "n7"), BOUND, "whole")
-        ids = given(cluster)
-        await lasting(2 * GRACE, lambda: given(cluster) == ids, "and nothing more is done")
+        await until(lambda: is_replicated_without(cluster, "n7"), BOUND, "whole")
+        ids = next_replica_ids(cluster)
+        await assert_holds_for(
+            2 * GRACE, lambda: next_replica_ids(cluster) == ids, "and nothing more is done"
+        )
         (done,) = [
             line
             for line in healer(cluster).health_report().done
@@ -179,7 +185,9 @@ def test_dead_replacement_node_is_replaced_by_another() -> None:
         await until(lambda: promoting(cluster, CONTROLLER) == ["n7"], GRACE + BOUND, "begun")
         cluster.nodes["n7"].crash()
 
-        await until(lambda: whole_without(cluster, "n3", "n7"), 2 * (GRACE + BOUND), "whole")
+        await until(
+            lambda: is_replicated_without(cluster, "n3", "n7"), 2 * (GRACE + BOUND), "whole"
+        )
 
     play(story, "successor dies", nodes=7, groups=1)
 
@@ -191,7 +199,9 @@ def test_node_returning_after_replacement_drops_its_replicas() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         late = cluster.nodes["n2"]
         late.crash()
-        await until(lambda: whole_without(cluster, "n2"), GRACE + BOUND, "replicas made anew")
+        await until(
+            lambda: is_replicated_without(cluster, "n2"), GRACE + BOUND, "replicas made anew"
+        )
 
         await late.start()
         await until(lambda: late.host is not None and not late.host.replicas, BOUND, "let go")
@@ -199,7 +209,7 @@ def test_node_returning_after_replacement_drops_its_replicas() -> None:
         for name in sorted(set(cluster.nodes) - {"n1", "n2", "n3"}):
             gone.append(name)
             cluster.nodes[name].crash()
-            await until(lambda: whole_without(cluster, *gone), GRACE + BOUND, "whole again")
+            await until(lambda: is_replicated_without(cluster, *gone), GRACE + BOUND, "whole again")
 
         assert all("n2" in voters(cluster, gid) for gid in cluster.placement)
 
@@ -212,16 +222,16 @@ def test_a_flapping_node_is_left_alone() -> None:
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         clients = Clients(cluster, "flaps")
-        ids = given(cluster)
+        ids = next_replica_ids(cluster)
         for _ in range(8):
             cluster.nodes["n5"].crash()
             await asyncio.sleep(GRACE - 1.5)
             await cluster.nodes["n5"].start()
             await asyncio.sleep(1.5)
-        await until(lambda: whole_without(cluster), BOUND, "whole")
+        await until(lambda: is_replicated_without(cluster), BOUND, "whole")
 
-        assert given(cluster) == ids, "no replica may be created"
-        await clients.judged()
+        assert next_replica_ids(cluster) == ids, "no replica may be created"
+        await clients.stop_and_check()
 
     play(story, "flaps")
 
@@ -231,13 +241,15 @@ def test_node_partitioned_only_from_controller_is_not_dead() -> None:
     """The controller's leader cannot reach n5, but the leader of n5's groups can."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
-        ids = given(cluster)
+        ids = next_replica_ids(cluster)
         cluster.network.isolate(
             cluster.nodes["n5"].address, [cluster.nodes[n].address for n in ("n1", "n2", "n3")]
         )
         at = controller(cluster)
 
-        await lasting(3 * GRACE, lambda: given(cluster) in ({}, ids), "nothing is done")
+        await assert_holds_for(
+            3 * GRACE, lambda: next_replica_ids(cluster) in ({}, ids), "nothing is done"
+        )
 
         found = {node.node: node.health for node in healer(cluster).health_report().nodes}
         assert controller(cluster) is at
@@ -261,11 +273,13 @@ def test_partitioned_controller_leader_replaces_no_healthy_node() -> None:
         others = [node.address for node in cluster.nodes.values()]
         cluster.network.isolate(at.address, others)
 
-        await until(lambda: whole_without(cluster, str(at.name)), GRACE + BOUND, "made up for")
+        await until(
+            lambda: is_replicated_without(cluster, str(at.name)), GRACE + BOUND, "made up for"
+        )
         cluster.network.heal()
         await asyncio.sleep(GRACE)
-        await until(lambda: whole_without(cluster, str(at.name)), BOUND, "still so")
-        await clients.judged()
+        await until(lambda: is_replicated_without(cluster, str(at.name)), BOUND, "still so")
+        await clients.stop_and_check()
 
     play(story, "partition")
 
@@ -276,7 +290,7 @@ def test_paused_controller_leader_restarts_failure_detection() -> None:
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await asyncio.sleep(GRACE)
-        ids = given(cluster)
+        ids = next_replica_ids(cluster)
         for node in cluster.nodes.values():
             node.pause()
         await asyncio.sleep(2 * GRACE)
@@ -284,8 +298,8 @@ def test_paused_controller_leader_restarts_failure_detection() -> None:
             node.resume()
 
         await asyncio.sleep(GRACE)
-        await until(lambda: whole_without(cluster), BOUND, "whole")
-        assert given(cluster) == ids, "no replica may be created"
+        await until(lambda: is_replicated_without(cluster), BOUND, "whole")
+        assert next_replica_ids(cluster) == ids, "no replica may be created"
 
     play(story, "stood still")
 
@@ -300,7 +314,9 @@ def test_orphaned_learner_is_removed() -> None:
         node.host.replicas[GroupId(1)].change_members(add=[(cluster.nodes["n1"].name, "n1")])
         await until(lambda: promoting(cluster, GroupId(1)) == ["n1"], 1.0, "added")
 
-        took = await until(lambda: whole_without(cluster), POLICY.orphan_seconds + 5.0, "struck")
+        took = await until(
+            lambda: is_replicated_without(cluster), POLICY.orphan_seconds + 5.0, "struck"
+        )
 
         assert took > POLICY.orphan_seconds - 1.5, (
             "the operator must get time to create the replica"
@@ -327,8 +343,8 @@ def test_healer_does_not_cancel_operator_replacement() -> None:
         )
 
         await until(lambda: "n1" in voters(cluster, gid), 5.0, "it ends")
-        ids = given(cluster)
-        await lasting(2 * GRACE, lambda: given(cluster) == ids, "and stays so")
+        ids = next_replica_ids(cluster)
+        await assert_holds_for(2 * GRACE, lambda: next_replica_ids(cluster) == ids, "and stays so")
         assert str(leaving.node) not in voters(cluster, gid)
 
     play(story, "operator")
@@ -341,12 +357,14 @@ def test_leaders_are_colocated_after_full_restart() -> None:
             node.kill()
         for node in list(cluster.nodes.values()):
             await node.start()
-        await until(lambda: len(given(cluster)) == len(cluster.placement), 10.0, "led")
+        await until(lambda: len(next_replica_ids(cluster)) == len(cluster.placement), 10.0, "led")
 
-        await until(lambda: max(leads(cluster).values()) == len(given(cluster)), 40.0, "gathered")
+        await until(
+            lambda: max(leads(cluster).values()) == len(next_replica_ids(cluster)), 40.0, "gathered"
+        )
 
         counts = leads(cluster)
-        await lasting(30.0, lambda: leads(cluster) == counts, "nobody hands anything on")
+        await assert_holds_for(30.0, lambda: leads(cluster) == counts, "nobody hands anything on")
         await clerk.put("key", "value")
 
     play(story, "gather", nodes=3, groups=5)
@@ -358,12 +376,12 @@ def test_idle_cluster_moves_no_leaders_or_replicas() -> None:
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await asyncio.sleep(30.0)
-        ids, counts = given(cluster), leads(cluster)
+        ids, counts = next_replica_ids(cluster), leads(cluster)
         calls = cluster.network.counts.calls
 
-        await lasting(60.0, lambda: leads(cluster) == counts, "nobody hands anything on")
+        await assert_holds_for(60.0, lambda: leads(cluster) == counts, "nobody hands anything on")
 
-        assert given(cluster) == ids
+        assert next_replica_ids(cluster) == ids
         calls = cluster.network.counts.calls - calls
         most = 6 * 35 + 5 * 62 + 6 * 7
         assert calls <= most, (
@@ -419,11 +437,11 @@ def test_healing_converges_without_data_loss_under_random_faults(seed: int) -> N
         cluster.nodes[gone].crash()
 
         await until(
-            lambda: whole_without(cluster, gone),
+            lambda: is_replicated_without(cluster, gone),
             GRACE + 60 * cluster.raft.election_seconds_max,
             f"whole without {gone}",
         )
-        await clients.judged()
+        await clients.stop_and_check()
         assert clients.acknowledged > 200
 
     play(story, f"random/{seed}")
@@ -445,9 +463,11 @@ def test_node_with_full_disk_transfers_leadership() -> None:
         acknowledged = clients.acknowledged
         await asyncio.sleep(2.0)
         assert clients.acknowledged > acknowledged + 20, "clients must be able to write"
-        await lasting(10.0, lambda: leads(cluster)[str(full.name)] == 0, "nor is it given any")
+        await assert_holds_for(
+            10.0, lambda: leads(cluster)[str(full.name)] == 0, "nor is it given any"
+        )
         full.space = None
-        await clients.judged()
+        await clients.stop_and_check()
 
     play(story, "full", nodes=3, groups=2)
 
@@ -466,7 +486,7 @@ def test_writes_are_rejected_while_all_disks_are_full() -> None:
         assert asyncio.get_running_loop().time() - began < 5.0, "its deadline is 10 s"
         assert await clerk.get("key") == b"before"
         await clerk.delete("key")
-        await lasting(5.0, lambda: len(given(cluster)) == 2, "groups are led")
+        await assert_holds_for(5.0, lambda: len(next_replica_ids(cluster)) == 2, "groups are led")
 
         for node in cluster.nodes.values():
             node.space = DiskUsage(free=59, total=1000)
@@ -499,13 +519,15 @@ def test_node_with_slow_disk_transfers_leadership() -> None:
             lambda: cluster.leader(GroupId(1)) not in (None, slow), 8.0, "another one leads"
         )
         acknowledged = clients.acknowledged
-        await lasting(15.0, lambda: cluster.leader(GroupId(1)) is not slow, "it is not given back")
+        await assert_holds_for(
+            15.0, lambda: cluster.leader(GroupId(1)) is not slow, "it is not given back"
+        )
         assert clients.acknowledged > acknowledged + 100
         quick = {node.node: node.is_disk_fast for node in healer(cluster).health_report().nodes}
         assert quick == {name: int(name != slow.name) for name in cluster.nodes}
         slow.drive.sync_seconds = 0.0002
-        await until(lambda: whole_without(cluster), 20.0, "it catches up")
-        await clients.judged()
+        await until(lambda: is_replicated_without(cluster), 20.0, "it catches up")
+        await clients.stop_and_check()
 
     play(story, "slow", nodes=3, groups=2)
 

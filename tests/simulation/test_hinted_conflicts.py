@@ -14,7 +14,7 @@ from shardkv.hinted_handoff.service import HintedHandoffService
 from shardkv.protocol import hinted_handoff
 from shardkv.protocol.hinted_handoff import HintedStatus
 from shardkv.types import Delete, Put
-from tests.support.hinted import IDLE_SECONDS, KEPT, Sides, done_and_not_heard_of, told
+from tests.support.hinted import IDLE_SECONDS, KEPT, Sides, crash_after_delivery, run_scenario
 
 OLD, NEW = b"cart/7", b"cart/8"
 """A key that has the value "tea" at the start, and one that is absent."""
@@ -25,7 +25,7 @@ async def deletions(sides: Sides, key: bytes) -> list[bool]:
 
 
 async def make_n1_follow(sides: Sides) -> None:
-    await sides.part(6)
+    await sides.partition(6)
     await sides.heal()
 
 
@@ -55,7 +55,7 @@ def test_a_stalled_first_attempt_does_not_replace_a_newer_write(
         await make_n1_follow(sides)
         await sides.keeper.write(b"{%s}session" % key, b"opens one", 5)
         sides.cluster.network.retransmits = True
-        await sides.part(0)
+        await sides.partition(0)
 
         writing = asyncio.create_task(sides.keeper.write(key, value, 1))
         await asyncio.sleep(0.05)
@@ -71,7 +71,7 @@ def test_a_stalled_first_attempt_does_not_replace_a_newer_write(
         assert await sides.values(key) == (b"newer", [value or b""])
         assert await deletions(sides, key) == [value is None]
 
-    told(story)
+    run_scenario(story)
 
 
 def test_write_with_quorum_replaces_locally_unapplied_version() -> None:
@@ -83,7 +83,7 @@ def test_write_with_quorum_replaces_locally_unapplied_version() -> None:
         assert (await sides.here.write_or_keep(OLD, "gin")).version > 0
         assert await sides.values(OLD) == (b"gin", [])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_contended_key_is_still_written_through_its_group() -> None:
@@ -101,7 +101,7 @@ def test_contended_key_is_still_written_through_its_group() -> None:
         await asyncio.wait(others)
         assert await sides.there.copies(OLD) == []
 
-    told(story)
+    run_scenario(story)
 
 
 def test_an_unconditional_attempt_is_never_reported_as_hinted(
@@ -112,13 +112,13 @@ def test_an_unconditional_attempt_is_never_reported_as_hinted(
         await sides.keeper.write(OLD, b"opens a session", 5)
         monkeypatch.setattr(shardkv.hinted_handoff.queue, "CONDITIONAL_ATTEMPTS", 0)
         sides.cluster.network.retransmits = True
-        await sides.part(0)
+        await sides.partition(0)
 
         with pytest.raises(OutcomeUnknown):
             await sides.keeper.write(OLD, b"late", 1)
         assert sides.keeper.status().keys == 0
 
-    told(story)
+    run_scenario(story)
 
 
 # A client's own writes
@@ -155,7 +155,7 @@ def test_write_after_failover_supersedes_own_unapplied_write(first: str) -> None
         for key, value in writes.items():
             assert await sides.values(key) == (value, [])
 
-    told(story)
+    run_scenario(story)
 
 
 @pytest.mark.quick_cases(3)
@@ -179,7 +179,7 @@ def test_a_clients_hinted_writes_on_two_nodes_arrive_in_either_order(
         await deliver_all(sides)
         assert await sides.values(key) == (values[1], [])
 
-    told(story)
+    run_scenario(story)
 
 
 @pytest.mark.parametrize("is_hinted", [False, True], ids=["applied", "hinted"])
@@ -197,7 +197,7 @@ def test_a_read_modify_write_across_a_failover_loses_no_update(is_hinted: bool) 
         await deliver_all(sides)
         assert await sides.values(OLD) == (b"tea, milk, rum", [])
 
-    told(story)
+    run_scenario(story)
 
 
 @pytest.mark.parametrize("consistency", ["one", "linearizable"])
@@ -206,7 +206,7 @@ def test_client_does_not_supersede_own_write_that_its_read_missed(
 ) -> None:
     async def story(sides: Sides) -> None:
         kv = sides.here
-        await sides.part()
+        await sides.partition()
         assert await kv.write_or_keep(OLD, "tea, milk") == KEPT
         sides.n1.crash()
         sides.cluster.network.heal()
@@ -219,20 +219,20 @@ def test_client_does_not_supersede_own_write_that_its_read_missed(
         await deliver_all(sides)
         assert await sides.values(OLD) == (b"gin, rum", [b"tea, milk"])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_client_does_not_supersede_later_write_of_another_client() -> None:
     async def story(sides: Sides) -> None:
         await sides.here.put(OLD, "first", consistency="one")
-        await sides.part()
+        await sides.partition()
         await sides.there.put(OLD, "theirs")
 
         assert await sides.here.write_or_keep(OLD, "second") == KEPT
         await sides.heal()
         assert await sides.values(OLD) == (b"theirs", [b"second"])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_concurrent_writes_of_one_client_each_get_their_own_version() -> None:
@@ -243,7 +243,7 @@ def test_concurrent_writes_of_one_client_each_get_their_own_version() -> None:
         assert len(set(versions) - {0}) == len(puts)
         assert await sides.values(OLD) == (b"%d" % versions.index(max(versions)), [])
 
-    told(story)
+    run_scenario(story)
 
 
 # Deletes
@@ -267,7 +267,7 @@ DELETES: dict[str, Callable[[Clerk, bytes], Awaitable[object]]] = {
 @pytest.mark.parametrize("how", DELETES)
 def test_hinted_put_does_not_resurrect_key_deleted_by_others(how: str) -> None:
     async def story(sides: Sides) -> None:
-        await sides.part()
+        await sides.partition()
         assert await sides.here.write_or_keep(NEW, "salt") == KEPT
         assert await sides.here.write_or_keep("{cart/8}x", "x") == KEPT
         await sides.there.put(NEW, "pepper")
@@ -277,7 +277,7 @@ def test_hinted_put_does_not_resurrect_key_deleted_by_others(how: str) -> None:
         assert await sides.values(NEW) == (None, [b"salt"])
         assert await sides.values(b"{cart/8}x") == (b"x", []), "the same shard, but another key"
 
-    told(story, keeps=("cart/", "{cart/"))
+    run_scenario(story, keeps=("cart/", "{cart/"))
 
 
 @pytest.mark.parametrize("has_replica", [True, False], ids=["replica", "no replica"])
@@ -301,12 +301,12 @@ def test_a_put_recreates_a_key_whose_delete_its_node_has_seen(
         await sides.heal()
         assert await sides.values(OLD) == (b"again", [])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_a_delete_that_conflicts_is_a_sibling_until_it_is_merged() -> None:
     async def story(sides: Sides) -> None:
-        await sides.part()
+        await sides.partition()
         assert await sides.here.write_or_keep(OLD, None) == KEPT
         await sides.there.put(OLD, "rum")
         await sides.heal()
@@ -317,12 +317,12 @@ def test_a_delete_that_conflicts_is_a_sibling_until_it_is_merged() -> None:
         await merge_seen(sides.there, OLD, None, None)
         assert await sides.values(OLD) == (b"rum", [])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_two_deletes_do_not_conflict_and_an_empty_value_is_no_deletion() -> None:
     async def story(sides: Sides) -> None:
-        await sides.part()
+        await sides.partition()
         await sides.here.delete(OLD, consistency="one")
         await sides.here.put(NEW, "", consistency="one")
         await sides.there.delete(OLD)
@@ -332,7 +332,7 @@ def test_two_deletes_do_not_conflict_and_an_empty_value_is_no_deletion() -> None
         assert await sides.values(OLD) == (None, [])
         assert await deletions(sides, NEW) == [False]
 
-    told(story)
+    run_scenario(story)
 
 
 # Handoff and shutdown
@@ -341,7 +341,7 @@ def test_two_deletes_do_not_conflict_and_an_empty_value_is_no_deletion() -> None
 def test_write_during_handoff_does_not_overwrite_conflicting_value() -> None:
     async def story(sides: Sides) -> None:
         keeper = sides.keeper
-        await sides.part()
+        await sides.partition()
         await keeper.write(OLD, b"ours", 5)
         await sides.there.put(OLD, "theirs")
         sides.cluster.network.heal()
@@ -354,7 +354,7 @@ def test_write_during_handoff_does_not_overwrite_conflicting_value() -> None:
         value, siblings = await sides.values(OLD)
         assert value == b"theirs" and b"ours again" in siblings
 
-    told(story)
+    run_scenario(story)
 
 
 def test_a_client_moves_to_the_next_node_when_its_node_shuts_down() -> None:
@@ -376,7 +376,7 @@ def test_a_client_moves_to_the_next_node_when_its_node_shuts_down() -> None:
             )
         assert refusal.value.code == "UNAVAILABLE"
 
-    told(story)
+    run_scenario(story)
 
 
 # Shard moves and upgrades
@@ -384,7 +384,7 @@ def test_a_client_moves_to_the_next_node_when_its_node_shuts_down() -> None:
 
 def test_tombstones_move_with_their_shard() -> None:
     async def story(sides: Sides) -> None:
-        await sides.part()
+        await sides.partition()
         assert await sides.here.write_or_keep(NEW, "salt") == KEPT
         assert await sides.here.write_or_keep("{cart/8}x", "x") == KEPT
         await sides.there.put(NEW, "pepper")
@@ -398,14 +398,14 @@ def test_tombstones_move_with_their_shard() -> None:
         assert await sides.values(NEW) == (None, [b"salt"])
         assert await sides.values(b"{cart/8}x") == (b"x", [])
 
-    told(story, keeps=("cart/", "{cart/"), groups=2)
+    run_scenario(story, keeps=("cart/", "{cart/"), groups=2)
 
 
 def test_below_level_5_writes_are_delivered_as_conditional_writes() -> None:
     async def story(sides: Sides) -> None:
         assert {machine.level for machine in sides.cluster.machines(1)} == {4}
         assert await sides.here.put("cart/9", "rum", consistency="one") > 0
-        await sides.part()
+        await sides.partition()
         for key, value in ((OLD, "milk"), (NEW, "salt"), ("cart/9", None)):
             assert await sides.here.write_or_keep(key, value) == KEPT
         await sides.there.put(OLD, "gin")
@@ -415,16 +415,16 @@ def test_below_level_5_writes_are_delivered_as_conditional_writes() -> None:
         assert await sides.values(NEW) == (b"salt", [])
         assert await sides.values(b"cart/9") == (None, [])
 
-    told(story, older="n3")
+    run_scenario(story, older="n3")
 
 
 def test_below_level_5_unknown_outcome_does_not_resurrect_key() -> None:
     async def story(sides: Sides) -> None:
-        await done_and_not_heard_of(sides)
+        await crash_after_delivery(sides)
         await asyncio.sleep(3 * IDLE_SECONDS)
 
         await sides.n1.start()
         await sides.heal()
         assert await sides.values(NEW) == (None, [b"salt"])
 
-    told(story, older="n3")
+    run_scenario(story, older="n3")

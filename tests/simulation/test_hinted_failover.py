@@ -11,7 +11,7 @@ from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Op, OpenSession, Prepare, TransactionId
 from shardkv.protocol.hinted_handoff import HintedStatus
 from shardkv.types import Delete, Put
-from tests.support.hinted import KEPT, Sides, told
+from tests.support.hinted import KEPT, Sides, run_scenario
 
 OLD, NEW = b"cart/7", b"cart/8"
 """A key that has the value "tea" at the start, and one that is absent."""
@@ -70,7 +70,7 @@ def test_abandoned_request_does_not_lose_another_clients_write(
         value, siblings = await sides.values(OLD)
         assert {value, *siblings} == {b"abandoned", b"retried"}, "n1's last write has to arrive"
 
-    told(story)
+    run_scenario(story)
 
 
 @pytest.mark.parametrize("order", [("n1", "n2"), ("n2", "n1")], ids="-".join)
@@ -88,7 +88,7 @@ def test_client_supersedes_own_write_that_replaced_another_clients(
         await deliver_in_order(sides, *order)
         assert await sides.values(OLD) == (b"second", [])
 
-    told(story)
+    run_scenario(story)
 
 
 @pytest.mark.quick_cases(2)
@@ -113,7 +113,7 @@ def test_client_reads_its_last_write_after_partial_delivery(
         await deliver_in_order(sides, "n2")
         assert await sides.values(OLD) == (b"third", [])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_a_failed_write_does_not_hide_the_current_value_from_its_client() -> None:
@@ -127,7 +127,7 @@ def test_a_failed_write_does_not_hide_the_current_value_from_its_client() -> Non
 
         assert await kv.get(OLD, consistency="one") == b"applied"
 
-    told(story)
+    run_scenario(story)
 
 
 @pytest.mark.parametrize("value", [b"second", None], ids=["put", "delete"])
@@ -150,21 +150,21 @@ def test_a_client_remembers_a_write_that_went_straight_to_the_group(value: bytes
         await deliver_in_order(sides, "n1")
         assert await sides.values(OLD) == (b"third", [])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_failed_hinted_write_does_not_block_later_writes() -> None:
     async def story(sides: Sides) -> None:
         keeper = sides.keeper
         keeper._has_disk_space = lambda: False
-        await sides.part(0)
+        await sides.partition(0)
         with pytest.raises((Unavailable, OutcomeUnknown), match="is full"):
             await keeper.write(OLD, b"refused", 5)
         await sides.heal()
 
         assert (await keeper.write(OLD, b"rum", 5)).status is HintedStatus.DONE
 
-    told(story)
+    run_scenario(story)
 
 
 @pytest.mark.parametrize(("key", "before"), [(OLD, b"tea"), (NEW, None)], ids=["present", "absent"])
@@ -186,7 +186,7 @@ def test_isolated_node_reads_and_hints_key_locked_by_transaction(
         id_ = TransactionId(1 - shard, at_home, 1)
         await submit(Prepare(shard, session, 1, 1, id_, 1, (), (BatchWrite(Op.PUT, key, b"rum"),)))
         await asyncio.sleep(0.2)
-        await sides.part(0)
+        await sides.partition(0)
         sides.n1.pause()
         await sides.there.get(key, timeout=60)  # it returns once the others have aborted it
         sides.n1.resume()
@@ -197,7 +197,7 @@ def test_isolated_node_reads_and_hints_key_locked_by_transaction(
         await sides.heal()
         assert await sides.values(key) == (b"gin", [])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_a_transaction_over_two_groups_leaves_tombstones_in_both() -> None:
@@ -205,7 +205,7 @@ def test_a_transaction_over_two_groups_leaves_tombstones_in_both() -> None:
         by_shard = {sides.keeper._routing(key): key for key in (b"cart/a%d" % n for n in range(20))}
         keys, config = [*by_shard.values()], sides.there.config
         assert config is not None and len({config.shards[shard] for shard in by_shard}) == 2
-        await sides.part()
+        await sides.partition()
         for key in keys:
             assert await sides.here.write_or_keep(key, "salt") == KEPT
         await sides.there.txn([], [Put(key, "pepper") for key in keys])
@@ -214,13 +214,13 @@ def test_a_transaction_over_two_groups_leaves_tombstones_in_both() -> None:
         await sides.heal()
         assert [await sides.values(key) for key in keys] == [(None, [b"salt"])] * 2
 
-    told(story, groups=2)
+    run_scenario(story, groups=2)
 
 
 def test_a_replica_that_caught_up_by_snapshot_knows_the_tombstones() -> None:
     async def story(sides: Sides) -> None:
         keys = (NEW, b"{cart/8}x")
-        await sides.part()
+        await sides.partition()
         for key in keys:
             assert await sides.here.write_or_keep(key, "salt") == KEPT
         await sides.there.put(NEW, "pepper")
@@ -237,7 +237,7 @@ def test_a_replica_that_caught_up_by_snapshot_knows_the_tombstones() -> None:
             assert len(states) == 1
 
     compaction = CompactionConfig(log_entries_max=20, keep_entries=5)
-    told(story, keeps=("cart/", "{cart/"), compaction=compaction)
+    run_scenario(story, keeps=("cart/", "{cart/"), compaction=compaction)
 
 
 def test_a_write_waits_for_an_early_election_instead_of_being_hinted() -> None:
@@ -254,4 +254,4 @@ def test_a_write_waits_for_an_early_election_instead_of_being_hinted() -> None:
 
         assert written.status is HintedStatus.DONE
 
-    told(story)
+    run_scenario(story)

@@ -18,7 +18,7 @@ from shardkv.protocol.hinted_handoff import HintedStatus, original_of, sibling_p
 from shardkv.routing import slot_of
 from simulator.node import HINTS as KEPT_DISK
 from simulator.scenario import ScenarioConfig, play
-from tests.support.hinted import IDLE_SECONDS, KEPT, Sides, done_and_not_heard_of, told
+from tests.support.hinted import IDLE_SECONDS, KEPT, Sides, crash_after_delivery, run_scenario
 from tests.support.seeds import some
 
 
@@ -31,7 +31,7 @@ def test_no_hinted_write_is_silently_lost(seed: int) -> None:
 def test_conflict_keeps_siblings_and_merge_removes_only_seen_ones() -> None:
     async def story(sides: Sides) -> None:
         here, there, clock = sides.here, sides.there, asyncio.get_running_loop().time
-        await sides.part()
+        await sides.partition()
         began = clock()  # this client has no configuration yet
         assert await here.write_or_keep("cart/7", "tea, milk") == KEPT
         assert clock() - began < 0.7
@@ -53,13 +53,13 @@ def test_conflict_keeps_siblings_and_merge_removes_only_seen_ones() -> None:
         await merge_seen(there, b"cart/7", b"all", (await read_siblings(there, b"cart/7")).seen)
         assert await sides.values(b"cart/7") == (b"all", [])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_only_plain_writes_to_configured_prefixes_are_hinted() -> None:
     async def story(sides: Sides) -> None:
         here = sides.here
-        await sides.part()
+        await sides.partition()
 
         for write in (
             here.put("stock/7", "1", consistency="one", timeout=1),
@@ -72,13 +72,13 @@ def test_only_plain_writes_to_configured_prefixes_are_hinted() -> None:
                 await write
         assert sides.keeper.status().keys == 0
 
-    told(story)
+    run_scenario(story)
 
 
 def test_without_hinting_unresponsive_node_delays_only_first_call() -> None:
     async def story(sides: Sides) -> None:
         clock = asyncio.get_running_loop().time
-        await sides.part()
+        await sides.partition()
         await sides.there.put("cart/7", "rum", consistency="one")
         await asyncio.sleep(ASSUME_ALIVE_SECONDS + 1)
 
@@ -86,23 +86,23 @@ def test_without_hinting_unresponsive_node_delays_only_first_call() -> None:
         assert await sides.there.put("cart/7", "gin", consistency="one") > 0
         assert clock() - began < 0.2
 
-    told(story, keeps=())
+    run_scenario(story, keeps=())
 
 
 def test_hinted_write_is_durable_before_it_is_acknowledged() -> None:
     async def story(sides: Sides) -> None:
-        await sides.part()
+        await sides.partition()
 
         assert (await sides.keeper.write(b"cart/8", b"salt", 5)).status is HintedStatus.HINTED
         rows = sides.n1.drive.image().volumes[KEPT_DISK].values()
         assert [held and held.head.value for held in map(decode_hints, rows)] == [b"salt"]
 
-    told(story)
+    run_scenario(story)
 
 
 def test_isolated_node_keeps_keys_and_hints_across_restart() -> None:
     async def story(sides: Sides) -> None:
-        await sides.part()
+        await sides.partition()
         assert await sides.here.write_or_keep("cart/8", "salt") == KEPT
         sides.n1.crash()
         await sides.n1.start()
@@ -113,36 +113,36 @@ def test_isolated_node_keeps_keys_and_hints_across_restart() -> None:
         assert await sides.values(b"cart/7") == (None, [])
         assert await sides.values(b"cart/8") == (b"salt", [])
 
-    told(story)
+    run_scenario(story)
 
 
 @pytest.mark.slow
 def test_redelivered_hinted_write_is_deduplicated() -> None:
     async def story(sides: Sides) -> None:
-        await done_and_not_heard_of(sides)
+        await crash_after_delivery(sides)
 
         await sides.n1.start()
         await sides.heal()
         assert await sides.values(b"cart/8") == (None, [])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_redelivery_after_session_expiry_does_not_resurrect_key() -> None:
     async def story(sides: Sides) -> None:
-        await done_and_not_heard_of(sides)
+        await crash_after_delivery(sides)
         await asyncio.sleep(3 * IDLE_SECONDS)
 
         await sides.n1.start()
         await sides.heal()
         assert await sides.values(b"cart/8") == (None, [b"salt"])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_cancelled_write_is_not_delivered_later() -> None:
     async def story(sides: Sides) -> None:
-        await sides.part(0)  # n1 has not yet noticed the partition
+        await sides.partition(0)  # n1 has not yet noticed the partition
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(sides.keeper.write(b"cart/7", b"late", 10), 0.3)
         await asyncio.sleep(3)
@@ -150,19 +150,19 @@ def test_cancelled_write_is_not_delivered_later() -> None:
         await sides.heal()
         assert await sides.values(b"cart/7") == (b"tea", [])
 
-    told(story)
+    run_scenario(story)
 
 
 @pytest.mark.parametrize("key", [b"cart/7", b"cart/8"], ids=["there", "absent"])
 def test_node_reads_its_recent_write_while_its_replica_lags(key: bytes) -> None:
     async def story(sides: Sides) -> None:
         here = sides.here
-        await sides.part(6)
+        await sides.partition(6)
         await sides.heal()  # n1 is now a follower, so it responds to a write before applying it
         await sides.there.put("{cart/8}gone", "with a version above that of any other")
         await sides.there.delete("{cart/8}gone")
         assert (await sides.keeper.write(key, b"milk", 5)).version > 0  # like HTTP
-        await sides.part()
+        await sides.partition()
 
         assert sides.keeper.peek(key).value in (b"tea", None)
         assert await here.get(key, consistency="one") == b"milk"
@@ -170,7 +170,7 @@ def test_node_reads_its_recent_write_while_its_replica_lags(key: bytes) -> None:
         await sides.heal()
         assert await sides.values(key) == (b"milk, rum", [])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_hinted_write_does_not_replace_value_it_could_not_read(
@@ -179,19 +179,19 @@ def test_hinted_write_does_not_replace_value_it_could_not_read(
     monkeypatch.setattr(shardkv.hinted_handoff.view, "RECENT_BYTES_MAX", 0)
 
     async def story(sides: Sides) -> None:
-        await sides.part(6)
+        await sides.partition(6)
         await sides.heal()
         await sides.keeper.write(b"cart/7", b"tea", 5)  # it finds the leader
         await asyncio.sleep(1)
         await sides.keeper.write(b"cart/7", b"tea, milk", 5)  # like the HTTP API
-        await sides.part()
+        await sides.partition()
 
         assert await sides.here.get("cart/7", consistency="one") == b"tea"
         assert await sides.here.write_or_keep("cart/7", "tea, rum") == KEPT
         await sides.heal()
         assert await sides.values(b"cart/7") == (b"tea, milk", [b"tea, rum"])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_node_sees_delete_of_key_that_it_wrote() -> None:
@@ -199,14 +199,14 @@ def test_node_sees_delete_of_key_that_it_wrote() -> None:
         await sides.here.write_or_keep("cart/8", "salt")
         await sides.there.delete("cart/8")
         await asyncio.sleep(1)
-        await sides.part()
+        await sides.partition()
 
         assert await sides.here.get("cart/8", consistency="one") is None
         assert await sides.here.write_or_keep("cart/8", "pepper") == KEPT
         await sides.heal()
         assert await sides.values(b"cart/8") == (b"pepper", [])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_node_without_replica_expires_its_cached_write(
@@ -221,12 +221,12 @@ def test_node_without_replica_expires_its_cached_write(
         await asyncio.sleep(1)
         assert await sides.here.get("cart/8", consistency="one") is None
 
-    told(story)
+    run_scenario(story)
 
 
 def test_continuously_written_key_is_still_handed_off() -> None:
     async def story(sides: Sides) -> None:
-        await sides.part()
+        await sides.partition()
         await sides.here.write_or_keep("cart/7", "0")
         await sides.there.put("cart/7", "theirs")
         sides.cluster.network.heal()
@@ -237,7 +237,7 @@ def test_continuously_written_key_is_still_handed_off() -> None:
         value, copies = await sides.values(b"cart/7")
         assert (value, set(copies)) == (b"ours", {b"ours"})
 
-    told(story)
+    run_scenario(story)
 
 
 def test_merge_handles_more_siblings_than_fit_a_transaction() -> None:
@@ -248,21 +248,21 @@ def test_merge_handles_more_siblings_than_fit_a_transaction() -> None:
         assert (await merge_seen(sides.there, b"cart/7", b"all", None))[1] == len(many)
         assert await sides.values(b"cart/7") == (b"all", [])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_full_hint_queue_rejects_new_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shardkv.hinted_handoff.queue, "HINTED_KEYS_MAX", 1)
 
     async def story(sides: Sides) -> None:
-        await sides.part()
+        await sides.partition()
         await sides.here.put("cart/7", "rum", consistency="one")
 
         with pytest.raises(Unavailable, match="hinted writes on n1 are at their limit"):
             await sides.here.put("cart/8", "salt", consistency="one")
         assert await sides.here.write_or_keep("cart/7", "gin") == KEPT
 
-    told(story)
+    run_scenario(story)
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.hint_nodes import ASSUME_ALIVE_SECONDS
 from shardkv.errors import NotLoggedIn, OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.hinted_handoff import HINT_2, HINT_STATUS
-from tests.support.hinted import KEPT, Sides, told
+from tests.support.hinted import KEPT, Sides, run_scenario
 
 OLD, NEW = b"cart/7", b"cart/8"
 """A key that has the value "tea" at the start, and one that is absent."""
@@ -38,7 +38,7 @@ def unresponsive(sides: Sides) -> Iterator[None]:
 
 async def strand_on_n1(sides: Sides, key: bytes, value: bytes | None) -> None:
     """Hint a write on n1 and pause that node. The client can reach the quorum afterwards."""
-    await sides.part()
+    await sides.partition()
     assert await sides.here.write_or_keep(key, value) == KEPT
     sides.n1.pause()
     sides.cluster.network.heal()
@@ -64,7 +64,7 @@ def test_a_client_reads_and_supersedes_its_write_on_a_node_that_hangs(
         await deliver(sides)
         assert await sides.values(key) == (b"second", [])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_a_read_fails_over_within_its_timeout_and_finds_a_newer_value() -> None:
@@ -76,7 +76,7 @@ def test_a_read_fails_over_within_its_timeout_and_finds_a_newer_value() -> None:
         assert await sides.here.get(OLD, consistency="one", timeout=TIMEOUT_SECONDS) == b"theirs"
         sides.n1.resume()
 
-    told(story)
+    run_scenario(story)
 
 
 def test_only_own_writes_are_read_from_client_memory_in_outage() -> None:
@@ -88,7 +88,7 @@ def test_only_own_writes_are_read_from_client_memory_in_outage() -> None:
         assert found == {NEW: b"salt", OLD: b"tea"}
         await deliver(sides)
 
-    told(story)
+    run_scenario(story)
 
 
 @pytest.mark.parametrize("value", [b"second", None], ids=["put", "delete"])
@@ -110,7 +110,7 @@ def test_write_does_not_overtake_own_hinted_write(
         await deliver(sides)
         assert await sides.values(OLD) == (value, [])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_late_response_does_not_suspend_node_discovery() -> None:
@@ -127,7 +127,7 @@ def test_late_response_does_not_suspend_node_discovery() -> None:
         await sides.heal()
         assert await sides.values(OLD) == (b"second", [])
 
-    told(story)
+    run_scenario(story)
 
 
 def test_a_client_with_one_endpoint_discovers_the_nodes_to_fail_over_to() -> None:
@@ -145,7 +145,7 @@ def test_a_client_with_one_endpoint_discovers_the_nodes_to_fail_over_to() -> Non
         await kv.close()
         await controller.close()
 
-    told(story)
+    run_scenario(story)
 
 
 def test_closing_the_client_ends_a_write_that_waits_for_a_node() -> None:
@@ -158,7 +158,7 @@ def test_closing_the_client_ends_a_write_that_waits_for_a_node() -> None:
             with pytest.raises(ShardKVError, match="closed"):
                 await asyncio.wait_for(writing, 1)
 
-    told(story)
+    run_scenario(story)
 
 
 def test_a_rejected_login_is_not_mistaken_for_unresponsive_nodes() -> None:
@@ -177,7 +177,7 @@ def test_a_rejected_login_is_not_mistaken_for_unresponsive_nodes() -> None:
         with pytest.raises(NotLoggedIn):
             await sides.here.put(OLD, "second", consistency="one")
 
-    told(story)
+    run_scenario(story)
 
 
 async def read_through_n2_without_a_replica(
@@ -215,7 +215,7 @@ def test_a_node_without_a_replica_does_not_hide_a_clients_hinted_write(
             await queue.write(NEW, b"pepper", 5)
             await sides.there.delete(NEW)
             await asyncio.sleep(1)
-        await sides.part()
+        await sides.partition()
         assert await sides.here.write_or_keep(NEW, "salt") == KEPT
         sides.n1.crash()
         sides.cluster.network.heal()
@@ -223,4 +223,4 @@ def test_a_node_without_a_replica_does_not_hide_a_clients_hinted_write(
 
         assert await read_through_n2_without_a_replica(sides, NEW, monkeypatch) == b"salt"
 
-    told(story)
+    run_scenario(story)

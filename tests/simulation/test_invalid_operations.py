@@ -16,7 +16,7 @@ from shardkv.protocol import kv, reads
 from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.server import invalid_operations
 from shardkv.types import KEEP, Answer, Code, Version
-from tests.support.limited_users import Judged, key_in, with_users
+from tests.support.limited_users import AuthorizedCluster, key_in, with_users
 from tests.support.redis_cluster import Error, World, played
 from tests.support.users import OPS, WRITER
 
@@ -57,7 +57,7 @@ def test_a_bad_key_at_the_gateway_fails_no_other_command() -> None:
 @pytest.mark.usefixtures("any_nodes")
 @pytest.mark.parametrize("consistency", ["linearizable", "spread"])
 def test_a_read_that_only_the_node_rejects_fails_alone(consistency: str) -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         clerk, key = world.ops, b"{a}good"
         await clerk.put(key, "")
 
@@ -82,7 +82,7 @@ def test_a_read_that_only_the_node_rejects_fails_alone(consistency: str) -> None
 @pytest.mark.usefixtures("any_nodes")
 @pytest.mark.parametrize("version", [-1, 2**64 - 1, 2**70])
 def test_a_bad_renewal_fails_alone(version: int) -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         clerk = world.ops
         good = await clerk.put("a", "1", ttl=60)
         bad, renewed, written = await asyncio.gather(
@@ -104,7 +104,7 @@ def test_a_node_answers_the_valid_operations_of_a_frame(
 ) -> None:
     """Clients before 0.4.0 send such frames and do not split them when they are refused."""
 
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         mine, theirs = key_in(0, b"web/"), key_in(0, b"other/")
         await world.ops.put_many({mine: "1", theirs: "2"})
         number, leader = world.leader_of(0)
@@ -145,7 +145,7 @@ def test_reads_do_not_wait_for_a_write_that_needs_an_upgrade() -> None:
     async def too_early(*_: object) -> NoReturn:
         raise Refused(kv.LEVEL_TOO_LOW, "a node runs an older version")
 
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         clerk = world.ops
         await clerk.put("a", "1", ttl=KEEP)
         for node in world.cluster.nodes.values():

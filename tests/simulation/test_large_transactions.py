@@ -25,7 +25,7 @@ from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.transactions import Add, Version
 from shardkv.types import DONE, LOCKED, Answer, Append, Put
 from simulator.cluster import SimCluster
-from tests.simulation.test_backup_transactions import taken
+from tests.simulation.test_backup_transactions import take_backups
 from tests.simulation.test_range_delete import disrupt
 from tests.simulation.test_transactions import transferred, unlocked
 from tests.support.older_nodes import run_as_older
@@ -88,7 +88,7 @@ def test_conflicting_writers_are_atomic_under_moves_and_failovers(seed: int) -> 
 @pytest.mark.release
 @pytest.mark.usefixtures("tiny_pieces")
 def test_a_backup_has_all_pieces_of_a_transaction_or_none() -> None:
-    assert taken(0, backups=3) >= 1
+    assert take_backups(0, backups=3) >= 1
 
 
 def abandoned_at(step: str) -> tuple[bytes | None, float]:

@@ -23,7 +23,7 @@ POLICY = HealPolicy(
 )
 
 
-def homes(cluster: SimCluster) -> Counter[str]:
+def leader_counts(cluster: SimCluster) -> Counter[str]:
     """Return how many groups each node leads."""
     leaders = [cluster.leader(gid) for gid in cluster.placement]
     return Counter(str(node.name) for node in leaders if node is not None)
@@ -58,7 +58,7 @@ def play(seed: int, story: Callable[[SimCluster, Clerk], Any], **more: Any) -> N
 
 
 def is_led_elsewhere(cluster: SimCluster, home: SimNode) -> bool:
-    led = homes(cluster)
+    led = leader_counts(cluster)
     return led.total() == len(cluster.placement) and str(home.name) not in led
 
 
@@ -69,12 +69,12 @@ def test_groups_fail_over_to_the_same_node(seed: int) -> None:
 
     async def story(cluster: SimCluster, clerk: Clerk) -> None:
         home = cluster.nodes["n1"]
-        assert homes(cluster) == {"n1": len(cluster.placement)}
+        assert leader_counts(cluster) == {"n1": len(cluster.placement)}
         home.crash()
 
         took = await until(lambda: is_led_elsewhere(cluster, home), 3.0, "all are led again")
 
-        assert len(homes(cluster)) == 1 or took > cluster.raft.election_seconds_max, (
+        assert len(leader_counts(cluster)) == 1 or took > cluster.raft.election_seconds_max, (
             "leaders may scatter only after a split vote"
         )
         await write(clerk, 50)
@@ -95,7 +95,7 @@ def test_stopping_node_transfers_all_groups_to_one_node(seed: int) -> None:
 
         await until(lambda: is_led_elsewhere(cluster, home), 1.0, "handed over")
 
-        assert len(homes(cluster)) == 1
+        assert len(leader_counts(cluster)) == 1
         await writing
 
     play(seed, story)
@@ -110,19 +110,19 @@ def test_leaders_colocate_when_idle_and_spread_under_load() -> None:
             replica = leader.host.replicas[GroupId(gid)]
             to = next(m.id for m in replica.core.membership.voters if m.node == f"n{2 + gid % 2}")
             leader.context.run(replica.transfer_leadership, to)
-        await until(lambda: len(homes(cluster)) == 3, 1.0, "led from three nodes")
+        await until(lambda: len(leader_counts(cluster)) == 3, 1.0, "led from three nodes")
         await asyncio.sleep(10.0)
-        assert len(homes(cluster)) == 3, "manually placed leaders must stay for a while"
+        assert len(leader_counts(cluster)) == 3, "manually placed leaders must stay for a while"
 
-        await until(lambda: len(homes(cluster)) == 1, 15.0, "gathered")
-        (home,) = homes(cluster)
+        await until(lambda: len(leader_counts(cluster)) == 1, 15.0, "gathered")
+        (home,) = leader_counts(cluster)
         shares = tuple(GroupUtilization(gid, 300 if gid < 4 else 5) for gid in range(1, GROUPS + 1))
         cluster.nodes[home].work = Utilization(960, 0, home, shares)
         for node in cluster.nodes.values():
             if node.name != home:
                 node.work = Utilization(100, 0, str(node.name), ())
-        await until(lambda: len(homes(cluster)) > 1, 10.0, "one group has gone elsewhere")
-        (_, most), (_, gone) = homes(cluster).most_common()
+        await until(lambda: len(leader_counts(cluster)) > 1, 10.0, "one group has gone elsewhere")
+        (_, most), (_, gone) = leader_counts(cluster).most_common()
         assert (most, gone) == (GROUPS, 1)
         await write(clerk, 50)
 

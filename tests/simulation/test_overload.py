@@ -100,10 +100,10 @@ def test_abandoned_requests_stop_opening_sessions(
     if not mended:
         monkeypatch.setattr(ShardSessions, "on_waiter_finished", lambda self: None)
 
-    assert (run(entries_that_nobody_asked_for()) == 0) is mended
+    assert (run(count_abandoned_entries()) == 0) is mended
 
 
-async def entries_that_nobody_asked_for() -> int:
+async def count_abandoned_entries() -> int:
     """Count the entries that a group accepts long after all of its clients have timed out."""
     cluster = SimCluster(Chance("crowd"), nodes=3, groups=1, nshards=4)
     await cluster.start()

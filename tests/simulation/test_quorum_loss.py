@@ -105,7 +105,7 @@ def test_plan_that_omits_emptied_shards_breaks_c8(monkeypatch: pytest.MonkeyPatc
     assert broken_by(QUORUM_LOSS) == "C8"
 
 
-def begins_anew_beside_its_owner(seed: str) -> None:
+def abandon_with_lagging_owner(seed: str) -> None:
     """Abandon a group while an earlier owner of its shard is still serving it.
 
     Group 1 misses that its shard moved to group 2 and then to group 3. Group 2 is then lost and
@@ -161,7 +161,7 @@ def test_shard_reset_while_old_owner_serves_breaks_s1(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The injected bug ignores earlier owners, so a group that lags far behind keeps serving."""
-    begins_anew_beside_its_owner("S1")
+    abandon_with_lagging_owner("S1")
     due = abandoned.plan_abandon
 
     async def broken(
@@ -176,7 +176,7 @@ def test_shard_reset_while_old_owner_serves_breaks_s1(
     monkeypatch.setattr(driver, "plan_abandon", broken)
 
     with pytest.raises(InvariantBroken, match="S1: "):
-        begins_anew_beside_its_owner("S1")
+        abandon_with_lagging_owner("S1")
 
 
 @pytest.mark.release

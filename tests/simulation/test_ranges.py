@@ -17,7 +17,7 @@ from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.server import ranges, read_service
 from shardkv.server.group import GroupServer
-from tests.simulation.test_weaker_reads import World, told
+from tests.simulation.test_weaker_reads import World, run_scenario
 from tests.support.seeds import some
 
 PIECES = (b"a", b"b", b"/", b"/", b"//", b"\0", b"\xff", b"\xff\xff", b"{t}", b"0")
@@ -54,7 +54,7 @@ async def fill(clerk: Clerk, rng: Random, count: int) -> set[bytes]:
     await clerk.put_many({key: key[:9] for key in keys})
     async with clerk.files.open(b"file", "wb") as file:
         await file.write(bytes(20_000))
-    return keys | {b"file", b"warm"}  # `told` writes the second.
+    return keys | {b"file", b"warm"}  # `run_scenario` writes the second.
 
 
 async def check_one(clerk: Clerk, rng: Random, keys: set[bytes]) -> None:
@@ -111,7 +111,7 @@ def test_ranges_match_the_model(seed: int) -> None:
         for _ in range(80):
             await check_one(world.clerk, rng, keys)
 
-    told(story, groups=2)
+    run_scenario(story, groups=2)
 
 
 @pytest.mark.slow
@@ -138,7 +138,7 @@ def test_ranges_match_the_model_while_shards_move_and_leaders_crash(seed: int) -
             await check_one(world.clerk, rng, keys)
         await disturbing
 
-    told(story, nodes=5, groups=3)
+    run_scenario(story, nodes=5, groups=3)
 
 
 def test_invalid_arguments_and_foreign_tokens_are_rejected() -> None:
@@ -160,7 +160,7 @@ def test_invalid_arguments_and_foreign_tokens_are_rejected() -> None:
             with pytest.raises(InvalidArgument, match=why):
                 await clerk.list_page("a/", **options)
 
-    told(story)
+    run_scenario(story)
 
 
 def test_expired_keys_disappear_from_ranges_and_counts() -> None:
@@ -174,7 +174,7 @@ def test_expired_keys_disappear_from_ranges_and_counts() -> None:
         level = clerk.list("t/", delimiter="/", reverse=True)
         assert [row.key async for row in level] == [b"t/lasting"]
 
-    told(story)
+    run_scenario(story)
 
 
 def test_an_older_node_is_skipped_or_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -202,4 +202,4 @@ def test_an_older_node_is_skipped_or_named(monkeypatch: pytest.MonkeyPatch) -> N
         assert await clerk.count() == 1
         assert (await clerk.list_page(end="a")).rows == ()
 
-    told(story)
+    run_scenario(story)

@@ -87,7 +87,7 @@ def test_recovery_from_surviving_leader_loses_nothing(seed: int) -> None:
         world.lose(leader)
         await asyncio.sleep(2.0)
         last = await world.finish()
-        world.judge(last)
+        world.check_history(last)
         done = [op for op in world.history.operations if op.happened]
         assert len(done) > 200
 
@@ -196,11 +196,11 @@ def test_recovery_from_follower_that_missed_shard_moves_converges(under_way: flo
         await world.settled(number, (G1, G2))
         await asyncio.sleep(1.0)
         last = await world.finish()
-        assert [one.shard for one in fates.emptied] == world.begun_anew(G1, G2) == [*coming[:2]]
+        assert [one.shard for one in fates.emptied] == world.emptied_shards(G1, G2) == [*coming[:2]]
         assert not fates.unsure
         routing = SlotRouting(NSHARDS)
         whole = (*away[:2], *coming[2:])
-        world.judge(last, [key for key in world.workload.keys if routing(key) in whole])
+        world.check_history(last, [key for key in world.workload.keys if routing(key) in whole])
 
     play(main(), name)
 
@@ -248,7 +248,7 @@ def test_plan_lists_exactly_the_shards_that_are_emptied(seed: int) -> None:
         await world.finish()
 
         assert not fates.unsure
-        assert [one.shard for one in fates.emptied] == world.begun_anew(G1, G2, G3)
+        assert [one.shard for one in fates.emptied] == world.emptied_shards(G1, G2, G3)
         if seed == 1:
             assert fates.emptied, "the run must empty a shard to test anything"
 
@@ -292,7 +292,7 @@ def test_concurrent_recoveries_create_one_new_group(seed: int) -> None:
         view = await world.admin.newest()
         assert replica.record.uuid == view.directory.groups[G1].uuid != survivor.uuid
         await world.settled(view.config.number, (G1, G2))
-        world.judge(await world.finish())
+        world.check_history(await world.finish())
 
     play(main(), f"two operators/{seed}")
 
@@ -330,7 +330,7 @@ def test_interrupted_apply_is_finished_by_a_rerun(at: str) -> None:
             "no second UUID may be assigned"
         )
         await world.settled(number, (G1, G2))
-        world.judge(await world.finish())
+        world.check_history(await world.finish())
 
     play(main(), f"half way/{at}")
 
@@ -375,7 +375,7 @@ def test_abandoning_lost_group_unblocks_shard_moves(seed: int) -> None:
         last = await world.finish()
         untouched = [key for key in world.workload.keys if routing(key) not in given_up.lost]
         assert len(untouched) > 2
-        world.judge(last, untouched)
+        world.check_history(last, untouched)
         with pytest.raises(ChangeRefused, match="a different group"):
             await world.admin.join([world.cluster.joining(G1)])
         for node in world.replicas(G1):  # if they return, they must serve no requests
@@ -438,7 +438,7 @@ def test_two_lost_groups_are_abandoned_in_sequence(seed: int) -> None:
         last = await world.finish()
         untouched = [key for key in world.workload.keys if routing(key) not in lost]
         assert untouched
-        world.judge(last, untouched)
+        world.check_history(last, untouched)
 
     play(main(), name)
 
@@ -489,7 +489,7 @@ def test_recovered_controller_learns_missed_configurations(
         await world.settled(await world.admin.move(other, G1), (G1, G2))
         await asyncio.sleep(1.0)
         last = await world.finish()
-        world.judge(last)
+        world.check_history(last)
 
     play(main(), name)
 
@@ -587,7 +587,7 @@ def test_rerun_finishes_catch_up_of_recreated_controller(
         assert after.directory.version >= before.directory.version + VERSIONS_SKIPPED
         with pytest.raises(RecoveryRefused, match="nothing to recover"):
             await world.recoverer.apply(world.admin, 0, deadline=now + 60)
-        world.judge(await world.finish())
+        world.check_history(await world.finish())
 
     play(main(), name)
 
@@ -632,7 +632,7 @@ def test_returning_old_controller_replicas_stop_serving(seed: int) -> None:
         await world.recoverer.add_voters(0, names, deadline=now + 60)
         world.lose(survivor)
         assert (await world.admin.newest()).config.number == number
-        world.judge(await world.finish())
+        world.check_history(await world.finish())
 
     play(main(), name)
 

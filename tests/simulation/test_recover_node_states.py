@@ -36,7 +36,7 @@ def test_recovered_controller_learns_missed_node_states() -> None:
 
         directory = (await world.admin.newest()).directory
         assert {node: state_of(directory, node) for node in missed} == missed
-        world.judge(await world.finish())
+        world.check_history(await world.finish())
 
     play(main(), name)
 
@@ -55,6 +55,6 @@ def test_a_survivor_at_the_address_of_a_dead_node_is_counted_once() -> None:
         assert ([left.node for left in found], silent) == (["n4"], ["n5", "n6"])
         for node in ("n5", "n6"):
             await world.cluster.nodes[node].start()
-        world.judge(await world.finish())
+        world.check_history(await world.finish())
 
     play(main(), name)

@@ -46,6 +46,6 @@ def test_replication_factor_record_does_not_skip_controller_catch_up() -> None:
         assert replication_factors_in(after.directory) == ReplicationFactors(3)
         with pytest.raises(RecoveryRefused, match="nothing to recover"):
             await world.recoverer.apply(world.admin, 0, deadline=now + 60)
-        world.judge(await world.finish())
+        world.check_history(await world.finish())
 
     play(main(), name)

@@ -11,7 +11,7 @@ from shardkv.admin.replica_moves import MemberChange
 from shardkv.client.clerk import Clerk
 from simulator.cluster import SimCluster
 from tests.simulation.test_moving_replicas import Operators
-from tests.support.healing_cluster import Clients, healer, lasting, play, until, voters
+from tests.support.healing_cluster import Clients, assert_holds_for, healer, play, until, voters
 from tests.support.seeds import some
 
 G1 = GroupId(1)
@@ -24,7 +24,7 @@ def counts(cluster: SimCluster) -> list[int]:
     return [len(voters(cluster, gid)) for gid in cluster.placement]
 
 
-async def wish(admin: ControllerClient, every: int, **own: int) -> None:
+async def set_factor(admin: ControllerClient, every: int, **own: int) -> None:
     told = {int(name.removeprefix("g")): copies for name, copies in own.items()}
     await admin.set_replication_factor(lambda _: ReplicationFactors(every, told))
 
@@ -35,21 +35,23 @@ def test_single_node_cluster_grows_to_replication_factor(seed: int) -> None:
     """The cluster grows under load, and then survives the loss of any node with no data loss."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
-        await wish(admin, 3)
+        await set_factor(admin, 3)
         clients = Clients(cluster, seed)
         await cluster.add_node()
-        await lasting(10.0, lambda: counts(cluster) == [1, 1, 1], "two copies are no better")
+        await assert_holds_for(
+            10.0, lambda: counts(cluster) == [1, 1, 1], "two copies are no better"
+        )
         assert "group 1 has 1 of 3 replicas: add 1 node" in healer(cluster).health_report().why
 
         await cluster.add_node()
 
         await until(lambda: counts(cluster) == [3, 3, 3], GROWN, "three copies of everything")
-        await lasting(5.0, lambda: max(counts(cluster)) == 3, "and then nothing more")
+        await assert_holds_for(5.0, lambda: max(counts(cluster)) == 3, "and then nothing more")
         assert healer(cluster).health_report().why == ()
         await until(lambda: all(map(cluster.is_converged, cluster.placement)), 10, "caught up")
         await clients.learn_of_new_nodes()  # Their only endpoint is n1.
         cluster.nodes["n1"].crash()  # the bootstrap node of every group
-        await clients.judged()
+        await clients.stop_and_check()
 
     play(story, f"grows/{seed}", nodes=1, replicas=1, groups=2)
 
@@ -58,7 +60,7 @@ def test_no_replicas_are_added_without_a_replication_factor() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         for _ in range(3):
             await cluster.add_node()
-        await lasting(15.0, lambda: counts(cluster) == [1, 1], "nobody wished for more")
+        await assert_holds_for(15.0, lambda: counts(cluster) == [1, 1], "nobody wished for more")
 
     play(story, "untold", nodes=1, replicas=1, groups=1)
 
@@ -66,11 +68,11 @@ def test_no_replicas_are_added_without_a_replication_factor() -> None:
 @pytest.mark.slow
 def test_per_group_replication_factor_overrides_default() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
-        await wish(admin, 3, g2=1)
+        await set_factor(admin, 3, g2=1)
         for _ in range(4):
             await cluster.add_node()
         await until(lambda: counts(cluster) == [3, 3, 1], GROWN, "copies as wished")
-        await lasting(10.0, lambda: counts(cluster)[2] <= 1, "and no others")
+        await assert_holds_for(10.0, lambda: counts(cluster)[2] <= 1, "and no others")
         assert healer(cluster).health_report().why == ()
 
     play(story, "own", nodes=1, replicas=1, groups=2)
@@ -81,7 +83,7 @@ def test_new_node_that_dies_during_catch_up_is_replaced() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         for at in range(200):
             await clerk.put(f"k{at}", "x" * 2000)
-        await wish(admin, 3)
+        await set_factor(admin, 3)
         await cluster.add_node()
         second = await cluster.add_node()
         await until(lambda: 0 in counts(cluster), 10, "a change has begun")
@@ -99,13 +101,13 @@ def test_new_node_that_dies_during_catch_up_is_replaced() -> None:
 @pytest.mark.slow
 def test_manual_member_change_updates_replication_factor() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
-        await wish(admin, 3)
+        await set_factor(admin, 3)
         operators = Operators(cluster)
 
         await operators.change(MemberChange(1, (), ("n2",), few_copies=True))
 
         assert counts(cluster)[1] == 2
-        await lasting(15.0, lambda: counts(cluster)[1] <= 2, "healing respects it")
+        await assert_holds_for(15.0, lambda: counts(cluster)[1] <= 2, "healing respects it")
         assert replication_factors_in((await admin.newest()).directory) == ReplicationFactors(
             3, {1: 2}
         )
@@ -123,7 +125,7 @@ def test_healer_respects_removal_requested_during_election() -> None:
     """The operator's command arrives while there is no leader, and must still be honored."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
-        await wish(admin, 3)
+        await set_factor(admin, 3)
         leader = cluster.leader(G1)
         assert leader is not None
         leader.crash()
@@ -133,7 +135,7 @@ def test_healer_respects_removal_requested_during_election() -> None:
         assert replication_factors_in((await admin.newest()).directory) == ReplicationFactors(
             3, {1: 2}
         )
-        await lasting(15.0, lambda: counts(cluster)[1] <= 2, "healing respects it")
+        await assert_holds_for(15.0, lambda: counts(cluster)[1] <= 2, "healing respects it")
 
     play(story, "leaderless", nodes=4, groups=1, placement={
         GroupId(0): ["n2", "n3", "n4"], G1: ["n1", "n2", "n3"],

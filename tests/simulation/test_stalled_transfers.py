@@ -62,7 +62,7 @@ def test_source_serves_shard_while_target_is_down(
     run(main(), seed="down")
 
 
-def short_of_room(cluster: SimCluster, nodes: list[str]) -> None:
+def fill_disks(cluster: SimCluster, nodes: list[str]) -> None:
     """Put the free disk space of these nodes below the watermark."""
     for node in nodes:
         cluster.nodes[node].disk_space.has_disk_space = False
@@ -98,7 +98,7 @@ def test_source_serves_shard_while_target_disk_is_full(
         # No writes meanwhile: too many of them would freeze the shard before the disks are full.
         while source.record(shard).copy_id != target.record(shard).copy_id:  # noqa: ASYNC110
             await asyncio.sleep(0.12)
-        short_of_room(cluster, placement[TWO])
+        fill_disks(cluster, placement[TWO])
 
         for number in range(200):
             await clerk.put(key, b"%d" % number, timeout=5.0)
@@ -122,7 +122,7 @@ def test_shards_can_move_off_a_group_with_full_disks() -> None:
             await clerk.put(b"%d" % number, b"v")
         await asyncio.sleep(5.0)
         config = (await admin.newest()).config
-        short_of_room(cluster, placement[TWO])
+        fill_disks(cluster, placement[TWO])
         comes, goes = config.shards_of(ONE)[0], config.shards_of(TWO)
         await admin.move(comes, TWO)  # by an operator who is unaware of the full disks
         await asyncio.sleep(2.0)

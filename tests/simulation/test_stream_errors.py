@@ -13,7 +13,7 @@ from shardkv.client.engine import shared_state
 from shardkv.errors import IncompatibleCluster, NotAllowed, Unavailable
 from shardkv.limits import MIB
 from simulator.node import SimNode
-from tests.support.limited_users import Judged, with_users
+from tests.support.limited_users import AuthorizedCluster, with_users
 from tests.support.redis_cluster import World, played
 from tests.support.users import WRITER
 
@@ -115,7 +115,7 @@ def test_the_gateway_releases_its_clients_when_the_cluster_is_replaced() -> None
 
 
 def test_a_cache_recovers_when_its_permission_is_restored() -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         keys = [f"web/{number}" for number in range(5)]
         await world.ops.put_many(dict.fromkeys(keys, "x" * 1000))
         cache = await world.clerk(WRITER).cache("web/", mib=7000 / MIB, max_age=3600)

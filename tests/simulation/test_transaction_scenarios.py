@@ -103,7 +103,7 @@ class Scene(NamedTuple):
         return balances == [70, 130]
 
 
-def told(story: Callable[[Scene], Awaitable[T]], seed: str) -> T:
+def run_scenario(story: Callable[[Scene], Awaitable[T]], seed: str) -> T:
     async def main() -> T:
         cluster = SimCluster(Chance(seed), nodes=9, groups=2, placement=PLACEMENT, nshards=NSHARDS)
         await cluster.start()
@@ -118,7 +118,7 @@ def told(story: Callable[[Scene], Awaitable[T]], seed: str) -> T:
         scene = Scene(cluster, clerk, witness, admin, ShardId(0), ShardId(NSHARDS - 1))
         with cluster.oracle.watching():
             result = await story(scene)
-            await rest(cluster)
+            await check_no_leftovers(cluster)
         cluster.observer.finish()
         await clerk.close()  # an isolated client would start another frame while the loop ends
         return result
@@ -126,7 +126,7 @@ def told(story: Callable[[Scene], Awaitable[T]], seed: str) -> T:
     return run(main(), seed=seed)
 
 
-async def rest(cluster: SimCluster) -> None:
+async def check_no_leftovers(cluster: SimCluster) -> None:
     """Check that no transaction state is left, regardless of which process crashed (X6)."""
     loop = asyncio.get_running_loop()
     until = loop.time() + SOON_SECONDS
@@ -167,7 +167,7 @@ def test_transaction_is_atomic_with_a_crash_after_any_step(step: str, who: str) 
         for node in dead:
             await node.start()
 
-    told(story, f"{who} dies after {step}")
+    run_scenario(story, f"{who} dies after {step}")
 
 
 @pytest.mark.slow
@@ -182,7 +182,7 @@ def test_client_continues_after_long_partition(step: str, patience: float) -> No
         await scene.after(step)
         nodes = [node.address for node in cluster.nodes.values()]
         cluster.network.isolate(Address("client1"), nodes)
-        await rest(cluster)
+        await check_no_leftovers(cluster)
         await asyncio.sleep(30.0)
         cluster.network.heal()
 
@@ -195,7 +195,7 @@ def test_client_continues_after_long_partition(step: str, patience: float) -> No
         balances = [int(await scene.witness.get(key) or b"0") for key in (FROM, TO)]
         assert balances == ([40, 160] if before else [70, 130])
 
-    told(story, f"away after {step}, {patience}")
+    run_scenario(story, f"away after {step}, {patience}")
 
 
 @pytest.mark.slow
@@ -215,7 +215,7 @@ def test_transaction_commits_after_both_leaders_pause(step: str) -> None:
         assert await transferring is True
         assert await scene.found()
 
-    told(story, f"both still after {step}")
+    run_scenario(story, f"both still after {step}")
 
 
 @pytest.mark.slow
@@ -240,7 +240,7 @@ def test_prepared_shard_moves_twice_ending_at_coordinator_group() -> None:
 
         assert await transferring in (None, done)
 
-    told(story, "a part moves twice")
+    run_scenario(story, "a part moves twice")
 
 
 @pytest.mark.slow
@@ -265,7 +265,7 @@ def test_keys_stay_locked_only_while_coordinator_lacks_quorum() -> None:
 
         assert await transferring is not True
 
-    told(story, "a home without majority")
+    run_scenario(story, "a home without majority")
 
 
 def test_outcome_unknown_error_names_the_nodes_to_start(
@@ -291,7 +291,7 @@ def test_outcome_unknown_error_names_the_nodes_to_start(
             await node.start()
         await scene.found()
 
-    told(story, "which nodes to start")
+    run_scenario(story, "which nodes to start")
 
 
 def test_coordinator_keeps_outcome_until_participant_finishes() -> None:
@@ -314,7 +314,7 @@ def test_coordinator_keeps_outcome_until_participant_finishes() -> None:
 
         assert await transferring is not True
 
-    told(story, "a home that remembers")
+    run_scenario(story, "a home that remembers")
 
 
 @pytest.mark.slow
@@ -342,7 +342,7 @@ def test_single_group_transaction_applies_once_as_shards_split() -> None:
         network.heal()
         assert await scene.found()
 
-    told(story, "shards part")
+    run_scenario(story, "shards part")
 
 
 def test_transaction_is_not_repeated_after_session_expiry() -> None:
@@ -354,7 +354,7 @@ def test_transaction_is_not_repeated_after_session_expiry() -> None:
         await scene.after("commit")
         homes = [cluster.nodes[name].address for name in PLACEMENT[TWO]]
         cluster.network.isolate(Address("client1"), homes)
-        await rest(cluster)
+        await check_no_leftovers(cluster)
         leader = scene.leader(TWO)
         assert leader.assembly is not None
         server = leader.assembly.groups[TWO].server
@@ -367,7 +367,7 @@ def test_transaction_is_not_repeated_after_session_expiry() -> None:
         assert await transferring is None
         assert await scene.found()
 
-    told(story, "a session is over")
+    run_scenario(story, "a session is over")
 
 
 def test_replayed_frames_have_no_effect_after_completion() -> None:
@@ -390,7 +390,7 @@ def test_replayed_frames_have_no_effect_after_completion() -> None:
 
         assert await scene.found()
 
-    told(story, "all frames again")
+    run_scenario(story, "all frames again")
 
 
 @pytest.mark.slow
@@ -412,7 +412,7 @@ def test_migrating_coordinator_decides_exactly_once() -> None:
         sums = [int(await scene.witness.get(key) or b"0") for key in (FROM, TO)]
         assert sums == [100 - 20 * moves, 100 + 20 * moves]
 
-    told(story, "a home that freezes")
+    run_scenario(story, "a home that freezes")
 
 
 @pytest.mark.slow
@@ -435,4 +435,4 @@ def test_full_coordinator_accepts_more_after_leader_cleanup(
         assert scene.cluster.observer.probes["home with all its outcomes open"]
         assert 2.0 < loop.time() - began < 10.0
 
-    told(story, "a home that is full")
+    run_scenario(story, "a home that is full")

@@ -211,7 +211,7 @@ def test_checker_detects_non_serializable_history(
 # Older nodes, and keys in several groups
 
 
-def told(
+def run_scenario(
     story: Callable[[SimCluster, Clerk], Awaitable[T]],
     *,
     groups: int = 1,
@@ -259,7 +259,7 @@ def test_an_older_node_holds_transactions_back_until_its_upgrade(leads: bool) ->
         assert await waiting == 1
         assert loop.time() - began < 1.0
 
-    told(story, before_join=downgrade)
+    run_scenario(story, before_join=downgrade)
 
 
 def test_a_session_sees_its_transactions_on_any_replica() -> None:
@@ -274,7 +274,7 @@ def test_a_session_sees_its_transactions_on_any_replica() -> None:
                 row = await clerk.get(key, consistency="stale", max_age=60.0, session=seen)
                 assert row == b"%d" % number
 
-    told(story)
+    run_scenario(story)
 
 
 def test_level_2_node_blocks_only_cross_group_transactions() -> None:
@@ -303,7 +303,7 @@ def test_level_2_node_blocks_only_cross_group_transactions() -> None:
         await clerk.batch([Put(key, b"5") for key in keys])
         assert (await clerk.txn([], [Add(key) for key in keys])).numbers == (6,) * len(keys)
 
-    told(story, groups=2, before_join=downgrade)
+    run_scenario(story, groups=2, before_join=downgrade)
 
 
 @pytest.mark.slow
@@ -331,7 +331,7 @@ def test_shards_leave_for_a_new_group_although_a_node_is_down() -> None:
                 await asyncio.sleep(0.1)
         assert [await clerk.add(key) for key in keys] == [2] * len(keys)
 
-    told(story, groups=3)
+    run_scenario(story, groups=3)
 
 
 def test_stalled_downgrade_marker_write_does_not_block_shutdown(

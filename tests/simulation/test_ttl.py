@@ -33,7 +33,7 @@ ONE, TWO = GroupId(1), GroupId(2)
 FAULTS = ("jump", "loss", "delay", "partition", "crash", "kill", "pause", "isolate", "power-cut")
 
 
-async def begun(chance: Chance, *, nodes: int = 5) -> tuple[TtlCluster, ControllerClient]:
+async def start_cluster(chance: Chance, *, nodes: int = 5) -> tuple[TtlCluster, ControllerClient]:
     cluster = TtlCluster(chance, nodes=nodes, groups=2, nshards=6)
     await cluster.start()
     _, admin = cluster.client()
@@ -42,7 +42,7 @@ async def begun(chance: Chance, *, nodes: int = 5) -> tuple[TtlCluster, Controll
     return cluster, admin
 
 
-def visited(
+def run_ttl_workload(
     seed: int, *, faults: tuple[str, ...] = FAULTS, seconds: float = 40.0, moves: bool = True
 ) -> Mapping[str, float]:
     """Create and expire keys with a TTL under faults, while shards move.
@@ -52,7 +52,7 @@ def visited(
 
     async def main() -> Mapping[str, float]:
         chance = Chance(f"lifetimes {seed}")
-        cluster, admin = await begun(chance)
+        cluster, admin = await start_cluster(chance)
         clerks = [cluster.client()[0] for _ in range(4)]
         guests = TtlWorkload(clerks, chance.rng("guests"))
         nemesis = Nemesis(
@@ -79,14 +79,14 @@ def visited(
 
 @pytest.mark.parametrize("seed", some(range(12)))
 def test_keys_expire_eventually_and_never_early(seed: int) -> None:
-    seen = visited(seed)
+    seen = run_ttl_workload(seed)
 
     assert seen["key ended"] > 0
 
 
 @pytest.mark.release
 def test_keys_expire_within_two_seconds_with_stable_leader() -> None:
-    seen = visited(1, faults=(), seconds=30.0, moves=False)
+    seen = run_ttl_workload(1, faults=(), seconds=30.0, moves=False)
 
     assert seen["key ended"] > 10
     assert 0 <= seen["median"] <= seen["late"] < 2
@@ -133,14 +133,14 @@ def test_checker_detects_injected_ttl_bugs(
     bug(monkeypatch)
 
     with pytest.raises(Unhandled, match=f"{invariant}: "):
-        visited(0, faults=(), seconds=15.0, moves=False)
+        run_ttl_workload(0, faults=(), seconds=15.0, moves=False)
 
 
-def lived(story: Callable[[TtlCluster, Clerk], Coroutine[Any, Any, None]]) -> None:
+def run_scenario(story: Callable[[TtlCluster, Clerk], Coroutine[Any, Any, None]]) -> None:
     """Run a scenario with one client. No background load updates the groups' clocks."""
 
     async def main() -> None:
-        cluster, _ = await begun(Chance("story"))
+        cluster, _ = await start_cluster(Chance("story"))
         clerk, _ = cluster.client()
         with cluster.checker.watching():
             await story(cluster, clerk)
@@ -168,11 +168,11 @@ def silent_renewals(patch: pytest.MonkeyPatch) -> None:
 
 
 def test_renewal_without_timestamp_breaks_k1(monkeypatch: pytest.MonkeyPatch) -> None:
-    lived(renews_late)
+    run_scenario(renews_late)
     silent_renewals(monkeypatch)
 
     with pytest.raises(Unhandled, match="K1: "):
-        lived(renews_late)
+        run_scenario(renews_late)
 
 
 async def followers_run_ahead(cluster: TtlCluster, clerk: Clerk) -> tuple[GroupId, SimNode]:
@@ -215,11 +215,11 @@ def careless_anchors(patch: pytest.MonkeyPatch) -> None:
 
 
 def test_clock_anchor_not_reset_by_log_breaks_k1(monkeypatch: pytest.MonkeyPatch) -> None:
-    lived(loses_its_leader)
+    run_scenario(loses_its_leader)
     careless_anchors(monkeypatch)
 
     with pytest.raises(Unhandled, match="K1: "):
-        lived(loses_its_leader)
+        run_scenario(loses_its_leader)
 
 
 # K7: a live client keeps its leases
@@ -242,7 +242,7 @@ def outlives_ten_minutes() -> bool:
     """
 
     async def main() -> bool:
-        cluster, _ = await begun(Chance("ten minutes"))
+        cluster, _ = await start_cluster(Chance("ten minutes"))
         lease = await leased(cluster, 10.0)
         for one, other in combinations(cluster.nodes.values(), 2):
             cluster.network.cut(one.address, other.address)
@@ -271,12 +271,12 @@ def test_lease_expires_in_outage_without_grace_period(monkeypatch: pytest.Monkey
     assert not outlives_ten_minutes()
 
 
-def kept(seed: int, seconds: float = 40.0) -> bool:
+def keeps_leases(seed: int, seconds: float = 40.0) -> bool:
     """Return whether a client keeps its leases under faults."""
 
     async def main() -> bool:
         chance = Chance(f"leases {seed}")
-        cluster, admin = await begun(chance)
+        cluster, admin = await start_cluster(chance)
         lease = await leased(cluster, 5.0)
         nemesis = Nemesis(
             cluster, ["jump", "crash", "kill", "pause", "pause-all", "power-cut"],
@@ -300,12 +300,12 @@ def kept(seed: int, seconds: float = 40.0) -> bool:
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(8)))
 def test_client_that_keeps_renewing_keeps_its_leases(seed: int) -> None:
-    assert kept(seed)
+    assert keeps_leases(seed)
 
 
 def test_ttl_query_never_returns_an_expired_key() -> None:
     async def main() -> None:
-        cluster, _ = await begun(Chance("exact"))
+        cluster, _ = await start_cluster(Chance("exact"))
         clerk, _ = cluster.client()
         await asyncio.sleep(10.0)  # wait out the grace period
         for number in range(30):
@@ -330,7 +330,7 @@ def test_slow_disk_does_not_delay_mass_expiry() -> None:
     """
 
     async def main() -> None:
-        cluster, _ = await begun(Chance("slow disk"), nodes=3)
+        cluster, _ = await start_cluster(Chance("slow disk"), nodes=3)
         clerk = cluster.client()[0]
         keys = [b"{many}%d" % number for number in range(5_000)]
         loop = asyncio.get_running_loop()
@@ -380,8 +380,8 @@ def tells_before_its_barrier(patch: pytest.MonkeyPatch) -> None:
 def test_leader_advancing_time_before_read_barrier_breaks_k1(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    lived(leads_before_it_knows)
+    run_scenario(leads_before_it_knows)
     tells_before_its_barrier(monkeypatch)
 
     with pytest.raises(Unhandled, match="K1: "):
-        lived(leads_before_it_knows)
+        run_scenario(leads_before_it_knows)

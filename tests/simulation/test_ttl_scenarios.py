@@ -21,7 +21,7 @@ from shardkv.types import KEEP, Put
 from simulator.node import SimNode
 from simulator.observer import InvariantBroken
 from simulator.ttl_checker import TtlCluster
-from tests.simulation.test_ttl import ONE, TWO, lived
+from tests.simulation.test_ttl import ONE, TWO, run_scenario
 from tests.support.seeds import some
 
 Story = Callable[[TtlCluster, Clerk], Coroutine[Any, Any, None]]
@@ -183,7 +183,7 @@ async def all_start_anew(cluster: TtlCluster, clerk: Clerk) -> None:
     ),
 )
 def test_keys_expire_on_time(story: Story) -> None:
-    lived(story)
+    run_scenario(story)
 
 
 @pytest.mark.slow
@@ -237,4 +237,4 @@ def test_a_key_that_is_due_after_a_move_can_still_be_renewed() -> None:
         await asyncio.sleep(3.5)
         assert not await clerk.renew({b"k": version})
 
-    lived(story)
+    run_scenario(story)

@@ -20,7 +20,7 @@ from shardkv.protocol.usage import HOT, SCAN, ScanOptions, ScanReply, ScanReques
 from shardkv.server import shard_sizes, size_scan
 from simulator.node import SimNode
 from tests.support.http import World, series, with_world
-from tests.support.limited_users import SHARDS, Judged, shard_of, with_users
+from tests.support.limited_users import SHARDS, AuthorizedCluster, shard_of, with_users
 from tests.support.seeds import some
 from tests.support.users import READER, WATCHER
 
@@ -86,7 +86,7 @@ def test_a_scan_is_exact_while_shards_move_and_a_leader_dies(
     model = {b"p%d/%d" % (n % 5, n): bytes(rng.randrange(300)) for n in range(300)}
     sizes = {key: len(key) + len(value) for key, value in model.items()}
 
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         cluster = world.cluster
         await world.ops.put_many(model)
 
@@ -117,7 +117,7 @@ def test_prefix_overflow_keeps_largest_and_reports_error_bound(
 ) -> None:
     monkeypatch.setattr(usage, "PREFIXES_MAX", 16)
 
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         await world.ops.put_many({f"{n:03}/k": "v" for n in range(100)})
         await world.ops.put_many({f"big/{n:02}": bytes(94) for n in range(20)})
         report = await world.ops.usage(limit=100)
@@ -132,7 +132,7 @@ def test_prefix_overflow_keeps_largest_and_reports_error_bound(
 def test_a_step_is_bounded_and_sends_no_values(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(size_scan, "STEP_BYTES_MAX", 25_000)
 
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         await world.ops.put_many({f"web/{{a}}{n}": bytes(10_000) for n in range(5)})
         shard = shard_of(b"{a}")
         gid, to = world.leader_of(shard)
@@ -151,7 +151,7 @@ def test_a_step_is_bounded_and_sends_no_values(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_key_names_need_permission_to_list_the_prefix() -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         for _ in range(3):
             await world.ops.put_many({"web/a": "1", "other/secret": "1"})
         reader, watcher = world.clerk(READER), world.clerk(WATCHER)
@@ -168,7 +168,7 @@ def test_key_names_need_permission_to_list_the_prefix() -> None:
 
 
 def test_older_nodes_give_a_partial_result_or_a_clear_error() -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         await world.ops.put("k", "v")
         *older, last = world.cluster.nodes.values()
         for node in older:
@@ -186,7 +186,7 @@ def test_older_nodes_give_a_partial_result_or_a_clear_error() -> None:
 
 
 def test_without_a_quorum_a_scan_fails_and_traffic_is_partial() -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         await world.ops.put("k", "v")
         await world.ops.hot()
         for node in [*world.cluster.nodes.values()][:2]:
@@ -200,7 +200,7 @@ def test_without_a_quorum_a_scan_fails_and_traffic_is_partial() -> None:
 
 @pytest.mark.slow
 def test_rates_stay_right_when_a_shard_moves() -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         kv, shard = world.ops, shard_of(b"{a}1")
 
         async def move() -> None:

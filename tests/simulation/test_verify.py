@@ -58,7 +58,7 @@ def held(cluster: SimCluster, gid: GroupId, *, leads: bool = False) -> tuple[str
     raise AssertionError(f"no such replica of group {gid}")
 
 
-def spoil(
+def corrupt_replica(
     replica: Replica, key: bytes, shard: int, row: bytes | None = encode_row(1, b"strange")
 ) -> None:
     """Simulate corruption of one replica by adding a row that no log entry wrote."""
@@ -139,7 +139,7 @@ def test_divergent_replica_is_rebuilt_automatically(leads: bool) -> None:
 
         async with writing(clerk, 1.0):
             await asyncio.sleep(1)
-            spoil(replica, b"k", 3)
+            corrupt_replica(replica, b"k", 3)
             await until(lambda: replica.stop_reason, 60, f"{node} stops")
             assert replica.stop_reason is not None
             assert replica.stop_reason.startswith(DIVERGED_REASON)
@@ -167,7 +167,7 @@ def test_divergent_replica_keeps_data_while_needed_for_quorum() -> None:
             one for one, other in cluster.replicas()
             if other.gid == G1 and other is not replica and not other.is_leader
         ]  # fmt: skip
-        spoil(replica, b"k", 3)
+        corrupt_replica(replica, b"k", 3)
         await until(lambda: replica.stop_reason, 60, f"{node} stops")
         lost.crash()
 
@@ -196,7 +196,7 @@ def test_divergence_is_only_reported_when_repair_is_unavailable(replicas: int, h
         inspectors = inspecting(cluster, heal=heal)
         _, replica = held(cluster, G1)
 
-        spoil(replica, b"k", 3)
+        corrupt_replica(replica, b"k", 3)
         await until(lambda: any(one.warnings for one in inspectors), 60, "a warning")
         await asyncio.sleep(30)
 
@@ -237,7 +237,7 @@ def test_divergent_replica_and_shard_are_reported() -> None:
         node, replica = held(cluster, G1)
         async with writing(clerk):
             await asyncio.sleep(1)
-            spoil(replica, b"k", 3)
+            corrupt_replica(replica, b"k", 3)
             found = await run_verifier(cluster, G1)
 
         assert found.verdict.divergent == (DivergentReplica(node, (3,)),)
@@ -251,7 +251,7 @@ def test_simulator_detects_divergent_replica() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         _, replica = held(cluster, G1)
         assert await compare_replicas(cluster, G1)
-        spoil(replica, b"k", 3)
+        corrupt_replica(replica, b"k", 3)
 
         await compare_replicas(cluster, G1)
 
@@ -265,14 +265,14 @@ def test_warning_clears_soon_after_divergence_is_repaired() -> None:
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         _, replica = held(cluster, G1)
-        spoil(replica, b"k", 3)
+        corrupt_replica(replica, b"k", 3)
         inspectors = inspecting(cluster, heal=False, round_seconds=24 * 3600.0)
         leader, leading = held(cluster, G1, leads=True)
         inspector = inspectors[list(cluster.nodes).index(leader)]
         await inspector._scrub(G1, leading, (3,))
         assert inspector.warnings
 
-        spoil(replica, b"k", 3, row=None)
+        corrupt_replica(replica, b"k", 3, row=None)
         await until(lambda: not inspector.warnings, 2 * RECHECK_SECONDS, "no warning")
         await asyncio.gather(*(one.close() for one in inspectors))
 
@@ -282,7 +282,7 @@ def test_warning_clears_soon_after_divergence_is_repaired() -> None:
 def test_divergence_between_two_replicas_is_undecided() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         _, replica = held(cluster, G1)
-        spoil(replica, b"k", 3)
+        corrupt_replica(replica, b"k", 3)
 
         found = await run_verifier(cluster, G1)
 

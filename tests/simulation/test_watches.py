@@ -45,7 +45,7 @@ def on_a_cluster(
     run(main(), seed=seed)
 
 
-async def told(watch: Watch, count: int, seconds: float = 30) -> dict[bytes, bytes | None]:
+async def next_changes(watch: Watch, count: int, seconds: float = 30) -> dict[bytes, bytes | None]:
     """Return the contents of the next `count` changes."""
     found: dict[bytes, bytes | None] = {}
     async with asyncio.timeout(seconds):
@@ -69,7 +69,7 @@ def test_watch_reports_changes_under_its_prefix() -> None:
         await kv.delete("config/old")
 
         expected = {b"config/%d" % n: b"%d" % n for n in range(20)} | {b"config/old": None}
-        assert await told(watch, 21) == expected
+        assert await next_changes(watch, 21) == expected
 
     on_a_cluster(story)
 
@@ -80,7 +80,7 @@ def test_watch_with_existing_starts_with_current_keys() -> None:
             await kv.put(f"a{number}", "x")
         watch = await kv.watch("a", existing=True)
 
-        assert len(await told(watch, 30)) == 30
+        assert len(await next_changes(watch, 30)) == 30
         await kv.put("a1", "y")
         assert await anext(watch) == Change(b"a1", b"y", (await kv.get_row("a1")).version)
 
@@ -93,7 +93,7 @@ def test_single_key_watch_ignores_other_keys() -> None:
         await kv.put("boss 2", "x")
         await kv.put("boss", "n1")
 
-        assert await told(watch, 1) == {b"boss": b"n1"}
+        assert await next_changes(watch, 1) == {b"boss": b"n1"}
 
     on_a_cluster(story)
 
@@ -107,7 +107,7 @@ def test_change_is_delivered_immediately() -> None:
         loop = asyncio.get_running_loop()
         await kv.put("a", "1")
         begun = loop.time()
-        await told(watch, 1)
+        await next_changes(watch, 1)
 
         assert loop.time() - begun < 0.05
 
@@ -168,7 +168,7 @@ def test_changes_being_read_are_delivered_when_shards_arrive(
         await asyncio.sleep(1)
         await controller.leave([leaves])
 
-        assert await told(watch, len(expected), seconds=60) == expected
+        assert await next_changes(watch, len(expected), seconds=60) == expected
         await kv.close()
         await controller.close()
 
@@ -183,13 +183,13 @@ def test_identical_watches_share_one_poll() -> None:
         watches = [await kv.watch("a") for _ in range(50)]
         await kv.put("a", "0")
         for watch in watches:
-            await told(watch, 1)
+            await next_changes(watch, 1)
         calls = cluster.network.counts.calls
         for number in range(10):
             await kv.put(f"a{number}", "1")
             await watches.pop().aclose()
             for watch in watches:
-                assert await told(watch, 1) == {b"a%d" % number: b"1"}
+                assert await next_changes(watch, 1) == {b"a%d" % number: b"1"}
 
         assert cluster.network.counts.calls - calls < 10 * len(watches) / 5
 
@@ -209,7 +209,7 @@ def test_closed_watches_use_bounded_leader_memory(monkeypatch: pytest.MonkeyPatc
         services = [node.assembly.change_feed for node in cluster.nodes.values() if node.assembly]
         assert max(len(each._replies) for s in services for each in s._feeds.values()) <= 10
         await kv.put("last", "1")
-        assert await told(last, 1, seconds=1) == {b"last": b"1"}
+        assert await next_changes(last, 1, seconds=1) == {b"last": b"1"}
 
     on_a_cluster(story)
 
@@ -298,7 +298,7 @@ def test_only_long_polls_are_coalesced() -> None:
 def test_closing_the_store_ends_its_watches() -> None:
     async def story(_: SimCluster, kv: Clerk) -> None:
         watch = await kv.watch("a")
-        waiting = asyncio.get_running_loop().create_task(told(watch, 1))
+        waiting = asyncio.get_running_loop().create_task(next_changes(watch, 1))
         await asyncio.sleep(1)
         await kv.close()
 
@@ -319,13 +319,13 @@ def test_abandoned_watch_stops_polling() -> None:
     async def story(cluster: SimCluster, kv: Clerk) -> None:
         async with kv.watch("a") as watch:
             await kv.put("a", "1")
-            await told(watch, 1)
+            await next_changes(watch, 1)
         assert [change async for change in watch] == []
         await kv.put("a", "2")
         async for change in kv.watch("a", existing=True):
             assert change.value == b"2"
             break
-        waiting = asyncio.get_running_loop().create_task(told(await kv.watch("a"), 1))
+        waiting = asyncio.get_running_loop().create_task(next_changes(await kv.watch("a"), 1))
         await asyncio.sleep(1)
         assert tasks_of_watches() > 0
         waiting.cancel()
@@ -387,7 +387,7 @@ def test_reelected_leader_resets_change_history_after_snapshot() -> None:
         await controller.join([cluster.joining(gid)])
         watch = await kv.watch("a")
         await writer.put("a0", "first")
-        assert await told(watch, 1) == {b"a0": b"first"}
+        assert await next_changes(watch, 1) == {b"a0": b"first"}
         await asyncio.sleep(20)
         first, nodes = cluster.leader(gid), [node.address for node in cluster.nodes.values()]
         assert first is not None
@@ -404,7 +404,7 @@ def test_reelected_leader_resets_change_history_after_snapshot() -> None:
         await led_by(cluster, gid, first)
         cluster.network.heal()
 
-        assert await told(watch, 40) == {b"a%d" % number: b"second" for number in range(40)}
+        assert await next_changes(watch, 40) == {b"a%d" % number: b"second" for number in range(40)}
         await kv.close()
 
     run(main(), seed=1)
@@ -429,9 +429,9 @@ def test_watch_follows_shard_move_immediately() -> None:
             await asyncio.sleep(2)
             for key, watch in zip(keys, followed, strict=True):
                 await other.put(key, b"%d" % gid, timeout=30)
-                assert await told(watch, 1, seconds=0.1) == {key: b"%d" % gid}
+                assert await next_changes(watch, 1, seconds=0.1) == {key: b"%d" % gid}
                 await other.delete(key)
-                await told(watch, 1)
+                await next_changes(watch, 1)
             await controller.join([cluster.joining(gid)])
         for each in (kv, controller, other, others):
             await each.close()
@@ -458,7 +458,7 @@ def test_migrating_shard_is_watched_at_its_source() -> None:
         await asyncio.gather(*[kv.put(key, value, timeout=30) for key, value in keys.items()])
         assert cluster.machines(one)[0].migrating
 
-        assert await told(watch, len(keys), seconds=1) == keys
+        assert await next_changes(watch, len(keys), seconds=1) == keys
         for name in placement[two]:
             await cluster.nodes[name].start()
         await kv.close()
@@ -475,6 +475,6 @@ def test_coalesced_changes_use_no_buffer_space(monkeypatch: pytest.MonkeyPatch) 
             await kv.put("a", b"%030d" % number)
             await asyncio.sleep(0.1)
 
-        assert await told(watch, 1) == {b"a": b"%030d" % 19}
+        assert await next_changes(watch, 1) == {b"a": b"%030d" % 19}
 
     on_a_cluster(story)

@@ -66,7 +66,7 @@ class World:
         raise AssertionError("it did not come true in time")
 
 
-def told(story: Story[T], *, nodes: int = 3, groups: int = 1) -> T:
+def run_scenario(story: Story[T], *, nodes: int = 3, groups: int = 1) -> T:
     async def main() -> T:
         cluster = SimCluster(Chance("reads"), nodes=nodes, groups=groups)
         clerk, admin = await cluster.bootstrap()
@@ -88,7 +88,7 @@ def test_spread_reads_are_fresh_and_served_by_followers() -> None:
             assert await world.clerk.get(KEY, consistency="spread") == b"%d" % number
         return world.cluster.observer.probes["read confirmed on a follower"]
 
-    assert told(story) >= 15, "two of three replicas are followers"
+    assert run_scenario(story) >= 15, "two of three replicas are followers"
 
 
 def test_a_spread_read_after_a_write_does_not_wait_for_the_next_heartbeat() -> None:
@@ -103,7 +103,7 @@ def test_a_spread_read_after_a_write_does_not_wait_for_the_next_heartbeat() -> N
             longest = max(longest, loop.time() - began)
         return longest
 
-    assert told(story) < 0.05
+    assert run_scenario(story) < 0.05
 
 
 def test_a_follower_without_its_leader_answers_no_linearizable_read() -> None:
@@ -122,7 +122,7 @@ def test_a_follower_without_its_leader_answers_no_linearizable_read() -> None:
         with pytest.raises(RaftError):
             await follower.host.replicas[ONE].read_barrier()
 
-    told(story)
+    run_scenario(story)
 
 
 def test_concurrent_follower_reads_share_one_read_index() -> None:
@@ -134,7 +134,7 @@ def test_concurrent_follower_reads_share_one_read_index() -> None:
         await asyncio.gather(*[replica.read_barrier() for _ in range(300)])
         return replica.reads._context_counter - before
 
-    assert told(story) <= 2, "at most one periodic request may fall in between"
+    assert run_scenario(story) <= 2, "at most one periodic request may fall in between"
 
 
 # Stale reads
@@ -191,7 +191,7 @@ def test_leaderless_stale_read_is_served_only_within_max_age() -> None:
         with pytest.raises(Unavailable):
             await world.clerk.get(KEY, consistency="spread", timeout=2.0)
 
-    told(story)
+    run_scenario(story)
 
 
 def test_new_client_serves_stale_reads_without_controller() -> None:
@@ -208,7 +208,7 @@ def test_new_client_serves_stale_reads_without_controller() -> None:
         rows = another.list(consistency="stale", max_age=30.0)
         assert [row.key async for row in rows] == [KEY, b"warm"]
 
-    told(story)
+    run_scenario(story)
 
 
 def test_a_replica_that_was_restarted_does_not_know_its_age() -> None:
@@ -221,7 +221,7 @@ def test_a_replica_that_was_restarted_does_not_know_its_age() -> None:
         with pytest.raises(TooStale, match="no replica knows how stale it is"):
             await world.clerk.get(KEY, consistency="stale", max_age=60.0)
 
-    told(story)
+    run_scenario(story)
 
 
 def test_fresh_replica_serves_stale_read_without_leader_contact() -> None:
@@ -237,7 +237,7 @@ def test_fresh_replica_serves_stale_read_without_leader_contact() -> None:
         assert [replica.reads.in_flight for replica in followers] == before
         return [world.cluster.observer.probes["read confirmed on a follower"] - rounds]
 
-    assert told(story) == [0]
+    assert run_scenario(story) == [0]
 
 
 def test_max_age_zero_is_linearizable() -> None:
@@ -247,7 +247,7 @@ def test_max_age_zero_is_linearizable() -> None:
             value = await world.clerk.get(KEY, consistency="stale", max_age=0)
             assert value == b"%d" % number
 
-    told(story)
+    run_scenario(story)
 
 
 # Sessions
@@ -274,7 +274,7 @@ def test_stale_read_sees_own_write_only_with_a_session() -> None:
         }
         return plain, own
 
-    plain, own = told(story)
+    plain, own = run_scenario(story)
 
     assert plain == {b"old", b"new"}, "a read without a session must see both values"
     assert own == {b"new"}
@@ -291,7 +291,7 @@ def test_a_token_carries_a_session_to_another_process() -> None:
             row = await other.get_row(KEY, consistency="stale", max_age=60, session=later)
             assert row == Row(b"new", Version(2))
 
-    told(story)
+    run_scenario(story)
 
 
 def test_session_reads_are_monotonic() -> None:
@@ -306,7 +306,7 @@ def test_session_reads_are_monotonic() -> None:
         assert seen.count(b"new") > 0
         assert b"old" not in seen[seen.index(b"new") :]
 
-    told(story)
+    run_scenario(story)
 
 
 @pytest.mark.slow
@@ -332,7 +332,7 @@ def test_a_token_survives_the_shards_moves() -> None:
                     assert row.value == b"value", (gid, number)
             await clerk.get(KEY, consistency="stale", session=session)
 
-    told(story, nodes=6, groups=2)
+    run_scenario(story, nodes=6, groups=2)
 
 
 # Lists
@@ -358,7 +358,7 @@ def test_a_list_is_in_order_over_all_shards(consistency: str) -> None:
         some = [row.key async for row in world.clerk.list(b"key 01", after=b"key 01234", limit=3)]
         assert some == keys[1235:1238]
 
-    told(story, nodes=6, groups=3)
+    run_scenario(story, nodes=6, groups=3)
 
 
 @pytest.mark.slow
@@ -373,7 +373,7 @@ def test_listing_continues_while_shards_move() -> None:
                 await world.admin.move(ShardId(shard), GroupId(shard % 3 + 1))
         assert listed == keys
 
-    told(story, nodes=6, groups=3)
+    run_scenario(story, nodes=6, groups=3)
 
 
 def test_page_token_survives_move_and_is_bound_to_its_listing() -> None:
@@ -406,7 +406,7 @@ def test_page_token_survives_move_and_is_bound_to_its_listing() -> None:
         with pytest.raises(InvalidArgument, match="different listing"):
             await clerk.list_page(b"key", token=first.token)
 
-    told(story, nodes=6, groups=2)
+    run_scenario(story, nodes=6, groups=2)
 
 
 @pytest.mark.slow
@@ -422,7 +422,7 @@ def test_page_is_limited_to_1000_rows_or_1_mib() -> None:
         rows = [row async for row in clerk.list(b"large ", values=True)]
         assert [len(row.value or b"") for row in rows] == [400_000] * 5
 
-    told(story)
+    run_scenario(story)
 
 
 def test_prefix_with_hash_tag_queries_one_shard() -> None:
@@ -442,7 +442,7 @@ def test_prefix_with_hash_tag_queries_one_shard() -> None:
         assert rows == [b"{tag}%d" % number for number in range(5)]
         return asked
 
-    asked = told(story, nodes=6, groups=3)
+    asked = run_scenario(story, nodes=6, groups=3)
     assert len(asked) == 1
     assert asked[0] < 60, "one shard, not twelve"
 
@@ -458,7 +458,7 @@ def test_listing_without_matches_is_empty(prefix: bytes, after: bytes | None) ->
         await fill(world.clerk, 100)
         return [row.key async for row in world.clerk.list(prefix, after=after)]
 
-    assert told(story) == []
+    assert run_scenario(story) == []
 
 
 def test_keys_of_any_bytes_are_listed_exactly() -> None:
@@ -470,7 +470,7 @@ def test_keys_of_any_bytes_are_listed_exactly() -> None:
         await world.clerk.delete(b"warm")
         return [row.key async for row in world.clerk.list()]
 
-    assert told(story) == sorted(keys)
+    assert run_scenario(story) == sorted(keys)
 
 
 # Safeguard H11
@@ -509,7 +509,7 @@ def test_heartbeat_reply_for_one_group_confirms_no_other() -> None:
         with pytest.raises((NotLeader, RaftError)):
             await asyncio.wait_for(old.host.replicas[TWO].read_barrier(), 3.0)
 
-    told(story, nodes=3, groups=2)
+    run_scenario(story, nodes=3, groups=2)
 
 
 def _drop(node: SimNode, gid: GroupId, other: SimNode) -> None:
@@ -545,7 +545,7 @@ def test_an_absent_key_is_absent_everywhere() -> None:
             for consistency in ("linearizable", "spread", "stale")
         }
 
-    assert told(story) == {ABSENT}
+    assert run_scenario(story) == {ABSENT}
 
 
 def test_rejected_write_advances_its_session() -> None:
@@ -563,7 +563,7 @@ def test_rejected_write_advances_its_session() -> None:
             row = await other.get_row(KEY, consistency="stale", session=other.session(str(session)))
             assert row.version == newest
 
-    told(story)
+    run_scenario(story)
 
 
 def test_session_listing_works_during_and_after_shard_move(
@@ -594,4 +594,4 @@ def test_session_listing_works_during_and_after_shard_move(
         await world.clerk.put(KEY, b"4", session=session)
         assert await listed(late) == [KEY]
 
-    told(story, nodes=6, groups=2)
+    run_scenario(story, nodes=6, groups=2)

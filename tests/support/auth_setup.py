@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.support.processes import Cluster, Ended
+from tests.support.processes import Cluster, ProgramResult
 
 
 def protect(cluster: Cluster, *, keep_keys: bool = False, **env: str) -> Path:
@@ -25,7 +25,7 @@ def add_user(cluster: Cluster, name: str, *rights: str, **env: str) -> Path:
     return file
 
 
-def as_ops(cluster: Cluster, *words: str, stdin: bytes = b"", **env: str) -> Ended:
+def as_ops(cluster: Cluster, *words: str, stdin: bytes = b"", **env: str) -> ProgramResult:
     """Run a command as the operator. It must succeed."""
     if cluster.token is not None:
         env = {"SHARDKV_TOKEN_FILE": str(cluster.token), **env}

@@ -17,7 +17,7 @@ from simulator.linearizability import check_list, check_register
 from tests.support import blocking_worker
 from tests.support.blocking_worker import ROLES, Call
 from tests.support.processes import ROOT, environment
-from tests.support.timeouts import Patience
+from tests.support.timeouts import PollingTimeout
 
 PATIENCE_SECONDS = 60.0
 HAPPENED = {"ok": True, "failed": False, "mismatch": False, "unknown": None, "interrupted": None}
@@ -51,12 +51,12 @@ class BlockingLoad:
 
     async def progress(self, count: int) -> None:
         """Wait until every worker has completed `count` more calls successfully."""
-        since, patience = monotonic(), Patience(PATIENCE_SECONDS)
+        since, patience = monotonic(), PollingTimeout(PATIENCE_SECONDS)
         for role, worker in self._workers.items():
             calls, start = self.calls[role], len(self.calls[role])
             while sum(c.outcome == "ok" and c.began > since for c in calls[start:]) < count:
                 assert worker.poll() is None, self._errors(role)
-                if patience.ended():
+                if patience.has_expired():
                     self._fail_with_stacks(role)
                 await asyncio.sleep(0.02)
                 self._read(role)

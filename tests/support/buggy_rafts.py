@@ -12,7 +12,7 @@ EXAMPLE: Final = Path(__file__).resolve().parents[2] / "docs/examples/compact_ra
 
 
 @dataclass(frozen=True, slots=True)
-class Wrong:
+class BuggyRaft:
     """One bug, and the `raft+` test that detects it."""
 
     id: str
@@ -31,73 +31,73 @@ class Wrong:
 
 
 WRONG: Final = (
-    Wrong(
+    BuggyRaft(
         "a03", "two votes in one term",
         "self.vote in (-1, candidate) and up_to_date", "up_to_date", "test_split_votes",
     ),
-    Wrong(
+    BuggyRaft(
         "a06", "up to date by index alone",
         "up_to_date = (last_term, last) >= (self.log[-1][0], self.last)",
         "up_to_date = last >= self.last", "test_laggards",
     ),
-    Wrong(
+    BuggyRaft(
         "a07", "(index, term) compared, not (term, index)",
         "(last_term, last) >= (self.log[-1][0], self.last)",
         "(last, last_term) >= (self.last, self.log[-1][0])", "test_laggards",
     ),
-    Wrong(
+    BuggyRaft(
         "a11", "half is a majority",
         "if 2 * len(self.votes) > len(self.peers):",
         "if 2 * len(self.votes) >= len(self.peers) - 1:",
         "test_split_votes",
     ),
-    Wrong(
+    BuggyRaft(
         "a14", "any request for a vote restarts the election timer",
         "        granted = term == self.term and",
         "        self.heard()\n        granted = term == self.term and", "test_stale_candidate",
     ),
-    Wrong(
+    BuggyRaft(
         "a18", "a vote is not saved",
         "            self.vote = candidate\n            self.save()\n",
         "            self.vote = candidate\n", "test_crashes_in_elections",
     ),
-    Wrong(
+    BuggyRaft(
         "b02", "commit is the highest match",
         "sorted([*self.match.values(), self.last])[(len(self.peers) - 1) // 2]",
         "max(self.match.values())", "test_laggards",
     ),
-    Wrong(
+    BuggyRaft(
         "b07", "truncated without a conflict",
         "            if index > self.last or self.term_at(index) != entry[0]:\n",
         "            if True:\n", "test_old_requests",
     ),
-    Wrong(
+    BuggyRaft(
         "b12", "appends of an old term are taken",
         "        if term < self.term:\n            return msgpack.packb([self.term, False, 0])\n",
         "", "test_old_requests",
     ),
-    Wrong(
+    BuggyRaft(
         "b13", "acknowledgements of an old term count",
         "        if self.role != LEADER or self.term != term:\n            return\n"
         "        if answer is None:",
         "        if self.role != LEADER:\n            return\n        if answer is None:",
         "test_late_acknowledgement",
     ),
-    Wrong(
+    BuggyRaft(
         "b14", "the log before an append is not compared",
         "        elif self.term_at(prev) != prev_term:\n", "        elif False:\n", "test_laggards",
     ),
-    Wrong(
+    BuggyRaft(
         "c01", "an old snapshot is installed",
         "        if index > self.commit:  # An older snapshot would roll the service back.\n",
         "        if True:\n", "test_old_snapshots",
     ),
-    Wrong(
+    BuggyRaft(
         "s01", "an answer to an older campaign counts as a vote",
         "if answer is None or self.role != CANDIDATE or self.term != term:",
         "if answer is None or self.role != CANDIDATE:", "test_late_votes",
     ),
-    Wrong(
+    BuggyRaft(
         "s02", "the entries sent are counted again when the answer is there",
         "            self.acknowledged(peer, prev + len(entries))\n",
         "            self.acknowledged(peer, self.next[peer] - 1)\n", "test_late_appends",
@@ -120,7 +120,7 @@ RIGHT: Final = {
 """Correct design variants, as replacements in the example. `raft+` must accept them."""
 
 
-def write_right(name: str, folder: Path) -> str:
+def write_variant(name: str, folder: Path) -> str:
     """Write a correct variant to a file, and return its name for `--impl`."""
     old, new = RIGHT[name]
     source = EXAMPLE.read_text()

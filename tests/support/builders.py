@@ -172,7 +172,7 @@ def effects(replica: Raft, now: float = NOW) -> Ready:
     )
 
 
-def said(replica: Raft, now: float = NOW) -> list[AnyMessage]:
+def sent_messages(replica: Raft, now: float = NOW) -> list[AnyMessage]:
     """Return the messages that a replica sends once its disk writes have completed."""
     done = effects(replica, now)
     return [*done.early_messages, *done.messages]

@@ -118,7 +118,7 @@ class WatchedMachine(ReplicatedStateMachine):
             self.node.oracle.state_is_canonical(self.node.name, host.replicas[GID])
 
 
-class WatchedCourier:
+class WatchedSender:
     """A sender that reports each message to the oracle, and the cores after each round."""
 
     def __init__(self, node: "ChaosNode", host: Host, inner: Sender) -> None:
@@ -130,13 +130,13 @@ class WatchedCourier:
         if replica is not None:
             node.oracle.sent(node.name, replica, node.boot, envelope.content)
         self._inner.post(address, envelope)
-        node.spring(type(envelope.content).__name__)
+        node.trigger_trap(type(envelope.content).__name__)
 
     def flush(self) -> None:
         node = self._node
         replica = self._host.replicas.get(GID)
         if replica is not None:
-            node.oracle.turned(node.name, replica, asyncio.get_running_loop().time())
+            node.oracle.after_round(node.name, replica, asyncio.get_running_loop().time())
         self._inner.flush()
 
     def close(self) -> None:
@@ -152,7 +152,7 @@ class ChaosNode(Node):
         self.oracle = world.oracle
         self.oracle.watch(name, self.drive, GID)
         self.drive.on_failure = lambda error: self.power_cut()
-        self.drive.watch(lambda disk, _: self.spring(disk.partition(".")[0]))
+        self.drive.watch(lambda disk, _: self.trigger_trap(disk.partition(".")[0]))
         self.starting: asyncio.Task[Host] | None = None
         self.trap: tuple[str, int] | None = None
         self.made = False
@@ -192,8 +192,8 @@ class ChaosNode(Node):
     async def start_replica(self, gid: GroupId) -> Replica:
         host = self.host
         assert host is not None
-        if not isinstance(host._sender, WatchedCourier):
-            host._sender = WatchedCourier(self, host, host._sender)
+        if not isinstance(host._sender, WatchedSender):
+            host._sender = WatchedSender(self, host, host._sender)
         machine = WatchedMachine(self)
         replica = await host.start_replica(gid, machine)
         machine.attach(replica)
@@ -217,7 +217,7 @@ class ChaosNode(Node):
         else:
             self.drive.crash()
 
-    def spring(self, event: str) -> None:
+    def trigger_trap(self, event: str) -> None:
         """Report an event. If it triggers the node's trap, the power is cut right afterwards."""
         if self.trap is None or self.trap[0] != event:
             return

@@ -38,10 +38,10 @@ class Controller:
         self.machine = self.make()
         self.machine.reload(self.rows)
         self.index = 0
-        self.session = self.tell(OpenSession()).details[0]
+        self.session = self.apply_entry(OpenSession()).details[0]
         self.seq = 0
 
-    def tell(self, *commands: Command) -> CommandResult:
+    def apply_entry(self, *commands: Command) -> CommandResult:
         """Apply these commands as one entry, and return the last command's result."""
         self.index += 1
         overlay = Overlay(self.rows)
@@ -53,7 +53,7 @@ class Controller:
     def ask(self, change: Change, expect: int | None = None) -> CommandResult:
         self.seq += 1
         number = None if expect is None else ConfigNumber(expect)
-        return self.tell(Request(self.session, self.seq, self.seq, change, number))
+        return self.apply_entry(Request(self.session, self.seq, self.seq, change, number))
 
     def join(self, *numbers: int) -> CommandResult:
         return self.ask(Join(tuple(group(number) for number in numbers)))

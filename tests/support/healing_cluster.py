@@ -66,7 +66,7 @@ async def until(condition: Callable[[], object], seconds: float, what: str) -> f
     return loop.time() - began
 
 
-async def lasting(seconds: float, condition: Callable[[], object], what: str) -> None:
+async def assert_holds_for(seconds: float, condition: Callable[[], object], what: str) -> None:
     """Check that a condition holds and keeps holding."""
     loop = asyncio.get_running_loop()
     ends = loop.time() + seconds
@@ -86,7 +86,7 @@ def voters(cluster: SimCluster, gid: GroupId) -> set[str]:
     return {str(member.node) for member in membership.voters}
 
 
-def given(cluster: SimCluster) -> dict[GroupId, int]:
+def next_replica_ids(cluster: SimCluster) -> dict[GroupId, int]:
     """Return each group's next replica ID, or {} if some group has no leader.
 
     The ID increases whenever a replica is added.
@@ -132,7 +132,7 @@ class Clients:
         for clerk in self._clerks:
             await clerk.engine.shared.view.get_view(refresh=True, stale=False)
 
-    async def judged(self) -> None:
+    async def stop_and_check(self) -> None:
         """Stop the clients, and check that no acknowledged write is missing or out of order."""
         self._workload.stop()
         await self._asking

@@ -36,7 +36,7 @@ class Sides:
         assert self.n1.hint_queue is not None
         return self.n1.hint_queue
 
-    async def part(self, seconds: float = 3.0) -> None:
+    async def partition(self, seconds: float = 3.0) -> None:
         others = [self.cluster.nodes[name].address for name in ("n2", "n3")]
         there, here, *_ = self.cluster.client_addresses
         self.cluster.network.partition([self.n1.address, here], [*others, there])
@@ -52,7 +52,7 @@ class Sides:
         return found.row.value, sorted(copy.value or b"" for copy in found.copies)
 
 
-def told(
+def run_scenario(
     story: Callable[[Sides], Awaitable[None]],
     keeps: tuple[str, ...] = ("cart/",),
     *,
@@ -86,12 +86,12 @@ def told(
         run(main())
 
 
-async def done_and_not_heard_of(sides: Sides) -> None:
+async def crash_after_delivery(sides: Sides) -> None:
     """Make n1 deliver a put of the absent cart/8 and crash before it gets the response.
 
     Another client then deletes the key.
     """
-    await sides.part()
+    await sides.partition()
     assert await sides.here.write_or_keep("cart/8", "salt") == KEPT
     sides.cluster.network.heal()
     async with asyncio.timeout(20):

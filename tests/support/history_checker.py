@@ -60,7 +60,7 @@ class Operation:
         )
 
 
-def judge(history: Iterable[Operation], *, steps_max: int = STEPS_MAX) -> None:
+def check_history(history: Iterable[Operation], *, steps_max: int = STEPS_MAX) -> None:
     """Check a whole history. Each list's last read must begin after all its other operations end.
 
     Raises `Violation` with the conflicting operations, or `Undecided` if a register's search
@@ -71,9 +71,9 @@ def judge(history: Iterable[Operation], *, steps_max: int = STEPS_MAX) -> None:
         keys.setdefault(operation.key, []).append(operation)
     for operations in keys.values():
         if any(operation.kind == "append" for operation in operations):
-            judge_list(operations)
+            check_list(operations)
         else:
-            judge_register(operations, steps_max=steps_max)
+            check_register(operations, steps_max=steps_max)
 
 
 # Lists
@@ -87,7 +87,7 @@ def elements_of(value: bytes | None) -> list[bytes]:
     return elements
 
 
-def judge_list(operations: Sequence[Operation]) -> None:
+def check_list(operations: Sequence[Operation]) -> None:
     """Check the appends (`element;`) and gets of one key."""
     reads = [o for o in operations if o.kind == "get" and o.outcome == "ok"]
     final = max(reads, key=lambda read: read.call)
@@ -124,13 +124,13 @@ def judge_list(operations: Sequence[Operation]) -> None:
             raise Violation(f"what was read is no beginning of the final list: {read}")
         if read.version != len(found):
             raise Violation(f"{len(found)} appends and another version: {read}")
-    _in_step_with_the_clocks(
+    _check_real_time_order(
         [(read, len(elements_of(read.result)), False) for read in reads]
         + [(o, place[e], True) for e, o in appends.items() if e in place]
     )
 
 
-def _in_step_with_the_clocks(places: list[tuple[Operation, int, bool]]) -> None:
+def _check_real_time_order(places: list[tuple[Operation, int, bool]]) -> None:
     """Check that an operation that ended before another began is not later in version order.
 
     Args:
@@ -151,12 +151,12 @@ def _in_step_with_the_clocks(places: list[tuple[Operation, int, bool]]) -> None:
 # Registers
 
 
-def judge_register(operations: Sequence[Operation], *, steps_max: int = STEPS_MAX) -> None:
+def check_register(operations: Sequence[Operation], *, steps_max: int = STEPS_MAX) -> None:
     """Check the puts, conditional puts, deletes and gets of one initially absent key."""
     value_of = _values_of_versions(operations)
     for operation in operations:
-        _condition_was_met(operation)
-    _in_step_with_the_clocks(
+        _check_condition(operation)
+    _check_real_time_order(
         [
             (o, o.version, o.kind != "get" and o.outcome == "ok")  # a refused cas is a read
             for o in operations
@@ -175,7 +175,7 @@ def judge_register(operations: Sequence[Operation], *, steps_max: int = STEPS_MA
     _search([step for step in steps if step is not None], steps_max)
 
 
-def _condition_was_met(operation: Operation) -> None:
+def _check_condition(operation: Operation) -> None:
     """Check that a conditional put succeeded if and only if its condition held.
 
     A successful put increments the version, except that a re-created key starts above the deleted

@@ -60,7 +60,7 @@ class Answer:
         return str(document["type"]).removeprefix("/problems/")
 
 
-async def at_once(work: Callable[[], T]) -> T:
+async def run_inline(work: Callable[[], T]) -> T:
     """Run work on the loop instead of in a thread, so that it uses virtual time."""
     return work()
 
@@ -69,16 +69,18 @@ async def silent() -> None:
     """A controller that does not answer."""
 
 
-def logins(table: UserTable = OPEN, clock: Callable[[], float] = lambda: 0.0) -> CredentialVerifier:
+def credential_verifier(
+    table: UserTable = OPEN, clock: Callable[[], float] = lambda: 0.0
+) -> CredentialVerifier:
     """Return the credential verifier for a node's endpoints."""
     return CredentialVerifier(
-        Authenticator(UserIndex(1, table), silent), at_once, clock, Random(3).randbytes
+        Authenticator(UserIndex(1, table), silent), run_inline, clock, Random(3).randbytes
     )
 
 
-def visitors() -> RequestAuthenticator:
+def request_authenticator() -> RequestAuthenticator:
     """Return the request authenticator for an application without a node."""
-    shown = logins()
+    shown = credential_verifier()
     return RequestAuthenticator(shown, UiSessions(shown, 7402, is_secure=False))
 
 
@@ -239,7 +241,7 @@ class SimFront:
         **settings: Any,
     ) -> None:
         loop = asyncio.get_running_loop()
-        self.logins = logins(table, loop.time)
+        self.logins = credential_verifier(table, loop.time)
         assert node.transport is not None and node.assembly is not None and node.host is not None
         self.node = node
         self.state = "running"

@@ -66,7 +66,7 @@ class InstantCluster:
             leader, *heard = [name for name in names if name not in self.dead]
             factor = self.replication_factor
             groups.append(
-                group(gid, leader, " ".join(names), heard=heard, replication_factor=factor)
+                group(gid, leader, " ".join(names), in_contact=heard, replication_factor=factor)
             )
         known = frozenset(self.groups) - {0} - self.unjoined
         growth = GrowthView(self.replication_factor or 3, 1, len(self.owners), known, known)

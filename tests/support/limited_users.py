@@ -37,7 +37,7 @@ shard_of = SlotRouting(SHARDS)
 class Connections:
     """One client's connections to all nodes: a `Transport` that only makes calls."""
 
-    def __init__(self, judged: "Judged", name: str, user: User, version: int) -> None:
+    def __init__(self, judged: "AuthorizedCluster", name: str, user: User, version: int) -> None:
         self._judged, self._name = judged, name
         self._own = judged.cluster.network.transport(Address(name))
         shown = b"" if user.name == ANYBODY else secret(user.name).wire_form
@@ -64,7 +64,7 @@ class Connections:
         return answer
 
 
-class Judged:
+class AuthorizedCluster:
     """A simulated cluster whose nodes all share one user table."""
 
     def __init__(self, cluster: SimCluster, keeper: Authenticator, seed: int = 0) -> None:
@@ -118,14 +118,14 @@ class Judged:
 
 
 def with_users(
-    story: Callable[[Judged], Awaitable[T]], table: UserTable = TABLE, seed: int = 0
+    story: Callable[[AuthorizedCluster], Awaitable[T]], table: UserTable = TABLE, seed: int = 0
 ) -> T:
     """Run a scenario on a stable cluster of three nodes and two groups, in virtual time."""
 
     async def main() -> T:
         cluster = SimCluster(Chance(f"users {seed}"), nodes=3, groups=2, nshards=SHARDS)
         await cluster.start()
-        judged = Judged(cluster, Authenticator(UserIndex(1, table), silent))
+        judged = AuthorizedCluster(cluster, Authenticator(UserIndex(1, table), silent))
         async with judged.closing:
             number = await judged.controller.join([cluster.joining(gid) for gid in cluster.gids])
             while not cluster.is_stable_at(number):  # noqa: ASYNC110 - nothing announces it

@@ -8,7 +8,7 @@ from typing import Self
 from shardkv import aio
 from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown, Unavailable, VersionMismatch
-from tests.support.history_checker import Operation, judge
+from tests.support.history_checker import Operation, check_history
 
 DENSE_OPERATIONS = 20_000
 DENSE_OPERATIONS_MIN = 5_000
@@ -68,7 +68,7 @@ class Load:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._stack.aclose()
 
-    async def some(self, operations: int, seconds: float = 20) -> None:
+    async def wait_for_operations(self, operations: int, seconds: float = 20) -> None:
         """Wait until this many more operations are acknowledged, to ensure real load."""
         goal = self.acknowledged + operations
         async with asyncio.timeout(seconds), self._acknowledged:
@@ -78,7 +78,7 @@ class Load:
                         task.result()
                 await self._acknowledged.wait()
 
-    async def dense(self) -> int:
+    async def fill_history(self) -> int:
         """Continue until the history has `DENSE_OPERATIONS`, or for `DENSE_SECONDS` at most.
 
         Return the number of operations. It is at least `DENSE_OPERATIONS_MIN`, because a shorter
@@ -87,7 +87,7 @@ class Load:
         missing = DENSE_OPERATIONS - len(self.history)
         if missing > 0:
             with suppress(TimeoutError):
-                await self.some(missing, DENSE_SECONDS)
+                await self.wait_for_operations(missing, DENSE_SECONDS)
         assert len(self.history) >= DENSE_OPERATIONS_MIN
         return len(self.history)
 
@@ -100,7 +100,7 @@ class Load:
                 final = self._begin(-1, "get", key)
                 await self._do(final, clerk, self._timeout)
                 assert final.outcome == "ok", final
-        judge(self.history)
+        check_history(self.history)
 
     def longest_gap(self, since: float, until: float) -> float:
         """Return the longest time between two responses from the store."""

@@ -187,7 +187,7 @@ class _SlotOf:
         raise AssertionError("a witness writes nothing")
 
 
-class _Life:
+class _Incarnation:
     """The observed state of one replica since its process started."""
 
     def __init__(self, name: str, replica: Replica, boot: int) -> None:
@@ -209,7 +209,7 @@ class Oracle:
         self.violations: list[str] = []
         self.probes: Counter[str] = Counter()
         self.durables: dict[str, Durable] = {}
-        self.lives: dict[str, _Life] = {}
+        self.lives: dict[str, _Incarnation] = {}
         self.leaders: dict[Term, tuple[str, int]] = {}
         self.canonical: list[Entry] = [Entry(Index(0), Term(0), EntryKind.EMPTY, b"")]
         self.commands: list[bytes] = []
@@ -243,7 +243,7 @@ class Oracle:
     def started(self, name: str, replica: Replica, boot: int) -> None:
         """Check that a newly loaded or created replica matches its durable state (R18)."""
         durable, core = self.durables[name], replica.core
-        self.lives[name] = _Life(name, replica, boot)
+        self.lives[name] = _Incarnation(name, replica, boot)
         self.must(
             (core.term, core.vote) == durable.hard_state, "R18",
             f"{name}: loaded {core.term, core.vote}, durable {durable.hard_state}",
@@ -385,7 +385,7 @@ class Oracle:
                 self.must(False, "R3", f"entry {index}/{term} is {known} and {entry}")
             before = term
 
-    def turned(self, name: str, replica: Replica, now: float) -> None:
+    def after_round(self, name: str, replica: Replica, now: float) -> None:
         """Check a replica after a round. This runs at every step, so messages are built lazily."""
         life = self.lives.get(name)
         if life is None or life.replica is not replica or replica.stop_reason is not None:
@@ -405,7 +405,7 @@ class Oracle:
         if log.durable > log.last.index:
             self.must(False, "R7", f"{name}: durable past the end")
 
-    def _look_at_marks(self, life: _Life) -> None:
+    def _look_at_marks(self, life: _Incarnation) -> None:
         core, durable, name = life.replica.core, self.durables[life.name], life.name
         log = core.log
         if not log.start.last.index <= core.applied <= core.commit <= log.last.index:
@@ -423,7 +423,7 @@ class Oracle:
         if not held:
             self.must(False, "R9", f"{name} counts {counted} as durable, it is {durable.tail}")
 
-    def _look_at_leader(self, life: _Life, now: float) -> None:
+    def _look_at_leader(self, life: _Incarnation, now: float) -> None:
         core, name = life.replica.core, life.name
         self._leads(name, life.boot, core.term)
         if life.led == core.term:
@@ -440,7 +440,7 @@ class Oracle:
         self._look_at_members(life)
         self._look_at_transfer(life, now)
 
-    def _look_at_members(self, life: _Life) -> None:
+    def _look_at_members(self, life: _Incarnation) -> None:
         core, name = life.replica.core, life.name
         proposed = core.log.membership_index
         if proposed == life.proposed:
@@ -460,7 +460,7 @@ class Oracle:
                 self.must(_follows(before, after), "R11", f"{name}: {before} -> {after} at {at}")
             before = after
 
-    def _look_at_transfer(self, life: _Life, now: float) -> None:
+    def _look_at_transfer(self, life: _Incarnation, now: float) -> None:
         core, name = life.replica.core, life.name
         target = core.transfer_target
         if target == NO_REPLICA:
@@ -472,7 +472,7 @@ class Oracle:
             limit = core.config.election_seconds_max + core.config.heartbeat_seconds
             self.must(lasted <= limit, "R16", f"{name}: a transfer takes {lasted:.3f} s")
 
-    def _commits(self, life: _Life) -> None:
+    def _commits(self, life: _Incarnation) -> None:
         core, name = life.replica.core, life.name
         entry = core.log.id_at(core.commit)
         self.must(entry.term == core.term, "R10", f"{name} in {core.term} commits {entry}")
@@ -484,7 +484,7 @@ class Oracle:
             f"{name} commits {entry}, and no majority of {_ids(core.membership)} holds it durably",
         )  # fmt: skip
 
-    def _is_complete(self, life: _Life) -> None:
+    def _is_complete(self, life: _Incarnation) -> None:
         """Check that a new leader has every committed entry (R5)."""
         core = life.replica.core
         last = self.canonical[-1].id

@@ -29,7 +29,7 @@ def group(gid: int = 1, leader: str = "n1", nodes: str = "n1 n2 n3", **more: Any
         voters=tuple(member(at + 1, name) for at, name in enumerate(names)),
         next_id=len(names) + 1,
         lags=tuple((name, 0) for name in names if name != leader),
-        heard=tuple(name for name in names if name != leader),
+        in_contact=tuple(name for name in names if name != leader),
     )
     return view._replace(**more)
 
@@ -42,10 +42,10 @@ def cluster(*values: NodeView | GroupView, uneven: float = 100.0) -> ClusterView
     )
 
 
-WITHOUT_N3 = group(heard=("n2",), lags=(("n2", 0), ("n3", 50)))
+WITHOUT_N3 = group(in_contact=("n2",), lags=(("n2", 0), ("n3", 50)))
 WIPED = WITHOUT_N3._replace(wiped=(3,), wiped_seconds=5.0)
 """n3 responds, but has lost its replica."""
 LEARNS = WITHOUT_N3._replace(
-    learners=(member(4, "n4"),), promote=(4,), leaving=(3,), next_id=5, ours=(4,)
+    learners=(member(4, "n4"),), promote=(4,), leaving=(3,), next_id=5, own_learners=(4,)
 )
 """The healer is replacing n3 with n4."""

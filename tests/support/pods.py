@@ -18,8 +18,8 @@ from pathlib import Path
 
 from tests.support.processes import (
     ROOT,
-    Ended,
-    Warm,
+    ForkServer,
+    ProgramResult,
     environment,
     free_base_port,
     is_running,
@@ -70,7 +70,7 @@ class Pods:
         self._tag = secrets.token_hex(2)
         self._next_host = 10
         self._base_port = 0 if self.isolated else free_base_port(count)
-        self._client: Warm | None = None
+        self._client: ForkServer | None = None
         self.addresses: dict[str, str] = {}
         if self.isolated:
             run("ip", "link", "add", self._bridge, "type", "bridge")
@@ -193,13 +193,13 @@ class Pods:
         assert ended.status == 0, (words, ended.err, self.logs())
         return ended.out.decode()
 
-    def ask(self, *words: str, **more: str) -> Ended:
+    def ask(self, *words: str, **more: str) -> ProgramResult:
         """Run a command in the client pod, forked from a process that has already imported shardkv.
 
         Commands are polled many times, and repeating the imports would take a core from the nodes.
         """
         if self._client is None:
-            self._client = Warm(self.directory, prefix=self.inside("client", []))
+            self._client = ForkServer(self.directory, prefix=self.inside("client", []))
         return self._client.run(*words, **self.settings, **more)
 
     def wait_ready(self, *names: str, seconds: float = 90) -> None:

@@ -27,14 +27,14 @@ from shardkv.admin.operator import Operator
 from shardkv.client.credentials import read_token_file
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 from tests.support.ports import free_base_port
-from tests.support.timeouts import Patience, Stopwatch
+from tests.support.timeouts import PollingTimeout, Stopwatch
 
 ROOT = Path(__file__).parents[2]
 SOON = 20.0
 """The timeout for what takes 2 s on an idle machine. Only a failing test waits this long."""
 PROGRAM = (sys.executable, "-m", "shardkv")
 NODE_LINE = re.compile(r"(n\d+) client (\S+) pid (\d+)")
-OBITUARY = re.compile(r"(n\d+) (.+); (?:restart it|start it again) with: (.+)")  # also in 0.3.0
+EXIT_REPORT = re.compile(r"(n\d+) (.+); (?:restart it|start it again) with: (.+)")  # also in 0.3.0
 
 LISTENING = "0A"
 
@@ -58,9 +58,9 @@ def wait_for(
     condition: Callable[[], T], what: str, seconds: float = SOON, *, pause: float = 0.01
 ) -> T:
     """Poll until the result is true, and return it. `what` is used in the failure message."""
-    patience = Patience(seconds)
+    patience = PollingTimeout(seconds)
     while not (found := condition()):
-        assert not patience.ended(), f"not within {seconds:g} s: {what}"
+        assert not patience.has_expired(), f"not within {seconds:g} s: {what}"
         time.sleep(pause)
     return found
 
@@ -110,7 +110,7 @@ def processes_naming(directory: Path) -> list[int]:
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class ProgramResult:
     """A program's exit status and output."""
 
     status: int
@@ -122,7 +122,7 @@ class Ended:
 
 def run_program(
     *arguments: str | bytes, stdin: bytes = b"", seconds: float = 30, **env: str
-) -> Ended:
+) -> ProgramResult:
     """Run `shardkv ARGUMENTS` to completion."""
     watch = Stopwatch()
     done = subprocess.run(
@@ -134,7 +134,7 @@ def run_program(
         env=environment(**env),
         check=False,
     )
-    ended = Ended(done.returncode, done.stdout, done.stderr.decode(), watch.seconds())
+    ended = ProgramResult(done.returncode, done.stdout, done.stderr.decode(), watch.seconds())
     assert "Traceback" not in ended.err, ended.err
     return ended
 
@@ -166,7 +166,7 @@ for line in sys.stdin:
 """
 
 
-class Warm:
+class ForkServer:
     """Runs commands, one at a time, each in a process forked from one with all imports done.
 
     This runs the same code as `shardkv`, but saves a third of a second of imports per command. If
@@ -196,7 +196,7 @@ class Warm:
         self._is_idle = True
         self._command: int | None = None  # the PID of the running command
 
-    def run(self, *words: str | bytes, stdin: bytes = b"", **env: str) -> Ended:
+    def run(self, *words: str | bytes, stdin: bytes = b"", **env: str) -> ProgramResult:
         """Run `shardkv WORDS` to completion."""
         self.begin(*words, stdin=stdin, **env)
         return self.end()
@@ -221,15 +221,17 @@ class Warm:
         self._command = int(self._answer())
         return self._command
 
-    def said(self) -> str:
+    def stderr_so_far(self) -> str:
         """Return the running command's standard error so far."""
         return self._streams[2].read_text()
 
-    def end(self) -> Ended:
+    def end(self) -> ProgramResult:
         """Wait for the running command to exit."""
         status = int(self._answer())
         self._is_idle, self._command = True, None
-        ended = Ended(status, self._streams[1].read_bytes(), self.said(), self._watch.seconds())
+        ended = ProgramResult(
+            status, self._streams[1].read_bytes(), self.stderr_so_far(), self._watch.seconds()
+        )
         assert "Traceback" not in ended.err, ended.err
         return ended
 
@@ -298,11 +300,11 @@ class Cluster:
         self.token: Path | None = None
         """The file with an operator's token, once there is one (`auth_setup.py`)."""
         self._runs = 0
-        self._warm: Warm | None = None
+        self._warm: ForkServer | None = None
         self._started: list[subprocess.Popen[bytes]] = []
         self._up: subprocess.Popen[bytes] | None = None
 
-    def left_connections(self) -> list[tuple[str, str]]:
+    def leaked_connections(self) -> list[tuple[str, str]]:
         """Return the nodes' open connections whose other end is neither a node nor this process.
 
         Nodes connect to each other and to themselves on demand. They keep those connections, which
@@ -342,7 +344,7 @@ class Cluster:
             lambda: "ready" in self.lines() or up.poll() is not None,
             "ready",
         )
-        assert up.poll() is None, f"up ended with {up.poll()}: {self.complaints()}"
+        assert up.poll() is None, f"up ended with {up.poll()}: {self.up_stderr()}"
         listed = YAML(typ="safe").load((self.data / "cluster.yaml").read_text())
         self.endpoints: list[str] = listed["endpoints"]
         self.cluster = bytes.fromhex(listed["cluster"])
@@ -366,7 +368,7 @@ class Cluster:
         """Return the lines that `up` has printed."""
         return self._out.read_text().splitlines()
 
-    def complaints(self) -> str:
+    def up_stderr(self) -> str:
         """Return what `up` has printed on standard error."""
         return self._err.read_text()
 
@@ -417,8 +419,8 @@ class Cluster:
         """Return what `up` reports for an exited node: how it exited, and its restart command."""
 
         def said() -> tuple[str, list[str]] | None:
-            for line in reversed(self.complaints().splitlines()):
-                match = OBITUARY.search(line)
+            for line in reversed(self.up_stderr().splitlines()):
+                match = EXIT_REPORT.search(line)
                 if match and match[1] == name:
                     return match[2], shlex.split(match[3])
             return None
@@ -467,10 +469,10 @@ class Cluster:
         """Track a node that a test started itself, so that `close` waits for it too."""
         self._started.append(process)
 
-    def cli(self, *words: str | bytes, stdin: bytes = b"", **env: str) -> Ended:
+    def cli(self, *words: str | bytes, stdin: bytes = b"", **env: str) -> ProgramResult:
         """Run a command against this cluster. Only one may run at a time."""
         if self._warm is None:
-            self._warm = Warm(self.directory)
+            self._warm = ForkServer(self.directory)
         logins = str(self.directory / "config")  # not the logins of the user who runs the tests
         env = {"SHARDKV_ENDPOINTS": ",".join(self.endpoints), "XDG_CONFIG_HOME": logins, **env}
         return self._warm.run(*words, stdin=stdin, **env)
@@ -509,7 +511,7 @@ class Cluster:
             log = node.data / "node.log"
             lines = log.read_text().splitlines()[-25:] if log.exists() else ["no log"]
             tails += [f"--- {name} ---", *lines]
-        return "\n".join([*tails, "--- up ---", self.complaints()])
+        return "\n".join([*tails, "--- up ---", self.up_stderr()])
 
     # Inspection
 
@@ -517,18 +519,18 @@ class Cluster:
         """Wait until every node is running and every replica has caught up."""
 
         async def wait() -> None:
-            async with self.eyes() as eyes:
-                await eyes.whole(seconds)
+            async with self.status_poller() as eyes:
+                await eyes.wait_caught_up(seconds)
 
         run(wait(), seconds + 70)
 
     @asynccontextmanager
-    async def eyes(self) -> AsyncIterator["Eyes"]:
+    async def status_poller(self) -> AsyncIterator["StatusPoller"]:
         """Return an observer that polls the status of the cluster's nodes."""
         shown = read_token_file(self.token).wire_form if self.token is not None else b""
         transport = GrpcTransport(self.cluster, "test", credential=lambda _: shown)
         try:
-            yield Eyes(Operator(transport, {n.name: n.client for n in self.nodes.values()}))
+            yield StatusPoller(Operator(transport, {n.name: n.client for n in self.nodes.values()}))
         finally:
             await transport.close()
 
@@ -541,7 +543,7 @@ def listens(address: str) -> bool:
         return probe.connect_ex((host, int(port))) == 0
 
 
-class Eyes:
+class StatusPoller:
     """Polls the status of a cluster's nodes until a condition holds."""
 
     def __init__(self, operator: Operator) -> None:
@@ -549,12 +551,14 @@ class Eyes:
 
     async def until(self, condition: Callable[[Seen], T], what: str, seconds: float = SOON) -> T:
         """Poll the nodes' status until the result is true, and return it."""
-        patience = Patience(seconds)
+        patience = PollingTimeout(seconds)
         while True:
             seen = await self._operator.observe()
             if found := condition(seen):
                 return found
-            assert not patience.ended(), f"not within {seconds:g} s: {what}\n{shown(seen)}"
+            assert not patience.has_expired(), (
+                f"not within {seconds:g} s: {what}\n{format_status(seen)}"
+            )
             await asyncio.sleep(0.02)
 
     async def leader(self, gid: int, *, other_than: str = "") -> str:
@@ -563,14 +567,14 @@ class Eyes:
             lambda seen: leader_in(seen, gid, other_than), f"a leader of group {gid}"
         )
 
-    async def whole(self, seconds: float = SOON) -> None:
+    async def wait_caught_up(self, seconds: float = SOON) -> None:
         """Wait until every node responds, every group has a leader, and all replicas catch up.
 
         The target is each group's commit index when first seen, since it keeps rising under load.
         """
         commits: dict[int, int] = {}
         await self.until(
-            lambda seen: is_whole(seen, commits), "the cluster whole and caught up", seconds
+            lambda seen: is_caught_up(seen, commits), "the cluster whole and caught up", seconds
         )
 
 
@@ -591,7 +595,7 @@ def replicas_in(seen: Seen, gid: int) -> Iterator[tuple[str, ReplicaStatus]]:
             yield name, replica
 
 
-def is_whole(seen: Seen, commits: dict[int, int]) -> bool:
+def is_caught_up(seen: Seen, commits: dict[int, int]) -> bool:
     """Return whether all nodes respond, all groups have leaders and all replicas reach `commits`.
 
     Groups missing from `commits` are added to it with their current commit index.
@@ -612,7 +616,7 @@ def is_whole(seen: Seen, commits: dict[int, int]) -> bool:
     return True
 
 
-def shown(seen: Seen) -> str:
+def format_status(seen: Seen) -> str:
     """Summarize the nodes' status in a few lines."""
     lines = []
     for name, status in seen.items():

@@ -59,7 +59,7 @@ class Progress:
 
     def pytest_runtest_logstart(self, nodeid: str) -> None:
         if self._thread is None and self._clock() - self._said >= EACH_SECONDS:
-            self.tell()
+            self.report()
         self._running[nodeid] = self._clock()
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
@@ -69,7 +69,7 @@ class Progress:
         self._running.pop(nodeid, None)
         self._done += 1
 
-    def tell(self) -> None:
+    def report(self) -> None:
         """Print the current progress."""
         now = self._said = self._clock()
         line = f"{now - self._began:.0f} s: "
@@ -83,10 +83,10 @@ class Progress:
 
     def _watch(self) -> None:
         while not self._over.wait(EACH_SECONDS):
-            self.tell()
+            self.report()
 
 
-def tell_progress(config: pytest.Config) -> None:
+def install_progress(config: pytest.Config) -> None:
     """Report progress in the pytest process that owns the terminal or log, and not in workers."""
     if hasattr(config, "workerinput") or not config.pluginmanager.has_plugin("terminalreporter"):
         return

@@ -402,7 +402,7 @@ class Cluster:
 
     # The nemesis
 
-    def harass(self, seconds: float) -> None:
+    def inject_faults(self, seconds: float) -> None:
         """Inject random faults while sending requests."""
         end = self.now + seconds
         while self.now < end:
@@ -517,7 +517,7 @@ class Cluster:
             assert node.applied == leader.applied, f"seed {self.seed}: replica {node.id} lags"
         assert any(e.data == b"fresh" for e in leader.applied[-3:])
         self.read_everywhere(members)
-        self.bring_the_past(leader, leader.core)
+        self.redeliver_old_messages(leader, leader.core)
 
     def read_everywhere(self, members: list[Node]) -> None:
         """Check that every member serves a read. No other read is pending, so no limit applies."""
@@ -532,7 +532,7 @@ class Cluster:
             assert not node.reads, f"seed {self.seed}: replica {node.id} leaves a read unanswered"
         assert self.reads_served == served + len(members), f"seed {self.seed}: a read was refused"
 
-    def bring_the_past(self, leader: Node, core: Raft) -> None:
+    def redeliver_old_messages(self, leader: Node, core: Raft) -> None:
         """Redeliver old messages of every type, and check that no finished operation restarts."""
         before = (core.term, self.snapshots_sent, self.entries_sent)
         for again in self.leftovers():

@@ -35,17 +35,17 @@ NSHARDS = 12
 SEEDS = some(range(1, 4))
 
 
-class Nothing:
+class NullObject:
     """A stub that accepts and ignores every call."""
 
     def __call__(self, *_: object, **__: object) -> None:
         return
 
-    def __getattr__(self, name: str) -> "Nothing":
+    def __getattr__(self, name: str) -> "NullObject":
         return self
 
 
-class Blind(Nothing):
+class NullInvariants(NullObject):
     """A stub for a group's invariant checker."""
 
     def __init__(self, *_: object) -> None:
@@ -55,7 +55,7 @@ class Blind(Nothing):
         return inner
 
 
-class Plain(SimCluster):
+class UncheckedCluster(SimCluster):
     """A cluster without invariant checkers, whose nodes accept operator commands."""
 
     def new_machine(self, gid: GroupId, nshards: int) -> StoreMachine:  # type: ignore[override]
@@ -67,7 +67,7 @@ class Plain(SimCluster):
 
 @pytest.fixture(autouse=True)
 def nobody_watches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("simulator.cluster.RaftInvariants", Blind)
+    monkeypatch.setattr("simulator.cluster.RaftInvariants", NullInvariants)
     monkeypatch.setattr("simulator.node.watch_barrier", lambda *_: None)
 
 
@@ -78,7 +78,7 @@ class World:
         placement = {GroupId(0): ["n1", "n2", "n3"]}
         for gid in range(1, groups + 1):
             placement[GroupId(gid)] = [f"n{3 * gid + at}" for at in (1, 2, 3)]
-        self.cluster = Plain(
+        self.cluster = UncheckedCluster(
             Chance(seed),
             nodes=3 * groups + 3,
             placement=placement,
@@ -169,7 +169,7 @@ class World:
         assert found is not None
         return found
 
-    def begun_anew(self, *gids: GroupId) -> list[int]:
+    def emptied_shards(self, *gids: GroupId) -> list[int]:
         """Return these groups' shards that restarted empty, as their session numbers show."""
         found = []
         for gid in gids:
@@ -198,7 +198,9 @@ class World:
             await controller.close()
         return last
 
-    def judge(self, last: dict[bytes, Operation], keys: Sequence[bytes] | None = None) -> None:
+    def check_history(
+        self, last: dict[bytes, Operation], keys: Sequence[bytes] | None = None
+    ) -> None:
         """Check that the whole run is linearizable."""
         for key, operations in self.history.by_key().items():
             if keys is not None and key not in keys:

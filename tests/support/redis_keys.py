@@ -148,7 +148,7 @@ def _read(data: _Bytes) -> str:
     return "(nil)" if rest == b"-1" and kind in b"*$" else rest.decode()
 
 
-def told(answer: Any) -> str:
+def format_reply(answer: Any) -> str:
     """Format an unencoded reply as `read` does."""
     return read(encode(answer, 2))
 

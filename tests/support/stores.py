@@ -68,7 +68,7 @@ Mirrors = tuple[
 ]
 
 
-def mirrors(machine: StoreMachine) -> Mirrors:
+def in_memory_state(machine: StoreMachine) -> Mirrors:
     """Return all of a state machine's in-memory state, except its garbage list."""
     shards = machine._shards
     return (
@@ -134,11 +134,11 @@ class Group:
         return chunk
 
     def pulled(self, shard: ShardId, number: int, cursor: bytes = b"", **limits: int) -> PullResult:
-        pulled = self.asked(shard, number, cursor, **limits)
+        pulled = self.pull_result(shard, number, cursor, **limits)
         assert isinstance(pulled, PullResult), pulled
         return pulled
 
-    def asked(
+    def pull_result(
         self, shard: ShardId, number: int, cursor: bytes = b"", **more: int
     ) -> PullResult | Answer:
         """Return the response that another group gets when it pulls the shard."""
@@ -150,7 +150,7 @@ class Group:
         prefix = copy_prefix(shard, self.machine.record(shard).generation)
         return {key[len(prefix) :]: row for key, row in self.rows.range(prefix, prefix + b"\xff")}
 
-    def copies(self) -> list[tuple[ShardId, Generation]]:
+    def generations(self) -> list[tuple[ShardId, Generation]]:
         """Return the shard generations that have rows, including dropped ones."""
         found = dict.fromkeys((key[1:3], key[3:11]) for key, _ in self.rows.range(b"s", b"t"))
         return [
@@ -163,7 +163,7 @@ class Group:
         before = self.machine
         self.machine = StoreMachine(self.gid, before.nshards, **self._limits)
         self.machine.reload(self.rows)
-        assert mirrors(self.machine) == mirrors(before)
+        assert in_memory_state(self.machine) == in_memory_state(before)
         named = [
             prefix
             for shard, record in enumerate(before.status.records)

@@ -14,7 +14,7 @@ from labrpc.limits import PortLimits
 from labrpc.transport import Address
 from tests.support.ports import free_port
 from tests.support.steady_loop import SteadyLoop
-from tests.support.timeouts import Patience
+from tests.support.timeouts import PollingTimeout
 
 CLUSTER = bytes(range(16))
 LOOPBACK = Address("127.0.0.1:0")
@@ -50,9 +50,9 @@ def run(scenario: Coroutine[Any, Any, None], loop_factory: LoopFactory | None = 
 
 async def until(condition: Callable[[], object]) -> None:
     """Yield to the loop until the condition holds, and fail after `SOON` seconds."""
-    patience = Patience(SOON)
+    patience = PollingTimeout(SOON)
     while not condition():  # real sockets set no event
-        if patience.ended():
+        if patience.has_expired():
             raise TimeoutError(f"not within {SOON:g} s")
         await asyncio.sleep(0.001)
 

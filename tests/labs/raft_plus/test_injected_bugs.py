@@ -6,7 +6,7 @@ import pytest
 
 from labs.harness.edition import IMPLEMENTATION_VARIABLE
 from tests.labs.raft_plus import test_extra_scenarios
-from tests.support.buggy_rafts import RIGHT, WRONG, Wrong, write_right
+from tests.support.buggy_rafts import RIGHT, WRONG, BuggyRaft, write_variant
 from tests.support.raft_lab import PlayMany
 from tests.support.seeds import some
 
@@ -14,7 +14,7 @@ from tests.support.seeds import some
 @pytest.mark.slow
 @pytest.mark.parametrize("wrong", WRONG, ids=[f"{one.id} {one.what}" for one in WRONG])
 def test_a_mistake_is_found(
-    wrong: Wrong, play_many: PlayMany, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    wrong: BuggyRaft, play_many: PlayMany, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(IMPLEMENTATION_VARIABLE, wrong.write(tmp_path))
 
@@ -36,6 +36,6 @@ def test_a_right_design_passes(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setenv(IMPLEMENTATION_VARIABLE, write_right(name, tmp_path))
+    monkeypatch.setenv(IMPLEMENTATION_VARIABLE, write_variant(name, tmp_path))
 
     getattr(test_extra_scenarios, test)(play_many)

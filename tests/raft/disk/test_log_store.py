@@ -925,7 +925,7 @@ def test_row_copied_from_another_group_is_refused() -> None:
     run(main())
 
 
-def test_a_newer_format_is_refused_as_such() -> None:
+def test_newer_format_is_reported_as_unsupported_not_damaged() -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, "1 1")
@@ -977,7 +977,7 @@ def test_a_number_out_of_range_is_refused() -> None:
         (NodeIdentity(b"c" * 16, NodeId("n2")), "not to node n2"),
     ],
 )
-def test_another_node_s_directory_is_refused(identity: NodeIdentity, said: str) -> None:
+def test_directory_of_another_node_is_refused(identity: NodeIdentity, said: str) -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, "1 1")

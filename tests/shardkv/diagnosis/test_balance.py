@@ -111,7 +111,7 @@ def growing(*parts: NodeView | GroupView, shards: int = 64, seconds: float = 20.
         (growing(*THREE, group()), "idle"),
         (growing(*THREE, NEW, group()), "active"),
         (growing(*THREE, NEW, group(), seconds=5.0), "active"),
-        (growing(*THREE, group(moving=True)), "active"),
+        (growing(*THREE, group(is_migrating=True)), "active"),
         (growing(*THREE, NEW, group(settled=False)), "waiting"),
         (growing(*THREE[:2], THREE[2]._replace(state=NodeState.DRAINING), NEW, group()), "waiting"),
         (growing(*THREE, NEW, group(), shards=1), "blocked"),

@@ -132,7 +132,8 @@ def test_disk_events_are_not_repeated_after_leader_change() -> None:
         world.nodes["n1"], world.nodes["n2"] = (), world.nodes["n1"]
         await asyncio.sleep(2)
         world.nodes["n2"] = [
-            one._replace(has_disk_space=True, quick=one.node != "n1") for one in world.nodes["n2"]
+            one._replace(has_disk_space=True, is_disk_fast=one.node != "n1")
+            for one in world.nodes["n2"]
         ]
         await asyncio.sleep(2)
 

@@ -125,9 +125,9 @@ def test_replicas_are_spread_only_while_cluster_is_healthy() -> None:
 
     step = MoveReplica(1, "n1", "n2", 2, "n4", "n1 is also in a")
     assert plan(view(), POLICY).step == step
-    assert plan(view(heard=("n2",)), POLICY).step is None, "its leader does not hear n3"
+    assert plan(view(in_contact=("n2",)), POLICY).step is None, "its leader does not hear n3"
     assert plan(view(lags=(("n2", 0), ("n3", 101))), POLICY).step is None, "n3 lags"
-    assert plan(view(moving=True), POLICY).step is None
+    assert plan(view(is_migrating=True), POLICY).step is None
     for state in set(NodeState) - {NodeState.ACTIVE}:
         assert plan(view(n4=state), POLICY).step is None, state
     assert plan(replace(view(), colocated_seconds=9.0), POLICY).step is None
@@ -185,12 +185,19 @@ def test_planner_warns_of_avoidable_quorum_loss_on_zone_failure(
 
 def test_spreading_move_is_not_aborted_because_source_is_alive() -> None:
     under_way = group(
-        1, learners=(member(4, "n4"),), promote=(4,), leaving=(2,), ours=(4,), spreads=True
+        1,
+        learners=(member(4, "n4"),),
+        promote=(4,),
+        leaving=(2,),
+        own_learners=(4,),
+        moves_live_voter=True,
     )
     nodes = [node(name, 0.0, *([(1, 4)] if name == "n4" else [])) for name in ("n1", "n2", "n4")]
 
     assert plan(cluster(*nodes, node("n3"), under_way), POLICY).step is None
-    taken_back = plan(cluster(*nodes, node("n3"), under_way._replace(spreads=False)), POLICY).step
+    taken_back = plan(
+        cluster(*nodes, node("n3"), under_way._replace(moves_live_voter=False)), POLICY
+    ).step
     assert isinstance(taken_back, AbortChange)
 
 

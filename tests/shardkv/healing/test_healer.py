@@ -375,7 +375,7 @@ def test_learner_with_older_id_is_not_attributed_to_healer(
         await look(watching)
         assert watching.healer._observer is not None
         watching.healer._observer.started_changes[1] = StartedChange(("n1",), (3,), 9)
-        return (await look(watching)).ours
+        return (await look(watching)).own_learners
 
     assert run(main()) == ours
 
@@ -393,7 +393,7 @@ def test_operator_change_is_not_mistaken_for_finished_repair() -> None:
         watching.healer._observer.started_changes[1] = StartedChange(("n1",), (3,), 9)
         await look(watching)
         nodes.answers["n2"] = led_by_n2(**change)
-        return (await look(watching)).ours
+        return (await look(watching)).own_learners
 
     assert run(main()) == ()
 

@@ -78,7 +78,8 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
         pytest.param(
             cluster(
                 node("n1"), node("n2"), node("n3", GONE), node("n4"), node("n5"),
-                group(nodes="n1 n2 n3 n4 n5", heard=("n2", "n5"), wiped=(4,), wiped_seconds=5.0),
+                group(nodes="n1 n2 n3 n4 n5", in_contact=("n2", "n5"), wiped=(4,),
+                      wiped_seconds=5.0),
             ),
             ReplaceReplica(1, "n1", "n4", 4, "n4"),
             id="a dead one that has no other place keeps none waiting that has its own",
@@ -93,7 +94,8 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
         ),
         pytest.param(
             holding(four(0.0, WIPED._replace(
-                learners=(member(4, "n3"),), promote=(4,), leaving=(3,), next_id=5, ours=(4,),
+                learners=(member(4, "n3"),), promote=(4,), leaving=(3,), next_id=5,
+                own_learners=(4,),
             )), "n3", (1, 4)),
             None,
             id="a node that lost its data is not back for that it answers",
@@ -120,13 +122,13 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
         ),
         pytest.param(
             cluster(node("n1"), node("n2", GONE), node("n3", GONE), node("n4"), WITHOUT_N3._replace(
-                heard=())),
+                in_contact=())),
             None,
             id="one of three alive: no change could be committed",
         ),
         pytest.param(
             cluster(node("n1"), node("n2", 4.0), node("n3", GONE), node("n4"), WITHOUT_N3._replace(
-                heard=())),
+                in_contact=())),
             None,
             id="a suspect voter is not counted on",
         ),
@@ -197,7 +199,7 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
             id="once it is joint it goes on",
         ),
         pytest.param(
-            holding(four(0.0, LEARNS._replace(ours=())), "n4", (1, 4)),
+            holding(four(0.0, LEARNS._replace(own_learners=())), "n4", (1, 4)),
             None,
             id="an operator's replacement of a living node is not undone",
         ),
@@ -207,12 +209,14 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
             id="the newcomer died: another one is looked for",
         ),
         pytest.param(
-            cluster(node("n1"), node("n2"), node("n3"), node("n4", 30.0), LEARNS._replace(ours=())),
+            cluster(node("n1"), node("n2"), node("n3"), node("n4", 30.0),
+                    LEARNS._replace(own_learners=())),
             None,
             id="an operator's newcomer gets the whole grace period",
         ),
         pytest.param(
-            cluster(node("n1"), node("n2"), node("n3"), node("n4", GONE), LEARNS._replace(ours=())),
+            cluster(node("n1"), node("n2"), node("n3"), node("n4", GONE),
+                    LEARNS._replace(own_learners=())),
             AbortChange(1, "n1", (4,), "n4 is dead", "n4"),
             id="and not more than that",
         ),
@@ -222,7 +226,7 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
             id="whoever added it may be about to create it",
         ),
         pytest.param(
-            four(GONE, LEARNS._replace(orphan_seconds=5.0, ours=())),
+            four(GONE, LEARNS._replace(orphan_seconds=5.0, own_learners=())),
             AbortChange(1, "n1", (4,), "the replica was never created on n4", "n4"),
             id="a learner that was never filled is struck, whoever added it",
         ),
@@ -238,7 +242,8 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
         ),
         pytest.param(
             holding(
-                four(GONE, LEARNS._replace(silent=(("n4", GONE - 1),), ours=())), "n4", (1, 4)
+                four(GONE, LEARNS._replace(silent=(("n4", GONE - 1),), own_learners=())), "n4",
+                (1, 4)
             ),
             None,
             id="an operator has the grace period to mend that",
@@ -313,7 +318,7 @@ def at_work(*shares: float, **more: Any) -> list[GroupView]:
             id="nor soon after another",
         ),
         pytest.param(
-            cluster(*FULL, *at_work(0.5, 0.3, moving=True)), None, id="not where shards move"
+            cluster(*FULL, *at_work(0.5, 0.3, is_migrating=True)), None, id="not where shards move"
         ),
         pytest.param(
             cluster(*FULL, group(1, work=0.5, settled=False), group(2, work=0.3, promote=(9,))),
@@ -331,25 +336,27 @@ def at_work(*shares: float, **more: Any) -> list[GroupView]:
             id="never to a replica that lags",
         ),
         pytest.param(
-            cluster(*FULL, *at_work(0.5, 0.3, heard=("n3",))),
+            cluster(*FULL, *at_work(0.5, 0.3, in_contact=("n3",))),
             LeaderTransfer(1, "n1", "n3", 3, OVERLOADED.format("n3")),
             id="nor to one that the leader does not hear",
         ),
         pytest.param(
-            cluster(FULL[0], busy("n2", 0.1, quick=False), busy("n3", 0.1, has_disk_space=False),
+            cluster(FULL[0], busy("n2", 0.1, is_disk_fast=False),
+                    busy("n3", 0.1, has_disk_space=False),
                     *at_work(0.5, 0.3)),
             None,
             id="nor to a slow disk, or a full one",
         ),
         pytest.param(
-            cluster(FULL[0], busy("n2", 0.1, backoff_over=False), busy("n3", 0.1, quick=False),
+            cluster(FULL[0], busy("n2", 0.1, backoff_over=False),
+                    busy("n3", 0.1, is_disk_fast=False),
                     *at_work(0.5, 0.3)),
             None,
             id="nor to one that was just started again",
         ),
         pytest.param(
             cluster(FULL[0], CALM[1], busy("n3", 0.1, silent_seconds=4.0),
-                    *at_work(0.5, 0.3, heard=("n3",))),
+                    *at_work(0.5, 0.3, in_contact=("n3",))),
             None,
             id="nor to a suspect",
         ),
@@ -418,7 +425,7 @@ LED_BY_N2 = [group(gid, "n2") for gid in (5, 6, 7)]
             id="too much for one loop",
         ),
         pytest.param(
-            cluster(CALM[0], busy("n2", 0.1, quick=False), CALM[2], group(1), *LED_BY_N2),
+            cluster(CALM[0], busy("n2", 0.1, is_disk_fast=False), CALM[2], group(1), *LED_BY_N2),
             GatherLeaders(
                 "n1",
                 tuple(
@@ -531,7 +538,7 @@ def alone(wished: int, *others: str, nodes: str = "n1", **more: Any) -> ClusterV
                 node("n1"),
                 node("n2", 4.0),
                 node("n3"),
-                group(nodes="n1 n2", replication_factor=3, heard=()),
+                group(nodes="n1 n2", replication_factor=3, in_contact=()),
             ),
             (),
             "n2 has not responded for 4 s",
@@ -588,7 +595,7 @@ def test_no_repair_is_planned_with_only_half_the_voters_alive(gone: int) -> None
     dead = names[-gone:]
     nodes = [node(name, GONE if name in dead else 0.0) for name in names]
     heard = tuple(name for name in names[1:] if name not in dead)
-    view = cluster(*nodes, node("n5"), group(nodes=" ".join(names), heard=heard))
+    view = cluster(*nodes, node("n5"), group(nodes=" ".join(names), in_contact=heard))
 
     assert (plan(view, POLICY).step is None) is (gone == 2)
 
@@ -617,7 +624,9 @@ def test_no_repair_is_planned_with_only_half_the_voters_alive(gone: int) -> None
             ),
         ),
         (
-            cluster(node("n1"), node("n2", 5.0), node("n3", GONE), WITHOUT_N3._replace(heard=())),
+            cluster(
+                node("n1"), node("n2", 5.0), node("n3", GONE), WITHOUT_N3._replace(in_contact=())
+            ),
             (
                 "n2 has not responded for 5 s",
                 "n3 is dead: no response for 60 s",
@@ -748,9 +757,9 @@ def test_leader_placement_converges_under_any_load(seed: int) -> None:
 
 def test_operator_changes_do_not_count_toward_repair_limit() -> None:
     """Only so many groups are mended at a time; what an operator does is his to bound."""
-    catching_up = {"learners": (member(4, "n4"),), "promote": (4,), "heard": ("n2",)}
+    catching_up = {"learners": (member(4, "n4"),), "promote": (4,), "in_contact": ("n2",)}
     theirs = [group(gid, **catching_up) for gid in range(2, 2 + POLICY.changes_max)]
-    ours = [other._replace(ours=(4,)) for other in theirs]
+    ours = [other._replace(own_learners=(4,)) for other in theirs]
 
     assert isinstance(plan(four(GONE, WITHOUT_N3, *theirs), POLICY).step, ReplaceReplica)
     waits = plan(four(GONE, WITHOUT_N3, *ours), POLICY)

@@ -71,7 +71,7 @@ CASES: dict[str, tuple[ClusterView, HealingStep | None]] = {
         None,
     ),
     "a move to a draining node is undone, whoever began it": (
-        view(LEARNS._replace(ours=()), n4=DRAINING),
+        view(LEARNS._replace(own_learners=()), n4=DRAINING),
         AbortChange(1, "n1", (4,), "n4 is draining"),
     ),
     "an idle learner leaves a draining node": (

@@ -11,13 +11,13 @@ from shardkv.http.app import TRACEPARENT_HEADER, App
 from shardkv.http.metrics import HttpMetrics
 from shardkv.http.replies import DEFAULT_HEADERS, Reply
 from shardkv.http.route import Route
-from tests.support.http import Answer, answer_to, visitors
+from tests.support.http import Answer, answer_to, request_authenticator
 
 
 def through(handler: Any, path: bytes = b"/docs") -> Answer:
     """What leaves the application where `/docs` is answered by this handler."""
     routes = [Route("GET", "/docs", "get", handler)]
-    app = App(routes, HttpMetrics(lambda: 0.0), visitors(), host=None)
+    app = App(routes, HttpMetrics(lambda: 0.0), request_authenticator(), host=None)
     return asyncio.run(answer_to(app, path))
 
 
@@ -59,7 +59,7 @@ def test_duplicate_traceparent_headers_are_ignored() -> None:
         routes = [Route("GET", "/docs", "get", handler)]
         tracing = cast(Any, SimpleNamespace(request=request))
         measures = HttpMetrics(lambda: 0.0)
-        app = App(routes, measures, visitors(), host=None, tracing=tracing)
+        app = App(routes, measures, request_authenticator(), host=None, tracing=tracing)
         for count in range(3):
             answer = await answer_to(app, b"/docs", [(TRACEPARENT_HEADER, b"00-1-1-01")] * count)
             assert answer.status == 204

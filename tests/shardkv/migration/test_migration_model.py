@@ -495,7 +495,7 @@ class World:
                     for shard, record in enumerate(replica.machine.status.records)
                     if record.phase in (Phase.SERVING, Phase.PARKED)
                 ]
-                assert all(copy in named for copy in replica.copies()), ("S12", replica.gid)
+                assert all(copy in named for copy in replica.generations()), ("S12", replica.gid)
                 assert not list(replica.rows.range(*CHANGES)), ("S12", replica.gid)
                 replica.restart()
             assert group.committed.rows.map == group.lagging.rows.map, "R6"

@@ -82,7 +82,7 @@ def test_settled_shard_in_the_unsettled_list_fails_an_assertion(phase: Phase) ->
         todo(N2, ((S0, ShardRecord(phase, N2)),))
 
 
-def test_the_machine_and_the_steps_agree() -> None:
+def test_due_steps_match_the_state_machine() -> None:
     first, second = configures([A, A, B, B], [B, A, B, B])
     a, b = Group(A), Group(B)
     for group in (a, b):

@@ -51,7 +51,7 @@ from shardkv.node.tracing import ENTRIES_MAX, GroupTracer, Tracing, context_of
 from shardkv.process.node import Node
 from shardkv.settings.sources import Settings
 from shardkv.settings.table import NodeConfig
-from tests.support.http import answer_to, visitors
+from tests.support.http import answer_to, request_authenticator
 from tests.support.processes import free_base_port
 
 pytestmark = pytest.mark.retryable
@@ -441,7 +441,7 @@ def test_http_span_has_required_server_attributes() -> None:
         routes = [Route("GET", "/kv/{key}", "get", handler)]
         tracing = Tracing(recorder.provider, "n1")
         measures = HttpMetrics(lambda: 0.0)
-        app = App(routes, measures, visitors(), host=None, tracing=tracing)
+        app = App(routes, measures, request_authenticator(), host=None, tracing=tracing)
         peer = Peer(("10.0.0.2", 50000), ("10.0.0.1", 7402), "https")
         await answer_to(app, b"/kv/%b?after=%b" % (SECRET, SECRET), peer=peer)
 

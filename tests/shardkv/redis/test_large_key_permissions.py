@@ -16,7 +16,7 @@ from shardkv.redis.accounts import StoreSession
 from shardkv.redis.commands import keys
 from shardkv.redis.data.values import decode_value, encode_head
 from shardkv.redis.gateway import Gateway
-from tests.support.limited_users import Judged, with_users
+from tests.support.limited_users import AuthorizedCluster, with_users
 from tests.support.redis_cluster import Client
 from tests.support.redis_large import (
     ADD,
@@ -38,7 +38,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("tiny")]
 class Users:
     """One gateway in front of a cluster that enforces permissions. It is also the `Store`."""
 
-    def __init__(self, cluster: Judged) -> None:
+    def __init__(self, cluster: AuthorizedCluster) -> None:
         self.cluster, self.ops = cluster, cluster.ops
         self._users: dict[str, User] = {}
         time = asyncio.get_running_loop().time
@@ -71,7 +71,7 @@ class Users:
 
 
 def play(story: Callable[[Users], Awaitable[None]]) -> None:
-    async def main(cluster: Judged) -> None:
+    async def main(cluster: AuthorizedCluster) -> None:
         users = Users(cluster)
         await users.gateway.accounts.check_cluster()
         try:

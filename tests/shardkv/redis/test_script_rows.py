@@ -22,7 +22,7 @@ from shardkv.redis.script_frames import RowRequest
 from shardkv.redis.script_rows import ScriptRows
 from tests.shardkv.redis.test_executor import in_loop
 from tests.shardkv.redis.test_scripts import no_rows
-from tests.support.redis_keys import told
+from tests.support.redis_keys import format_reply
 
 pytestmark = [pytest.mark.slow, pytest.mark.retryable]
 
@@ -47,7 +47,7 @@ async def reply(batcher: CommandBatcher, call: Call) -> str:
     except (ErrorReply, InvalidArgument) as refusal:
         return f"ERR {refusal}"
     assert answers is not None
-    return told(answers[0])
+    return format_reply(answers[0])
 
 
 @pytest.fixture
@@ -138,7 +138,7 @@ async def test_script_waiting_for_rows_neither_times_out_nor_blocks_others(
         return dict.fromkeys(request.needed, ReadRow(b"x", 1, None))
 
     async def run(text: str) -> str:
-        return told((await user.run([script(text)], {}, 0.0, {}, load)).answers[0])
+        return format_reply((await user.run([script(text)], {}, 0.0, {}, load)).answers[0])
 
     try:
         tasks = [asyncio.ensure_future(run("return redis.call('GET', 'k')")) for _ in range(2)]
@@ -181,7 +181,7 @@ async def test_a_worker_does_not_reuse_a_value_that_was_never_committed() -> Non
 
     try:
         stored = ReadRow((await run(ReadRow(None, 0, None))).writes[0].value, 1, None)
-        assert [told((await run(stored)).answers[0]) for _ in range(3)] == ["2"] * 3
+        assert [format_reply((await run(stored)).answers[0]) for _ in range(3)] == ["2"] * 3
     finally:
         await user.close()
 

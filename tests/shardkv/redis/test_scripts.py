@@ -18,12 +18,12 @@ from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.listener import serving
 from tests.support.ports import free_port
 from tests.support.processes import PROGRAM, Cluster, environment
-from tests.support.redis_keys import Keys, told
+from tests.support.redis_keys import Keys, format_reply
 from tests.support.redis_wire import is_error, real_server, wired
 
 
 def evaluated(store: Keys, script: str, *args: str, keys: int = 0) -> str:
-    return told(store.ask(b"EVAL", script.encode(), b"%d" % keys, *map(str.encode, args)))
+    return format_reply(store.ask(b"EVAL", script.encode(), b"%d" % keys, *map(str.encode, args)))
 
 
 async def no_rows(names: object) -> Any:
@@ -275,7 +275,7 @@ def test_redis_gives_the_expected_replies(tmp_path: Path) -> None:
         async with wired(port) as wire:
             for script, answer in AS_IN_REDIS:
                 found = await wire.ask("EVAL", script, "0")
-                assert (found.value if is_error(found) else told(found)) == answer
+                assert (found.value if is_error(found) else format_reply(found)) == answer
 
     with real_server(tmp_path) as port:
         asyncio.run(compare(port))

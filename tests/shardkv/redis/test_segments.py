@@ -19,7 +19,7 @@ from shardkv.redis.data.rows import ReadRow, Rows
 from shardkv.redis.data.values import decode_value
 from shardkv.types import Put
 from tests.support.redis_cluster import Client, World, played, story
-from tests.support.redis_keys import Keys, needed, told, use_tiny_segments
+from tests.support.redis_keys import Keys, format_reply, needed, use_tiny_segments
 from tests.support.seeds import some
 
 MANY = " m" * 12
@@ -63,7 +63,7 @@ UNORDERED = {"hgetall", "hrandfield", "smembers", "sinter", "sdiff", "sunion", "
 def normalized(call: Call, answer: Any) -> str:
     if call.name in UNORDERED and not isinstance(answer, ErrorReply):
         return repr(sorted(answer.items() if isinstance(answer, dict) else answer))
-    return told(answer)
+    return format_reply(answer)
 
 
 @pytest.mark.slow
@@ -218,10 +218,10 @@ def test_head_copied_to_another_key_cannot_access_the_segments() -> None:
     store.ask(b"RPUSH", b"q", *[b"x" * 20_000] * 3)
     store.stored[b"copy"] = store.stored[b"q"]
 
-    assert told(store.ask(b"LPOP", b"copy")).startswith("ERR this value was changed")
+    assert format_reply(store.ask(b"LPOP", b"copy")).startswith("ERR this value was changed")
     assert store.ask(b"DEL", b"copy") == 1
     assert store.ask(b"LRANGE", b"q", b"0", b"-1") == [b"x" * 20_000] * 3
-    assert told(store.ask(b"GET", max(store.stored))).startswith("ERR keys of this form")
+    assert format_reply(store.ask(b"GET", max(store.stored))).startswith("ERR keys of this form")
 
 
 def test_rename_moves_segments_under_the_new_name() -> None:

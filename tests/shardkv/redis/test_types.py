@@ -12,7 +12,7 @@ from shardkv.redis.commands.table import COMMANDS, Call
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.values import describe_value
 from shardkv.redis.scripts import SCRIPTS
-from tests.support.redis_keys import Keys, session, told
+from tests.support.redis_keys import Keys, format_reply, session
 
 ANSWERS = [*session(Path(__file__).with_name("answers.txt").read_text())]
 """The replies that `record.py` recorded from Redis 7.0.15."""
@@ -23,7 +23,7 @@ def test_replies_match_redis() -> None:
     answers = []
     for line, _ in ANSWERS:
         try:
-            answers.append(told(store.ask(*[word.encode() for word in shlex.split(line)])))
+            answers.append(format_reply(store.ask(*[word.encode() for word in shlex.split(line)])))
         except ErrorReply as error:  # The command has too few arguments.
             answers.append(error.text)
 
@@ -106,11 +106,14 @@ def test_corrupt_value_is_rejected_and_can_be_overwritten(packed: bytes) -> None
     store, data = Keys(), MARK + packed
     store.stored[b"k"] = data
 
-    assert told(store.ask(b"HGET", b"k", b"a")) == "ERR this value was changed by another program"
+    assert (
+        format_reply(store.ask(b"HGET", b"k", b"a"))
+        == "ERR this value was changed by another program"
+    )
     assert store.ask(b"EXPIRE", b"k", b"10") == 1
     with pytest.raises(ErrorReply, match="ERR this value was changed"):
         store.ask(b"RENAME", b"k", b"l")
     assert store.ask(b"DEL", b"k") == 1
-    assert told(store.ask(b"SET", b"k", data)).startswith("ERR string value must not start")
+    assert format_reply(store.ask(b"SET", b"k", data)).startswith("ERR string value must not start")
     with pytest.raises(ErrorReply, match="ERR string value must not start"):
         store.ask(b"SETRANGE", b"k", b"0", data)

@@ -53,7 +53,7 @@ from shardkv.statemachine.rows import owner_key
 from shardkv.transactions import Add, AtLeast, Value
 from shardkv.types import DONE, KEEP, Answer, Code, Put
 from simulator.node import HINTS
-from tests.support.limited_users import SHARDS, Judged, key_in, shard_of, with_users
+from tests.support.limited_users import SHARDS, AuthorizedCluster, key_in, shard_of, with_users
 from tests.support.users import OPS, OTHER, READER, WATCHER, WRITER, user
 
 WEB = KeyPermissions("web", (b"web/", b"\xff", b"\0"), (b"web/", b"\xff", b"\0"))
@@ -171,7 +171,7 @@ async def read_file(clerk: Clerk, key: bytes) -> bytes:
 
 @pytest.mark.slow
 def test_restricted_user_can_use_all_features_within_its_prefix() -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         world.change(WRITER._replace(reads=(b"shared/",)))
         web, reader = world.clerk(WRITER), world.clerk(READER)
         await world.ops.put("shared/open", "1")
@@ -209,7 +209,7 @@ def test_restricted_user_can_use_all_features_within_its_prefix() -> None:
 
 
 def test_denied_operation_does_not_fail_the_rest_of_the_frame() -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         web = world.clerk(WRITER)
         mine, theirs, session = key_in(0, b"web/"), key_in(0, b"other/"), web.session()
         await web.txn([], [Put(mine, "0")])
@@ -237,7 +237,7 @@ def test_denied_operation_does_not_fail_the_rest_of_the_frame() -> None:
 def test_an_older_client_has_its_whole_frame_refused() -> None:
     """An older client cannot decode the result that denies a single operation."""
 
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         older = world.clerk(WRITER, version=1)
         mine = key_in(0, b"web/")
         await older.put(mine, "0")
@@ -250,7 +250,7 @@ def test_an_older_client_has_its_whole_frame_refused() -> None:
 
 
 def test_denied_requests_log_nothing_and_anonymous_must_log_in() -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         leader = world.cluster.servers(world.leader_of(0)[0])[0].replica
         before = leader.applied
         with pytest.raises(NotAllowed, match="user watcher may not read or write any key"):
@@ -267,7 +267,7 @@ def test_denied_requests_log_nothing_and_anonymous_must_log_in() -> None:
 
 
 def test_list_stays_within_its_prefix_for_any_cursor() -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         keys = [key_in(0, prefix) for prefix in (b"other/", b"web/", b"zoo/")]
         await world.ops.put_many(dict.fromkeys(keys, "1"))
         gid, to = world.leader_of(0)
@@ -283,7 +283,7 @@ def test_list_stays_within_its_prefix_for_any_cursor() -> None:
 
 
 def test_a_range_or_count_must_lie_within_a_readable_prefix() -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         await world.ops.put_many(dict.fromkeys(("other/a", "web/a", "web/b", "web0"), "1"))
         reader = world.clerk(READER)
         assert await reader.count("web/") == await reader.count(start="web/", end="web0") == 2
@@ -301,17 +301,17 @@ def test_a_range_or_count_must_lie_within_a_readable_prefix() -> None:
 # Two users on one shard
 
 
-async def session_of(world: Judged, one: User, shard: int) -> Any:
+async def session_of(world: AuthorizedCluster, one: User, shard: int) -> Any:
     return (await world.ask(one, OpenSession(shard))).facts[0]
 
 
-def shards_apart(world: Judged) -> tuple[int, int]:
+def shards_apart(world: AuthorizedCluster) -> tuple[int, int]:
     groups = {world.leader_of(shard)[0]: shard for shard in range(SHARDS)}
     first, second = groups.values()
     return first, second
 
 
-async def elect(world: Judged, shard: int) -> None:
+async def elect(world: AuthorizedCluster, shard: int) -> None:
     leader = world.cluster.nodes[world.leader_of(shard)[1]]
     leader.crash()
     await asyncio.sleep(5)
@@ -323,7 +323,7 @@ def test_session_ownership_survives_elections_and_migration() -> None:
     """The owner's retry is applied once. No other user can read its result or use its sequence
     number."""
 
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         mine, theirs = key_in(0, b"web/"), key_in(0, b"other/")
         session, operators = await session_of(world, WRITER, 0), await session_of(world, OPS, 0)
         append = Mutation(Op.APPEND, 0, session, 1, 1, mine, b"once")
@@ -349,7 +349,7 @@ def test_session_ownership_survives_elections_and_migration() -> None:
 def test_restricted_user_gets_outcomes_despite_crashes_and_moves(seed: int) -> None:
     """As for an unrestricted user, its sessions and transactions remain its own."""
 
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         rng, over = Random(seed), asyncio.Event()
 
         async def count(clerk: Clerk) -> int:
@@ -380,7 +380,7 @@ def test_restricted_user_gets_outcomes_despite_crashes_and_moves(seed: int) -> N
 
 
 def test_user_cannot_resolve_another_users_transaction() -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         home, away = shards_apart(world)
         here, there = key_in(home, b"web/"), key_in(away, b"web/")
         id_ = TransactionId(home, await session_of(world, WRITER, home), 1)
@@ -413,7 +413,7 @@ def test_user_cannot_resolve_another_users_transaction() -> None:
 def test_node_without_a_replica_asks_the_home_for_the_session_owner() -> None:
     """The node has no replica of the home shard's group."""
 
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         session = (0, await session_of(world, WRITER, 0))
         owners = world.cluster.nodes["n1"].assembly.authorizing._owners
         owners._groups = {}
@@ -428,7 +428,7 @@ def test_node_without_a_replica_asks_the_home_for_the_session_owner() -> None:
 
 
 def test_session_owner_is_unforgeable_and_deleted_with_the_session() -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         with pytest.raises(Refused, match="OpenSessionFor is no"):
             await world.ask(OPS, OpenSessionFor(0, "writer"))
         session = await session_of(world, WRITER, 0)
@@ -445,7 +445,7 @@ def test_session_owner_is_unforgeable_and_deleted_with_the_session() -> None:
 def test_client_keeps_working_when_authentication_is_enabled() -> None:
     """Sessions that the client opened earlier have no owner."""
 
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         web = world.clerk(WRITER)
         for anybody in (User(ANYBODY, is_operator=True), User(ANYBODY)):
             world.change(anybody)
@@ -461,7 +461,7 @@ def test_client_keeps_working_when_authentication_is_enabled() -> None:
 
 
 def test_knowing_a_file_id_does_not_allow_modifying_the_file() -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         world.change(OTHER._replace(reads=(b"web/",)))
         await write_file(world.clerk(WRITER), b"web/file")
         file = decode_head((await world.ops.row_of(b"web/file")).value).id
@@ -504,7 +504,7 @@ def test_knowing_a_file_id_does_not_allow_modifying_the_file() -> None:
 def test_forged_file_head_cannot_read_another_users_file() -> None:
     """On this path, the node's own clerk reads the chunks."""
 
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         await write_file(world.ops, b"web/file")
         head = (await world.ops.row_of(b"web/file")).value
         assert head is not None
@@ -519,7 +519,7 @@ def test_forged_file_head_cannot_read_another_users_file() -> None:
 
 
 def test_listing_keys_with_siblings_needs_sibling_read_permission() -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         await world.ops.put(b"{web/7}/copy/" + b"0" * 16, "tea")
         with pytest.raises(NotAllowed):
             await world.clerk(READER).with_copies("web/")
@@ -533,7 +533,7 @@ def test_download_fails_when_read_permission_is_revoked() -> None:
     """A chunk that belongs to no file reads as absent, as it does after cleanup, so its reader is
     told that the file was replaced."""
 
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         await write_file(world.ops, b"web/file")
         reader, unseen = world.clerk(READER), chunk_key("0" * 32, 0)
         await world.ops.put(unseen, "of a file that is being written")
@@ -566,7 +566,7 @@ def test_a_slow_writer_keeps_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(files, "CHUNK_TTL_SECONDS", 2.0)
     monkeypatch.setattr(files, "TOUCH_SECONDS", 0.0)
 
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         web = world.clerk(WRITER)
         async with web.files.open("web/file", "wb") as file:
             await file.write(DATA)
@@ -580,7 +580,7 @@ def test_a_slow_writer_keeps_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_waiting_requests_are_reauthorized_before_the_reply() -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         key, claim = key_in(0, b"web/"), b"{%s}/lock/" % key_in(0, b"web/")
         await world.ops.put_many({claim + b"1": "", key: "secret"})
         await world.ops.put(claim + b"2", "")
@@ -626,7 +626,7 @@ def test_waiting_requests_are_reauthorized_before_the_reply() -> None:
 
 @pytest.mark.parametrize("is_removed", [True, False])
 def test_a_revocation_ends_writes_watches_and_leases(is_removed: bool) -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         web = world.clerk(WRITER)
         async with web.watch("web/w") as watch, web.lease(5) as lease:
             await lease.put("web/alive", "1")
@@ -651,7 +651,7 @@ def test_a_revocation_ends_writes_watches_and_leases(is_removed: bool) -> None:
 
 
 def test_a_revocation_ends_a_quiet_watch_and_its_cache_and_no_other() -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         web, reader = world.clerk(WRITER), world.clerk(READER)
         await web.put("web/a", "1")
         async with web.watch("web/") as ends, reader.watch("web/") as stays:
@@ -671,7 +671,7 @@ def test_a_revocation_ends_a_quiet_watch_and_its_cache_and_no_other() -> None:
 
 
 def test_write_denied_on_retry_has_an_unknown_outcome() -> None:
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         key, web = key_in(0, b"web/"), world.clerk(WRITER)
         await web.put(key, "0")
         transport = web._operations._transport
@@ -692,7 +692,7 @@ def test_write_denied_on_retry_has_an_unknown_outcome() -> None:
 
 
 def test_hinted_writes_are_authorized_by_key() -> None:
-    async def story(judged: Judged) -> None:
+    async def story(judged: AuthorizedCluster) -> None:
         node = judged.cluster.nodes["n1"]
         assert node.assembly is not None
         keeper = node.assembly.start_hinted_handoff(node.drive.disk(HINTS), [""], wall_ms=lambda: 0)

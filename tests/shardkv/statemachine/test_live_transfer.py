@@ -228,9 +228,9 @@ def test_replica_behind_the_transfer_rejects_pulls(pair: Pair) -> None:
     behind = Group(A)
     behind.apply(FIRST)
 
-    assert behind.asked(S0, N2) == OUT_OF_STEP
+    assert behind.pull_result(S0, N2) == OUT_OF_STEP
     later = CopyId(pair.copy_id + 1)
-    assert pair.a.asked(S0, N2, b"", copy_id=later) == OUT_OF_STEP
+    assert pair.a.pull_result(S0, N2, b"", copy_id=later) == OUT_OF_STEP
 
 
 def test_changes_are_coalesced_and_sent_in_bounded_chunks(
@@ -360,7 +360,7 @@ def test_change_records_are_garbage_collected_after_drop(pair: Pair) -> None:
         assert len(deletes) <= 2
         pair.a.rows.write(deletes)
 
-    assert noted(pair.a) == [] and pair.a.copies() == []
+    assert noted(pair.a) == [] and pair.a.generations() == []
     pair.a.restart()
 
 
@@ -377,7 +377,7 @@ def test_restarted_transfer_discards_previously_staged_rows(pair: Pair) -> None:
     assert pair.write(Restart(S0, N2, first_id)) == [DONE]
 
     assert pair.copy_id > first_id and pair.a.machine.change_count(S0) == 0
-    again = pair.a.asked(S0, N2, cursor, copy_id=first_id)
+    again = pair.a.pull_result(S0, N2, cursor, copy_id=first_id)
     assert isinstance(again, chunks.PullResult) and again.chunk is not None
     assert (again.chunk.copy_id, again.chunk.cursor) == (pair.copy_id, b"")
     assert pair.b.apply(again.chunk) == DONE
@@ -390,7 +390,7 @@ def test_restarted_transfer_discards_previously_staged_rows(pair: Pair) -> None:
     pair.check_equal()
     while deletes := pair.b.machine.find_garbage(pair.b.rows, 2):
         pair.b.rows.write(deletes)
-    assert len(pair.b.copies()) == 1
+    assert len(pair.b.generations()) == 1
     pair.check_equal()
 
 

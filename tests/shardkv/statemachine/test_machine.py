@@ -170,7 +170,9 @@ def test_deleting_a_lower_version_keeps_the_version_floor(group: Group) -> None:
         pytest.param(2**63 - 1, Answer(Code.VERSION_MISMATCH, (2,)), b"old", id="the highest"),
     ],
 )
-def test_a_conditional_put(group: Group, if_version: int, answer: Answer, value: bytes) -> None:
+def test_conditional_put_requires_the_expected_version(
+    group: Group, if_version: int, answer: Answer, value: bytes
+) -> None:
     group.entry(put(1, 1, b"k", b"old"), put(1, 2, b"k", b"old"))
 
     assert group.apply(put(1, 3, b"k", b"new", if_version=if_version)) == answer

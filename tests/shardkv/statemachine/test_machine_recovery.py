@@ -392,10 +392,10 @@ def test_transfer_from_a_recovered_group_restarts_from_the_survivor() -> None:
         cursor = chunk.next_cursor
 
     behind = Answer(Code.OUT_OF_STEP)
-    assert survivor.asked(S0, N2, b"") == behind, "no pull before the transfer is renewed"
+    assert survivor.pull_result(S0, N2, b"") == behind, "no pull before the transfer is renewed"
     frozen_too = Freeze(S0, N2, to.machine.record(S0).copy_id)
     assert survivor.apply(frozen_too) == DONE
-    assert survivor.asked(S0, N2, cursor) == behind, "not even if the shard is frozen"
+    assert survivor.pull_result(S0, N2, cursor) == behind, "not even if the shard is frozen"
     step = Renew(S0, N2, ConfigNumber(3), arriving=False)
     assert (
         due_steps(N2, survivor.machine.migrating, survivor.machine.change_count, recovered=N3)[0]
@@ -408,7 +408,7 @@ def test_transfer_from_a_recovered_group_restarts_from_the_survivor() -> None:
 
     assert record.phase is Phase.LEAVING
     assert survivor.apply(append(1, 2, b"k", b"x")).code is Code.WRONG_GROUP
-    pulled = survivor.asked(S0, N2, cursor, copy_id=to.machine.record(S0).copy_id)
+    pulled = survivor.pull_result(S0, N2, cursor, copy_id=to.machine.record(S0).copy_id)
     assert isinstance(pulled, PullResult) and pulled.chunk is not None and not pulled.chunk.cursor
     assert to.apply(pulled.chunk) == DONE
     assert to.apply(Install(S0, N2, record.copy_id, 0)) == DONE
@@ -501,12 +501,12 @@ def test_shard_whose_install_was_lost_in_recovery_restarts_empty() -> None:
     pull = due_steps(N2, group.machine.migrating, group.machine.change_count, recovered=N3)
     assert pull == (Pull(shard, N2, B, NO_COPY, b""),)
     record = source.machine.record(shard)
-    assert isinstance(source.asked(shard, N2, b""), PullResult)
+    assert isinstance(source.pull_result(shard, N2, b""), PullResult)
     source.apply(Freeze(shard, N2, record.copy_id))
-    assert isinstance(source.asked(shard, N2, b""), PullResult)
+    assert isinstance(source.pull_result(shard, N2, b""), PullResult)
     source.apply(Drop(shard, N2))
-    assert source.asked(shard, N2, b"") == Answer(Code.OLD, (N2,))
-    assert source.asked(shard, N3, b"").code is Code.OUT_OF_STEP  # type: ignore[union-attr]
+    assert source.pull_result(shard, N2, b"") == Answer(Code.OLD, (N2,))
+    assert source.pull_result(shard, N3, b"").code is Code.OUT_OF_STEP  # type: ignore[union-attr]
 
     assert group.apply(step) == DONE
     assert group.apply(step).code is Code.OUT_OF_STEP
@@ -538,7 +538,7 @@ def test_versions_increase_if_a_shard_returns_during_recovery() -> None:
     to = target(history)
     survivor.apply(Renew(S0, N2, ConfigNumber(4), arriving=False))
     copy = survivor.machine.record(S0).copy_id
-    pulled = survivor.asked(S0, N2, b"")
+    pulled = survivor.pull_result(S0, N2, b"")
     assert isinstance(pulled, PullResult) and pulled.chunk is not None
     to.apply(pulled.chunk)
     to.apply(Install(S0, N2, copy, 0))
@@ -548,7 +548,7 @@ def test_versions_increase_if_a_shard_returns_during_recovery() -> None:
         group.apply(configure(history.then(A, A, B, B) if group is to else history.configs[-1]))
     copy = to.machine.record(S0).copy_id
     to.apply(Freeze(S0, N3, copy))
-    pulled = to.asked(S0, N3, b"")
+    pulled = to.pull_result(S0, N3, b"")
     assert isinstance(pulled, PullResult) and pulled.chunk is not None
     survivor.apply(pulled.chunk)
     survivor.apply(Install(S0, N3, copy, 0))

@@ -336,7 +336,7 @@ def test_only_an_outgoing_shard_can_be_pulled(cluster: Cluster) -> None:
     a, b = cluster[A].machine, cluster[B].machine
 
     def pulled(group: GroupId, shard: ShardId, number: int) -> PullResult | Answer:
-        return cluster[group].asked(shard, number)
+        return cluster[group].pull_result(shard, number)
 
     assert a.record(S0).phase is Phase.LEAVING and b.record(S0).phase is Phase.ARRIVING
     assert pulled(A, S1, 2) == OUT_OF_STEP  # serving
@@ -489,7 +489,7 @@ def test_parked_shard_migrates_from_its_last_owner() -> None:
     cluster.configure(2)
     assert phase(a) is Phase.PARKED and a.machine.migrating == ()
     assert a.apply(put(1, 2, b"k", b"late")) == Answer(Code.WRONG_GROUP, (2,))
-    assert a.asked(S0, N4, b"") == OUT_OF_STEP  # A may be behind: see `pull`
+    assert a.pull_result(S0, N4, b"") == OUT_OF_STEP  # A may be behind: see `pull`
     cluster.configure(3)
     for shard in (S1, ShardId(2), S3):
         cluster.hand_over(shard, 3, A, C)
@@ -546,7 +546,7 @@ def test_gc_deletes_only_dropped_generations_in_batches(cluster: Cluster) -> Non
 
     assert sum(slices) == dead
     assert a.rows.map == alive
-    assert a.copies() == []
+    assert a.generations() == []
     a.restart()
     assert a.machine.find_garbage(a.rows, 100) == []
 
@@ -567,7 +567,7 @@ def test_large_rows_are_deleted_a_few_at_a_time() -> None:
     assert 4 <= sum(b"big" in key for key, _ in first) <= 5
     a.rows.write(first)
     a.rows.write(a.machine.find_garbage(a.rows, 1000))
-    assert a.copies() == []
+    assert a.generations() == []
 
 
 def test_late_gc_spares_a_shard_that_moved_back() -> None:
@@ -581,13 +581,13 @@ def test_late_gc_spares_a_shard_that_moved_back() -> None:
     cluster.hand_over(S0, 2, A, B)
     cluster.configure(3)
     cluster.hand_over(S0, 3, B, A)
-    assert len(a.copies()) == 2
+    assert len(a.generations()) == 2
     back = a.copy(S0)
 
     a.rows.write(a.machine.find_garbage(a.rows, 1000))
 
     assert a.copy(S0) == back
-    assert len(a.copies()) == 1
+    assert len(a.generations()) == 1
     assert a.get(b"k") == row(b"v", 1)
 
 

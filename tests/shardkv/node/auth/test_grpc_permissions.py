@@ -17,7 +17,7 @@ from shardkv.access.rules import AccessRule
 from shardkv.access.table import OPEN, UserIndex
 from shardkv.node.grpc_kv import METHODS, TypedAuthenticator
 from shardkv.protocol.admin import NodeStatus
-from tests.support.http import logins
+from tests.support.http import credential_verifier
 from tests.support.users import NOBODY, OPS, OTHER, READER, SALT, TABLE, WATCHER, WRITER, bearer
 
 pytestmark = pytest.mark.retryable
@@ -87,7 +87,7 @@ class Port:
 
 @asynccontextmanager
 async def port(directory: Path, table: Any = TABLE) -> AsyncIterator[Port]:
-    shown = logins(table)
+    shown = credential_verifier(table)
     async with aio.open(directory / "store") as clerk:
         transport = GrpcTransport(CLUSTER, "n1", address=Address("127.0.0.1:0"))
         transport.serve_kv(TypedAuthenticator(lambda: clerk, lambda: STATUS, shown))

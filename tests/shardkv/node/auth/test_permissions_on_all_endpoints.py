@@ -49,7 +49,7 @@ from shardkv.settings import sources
 from shardkv.transactions import Value
 from shardkv.types import Put
 from tests.support.http import JSON, World, with_world
-from tests.support.limited_users import Judged, key_in, with_users
+from tests.support.limited_users import AuthorizedCluster, key_in, with_users
 from tests.support.ports import free_base_port
 from tests.support.seeds import some
 from tests.support.users import NOBODY, OPS, READER, TABLE, WRITER, bearer, user
@@ -134,7 +134,7 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
 def test_every_rpc_enforces_its_permission() -> None:
     """One that has no rule is an operator's."""
 
-    async def story(world: Judged) -> None:
+    async def story(world: AuthorizedCluster) -> None:
         key, (gid, to) = key_in(0, b"web/"), world.leader_of(0)
         await world.ops.put(key, "1")
         port = world.cluster.nodes[to].transport
@@ -335,7 +335,7 @@ def test_limited_user_matches_model_on_every_endpoint(seed: int, tmp_path: Path)
 
     async def story(world: World) -> None:
         rng, front = Random(seed), world.fronts[0]
-        judged = Judged(world.cluster, front.logins.authenticator)
+        judged = AuthorizedCluster(world.cluster, front.logins.authenticator)
         clerk, authenticator = (
             judged.clerk(TWIN),
             TypedAuthenticator(lambda: front.clerk, front.facts, front.logins),

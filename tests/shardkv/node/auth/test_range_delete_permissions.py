@@ -8,13 +8,13 @@ import pytest
 from shardkv.client import range_delete
 from shardkv.errors import NotAllowed
 from tests.support.http import World, with_world
-from tests.support.limited_users import Judged
+from tests.support.limited_users import AuthorizedCluster
 from tests.support.users import READER, TABLE, WRITER, bearer
 
 
 def test_the_native_protocol_denies_a_range_beyond_the_users_prefix(tmp_path: Path) -> None:
     async def story(world: World) -> None:
-        judged = Judged(world.cluster, world.fronts[0].logins.authenticator)
+        judged = AuthorizedCluster(world.cluster, world.fronts[0].logins.authenticator)
         writer, reader = judged.clerk(WRITER), judged.clerk(READER)
         async with judged.closing:
             await judged.ops.put_many(dict.fromkeys(("web", "web/a", "web/b", "x"), "v"))
@@ -42,7 +42,7 @@ def test_an_http_delete_stops_when_its_user_is_removed(
     monkeypatch.setattr(range_delete, "KEYS_PER_SECOND", 2)
 
     async def story(world: World) -> None:
-        judged = Judged(world.cluster, world.fronts[0].logins.authenticator)
+        judged = AuthorizedCluster(world.cluster, world.fronts[0].logins.authenticator)
         async with judged.closing:
             await judged.ops.put_many({f"web/{{t}}{number}": "v" for number in range(20)})
             asking = asyncio.create_task(

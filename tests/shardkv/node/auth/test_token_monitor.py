@@ -16,7 +16,7 @@ from shardkv.errors import TokenExpired, WrongLogin
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.auth.token_monitor import CLOCK_SECONDS, USAGE_SECONDS, TokenMonitor
-from tests.support.http import JSON, World, at_once, silent, with_world
+from tests.support.http import JSON, World, run_inline, silent, with_world
 from tests.support.users import OPS, TABLE, WRITER, bearer, secret
 
 START = 1_800_000_000
@@ -33,10 +33,10 @@ async def node(directory: Path) -> AsyncIterator[CredentialVerifier]:
     authenticator = Authenticator(
         UserIndex(1, EXPIRING), silent, wall_clock=lambda: START + loop.time() - began
     )
-    monitor = TokenMonitor(authenticator, directory, at_once)
+    monitor = TokenMonitor(authenticator, directory, run_inline)
     monitor.start()
     try:
-        yield CredentialVerifier(authenticator, at_once, loop.time, Random(1).randbytes)
+        yield CredentialVerifier(authenticator, run_inline, loop.time, Random(1).randbytes)
     finally:
         await monitor.close()
 
