@@ -34,7 +34,8 @@ def test_blocking_and_async_calls_share_signature_and_docstring() -> None:
 
 def test_help_and_dir_show_the_blocking_api() -> None:
     shown = inspect.signature(Store.list).return_annotation
-    assert shown in (Iterator[Listed], inspect.Signature.empty)  # a compiled function tells nothing
+    # A compiled function has no annotations.
+    assert shown in (Iterator[Listed], inspect.Signature.empty)
     assert {"connect", "open", "Put"} <= set(dir(shardkv)) == set(shardkv.__all__)
 
 
@@ -78,7 +79,7 @@ def test_shared_docstrings_do_not_mention_async(name: str) -> None:
 
 
 def test_type_checkers_know_what_is_returned(tmp_path: Path) -> None:
-    """`make lint` checks the types, and this the values."""
+    """`make lint` checks the types, and this test checks the values."""
     with shardkv.open(tmp_path / "store", shards=4) as kv:
         assert assert_type(kv.put("a", "1"), Version) == 1
         assert assert_type(kv.get("a"), bytes | None) == b"1"
@@ -106,7 +107,8 @@ def test_a_call_with_wrong_arguments_fails_where_it_is_made(tmp_path: Path) -> N
 
 
 def test_generator_arguments_may_call_the_store(tmp_path: Path) -> None:
-    """Also by name, and where there are two of them. The loop's thread could not wait for it."""
+    """This includes keyword arguments and several generators in one call. They must not run on the
+    event loop's thread, which would deadlock."""
     with shardkv.open(tmp_path / "store", shards=1) as kv:
         kv.put_many({"a": "1", "b": "2"})
 

@@ -47,7 +47,7 @@ def test_list_iterator_can_be_abandoned_early(tmp_path: Path) -> None:
 
 
 def test_idempotent_write_is_deduplicated_across_reopen(tmp_path: Path) -> None:
-    for _ in range(2):  # the second one as another process, which does not know what became of it
+    for _ in range(2):  # the second pass is a new process that does not know the outcome
         with shardkv.open(tmp_path / "store", shards=8) as kv:
             assert kv.append("log", "paid ", once="order-4711") == 1
             assert kv.put("lock", "mine", if_version=0, once=b"c") == 1

@@ -35,8 +35,8 @@ with shardkv.open(sys.argv[1]) as kv:
 
 @pytest.mark.slow
 def test_signal_handler_may_call_the_store_at_any_time(tmp_path: Path) -> None:
-    """`Future.result` holds the future's lock for a moment before it waits; the loop's thread wants
-    that lock. A handler that comes just then, and asks the loop, waited for ever."""
+    """`Future.result` briefly holds the future's lock before it waits, and the event loop's thread
+    needs that lock. A handler that calls the loop at that moment would deadlock."""
     done = subprocess.run(
         [sys.executable, "-c", SCRIPT, str(tmp_path / "store"), "3"],
         capture_output=True, text=True, timeout=60, check=True,

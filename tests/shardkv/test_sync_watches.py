@@ -43,7 +43,7 @@ def test_watch_with_existing_yields_current_values_first(kv: shardkv.Store) -> N
 
 @pytest.mark.slow
 def test_watch_yields_more_keys_than_its_buffer_holds(kv: shardkv.Store) -> None:
-    """It goes on as its program takes them."""
+    """The watch fetches more keys as the application consumes them."""
     kv.put_many({f"many/{number}": bytes(1_000) for number in range(6_000)})
 
     found = set()
@@ -54,7 +54,8 @@ def test_watch_yields_more_keys_than_its_buffer_holds(kv: shardkv.Store) -> None
 
 
 def test_ctrl_c_loses_no_change(kv: shardkv.Store) -> None:
-    """It strikes while the next change is awaited, and the program goes on."""
+    """Ctrl-C arrives while the application waits for the next change, and the application
+    continues."""
     changes = kv.watch("a")
     main = threading.main_thread().ident
     assert main is not None
@@ -75,7 +76,7 @@ def test_ctrl_c_loses_no_change(kv: shardkv.Store) -> None:
 
 
 def test_a_store_that_is_closed_ends_the_loops_of_other_threads(tmp_path: Path) -> None:
-    """Without an error: nobody would catch it there."""
+    """The loops end without an error, because nothing would catch it in those threads."""
     ended: list[object] = []
     with shardkv.open(tmp_path / "closed", shards=8) as store:
         changes = store.watch("a")
@@ -85,7 +86,7 @@ def test_a_store_that_is_closed_ends_the_loops_of_other_threads(tmp_path: Path) 
 
         thread = threading.Thread(target=listen)
         thread.start()
-        time.sleep(0.1)  # it waits
+        time.sleep(0.1)  # let the thread start waiting
     thread.join(10)
 
     assert ended == [[]]
@@ -97,7 +98,7 @@ def test_a_store_that_is_closed_ends_the_loops_of_other_threads(tmp_path: Path) 
 
 
 def test_watch_next_times_out_without_losing_changes(kv: shardkv.Store) -> None:
-    """In vain it costs none of the changes that come later."""
+    """A call that times out must not consume a later change."""
     with kv.watch("next/") as changes:
         for number in range(3):
             assert changes.next(timeout=0) is None

@@ -56,7 +56,7 @@ def test_malformed_token_parses_as_none(text: str) -> None:
 
 @pytest.mark.slow
 def test_password_secret_is_normalized_and_salted_per_user() -> None:
-    """However its letters were composed: keyboards differ."""
+    """Keyboards differ in how they compose letters, so Unicode normalization must not matter."""
     composed, taken_apart = "\u00fcber die Br\u00fccke", "u\u0308ber die Bru\u0308cke"
 
     made = {
@@ -73,7 +73,7 @@ def test_credential_authenticates_only_its_own_user() -> None:
 
     assert users.by_credential(Credential("ops", SECRET)) == OPS
     assert users.by_credential(Credential("ops", tokens.digest_of(SECRET))) is None, (
-        "a stored digest"
+        "a stored digest is not a credential"
     )
     assert users.by_credential(Credential("web", SECRET)) is None
     assert users.by_credential(Credential("nobody", SECRET)) is None
@@ -148,7 +148,7 @@ KEYS = (
 
 
 def test_list_permission_never_exposes_unreadable_keys() -> None:
-    """All short prefixes and keys over the letters that matter."""
+    """Try all short prefixes and keys over the characters that matter."""
     letters = [b"a", b"{", b"}"]
     texts = [b"".join(some) for length in range(5) for some in product(letters, repeat=length)]
     prefixes = [text for text in texts if 0 < len(text) < 3]

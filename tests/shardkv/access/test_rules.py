@@ -35,7 +35,7 @@ OPS = User("ops", is_operator=True)
 def test_access_rules_allow_and_deny_each_role(
     rule: AccessRule | None, refused: dict[User, type[ShardKVError]]
 ) -> None:
-    """A call without a rule is an operator's, whoever forgot it."""
+    """A call whose rule was forgotten requires the operator permission."""
     found = {}
     for user in (ANONYMOUS, GUEST, WATCHER, WEB, OPS):
         try:

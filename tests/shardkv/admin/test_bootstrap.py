@@ -148,7 +148,8 @@ def test_next_bootstrap_step_follows_from_observed_state(
 
 @dataclass
 class World:
-    """Nodes that obey steps, with a helper that may die between any two of its calls."""
+    """Nodes that execute steps, and an admin process that may crash between any two of its
+    calls."""
 
     rng: Random
     held: dict[str, int] = field(default_factory=dict)  # node -> replica id
@@ -190,7 +191,7 @@ class World:
                 for name, id in ids.items():
                     if self.dies():
                         return
-                    assert id not in self.filled, "an id is filled once"
+                    assert id not in self.filled, "a replica ID must be used only once"
                     self.filled.append(id)
                     self.held[name] = id
             case RemoveLearners(_, _, ids):
@@ -234,7 +235,7 @@ def test_replicas_are_spread_evenly(nodes: int, groups: int, replicas: int) -> N
 
 
 def test_groups_on_the_same_nodes_share_a_bootstrap_node() -> None:
-    """So they are born where one node leads them all."""
+    """This gives all of them the same initial leader."""
     three, six = [place_groups([f"n{at + 1}" for at in range(nodes)], 4, 3) for nodes in (3, 6)]
 
     assert [wish.nodes[0] for wish in three] == ["n1"] * 5

@@ -26,7 +26,7 @@ PORT = free_base_port(3)
 
 
 def files(directory: Path) -> dict[str, bytes]:
-    """Everything below a directory: an untouched one compares equal."""
+    """Return the contents of all files under a directory, to check that it is unchanged."""
     return {
         str(path.relative_to(directory)): path.read_bytes()
         for path in sorted(directory.rglob("*"))
@@ -59,7 +59,7 @@ def test_the_default_cluster() -> None:
 
 
 def test_copied_cluster_directory_uses_its_own_data(tmp_path: Path) -> None:
-    """And not on the data that it was copied from."""
+    """The copy must not use the data in the original directory."""
     first, copied = tmp_path / "data", tmp_path / "before"
     first.mkdir()
     prepare_cluster(plan(first))
@@ -80,7 +80,7 @@ def test_copied_cluster_directory_uses_its_own_data(tmp_path: Path) -> None:
 
 
 def test_cluster_file_follows_address_edited_in_node_settings(tmp_path: Path) -> None:
-    """`node.yaml` is the user's to edit: a port that somebody else needs is changed there."""
+    """Users may edit `node.yaml`, for example to free a port that another program needs."""
     place, client = prepare_cluster(plan(tmp_path)).nodes["n2"], f"127.0.0.1:{PORT + 50}"
     settings = Path(place.data) / "node.yaml"
     changed = settings.read_text().replace(place.client, client, 1)
@@ -89,14 +89,16 @@ def test_cluster_file_follows_address_edited_in_node_settings(tmp_path: Path) ->
     found = prepare_cluster(resumed(tmp_path))
 
     assert found.nodes["n2"] == replace(place, client=client)
-    assert cluster_file.read(tmp_path / cluster_file.NAME) == found, "for clients"
+    assert cluster_file.read(tmp_path / cluster_file.NAME) == found, (
+        "clients read the new address from this file"
+    )
     settings.write_text("client: nowhere\n")
-    assert prepare_cluster(resumed(tmp_path)) == found, "the node itself says what is wrong"
+    assert prepare_cluster(resumed(tmp_path)) == found, "the node itself reports invalid settings"
 
 
 def test_one_node_is_a_cluster_of_single_voters() -> None:
     file = new_cluster_file(ClusterOptions(data=Path("/data"), nodes=1), "ab" * 16)
-    assert file.copies == 3, "the others are made when nodes join"
+    assert file.copies == 3, "the other replicas are added when nodes join"
     assert new_cluster_file(ClusterOptions(data=Path("/data"), replicas=1), "ab" * 16).copies == 1
 
     assert [wish.nodes for wish in group_specs(file)] == [("n1",)] * 2
@@ -134,7 +136,8 @@ def test_an_empty_directory_gets_a_cluster_and_the_same_one_is_resumed(tmp_path:
 def test_init_resumes_after_crash_at_any_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:
-    """Dies at the `step`-th rename: `founding.yaml`, the files of a node, its directory, ..."""
+    """Crash at the `step`-th rename: of `founding.yaml`, a node's files, its directory, and so
+    on."""
     renames = 0
     real = Path.rename
 

@@ -18,7 +18,7 @@ from shardkv.admin.configuration import unready_reasons
 from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus
 
 OURS = ("n1", "n2")
-NODES = (*OURS, "n3")  # n3 was started by somebody else
+NODES = (*OURS, "n3")  # n3 was not started by this `up`
 UUID = GroupUuid(b"u" * 16)
 MEMBERS = tuple(GroupMember(NodeId(node), f"{node}:1") for node in NODES)
 VOTERS = tuple(MemberStatus(id, node, f"{node}:2") for id, node in enumerate(NODES, 1))
@@ -31,7 +31,7 @@ Change = Callable[[NodeStatus], NodeStatus]
 
 
 def replica(gid: int, node: str) -> ReplicaStatus:
-    """Of three voters, led by n3."""
+    """Return a replica of a group with three voters, led by n3."""
     return ReplicaStatus(
         gid=gid, uuid=UUID, replica=NODES.index(node) + 1,
         role="leader" if node == "n3" else "follower", stopped="", term=4, leader="n3", commit=9,
@@ -50,7 +50,7 @@ def node(name: str) -> NodeStatus:
 
 
 def with_replica(gid: int, **changed: object) -> Change:
-    """Where one of its replicas is otherwise."""
+    """Return a function that changes the fields of one of a node's replicas."""
 
     def change(status: NodeStatus) -> NodeStatus:
         return status._replace(

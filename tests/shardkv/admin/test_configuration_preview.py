@@ -46,7 +46,7 @@ def test_preview_matches_controller_result(controller: Controller, change: Chang
 
     seen = preview_config(view, change)
 
-    assert controller.machine.view == view, "nothing is changed"
+    assert controller.machine.view == view, "a preview must change nothing"
     controller.ask(change)
     assert seen == controller.machine.config()
 
@@ -91,7 +91,8 @@ def test_a_dry_run_predicts_a_join_after_shards_were_moved(gids: tuple[int, ...]
 
 
 def test_repeating_a_completed_join_or_leave_is_a_no_op(controller: Controller) -> None:
-    """A join or a leave that was decided, and then cut off, is run again."""
+    """A join or leave may be rerun because its command was interrupted after the change
+    committed."""
     controller.ask(Leave((G2,)))
     for name in ("s1a", "s1b", "s1c"):
         controller.ask(RegisterNode(NodeId(name), NodeAddresses(name, name)))
@@ -101,7 +102,7 @@ def test_repeating_a_completed_join_or_leave_is_a_no_op(controller: Controller) 
     assert preview_config(view, Join(())) == view.config
     assert remaining_groups([2], view) == []
     assert remaining_groups([1, 2, 7], view) == [1, 7], (
-        "the controller says that there is no group 7"
+        "group 7 is left for the controller to reject"
     )
 
 

@@ -121,7 +121,8 @@ def test_the_next_step_of_a_replacement(looks: Statuses, step: ReplicaMoveStep) 
 
 
 def test_add_waits_for_pending_change_that_includes_its_node() -> None:
-    """As healing adds them. The newcomer that nobody asked for is not this command's to judge."""
+    """Self-healing adds several nodes in one change. This command must not object to the other
+    node."""
     looks = seen("1:n1", learners=members("2:n2 3:n3"), promote=(2, 3))
     looks["n2"] = node("n2", replica(2, applied=5))
 
@@ -192,7 +193,7 @@ def test_few_copies_flag_allows_removing_a_voter() -> None:
 
 
 def test_superseded_replica_on_target_node_must_be_retired() -> None:
-    """Nobody drops it but an operator."""
+    """Only an operator may drop a superseded replica."""
     looks = seen() | {"n7": node("n7", replica(1, stopped=SUPERSEDED))}
 
     step = next_step(REPLACE, looks)
@@ -210,7 +211,7 @@ def test_stopped_or_lost_replica_does_not_count_as_alive() -> None:
 
 
 def test_removing_a_learner_aborts_its_member_change() -> None:
-    """The only way out when a new node dies while it catches up."""
+    """This is the only way out if a new node dies while it is catching up."""
     assert next_step(MemberChange(1, (), ("n7",)), seen(**FILLING, dead="n7")) == RemoveLearners(
         1, "n1", (4,)
     )
@@ -334,7 +335,7 @@ def test_drain_moves_replicas_to_least_loaded_nodes() -> None:
     assert after_n7 == (MemberChange(1, ("n4",), ("n2",)), MemberChange(2, ("n3",), ("n2",)))
 
     under_way = seen(**FILLING)
-    assert evacuation("n2", under_way) == (REPLACE,), "it goes on where it goes"
+    assert evacuation("n2", under_way) == (REPLACE,), "a move in progress keeps its target"
 
 
 def test_drain_is_refused_without_an_eligible_target() -> None:
@@ -386,7 +387,7 @@ def test_outline_describes_in_place_replacement() -> None:
 
 @dataclass
 class World:
-    """A group that obeys its leader, and helpers that may die between any two of their calls."""
+    """A group that follows its leader, and admin processes that may crash between any two calls."""
 
     rng: Random
     voters: dict[int, str] = field(default_factory=lambda: {1: "n1", 2: "n2", 3: "n3"})
@@ -439,7 +440,7 @@ class World:
             self.learners, self.leaving = {}, ()
             if self.leader not in self.voters:
                 self.leader = min(self.voters)
-        for name, id in list(self.held.items()):  # a node drops what is no member any more
+        for name, id in list(self.held.items()):  # nodes drop replicas that are no longer members
             if id not in self.voters and id not in self.learners and self.rng.random() < 0.5:
                 del self.held[name]
 
@@ -460,7 +461,7 @@ def test_replacement_converges_after_interruption_at_any_step(seed: int) -> None
 
 @pytest.mark.parametrize("seed", range(200))
 def test_only_one_of_two_conflicting_replacements_completes(seed: int) -> None:
-    """n2 shall go to n7, and to n4. Both never happen."""
+    """One change replaces n2 with n7, and the other replaces n2 with n4. Only one may succeed."""
     world = World(Random(seed))
     wishes = [REPLACE, MemberChange(1, ("n4",), ("n2",))]
     ended: dict[MemberChange, ReplicaMoveStep] = {}
@@ -513,7 +514,7 @@ def test_a_voter_that_was_lost_is_replaced_on_its_own_node(
 def test_a_lost_voter_is_not_replaced_without_a_majority() -> None:
     refused = next_step(RENEW, seen(dead="n3") | {"n2": node("n2")})
 
-    assert isinstance(refused, BeginChange)  # two of three live once the new one has caught up
+    assert isinstance(refused, BeginChange)  # two of three are live once the new replica catches up
     refused = next_step(RENEW, seen("1:n1 2:n2 3:n3 4:n4 5:n7", dead="n3 n4") | {"n2": node("n2")})
     assert isinstance(refused, BeginChange)
     refused = next_step(

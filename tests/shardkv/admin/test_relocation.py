@@ -21,12 +21,13 @@ RECORDED = {0: (), 1: ("n1", "n2", "n3"), 2: ("n4",)}
 
 
 def holds(name: str, *gids: int) -> NodeStatus:
-    """A node that leads these groups, of which n1, n2 and n3 hold the replicas."""
+    """Return a node that leads these groups, whose replicas are on n1, n2 and n3."""
     return node(name, *(replica(1, leads=True, gid=gid, voters=VOTERS) for gid in gids))
 
 
 def replaced(*looks: Statuses, gid: int | None = None) -> list[MemberChange]:
-    """What it takes to replace n2 by n4 where the nodes are seen so, one look after the other."""
+    """Return the changes that replace n2 with n4, given these successive observations of the
+    nodes."""
     left = list(looks)
 
     async def observe() -> Statuses:
@@ -78,7 +79,8 @@ def check_forgettable(looks: Statuses, name: str) -> bool:
 
 
 def test_forget_refuses_node_with_only_replica_of_a_group() -> None:
-    """Nobody tells of group 2 any more; the controller's last word of it does."""
+    """No node reports group 2 any more, so only the last record of it shows where its replica
+    was."""
     looks: Statuses = {name: holds(name, 0, 1) for name in ("n1", "n2", "n3")} | {"n4": None}
 
     with pytest.raises(MembersRefused, match=r"held a replica of group 2, .*`shardkv ctl recover"):

@@ -32,7 +32,7 @@ from tests.support.node_reports import members, node, replica, seen
 
 
 def view(wishes: ReplicationFactors, groups: Mapping[int, str], nodes: str) -> View:
-    """Groups that take part, on the nodes named."""
+    """Return a view of joined groups on the named nodes."""
     found = {
         GroupId(gid): tuple(GroupMember(NodeId(name), name) for name in names.split())
         for gid, names in groups.items()
@@ -79,7 +79,7 @@ def test_fully_replicated_groups_produce_no_warning() -> None:
     )
     assert (
         under_replication_warnings(view(ReplicationFactors(), {1: "n1"}, "n1"), [CONTROLLER]) == ()
-    ), "there is one node"
+    ), "the cluster has only one node"
     assert under_replication_warnings(view(ReplicationFactors(), {1: "n1"}, "n1 n2 n3"), []) == (
         "group 1 has 1 of 3 replicas because no replication factor is set: `shardkv ctl copies 3` "
         "sets it",
@@ -121,20 +121,20 @@ def test_replication_factor_is_lowered_before_removing_a_voter() -> None:
         3, {2: 5, 1: 2}
     )
     assert factors_before_change(MemberChange(1, (), ("n7",)), group, wishes) == wishes, (
-        "it holds none"
+        "n7 has no replica"
     )
     assert factors_before_change(MemberChange(1, ("n7",), ("n3",)), group, wishes) == wishes, (
-        "as many as before"
+        "the number of voters is unchanged"
     )
     assert factors_before_change(MemberChange(2, (), ("n4",)), group, wishes) == ReplicationFactors(
         3, {2: 3}
-    ), "it was to come in"
+    ), "n4 was about to be promoted"
     assert factors_before_change(
         MemberChange(1, (), ("n3",)), group, ReplicationFactors(2)
-    ) == ReplicationFactors(2), "two are enough"
+    ) == ReplicationFactors(2), "the factor is already two"
     assert factors_before_change(
         MemberChange(1, (), ("n3",)), group, ReplicationFactors()
-    ) == ReplicationFactors(0, {1: 2}), "growth might"
+    ) == ReplicationFactors(0, {1: 2}), "automatic growth might add the voter back"
 
 
 def test_adding_a_voter_back_restores_replication_factor() -> None:
@@ -157,10 +157,16 @@ def test_unset_replication_factor_becomes_three_as_cluster_grows() -> None:
         return desired_replication(there.directory if change is None else change.view.directory)
 
     assert wished(ReplicationFactors(), "n1 n2") == ReplicationFactors(3)
-    assert wished(ReplicationFactors(), "n1") == ReplicationFactors(), "somebody wanted one node"
+    assert wished(ReplicationFactors(), "n1") == ReplicationFactors(), (
+        "a single node is intentional"
+    )
     assert wished(ReplicationFactors(), "n1 n2 n3", by_itself=False) == ReplicationFactors()
-    assert wished(ReplicationFactors(1), "n1 n2 n3") == ReplicationFactors(1), "an operator did say"
-    assert wished(ReplicationFactors(0, {1: 1}), "n1 n2 n3").of(1) == 1, "also of one group"
+    assert wished(ReplicationFactors(1), "n1 n2 n3") == ReplicationFactors(1), (
+        "an explicit factor is kept"
+    )
+    assert wished(ReplicationFactors(0, {1: 1}), "n1 n2 n3").of(1) == 1, (
+        "an explicit factor for one group is kept"
+    )
 
 
 def test_latest_replication_factor_setting_wins() -> None:
@@ -169,7 +175,7 @@ def test_latest_replication_factor_setting_wins() -> None:
     )
     assert updated_replication_factors(
         ReplicationFactors(3, {5: 1}), 5, None
-    ) == ReplicationFactors(5), "said of all, it holds for group 5 too"
+    ) == ReplicationFactors(5), "a cluster-wide factor overrides that of group 5"
 
 
 def test_spare_node_advice_names_the_node_and_how_to_use_it() -> None:
@@ -186,6 +192,10 @@ def test_spare_node_advice_names_the_node_and_how_to_use_it() -> None:
         "`shardkv ctl join 2=n2,n3,n4`"
     )
     growing = set_auto_grow_command(whole, True).view
-    assert spare_node_advice(growing, [*nodes, node("n4")]) == "", "it gets its share instead"
+    assert spare_node_advice(growing, [*nodes, node("n4")]) == "", (
+        "automatic growth gives n4 its share instead"
+    )
     lacking = view(ReplicationFactors(5), {1: "n1 n2 n3"}, "n1 n2 n3 n4")
-    assert spare_node_advice(lacking, [*nodes, node("n4")]) == "", "it is waited for by the group"
+    assert spare_node_advice(lacking, [*nodes, node("n4")]) == "", (
+        "an under-replicated group needs n4"
+    )

@@ -27,8 +27,8 @@ SHUT_OUT = to_rpc_refusal(WrongLogin(), 2)
 
 
 class Cluster(ControllerWorld):
-    """A controller whose nodes say which table their replicas have, unless `says` has another
-    answer for one."""
+    """A controller whose nodes report their replicas' user table version, unless `says` overrides a
+    node's response."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)

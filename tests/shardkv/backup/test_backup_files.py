@@ -19,7 +19,7 @@ ROWS = b"rows"
 
 
 def written(directory: Path) -> BackupWriter:
-    """All but finished."""
+    """Return a writer whose backup is complete except for the final step."""
     writer = BackupWriter(directory)
     writer.begin(GID)
     writer.add(GID, ROWS)
@@ -42,7 +42,7 @@ def finish(writer: BackupWriter) -> None:
 def test_concurrent_backup_never_clears_the_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It comes wherever the first one waits for the disk."""
+    """The second backup starts at each point where the first one waits for the disk."""
     synced = files.sync_directory
     refused = []
 
@@ -76,7 +76,8 @@ def test_backup_follows_symlinked_destination(tmp_path: Path) -> None:
 
 
 def test_abandoned_backup_on_full_disk_leaves_no_files(tmp_path: Path) -> None:
-    """What its files still held had no room either: to close them failed, and nothing was done."""
+    """Closing a file fails because its buffered data does not fit, but the cleanup must
+    continue."""
     writer = written(tmp_path / "backup")
     writer._files[GID].close()
     full = writer._files[GID] = Path("/dev/full").open("wb")  # noqa: SIM115  (`abandon` closes it)
@@ -90,7 +91,8 @@ def test_abandoned_backup_on_full_disk_leaves_no_files(tmp_path: Path) -> None:
 def test_mount_point_destination_is_rejected_up_front(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What is made aside lies on the disk around it, and can never be given that name."""
+    """The temporary directory would be on the parent file system, and could never be renamed to
+    it."""
     disk = tmp_path / "disk"
     disk.mkdir()
     monkeypatch.setattr(Path, "is_mount", lambda path: path == disk)

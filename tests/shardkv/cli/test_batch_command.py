@@ -102,7 +102,7 @@ def test_multi_shard_batch_runs_per_shard_and_reports_failures() -> None:
         "not atomic as a whole: the keys span 2 shards (keys with the same"
     )
     assert printed[1].endswith("2 operations, not applied: '{u}b': the key is absent (version 0)")
-    assert "  put '{u}a'" in printed, "without a version"
+    assert "  put '{u}a'" in printed, "a failed write is listed without a version"
     assert printed[-2].endswith("1 operation, applied atomically")
     document = transactions._as_json(parts)
     assert (document["atomic"], document["done"]) == (False, False)
@@ -150,4 +150,4 @@ def test_oversized_shard_batch_is_rejected_not_split() -> None:
 
     assert isinstance(part.error, BatchCount)
     many = operations(*[word for at in range(200) for word in (f"key {at}", "v")])
-    assert all(part.versions for part in carried_out(many)), "but no shard has so many"
+    assert all(part.versions for part in carried_out(many)), "the limit applies per shard"

@@ -56,7 +56,7 @@ def test_help_is_usage_on_stdout(capsys: pytest.CaptureFixture[str], arguments: 
 
 
 def test_cli_docs_list_every_command(capsys: pytest.CaptureFixture[str]) -> None:
-    """Copy what `--help` prints."""
+    """To update the page, copy the output of `--help`."""
     page = " ".join((ROOT / "docs/cli.md").read_text().split())
     listed = run_cli(capsys, "--help")[1].partition("Keys:\n")[2]
     verbs = shardkv.get_command(click.Context(shardkv), "ctl")
@@ -82,7 +82,7 @@ def test_every_command_has_help_with_an_example(
 def leaves(
     command: click.Command, words: tuple[str, ...] = ()
 ) -> Iterator[tuple[tuple[str, ...], click.Command]]:
-    """Every command that does something, by the words that lead to it."""
+    """Yield every leaf command with the words that invoke it."""
     if not isinstance(command, click.Group):
         yield words, command
         return
@@ -118,7 +118,7 @@ def test_every_mutating_ctl_command_has_dry_run() -> None:
 
 
 def examples(command: click.Command) -> list[list[str]]:
-    """The command lines of `shardkv` that a command's help shows, in words."""
+    """Return the `shardkv` command lines in a command's help, split into words."""
     lines = (command.epilog or "").replace("\b\n", "").splitlines()
     found = []
     for line in lines:
@@ -135,19 +135,19 @@ def examples(command: click.Command) -> list[list[str]]:
     ("words", "command"), [pytest.param(*leaf, id=" ".join(leaf[0])) for leaf in leaves(shardkv)]
 )
 def test_every_help_example_parses(words: tuple[str, ...], command: click.Command) -> None:
-    """Each is a line to be copied: its options are there, its values in range."""
+    """Users copy the examples, so their options must exist and their values must be in range."""
     shown = examples(command)
 
     for example in shown:
         parse(shardkv, "shardkv", example)
     ours = [example for example in shown if tuple(example[: len(words)]) == words]
-    assert ours or words in WITHOUT_EXAMPLES, "none shows this command"
+    assert ours or words in WITHOUT_EXAMPLES, "no example shows this command"
 
 
 def test_drain_help_waits_for_the_node_to_exit_before_forget(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """Right after `kill` it still answers, and `ctl forget` is refused."""
+    """Right after `kill`, the node still responds, so `ctl forget` would be rejected."""
     _, out, _ = run_cli(capsys, "ctl", "drain", "--help")
 
     assert "&& kill $(cat data/n4/LOCK)\n" in out
@@ -156,7 +156,7 @@ def test_drain_help_waits_for_the_node_to_exit_before_forget(
 
 @pytest.mark.parametrize("age", ["0", "7200", "86400"])
 def test_max_age_accepts_the_same_range_as_the_api(age: str) -> None:
-    """In Python and over HTTP a bound is 0 to 86,400 seconds; here it was that of time-outs."""
+    """Python and HTTP accept 0 to 86,400 seconds, which differs from the range of timeouts."""
     parse(shardkv, "shardkv", ["get", "k", "--consistency", "stale", "--max-age", age])
 
 
@@ -166,7 +166,7 @@ WITHOUT_EXAMPLES = [("version",), ("help",)]
 def parse(
     command: click.Command, name: str, words: list[str], parent: click.Context | None = None
 ) -> None:
-    """Read a command line as it is read to be run. Raises UsageError."""
+    """Parse a command line as if to run it. Raises UsageError."""
     context = command.make_context(name, list(words), parent=parent)
     if isinstance(command, click.Group):
         rest = [*context._protected_args, *context.args]
@@ -398,7 +398,7 @@ def test_unreachable_cluster_exits_3_and_lists_each_endpoint(
     assert "no node is reachable" in err
     assert DEAD in err
     assert ALSO_DEAD in err
-    waits = command == ["ctl", "wait"]  # it says at once what for
+    waits = command == ["ctl", "wait"]  # it also prints what it is waiting for
     assert err.count("\n") == 1 + waits
     assert not Path("d").exists()
 
@@ -420,7 +420,7 @@ def test_unreachable_cluster_exits_3_and_lists_each_endpoint(
 def test_option_aliases_and_options_before_the_command_work(
     capsys: pytest.CaptureFixture[str], arguments: list[str]
 ) -> None:
-    """Where an option does not decide what is written, the last one counts."""
+    """If a repeated option does not affect what is written, the last value wins."""
     status, _, err = run_cli(capsys, *arguments)
 
     assert status == 3
@@ -433,7 +433,7 @@ def test_options_without_a_command_are_a_usage_error(capsys: pytest.CaptureFixtu
 
 
 def test_unknown_outcome_is_not_reported_as_a_rejection() -> None:
-    """Whoever repeats what was refused would make it twice."""
+    """A user who retries a supposedly rejected change would apply it twice."""
     failure = report_for(ChangeUnknown("no answer in time"))
 
     assert failure.status == Exit.UNKNOWN and "outcome unknown" in failure.message
@@ -453,7 +453,8 @@ def test_unknown_outcome_is_not_reported_as_a_rejection() -> None:
 def test_unwritable_output_does_not_change_the_exit_status(
     command: str, status: int, lines: int
 ) -> None:
-    """A script that repeats what "was refused" would do it twice. Status 120 is Python's own."""
+    """A script that retries a supposedly failed command would run it twice. Python's own status for
+    unwritable output is 120."""
     environment = {k: v for k, v in os.environ.items() if k != "PYTHONUNBUFFERED"}
     ended = subprocess.run(
         ["sh", "-c", f'"$0" -m shardkv {command}', sys.executable],
@@ -463,7 +464,8 @@ def test_unwritable_output_does_not_change_the_exit_status(
 
 
 def test_node_joining_remote_peers_needs_an_explicit_address() -> None:
-    """By its number alone it would be at a loopback address, where nobody else reaches it."""
+    """The address derived from its number would be a loopback address, which its peers cannot
+    reach."""
     known = {f"n{at}": f"10.0.0.{at}:7400" for at in (1, 2, 3)}
 
     with pytest.raises(ConfigError, match=r"--client is required.* 10\.0\.0\.1:7400"):
@@ -500,7 +502,7 @@ def test_endpoints_variable_takes_precedence_over_the_cluster_file(
 def test_seeds_variable_is_used_when_there_is_no_cluster_file(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A file of `up` comes first: whoever has both found that cluster before, too."""
+    """For backward compatibility, a cluster file from `up` takes precedence over the variable."""
     monkeypatch.setenv("SHARDKV_SEEDS", f"{DEAD},nonsense")
     assert "SHARDKV_SEEDS: 'nonsense' must be HOST:PORT" in run_cli(capsys, "get", "k")[2]
     monkeypatch.setenv("SHARDKV_SEEDS", DEAD)
@@ -520,7 +522,7 @@ def test_seeds_variable_is_used_when_there_is_no_cluster_file(
 def test_endpoints_are_discovered_from_local_data_directories(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """As those of `shardkv server -data-dir=./data1`, which leaves no file of the cluster."""
+    """`shardkv server -data-dir=./data1` creates such directories, but no cluster file."""
     for number, address in enumerate((DEAD, ALSO_DEAD), 1):
         Path(f"data{number}").mkdir()
         Path(f"data{number}/node.yaml").write_text(f"node: n{number}\nclient: {address}\n")
@@ -634,7 +636,8 @@ def test_non_local_address_is_not_reported_as_port_in_use() -> None:
 def test_probe_reports_that_http_is_off(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """`off` is a value that the node takes: the probe called it no address."""
+    """`off` is a valid setting for a node, so the probe must not report it as an invalid
+    address."""
     monkeypatch.setenv("SHARDKV_HTTP", "off")
 
     assert run(["probe", "ready"]) == Exit.USAGE
@@ -642,7 +645,8 @@ def test_probe_reports_that_http_is_off(
 
 
 def test_wait_timeout_omits_the_cluster_down_hint() -> None:
-    """`ctl wait` heard all nodes but n4, and doubted the cluster and its addresses."""
+    """If only n4 is unresponsive, `ctl wait` must not cast doubt on the cluster or its
+    addresses."""
     waited = report_for(Unfinished("not complete in time: n4 does not answer"))
     silent = report_for(
         no_node_reachable_error({"127.0.0.1:1": "cannot be reached: Connection refused"})
@@ -651,7 +655,7 @@ def test_wait_timeout_omits_the_cluster_down_hint() -> None:
 
     assert (waited.message, waited.hint) == ("not complete in time: n4 does not answer", "")
     assert "check that the cluster is running" in silent.hint
-    assert late.hint == "", "nodes answered"
+    assert late.hint == "", "the nodes did respond"
     assert (waited.status, waited.code) == (silent.status, silent.code)
 
 
@@ -664,7 +668,8 @@ def test_stopped_local_cluster_error_suggests_shardkv_up(
     capsys: pytest.CaptureFixture[str],
     here: str,
 ) -> None:
-    """Beside the data and inside it. It was asked whether these are its nodes' ports."""
+    """This works both next to the data directory and inside it. The hint must not question the
+    ports."""
     data = tmp_path / "data"
     data.mkdir()
     new_cluster_file(
@@ -682,7 +687,7 @@ def test_stopped_local_cluster_error_suggests_shardkv_up(
 
 
 def test_help_accepts_nested_subcommands(capsys: pytest.CaptureFixture[str]) -> None:
-    """`help ctl join` was an unexpected argument, of the commands that one looks up at night."""
+    """`help ctl join` must work, because operators look up such commands during incidents."""
     assert run_cli(capsys, "help", "ctl", "recover", "plan") == run_cli(
         capsys, "ctl", "recover", "plan", "--help"
     )
@@ -692,7 +697,7 @@ def test_help_accepts_nested_subcommands(capsys: pytest.CaptureFixture[str]) -> 
 def test_node_help_shows_setting_defaults(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """But for its addresses: each node has its own."""
+    """Addresses have no default to show, because each node has its own."""
     out = " ".join(run_cli(capsys, "node", "--help")[1].split())
 
     assert "between Raft leader heartbeats. [default: 100 ms]" in out
@@ -702,7 +707,7 @@ def test_node_help_shows_setting_defaults(
 
 @pytest.mark.slow
 def test_key_commands_import_grpc_lazily() -> None:
-    """Its help, and what it says about wrong arguments, take half the time."""
+    """This halves the time that help and usage errors take."""
     program = "import shardkv.cli.keys, sys; sys.exit('grpc' in sys.modules)"
 
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

@@ -53,7 +53,7 @@ class Held:
     ("value", "version", "expected"),
     [
         (b"data", 3, None),
-        (b"data", 4, None),  # the one of unknown outcome was done
+        (b"data", 4, None),  # the write with an unknown outcome was applied
         (b"data", 2, "is at version 2, but its last write returned version 3"),
         (b"dat", 3, "does not contain the bytes"),
         (None, 0, "does not contain the bytes"),

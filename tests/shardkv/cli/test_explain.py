@@ -196,7 +196,7 @@ def test_a_key_is_explained_by_its_shard(key: str) -> None:
 
 
 def test_node_membership_includes_leaderless_groups() -> None:
-    """With two of three nodes dead it said "member of groups none" of each."""
+    """With two of three nodes dead, no group has a leader, but the nodes are still members."""
     alone = dict.fromkeys(SEEN) | {"n1": node("n1", replica(0, 1), replica(1, 1))}
 
     for name in ("n1", "n2", "n3"):
@@ -229,7 +229,7 @@ def test_explanation_without_a_controller_states_what_is_unknown() -> None:
     )
     assert "the node's health is unknown because the controller has no leader" in node_.lines
     silent = Explainer(SEEN, None, None, gids=(1, 5)).explain(parse_target("5"))
-    assert silent.state == "leaderless", "a node still knows that there is such a group"
+    assert silent.state == "leaderless", "a node still knows that the group exists"
 
 
 @pytest.mark.parametrize(

@@ -51,7 +51,7 @@ def test_export_round_trips_byte_for_byte(tmp_path: Path) -> None:
     assert read(file) == rows
     assert file.read_bytes().isascii()
     assert [path.name for path in file.parent.iterdir()] == [NAME]
-    assert file.stat().st_mode & 0o077 == 0, "nobody else reads it"
+    assert file.stat().st_mode & 0o077 == 0, "only the owner may read the export"
 
 
 def test_empty_export_is_a_valid_file(tmp_path: Path) -> None:
@@ -76,7 +76,7 @@ def test_import_writes_every_exported_row(tmp_path: Path) -> None:
 
 
 def test_export_directory_is_recognized_on_import(tmp_path: Path) -> None:
-    """It was stored as one file, under the key `keys.jsonl`."""
+    """Otherwise the export would be imported as one file, under the key `keys.jsonl`."""
     file = write(tmp_path / "out", [(b"k", b"v")])
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / NAME).write_bytes(b'{"no": "export"}\n')
@@ -110,7 +110,7 @@ def touched(file: Path) -> list[tuple[str, bytes]]:
 
 
 def test_partial_file_of_a_killed_export_is_ignored(tmp_path: Path) -> None:
-    """The directory would be taken for files to store, and none of its keys would be written."""
+    """Otherwise the directory would be imported as plain files, and none of its keys restored."""
     file = write(tmp_path / "out", [(b"a", b"1")])
     (file.parent / f"{PARTIAL}12").write_bytes(b"half")
 
@@ -148,7 +148,8 @@ def test_modified_export_is_rejected(tmp_path: Path) -> None:
 
 
 def test_export_reformatted_by_an_editor_is_accepted(tmp_path: Path) -> None:
-    """By an editor, a spreadsheet or `jq`: it was refused as changed, and nobody saw a change."""
+    """An editor, a spreadsheet or `jq` may reformat the file invisibly, which is not a
+    modification."""
     rows = [(b"a", "Grüße\r\n".encode()), ("я".encode(), b"\xff"), (b"\xff", b"")]
     file = write(tmp_path / "out", rows)
     text = file.read_text()
@@ -181,7 +182,7 @@ def test_an_export_that_is_not_utf8_is_refused(tmp_path: Path) -> None:
 def test_importing_a_non_export_file_suggests_put(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], data: bytes
 ) -> None:
-    """*Line 1 is not JSON* was all that was said of a photo."""
+    """For a photo, "line 1 is not JSON" alone would not help the user."""
     photo = tmp_path / "my photo.jpg"
     photo.write_bytes(data)
 

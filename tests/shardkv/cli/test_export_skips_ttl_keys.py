@@ -88,7 +88,7 @@ def test_permanent_keys_are_exported_without_a_request_each(
 
 
 def test_export_from_a_cluster_without_ttl_support_reports_no_ttls() -> None:
-    """Its nodes do not know the question. An export of it goes on as ever."""
+    """The old nodes do not support the TTL requests, but the export must still work."""
 
     async def main() -> None:
         cluster = SimCluster(Chance("old"), nodes=3, groups=1, nshards=4)

@@ -16,7 +16,7 @@ FREE_BYTES = 300_000
 
 
 class Source:
-    """An open file of the store with one piece."""
+    """An open stored file that consists of one piece."""
 
     size = 2 * FREE_BYTES
 
@@ -28,7 +28,7 @@ class Source:
 
 
 def test_full_destination_disk_leaves_no_partial_file(tmp_path: Path) -> None:
-    """The system takes a part of the last piece, and says so only by how much it took."""
+    """The OS accepts only part of the last piece, and signals that only by a short write."""
 
     @asynccontextmanager
     async def opened(*_: object, **__: object) -> AsyncIterator[Source]:

@@ -13,8 +13,8 @@ from shardkv.types import Version
 def test_lease_keeps_its_key_after_a_lost_reply_but_not_after_a_takeover(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """After an outage it is written again, and that answer is lost: it must not end for that. What
-    others have written stays theirs, though it reads the same."""
+    """After an outage, the key is rewritten and the reply is lost, which must not end the lease. A
+    key that another client wrote belongs to that client, even if its value is the same."""
     monkeypatch.setattr(locks, "RETRY_SECONDS", 0.0)
 
     async def main() -> None:
@@ -31,7 +31,7 @@ def test_lease_keeps_its_key_after_a_lost_reply_but_not_after_a_takeover(
 
             monkeypatch.setattr(lease, "put", put_unheard)
             keeping = asyncio.ensure_future(locks._restore_on_expiry(kv, lease, b"here", b"me"))
-            lease.lost.set()  # the key has ended
+            lease.lost.set()  # the key has expired
             async with asyncio.timeout(5):
                 while lease.lost.is_set():  # noqa: ASYNC110
                     await asyncio.sleep(0.01)

@@ -40,7 +40,7 @@ NOTHING = Survey({}, {}, None, ())
 
 
 def report(**silent: int) -> HealthReport:
-    """Nodes that have been silent for so many milliseconds."""
+    """Return a report of nodes that have been unresponsive for the given milliseconds."""
     nodes = tuple(
         NodeHealth(node, "dead" if ms > 30_000 else "suspect", ms, 1, 1, 0, 0)
         for node, ms in silent.items()
@@ -265,8 +265,8 @@ def test_top_renders_a_cluster_with_unknown_state() -> None:
 @pytest.mark.parametrize("missing", [2, 9])
 @pytest.mark.parametrize("height", [24, None])
 def test_outage_message_is_shown_in_full(height: int | None, missing: int) -> None:
-    """Two of three nodes were dead, and the picture only showed that nothing led. Where many were,
-    the text took more lines than it was given, and the picture lost its end."""
+    """The display must explain the outage, not just show that there is no leader. With many dead
+    nodes, the message wraps over several lines and must still fit on the screen."""
     found = document([node(f"n{number}") for number in range(30)], [], [])
     commands = [f"shardkv node --data /srv/shardkv/data/n{number}" for number in range(missing)]
     found["outage"] = f"too few nodes answer: start them ({', '.join(commands)})"
@@ -278,7 +278,7 @@ def test_outage_message_is_shown_in_full(height: int | None, missing: int) -> No
 
 
 def test_times_are_shown_in_utc() -> None:
-    """Beside `last seen 10:30:41Z` a headline in the reader's own zone was hours off."""
+    """A headline in local time would look hours off next to `last seen 10:30:41Z`."""
     there = NOW.astimezone(timezone(timedelta(hours=9)))
     out = io.StringIO()
     Console(file=out, width=120).print(StatusView(NOTHING, None, [], at=there).render())
@@ -288,14 +288,14 @@ def test_times_are_shown_in_utc() -> None:
 
 
 def test_group_row_lists_unresponsive_and_missing_voters() -> None:
-    """Of three one was killed, and the row looked as if the group had two."""
+    """Otherwise a group of three with one dead node would look like a group of two."""
     voters = tuple(MemberStatus(at, f"n{at}", f"n{at}:1") for at in (1, 2, 3))
     leads = ReplicaStatus(1, bytes(16), 1, "leader", "", 2, "n1", 7, 7, 7, 0, voters, (), (), 1, ())
     known = (("n1", "n1:0"), ("n2", "n2:0"), ("n3", "n3:0"))
     n1 = NodeStatus(
         "n1", bytes(16), "1", 1, 5, 9000, "n1:0", "n1:1", "", 4, "running", 1, known, (leads,)
     )
-    n3 = n1._replace(node="n3", client="n3:0", replicas=())  # its disk is new
+    n3 = n1._replace(node="n3", client="n3:0", replicas=())  # its disk was replaced
     homes = (NodeLocation("n2", "n2:0", "./data/n2"),)
     found = Survey({"n1": n1, "n2": None, "n3": n3}, {"n2": Unreachable("refused")}, None, homes)
     assert StatusView(found, None, [], at=NOW).problems() == [
@@ -309,7 +309,7 @@ def test_group_row_lists_unresponsive_and_missing_voters() -> None:
 
 
 def test_replica_divergence_is_shown_once_and_counts_as_a_problem() -> None:
-    """A replica that differs answers like the others."""
+    """A divergent replica responds like the others, so it would otherwise look healthy."""
     text = "group 1, shard 3: the replica on n2 differs from the others"
     picture = StatusView(NOTHING, None, [], differences=[text, text], at=NOW)
     out = io.StringIO()
@@ -321,7 +321,7 @@ def test_replica_divergence_is_shown_once_and_counts_as_a_problem() -> None:
 
 
 def test_status_fits_in_eighty_columns() -> None:
-    """Lines broke in the middle of a time, and columns lost what was in them."""
+    """No line may break within a timestamp, and no column may be truncated."""
     voters = tuple(MemberStatus(at, f"n{at}", f"n{at}:1") for at in (1, 2, 3))
     shards = tuple(ShardStatus(at, "serving", 0, "") for at in range(64))
     leads = ReplicaStatus(

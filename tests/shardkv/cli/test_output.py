@@ -24,13 +24,13 @@ async def append(*_, **options):
 Request.store = lambda *_, **options: contextlib.nullcontext(types.SimpleNamespace(append=append))
 main(sys.argv[1:])
 """
-"""The command line, with a store that has done each write."""
+"""A program that runs the CLI against a store in which every write succeeds."""
 APPEND = ("append", "bill", "paid;", "--endpoints", "localhost:1")
 FULL = "/dev/full"
 
 
 def ended(program: str, *arguments: str, to: int | str, **environment: str) -> tuple[int, str]:
-    """Run it with its standard output in a file; returns its status and standard error."""
+    """Run a program with stdout redirected, and return its exit status and stderr."""
     kept = {k: v for k, v in os.environ.items() if not k.startswith(("SHARDKV_", "PYTHON"))}
     with open(to, "wb", closefd=isinstance(to, str)) as out:
         done = subprocess.run(
@@ -49,7 +49,7 @@ def closed_pipe() -> Iterator[int]:
 
 
 def test_successful_write_exits_0_if_stdout_is_full() -> None:
-    """By status 1, which is *definitely not done*, a script would append a second time."""
+    """Status 1 means that the write definitely failed, so a script would append a second time."""
     assert ended(DONE, *APPEND, to=FULL) == (
         0, "shardkv append: the command succeeded, but the output could not be written: "
         "No space left on device\n"
@@ -65,7 +65,7 @@ def test_successful_write_exits_0_if_stdout_is_a_closed_pipe(closed_pipe: int) -
 def test_read_only_command_exits_141_on_a_closed_pipe(
     closed_pipe: int,
 ) -> None:
-    """As in `shardkv help | head -1`: silent, and 141 for who asks by PIPESTATUS."""
+    """As in `shardkv help | head -1`, the command prints no error, and PIPESTATUS shows 141."""
     assert BROKEN_PIPE_STATUS == 141
     assert ended(DONE, "help", to=closed_pipe) == (BROKEN_PIPE_STATUS, "")
     assert ended(DONE, "help", to=FULL) == (
@@ -81,7 +81,7 @@ def test_error_keeps_its_exit_status_if_stderr_is_full() -> None:
 
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1", "utf-8"])
 def test_unencodable_characters_are_escaped(tmp_path: Path, encoding: str) -> None:
-    """What the output lacks is escaped as `shardkv list` escapes what cannot be shown."""
+    """Characters that the output encoding lacks get the same escapes as in `shardkv list`."""
     tell = "from shardkv.cli.output import *; wrap_standard_streams(); print('é я \\udcff')"
     out = tmp_path / "out"
 

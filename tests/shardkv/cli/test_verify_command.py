@@ -32,7 +32,8 @@ ALONE = NodeStatus(
     ],
 )  # fmt: skip
 def test_leaderless_group_is_reported_with_the_nodes_to_start(gid: int, expected: str) -> None:
-    """It only said that there was no leader, where every other command says what to start."""
+    """Like every other command, it must say which nodes to start, not just that there is no
+    leader."""
     survey = Survey({"n1": ALONE, "n2": None, "n3": None}, {}, None, ())
 
     found = asyncio.run(compare(None, gid, survey, deadline=0.0))

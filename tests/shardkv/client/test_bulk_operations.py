@@ -25,7 +25,9 @@ def test_put_many_and_get_many_round_trip(kv: shardkv.Store) -> None:
     found = kv.get_many([*values, "nobody"])
     assert found.pop("nobody") is None
     assert found == {key: value.encode() for key, value in values.items()}
-    assert kv.get_many([b"k/7"]) == {b"k/7": b"7"}, "keys come back as they were given"
+    assert kv.get_many([b"k/7"]) == {b"k/7": b"7"}, (
+        "keys are returned with the type that was passed"
+    )
 
 
 def test_put_many_writes_other_keys_if_one_is_rejected(kv: shardkv.Store) -> None:
@@ -48,7 +50,7 @@ def test_get_returns_default_for_missing_key(kv: shardkv.Store) -> None:
 
     assert kv.get("nobody", b"0") == b"0"
     assert kv.get("nobody", 0) == 0
-    assert kv.get("empty", b"0") == b"", "it is there"
+    assert kv.get("empty", b"0") == b"", "an empty value is not a missing key"
 
 
 def test_in_operator_reports_whether_key_exists(kv: shardkv.Store) -> None:

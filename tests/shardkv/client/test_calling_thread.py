@@ -102,7 +102,7 @@ class World:
             yield clerk
 
     async def newest(self) -> View:
-        """The controller. The configuration has made-up addresses, so replace them."""
+        """Act as the controller, and replace the configuration's placeholder addresses."""
         groups = {gid: group.info for gid, group in self.store.groups.items()}
         return View(replace(self.store.config, groups=groups), Directory())
 

@@ -179,7 +179,9 @@ def test_batch_returns_version_of_each_key() -> None:
         assert await clerk.batch(iter([Put(L, "2", 1), Delete(R, if_version=2)])) == [2, 0]
 
         assert [store.value(key.encode()) for key in (L, R, LOG)] == [b"2", None, b"ab"]
-        assert [len(frame.operations) for _, frame in store.frames] == [1, 1, 1], "with the session"
+        assert [len(frame.operations) for _, frame in store.frames] == [1, 1, 1], (
+            "the count includes opening the session"
+        )
 
     with_clerk(story)
 
@@ -230,7 +232,7 @@ def test_idempotent_batch_across_shards_is_rejected_with_a_hint() -> None:
         assert store.frames == []
         one = [Put(key, "v") for key, shard in zip(keys, shards, strict=True) if shard == shards[0]]
         done = await clerk.batch(one)
-        assert done == list(range(1, len(one) + 1)), "several keys need no tag, but one shard"
+        assert done == list(range(1, len(one) + 1)), "keys in the same shard need no tag"
 
     with_clerk(story)
 
@@ -275,7 +277,7 @@ def test_batch_is_applied_once_despite_network_faults(fate: Fate) -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_concurrent_batches_stay_atomic_under_random_faults(seed: int) -> None:
-    """Over moves of their shard, too; the two keys have each batch, in the same order."""
+    """Even across shard migrations, both keys must contain every batch, in the same order."""
     chance = Random(f"batches {seed}")
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
@@ -344,13 +346,16 @@ def test_frames_respect_operation_and_byte_limits() -> None:
 
         assert max(len(frame.operations) for _, frame in store.frames) <= FRAME_OPERATIONS_MAX
         assert max(len(body) for body in store.bodies) <= FRAME_BYTES_MAX
-        assert max(len(body) for body in store.bodies) > 1_400_000, "two large ones fit in a frame"
+        assert max(len(body) for body in store.bodies) > 1_400_000, (
+            "two large values fit in a frame"
+        )
 
     with_clerk(story)
 
 
 def test_reads_per_frame_shrink_while_replies_are_full() -> None:
-    """And not all again for each few that had room: and once there is room for all, together."""
+    """The client must not resend all reads for every few that fit into a reply, and must batch them
+    again once they all fit."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         keys = [b"{tag}%d" % n for n in range(48)]
@@ -363,7 +368,7 @@ def test_reads_per_frame_shrink_while_replies_are_full() -> None:
         assert values == keys
         asked = [len(frame.operations) for _, frame in store.frames]
         assert asked[0] == len(keys)
-        assert max(asked[1:]) == 4, "one more is tried now and then"
+        assert max(asked[1:]) == 4, "the client occasionally tries one more read"
         assert sum(asked) < 2.5 * len(keys)
 
         store.values_a_reply = None
@@ -398,7 +403,9 @@ def test_writes_queue_when_all_sessions_are_full(monkeypatch: pytest.MonkeyPatch
         assert store.value(KEY) == b"." * count
         sent = mutations(store.frames)
         assert {m.session for m in sent} == {1}
-        assert all(m.seq < m.floor + SESSION_WINDOW for m in sent), "or the shard would refuse it"
+        assert all(m.seq < m.floor + SESSION_WINDOW for m in sent), (
+            "the shard rejects writes outside the window"
+        )
 
     with_clerk(story)
 
@@ -416,15 +423,15 @@ def test_a_session_is_opened_once_for_all_writes_that_wait() -> None:
 
 @pytest.mark.parametrize("fate", [Fate.REQUEST_LOST, Fate.REPLY_LOST, Fate.BUSY])
 def test_open_session_is_not_retried_without_waiting_writes(fate: Fate) -> None:
-    """Simulated seed 950000061, L10: it was, for ever, an entry in the group's log each time. After
-    an overload that was all that the group still did."""
+    """Invariant L10 (simulation seed 950000061). Each retry adds an entry to the group's log, so
+    endless retries could keep a group fully busy after an overload."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         store.fates.extend([fate] * 100)
         for _ in range(3):
             with pytest.raises(Unavailable):
                 await clerk.put(KEY, b"v", timeout=0.5)
-        await asyncio.sleep(2.0)  # what is on its way comes back
+        await asyncio.sleep(2.0)  # let in-flight frames return
         frames = len(store.frames)
 
         await asyncio.sleep(60.0)
@@ -440,7 +447,7 @@ def test_session_opened_for_cancelled_write_is_reused() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.get(KEY)
         given_up = asyncio.ensure_future(clerk.put(KEY, b"v"))
-        await asyncio.sleep(HOP_SECONDS / 2)  # the opening is on its way
+        await asyncio.sleep(HOP_SECONDS / 2)  # the OpenSession request is in flight
         given_up.cancel()
         await asyncio.gather(given_up, return_exceptions=True)
         await asyncio.sleep(3 * HOP_SECONDS)
@@ -548,7 +555,8 @@ def test_concurrent_appends_apply_once_under_random_faults(seed: int) -> None:
 
 
 def test_retry_returns_the_original_version_mismatch() -> None:
-    """C5: the answer was lost, then the key changed; the retry still hears of the first version."""
+    """Invariant C5: the reply is lost and then the key changes, but the retry still reports the
+    original version."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         other = Clerk(store, store, rng=Random("other"))  # type: ignore[arg-type]
@@ -611,8 +619,8 @@ def test_a_session_idle_for_long_is_not_used_again() -> None:
 def test_an_expired_session_is_replaced_where_that_is_safe(
     fate: Fate | None, known: bool, moved: bool
 ) -> None:
-    """A write of which each frame was answered was not done, so it may go under another number. One
-    with a frame that was not might have been done by then: unknown."""
+    """If every frame that carried the write was answered, it was not applied and can be resent in a
+    new session. If a frame was lost, it may have been applied, so the outcome is unknown."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
@@ -621,7 +629,7 @@ def test_an_expired_session_is_replaced_where_that_is_safe(
         expire = ExpireSessions(shard, ((1, 1),))  # type: ignore[arg-type]
         assert group.apply(encode(expire)).facts == (1,)
         store.fates.append(fate)
-        if moved:  # the first frame is answered by one that does not lead any more
+        if moved:  # a former leader answers the first frame
             group.leader = next(each for each in group.members if each != group.leader)
 
         if known:
@@ -665,7 +673,7 @@ def test_members_are_tried_in_turn_while_there_is_no_leader() -> None:
         await asking
 
         assert asked == {"a", "b", "c"}
-        assert len(store.frames) < 40, "with a pause between"
+        assert len(store.frames) < 40, "the client must back off between attempts"
 
     with_clerk(story)
 
@@ -696,13 +704,13 @@ def test_redirect_loop_between_members_backs_off() -> None:
         with pytest.raises(Unavailable):
             await clerk.get(KEY, timeout=2.0)
 
-        assert 40 < len(store.frames) < 120, "three redirections, then a pause"
+        assert 40 < len(store.frames) < 120, "three redirects, then a pause"
 
     with_clerk(story, Mirrors())
 
 
 def test_retried_write_goes_to_the_current_shard_owner() -> None:
-    """Its frame was lost while the shard moved; the group that it was sent to is no more."""
+    """The frame is lost while the shard migrates, and the group that it was sent to disappears."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.append(KEY, b"a")
@@ -722,7 +730,7 @@ def test_retried_write_goes_to_the_current_shard_owner() -> None:
 
 
 def test_newer_configuration_clears_redirects() -> None:
-    """Where a shard was answered on its way is not asked again: that group may be no more."""
+    """The group that served a shard during its migration may be gone, so it is not asked again."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         shard = store.routing(KEY)
@@ -730,7 +738,7 @@ def test_newer_configuration_clears_redirects() -> None:
         await clerk.append(KEY, b"a")
         store.configure([3 - source.gid] * 4, hand_over=False)
         clerk._operations._cluster_view.apply_view(View(store.config, Directory()))
-        await asyncio.wait_for(clerk.append(KEY, b"b"), 0.1)  # its source serves it
+        await asyncio.wait_for(clerk.append(KEY, b"b"), 0.1)  # the source group serves the shard
         store.hand_over()
         store.configure([3 - source.gid] * 4)
         source.members = ("nobody",)
@@ -784,7 +792,7 @@ def test_a_moved_shard_is_followed_with_its_sessions() -> None:
 
         assert store.value(KEY) == b"ab"
         assert [(m.session, m.seq) for m in mutations(store.frames)][-1] == (1, 2)
-        assert store.queries == 2, "one at the start, and one for the newer configuration"
+        assert store.queries == 2, "one at startup, and one for the newer configuration"
 
     with_clerk(story)
 
@@ -797,7 +805,8 @@ def test_migrating_shard_is_retried_without_blocking_other_shards() -> None:
         moved = store.routing(keys[0])
         owners[moved] = GroupId(3 - owners[moved])
         store.configure(owners, hand_over=False)
-        await asyncio.wait_for(clerk.append(keys[0], b"-"), 0.1)  # its source serves it
+        # The source group serves the shard.
+        await asyncio.wait_for(clerk.append(keys[0], b"-"), 0.1)
         store.freeze(moved)
 
         waiting = asyncio.ensure_future(clerk.append(keys[0], b"w"))
@@ -815,8 +824,8 @@ def test_migrating_shard_is_retried_without_blocking_other_shards() -> None:
 
 
 def test_write_does_not_wait_for_lost_migration_source() -> None:
-    """It was given up for lost, and who waits for the shard has not heard of that: the owner is
-    asked again until it serves it."""
+    """The source was abandoned, but the destination does not know that yet. The client must keep
+    retrying the owner until it serves the shard."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         owner = store.routing(KEY) % 2 + 1
@@ -862,7 +871,8 @@ def test_write_to_unassigned_shard_waits_for_an_owner() -> None:
 
 @pytest.mark.parametrize("timeout", [1e-9, 0.3, 0.349, 3.0])
 def test_unsent_write_fails_definitely_within_its_deadline(timeout: float) -> None:
-    """C7, and C4: definite errors tell the truth."""
+    """Invariants C7 and C4: the deadline holds, and a definite error means that nothing was
+    done."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         store.controller_up = False
@@ -877,7 +887,7 @@ def test_unsent_write_fails_definitely_within_its_deadline(timeout: float) -> No
 
 
 def test_expired_operations_are_freed_while_controller_is_down() -> None:
-    """A node's own clerk, that serves HTTP, may be asked for hours before the controller is up."""
+    """A node's internal client may get HTTP requests for hours before the controller is up."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         store.controller_up = False
@@ -891,7 +901,7 @@ def test_expired_operations_are_freed_while_controller_is_down() -> None:
             for parked in clerk._operations._parked.values()
             for pending in parked.operations
         ]
-        assert len(kept) <= PARKED_MIN + 2 * 10, "400 were asked for, 10 at a time"
+        assert len(kept) <= PARKED_MIN + 2 * 10, "400 writes were submitted, 10 at a time"
 
         store.controller_up = True
         assert await clerk.put(KEY, b"v") == 1
@@ -919,7 +929,8 @@ def test_unanswered_write_raises_outcome_unknown(fate: Fate) -> None:
 def test_idempotency_key_limit_is_definite_unless_a_send_was_lost(
     fate: Fate | None, error: type[Exception]
 ) -> None:
-    """A request that was lost on its way may be done yet, by when a name was forgotten."""
+    """A lost request may still be applied later, once an expired idempotency key has freed a
+    slot."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
@@ -982,7 +993,7 @@ def test_close_fails_pending_operations_and_rejects_new_ones() -> None:
 
 
 def test_group_removed_just_before_send_does_not_break_the_clerk() -> None:
-    """The members are gone between the decision to send and the sending."""
+    """The group's members disappear between the decision to send a frame and the send itself."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")

@@ -36,8 +36,8 @@ from tests.support.fake_store import FakeStore, Fate
 
 
 class OlderSecond:
-    """The first node proposes a change and its answer is lost; the next one is of a version that
-    does not know such a change (or the request was damaged on its way there)."""
+    """The first node proposes a change, and its reply is lost. The next node rejects the change,
+    because its version does not support it or the request was corrupted in transit."""
 
     def __init__(self) -> None:
         self.changes = 0
@@ -64,8 +64,8 @@ def test_ambiguous_config_change_raises_outcome_unknown() -> None:
 
 
 class NamesTheDead:
-    """The controller's replica on `a` has stopped, and goes on naming `b`, which led then and is
-    gone; `c` leads."""
+    """The controller replica on `a` has stopped and keeps redirecting to `b`, the former leader,
+    which is gone. The current leader is `c`."""
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         await asyncio.sleep(0.001)
@@ -95,7 +95,7 @@ def test_controller_client_escapes_redirects_to_dead_leader(first: int) -> None:
 
 
 class FirstIsOld(Reading):
-    """Whoever is asked first, once the members answer again, is too old; the others are not."""
+    """After an outage, the first member that is asked is too stale, and the others are fresh."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -121,7 +121,7 @@ def test_stale_read_retries_all_members_after_total_outage(moves: bool) -> None:
             store.configure([3 - owner] * 4)
         store.dead = set()
 
-        assert await read == b"v", "two of three members are young enough"
+        assert await read == b"v", "two of three members are fresh enough"
         assert store.old
 
     with_clerk(story, FirstIsOld())
@@ -150,7 +150,7 @@ def test_full_frame_leaves_space_for_trace_headers() -> None:
 
 
 class Silent(FakeStore):
-    """From `silent` on no frame is answered."""
+    """A store that answers no frame while `silent` is set."""
 
     silent = False
 
@@ -163,7 +163,8 @@ class Silent(FakeStore):
 
 @pytest.mark.slow
 def test_expired_reads_queued_behind_live_ones_are_freed() -> None:
-    """After silences a frame carries one read: those behind it were never looked at."""
+    """After timeouts, a frame carries only one read, so sending never reaches the expired reads
+    further back in the queue."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         assert isinstance(store, Silent)
@@ -177,7 +178,7 @@ def test_expired_reads_queued_behind_live_ones_are_freed() -> None:
         kept = sum(len(link._queue) for link in clerk._operations._links.values())
         store.silent = False
         await asyncio.gather(*patient)
-        assert kept < 1_100, "10,000 have given up"
+        assert kept < 1_100, "10,000 reads have timed out"
 
     with_clerk(story, Silent())
 
@@ -187,8 +188,9 @@ def test_expired_reads_queued_behind_live_ones_are_freed() -> None:
 
 @pytest.mark.parametrize("turns", range(4))
 def test_frame_is_sent_when_its_timer_fires_slightly_early(turns: int) -> None:
-    """A loop runs a timer a trifle early, with another one. What waits for it must not be put off
-    by that trifle again and again: two links kept the loop busy, and no time passed."""
+    """The event loop may run a timer slightly early, together with another one. If the frame were
+    postponed by that remainder each time, two links would keep the loop busy while no time
+    passed."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         assert isinstance(store, Silent)
@@ -205,7 +207,8 @@ def test_frame_is_sent_when_its_timer_fires_slightly_early(turns: int) -> None:
         slow = [asyncio.ensure_future(clerk.get(key)) for key in (one, other)]
         await asyncio.sleep(LINGER_SECONDS / 2)
         store.silent = False
-        quick = [asyncio.ensure_future(clerk.get(one))]  # leaves beside the slow one, when it may
+        # Sent alongside the slow read, after the linger time.
+        quick = [asyncio.ensure_future(clerk.get(one))]
         due = max(link._last_sent for link in clerk._operations._links.values()) + LINGER_SECONDS
         almost: asyncio.Future[None] = loop.create_future()
         loop.call_at(nextafter(due, 0.0), almost.set_result, None)
@@ -224,7 +227,8 @@ def test_frame_is_sent_when_its_timer_fires_slightly_early(turns: int) -> None:
 
 
 class Full(FakeStore):
-    """The disk of a group in `full` has no room for the next frame; for those after it there is."""
+    """Each group in `full` rejects its next write frame for lack of disk space, but no later
+    one."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -241,7 +245,7 @@ class Full(FakeStore):
 
 
 def test_disk_full_wait_restarts_for_new_shard_owner() -> None:
-    """What one group's disk was like seconds ago says nothing of the next owner's."""
+    """The previous owner's full disk says nothing about the new owner's disk."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         assert isinstance(store, Full)
@@ -253,7 +257,7 @@ def test_disk_full_wait_restarts_for_new_shard_owner() -> None:
         assert store.full == [3 - owner]
         leaders = {gid: group.leader for gid, group in store.groups.items()}
         for group in store.groups.values():
-            group.leader = ""  # nobody can be asked for a while
+            group.leader = ""  # no leader is available for a while
         await asyncio.sleep(2 * DISK_FULL_WAIT_SECONDS)
         store.configure([3 - owner] * 4)
         for gid, group in store.groups.items():

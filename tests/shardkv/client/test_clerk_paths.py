@@ -65,7 +65,7 @@ KEY = b"key"
 
 
 class Answering(FakeStore):
-    """Answers mutations as `says` does; None: as ever."""
+    """Answers mutations with the result of `says`, or normally if that is None."""
 
     def __init__(self, says: Callable[[], Result | None]) -> None:
         super().__init__()
@@ -116,7 +116,7 @@ def opened(frames: list[tuple[str, Frame]]) -> int:
 
 
 def with_session(clerk: Clerk, session: Any) -> list[Callable[[], Awaitable[object]]]:
-    """All calls that take one."""
+    """Return every call that accepts a session."""
     return [
         lambda: clerk.put(KEY, b"v", session=session),
         lambda: clerk.append(KEY, b"v", session=session),
@@ -130,8 +130,8 @@ def with_session(clerk: Clerk, session: Any) -> list[Callable[[], Awaitable[obje
 
 
 def test_token_passed_as_session_is_rejected_before_sending() -> None:
-    """It failed when the answer came: the write was done, and its caller and all whose operations
-    shared the frame were told that nothing was."""
+    """If the error surfaced only with the reply, the write would be applied, but every caller that
+    shared the frame would be told that nothing was done."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         beside = asyncio.ensure_future(clerk.put(b"other", b"v"))
@@ -146,8 +146,8 @@ def test_token_passed_as_session_is_rejected_before_sending() -> None:
 
 
 def test_session_of_another_cluster_is_rejected_before_sending() -> None:
-    """Its stale reads waited in vain for replicas to come to marks of other logs; and what it was
-    shown here spoilt it for its own cluster."""
+    """Its stale reads would wait in vain for replicas to reach positions in other logs, and the
+    positions recorded here would make it unusable with its own cluster."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         for call in with_session(clerk, ReadSession(b"another cluster.")):
@@ -160,7 +160,7 @@ def test_session_of_another_cluster_is_rejected_before_sending() -> None:
 
 
 def test_call_from_another_event_loop_is_rejected_before_sending() -> None:
-    """The write was done, and its caller got a RuntimeError of asyncio's."""
+    """Otherwise the write would be applied while its caller got a RuntimeError from asyncio."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         calls: list[Callable[[], Coroutine[Any, Any, object]]] = [
@@ -218,7 +218,7 @@ def test_write_retries_briefly_then_raises_disk_full() -> None:
 
 
 def test_write_waiting_on_full_disk_does_not_block_reads() -> None:
-    """One clerk serves all clients of a node, and one of them writes to a full disk."""
+    """One client serves all of a node's callers, and one of them writes to a full disk."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         loop = asyncio.get_running_loop()
@@ -267,7 +267,7 @@ def test_unknown_rpc_method_is_not_retried() -> None:
 
 
 def test_write_abandoned_while_queued_is_never_sent() -> None:
-    """Its caller was told that nothing was done."""
+    """The caller has been told that nothing was done."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"before")
@@ -304,13 +304,14 @@ def test_cancelled_write_is_left_out_of_retried_frame() -> None:
 
 @pytest.mark.parametrize("which", [0, 1])
 def test_write_abandoned_just_before_send_is_left_out_of_frame(which: int) -> None:
-    """Its number counts as acknowledged by then, and a node refuses a frame that has such a one."""
+    """Its sequence number already counts as acknowledged, and a node rejects any frame that
+    contains such a number."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"before")
         both = [asyncio.ensure_future(clerk.append(KEY, b"%d" % n)) for n in range(2)]
-        await asyncio.sleep(0)  # they are asked for ...
-        await asyncio.sleep(0)  # ... the frame is put together, and its task is to begin
+        await asyncio.sleep(0)  # the writes are submitted
+        await asyncio.sleep(0)  # the frame is assembled, but its task has not started
         clerk._operations._on_deadline(list(clerk._operations._pending)[which])
 
         told = await asyncio.gather(*both, return_exceptions=True)
@@ -341,7 +342,8 @@ def test_expired_writes_queued_behind_a_live_one_are_freed() -> None:
 
 
 def test_finished_operations_leave_no_deadline_entries() -> None:
-    """Or an hour of them stops the loop for minutes when the first is due."""
+    """Otherwise an hour's worth of entries would block the loop for minutes once the first is
+    due."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         for _ in range(200):
@@ -363,7 +365,7 @@ def test_read_arriving_as_config_refresh_ends_is_still_served() -> None:
             except ControllerUnavailable:
                 if (
                     not clerks[0]._operations._pending and not late
-                ):  # nobody waits: the search ends with this
+                ):  # nothing is waiting, so this failure ends the refresh
                     self.controller_up = True
                     late.append(asyncio.ensure_future(clerks[0].get(KEY, timeout=5.0)))
                 raise
@@ -383,10 +385,10 @@ def test_read_arriving_as_config_refresh_ends_is_still_served() -> None:
 
 
 def test_previous_owner_is_not_contacted_during_an_election() -> None:
-    """That one may have been switched off long ago, and its machines answer nothing."""
+    """The previous owner may have been shut down long ago, so that requests to it time out."""
 
     class Gone(FakeStore):
-        """Group 1 is switched off."""
+        """Group 1 is shut down."""
 
         async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
             if to in self.groups[GroupId(1)].members:
@@ -410,7 +412,7 @@ def test_previous_owner_is_not_contacted_during_an_election() -> None:
 
 
 def test_write_cancelled_before_numbering_uses_no_sequence_number() -> None:
-    """Or its session's floor would stand still for ever."""
+    """An unused sequence number would keep the session's floor from ever advancing."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.get(KEY)
@@ -443,7 +445,8 @@ def test_config_polling_stops_when_no_operation_waits() -> None:
 
 
 def test_unassigned_shard_polls_controller_with_backoff() -> None:
-    """However often the configuration is told that is known already."""
+    """Backoff applies however often the controller returns the configuration that is already
+    known."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         store.configure([0] * 4)
@@ -491,7 +494,7 @@ def test_large_queue_is_sent_while_a_frame_is_in_flight() -> None:
 
 
 class BusyGroups(FakeStore):
-    """Each group takes some time for each frame, and none for what is in it."""
+    """Each group takes a certain time per frame, regardless of the frame's contents."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -508,8 +511,8 @@ class BusyGroups(FakeStore):
 
 
 def test_frames_stay_well_batched_with_two_busy_groups() -> None:
-    """With 200 clients that ask again at once. Each frame costs a group as much as many
-    operations."""
+    """200 callers each send their next request immediately. A frame costs a group as much as many
+    operations do."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         async def client(number: int) -> None:
@@ -524,7 +527,7 @@ def test_frames_stay_well_batched_with_two_busy_groups() -> None:
 
 
 class SlowLink(FakeStore):
-    """Whatever is sent waits for what was sent before, also if nobody waits for that any more."""
+    """A link on which each message queues behind earlier ones, even those that have timed out."""
 
     def __init__(self, bytes_per_second: float) -> None:
         super().__init__()
@@ -546,7 +549,7 @@ class SlowLink(FakeStore):
             raise Unknown("no answer in time") from None
 
     def _living(self, to: Address, body: bytes) -> bytes:
-        """The answer to `get_living`: all keys stay."""
+        """Answer `get_living` as if no key had a TTL."""
         frame = decode_frame(body, KV_4)
         keys = [each.key for each in frame.operations if isinstance(each, GetWithTtl)]
         reply = self.serve(to, frame._replace(operations=tuple(map(Get, keys))), None)
@@ -566,7 +569,7 @@ class SlowLink(FakeStore):
 def test_large_write_on_slow_link_is_not_resent_repeatedly(
     count: int, size: int, megabits: float
 ) -> None:
-    """Over a link of some megabits no large value was ever acknowledged."""
+    """A fixed attempt timeout would never let a large value through a link of a few megabits."""
     store = SlowLink(megabits * 1e6 / 8)
 
     async def story(_: FakeStore, clerk: Clerk) -> None:
@@ -574,7 +577,7 @@ def test_large_write_on_slow_link_is_not_resent_repeatedly(
         await asyncio.gather(*puts)
         first = store.sent
         await clerk.put(b"0", bytes(size), timeout=60)
-        assert store.sent - first < 2.5 * size, "what the way takes is remembered"
+        assert store.sent - first < 2.5 * size, "the client remembers the link's latency"
 
     with_clerk(story, store)
     assert store.sent < 6 * count * size + 4 * MIB
@@ -628,7 +631,7 @@ def test_redirect_budget_resets_after_each_success() -> None:
 
 
 def test_a_late_redirection_does_not_undo_a_newer_one() -> None:
-    """The old leader answered one frame long ago: it named who was to follow then."""
+    """The old leader's reply to one frame is delayed, and names a successor that is out of date."""
 
     class Late(FakeStore):
         held: list[str]
@@ -663,7 +666,7 @@ def test_a_late_redirection_does_not_undo_a_newer_one() -> None:
 
 
 def test_a_group_that_moved_to_other_nodes_is_found_there() -> None:
-    """The configuration is the same; where its members are the controller's directory says."""
+    """The configuration is unchanged. Only the controller's directory has the new members."""
 
     class Moved(FakeStore):
         async def newest(self) -> View:
@@ -716,7 +719,8 @@ def test_opening_a_session_clears_the_last_open_failure() -> None:
 
 
 def test_late_open_session_reply_causes_no_extra_open() -> None:
-    """One was asked for, given up, and came all the same, while the next one is on its way."""
+    """The write that requested a session is cancelled, but the reply still arrives while the next
+    request is in flight."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.get(KEY)
@@ -730,7 +734,7 @@ def test_late_open_session_reply_causes_no_extra_open() -> None:
 
         await asyncio.gather(second, *[clerk.put(KEY, b"%d" % n) for n in range(100)])
 
-        assert opened(store.frames) == 2, "each has room for 64"
+        assert opened(store.frames) == 2, "each session has a window of 64 writes"
 
     with_clerk(story)
 
@@ -739,7 +743,8 @@ def test_late_open_session_reply_causes_no_extra_open() -> None:
 
 
 class Reading(FakeStore):
-    """Members answer reads as `says` does: a refusal, or what the group's machine holds."""
+    """Members answer reads with their entry in `refusals`, or else from the group's state
+    machine."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -769,7 +774,7 @@ class Reading(FakeStore):
 
 
 def test_timed_out_stale_read_reports_replica_age() -> None:
-    """Though one member does not answer at all."""
+    """The age is reported even though one member does not respond at all."""
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         assert isinstance(store, Reading)
@@ -803,13 +808,13 @@ def test_reads_queued_for_removed_group_go_to_new_owner() -> None:
 
 
 def test_removed_migration_source_is_skipped_after_backoff() -> None:
-    """It is named just when the clerk pauses, having been sent to and fro by groups that are
-    behind."""
+    """The removed group is named just as the client backs off, after lagging groups have redirected
+    it back and forth."""
     says: deque[Answer] = deque()
     store = Answering(lambda: says.popleft() if says else None)
     store.__dict__.update(FakeStore((1, 2, 3)).__dict__)
     store.configure([2] * 4)
-    number = ConfigNumber(store.config.number + 1)  # in which group 1 is given up
+    number = ConfigNumber(store.config.number + 1)  # this configuration abandons group 1
     groups = {gid: info for gid, info in store.config.groups.items() if gid != 1}
     store.config = replace(
         store.config, number=number, groups=groups, departed={}, previous=(GroupId(0),) * 4
@@ -819,12 +824,13 @@ def test_removed_migration_source_is_skipped_after_backoff() -> None:
         await clerk.put(KEY, b"first")
         says.extend(
             [
-                Answer(Code.NOT_READY, (number - 1, 3)),  # group 2: from group 3
-                Answer(Code.WRONG_GROUP, (number - 1, 2)),  # group 3: it is with group 2 by now
-                Answer(Code.NOT_READY, (number - 1, 1)),  # group 2, a configuration on: from 1
+                Answer(Code.NOT_READY, (number - 1, 3)),  # group 2: the source is group 3
+                Answer(Code.WRONG_GROUP, (number - 1, 2)),  # group 3: group 2 has it by now
+                # Group 2, one configuration later: the source is group 1.
+                Answer(Code.NOT_READY, (number - 1, 1)),
             ]
         )
-        await clerk.put(KEY, b"second", timeout=5.0)  # group 2 serves it from here on
+        await clerk.put(KEY, b"second", timeout=5.0)  # group 2 serves the shard from now on
 
     with_clerk(story, store)
 

@@ -79,7 +79,7 @@ def test_rotated_token_file_applies_to_next_connection(tmp_path: Path) -> None:
     async def scenario() -> None:
         show = await credential_for(given(token=file), OPEN, None)
         assert show is not None
-        file.write_text("")  # half written
+        file.write_text("")  # the file is half written
         assert show(NEAR) == WEB.wire_form
         file.write_text(newer.token)
         assert show(NEAR) == newer.wire_form
@@ -96,7 +96,7 @@ def test_credentials_are_sent_only_over_loopback_or_tls() -> None:
     with pytest.raises(ConfigError, match="over an unencrypted connection"):
         login.check([NEAR, FAR], None)
     with pytest.raises(Refused, match="UNAUTHENTICATED: 10.0.0.7:7400"):  # noqa: RUF043
-        shown(login, FAR)  # a node that was heard of later
+        shown(login, FAR)  # a node that was discovered later
 
     seen = given(token=WEB.token, clear_login=True)
     assert seen is not None
@@ -133,7 +133,8 @@ CONFUSED = {
 def test_secrets_do_not_appear_in_errors_or_tracebacks(
     connect: Any, arguments: dict[str, Any]
 ) -> None:
-    """Not even a traceback with all variables, but for those of the program itself."""
+    """Even a traceback with local variables must not show them, except in the application's
+    frames."""
 
     async def opened() -> None:
         await connect(**{"endpoints": NEAR} | arguments)

@@ -33,7 +33,7 @@ DEAD = f"127.0.0.1:{free_port()}"
 
 
 class Speaks:
-    """A node that says which cluster it is of; nothing else is asked of it here."""
+    """A node that only reports its cluster ID."""
 
     def __init__(self, cluster: bytes) -> None:
         self._cluster = cluster
@@ -72,7 +72,7 @@ def test_dead_addresses_are_skipped() -> None:
 def test_discovery_error_text_is_independent_of_failure_order(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """`ctl wait` says what it waits for when that has changed."""
+    """`ctl wait` prints its reason for waiting whenever the text changes."""
     pauses = {"a:1": 0.0, "b:1": 0.02}
 
     async def refuses(address: Address, **_: object) -> NoReturn:
@@ -91,7 +91,7 @@ def test_discovery_error_text_is_independent_of_failure_order(
 
 
 class Starts:
-    """Nodes that refuse connections until they are there, and answer half a second later."""
+    """Nodes that refuse connections until their start time, and then respond in half a second."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, **after: float) -> None:
         self._after = after
@@ -109,7 +109,7 @@ class Starts:
 
 
 def test_nodes_that_start_later_are_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As in a container that is ready before the store is: it gave up within a second."""
+    """An application's container may be ready long before the store is."""
 
     async def main() -> float:
         assert await find_cluster(["a:1", "b:1"], timeout=60) == ClusterInfo(ONE)
@@ -118,7 +118,7 @@ def test_nodes_that_start_later_are_waited_for(monkeypatch: pytest.MonkeyPatch) 
     nodes = Starts(monkeypatch, a=50.0, b=math.inf)
 
     assert run(main(), seed=1) < 52
-    assert nodes.asked < 150, "it asks now and then"
+    assert nodes.asked < 150, "the client must back off between attempts"
 
 
 def test_discovery_retries_until_timeout_if_no_node_starts(
@@ -171,7 +171,7 @@ def test_discovery_rejects_node_without_a_cluster() -> None:
 
 
 def test_discovery_error_identifies_a_non_client_port() -> None:
-    """A node has three, and `shardkv up` prints two of them."""
+    """A node has three ports, and `shardkv up` prints two of them."""
 
     async def http(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\n")
@@ -196,8 +196,8 @@ def test_discovery_error_identifies_a_non_client_port() -> None:
 def test_client_cancelled_during_close_leaks_no_connections(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As by a timeout around its `async with`: its connections stayed, with the tasks that hold
-    them."""
+    """A timeout around `async with` can cancel the close. The connections, and the tasks that own
+    them, must still be closed."""
 
     async def use(node: Address, leaving: asyncio.Event) -> None:
         async with aio.connect(node) as store:
@@ -249,7 +249,7 @@ def test_non_string_endpoint_raises_invalid_argument(endpoints: Any) -> None:
 
 
 def test_missing_certificates_raise_invalid_argument(tmp_path: Path) -> None:
-    """As docs/python.md says: all errors are `ShardKVError`s."""
+    """docs/python.md promises that every error is a `ShardKVError`."""
 
     async def main() -> None:
         with pytest.raises(InvalidArgument, match="missing"):
@@ -275,7 +275,8 @@ def test_missing_certificates_raise_invalid_argument(tmp_path: Path) -> None:
 def test_invalid_timeout_is_reported_as_an_argument_error(
     tmp_path: Path, timeout: Any, said: str
 ) -> None:
-    """A node that was well had a deadline exceeded; and None failed in each operation."""
+    """An invalid timeout must not look like an unresponsive node, or fail only in later
+    operations."""
     with pytest.raises(ShardKVError) as refused:
         shardkv.connect(DEAD, timeout=timeout)
     assert f"{type(refused.value).__name__}: {refused.value}".startswith(said)

@@ -23,7 +23,7 @@ def test_expire_and_persist_change_ttl_but_not_version(tmp_path: Path) -> None:
 
         assert kv.expire("k", 1)
         changes = kv.watch(key="k", existing=True)
-        assert [next(changes).value for _ in range(2)] == [b"v", None], "it ended"
+        assert [next(changes).value for _ in range(2)] == [b"v", None], "the key expired"
         assert (kv.expire("k", 100), kv.persist("k")) == (False, False)
         with pytest.raises(shardkv.InvalidArgument):
             kv.expire("k", 0)

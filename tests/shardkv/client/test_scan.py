@@ -46,13 +46,13 @@ HOP = 0.001
 
 
 class Store:
-    """Two groups with half of the shards each; every member has all rows of its group.
+    """Two groups with half of the shards each. Every member has all the rows of its group.
 
     Attributes:
-        rows_max: A page has no more.
-        shards_max: Nor is it of more shards; of the others it has no room.
-        refusals: What a member says instead.
-        dead: Members that nobody reaches.
+        rows_max: The maximum number of rows in a page.
+        shards_max: The maximum number of shards in a page. The others get `REPLY_FULL`.
+        refusals: The refusal that a member returns instead of rows.
+        dead: The unreachable members.
     """
 
     def __init__(self, rng: Random, count: int, value: bytes | None = None) -> None:
@@ -66,13 +66,13 @@ class Store:
         for row in self.all:
             self.rows[ShardId(rng.randrange(SHARDS))].append(row)
         self.rows_max, self.shards_max = 1000, SHARDS
-        self.varies = False  # each page has room for another number of shards, up to `shards_max`
+        self.varies = False  # the shard limit of each page is random, up to `shards_max`
         self.refusals: dict[str, Refusal] = {}
         self.dead: set[str] = set()
         self.leader: Address | None = None
         self.asked: list[str] = []
         self.arriving: ShardId | None = None
-        """On its way from the second group to the first, which has it by the configuration."""
+        """A shard that is migrating from the second group to the first, its configured owner."""
         self.asked_for_it: list[GroupId] = []
         groups = {gid: group_info(gid) for gid in GIDS}
         shards = tuple(GIDS[shard % 2] for shard in range(SHARDS))
@@ -167,8 +167,8 @@ def test_scan_returns_each_row_once_in_order_for_any_page_size(seed: int) -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_scan_has_no_duplicates_when_shard_cursors_differ(seed: int) -> None:
-    """Shards that stand at different keys share a question, and its answer ends before where some
-    of them were already."""
+    """Shards with different cursors share a request, and its reply may end before some of those
+    cursors."""
 
     async def story() -> None:
         store = Store(Random(seed), 600)
@@ -181,8 +181,8 @@ def test_scan_has_no_duplicates_when_shard_cursors_differ(seed: int) -> None:
 
 @pytest.mark.parametrize("gone", GIDS, ids=["the new owner", "the one before"])
 def test_scan_continues_if_old_or_new_shard_owner_is_down(gone: GroupId) -> None:
-    """A shard's new owner is down and has never had it; or it has it, and the group before, which
-    the list was sent to, is switched off."""
+    """Either the new owner is down and never received the shard, or it has received the shard and
+    the previous owner, to which the scan was redirected, is shut down."""
 
     async def story() -> None:
         store = Store(Random(1), 300)
@@ -237,7 +237,9 @@ def test_too_stale_scan_reports_age_of_freshest_replica() -> None:
         began = asyncio.get_running_loop().time()
         with pytest.raises(TooStale, match="4"):
             await store.list(store.pages("stale", 1.0, timeout=3.0))
-        assert asyncio.get_running_loop().time() - began <= 3.0, "no pause goes on beyond it"
+        assert asyncio.get_running_loop().time() - began <= 3.0, (
+            "backoff must not exceed the deadline"
+        )
 
     told(story)
 
@@ -313,7 +315,9 @@ def test_newer_configuration_clears_scan_redirects() -> None:
         async for chunk in Scan(pages, list(store.rows), None, None).chunks():
             found += chunk
             if store.view.config.number == 1:
-                assert store.asked_for_it == [GIDS[0], GIDS[1]], "its source has it"
+                assert store.asked_for_it == [GIDS[0], GIDS[1]], (
+                    "the source group still has the shard"
+                )
                 newer = replace(store.view.config, number=ConfigNumber(2))
                 store.view = View(newer, store.view.directory)
         assert found == store.all

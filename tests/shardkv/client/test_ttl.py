@@ -20,7 +20,7 @@ DAY = 86_400.0
 
 @pytest.fixture
 def passing(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[float]]:
-    """By how many seconds the wall clock is ahead."""
+    """Yield a one-element list with the number of seconds by which the wall clock is ahead."""
     ahead = [0.0]
     now = time.time_ns
 
@@ -40,7 +40,7 @@ def test_latest_write_determines_ttl(tmp_path: Path, passing: list[float]) -> No
         kv.batch([Put("{b}x", "1", ttl=DAY), Append("{b}y", "2"), Delete("{b}z")])
         kv.txn([Version("t", 0)], [Put("t", "1", ttl=DAY), Add("n", 1, ttl=2 * DAY)])
         kv.transact(lambda t: t.put("{b}t", "1", ttl=DAY))
-        kv.append("log", "b")  # stays from now on
+        kv.append("log", "b")  # this removes the TTL
         left = kv.remaining("session")
         assert left is not None and 3590 < left <= 3600
         assert kv.remaining("log") is kv.remaining("no such key") is None
@@ -132,22 +132,22 @@ def test_lease_detects_overwritten_or_deleted_key(tmp_path: Path) -> None:
         here.put("boss", "me")
         kv.put("boss", "you")
 
-        assert here.lost.wait(10), "at the next renewal"
+        assert here.lost.wait(10), "the next renewal detects the overwrite"
         here.lost.clear()
         here.put("boss", "me")
         kv.delete("boss")
-        assert here.lost.wait(10), "each time"
+        assert here.lost.wait(10), "every loss is reported"
     assert here.lost.is_set()
 
 
 @pytest.mark.patches
 def test_write_with_keep_preserves_existing_ttl(tmp_path: Path, passing: list[float]) -> None:
-    """Whatever writes it, and in whatever way: a counter of a minute counts for a minute."""
+    """This holds for every kind of write, so that a one-minute counter expires after one minute."""
     with shardkv.open(tmp_path / "store") as kv:
         for key in ("n", "log", "both", "t"):
             kv.put(key, "1", ttl=DAY)
         kv.put("stays", "1", ttl=DAY)
-        kv.put("stays", "1")  # so there is no end to keep
+        kv.put("stays", "1")  # this removes the TTL, so there is none to keep
         assert kv.add("n", ttl=KEEP) == 2
         kv.append("log", "2", ttl=KEEP)
         kv.batch([Put("both", "2", ttl=KEEP), Append("{x}", "new", ttl=KEEP)])
@@ -174,7 +174,7 @@ def test_write_with_keep_preserves_existing_ttl(tmp_path: Path, passing: list[fl
     with shardkv.open(tmp_path / "store") as kv:
         assert {row.key for row in kv.list()} == {b"stays", b"{x}", b"t"}
         assert kv.add("n", ttl=KEEP) == 1
-        assert kv.remaining("n") is None, "it was gone, so it has no end to keep"
+        assert kv.remaining("n") is None, "the key had expired, so there is no TTL to keep"
 
 
 def test_millisecond_ttls_are_supported(tmp_path: Path) -> None:
@@ -182,7 +182,7 @@ def test_millisecond_ttls_are_supported(tmp_path: Path) -> None:
         kv.put("k", "v", ttl=0.05)
         assert kv.get_living("k").value in (b"v", None)
         time.sleep(0.06)
-        assert kv.get_living("k") == (None, 0, None), "whoever asks for its life sees its end"
+        assert kv.get_living("k") == (None, 0, None), "reading the TTL must reveal the expiry"
         kv.put("k", "v")
         assert kv.expire("k", 0.001)
         time.sleep(0.005)

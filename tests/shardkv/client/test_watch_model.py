@@ -26,15 +26,15 @@ KEPT = 4
 
 
 class World:
-    """One shard, and one watch of all its keys.
+    """One shard and one watch of all its keys.
 
     Args:
-        existing: Whether the watch tells what is there at its beginning.
+        existing: Whether the watch reports the keys that exist when it starts.
     """
 
     def __init__(self, seed: int, *, existing: bool = True) -> None:
         self.random = Random(seed)
-        self.rows: list[dict[bytes, int]] = [{}]  # by index: the state behind that entry
+        self.rows: list[dict[bytes, int]] = [{}]  # the state after each log entry, by index
         self.changed: list[bytes] = [b""]
         self.epoch, self.highest = 1, 0
         self.watch = WatchState([S], lambda _: S, existing=existing)
@@ -44,7 +44,7 @@ class World:
         self.begin()
 
     def begin(self) -> None:
-        """All replicas are up to date, and remember nothing."""
+        """Bring all replicas up to date, with no change history."""
         self.applied = [len(self.rows) - 1] * REPLICAS
         self.memories: list[RecentChanges | None] = [None] * REPLICAS
 
@@ -65,7 +65,7 @@ class World:
             self.write()
 
     def apply(self, replica: int, index: int) -> None:
-        """A batch: what it changed is noted under its last entry."""
+        """Apply a batch of entries. Its changes are recorded under its last index."""
         first = self.applied[replica] + 1
         if index >= first:
             self.applied[replica] = index
@@ -74,7 +74,7 @@ class World:
                 memory.record(Index(index), [(S, key) for key in self.changed[first : index + 1]])
 
     def move(self) -> None:
-        """The shard moves: another log, and other indexes."""
+        """Migrate the shard to another group, which has a different log and different indexes."""
         last = self.rows[-1]
         self.rows = [last] * self.random.randint(1, 40)
         self.changed = [b""] * len(self.rows)
@@ -82,12 +82,12 @@ class World:
         self.begin()
 
     def recover(self) -> None:
-        """The group goes on from a survivor that lacks the newest entries."""
+        """Recover the group from a survivor that lacks the newest entries."""
         del self.rows[-2:], self.changed[-2:]
         self.epoch, self.highest, self.lost = self.epoch + 1, self.highest + 1_000, True
         self.begin()
 
-    # Its leader
+    # The leader
 
     def remember(self, replica: int) -> RecentChanges:
         memory = self.memories[replica]
@@ -103,7 +103,8 @@ class World:
     def answer(
         self, place: WatchPosition, barrier: bool
     ) -> tuple[CaughtUp | HistoryLost, int, list[Listed]]:
-        """As `News._look`: of any replica, since which one leads changes all the time."""
+        """Answer like `ChangeFeed.poll`, from a random replica, because leadership keeps
+        changing."""
         replica = self.random.randrange(REPLICAS)
         mark = place.mark
         if barrier or (mark is not None and mark.index > self.applied[replica]):
@@ -129,7 +130,7 @@ class World:
             self.told[change.key] = change.version
 
     def step(self) -> None:
-        """What is due for the shard."""
+        """Run the watch's next step for the shard."""
         stage = self.watch.stage(S)
         if stage is Stage.LIST:
             self.list()
@@ -142,7 +143,7 @@ class World:
             self.tell(self.watch.record_row(row))
 
     def list(self) -> None:
-        """In two pages, and others write in between."""
+        """List the shard in two pages, with concurrent writes in between."""
         self.lists += 1
         self.watch.begin_list([S])
         for page in (b"012", b"34"):
@@ -161,7 +162,8 @@ class World:
         self.lost = False
 
     def run(self, steps: int) -> bool:
-        """Play; returns whether at rest what was told differs from the store."""
+        """Run the model, and return whether the reported state differs from the store at
+        quiescence."""
         random = self.random
         for _ in range(steps):
             x = random.random()
@@ -170,7 +172,7 @@ class World:
             elif x < 0.7:
                 replica = random.randrange(REPLICAS)
                 self.apply(replica, random.randint(self.applied[replica], len(self.rows) - 1))
-            elif x < 0.72:  # it starts anew, or leads no more
+            elif x < 0.72:  # a replica restarts or loses leadership
                 self.memories[random.randrange(REPLICAS)] = None
             elif x < 0.73:
                 self.move()
@@ -187,7 +189,8 @@ class World:
 
 
 def is_right(world: Callable[[int], World], seeds: int = 300) -> bool:
-    """Whether in all runs the watch has told the store in the end, and no key went back."""
+    """Return whether, in every run, the watch converges to the store and no key's version
+    decreases."""
     for seed in range(seeds):
         one = world(seed)
         if one.run(300) or one.back:
@@ -221,7 +224,8 @@ class WhatWasTrimmedIsNotNoticed(World):
 
 
 class ListsBeforeTheFirstQuestion(World):
-    """The leader remembers from behind the list on."""
+    """A faulty watch that lists first, so that the leader's change history starts only
+    afterwards."""
 
     def step(self) -> None:
         if self.watch.stage(S) is Stage.LOST:

@@ -38,7 +38,7 @@ def test_cluster_file_round_trips(tmp_path: Path) -> None:
 
 
 def test_manually_added_endpoint_is_used_and_preserved(tmp_path: Path) -> None:
-    """The founders may all have been replaced since: then it is by these that clients go."""
+    """If all bootstrap nodes have been replaced, clients depend on these endpoints."""
     text = WRITTEN.render().replace("endpoints:\n", "endpoints:\n- 127.0.0.1:7430\n")
     (tmp_path / "cluster.yaml").write_text(text)
 
@@ -123,7 +123,8 @@ def test_a_damaged_file_is_refused(tmp_path: Path, old: str, new: str, said: str
 
 @pytest.mark.slow
 def test_truncated_file_never_parses_as_a_different_cluster(tmp_path: Path) -> None:
-    """A cut file is refused, or (cut within the last list) lacks only nodes of the last group."""
+    """A truncated file is rejected or, if cut within the last list, lacks only nodes of the last
+    group."""
     text = WRITTEN.render()
     for length in range(len(text)):
         (tmp_path / "cluster.yaml").write_text(text[:length])

@@ -42,7 +42,7 @@ def test_full_disk_allows_only_commands_that_add_no_data() -> None:
 
 
 def test_free_space_watermark_has_hysteresis() -> None:
-    """A disk at its mark does not go on and off."""
+    """A disk that hovers around the watermark must not flap."""
     free = [100.0, 5.0, 4.9, 5.1, 5.9, 6.0, 5.0, 4.0]
     left = iter(free)
     disk = DiskSpace(lambda: DiskUsage(int(next(left) * 10), 1000))
@@ -56,7 +56,8 @@ def test_free_space_watermark_has_hysteresis() -> None:
 
 
 def test_low_disk_warning_shows_free_space_and_threshold() -> None:
-    """As long as it lasts: with the figure of the last look, and what must be free again."""
+    """While space is low, the warning shows the latest measurement and the level needed to
+    recover."""
     left = iter([0.5, 0.049, 0.055, 0.06])
     disk = DiskSpace(lambda: DiskUsage(int(next(left) * 1000), 1000))
 
@@ -124,7 +125,7 @@ def test_ballast_size_depends_on_free_space(tmp_path: Path, space: DiskUsage, si
 
 
 def test_ballast_file_is_not_sparse(tmp_path: Path) -> None:
-    """Not a hole in a file: blocks."""
+    """The ballast must occupy real disk blocks."""
     make_ballast(tmp_path, 4 * MIB, WIDE, 5.0)
 
     assert (tmp_path / BALLAST_FILE).stat().st_blocks * 512 >= 4 * MIB
@@ -152,7 +153,7 @@ def test_release_ballast_returns_bytes_freed(tmp_path: Path) -> None:
     make_ballast(tmp_path, MIB, WIDE, 5.0)
 
     assert release_ballast(tmp_path) == MIB
-    assert release_ballast(tmp_path) == 0, "there is none any more"
+    assert release_ballast(tmp_path) == 0, "the ballast is already gone"
 
 
 def test_ballast_is_skipped_on_enospc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -162,12 +163,12 @@ def test_ballast_is_skipped_on_enospc(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.setattr(os, "posix_fallocate", full)
 
     assert make_ballast(tmp_path, MIB, WIDE, 5.0) == 0
-    assert not (tmp_path / BALLAST_FILE).exists(), "nothing half made"
+    assert not (tmp_path / BALLAST_FILE).exists(), "no partial file may remain"
 
 
 def test_ballast_leaves_space_to_open_the_database(tmp_path: Path) -> None:
-    """Without a watermark it was made again at each start, out of the room that it had just been
-    given up for."""
+    """Even without a watermark, a restart must not recreate the ballast in the space that releasing
+    it has just freed."""
     assert make_ballast(tmp_path, 72 * MIB, DiskUsage(72 * MIB, 20 * 1024 * MIB), 0.0) == 0
 
 
@@ -180,7 +181,8 @@ def test_reclaim_callback_runs_while_disk_space_is_low() -> None:
 
 
 def test_database_sizes_include_large_values_and_are_cached(tmp_path: Path) -> None:
-    """One of many gigabytes has ten thousand files, and everybody who looks asks."""
+    """A database of many gigabytes has ten thousand files, and every status request needs its
+    size."""
     (tmp_path / "large").mkdir()
     (tmp_path / "000005.ldb").write_bytes(bytes(10))
     (tmp_path / "large" / "1").write_bytes(bytes(1000))

@@ -49,7 +49,7 @@ def test_every_command_reports_unusable_directory_the_same_way(
     place: str,
     make: Callable[[Path], str],
 ) -> None:
-    """One gave 1, on which the systemd unit restarts for ever, one 2, one 4."""
+    """The status must always be 4. With status 1, the systemd unit would restart forever."""
     monkeypatch.chdir(tmp_path)
     why = make(Path(place))
     more = {
@@ -71,7 +71,7 @@ def test_full_or_read_only_disk_is_rejected(
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=1000))
     with pytest.raises(DataUnusable, match="new: only 1000 bytes of disk space are free"):
         location_check.check(tmp_path / "new", new=True)
-    location_check.check(tmp_path, new=False)  # a node gives up its ballast first
+    location_check.check(tmp_path, new=False)  # an existing node releases its ballast first
 
     monkeypatch.setattr("os.access", lambda *_, **__: False)
     with pytest.raises(DataUnusable, match="is not writable: permission denied"):
@@ -95,7 +95,8 @@ def test_os_error_during_create_raises_data_unusable(
 def test_port_in_use_is_not_blamed_on_data_directory(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """It is also an OSError, so `up` used to blame the data directory and exit with status 4."""
+    """The error is also an OSError, but `up` must not treat it as a directory error with status
+    4."""
     port = str(free_base_port(1))
     with socket.create_server(("127.0.0.1", int(port))):
         status = run(["up", "--nodes", "1", "--base-port", port, "--data", str(tmp_path / "d")])

@@ -35,7 +35,8 @@ def made(tmp_path: Path) -> Path:
 
 
 def test_restart_backoff_grows_and_resets_after_an_hour(made: Path) -> None:
-    """Before it is handed a leadership; until an hour went well."""
+    """The backoff delays leadership transfers to the node, and resets after an hour without a
+    restart."""
     restarts = [node_directory.count_restart(made) for _ in range(6)]
     assert [restart_backoff_seconds(count) for count in restarts] == [0, 20, 80, 320, 1280, 1800]
 
@@ -76,7 +77,7 @@ def test_create_clears_leftovers_of_earlier_attempt(tmp_path: Path) -> None:
 
 
 def test_only_one_concurrent_create_succeeds(tmp_path: Path) -> None:
-    """The others never touch what it has begun."""
+    """The losers must not touch the winner's directory."""
 
     def make(number: int) -> bool:
         try:
@@ -116,7 +117,7 @@ def test_node_refuses_uninitialized_directory(tmp_path: Path) -> None:
 
 
 def test_node_refuses_cluster_directory_and_suggests_up(tmp_path: Path) -> None:
-    """It was told to be made, in the place where a whole cluster is."""
+    """The error must not advise initializing a node in a directory that holds a whole cluster."""
     (tmp_path / "cluster.yaml").touch()
     with pytest.raises(DataUnusable, match=r"contains a whole cluster, .* `shardkv up --data"):
         run(tmp_path, flags={})
@@ -133,7 +134,7 @@ def test_missing_database_is_reported_as_data_loss(made: Path, database: str) ->
 def test_shard_count_mismatch_is_rejected(
     made: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node would apply the same log to other shards, and answer for rows that it has not."""
+    """The node would apply the same log to different shards, and answer for rows that it lacks."""
     monkeypatch.setenv("SHARDKV_SHARDS", "16")
     with pytest.raises(ConfigError, match=r"shards is set to 16, but .* a cluster with 8 shards"):
         run(made, flags={})
@@ -158,7 +159,7 @@ def test_node_directory_lock_is_exclusive(made: Path) -> None:
 
 
 def test_running_pid_does_not_disturb_the_lock(made: Path) -> None:
-    assert node_directory.running_pid(made) is None, "it has never run"
+    assert node_directory.running_pid(made) is None, "the node has never run"
     lock = NodeLock(made)
 
     assert node_directory.running_pid(made) == os.getpid()
@@ -202,7 +203,7 @@ def test_identity_needs_one_intact_promise_file(made: Path, change: str) -> None
 
 @pytest.mark.parametrize("damage", ["a bit", "cut short", "emptied"])
 def test_corrupt_sstable_is_detected_at_startup(made: Path, damage: str) -> None:
-    """In the middle of the largest table: nothing but reading it through can find it."""
+    """The damage is in the middle of the largest table, where only a full read can find it."""
 
     async def fill() -> None:
         data = LevelDB.open(made / "data", trust_log=False)
@@ -238,7 +239,8 @@ def test_corrupt_sstable_is_detected_at_startup(made: Path, damage: str) -> None
 
 
 def test_remembered_endpoints_tolerate_missing_or_corrupt_file(tmp_path: Path) -> None:
-    """It only says whom to ask: lost, cut or damaged, a start goes on with what is left."""
+    """The file is only a hint. If it is lost, truncated or corrupt, startup uses whatever
+    remains."""
     assert node_directory.load_endpoints(tmp_path) == []
 
     node_directory.save_endpoints(tmp_path, ["127.0.0.1:7400", "n4.local:7430"])
@@ -260,7 +262,7 @@ def test_the_lock_names_the_process(made: Path) -> None:
 
 
 def test_compression_can_be_enabled_between_restarts(made: Path) -> None:
-    """And may be from one start to the next: what lies there is read whatever it is."""
+    """Existing tables stay readable, whichever compression they use."""
 
     async def tables(compression: str, begin: int) -> int:
         databases = await node_directory.open_databases(
@@ -296,8 +298,8 @@ def test_bloom_filter_setting_can_change_between_restarts(made: Path) -> None:
 
 
 def test_large_value_written_outside_log_sets_format_marker(made: Path) -> None:
-    """It came by a snapshot, or grew by small appends. An older program that read the data would
-    take its reference for the value, and send it to others."""
+    """Such a value may come from a snapshot or grow by small appends. An older version would
+    mistake its reference for the value itself, and send that to other nodes."""
 
     async def life(value: bytes) -> int:
         databases = await node_directory.open_databases(made, node_directory.identity(made))
@@ -314,7 +316,7 @@ def test_large_value_written_outside_log_sets_format_marker(made: Path) -> None:
 
 
 def test_data_store_closes_after_log_failure(made: Path) -> None:
-    """The data's first large value wants a sign in the log."""
+    """The data store's first large value needs to write a format marker to the failed log."""
 
     async def main() -> None:
         told: list[BaseException] = []
@@ -325,8 +327,8 @@ def test_data_store_closes_after_log_failure(made: Path) -> None:
             databases.log_disk._fail(OSError("the disk is gone"))
         databases.data_disk.write([(b"k", bytes(LARGE_BYTES))])
         async with asyncio.timeout(10):
-            databases.data_disk.snapshot().close()  # LevelDB is given the row now
-            with contextlib.suppress(StorageFailed):  # the last promise was not written
+            databases.data_disk.snapshot().close()  # this flushes the row to LevelDB
+            with contextlib.suppress(StorageFailed):  # the last promise could not be written
                 await databases.close()
         assert len(told) == 1
 

@@ -12,8 +12,8 @@ from shardkv.datadir import node_directory, offline
 def test_lack_of_temp_space_is_not_reported_as_corruption(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who reads that files are damaged, and that the node may vote no more, gives up what is left
-    of a group."""
+    """An operator who is told that the files are corrupt and the node may no longer vote would
+    abandon what is left of the group."""
     node = tmp_path / "n2"
     node_directory.create(node, cluster=bytes(16), settings={"node": "n2"})
     assert offline.read(node) == (node, bytes(16), (), 0)

@@ -32,11 +32,11 @@ def test_reopen_reserve_counts_logs_twice_and_tables_once(tmp_path: Path) -> Non
 
     assert has_disk_space()
     volume.free -= 1
-    assert has_disk_space(), "it looks only now and then"
+    assert has_disk_space(), "the measurement is cached"
     volume.now += CACHE_SECONDS
     assert not has_disk_space()
     volume.free, volume.now = -1, 2 * CACHE_SECONDS
-    assert not has_disk_space(), "what cannot be told changes nothing"
+    assert not has_disk_space(), "a failed measurement changes nothing"
     volume.free, volume.now = AMPLE_BYTES, 3 * CACHE_SECONDS
     assert has_disk_space()
     assert volume.looks == 4
@@ -44,8 +44,8 @@ def test_reopen_reserve_counts_logs_twice_and_tables_once(tmp_path: Path) -> Non
 
 @pytest.mark.release
 def test_a_store_on_a_full_disk_reads_deletes_and_opens_again(tmp_path: Path) -> None:
-    """It wrote until nothing was free, and could not be opened any more."""
-    values = [os.urandom(MIB // 2) for _ in range(400)]  # no two share a file
+    """If writes used up all free space, the store could not be reopened."""
+    values = [os.urandom(MIB // 2) for _ in range(400)]  # distinct values cannot share a file
     with small_disk(tmp_path, 96 * MIB) as disk:
         path = disk.path / "store"
         written = 0

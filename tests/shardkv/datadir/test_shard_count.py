@@ -30,7 +30,7 @@ def store(tmp_path: Path) -> Path:
 
 
 def as_before(store: Path, *settings: str) -> None:
-    """Make a directory look as one did before there was a file for the number."""
+    """Make a directory look like one from before the shard count file existed."""
     (store / FILE).unlink()
     (store / SETTINGS_FILE).write_text(
         "".join(f"{line}\n" for line in ("node: embedded", *settings))
@@ -42,7 +42,7 @@ def test_shard_count_is_persisted_at_creation(store: Path) -> None:
 
 
 def test_persisted_shard_count_survives_lost_setting(store: Path) -> None:
-    """The node took the default instead, and so made another state of the same log."""
+    """With the default count, the node would derive a different state from the same log."""
     (store / SETTINGS_FILE).write_text("node: embedded\n")
 
     with shardkv.open(store, shards=5) as kv:
@@ -57,7 +57,7 @@ def test_conflicting_shard_setting_is_rejected(store: Path) -> None:
 
 
 def test_older_directory_recovers_shard_count_from_log(store: Path) -> None:
-    """What was written last is in no table yet: all that knows the number is the log."""
+    """The latest writes are not in any table yet, so only the log has the shard count."""
     as_before(store)
 
     with shardkv.open(store) as kv:
@@ -71,7 +71,7 @@ def test_an_older_directory_refuses_a_setting_that_its_log_contradicts(store: Pa
     with pytest.raises(shardkv.DataUnusable, match=r"set to 6, but .* a cluster with 5 shards"):
         shardkv.open(store)
 
-    assert not (store / FILE).exists(), "nothing is written down"
+    assert not (store / FILE).exists(), "no shard count may be saved"
 
 
 @pytest.mark.slow
@@ -86,7 +86,7 @@ def test_corrupt_shard_count_file_is_rebuilt(store: Path, text: str) -> None:
 
 
 def test_shard_count_file_that_contradicts_data_is_rejected(store: Path) -> None:
-    """The rows are for 5 shards, and a file from elsewhere says 7."""
+    """The data has 5 shards, but a file copied from elsewhere says 7."""
     identity = node_directory.identity(store)
 
     async def flushed_and_counted() -> None:
@@ -115,7 +115,9 @@ def status(node: str, nshards: int, state: str = "running") -> NodeStatus:
 
 def test_shard_count_from_peers_must_be_unanimous() -> None:
     assert agreed_count([]) is None
-    assert agreed_count([None, status("n1", 64, "starting")]) is None, "it may have to ask as well"
+    assert agreed_count([None, status("n1", 64, "starting")]) is None, (
+        "a starting node may not know the count either"
+    )
     assert agreed_count([status("n1", 8), None, status("n2", 8)]) == 8
     with pytest.raises(ConfigError, match="n1 reports 8, n2 reports 64"):
         agreed_count([status("n1", 8), status("n2", 64)])

@@ -24,7 +24,7 @@ NAMES = ("n1", "n2", "n3")
 
 
 class Net:
-    """Hands calls to whoever serves them; n3 is of an older version and refuses the news."""
+    """Routes calls to their handlers. Node n3 runs an older version and rejects event requests."""
 
     def __init__(self) -> None:
         self.handlers: dict[tuple[str, str], CallHandler] = {}
@@ -46,7 +46,8 @@ class Net:
 
 
 class World:
-    """n1 leads the controller, and `nodes` is what it hears."""
+    """A cluster in which n1 leads the controller. `nodes` holds the node health that it
+    observes."""
 
     def __init__(self) -> None:
         self.net = Net()
@@ -101,15 +102,15 @@ def test_every_node_records_node_failure_without_extra_rpcs() -> None:
         await asyncio.sleep(10.5)
         told = len(world.net.calls)
         assert set(world.net.calls) == {("n2:1", RECENT_EVENTS), ("n3:1", RECENT_EVENTS)}, (
-            "how all are, once"
+            "the initial state is sent once"
         )
         await asyncio.sleep(30)
-        assert len(world.net.calls) == told, "an idle cluster costs nothing"
-        assert world.told("n2") == [], "all is as usual"
+        assert len(world.net.calls) == told, "an idle cluster needs no RPCs"
+        assert world.told("n2") == [], "a healthy cluster produces no events"
 
         world.set("n3", silent_seconds=2.0)
         await asyncio.sleep(1)
-        assert world.told("n1") == [], "it may just be started again"
+        assert world.told("n1") == [], "a short silence may be just a restart"
         world.set("n3", silent_seconds=4.0)
         await asyncio.sleep(20)
         world.set("n3", silent_seconds=0.0)
@@ -183,7 +184,7 @@ def event(at: int, text: str, **facts: str) -> dict[str, Any]:
 
 
 def test_event_logs_merge_despite_clock_skew_and_delay() -> None:
-    """Each node has its own clock, and one that was away hears of things later."""
+    """Each node has its own clock, and a node that was down records events later."""
     away = {"node": "n3", "is": "silent"}
     first = [event(1, "n1 leads group 1 in term 2", kind="leader"), event(5, "n3 is away", **away)]
     second = [
@@ -208,7 +209,7 @@ def test_event_logs_merge_despite_clock_skew_and_delay() -> None:
 
 
 def test_node_knows_its_peers_before_reaching_controller(tmp_path: Path) -> None:
-    """One of three that was started alone must tell who is missing."""
+    """A node that starts without its two peers must be able to report which nodes are missing."""
     data = tmp_path / "data"
     data.mkdir()
     (data / "n1").mkdir()
@@ -223,7 +224,7 @@ def test_node_knows_its_peers_before_reaching_controller(tmp_path: Path) -> None
         ]
 
     elsewhere = ("n7", "kv-7:7400", "")
-    assert known("ab" * 16) == [tuple(own), elsewhere], "nobody has run `up` here"
+    assert known("ab" * 16) == [tuple(own), elsewhere], "there is no cluster file from `up`"
     file.write(data)
     assert [home[0] for home in known("ab" * 16)] == ["n1", "n2", "n3", "n7"]
-    assert known("cd" * 16) == [tuple(own), elsewhere], "the file is another cluster's"
+    assert known("cd" * 16) == [tuple(own), elsewhere], "the file belongs to another cluster"

@@ -160,7 +160,8 @@ def test_diagnosis_suggests_starting_all_nodes_if_none_responds() -> None:
 
 
 def test_overloaded_leader_is_not_reported_as_missing() -> None:
-    """It refused an operator's command, and `ctl plan` said that nobody led the controller."""
+    """If the leader rejects the request, `ctl plan` must not claim that the controller has no
+    leader."""
     full = Refused("RESOURCE_EXHAUSTED", "1024 clients are connected")
     seen: Statuses = {"n1": None, "n2": both("n2", leader="n1"), "n3": both("n3", leader="n1")}
 
@@ -176,7 +177,7 @@ def test_overloaded_leader_is_not_reported_as_missing() -> None:
 
 
 def test_lone_node_identifies_missing_peers_by_host() -> None:
-    """It has heard of no configuration yet, and knows the others as its peers only."""
+    """The node has no configuration yet, and knows the others only by their peer addresses."""
     voters = tuple(MemberStatus(at, f"n{at}", f"kv-{at}:7401") for at in (1, 2, 3))
     n2 = both("n2", voters=voters)._replace(client="kv-2:7400")
     gone = Unreachable("Connection refused")

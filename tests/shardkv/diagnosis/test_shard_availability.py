@@ -77,7 +77,7 @@ def test_unserved_shards_are_detected(seen: Statuses, missing: dict[int, list[in
     ],
 )
 def test_health_check_requires_leader_to_serve_a_read(reply: Reply, told: list[str]) -> None:
-    """One refused whatever clients asked, and everything said that all was well."""
+    """A leader that rejects every client request must not be reported as healthy."""
 
     async def scenario() -> list[str]:
         transport = InprocTransport(Address("here:1"))
@@ -87,7 +87,9 @@ def test_health_check_requires_leader_to_serve_a_read(reply: Reply, told: list[s
             (get,) = frame.operations
             owners = {0: 1, 1: 1, 3: 2}
             key = getattr(get, "key", b"")
-            assert owners[SlotRouting(4)(key)] == frame.gid, "a key of the group's own"
+            assert owners[SlotRouting(4)(key)] == frame.gid, (
+                "the probe must read a key that the group owns"
+            )
             return encode_reply(reply)
 
         transport.serve(KV, answer)

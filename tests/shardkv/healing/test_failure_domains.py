@@ -28,7 +28,7 @@ POLICY = HealPolicy()
 
 @pytest.mark.parametrize("counts", [c for c in product(range(5), repeat=3) if sum(c) >= 3])
 def test_replicas_are_spread_optimally_over_three_zones(counts: tuple[int, ...]) -> None:
-    """Any number of nodes in each zone, on hosts of two."""
+    """Each zone has any number of nodes, two per host."""
     nodes: dict[str, Place] = {
         f"{zone}{at}": place_of(f"eu/{zone}/h{at // 2}", "")
         for zone, count in zip("abc", counts, strict=True)
@@ -56,7 +56,7 @@ def test_machine_is_the_failure_domain_without_a_location() -> None:
 
 
 class Zones:
-    """Nodes in zones of which each group knows its voters; nothing else is wrong."""
+    """An otherwise healthy cluster with random zones and random voters for each group."""
 
     def __init__(self, rng: Random) -> None:
         self.at = {
@@ -88,8 +88,8 @@ class Zones:
 
 @pytest.mark.parametrize("seed", range(300))
 def test_replica_spreading_converges_from_any_layout(seed: int) -> None:
-    """From any layout: each move brings one group further apart and no other closer, and in the end
-    only a node that would hold more than the others keeps a group from being as far as can be."""
+    """Each move spreads one group further and changes no other. In the end, a group is spread
+    optimally unless that would put more replicas on one node than on the others."""
     zones = Zones(Random(seed))
 
     while isinstance(step := plan(zones.view(), POLICY).step, MoveReplica):
@@ -110,7 +110,7 @@ def test_replica_spreading_converges_from_any_layout(seed: int) -> None:
 
 
 def test_replicas_are_spread_only_while_cluster_is_healthy() -> None:
-    """n1 and n2 are in one zone, and n4 is in none of those that the group has."""
+    """n1 and n2 share a zone, and n4 is in a zone that the group does not use."""
     where = {"n1": "a", "n2": "a", "n3": "b", "n4": "c"}
 
     def view(*, n4: NodeState = NodeState.ACTIVE, **more: Any) -> ClusterView:
@@ -125,7 +125,9 @@ def test_replicas_are_spread_only_while_cluster_is_healthy() -> None:
 
     step = MoveReplica(1, "n1", "n2", 2, "n4", "n1 is also in a")
     assert plan(view(), POLICY).step == step
-    assert plan(view(in_contact=("n2",)), POLICY).step is None, "its leader does not hear n3"
+    assert plan(view(in_contact=("n2",)), POLICY).step is None, (
+        "the leader is not in contact with n3"
+    )
     assert plan(view(lags=(("n2", 0), ("n3", 101))), POLICY).step is None, "n3 lags"
     assert plan(view(is_migrating=True), POLICY).step is None
     for state in set(NodeState) - {NodeState.ACTIVE}:
@@ -141,11 +143,12 @@ def test_replicas_are_spread_only_while_cluster_is_healthy() -> None:
     )
     assert plan(view(), HealPolicy(heal=False)).step is None
     half_told = replace(view(), nodes=(*view().nodes[:3], node("n4")._replace(place=())))
-    assert plan(half_told, POLICY).step is None, "nobody knows where n4 is"
+    assert plan(half_told, POLICY).step is None, "the location of n4 is unknown"
 
 
 def test_move_reason_names_the_shared_failure_domain() -> None:
-    """All in one region; n1 and n2 are on one machine, which matters once n4 is on another."""
+    """All nodes are in one region. n1 and n2 share a machine, which matters once n4 is on
+    another."""
 
     def reason(*places: str) -> str:
         nodes = [
@@ -203,7 +206,7 @@ def test_spreading_move_is_not_aborted_because_source_is_alive() -> None:
 
 @pytest.mark.parametrize("counts", list(product((1, 2, 3), repeat=3)))
 def test_every_group_survives_any_zone_however_many_nodes_each_has(counts: tuple[int, ...]) -> None:
-    """Founding knows of no places."""
+    """Bootstrap ignores locations, so the planner has to fix the initial placement."""
     names = [
         f"{zone}{at}" for zone, count in zip("abc", counts, strict=True) for at in range(count)
     ]

@@ -49,16 +49,17 @@ ALIVE = Beat("", 1, 1, 1, 1, (), ())
 
 @dataclass
 class Nodes:
-    """Nodes that answer, refuse or are silent, as told."""
+    """Scripted nodes that respond, reject calls or are unreachable."""
 
     answers: dict[str, Beat | Exception] = field(default_factory=dict)
     held_up: float = 0.0
-    """The next question takes this long: the asking process stands still meanwhile."""
+    """The duration of the next call, which simulates a pause of the calling process."""
     work: dict[str, Utilization] = field(default_factory=dict)
-    """How busy they are. The others run an older version, which does not say."""
+    """The utilization of each node. The other nodes run an older version that does not report
+    it."""
 
     def serve(self, method: str, handler: CallHandler) -> None:
-        """Nobody asks this one."""
+        """Ignore the handler, since nothing calls this node."""
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         if method == SILENT_NODES:
@@ -80,11 +81,11 @@ class Nodes:
 _MIGRATION = set_states_command(View(first_config(4), Directory()), {}, migrated=True)
 assert _MIGRATION is not None
 MIGRATED = _MIGRATION.view.directory.groups
-"""With these records in the directory, the healer has nothing to tell the controller."""
+"""With these records in the directory, the healer has nothing to send to the controller."""
 
 
 class Watching:
-    """A healer on n1, which leads the controller's group; nothing is ever to be mended."""
+    """A healer on n1, which leads the controller's group. Nothing ever needs repair."""
 
     def __init__(self, nodes: Nodes, names: str = "n1 n2 n3") -> None:
         self.core = SimpleNamespace(slow_disk_at=float("-inf"))
@@ -110,7 +111,7 @@ class Watching:
 
 @pytest.fixture(autouse=True)
 def leadership(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`Watching` says who leads; afterwards the class is as it was."""
+    """Restore `Healer.leads` after the test, because `Watching` overrides it."""
     monkeypatch.setattr(Healer, "leads", Healer.leads)
 
 
@@ -133,7 +134,7 @@ def test_silence_is_measured_from_first_failed_probe() -> None:
         assert watching.seen()["n2"].silent_ms == 0
         nodes.answers["n2"] = gone
         await asyncio.sleep(3.0)
-        assert 1000 < watching.seen()["n2"].silent_ms <= 4000, "it begins anew"
+        assert 1000 < watching.seen()["n2"].silent_ms <= 4000, "the timer restarts"
         await watching.healer.close()
 
     run(main())
@@ -158,7 +159,7 @@ def test_new_leadership_resets_silence_timers() -> None:
 
 
 def test_local_pause_does_not_count_as_node_silence() -> None:
-    """n2 missed one beat; then nobody asked for an hour."""
+    """n2 misses one heartbeat, and then the healer's own process pauses for an hour."""
 
     async def main() -> None:
         nodes = Nodes()
@@ -177,7 +178,8 @@ def test_local_pause_does_not_count_as_node_silence() -> None:
 
 
 def test_late_probe_round_resets_silence_timers() -> None:
-    """Between two looks this process stood still, and so it was this node that did not listen."""
+    """The healer's process was paused between two polls, so the silence is not the other node's
+    fault."""
 
     async def main() -> list[int]:
         watching = Watching(Nodes({"n2": Unreachable("silent")}))
@@ -215,7 +217,8 @@ def test_starting_node_is_alive_and_foreign_node_is_suspect() -> None:
 
 
 def test_node_is_suspect_if_another_answers_at_its_address() -> None:
-    """Or a dead node would count as one that lost its data, and be filled again elsewhere."""
+    """Otherwise a dead node would look like one that lost its data, and be refilled at the wrong
+    node."""
 
     async def main() -> str:
         watching = Watching(Nodes({"n2": ALIVE._replace(node="n4")}))
@@ -240,8 +243,8 @@ def test_abandoned_group_is_not_monitored() -> None:
 
 
 def test_unregistered_member_is_monitored() -> None:
-    """It died before it could tell the controller where it is; its replicas are missing all the
-    same."""
+    """The node died before it registered with the controller, but its replicas are still
+    missing."""
     led = LedGroup(
         1, b"u", 3, tuple(MemberStatus(at, f"n{at}", "") for at in (1, 2, 9)), (), (), (), (), 4, 1,
         0, (),
@@ -306,7 +309,7 @@ def led_by_n2(**more: Any) -> Beat:
 
 
 async def look(watching: Watching, seconds: float = 1.0) -> GroupView:
-    """One look, so long after the last."""
+    """Poll once after the given delay, and return the healer's view of group 1."""
     await asyncio.sleep(seconds)
     view = watching.healer._directory()
     assert view is not None
@@ -317,7 +320,7 @@ async def look(watching: Watching, seconds: float = 1.0) -> GroupView:
 
 
 def test_leader_with_stale_group_uuid_is_ignored() -> None:
-    """It was given up and born again; what is left of the old one leads nobody."""
+    """The group was abandoned and bootstrapped again, so a leftover replica is not its leader."""
 
     async def main() -> str:
         watching = Watching(Nodes({"n2": led_by_n2(), "n3": ALIVE}))
@@ -381,8 +384,8 @@ def test_learner_with_older_id_is_not_attributed_to_healer(
 
 
 def test_operator_change_is_not_mistaken_for_finished_repair() -> None:
-    """Healing took its own back when n3 returned; then an operator begins the same one. It was
-    undone again, for as long as the operator tried."""
+    """The healer rolled back its own change when n3 returned, and then an operator starts the same
+    change. The healer must not keep rolling back the operator's change."""
 
     async def main() -> tuple[int, ...]:
         change = {"learners": (MemberStatus(9, "n1", ""),), "promote": (9,), "leaving": (3,)}
@@ -399,7 +402,7 @@ def test_operator_change_is_not_mistaken_for_finished_repair() -> None:
 
 
 def test_crash_looping_node_is_declared_dead() -> None:
-    """Its data is damaged, and something starts it again and again."""
+    """The node's data is corrupt, and a supervisor keeps restarting it."""
 
     async def main() -> list[str]:
         starts = Refused("UNAVAILABLE", "later")
@@ -413,7 +416,7 @@ def test_crash_looping_node_is_declared_dead() -> None:
             health.append(watching.seen()["n2"].health)
             nodes.answers["n2"] = starts
             await asyncio.sleep(3.0)
-            assert watching.seen()["n2"].health == "alive", "a long start is left alone"
+            assert watching.seen()["n2"].health == "alive", "a slow startup is tolerated"
         del nodes.answers["n2"]
         await asyncio.sleep(3.0)
         nodes.answers["n2"] = Unreachable("gone")
@@ -429,7 +432,7 @@ UNDO = AbortChange(1, "n2", (9,), "n3 never made it", "n3")
 
 
 def carrying_out(monkeypatch: pytest.MonkeyPatch, work: Callable[[], Awaitable[None]]) -> Watching:
-    """A healer whose first look finds a step to take."""
+    """Return a healer whose first poll finds a step to execute."""
     steps: list[HealingStep | None] = [UNDO]
     monkeypatch.setattr(
         "shardkv.healing.planner.plan", lambda *_: Plan(steps.pop() if steps else None, ())
@@ -451,7 +454,7 @@ def test_failed_step_backs_off_group_and_avoids_node(
     async def main() -> None:
         watching = carrying_out(monkeypatch, fail)
         assert not (await look(watching)).in_backoff
-        assert watching.healer.health_report().done == (), "it was tried, not done"
+        assert watching.healer.health_report().done == (), "a failed step is not reported as done"
 
         assert (await look(watching)).in_backoff
         avoided = {node.node: node.avoided for node in watching.healer._cluster_view.nodes}
@@ -467,7 +470,7 @@ def test_failed_step_backs_off_group_and_avoids_node(
 
 
 def test_very_slow_step_resets_silence_timers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So nobody was listened to meanwhile, and silence counts anew."""
+    """No node was polled during the step, so the measurement of silence starts again."""
 
     async def main() -> None:
         watching = carrying_out(monkeypatch, lambda: asyncio.sleep(STEP_SECONDS_MAX + 1))

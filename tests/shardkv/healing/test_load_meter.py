@@ -17,7 +17,7 @@ from shardkv.protocol.admin import GroupUtilization, Utilization
 
 
 class Thread:
-    """One that computes as told, with what its groups were asked for."""
+    """A thread with scripted CPU times and request counts per group."""
 
     def __init__(self) -> None:
         self.now, self.spent, self.asked = 100.0, ThreadTimes(7.0, 3.0), {1: 50, 2: 50}
@@ -40,7 +40,7 @@ class Thread:
 def test_busy_share_uses_a_sliding_window() -> None:
     thread = Thread()
 
-    assert thread.goes_on(1.0, 1.0) == Utilization(0, 0, "m", ()), "nothing to compare with yet"
+    assert thread.goes_on(1.0, 1.0) == Utilization(0, 0, "m", ()), "there is no earlier sample yet"
     assert thread.goes_on(1.0, 0.5, 0.25).busy == 750
     assert thread.goes_on(1.0, 0.0).busy == 375
     for _ in range(round(WINDOW_SECONDS)):
@@ -64,7 +64,7 @@ def test_cpu_time_is_split_among_groups_by_request_count() -> None:
     found = thread.goes_on(1.0, 0.8, asked={1: 300, 3: 100})
 
     assert found.groups == (GroupUtilization(1, 600), GroupUtilization(3, 200)), (
-        "group 2 did nothing"
+        "group 2 had no requests"
     )
 
 

@@ -41,7 +41,8 @@ from tests.support.planner_views import (
 
 
 def four(silent: float, *groups: GroupView) -> ClusterView:
-    """n3 has not responded for so long; the others live, n4 holds nothing."""
+    """Return a cluster in which n3 has been silent this long, the others are live, and n4 is
+    empty."""
     return cluster(node("n1"), node("n2"), node("n3", silent), node("n4"), *groups)
 
 
@@ -53,7 +54,7 @@ LEADERLESS_7 = (
 
 
 def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> ClusterView:
-    """The same, with what a node says that it holds."""
+    """Return the view with the replicas that a node reports."""
     nodes = tuple(
         one._replace(replicas=replicas) if one.node == name else one for one in view.nodes
     )
@@ -280,11 +281,11 @@ def busy(name: str, share: float, **more: Any) -> NodeView:
 
 CALM = tuple(busy(name, 0.1) for name in ("n1", "n2", "n3"))
 FULL = (busy("n1", 0.9), *CALM[1:])
-"""n1 does all that it can."""
+"""n1 is saturated."""
 
 
 def at_work(*shares: float, **more: Any) -> list[GroupView]:
-    """Groups that n1 leads on all three nodes, and what each takes of its time."""
+    """Return groups on all three nodes that n1 leads, each using the given share of its time."""
     return [group(at + 1, work=share, **more) for at, share in enumerate(shares)]
 
 
@@ -386,7 +387,7 @@ def test_overloaded_node_transfers_a_leadership(
 
 
 def to_n2(*gids: int) -> HealingStep:
-    """n1 hands groups to n2."""
+    """Return the step that transfers leadership of these groups from n1 to n2."""
     reason = "n2 already leads most groups on the same nodes"
     transfers = tuple(LeaderTransfer(gid, "n1", "n2", 2, reason) for gid in gids)
     return transfers[0] if len(transfers) == 1 else GatherLeaders("n2", transfers, reason)
@@ -477,7 +478,7 @@ def test_leaders_of_node_sets_are_balanced_across_nodes() -> None:
                            *[one._replace(work=0.1) for one in others]), POLICY)  # fmt: skip
 
     assert idle.step == LeaderTransfer(1, "n1", "n2", 2, reason)
-    assert at_work.step is None, "its loop would be more than half full"
+    assert at_work.step is None, "the target's event loop would be more than half busy"
 
 
 def test_disabled_healing_reports_problem_without_acting() -> None:
@@ -492,7 +493,7 @@ def test_disabled_healing_reports_problem_without_acting() -> None:
 
 
 def alone(wished: int, *others: str, nodes: str = "n1", **more: Any) -> ClusterView:
-    """Group 1 on some nodes, by itself on n1, and other nodes that hold nothing."""
+    """Return a cluster with group 1 on `nodes` (by default only n1), and other, empty nodes."""
     names = dict.fromkeys([*nodes.split(), *others])
     return cluster(*map(node, names), group(nodes=nodes, replication_factor=wished, **more))
 
@@ -568,7 +569,7 @@ def test_planner_adds_voters_up_to_replication_factor(
 
 
 def test_planning_cost_is_linear_in_groups_and_nodes() -> None:
-    """It is made every second, nearly always for nothing."""
+    """The planner runs every second, and nearly always finds nothing to do."""
 
     def calls(nodes: int) -> int:
         groups = [group(gid) for gid in range(1, 101)]
@@ -586,7 +587,9 @@ def test_planning_cost_is_linear_in_groups_and_nodes() -> None:
             sys.setprofile(None)
         return count
 
-    assert calls(110) - calls(10) < 100 * 20, "a few for each node more, however many groups"
+    assert calls(110) - calls(10) < 100 * 20, (
+        "each node adds a few calls, however many groups exist"
+    )
 
 
 @pytest.mark.parametrize("gone", [1, 2])
@@ -640,7 +643,7 @@ def test_no_repair_is_planned_with_only_half_the_voters_alive(gone: int) -> None
         ),
         (
             four(40.0, GroupView(7), group(nodes="n1 n2 n4")),
-            ("n3 is dead: no response for 40 s", LEADERLESS_7),  # nothing of n3 can be made anew
+            ("n3 is dead: no response for 40 s", LEADERLESS_7),  # n3 has no replaceable replica
         ),
         (
             cluster(node("n1"), node("n2"), node("n4"), group(nodes="n1")),
@@ -693,8 +696,8 @@ def test_short_grace_period_also_lowers_dead_threshold() -> None:
 
 
 class Working:
-    """A cluster whose groups take a fixed share of time of who leads them, and a third of that of
-    who follows."""
+    """A cluster in which each group uses a fixed share of its leader's time, and a third of that on
+    each follower."""
 
     def __init__(self, rng: Random) -> None:
         self.names = [f"n{at + 1}" for at in range(rng.randint(2, 7))]
@@ -735,19 +738,19 @@ class Working:
 
 @pytest.mark.parametrize("seed", range(300))
 def test_leader_placement_converges_under_any_load(seed: int) -> None:
-    """Followed step by step from any start: no state comes twice, and the end is one of two. The
-    groups of the same nodes are together, or that would be more than half of a loop."""
+    """From any start, the steps never repeat a state. In the end, groups on the same nodes share a
+    leader, unless that would use more than half of an event loop."""
     world = Working(Random(seed))
     been = set()
 
     while (step := plan(world.view, POLICY).step) is not None:
         state = tuple(one.leader for one in world.groups)
-        assert state not in been, "it flaps"
+        assert state not in been, "leadership is flapping"
         been.add(state)
         world.obey(step)
 
     assert not placement_transfers(PlanningContext(world.view, POLICY), ready=False)
-    assert len(been) <= 3 * len(world.groups), "and it gets there soon"
+    assert len(been) <= 3 * len(world.groups), "placement must converge quickly"
     crews: dict[frozenset[str], set[str]] = {}
     for one in world.groups:
         crews.setdefault(frozenset(m.node for m in one.voters), set()).add(one.leader)
@@ -756,7 +759,7 @@ def test_leader_placement_converges_under_any_load(seed: int) -> None:
 
 
 def test_operator_changes_do_not_count_toward_repair_limit() -> None:
-    """Only so many groups are mended at a time; what an operator does is his to bound."""
+    """The healer limits the number of concurrent repairs, but operators limit their own changes."""
     catching_up = {"learners": (member(4, "n4"),), "promote": (4,), "in_contact": ("n2",)}
     theirs = [group(gid, **catching_up) for gid in range(2, 2 + POLICY.changes_max)]
     ours = [other._replace(own_learners=(4,)) for other in theirs]

@@ -15,7 +15,7 @@ from tests.support.http import Answer, answer_to, request_authenticator
 
 
 def through(handler: Any, path: bytes = b"/docs") -> Answer:
-    """What leaves the application where `/docs` is answered by this handler."""
+    """Return the application's response to a request, with this handler serving `/docs`."""
     routes = [Route("GET", "/docs", "get", handler)]
     app = App(routes, HttpMetrics(lambda: 0.0), request_authenticator(), host=None)
     return asyncio.run(answer_to(app, path))
@@ -45,7 +45,7 @@ def test_every_response_has_the_common_headers() -> None:
 
 
 def test_duplicate_traceparent_headers_are_ignored() -> None:
-    """W3C Trace Context: what cannot be understood begins a new trace."""
+    """W3C Trace Context: an invalid header starts a new trace."""
     parents: list[str] = []
 
     def request(method: str, route: str, parent: str, about: object) -> Any:

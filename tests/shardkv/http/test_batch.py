@@ -152,7 +152,7 @@ def test_idempotent_batch_is_applied_once_through_any_node(tmp_path: Path) -> No
         single = await second.ask(
             "POST", "/append/{u}a", b"x", OCTETS | {"idempotency-key": "order 4711"}
         )
-        assert single.status == 204, "of one key: another request"
+        assert single.status == 204, "a single-key write is a separate request"
 
     with_world(tmp_path, story, fronts=2)
 
@@ -187,7 +187,7 @@ def test_batch_without_quorum_is_not_applied_or_reported_unknown(
         for other in ("n2", "n3"):
             world.cluster.nodes[other].pause()
         if asked == 503:
-            await asyncio.sleep(5)  # nobody leads any more
+            await asyncio.sleep(5)  # by then no group has a leader
         lost = await http.ask(
             "POST",
             "/batch?timeout=1",
@@ -201,7 +201,7 @@ def test_batch_without_quorum_is_not_applied_or_reported_unknown(
         left, right = [(await http.get(f"/get?key={{u}}{name}")).status for name in "ab"]
         assert left == 200
         value = (await http.get("/get?key={u}a")).body
-        assert (value, right) in ((b"1", 404), (b"2", 200)), "whole, or not at all"
+        assert (value, right) in ((b"1", 404), (b"2", 200)), "the batch must be atomic"
         if lost.status == 503:
             assert value == b"1"
 

@@ -13,14 +13,15 @@ BROWSER = {
     "user-agent": "Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 Chrome/130.0 Safari/537.36",
     "accept-language": "en-US,en;q=0.9",
 }
-"""Over plain HTTP to a name that is not of this machine they send no `Sec-Fetch-Site`, and with a
-GET no `Origin` (W3C, Fetch Metadata, section 2)."""
+"""A browser's headers. Over plain HTTP to a non-local host, browsers send no `Sec-Fetch-Site`, and
+no `Origin` with a GET (W3C, Fetch Metadata, section 2)."""
 
 
 def test_cross_origin_page_cannot_read_or_write_over_plain_http(
     tmp_path: Path,
 ) -> None:
-    """`<img src="http://kv-0:7402/...">` loads or fails; with `no-referrer` it names no page."""
+    """A page can see whether `<img src="http://kv-0:7402/...">` loads, and with `no-referrer` the
+    request does not identify the page."""
 
     async def story(world: World) -> None:
         http = world.http
@@ -96,7 +97,8 @@ CURL = {"host": "localhost:7402", "user-agent": "curl/8.1.2", "accept": "*/*"}
 def test_local_command_line_is_detected_from_headers_and_peer(
     headers: dict[str, str], client: str, typed: bool
 ) -> None:
-    """A page that rebinds its name to 127.0.0.1 may call itself curl, but its `Host` tells."""
+    """A page that uses DNS rebinding to 127.0.0.1 may claim to be curl, but `Host` gives it
+    away."""
     given = Headers([(name.encode(), value.encode()) for name, value in (CURL | headers).items()])
 
     assert is_local_command_line(given, client) is typed

@@ -68,7 +68,7 @@ def node(name: str, *replicas: ReplicaStatus, **more: Any) -> NodeStatus:
 
 
 def held(gid: int, phase: str, other: int | None, **more: Any) -> dict[str, Any]:
-    """A group that has to do with a shard, as the snapshot shows it."""
+    """Return the cluster document's entry for a group that holds a shard."""
     facts = {"gid": gid, "phase": phase, "other": other, "progress": ""}
     return facts | {"bytes_left": 0, "bytes_per_second": 0} | more
 
@@ -111,8 +111,8 @@ def test_cluster_document_shows_leaders_lag_and_shard_placement() -> None:
     first, second, third = document["nodes"]
     assert (first["reads_per_second"], first["writes_per_second"]) == (10.0, 2.5)
     assert first["read_ms"] == {"p50": 0.05, "p99": 0.05}
-    assert first["write_ms"] == {"p50": None, "p99": None}, "none came, by the buckets"
-    assert second["reads_per_second"] is None, "another life: its numbers began anew"
+    assert first["write_ms"] == {"p50": None, "p99": None}, "the histogram recorded no writes"
+    assert second["reads_per_second"] is None, "n2 restarted, which reset its counters"
     assert (third["waiting"], third["last_seen_seconds"]) == (None, None)
     assert document["rates"]["reads_per_second"] == 10.0
     assert document["rates"]["read_ms"] == {"p50": 0.05, "p99": 0.05}
@@ -154,7 +154,7 @@ def test_cluster_document_is_empty_if_no_node_responds() -> None:
 
 
 def test_cluster_latency_percentiles_merge_all_nodes() -> None:
-    """99 quick reads at one node and 901 slow ones at another: the median is a slow one."""
+    """With 99 fast reads on one node and 901 slow reads on another, the median must be slow."""
     old = NodeLoad(5, 0, 0, 0, (0,) * BUCKETS, (0,) * BUCKETS, 0, 0, 0)
     quick = old._replace(reads=99, read_buckets=(99, *(0,) * (BUCKETS - 1)))
     slow = old._replace(reads=901, read_buckets=(0, 0, 0, 0, 901, *(0,) * (BUCKETS - 5)))
@@ -218,12 +218,12 @@ def test_event_log_deduplicates_events_across_sources() -> None:
     ]
     log.add([Event(("x", n), "node", f"event {n}") for n in range(5)], "t3")
     assert [e["number"] for e in log.after(5)] == [6, 7]
-    assert [e["number"] for e in log.after(0)] == [5, 6, 7], "the oldest are forgotten"
-    assert len(log.after(99)) == 3, "a number of another life: from the beginning"
+    assert [e["number"] for e in log.after(0)] == [5, 6, 7], "the oldest events are dropped"
+    assert len(log.after(99)) == 3, "a number from before a restart returns all events"
 
 
 def messages(stream: bytes) -> list[tuple[str, Any]]:
-    """(event, data) of a stream of server-sent events."""
+    """Parse a stream of server-sent events into (event, data) pairs."""
     found = []
     for block in stream.decode().split("\n\n"):
         fields = dict(line.split(": ", 1) for line in block.splitlines() if ": " in line[1:])
@@ -249,9 +249,9 @@ def test_event_stream_shows_a_migration_and_polling_stops_afterwards(
         assert answer.headers["cache-control"] == "no-store, no-transform"
         received = messages(answer.body)
         snapshots = [data for kind, data in received if kind == "cluster"]
-        assert 14 <= len(snapshots) <= 20, "one a second, and four while shards move"
+        assert 14 <= len(snapshots) <= 20, "one per second, and four while shards migrate"
         numbers = [snapshot["number"] for snapshot in snapshots]
-        assert numbers == sorted(dict.fromkeys(numbers)), "each look is told once"
+        assert numbers == sorted(dict.fromkeys(numbers)), "each snapshot is sent once"
         last = snapshots[-1]["shards"][0]
         assert (last["owner"], last["phase"]) == (3 - owner, "serving")
         logged = [data["text"] for kind, data in received if kind == "log"]
@@ -267,7 +267,7 @@ def test_event_stream_shows_a_migration_and_polling_stops_afterwards(
         await asyncio.sleep(LINGER_SECONDS + 2)
         looks = watcher._number
         await asyncio.sleep(10)
-        assert watcher._number == looks, "nobody watches: nobody is asked"
+        assert watcher._number == looks, "polling must stop when nobody watches"
 
     with_world(tmp_path, story, fronts=3)
 
@@ -341,7 +341,7 @@ def test_action_requires_confirmation_a_local_peer_and_same_origin(
         same = {name: "leave", "origin": "http://127.0.0.1:7402", "sec-fetch-site": "same-origin"}
         assert (await http.get("/cluster")).json()["config"]["number"] == 1, "nothing was done"
         done = await http.ask("POST", "/cluster/leave", body, JSON | same)
-        assert done.json() == {"config": 2}, "the node's own page may"
+        assert done.json() == {"config": 2}, "the node's own page is allowed"
 
     with_world(tmp_path, story)
 

@@ -24,7 +24,7 @@ async def stored() -> NodeStorage:
 
 
 class Cluster:
-    """n2 and n3 are there and do not answer."""
+    """A cluster in which n2 and n3 are registered but unreachable."""
 
     def __init__(self) -> None:
         self.looks: list[float] = []
@@ -65,13 +65,13 @@ def test_concurrent_requests_share_one_poll() -> None:
 
 
 def test_polling_runs_while_watched_and_lingers_briefly() -> None:
-    """A page that reloads finds what is known."""
+    """Polling lingers so that a page that reloads still finds current data."""
 
     async def story(cluster: Cluster) -> None:
         watching = cluster.watching
         watching.start()
         await asyncio.sleep(10.0)
-        assert cluster.looks == [], "nobody watches"
+        assert cluster.looks == [], "there is no polling without viewers"
 
         stream = watching.stream(0)
         async with asyncio.timeout(10.0):

@@ -22,7 +22,7 @@ from tests.support.http import JSON, OCTETS, Answer, World, with_world
 ABSENT = 0
 FIRST, SECOND, THIRD = (f"Sun, 06 Nov 1994 08:49:3{second} GMT" for second in (6, 7, 8))
 FILE = ResourceState((b"x",), 784_111_777)
-"""Written at the second of these dates."""
+"""A file that was last modified at `SECOND`."""
 
 
 def of(headers: dict[str, str]) -> Headers:
@@ -71,12 +71,12 @@ DO, KNOWN, UNMET = (
         ({"If-None-Match": '"y"'}, DO, DO),
         ({"If-Modified-Since": SECOND}, KNOWN, DO),
         ({"If-Modified-Since": FIRST}, DO, DO),
-        # A tag counts more than a date, whatever that says.
+        # An ETag takes precedence over any date.
         ({"If-Match": '"x"', "If-Unmodified-Since": FIRST}, DO, DO),
         ({"If-Match": '"y"', "If-Unmodified-Since": THIRD}, UNMET, UNMET),
         ({"If-None-Match": '"y"', "If-Modified-Since": THIRD}, DO, DO),
         ({"If-None-Match": '"x"', "If-Modified-Since": FIRST}, KNOWN, UNMET),
-        # Whether it is what the client means comes before whether the client has it.
+        # If-Match and If-Unmodified-Since are evaluated before the cache validators.
         ({"If-None-Match": '"x"', "If-Match": '"y"'}, UNMET, UNMET),
         ({"If-None-Match": '"x"', "If-Unmodified-Since": FIRST}, UNMET, UNMET),
         ({"If-Match": '"x"', "If-Modified-Since": SECOND}, KNOWN, DO),
@@ -107,14 +107,14 @@ def test_wildcard_conditions_see_a_plain_value_as_existing() -> None:
 
 
 def test_all_three_http_date_formats_are_parsed() -> None:
-    """RFC 9110, section 5.6.7: two of them old, and one of these without a time zone."""
+    """RFC 9110, section 5.6.7. Two formats are obsolete, and one of those has no time zone."""
     forms = (SECOND, "Sunday, 06-Nov-94 08:49:37 GMT", "Sun Nov  6 08:49:37 1994")
 
     assert {parse_http_date(form.encode()) for form in forms} == {FILE.modified}
 
 
 def test_invalid_date_is_rejected_on_writes_and_ignored_on_reads() -> None:
-    """A reader gets all of it, which does no harm. A writer means to be guarded."""
+    """Returning the full content to a reader is harmless, but a writer relies on the condition."""
     wrong = of({"If-Unmodified-Since": "yesterday"})
 
     assert parse_condition(wrong, reads=True).evaluate(FILE, reads=True) is DO
@@ -129,7 +129,7 @@ def test_invalid_date_is_rejected_on_writes_and_ignored_on_reads() -> None:
         ('W/"x"', 0, False),
         ('"y"', 0, False),
         (SECOND, 1, True),
-        (SECOND, 0, False),  # another content may yet come within that second
+        (SECOND, 0, False),  # the content may still change within that second
         (THIRD, 60, False),
         ("x", 60, False),
     ],
@@ -145,7 +145,7 @@ def test_if_range_requires_a_strong_validator(
 
 
 def test_list_header_can_span_several_lines() -> None:
-    """RFC 9110, section 5.3: they mean the same as one line with commas."""
+    """RFC 9110, section 5.3: several lines are equivalent to one comma-separated line."""
     tags = Headers([(b"if-match", b'"1"'), (b"if-match", b'"3"')])
     types = Headers([(b"accept", b"text/html"), (b"accept", b"application/json")])
 
@@ -162,7 +162,7 @@ def test_list_header_can_span_several_lines() -> None:
 
 
 def test_single_version_condition_is_sent_with_the_write() -> None:
-    """Then nothing needs to be looked at first."""
+    """Such a condition needs no read before the write."""
     exact = [{"if-match": '"2"'}, {"if-none-match": "*"}, {"if-match": '"1", "2"'}, {}]
     found = [parse_condition(of(each)) for each in exact]
 
@@ -173,7 +173,7 @@ def test_single_version_condition_is_sent_with_the_write() -> None:
 def test_writes_and_reads_with_every_kind_of_condition(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
-        assert (await http.put("/kv/k", "0", if_match="*")).status == 412, "it is absent"
+        assert (await http.put("/kv/k", "0", if_match="*")).status == 412, "the key does not exist"
         assert (await http.put("/kv/k", "1", if_none_match='"7"')).status == 200
         assert (await http.put("/kv/k", "2", if_match="*")).json()["version"] == 2
         assert (await http.put("/kv/k", "3", if_match='"1", "2"')).json()["version"] == 3
@@ -194,7 +194,7 @@ def test_writes_and_reads_with_every_kind_of_condition(tmp_path: Path) -> None:
 
 
 def test_only_one_concurrent_writer_with_an_etag_list_succeeds(tmp_path: Path) -> None:
-    """Each looks at the key first; what counts is the version at which it is written."""
+    """Each writer reads the key first, but the version at the time of the write decides."""
 
     async def story(world: World) -> None:
         first, second = (front.http for front in world.fronts)
@@ -219,13 +219,14 @@ def test_conditional_write_retries_after_a_concurrent_write(tmp_path: Path) -> N
             *(http.put("/kv/k", f"{n}", if_match="*") for n in range(12))
         )
         assert [answer.status for answer in answers] == [200] * 12
-        assert (await http.get("/kv/k")).json()["version"] == 13, "each was done, one after another"
+        assert (await http.get("/kv/k")).json()["version"] == 13, "every write was applied in turn"
 
     with_world(tmp_path, story)
 
 
 def test_idempotent_write_accepts_only_a_single_version_condition(tmp_path: Path) -> None:
-    """Sent again it would find the version that it made itself, and be another request."""
+    """With any other condition, a retry would read the version that it created itself, and so
+    become a different request."""
 
     async def story(world: World) -> None:
         name = {"idempotency-key": "n"}

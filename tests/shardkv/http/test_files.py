@@ -100,7 +100,8 @@ def test_stale_if_match_cannot_delete_or_replace_a_file(
 
 @pytest.mark.slow
 def test_precondition_is_rechecked_when_the_upload_completes(tmp_path: Path) -> None:
-    """Somebody else writes while a slow client sends: what counts is what it would replace."""
+    """Another client writes during a slow upload. The condition applies to the file that the upload
+    would actually replace."""
 
     async def story(world: World) -> None:
         http = world.http
@@ -129,7 +130,7 @@ def test_precondition_is_rechecked_when_the_upload_completes(tmp_path: Path) -> 
 
 
 def test_head_ignores_range(tmp_path: Path) -> None:
-    """RFC 9110, section 14.2: ranges are for GET alone."""
+    """RFC 9110, section 14.2: ranges apply only to GET."""
 
     async def story(world: World) -> None:
         await world.http.ask("PUT", "/files/f", b"0123456789")
@@ -142,7 +143,7 @@ def test_head_ignores_range(tmp_path: Path) -> None:
 
 
 def test_last_modified_is_never_in_the_future(tmp_path: Path) -> None:
-    """Whoever wrote it may have a clock that is ahead (RFC 9110, section 8.8.2.1)."""
+    """The writer's clock may be ahead (RFC 9110, section 8.8.2.1)."""
 
     async def story(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
@@ -153,7 +154,9 @@ def test_last_modified_is_never_in_the_future(tmp_path: Path) -> None:
             await file.write(b"x")
 
         shown = parsedate_to_datetime((await http.get("/files/f")).headers["last-modified"])
-        assert 1_800_000_000 <= shown.timestamp() < 1_800_001_000, "the node's own clock"
+        assert 1_800_000_000 <= shown.timestamp() < 1_800_001_000, (
+            "the date is capped at the node's clock"
+        )
 
     with_world(tmp_path, story)
 
@@ -177,7 +180,7 @@ def test_unusual_range_headers_are_parsed(text: bytes, part: object) -> None:
         found = problem.status
 
     assert found == part
-    assert parse_range(asked, 0) is None, "of an empty file each range is all of it"
+    assert parse_range(asked, 0) is None, "any range of an empty file is the whole file"
 
 
 @pytest.mark.parametrize("size", [0, 1, 16_385])

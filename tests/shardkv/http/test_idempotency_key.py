@@ -49,7 +49,7 @@ def test_quoted_and_unquoted_idempotency_keys_are_equal(tmp_path: Path) -> None:
 def test_quoted_key_recorded_by_0_1_is_still_deduplicated(
     tmp_path: Path,
 ) -> None:
-    """Its nodes named the request by all that stood in the header."""
+    """Version 0.1 used the whole header value as the key, including the quotes."""
 
     async def story(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
@@ -78,7 +78,7 @@ def test_quoted_key_recorded_by_0_1_is_still_deduplicated(
 def test_old_and_new_nodes_apply_a_request_once_during_an_upgrade(
     tmp_path: Path, order: int
 ) -> None:
-    """One that an old node still carries, and its repetition at a new one, at the same time."""
+    """An old node is still processing the request when its retry arrives at a new node."""
 
     async def story(world: World) -> None:
         http, clerk = world.http, world.fronts[1].clerk

@@ -17,7 +17,7 @@ from tests.support.http import Answer, World, with_world
 
 
 def events(answer: Answer) -> list[tuple[str, Any]]:
-    """Kind and data of each event."""
+    """Return the type and data of each event."""
     found = []
     for block in answer.body.decode().split("\n\n"):
         lines = dict(line.split(": ", 1) for line in block.splitlines() if line[:1] != ":")
@@ -94,13 +94,15 @@ def test_long_poll_waits_for_a_new_version(tmp_path: Path) -> None:
             http.get("/kv/a?wait=30", if_none_match=tag), later(1.0, None)
         )
         assert gone.problem == "key-not-found"
-        assert (await http.get("/kv/a?wait=30", if_none_match=tag)).status == 404, "at once"
+        assert (await http.get("/kv/a?wait=30", if_none_match=tag)).status == 404, (
+            "a deleted key is reported immediately"
+        )
 
     with_world(tmp_path, story)
 
 
 def test_long_poll_waits_until_the_key_is_created(tmp_path: Path) -> None:
-    """Without it whoever waited for a key had to ask again and again."""
+    """This lets a client wait for a key without polling."""
 
     async def story(world: World) -> None:
         http, loop = world.http, asyncio.get_running_loop()
@@ -113,12 +115,16 @@ def test_long_poll_waits_until_the_key_is_created(tmp_path: Path) -> None:
         came, _ = await asyncio.gather(http.get("/kv/a?wait=30", if_none_match='"0"'), later())
         assert came.json()["value"] == "1"
         assert 5.0 <= loop.time() - begun < 5.5
-        assert (await http.get("/kv/a?wait=30", if_none_match='"0"')).status == 200, "at once"
+        assert (await http.get("/kv/a?wait=30", if_none_match='"0"')).status == 200, (
+            "an existing key is returned immediately"
+        )
 
         begun = loop.time()
         assert (await http.get("/kv/b?wait=3", if_none_match='"0"')).problem == "key-not-found"
         assert loop.time() - begun >= 3.0
-        assert (await http.put("/kv/b", "1", if_none_match='"0"')).status == 200, "as ever"
+        assert (await http.put("/kv/b", "1", if_none_match='"0"')).status == 200, (
+            "on a write, the tag has its usual meaning"
+        )
 
     with_world(tmp_path, story)
 
@@ -141,14 +147,14 @@ def test_invalid_watch_parameters_get_400(tmp_path: Path) -> None:
 
 
 def test_disconnect_releases_the_watch_slot_immediately(tmp_path: Path) -> None:
-    """And not when there is something to tell, seconds later."""
+    """The slot must not stay in use until the next event, which may be seconds later."""
 
     async def story(world: World) -> None:
         http, loop = world.http, asyncio.get_running_loop()
         absent = {"if-none-match": '"0"'}
         for target, known in (("/watch?prefix=a", {}), ("/kv/a?wait=30", absent)):
             begun = loop.time()
-            with contextlib.suppress(ClientGone):  # it has left before there was an answer
+            with contextlib.suppress(ClientGone):  # the client disconnected before the response
                 await http.ask("GET", target, headers=known, read_seconds=3.0)
             assert loop.time() - begun < 3.1
             assert world.fronts[0].front._watches.count == 0
@@ -157,7 +163,7 @@ def test_disconnect_releases_the_watch_slot_immediately(tmp_path: Path) -> None:
 
 
 def test_event_streams_disable_proxy_buffering(tmp_path: Path) -> None:
-    """nginx gathers answers, unless it is told not to."""
+    """nginx buffers responses unless a header disables that."""
 
     async def story(world: World) -> None:
         for target in ("/watch?prefix=a", "/events"):
@@ -169,11 +175,12 @@ def test_event_streams_disable_proxy_buffering(tmp_path: Path) -> None:
 
 
 def test_event_source_gets_transient_errors_as_events_so_it_reconnects(tmp_path: Path) -> None:
-    """An `EventSource` gives up after any status but 200; programs are told what it is."""
+    """An `EventSource` gives up after any status other than 200. Other clients get the real
+    status."""
 
     async def story(world: World) -> None:
         http, front = world.http, world.fronts[0]
-        clerk, front.clerk = front.clerk, None  # as while the node starts
+        clerk, front.clerk = front.clerk, None  # as during node startup
         asks = {"accept": "text/event-stream"}
         assert (await http.ask("GET", "/watch", headers=asks)).problem == "unavailable"
 
@@ -187,7 +194,7 @@ def test_event_source_gets_transient_errors_as_events_so_it_reconnects(tmp_path:
 
 
 def test_split_changes_bounds_the_size_of_each_part() -> None:
-    """gRPC's clients take no message above 4 MiB."""
+    """gRPC clients reject messages larger than 4 MiB."""
     sizes = [9, 1, 10, 11, 3, 3, 5]
     changes = [Change(b"", bytes(size), Version(1)) for size in sizes]
 

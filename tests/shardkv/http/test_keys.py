@@ -12,7 +12,7 @@ VALUE_MAX = 1024 * 1024
 
 
 def test_put_get_delete_status_and_health_routes(tmp_path: Path) -> None:
-    """PUT, GET, DELETE, /status and /health with the bodies that their README shows."""
+    """PUT, GET, DELETE, /status and /health return their documented bodies."""
 
     async def story(world: World) -> None:
         http = world.http
@@ -105,7 +105,9 @@ def test_versions_are_etags(tmp_path: Path) -> None:
         second = await http.put("/kv/k", "2", if_match='"1"')
         assert (second.status, second.headers["etag"]) == (200, '"2"')
         assert (await http.put("/kv/k", "3", if_match='"1"')).status == 412
-        assert (await http.put("/kv/k", "3", if_match='W/"2"')).status == 412, "weak never matches"
+        assert (await http.put("/kv/k", "3", if_match='W/"2"')).status == 412, (
+            "a weak tag never matches"
+        )
         assert (await http.put("/kv/k", "3", if_match='"0"')).status == 412
         known = await http.get("/kv/k", if_none_match='"1", W/"2"')
         assert (known.status, known.body, known.headers["etag"]) == (304, b"", '"2"')
@@ -158,7 +160,8 @@ def test_get_writes_setting_allows_set_except_cross_origin(
 
 
 def test_cross_origin_page_cannot_probe_for_keys(tmp_path: Path) -> None:
-    """`<object data=...>` loads or fails: it tells 200 from 404, though it may not read either."""
+    """A page can see whether `<object data=...>` loads, so it could tell 200 from 404 without
+    reading either response."""
 
     async def story(world: World) -> None:
         http = world.http
@@ -288,13 +291,16 @@ def test_oversized_or_slow_body_is_aborted(tmp_path: Path) -> None:
         assert steady.status == 204, "50 KiB a second for 20 s"
         slow = await http.ask("PUT", "/kv/a", [b"x"] * 100, OCTETS, pieces_seconds=1.0)
         assert (slow.status, slow.problem) == (408, "body-too-slow")
-        assert world.fronts[0].front.app._budget._available == 64 * 1024 * 1024, "all given back"
+        assert world.fronts[0].front.app._budget._available == 64 * 1024 * 1024, (
+            "the whole body budget must be released"
+        )
 
     with_world(tmp_path, story)
 
 
 def test_requests_without_quorum_get_503_or_504_in_time(tmp_path: Path) -> None:
-    """503 says that nothing was done; a write that left may have been done: 504, never 503."""
+    """503 means that nothing was done. A write that was sent may have been applied, so it must get
+    504, never 503."""
 
     async def story(world: World) -> None:
         http = world.http
@@ -349,7 +355,7 @@ def test_internal_error_is_a_500_without_details(tmp_path: Path) -> None:
 
 
 def test_json_may_begin_with_a_byte_order_mark(tmp_path: Path) -> None:
-    """PowerShell writes it; a second one is none any more."""
+    """PowerShell writes a byte order mark. A second one is invalid."""
 
     async def story(world: World) -> None:
         mark = "\ufeff".encode()
@@ -379,7 +385,9 @@ def test_listing_is_paginated_json_or_ndjson(tmp_path: Path) -> None:
         assert rows[0] == {"key": "item/0", "version": 1, "value": "v0"}
         assert rows[-2]["value_base64"] == "/g=="
         assert rows[-1] == {"end": True, "keys": 8}
-        assert (await http.get(f"/kv?prefix=item/&limit={10**9}")).status == 200, "a page of 1,000"
+        assert (await http.get(f"/kv?prefix=item/&limit={10**9}")).status == 200, (
+            "the limit is capped at 1,000"
+        )
         for wrong in (
             "limit=0",
             "limit=-1",
@@ -399,7 +407,9 @@ def test_ndjson_listing_without_quorum_fails_as_unavailable(tmp_path: Path) -> N
         for name in ("n2", "n3"):
             world.cluster.nodes[name].crash()
         answer = await http.get("/kv?timeout=1", accept="application/x-ndjson")
-        assert answer.problem == "unavailable", "nothing was sent yet: it has its own status"
+        assert answer.problem == "unavailable", (
+            "before streaming starts, an error has its own status"
+        )
 
     with_world(tmp_path, story)
 
@@ -424,23 +434,26 @@ def test_idempotent_request_is_applied_once_through_any_node(tmp_path: Path) -> 
         other = await second.ask("POST", "/append/log", b"again ", name)
         assert (other.status, other.problem) == (409, "idempotency-key-reused")
         elsewhere = await second.ask("POST", "/append/another", b"paid ", name)
-        assert elsewhere.status == 204, "another key, another request"
+        assert elsewhere.status == 204, "a write to another key is a separate request"
         of_a_tag = [
             await first.ask("POST", f"/append/%7Bt%7D{key}", b"paid ", name) for key in "ab"
         ]
-        assert [a.status for a in of_a_tag] == [204, 204], "in the same shard too"
+        assert [a.status for a in of_a_tag] == [204, 204], "even within the same shard"
         created = {"idempotency-key": "c", "if-none-match": "*"}
         for http in (first, second):
             assert (await http.put("/kv/lock", "mine", **created)).headers["etag"] == '"1"'
         await first.ask("DELETE", "/kv/lock")
         assert (await second.put("/kv/lock", "mine", **created)).status == 200
-        assert (await first.get("/kv/lock")).status == 404, "answered, and not done again"
+        assert (await first.get("/kv/lock")).status == 404, (
+            "the retry succeeded without being applied again"
+        )
 
     with_world(tmp_path, story, fronts=2)
 
 
 def test_idempotent_request_can_be_retried_after_a_504(tmp_path: Path) -> None:
-    """A 504, while most of the cluster is away: the client asks again, and it was done once."""
+    """The request fails while quorum is unavailable. After the client's retry, it must have been
+    applied exactly once."""
 
     async def story(world: World) -> None:
         http = world.http

@@ -16,7 +16,7 @@ BUCKETS = len(BOUNDS_US) + 1
 
 
 def load(reads: int, *, boot: int = 1, bucket: int = 0) -> NodeLoad:
-    """The numbers of a node that has answered so many reads, all equally fast."""
+    """Return the load of a node that has served this many reads, all with the same latency."""
     counts = tuple(reads if at == bucket else 0 for at in range(BUCKETS))
     return NodeLoad(boot, reads, 0, 0, counts, (0,) * BUCKETS, 0, 0, 0)
 
@@ -62,7 +62,8 @@ def test_latency_percentiles_merge_all_nodes() -> None:
 
 @pytest.mark.slow
 def test_history_is_recorded_without_viewers_and_survives_a_dead_node(tmp_path: Path) -> None:
-    """Of all nodes, though nobody has looked; and of those that answer, if one is away."""
+    """The history covers all nodes even if nobody has viewed it, and the responding nodes if one is
+    down."""
 
     async def story(world: World) -> None:
         first, second = world.fronts

@@ -30,7 +30,7 @@ ADDED = {"job", "instance", "le"}
 
 
 def used(directory: Path) -> dict[str, list[tuple[dict[str, str], float]]]:
-    """The metrics of a node that has been used a little."""
+    """Return a node's metrics after a small workload."""
 
     async def story(world: World) -> dict[str, list[tuple[dict[str, str], float]]]:
         http = world.http
@@ -49,7 +49,8 @@ def used(directory: Path) -> dict[str, list[tuple[dict[str, str], float]]]:
 
 
 def test_a_node_that_lost_its_replicas_is_not_ready() -> None:
-    """As `/readyz` says: the alert is for whoever asks neither."""
+    """The metric must agree with `/readyz`, because the alert serves operators who do not poll
+    it."""
     status = node("n1")._replace(config_number=1)
 
     async def ready(*owed: int) -> float:
@@ -60,7 +61,7 @@ def test_a_node_that_lost_its_replicas_is_not_ready() -> None:
 
 
 def test_held_locks_and_waiters_are_counted(tmp_path: Path) -> None:
-    """Each lock by the leader of its group, and not for long after it was left."""
+    """Each lock is counted by its group's leader, and the count drops soon after its release."""
 
     async def counted(world: World) -> tuple[float, float]:
         found = [series((await front.http.get("/metrics")).body) for front in world.fronts]
@@ -98,7 +99,7 @@ def test_requests_and_operations_are_counted(tmp_path: Path) -> None:
     assert sum(won.values()) >= 1 and set(won) == {"0", "1", "2"}
     moved = found["shardkv_migration_received_bytes_total"][0][1]
     moved += found["shardkv_migration_sent_bytes_total"][0][1]
-    assert moved > 0, "shard 0 went to one group and came from the other"
+    assert moved > 0, "shard 0 migrated between the two groups"
     reads = {(s["group"], s["result"]): n for s, n in found["shardkv_raft_log_reads_total"]}
     assert reads["1", "hit"] > 0 and reads["1", "miss"] == 0
     assert {s["group"] for s, _ in found["shardkv_proposals_waiting"]} == {"1", "2"}
@@ -127,7 +128,7 @@ def test_command_format_is_exported_per_group(tmp_path: Path) -> None:
 
 
 def expressions() -> Iterator[tuple[str, str]]:
-    """(where, PromQL) of the dashboard and the alert rules."""
+    """Yield (name, PromQL) for each dashboard panel and alert rule."""
     dashboard = json.loads((ROOT / "deploy/grafana/shardkv.json").read_text())
     for panel in dashboard["panels"]:
         for target in panel["targets"]:
@@ -139,14 +140,15 @@ def expressions() -> Iterator[tuple[str, str]]:
 
 
 def test_dashboard_and_alerts_use_only_exported_metrics(tmp_path: Path) -> None:
-    """Every metric, and every label that is selected or grouped by."""
+    """This covers every metric, and every label that is used for selection or grouping."""
     found = used(tmp_path)
-    # Only a production node's databases are synced: their figures have no samples here.
+    # Only a production node syncs its databases, so these metrics have no samples here.
     found |= {
         f"shardkv_fsync_{part}": [({"database": "log"}, 0.0)]
         for part in ("seconds_bucket", "seconds_count", "seconds_sum", "waiting")
     }
-    found["shardkv_tls_not_after_seconds"] = [({}, 0.0)]  # of a node with certificates
+    # Exported only by a node with certificates.
+    found["shardkv_tls_not_after_seconds"] = [({}, 0.0)]
     for name in ("shardkv_kept_age_seconds", "shardkv_kept_damaged"):  # see `test_siblings.py`
         found[name] = [({}, 0.0)]
     wrong = []
@@ -193,7 +195,7 @@ def test_promtool_accepts_the_alert_rules_and_their_tests_pass() -> None:
 
 
 def test_every_alert_is_tested_and_its_tests_can_fail(tmp_path: Path) -> None:
-    """Each rule in turn with its comparison turned round: some test of it must notice."""
+    """Each rule's comparison is inverted in turn, and one of its tests must then fail."""
     text = (RULES / "alerts.yaml").read_text()
     tests = (RULES / "alerts_test.yaml").read_text()
     rules: Any = YAML(typ="safe").load(text)
@@ -214,7 +216,7 @@ TURNED = {"==": "!=", ">": "<", "<": ">"}
 
 
 def test_metric_names_and_labels_are_extracted_from_expressions() -> None:
-    """The check above reads names and labels out of an expression."""
+    """`test_dashboard_and_alerts_use_only_exported_metrics` relies on this extraction."""
     expression = 'sum by (kind) (rate(shardkv_nonsense_total{why="x", a!~"y"}[5m]))'
 
     name, selected = NAME.findall(re.sub(r'"[^"]*"', '""', expression))[0]

@@ -52,18 +52,20 @@ def test_openapi_document_lists_every_route_and_resolves_references(tmp_path: Pa
                 assert operation["summary"] and operation["operationId"]
         shown = await world.http.get("/docs")
         assert shown.headers["content-security-policy"].startswith("default-src 'none'")
-        assert b"http://" not in shown.body and b"https://" not in shown.body, "nothing from afar"
+        assert b"http://" not in shown.body and b"https://" not in shown.body, (
+            "the page must load no external resources"
+        )
         words = re.sub(
             r"<code>.*?</code>|<style>.*?</style>", "", shown.body.decode(), flags=re.DOTALL
         )
         assert "<strong>may have been applied</strong>" in words
-        assert not re.search(r"[*`]|\]\(", words), "it is HTML, not Markdown"
+        assert not re.search(r"[*`]|\]\(", words), "the page must contain no raw Markdown"
 
     with_world(tmp_path, story)
 
 
 def test_openapi_document_lists_cross_origin_rejections(tmp_path: Path) -> None:
-    """A read that a page of another origin embeds, as each other route's, is 403."""
+    """Every route, including reads, rejects a cross-origin page with 403 and must document that."""
 
     async def story(world: World) -> None:
         document = (await world.http.get("/openapi.json")).json()

@@ -75,7 +75,8 @@ def test_assets_are_loaded_once_on_the_first_request() -> None:
 
 
 def test_bundled_page_is_complete_and_self_contained() -> None:
-    """What the page names is there, what is there is named, and no script stands in it."""
+    """Every file that the page references exists, every static file is bundled, and the page has no
+    inline scripts."""
     files = bundled_assets()
     index = files[INDEX].decode()
     sources = re.findall(r'(?:src|href)="/?([^"]+)"', index)

@@ -46,7 +46,7 @@ def test_a_replica_that_catches_up_is_not_ready(what: dict[str, object], expecte
 
 
 def test_superseded_replica_does_not_block_readiness() -> None:
-    """A node comes back after its group was abandoned: nobody counts on that replica."""
+    """A node returns after its group was abandoned, so nothing depends on that replica."""
     former: ReplicaStatus = replica(2, gid=7, stopped=SUPERSEDED)
     status = node("n7", former)._replace(config_number=1)
 
@@ -64,7 +64,7 @@ def test_health_warns_about_under_replicated_groups(tmp_path: Path) -> None:
         await asyncio.sleep(1.0)
         answer = await world.http.get("/health")
         await admin.close()
-        assert answer.status == 200, "the node is ready all the same"
+        assert answer.status == 200, "the node is still ready"
         return dict(answer.json())
 
     assert with_world(tmp_path, story)["warnings"] == [
@@ -75,14 +75,14 @@ def test_health_warns_about_under_replicated_groups(tmp_path: Path) -> None:
 
 
 def test_one_leaderless_group_does_not_make_the_node_unready() -> None:
-    """Each node still serves the keys of all other groups, its own and those of others."""
+    """The node still serves the keys of all other groups, whether or not it hosts them."""
     status = node("n1", replica(1, gid=1, leader=""), replica(1, gid=2, leader="n2"))._replace(
         config_number=1
     )
 
     fresh, well = health_document(status), health_document(status, synced={1, 2})
 
-    assert fresh["status"] == "unhealthy", "it was started, and has yet to hear its group"
+    assert fresh["status"] == "unhealthy", "it has not heard from this group since it started"
     assert (well["status"], well["warnings"]) == ("healthy", ["group 1 has no leader"])
 
 

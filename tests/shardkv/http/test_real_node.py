@@ -24,11 +24,12 @@ from tests.support.processes import Cluster, run_program, running, wait_for
 
 WALKS = 30
 EXAMPLES = 6
-"""Of each operation and mode; the same ones each time."""
+"""The number of examples per operation and mode. They are the same in every run."""
 REFUSALS = ["400", "403", "404", "405", "406", "412", "413", "414", "415", "428", "5xx"]
 OURS = [positive_data_acceptance, not_a_server_error]
-"""What a schema cannot say: rules between two fields, such as a bound that only stale reads have;
-and that 503 and 504 are true answers to a millisecond's time-out."""
+"""Checks that are excluded because a schema cannot express the rules: constraints between fields,
+such as a maximum age that only stale reads accept, and 503 or 504 as valid responses to a timeout
+of a millisecond."""
 JSON = {"Content-Type": "application/json"}
 
 
@@ -71,7 +72,8 @@ def get_json(port: int, target: str) -> Any:
 
 
 def schema_of(cluster: Cluster, mode: str = "all") -> Any:
-    """The document of a running node, which refusals it may give, and what shall be played."""
+    """Load a running node's OpenAPI document, with the expected rejections and the generation
+    mode."""
     refusals = {"negative_data_rejection": {"expected-statuses": REFUSALS}}
     return schemathesis.openapi.from_url(
         f"http://127.0.0.1:{port(cluster)}/openapi.json",
@@ -81,9 +83,9 @@ def schema_of(cluster: Cluster, mode: str = "all") -> Any:
 
 @pytest.mark.release
 def test_api_conforms_to_its_openapi_document(cluster: Cluster) -> None:
-    """Schemathesis plays valid and invalid requests of every operation, from a fixed seed."""
+    """Schemathesis sends valid and invalid requests for every operation, from a fixed seed."""
     schema = schema_of(cluster)
-    whole = schema.exclude(path=["/events", "/watch"])  # the others are streams without an end
+    whole = schema.exclude(path=["/events", "/watch"])  # these two are endless streams
     operations = [found.ok() for found in whole.get_all_operations()]
     assert len(operations) >= 18
     for operation in operations:
@@ -113,17 +115,17 @@ def test_api_conforms_to_its_openapi_document(cluster: Cluster) -> None:
 
 @pytest.mark.release
 def test_openapi_links_chain_requests(cluster: Cluster) -> None:
-    """Schemathesis follows the links: a key that was written is read, appended to, written and
-    deleted at the version that the answer before named."""
+    """Schemathesis follows the links: a written key is read, appended to, overwritten and deleted
+    at the version from the previous response."""
     schema = schema_of(cluster, "positive")
     followed: Counter[str] = Counter()
     broken: list[BaseException] = []
 
     class Walk(schema.include(path_regex="^/(kv|append)/").as_state_machine()):  # type: ignore[misc]
         def before_call(self, case: Any) -> None:
-            case.headers.pop("Shardkv-Session", None)  # no token that is drawn is one of ours
+            case.headers.pop("Shardkv-Session", None)  # a generated token is never valid
             case.query.pop("timeout", None)
-            if case.method == "GET":  # most options that are drawn do not go together
+            if case.method == "GET":  # most generated options are incompatible
                 case.query.clear()
                 case.headers.clear()
 
@@ -141,8 +143,8 @@ def test_openapi_links_chain_requests(cluster: Cluster) -> None:
                 broken.append(error)
                 raise
 
-    # A walk that is taken again must go the same way, for Hypothesis; but what a key holds, and
-    # whether an answer comes in time, is not the same again. Then it stops, and nothing is wrong.
+    # Hypothesis requires a replayed walk to be deterministic, but key contents and timeouts are
+    # not. It then stops, which does not indicate a bug.
     with contextlib.suppress(FlakyStrategyDefinition):
         Walk.run(
             settings=settings(
@@ -184,7 +186,7 @@ def test_write_on_any_node_is_readable_on_the_others(cluster: Cluster) -> None:
     by_name = {
         node["node"]: node for node in json.loads(cluster.cli("status", "--json").out)["nodes"]
     }
-    for name in cluster.nodes:  # a node each: what it keeps, and how much of what it read was there
+    for name in cluster.nodes:  # each node reports its storage size and cache hit rate
         assert min(node[name]["data_bytes"] for node in (shown, by_name)) > 0
         assert min(node[name]["log_bytes"] for node in (shown, by_name)) > 0
         assert 0 <= by_name[name]["cache_hit_percent"] <= 100
@@ -213,7 +215,8 @@ def test_event_stream_reports_a_node_kill_and_restart(cluster: Cluster) -> None:
 
 @pytest.mark.release
 def test_idempotent_requests_are_applied_once_under_node_kills(cluster: Cluster) -> None:
-    """Whoever gets no clear answer asks another node, by the same name; nothing comes twice."""
+    """After an ambiguous result, the client retries at another node with the same idempotency key.
+    Nothing may be applied twice."""
     ports = [port(cluster, name) for name in cluster.nodes]
     tries = 0
     for number in range(60):
@@ -226,7 +229,7 @@ def test_idempotent_requests_are_applied_once_under_node_kills(cluster: Cluster)
         deadline = time.monotonic() + 30
         done = False
         while not done:
-            assert time.monotonic() < deadline, f"append {number} is never done"
+            assert time.monotonic() < deadline, f"append {number} never succeeded"
             tries += 1
             done = _append(ports[tries % 3], number)
     expected = "".join(f"{number} " for number in range(60))
@@ -236,7 +239,8 @@ def test_idempotent_requests_are_applied_once_under_node_kills(cluster: Cluster)
 
 
 def _append(port: int, number: int) -> bool:
-    """Whether it is known to be done. It leaves after half a second, whatever became of it."""
+    """Return whether the append is known to have succeeded. Disconnect after half a second in any
+    case."""
     headers = {"Content-Type": "application/octet-stream", "Idempotency-Key": f"append-{number}"}
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=0.5)
     try:
@@ -255,7 +259,7 @@ def _read_until(stream: http.client.HTTPResponse, text: str) -> None:
     for line in stream:
         if text.encode() in line:
             return
-        assert time.monotonic() < deadline, f"never told: {text}"
+        assert time.monotonic() < deadline, f"never received: {text}"
     raise AssertionError(f"the stream ended before: {text}")
 
 
@@ -274,15 +278,16 @@ def test_http_can_be_switched_off_and_its_port_must_be_free(
     node = cluster.start_node(tmp_path / "n9", "--http", "off")
     wait_for(lambda: b"n9" in cluster.cli("status").out, "n9 to be known")
     mapped = Path(f"/proc/{node.pid}/maps").read_text()
-    assert "httptools" not in mapped, "what is off is not loaded"
+    assert "httptools" not in mapped, "a disabled HTTP server must not be imported"
     node.send_signal(signal.SIGTERM)
     assert node.wait(10) == 0
 
 
 def test_sigterm_exits_cleanly_with_an_open_stream(cluster: Cluster) -> None:
-    """The HTTP server takes no signal: SIGTERM still hands leaderships on, and ends with 0."""
+    """The HTTP server must not intercept signals: SIGTERM still transfers leadership and exits with
+    0."""
     cluster.kill("n2")
-    process = cluster.restart("n2")  # a child of ours, so that its status can be seen
+    process = cluster.restart("n2")  # now a child process, whose exit status is visible
     wait_ready(port(cluster, "n2"))
     connection = http.client.HTTPConnection("127.0.0.1", port(cluster, "n2"), timeout=20)
     connection.request("GET", "/events")

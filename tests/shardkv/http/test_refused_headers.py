@@ -73,7 +73,7 @@ def test_a_write_does_what_its_headers_ask_for_or_is_refused(
             assert answer.status in (400, 412, 415, 417), (name, answer)
             assert answer.headers["content-type"] == "application/problem+json"
             kept = (await http.get("/get?key=k")).body, (await http.get("/files/f")).body
-            assert kept == (b"1", b"1"), f"{name} was refused, and something was done"
+            assert kept == (b"1", b"1"), f"{name} was rejected, but the write was applied"
 
     with_world(tmp_path, story)
 
@@ -85,7 +85,7 @@ def test_harmless_headers_are_accepted_on_writes() -> None:
 
 
 def test_if_unmodified_since_is_ignored_with_if_match_and_rejected_alone() -> None:
-    """RFC 9110, section 13.1.4. Alone it is a condition that a value cannot have."""
+    """RFC 9110, section 13.1.4. Alone it cannot be evaluated, because values have no date."""
     dated = (b"if-unmodified-since", DATE.encode())
     takes = frozenset({b"if-match"})
 
@@ -105,7 +105,7 @@ def test_misspelled_shardkv_header_error_lists_the_supported_ones() -> None:
 
 
 def test_ttl_header_is_rejected_on_reads() -> None:
-    """Redis has a read that renews a key (GETEX), and here it would do nothing."""
+    """Redis has a read that renews a TTL (GETEX), but here the header would have no effect."""
     ttl = Headers([(b"shardkv-ttl", b"60")])
 
     check_any(ttl, reads=False)
@@ -118,7 +118,7 @@ def test_ttl_header_is_rejected_on_reads() -> None:
 def test_retried_idempotent_upload_does_not_overwrite_a_later_one(
     size: int, tmp_path: Path
 ) -> None:
-    """A PUT that is sent once more, behind that of somebody else, is not done once more."""
+    """A PUT that is retried after another client's PUT must not be applied again."""
 
     async def story(world: World) -> None:
         ask, first = world.http.ask, bytes(size)

@@ -155,6 +155,6 @@ def test_a_key_request_needs_few_calls_one_write_and_no_task_or_timer(
     print(cost)
     assert cost.calls <= calls_max
     assert cost.writes == 1
-    assert cost.tasks < 0.3 and cost.timers < 0.5, "only frames and messages have these"
+    assert cost.tasks < 0.3 and cost.timers < 0.5, "only frames and messages may create these"
     if "Shardkv-Ttl" not in headers:
         assert cost.entries < 1.3 / CONNECTIONS, "the connections do not split into two groups"

@@ -17,7 +17,7 @@ H = b"Host: a:7402\r\n"
 
 
 async def app(request: Request) -> None:
-    """Answers what it was asked: in pieces, and with their length below `/whole`."""
+    """Echo the request in pieces. Responses under `/whole` have a Content-Length."""
     await request.receive(SECONDS)
     hosts = b" ".join(request.headers.values(b"host"))
     echo = b"%b %b?%b %b" % (request.method.encode(), request.path, request.query, hosts)
@@ -31,7 +31,8 @@ async def app(request: Request) -> None:
 
 
 def responses_to(*requests: bytes) -> list[tuple[bytes, bytes]]:
-    """What one connection gets for each: its head and, as far as the server closes, its body."""
+    """Send each request on its own connection, and return the response's head and its body up to
+    the server's close."""
 
     async def main() -> list[tuple[bytes, bytes]]:
         server = HttpServer(app, time.time)
@@ -60,7 +61,8 @@ def port_of(server: HttpServer) -> int:
 
 @pytest.mark.parametrize("more", [b"", b"Connection: keep-alive\r\n"])
 def test_http_1_0_gets_no_chunks(more: bytes) -> None:
-    """RFC 9112, section 6.1: its clients would take the lengths for a part of the value."""
+    """RFC 9112, section 6.1: an HTTP/1.0 client would take the chunk sizes for part of the
+    value."""
     pieces, whole, head = responses_to(
         b"GET /kv HTTP/1.0\r\n" + more + b"\r\n",
         b"GET /whole HTTP/1.0\r\n" + more + b"\r\n",
@@ -97,7 +99,7 @@ CLOSE = H + b"Connection: close\r\n\r\n"
     ],
 )
 def test_absolute_form_target_overrides_the_host_header(target: bytes, expected: bytes) -> None:
-    """RFC 9112, section 3.2.2: as a client speaks to a proxy; `Host` is ignored then."""
+    """RFC 9112, section 3.2.2: clients use this form with proxies, and `Host` is then ignored."""
     ((_, body),) = responses_to(b"GET " + target + b" HTTP/1.1\r\n" + CLOSE)
 
     assert expected in body
@@ -120,14 +122,15 @@ def test_error_response_to_head_has_no_body() -> None:
 
 
 def test_keep_alive_outlasts_load_balancer_idle_timeouts() -> None:
-    """Envoy an hour, AWS 4,000 s at most: a request that met the end would be a 502."""
+    """Envoy waits an hour, and AWS up to 4,000 s. A request that raced with our close would get
+    502."""
     assert server.KEEP_ALIVE_SECONDS > 4000
 
 
 def test_longest_idle_connection_is_evicted_at_the_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The one that nobody has used for the longest; one in use never does."""
+    """A connection that is in use is never evicted."""
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 3)
     monkeypatch.setattr(server, "EVICTABLE_AFTER_SECONDS", 0.1)
 
@@ -148,10 +151,12 @@ def test_longest_idle_connection_is_evicted_at_the_limit(
             oldest, newer = await asked(), await asked()
             refused = await asyncio.open_connection("127.0.0.1", port)
             refused[1].write(b"GET /whole HTTP/1.1\r\n" + H + b"\r\n")
-            assert (await refused[0].read()).startswith(b"HTTP/1.1 503 "), "none is idle for long"
+            assert (await refused[0].read()).startswith(b"HTTP/1.1 503 "), (
+                "no connection has been idle for long enough"
+            )
             await asyncio.sleep(0.15)
             newest = await asked()
-            assert await oldest[0].read() == b"", "it was closed"
+            assert await oldest[0].read() == b"", "the oldest idle connection must be closed"
             for reader, writer in (newer, newest):
                 writer.write(b"GET /whole HTTP/1.1\r\n" + H + b"\r\n")
                 assert await reader.readuntil(b"a:7402.")

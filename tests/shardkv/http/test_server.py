@@ -32,9 +32,12 @@ LARGE_BYTES = 16 * 1024 * 1024
 
 
 async def app(request: Request) -> None:
-    """Answers with the length of what it was sent; `/slow` never answers, `/flood` is long,
-    `/large` is written at once, `/early` does not wait for the body, and `/refused` closes.
-    Who asks for `/user` is one."""
+    """Respond with the length of the request body.
+
+    `/slow` never responds, `/flood` streams a long response, `/large` writes one at once, `/early`
+    does not wait for the body, `/refused` closes the connection, and `/user` marks it as
+    authenticated.
+    """
     path, connection = request.path, request.connection
     if path == b"/user":
         connection.mark_authenticated()
@@ -218,7 +221,7 @@ GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 )
 @pytest.mark.parametrize("apart", [False, True], ids=["in one piece", "in two"])
 def test_malformed_chunk_gets_400_after_earlier_responses(chunks: bytes, apart: bool) -> None:
-    """Also where the request before it is answered yet: in their order."""
+    """Responses stay in order, even if an earlier request is still being answered."""
 
     async def story(server: HttpServer, port: int) -> None:
         for before in (b"", GET, GET + GET):
@@ -250,7 +253,8 @@ UPGRADE = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Setting
 def test_body_of_an_upgrade_request_is_not_parsed_as_requests(
     length: bytes, body: bytes, apart: bool
 ) -> None:
-    """As with `curl --http2`. The parser alone would read the value as further requests."""
+    """`curl --http2` sends such requests. The parser alone would read the value as further
+    requests."""
 
     async def story(_: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -283,7 +287,7 @@ def test_upgrade_request_without_a_body_is_served(
 
 @pytest.mark.parametrize("apart", [False, True], ids=["in one piece", "in two"])
 def test_request_pipelined_after_an_upgrade_is_parsed_intact(apart: bool) -> None:
-    """The head of a PUT would be gone, and its value be requests."""
+    """Otherwise the head of the PUT would be lost, and its value parsed as requests."""
 
     async def story(_: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -333,7 +337,7 @@ def test_a_half_closed_client_gets_a_response_to_each_complete_request(
 
 
 def test_early_response_to_expect_100_closes_the_connection() -> None:
-    """Or the next request would be taken for it."""
+    """Otherwise the next request would be read as the body that was never sent."""
 
     async def story(_: HttpServer, port: int) -> None:
         head = b"PUT /early HTTP/1.1\r\nHost: a\r\nContent-Length: 99\r\n"
@@ -386,7 +390,7 @@ def test_trailers_are_not_merged_into_headers() -> None:
 
 @pytest.mark.parametrize("raw", [b"\xc3\xa9", b"\t"])
 def test_unencoded_target_gets_400_with_an_encoding_hint(raw: bytes) -> None:
-    """curl sends the query as it is typed."""
+    """curl sends the query as it was typed."""
 
     async def story(_: HttpServer, port: int) -> None:
         answer = await exchange(port, b"GET /get?key=" + raw + b"a HTTP/1.1\r\nHost: a\r\n\r\n")
@@ -397,7 +401,7 @@ def test_unencoded_target_gets_400_with_an_encoding_hint(raw: bytes) -> None:
 
 
 def test_too_many_pipelined_requests_get_503() -> None:
-    """Each request that waits takes a hundred times the room that it took on the way."""
+    """A queued request takes a hundred times more memory than its size on the wire."""
 
     async def story(server: HttpServer, port: int) -> None:
         answers = statuses(await exchange(port, GET * 3 * PIPELINE_MAX))
@@ -443,7 +447,7 @@ def test_largest_session_token_fits_the_header_limit() -> None:
 
 
 def test_slow_headers_get_408(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One byte at a time, for ever; and nothing at all."""
+    """One client sends a byte at a time indefinitely, and another sends nothing."""
     monkeypatch.setattr("shardkv.http.server.HEADERS_SECONDS", 0.3)
 
     async def drip(port: int) -> bytes:
@@ -471,7 +475,7 @@ def test_slow_second_request_gets_408(monkeypatch: pytest.MonkeyPatch) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
         assert b"200 OK" in await reader.readuntil(b"\r\n\r\n0")
-        await asyncio.sleep(0.5)  # idle longer than that: kept alive
+        await asyncio.sleep(0.5)  # an idle connection outlives the header timeout
         writer.write(b"GET / HT")
         assert status(await reader.read()) == 408
         writer.close()
@@ -530,7 +534,7 @@ def test_disconnect_ends_a_stream_with_a_pipelined_request_behind_it() -> None:
 
 
 def vanish(client: socket.socket) -> None:
-    """The kernel drops all that comes for this socket, and acknowledges nothing."""
+    """Make the kernel drop all incoming packets for this socket without acknowledging them."""
     attach_filter, returns = 26, 6  # Linux's SO_ATTACH_FILTER and BPF_RET
     keep_nothing = ctypes.create_string_buffer(struct.pack("HBBI", returns, 0, 0, 0))
     program = struct.pack("HP", 1, ctypes.addressof(keep_nothing))
@@ -541,7 +545,7 @@ def vanish(client: socket.socket) -> None:
 def test_stream_ends_when_the_client_host_stops_responding(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """So a watch gives its place back. The kernel alone gives up after a quarter of an hour."""
+    """This releases a watch's slot. The kernel alone would give up only after 15 minutes."""
     monkeypatch.setattr("shardkv.http.server.DEAD_CLIENT_SECONDS", 0.1)
     monkeypatch.setattr("shardkv.http.server.SEND_SECONDS", 3600.0)
     has_vanished, ended = asyncio.Event(), asyncio.Queue[str]()
@@ -590,7 +594,7 @@ def test_a_client_that_reads_again_is_not_cut_off(monkeypatch: pytest.MonkeyPatc
 
 
 def test_slow_reader_receives_the_whole_response(monkeypatch: pytest.MonkeyPatch) -> None:
-    """At first only the kernel's buffer gets emptier, which has room for megabytes."""
+    """At first the client drains only the kernel's send buffer, which can hold megabytes."""
     monkeypatch.setattr("shardkv.http.server.SEND_SECONDS", 0.3)
 
     async def story(server: HttpServer, port: int) -> None:
@@ -658,7 +662,8 @@ HOST = b" HTTP/1.1\r\nHost: a\r\n"
     ],
 )
 def test_client_that_is_still_sending_receives_the_error(head: bytes, expected: int) -> None:
-    """It reads only when it has sent all; were the socket closed by then, it could not."""
+    """The client reads only after it has sent everything, which would fail if the socket were
+    already closed."""
 
     async def story(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -693,7 +698,7 @@ def test_rejected_client_that_keeps_sending_is_disconnected(
 def test_idle_timeout_applies_when_a_body_arrives_after_its_response(
     came: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else it stays open for ever, and counts."""
+    """Otherwise the connection would stay open forever and count toward the limit."""
     monkeypatch.setattr("shardkv.http.server.KEEP_ALIVE_SECONDS", 0.3)
 
     async def story(server: HttpServer, port: int) -> None:
@@ -729,7 +734,7 @@ def test_connections_above_the_limit_get_503(monkeypatch: pytest.MonkeyPatch) ->
         assert (status(refused), b"retry-after: 1\r\n" in refused) == (503, True)
         for probe in (b"/livez", b"/readyz?verbose"):
             alive = await exchange(port, b"GET %s HTTP/1.1\r\nHost: a\r\n\r\n" % probe)
-            assert status(alive) == 200, "else the node is killed for being busy"
+            assert status(alive) == 200, "a failed probe would get a busy node killed"
         monkeypatch.setattr("shardkv.http.server.SPARE_CONNECTIONS", 0)
         assert status(await exchange(port, b"")) == 503
         for _, writer in held:
@@ -757,7 +762,9 @@ def test_unauthenticated_connections_cannot_lock_out_users(monkeypatch: pytest.M
         for _, writer in held:
             writer.close()
 
-        assert received == [200] * 7 + [503], "an eighth is theirs, and no user gives way"
+        assert received == [200] * 7 + [503], (
+            "anonymous clients keep an eighth, and users are not evicted"
+        )
 
     with_server(story)
 
@@ -781,7 +788,7 @@ def test_a_stop_does_not_wait_for_a_request_that_never_ends(
 
 
 def test_cached_date_header_is_at_most_a_second_old() -> None:
-    """By a clock that only goes forward; it is made only where somebody asks for it."""
+    """The age is measured on a monotonic clock, and the header is computed only on demand."""
     clock, wall = SimpleNamespace(now=100.0), SimpleNamespace(now=0.0)
     clock.time = lambda: clock.now
     state = _ServerState(clock, lambda: wall.now)  # type: ignore[arg-type]

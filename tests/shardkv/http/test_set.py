@@ -6,7 +6,7 @@ from tests.support.http import World, with_world
 
 
 def test_set_rejects_conditional_and_idempotency_headers(tmp_path: Path) -> None:
-    """It answers an ETag, so a client may think that it takes one."""
+    """The response has an ETag, so a client may assume that the route also accepts one."""
 
     async def story(world: World) -> None:
         http = world.http

@@ -20,7 +20,8 @@ from tests.support.http import World, series, with_world
 
 
 async def cut_off(world: World) -> tuple[Clerk, Clerk]:
-    """The door's node keeps writes of `cart/`, and is alone. Its clerk, and one of the others."""
+    """Enable hinted handoff for `cart/` on the HTTP node, and isolate that node. Return its client
+    and a client of the other nodes."""
     front, cluster = world.fronts[0], world.cluster
     node, clerk = front.node, front.clerk
     assert node.assembly is not None and clerk is not None

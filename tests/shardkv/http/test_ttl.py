@@ -32,7 +32,7 @@ def test_key_expires_after_its_ttl_header(tmp_path: Path) -> None:
         assert (await http.get("/kv/k")).problem == "key-not-found"
         await http.put("/kv/k", "v", shardkv_ttl="60")
         await http.put("/kv/k", "v")
-        assert await clerk.remaining("k") is None, "a write without it makes the key stay"
+        assert await clerk.remaining("k") is None, "a write without a TTL makes the key permanent"
 
     with_world(tmp_path, story)
 
@@ -134,7 +134,7 @@ def test_invalid_ttl_header_is_rejected(tmp_path: Path, ttl: str) -> None:
     "body", ["{}", '{"ttl": null}', '{"ttl": 0}', '{"ttl": "keep"}', '{"ttl": "60"}', "60", ""]
 )
 def test_ttl_route_rejects_a_missing_or_invalid_ttl(tmp_path: Path, body: str) -> None:
-    """A ttl that was forgotten must not make a key stay."""
+    """An accidentally omitted TTL must not make a key permanent."""
 
     async def story(world: World) -> None:
         clerk = world.fronts[0].clerk
@@ -143,7 +143,7 @@ def test_ttl_route_rejects_a_missing_or_invalid_ttl(tmp_path: Path, body: str) -
         assert (await world.http.ask("PUT", "/ttl/k", body.encode(), JSON)).status == 400
         assert (await world.http.ask("PUT", "/ttl/k", b"60")).status == 415
         refused = await world.http.ask("DELETE", "/ttl/k", headers={"if-match": '"1"'})
-        assert refused.status == 400, "it would be done at any version"
+        assert refused.status == 400, "the route cannot honor a version condition"
         assert await clerk.remaining("k") is not None
 
     with_world(tmp_path, story)
@@ -183,7 +183,7 @@ def test_overdue_key_reports_a_ttl_of_zero(tmp_path: Path) -> None:
         await clerk.put("k", "v", ttl=2)
         for gid in world.cluster.gids:
             await admin.move(shard, gid)
-        await asyncio.sleep(3)  # after a move nothing ends for five seconds
+        await asyncio.sleep(3)  # no key expires for five seconds after a migration
 
         assert (await world.http.get("/ttl/k")).json() == {"ttl": 0}
 

@@ -28,7 +28,7 @@ from tests.support.users import (
 )
 
 Example = tuple[str, dict[str, Any] | bytes]
-"""A target, and a body."""
+"""A request target and its body."""
 
 READS: dict[str, Example] = {
     "GET /kv/{key}": ("/kv/web/a", b""),
@@ -85,7 +85,7 @@ async def asked(world: World, method: str, example: Example, headers: dict[str, 
 
 @pytest.mark.slow
 def test_every_route_requires_its_permission(tmp_path: Path) -> None:
-    """What has no rule here fails: somebody has to say who may call it."""
+    """A route without a rule fails this test, so every new route must declare who may call it."""
 
     async def story(world: World) -> None:
         for target, content in (("/kv/web/a", b"1"), ("/files/web/f", b"a file")):
@@ -118,7 +118,7 @@ def test_every_route_requires_its_permission(tmp_path: Path) -> None:
 
 
 def test_permission_error_reveals_nothing_about_the_key(tmp_path: Path) -> None:
-    """Neither whether it is there, nor its version, nor whether it is a file."""
+    """It reveals neither the key's existence, nor its version, nor whether it is a file."""
 
     async def story(world: World) -> None:
         await world.http.put("/kv/other/there", "1", **bearer(OPS))
@@ -142,13 +142,16 @@ def test_permission_error_reveals_nothing_about_the_key(tmp_path: Path) -> None:
                     (response.status, may_not, response.body.replace(name.encode(), b"NAME"))
                 )
         assert len(answers) == 2, answers
-        assert (await world.http.get("/kv/web/a", **bearer(OPS))).status == 404, "half was done"
+        assert (await world.http.get("/kv/web/a", **bearer(OPS))).status == 404, (
+            "a transaction was partly applied"
+        )
 
     with_world(tmp_path, story, table=TABLE)
 
 
 def test_open_cluster_ignores_credentials(tmp_path: Path) -> None:
-    """So programs may have their tokens before they are asked, and proxies may send theirs."""
+    """This lets clients get tokens before authentication is enabled, and lets proxies send their
+    own."""
 
     async def story(world: World) -> None:
         plain = await world.http.get("/kv/a")
@@ -184,8 +187,8 @@ def test_password_and_client_certificate_authenticate_a_user(tmp_path: Path) -> 
 
 
 def test_removing_a_user_ends_its_requests_within_a_second(tmp_path: Path) -> None:
-    """Of a stream, and of a read that waits; and a file that was on its way stays out of sight.
-    Nobody else notices anything."""
+    """This covers a stream, a long poll and an upload, whose file must not appear. Other users are
+    unaffected."""
     removed = TABLE.without_user(WRITER.name)
 
     async def story(world: World) -> None:
@@ -246,7 +249,8 @@ def test_idle_watch_ends_when_its_permission_is_revoked(tmp_path: Path) -> None:
 
 
 def test_in_flight_request_fails_if_its_permission_is_revoked(tmp_path: Path) -> None:
-    """The user stays, with another prefix. Its bodies come late, and its reads wait."""
+    """The user remains, but with another prefix. Its request bodies arrive late, and its reads
+    wait."""
 
     async def story(world: World) -> None:
         http, keeper, shown = world.http, world.fronts[0].logins.authenticator, bearer(WRITER)
@@ -254,7 +258,7 @@ def test_in_flight_request_fails_if_its_permission_is_revoked(tmp_path: Path) ->
         known = {"if-none-match": (await http.put("/kv/web/b", "1", **shown)).headers["etag"]}
         for server in [each for gid in world.cluster.gids for each in world.cluster.servers(gid)]:
             for shard in range(world.cluster.nshards):
-                server.incoming.hold(shard)  # each operation waits for a moment
+                server.incoming.hold(shard)  # delays each operation briefly
         waiting = asyncio.gather(
             http.ask("PUT", "/kv/web/a", b'{"value": "2"}', JSON | shown, pieces_seconds=1),
             http.ask("DELETE", "/kv/web/a", b"late", shown, pieces_seconds=1),
@@ -273,7 +277,7 @@ def test_in_flight_request_fails_if_its_permission_is_revoked(tmp_path: Path) ->
 
 
 def test_enabling_authentication_keeps_authorized_requests_running(tmp_path: Path) -> None:
-    """But what was begun on keys of others ends."""
+    """Requests for keys that the user may not access are terminated."""
 
     async def story(world: World) -> None:
         http, shown = world.http, bearer(WRITER)
@@ -299,7 +303,7 @@ def test_enabling_authentication_keeps_authorized_requests_running(tmp_path: Pat
 
 
 def test_only_operators_see_key_names_in_warnings(tmp_path: Path) -> None:
-    """Others read how many there are; and who shows nothing whether it is ready."""
+    """Other users see only the count, and unauthenticated clients see only readiness."""
 
     def warnings(named: bool) -> tuple[str, ...]:
         return ("secret/7 is locked" if named else "1 key is locked",)
@@ -320,7 +324,7 @@ def test_only_operators_see_key_names_in_warnings(tmp_path: Path) -> None:
 
 
 def test_node_rejects_requests_until_it_has_the_user_table(tmp_path: Path) -> None:
-    """But while there is no cluster yet, everybody may see how the node is."""
+    """While the cluster is still bootstrapping, anybody may read the node's status."""
 
     async def story(world: World) -> None:
         front = world.fronts[0]
@@ -333,7 +337,8 @@ def test_node_rejects_requests_until_it_has_the_user_table(tmp_path: Path) -> No
 
 
 def test_ui_login_needs_both_a_cookie_and_a_second_secret(tmp_path: Path) -> None:
-    """The browser shows the cookie to every port of the host: alone it only shows the cluster."""
+    """A browser sends the cookie to every port of the host, so the cookie alone only permits
+    viewing the cluster."""
 
     async def story(world: World) -> None:
         http, keeper = world.http, world.fronts[0].logins.authenticator
@@ -358,7 +363,9 @@ def test_ui_login_needs_both_a_cookie_and_a_second_secret(tmp_path: Path) -> Non
         assert (await http.get("/set?key=a&value=1", **both)).problem == "login-required"
 
         keeper.replace(UserIndex(2, TABLE.with_user(with_password(OPS))))
-        assert (await http.get("/cluster", **both)).problem == "login-required", "new secrets"
+        assert (await http.get("/cluster", **both)).problem == "login-required", (
+            "new credentials invalidate the login"
+        )
         keeper.replace(UserIndex(3, TABLE))
         assert (await http.get("/cluster", **both)).status == 200
         assert (await http.ask("POST", "/logout", headers=alone)).status == 204

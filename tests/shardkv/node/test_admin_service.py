@@ -39,7 +39,7 @@ RECORD = ReplicaRecord(G, UUID, N1, 1)
 
 @dataclass
 class FakeReplica:
-    """A core that an instant disk and an instant machine serve."""
+    """A Raft core whose disk and state machine complete immediately."""
 
     core: Raft
     record: ReplicaRecord = RECORD
@@ -109,7 +109,7 @@ def refused(work: Coroutine[Any, Any, object]) -> str:
 
 
 def test_request_with_wrong_boot_id_is_aborted() -> None:
-    """Who gave them knew another state: this node may have lost what it had."""
+    """The sender saw the node before a restart, in which it may have lost data."""
     host = FakeHost()
     service = service_of(host)
 
@@ -153,7 +153,8 @@ def change(index: int, term: int, *voters: int, learners: tuple[int, ...] = ()) 
 
 
 def test_membership_status_uses_only_committed_entries() -> None:
-    """A change that is undone may have removed, or added, anybody; "removed" is for ever."""
+    """An uncommitted change may be rolled back, whichever members it adds or removes, but the
+    status "removed" is final."""
     log = log_of("1", at=membership(1, 2, 3))
     log.append((change(2, 1, 1, 2, learners=(4,)),))
     replica = FakeReplica(core(1, log=log, applied=1))
@@ -169,7 +170,7 @@ def test_membership_status_uses_only_committed_entries() -> None:
 
 
 def leading() -> FakeReplica:
-    """A leader that every follower has answered lately."""
+    """Return a leader that has recently heard from every follower."""
     replica = leader(1, voters=membership(1, 2, 3))
     replica.tick(replica.deadline)
     effects(replica)
@@ -179,7 +180,8 @@ def leading() -> FakeReplica:
 
 
 def test_member_change_fails_if_new_leader_overwrites_its_entry() -> None:
-    """And an entry that asks for the same may be cut away as well, while it is not committed."""
+    """An equivalent entry does not count while it is uncommitted, because it may be truncated
+    too."""
 
     async def main() -> None:
         replica = leading()
@@ -200,7 +202,7 @@ def test_member_change_fails_if_new_leader_overwrites_its_entry() -> None:
 
 
 def test_learner_removal_is_refused_after_promotion() -> None:
-    """Who wants it struck saw it before: now it is one of three voters that live."""
+    """The sender saw the replica as a learner, but it is now one of three live voters."""
     service = service_of(FakeHost({G: leading()}))
 
     with pytest.raises(Refused, match="has become a voter"):
@@ -208,7 +210,8 @@ def test_learner_removal_is_refused_after_promotion() -> None:
 
 
 def test_member_change_fails_when_leadership_is_lost() -> None:
-    """Won again, in another term: what was placed in the one before may be cut away."""
+    """Even if the replica leads again in a later term, its earlier entry may have been
+    truncated."""
 
     async def main() -> None:
         replica = leading()

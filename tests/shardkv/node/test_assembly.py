@@ -41,7 +41,8 @@ def with_cluster(
     replicas: int = 1,
     joined: int = 1,
 ) -> T:
-    """Two groups of `replicas`, of which the first `joined` take part; and a stranger."""
+    """Run a scenario with two groups of `replicas`, of which the first `joined` have joined, and a
+    transport for raw requests."""
 
     async def main() -> T:
         cluster = SimCluster(
@@ -112,7 +113,7 @@ def test_frame_gets_one_result_per_operation() -> None:
 
 
 def test_batch_with_keys_of_another_shard_is_not_proposed() -> None:
-    """The machine does not know the routing: what is let in here is done."""
+    """The state machine does not check routing, so it applies whatever is proposed."""
     shard = SlotRouting(4)(b"k")
     other = next(key for key in (b"a", b"b", b"c", b"d") if SlotRouting(4)(key) != shard)
 
@@ -159,7 +160,7 @@ def test_malformed_request_is_rejected_as_invalid_argument(method: str, body: by
             await stranger.call(Address(address_of(cluster, ONE)), method, body, timeout=1.0)
 
         assert caught.value.code == "INVALID_ARGUMENT"
-        assert await clerk.put(b"k", b"v") == 1, "and nobody else noticed"
+        assert await clerk.put(b"k", b"v") == 1, "other clients must be unaffected"
 
     with_cluster(story)
 
@@ -211,7 +212,7 @@ def test_resigning_leader_redirects_unprocessed_operations() -> None:
         replica.transfer_leadership(heir)
         refused = await ask(stranger, str(leader.address), put(b"k", b"w", 1, 2))
 
-        assert served.leader is None, "whoever has its answer need not ask anybody"
+        assert served.leader is None, "a served request needs no redirect"
         assert refused.results == (FailureReason.NOT_LEADER,)
         assert refused.leader is not None and refused.leader.address
 
@@ -303,7 +304,7 @@ def test_a_node_and_the_members_of_a_group_are_registered() -> None:
 
 
 def test_session_activity_resets_its_idle_timer() -> None:
-    """However long it was before: its client waits for what it has just asked."""
+    """However long the session was idle before, its client is now waiting for a reply."""
     shard, long = ShardId(0), SESSION_IDLE_SECONDS + 1
     before = {(shard, session): (5, 0.0) for session in (1, 2)}
     seen: dict[tuple[ShardId, int], tuple[int, float]] = {}
@@ -344,7 +345,7 @@ def test_idle_sessions_are_forgotten_and_used_ones_are_not() -> None:
 def test_idempotency_keys_expire_by_leader_measured_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A day is 2,000 s here. A leader that falls takes less than one interval's time with it."""
+    """A day lasts 2,000 s here. A leader change loses less than one interval of measured time."""
     monkeypatch.setattr(idempotency, "RETENTION_MS", 2_000_000)
     monkeypatch.setattr("simulator.store_invariants.DAY_MS", 2_000_000 - commands.PASS_TIME_MS_MAX)
 
@@ -368,14 +369,14 @@ def test_idempotency_keys_expire_by_leader_measured_time(
             known == 1
             and 0 < age <= (idempotency.PASS_TIME_SECONDS * 2 + SURVEY_SECONDS * 2) * 1000
         )
-        assert await clerk.append(b"k", b"x", once=name) == 1, "done before"
+        assert await clerk.append(b"k", b"x", once=name) == 1, "the retry is deduplicated"
 
         await asyncio.sleep(2_000)
 
         assert names()[1] == 0
         grown = names()[0]
         await asyncio.sleep(idempotency.PASS_TIME_SECONDS * 3)
-        assert names() == (grown, 0), "a shard that knows no name costs no entry"
+        assert names() == (grown, 0), "a shard without idempotency keys needs no log entries"
         assert await clerk.append(b"k", b"x", once=name) == 2
 
     with_cluster(story)
@@ -392,7 +393,8 @@ def test_retiring_a_replica_removes_its_listeners() -> None:
             record = ReplicaRecord(TWO, cluster.uuids[TWO], ReplicaId(number), number)
             await host.create_replica(record)
             await assembly.start(TWO)
-            assert len(assembly.feed._listeners) == listeners + 2  # its migration and its level
+            # One for migration and one for the feature level.
+            assert len(assembly.feed._listeners) == listeners + 2
             cluster.watchers[TWO].dropped("n4")
             await assembly.retire(TWO)
 
@@ -402,7 +404,8 @@ def test_retiring_a_replica_removes_its_listeners() -> None:
 
 
 def test_replaced_controller_replica_is_closed() -> None:
-    """Room is made for a new id where the one before never took part: a learner that was struck."""
+    """A replica that never took part, such as a removed learner, is dropped to make way for a new
+    ID."""
 
     async def story(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
@@ -432,12 +435,12 @@ def test_shard_transfers_share_one_rate_limit() -> None:
         await asyncio.gather(*[rate.acquire(500) for _ in range(5)])
         return asyncio.get_running_loop().time()
 
-    assert run(main()) == pytest.approx(2.0), "the last waits for the four before it"
+    assert run(main()) == pytest.approx(2.0), "the last transfer waits for the four before it"
 
 
 def test_writes_are_rejected_if_most_voters_have_full_disks() -> None:
-    """What is committed needs a majority's disks. Followers say it in the frames that they send
-    anyway, and it lifts by itself; deletes and reads always go."""
+    """A commit needs disk space on a majority. Followers report a full disk in their regular
+    frames, and the block lifts automatically. Deletes and reads are always accepted."""
 
     async def story(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
@@ -461,12 +464,12 @@ def test_writes_are_rejected_if_most_voters_have_full_disks() -> None:
 
         async def becomes(expected: object) -> None:
             async with asyncio.timeout(1):
-                while type(await write()) is not type(expected):  # noqa: ASYNC110 - nobody tells
+                while type(await write()) is not type(expected):  # noqa: ASYNC110 - no event
                     await asyncio.sleep(0.05)
 
         followers[0].disk_space.has_disk_space = False
         await asyncio.sleep(1)
-        assert isinstance(await write(), Answer), "the leader and the other are a majority"
+        assert isinstance(await write(), Answer), "the leader and the other follower are a majority"
         followers[1].disk_space.has_disk_space = False
         await becomes(FailureReason.NO_ROOM)
         assert isinstance(await write(Op.DELETE), Answer)
@@ -483,7 +486,8 @@ def test_writes_are_rejected_if_most_voters_have_full_disks() -> None:
 
 
 def test_replica_start_during_node_shutdown_starts_no_tasks() -> None:
-    """Nobody would end its tasks (B8 found it: a replica was being made when the node stopped)."""
+    """Nothing would stop the tasks of a replica that is still being created when the node stops
+    (B8)."""
 
     async def story(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport

@@ -34,7 +34,7 @@ class FakeFeed:
 
 
 def meets(other_uptime_ms: int) -> tuple[list[Exception], tuple[str, ...]]:
-    """What a process that has run for a second ends with, and what it warns of."""
+    """Return the fatal errors and the warnings of a process that has run for one second."""
     ends: list[Exception] = []
 
     async def main() -> tuple[str, ...]:

@@ -66,7 +66,8 @@ def test_a_new_store_is_at_the_newest_feature_level_when_it_opens(
 
 
 def test_a_store_that_was_closed_keeps_no_file_open(tmp_path: Path) -> None:
-    """Each one kept two: after some 500, as in the tests of a program, no more could be opened."""
+    """Leaking two descriptors per store would exhaust the limit after about 500 stores, for example
+    in an application's test suite."""
 
     def opened() -> list[str]:
         return [file for _, file in open_descriptors() if file.startswith(str(tmp_path))]
@@ -83,7 +84,7 @@ def test_a_store_that_was_closed_keeps_no_file_open(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_open_store_is_unaffected_by_chdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """LevelDB opens a new file every few MiB; it looked for the directory from there."""
+    """LevelDB opens a new file every few MiB, and would resolve a relative path again each time."""
     monkeypatch.chdir(tmp_path)
     with shardkv.open("store") as kv:
         (tmp_path / "elsewhere").mkdir()
@@ -99,7 +100,7 @@ def test_open_store_is_unaffected_by_chdir(tmp_path: Path, monkeypatch: pytest.M
 def test_losing_a_creation_race_raises_store_in_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Between its look and its making another one has made the store, and has opened it."""
+    """Another process creates and opens the store between the existence check and the creation."""
     path = tmp_path / "store"
     with shardkv.open(path) as kv:
         kv.put("a", "1")
@@ -126,7 +127,7 @@ def test_batch_is_atomic_and_survives_reopen(tmp_path: Path) -> None:
         with pytest.raises(shardkv.NotOneShard, match=r"\{tag\}"):
             kv.batch(scattered, once="a name")
         assert kv.get("key 0") is None
-        assert len(kv.batch(scattered)) == 50, "one group has them all"
+        assert len(kv.batch(scattered)) == 50, "one group owns all the shards"
         assert kv.get("key 49") == b""
         with pytest.raises(shardkv.InvalidArgument, match="1 to 128 operations"):
             kv.batch([])
@@ -139,7 +140,7 @@ def test_batch_is_atomic_and_survives_reopen(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_every_acknowledged_write_survives_kill_9(tmp_path: Path) -> None:
-    """C8, for one process: nothing is flushed on its way out."""
+    """Invariant C8 for a single process, which gets no chance to flush before it dies."""
     path = tmp_path / "store"
     script = (
         "import sys, shardkv\n"
@@ -199,7 +200,7 @@ def test_a_disk_that_fails_closes_the_store_and_not_the_program(tmp_path: Path) 
 @pytest.mark.parametrize(
     ("values", "size", "pattern", "expected"),
     [
-        (600, 90_000, "data/*.ldb", "checksum mismatch"),  # so many are put into tables
+        (600, 90_000, "data/*.ldb", "checksum mismatch"),  # enough data to be flushed into tables
         (1, 900_000, "log/large/*", "wrong length or checksum"),
     ],
     ids=["a table", "a large value"],
@@ -221,7 +222,7 @@ def test_corrupt_data_raises_data_unusable(
 
 
 def test_store_copies_to_itself_and_cannot_be_pickled(tmp_path: Path) -> None:
-    """A pool of processes that was given one failed with a word about locks of threads."""
+    """Passing a store to a process pool must give a clear error, not one about thread locks."""
     with shardkv.open(tmp_path / "s") as kv:
         assert copy.copy(kv) is kv
         assert copy.deepcopy({"store": kv})["store"] is kv
@@ -231,7 +232,8 @@ def test_store_copies_to_itself_and_cannot_be_pickled(tmp_path: Path) -> None:
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_forked_child_neither_uses_nor_locks_the_store(tmp_path: Path) -> None:
-    """A forked child has no thread that would answer, and must not keep the directory."""
+    """A forked child has no event loop thread to serve calls, and must not hold the directory
+    lock."""
     path = tmp_path / "store"
     kv = shardkv.open(path)
     ends, stays = os.pipe()
@@ -271,11 +273,12 @@ sys.stdin.read()
 
 @pytest.mark.slow
 def test_a_child_that_outlives_a_killed_process_does_not_keep_its_store(tmp_path: Path) -> None:
-    """As the workers of a pool may: whoever was started next was told that the store is in use."""
+    """A pool's workers may outlive their parent. The next process must not find the store in
+    use."""
     program = [sys.executable, "-c", ORPHANED, str(tmp_path / "store")]
     owner = subprocess.Popen(program, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     assert owner.stdin is not None and owner.stdout is not None
-    with owner.stdin, owner.stdout:  # the child ends with the first
+    with owner.stdin, owner.stdout:  # the child exits when stdin closes
         assert owner.stdout.readline() == "forked\n"
         owner.kill()
         owner.wait()
@@ -305,8 +308,8 @@ owner = Owner()
 
 @pytest.mark.slow
 def test_close_during_interpreter_shutdown_does_not_hang(tmp_path: Path) -> None:
-    """By a `__del__`, or by the `with` of a generator that was left: the loop's thread has ended,
-    and the process waited for it for ever."""
+    """The close comes from `__del__` or from the `with` of an abandoned generator. By then the
+    event loop's thread has ended, so waiting for it would hang."""
     program = [sys.executable, "-c", LEFT_OPEN, str(tmp_path / "store")]
 
     done = subprocess.run(program, capture_output=True, text=True, check=True, timeout=30)
@@ -317,7 +320,7 @@ def test_close_during_interpreter_shutdown_does_not_hang(tmp_path: Path) -> None
 
 
 def test_creating_a_store_spares_sibling_directory(tmp_path: Path) -> None:
-    """`store.new` was taken for what an earlier attempt to make `store` had left, and deleted."""
+    """`store.new` must not be mistaken for the remains of an earlier attempt to create `store`."""
     with shardkv.open(tmp_path / "store.new") as kv:
         kv.put("a", "1")
 
@@ -357,7 +360,8 @@ def test_unrelated_directory_is_rejected_and_left_untouched(tmp_path: Path) -> N
 
 
 def test_every_open_failure_raises_data_unusable(tmp_path: Path) -> None:
-    """`except ShardKVError` let a letter in its place, and damaged data, through."""
+    """`except ShardKVError` must also catch corrupt data and an unrelated file at the store's
+    path."""
     (tmp_path / "letter").write_text("dear")
     shardkv.open(tmp_path / "edited").close()
     (tmp_path / "edited" / node_directory.SETTINGS_FILE).write_text("shards: many")
@@ -379,7 +383,7 @@ def test_a_node_of_a_cluster_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("shards", [0, 1_025, 4.0, True, "4"])
 def test_shards_out_of_range_are_refused_and_nothing_is_made(tmp_path: Path, shards: Any) -> None:
-    """Of 4.0, and of 1,025, a store was made that nobody could open any more."""
+    """A store created with 4.0 or 1,025 shards could never be reopened."""
     with pytest.raises(shardkv.InvalidArgument, match="shards must be between 1 and 1024"):
         shardkv.open(tmp_path / "store", shards=shards)
 
@@ -403,7 +407,7 @@ def test_another_number_of_shards_is_refused(tmp_path: Path) -> None:
 
 
 def test_interrupted_creation_is_completed_on_next_open(tmp_path: Path) -> None:
-    """The directory exists, and no group has been born: what a kill between the two leaves."""
+    """A kill during creation can leave a directory in which no group has been bootstrapped."""
     path = tmp_path / "store"
     node_directory.create(path, cluster=bytes(16), settings={"node": "embedded", "shards": 8})
 
@@ -412,7 +416,7 @@ def test_interrupted_creation_is_completed_on_next_open(tmp_path: Path) -> None:
 
 
 def test_a_store_whose_log_was_deleted_is_refused(tmp_path: Path) -> None:
-    """LevelDB would open it without a word."""
+    """LevelDB would open it without an error."""
     path = tmp_path / "store"
     with shardkv.open(path) as kv:
         kv.put("a", "1")
@@ -463,7 +467,7 @@ def test_call_on_closed_store_raises_closed(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_cancelled_close_still_releases_the_directory(tmp_path: Path) -> None:
-    """Or the directory would be in use for as long as the process lives."""
+    """Otherwise the directory would stay locked until the process exits."""
 
     async def use(leaving: asyncio.Event) -> None:
         async with aio.open(tmp_path / "store") as kv:
@@ -505,8 +509,8 @@ def test_ctrl_c_during_close_still_completes_it(
 
 
 def interrupted_at(step: int, work: Callable[[], object]) -> int:
-    """Do the work, with Ctrl-C at one of the steps that this thread takes in our sources; returns
-    how many there were."""
+    """Run the work, and raise Ctrl-C at the given line event of this thread in the product's code.
+    Return the number of line events."""
     taken, ours = 0, str(Path(shardkv.__file__).parent)
 
     def trace(frame: FrameType, event: str, _: object) -> Any:
@@ -530,7 +534,7 @@ def interrupted_at(step: int, work: Callable[[], object]) -> int:
 
 @pytest.mark.slow
 def test_ctrl_c_at_any_step_of_open_releases_the_directory(tmp_path: Path) -> None:
-    """It stayed locked as long as the process lived; or a loop, or a coroutine, was left over."""
+    """An interrupt must not leave the directory locked, or leak an event loop or a coroutine."""
     shardkv.open(tmp_path / "store").close()
     opened: list[shardkv.Store] = []
     steps = interrupted_at(0, lambda: opened.append(shardkv.open(tmp_path / "store")))
@@ -576,7 +580,8 @@ def test_generator_argument_may_call_the_store(tmp_path: Path) -> None:
 
 
 def test_shards_of_rejects_a_bare_key(tmp_path: Path) -> None:
-    """Its characters were: `shards_of("user/1")` named six shards, and none of them its own."""
+    """Otherwise `shards_of("user/1")` would return the shards of six characters instead of the
+    key's."""
     key: Any
     with shardkv.open(tmp_path / "store") as kv:
         for key in ("user/1", b"user/1"):
@@ -589,7 +594,8 @@ def test_shards_of_rejects_a_bare_key(tmp_path: Path) -> None:
 def test_call_racing_with_close_does_not_hang(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The store is closed between the call's look whether it is and its way to the loop."""
+    """The store is closed after the call has checked that it is open, but before it reaches the
+    loop."""
     kv = shardkv.open(tmp_path / "store")
     kv.put("a", "1")
     closer = threading.Thread(target=kv.close, daemon=True)
@@ -598,11 +604,11 @@ def test_call_racing_with_close_does_not_hang(
     def closing(*work: Any) -> Any:
         monkeypatch.undo()
         closer.start()
-        closer.join(0.2)  # it has to wait for this very call
+        closer.join(0.2)  # the close has to wait for this call
         return hand_over(*work)
 
     monkeypatch.setattr(loop_thread, "LoopResult", closing)
-    with contextlib.suppress(shardkv.ShardKVError):  # if the loop was asked to close it first
+    with contextlib.suppress(shardkv.ShardKVError):  # raised if the close reached the loop first
         assert kv.get("a") == b"1"
     closer.join()
 
@@ -614,8 +620,8 @@ def test_call_racing_with_close_does_not_hang(
 def test_signal_handler_may_use_the_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, closes: bool
 ) -> None:
-    """It runs between any two steps of the main thread, here in the middle of a call; to close the
-    store at SIGTERM is a usual thing to do."""
+    """A handler can run between any two steps of the main thread, here in the middle of a call.
+    Closing the store on SIGTERM is common."""
     kv = shardkv.open(tmp_path)
     kv.put("k", "v")
     hand_over, received = loop_thread.LoopResult, []
@@ -679,7 +685,8 @@ def test_asyncio_api_handles_concurrent_calls(tmp_path: Path) -> None:
 
 
 def test_use_from_another_event_loop_raises_clear_error(tmp_path: Path) -> None:
-    """A server's first mistake: to open it in one `asyncio.run`, and use it in the next."""
+    """A common mistake in servers is to open the store in one `asyncio.run` and use it in the
+    next."""
 
     async def keep() -> Clerk:
         return await shardkv.aio.open(tmp_path / "store")

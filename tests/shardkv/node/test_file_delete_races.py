@@ -117,7 +117,9 @@ async def open_store(content: bytes | None = None) -> AsyncIterator[Store]:
         if content is not None:
             await store.write(content)
         yield store
-        assert not [name for name in vars(store.kv) if hasattr(type(store.kv), name)], "no race"
+        assert not [name for name in vars(store.kv) if hasattr(type(store.kv), name)], (
+            "a planned race never ran"
+        )
 
 
 # Deletes and writes

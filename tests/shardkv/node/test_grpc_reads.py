@@ -35,7 +35,7 @@ def test_get_supports_every_consistency_level_and_sessions(tmp_path: Path) -> No
             assert (got.found, got.value, got.version) == (True, b"v", 1)
             assert got.session
         plain = await service.get(kv.GetRequest(key=b"k"), SECONDS)
-        assert plain.session == "", "who has no session is given none"
+        assert plain.session == "", "a request without a session gets no token"
 
     run_scenario(tmp_path, story)
 
@@ -75,7 +75,7 @@ def test_lists_come_in_pages(tmp_path: Path) -> None:
         assert rest.next_page_token == ""
         after = await service.list(kv.ListRequest(after=b"key 3", limit=10**9), SECONDS)
         assert [row.key for row in after.rows] == keys[4:]
-        assert not after.rows[0].HasField("value"), "keys alone were asked for"
+        assert not after.rows[0].HasField("value"), "only keys were requested"
 
     run_scenario(tmp_path, story)
 
@@ -161,7 +161,7 @@ def test_transaction_is_atomic_and_reports_failed_check(tmp_path: Path) -> None:
 
 
 def test_watch_splits_large_existing_values_across_messages(tmp_path: Path) -> None:
-    """gRPC refuses messages above 4 MiB where nobody has said otherwise."""
+    """By default, gRPC rejects messages larger than 4 MiB."""
 
     async def story(service: TypedService) -> None:
         keys = [b"%d" % number for number in range(5)]
@@ -206,7 +206,7 @@ def test_watch_splits_backlog_for_slow_client_across_messages(
 
 
 def test_retry_with_idempotency_key_is_applied_once(tmp_path: Path) -> None:
-    """What a client in another language does after DEADLINE_EXCEEDED."""
+    """A client in another language retries like this after DEADLINE_EXCEEDED."""
 
     async def story(service: TypedService) -> None:
         paid = kv.AppendRequest(key=b"log", value=b"paid ", request_id="order-4711")

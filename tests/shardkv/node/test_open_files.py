@@ -19,5 +19,5 @@ def test_connection_limits_reserve_descriptors_for_storage(files: int, tls: bool
 
 
 def test_high_descriptor_limit_allows_maximum_connections() -> None:
-    """`deploy/systemd` asks for so many."""
+    """This is the limit that `deploy/systemd` sets."""
     assert connection_limits(65_536, tls=True).clients.connections_max == CONNECTIONS_MAX

@@ -23,7 +23,7 @@ def replica(id: int) -> Any:
 
 
 class Others:
-    """Nodes that say of replica 2 that it was removed, some time after they were asked."""
+    """Nodes that report, after a delay, that replica 2 was removed."""
 
     def __init__(self) -> None:
         self.queried: list[int] = []
@@ -36,8 +36,8 @@ class Others:
 
 
 def test_a_replica_that_came_while_its_predecessor_was_asked_about_stays() -> None:
-    """A node may make room for a new replica of a group in the very second in which the others say
-    of the old one that it was removed. What is deleted is that one, and not whoever is there."""
+    """A node may replace its replica of a group just as the other nodes report that the old one was
+    removed. Only the old replica may be deleted, not its successor."""
 
     async def story(exchanged: bool) -> list[GroupId]:
         host = SimpleNamespace(node="n1", replicas={G1: replica(2)})

@@ -63,7 +63,7 @@ SECRET = b"canary-of-a-users-bytes"
 
 
 class Recorder:
-    """A provider of one process, and the spans that it has ended."""
+    """The tracer provider of one process, and its finished spans."""
 
     def __init__(self, name: str, *, on: bool = True) -> None:
         self.exporter = InMemorySpanExporter()
@@ -83,7 +83,7 @@ def _must_not_run(why: Exception) -> None:
 
 @asynccontextmanager
 async def three_nodes(directory: Path, recorder: Recorder) -> AsyncIterator[list[str]]:
-    """Three nodes of one group that record their spans; yields their clients' addresses."""
+    """Run three nodes of one group that record their spans, and yield their client addresses."""
     base = free_base_port(len(NAMES))
     nodes, addresses = [], {}
     for number, name in enumerate(NAMES):
@@ -128,7 +128,7 @@ def on_three_nodes(
         node_directory.create(directory / name, cluster=CLUSTER, settings={"node": name})
 
     async def main() -> None:
-        recorder = Recorder("nodes", on=False)  # a node traces nothing that no clerk asks for
+        recorder = Recorder("nodes", on=False)  # a node traces only what a client samples
         async with three_nodes(directory, recorder) as endpoints:
             await story(endpoints, recorder)
 
@@ -137,13 +137,13 @@ def on_three_nodes(
 
 async def until(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(SECONDS):
-        while not condition():  # noqa: ASYNC110 - a slow follower's answer is announced nowhere
+        while not condition():  # noqa: ASYNC110 - no event signals a slow follower's reply
             await asyncio.sleep(0.02)
 
 
 @pytest.mark.slow
 def test_traces_of_writes_across_clerk_leader_and_followers(tmp_path: Path) -> None:
-    """On one cluster: none, then one, then many at once."""
+    """One cluster runs unsampled requests, then one traced write, then many concurrent ones."""
 
     async def story(endpoints: list[str], recorder: Recorder) -> None:
         for part in (what_no_clerk_samples, one_write, concurrent_writes):
@@ -154,7 +154,7 @@ def test_traces_of_writes_across_clerk_leader_and_followers(tmp_path: Path) -> N
 
 
 async def one_write(endpoints: list[str], recorder: Recorder) -> None:
-    """The tree of spans is the path of the write, in its order."""
+    """Check that the span tree follows the path of the write, in order."""
     clerk = Recorder("clerk")
     async with aio.connect(endpoints, tracer_provider=clerk.provider) as kv:
         await kv.put("before", b"v")  # opens the session
@@ -194,13 +194,13 @@ async def one_write(endpoints: list[str], recorder: Recorder) -> None:
     assert ended(times[f"{write}/raft.apply"]) <= ended(times[write])
     indexes = {span.attributes["shardkv.index"] for span in spans if "raft." in span.name
                and span.attributes is not None}  # fmt: skip
-    assert len(indexes) == 1, "one entry of one log"
+    assert len(indexes) == 1, "all spans refer to the same log entry"
     shown = "".join(span.to_json() for span in (root, *spans))
-    assert SECRET.decode() not in shown, "a span shows no byte of a user"
+    assert SECRET.decode() not in shown, "spans must not contain user data"
 
 
 async def what_no_clerk_samples(endpoints: list[str], recorder: Recorder) -> None:
-    """It leaves no span."""
+    """Check that unsampled requests produce no spans."""
     clerk = Recorder("clerk", on=False)
     async with aio.connect(endpoints, tracer_provider=clerk.provider) as kv:
         await asyncio.gather(*(kv.put(f"k{n}", b"v") for n in range(50)))
@@ -211,7 +211,8 @@ async def what_no_clerk_samples(endpoints: list[str], recorder: Recorder) -> Non
 
 
 async def concurrent_writes(endpoints: list[str], recorder: Recorder) -> None:
-    """They share entries and keep their traces; of a frame at most sixteen are followed."""
+    """Check that writes that share a log entry keep separate traces. At most 16 per frame are
+    traced."""
     clerk = Recorder("clerk")
     async with aio.connect(endpoints, tracer_provider=clerk.provider) as kv:
         await asyncio.gather(*(kv.put(f"k{n}", b"v") for n in range(50)))
@@ -229,7 +230,7 @@ def count(recorder: Recorder, name: str) -> int:
 
 
 def everywhere(recorder: Recorder) -> bool:
-    """Whether the one write that was traced has been acknowledged and applied by all."""
+    """Return whether all replicas have acknowledged and applied the traced write."""
     return (count(recorder, "raft.replicate"), count(recorder, "raft.apply")) == (2, 3)
 
 
@@ -385,7 +386,7 @@ def test_a_process_loads_no_opentelemetry_until_it_is_asked_to() -> None:
 
 
 def test_http_request_continues_callers_trace() -> None:
-    """A caller that samples is followed, others are not."""
+    """A request is traced only if its caller samples it."""
     recorder = Recorder("n1", on=False)
     tracing = Tracing(recorder.provider, "n1")
     caller = "00-" + "a" * 32 + "-" + "b" * 16 + "-01"
@@ -404,7 +405,7 @@ def test_http_request_continues_callers_trace() -> None:
     ("status", "error"), [(204, None), (404, None), (412, None), (503, "503"), (504, "504")]
 )
 def test_http_span_is_an_error_only_for_5xx(status: int, error: str | None) -> None:
-    """OpenTelemetry, *HTTP spans*: of a server 5xx is an error, and 4xx is none."""
+    """OpenTelemetry, *HTTP spans*: for a server, 5xx is an error and 4xx is not."""
     recorder = Recorder("n1")
     with Tracing(recorder.provider, "n1").request("PUT", "/kv/{key}", "", {}) as answered:
         answered(status)
@@ -431,7 +432,8 @@ def test_a_request_whose_client_left_has_no_status() -> None:
 
 
 def test_http_span_has_required_server_attributes() -> None:
-    """*HTTP spans*, the attributes that are required, also under a condition; and no key."""
+    """OpenTelemetry, *HTTP spans*: the span has all required and conditionally required attributes.
+    It must not contain the key."""
     recorder = Recorder("n1")
 
     async def handler(asked: object) -> Any:

@@ -100,7 +100,7 @@ def test_typed_calls_change_and_renew_ttls(tmp_path: Path) -> None:
             assert await service.remaining(kv.RemainingRequest(key=b"no"), SECONDS) == (
                 kv.RemainingReply(found=False)
             )
-            with pytest.raises(Refused, match="ttl"):  # one that was forgotten
+            with pytest.raises(Refused, match="ttl"):  # the TTL was omitted
                 await service.expire(kv.ExpireRequest(key=b"k"), SECONDS)
             for wrong in ([], [keys[0], keys[0]], [kv.RenewedKey(key=b"k")]):
                 with pytest.raises(Refused) as refused:
@@ -124,14 +124,15 @@ def test_typed_calls_change_and_renew_ttls(tmp_path: Path) -> None:
 def test_invalid_cli_ttl_is_a_usage_error(
     command: list[str], ttl: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Before any node is asked. The address is a socket of this test, which nobody may reach."""
+    """The error comes before any node is contacted. The endpoint is the test's own socket, which
+    must receive no connection."""
     with socket.socket() as own:
         own.bind(("127.0.0.1", 0))
         own.listen()
         own.settimeout(0.0)
         endpoint = f"127.0.0.1:{own.getsockname()[1]}"
         status = run([*command, ttl, "--endpoints", endpoint, "--timeout", "0.2"])
-        with pytest.raises(BlockingIOError):  # nobody has come
+        with pytest.raises(BlockingIOError):  # no connection is pending
             own.accept()
 
     assert status == 2

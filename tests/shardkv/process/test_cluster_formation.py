@@ -90,7 +90,8 @@ def test_blank_node_chooses_expected_next_step(
     ],
 )
 def test_seed_alias_for_own_address_is_reported(seen: Answers) -> None:
-    """As 127.0.0.1 and localhost: nobody can tell that both are one node but that node."""
+    """With aliases such as 127.0.0.1 and localhost, only the node itself can tell that both are
+    it."""
     step = next_for_new_node("127.0.0.1:1", 7, SEEDS, seen)
 
     assert isinstance(step, Wait)
@@ -99,7 +100,8 @@ def test_seed_alias_for_own_address_is_reported(seen: Answers) -> None:
 
 @dataclass
 class World:
-    """Nodes with disks: a disk is None or the cluster that its directory was made for."""
+    """Nodes and their disks. A disk is None, or the ID of the cluster that it was initialized
+    for."""
 
     rng: Random
     disks: dict[str, bytes | None] = field(default_factory=lambda: dict.fromkeys(SEEDS))
@@ -107,7 +109,7 @@ class World:
         default_factory=lambda: {seed: 1_000 * at for at, seed in enumerate(SEEDS, 1)}
     )
     decided: dict[str, FormationStep] = field(default_factory=dict)
-    """What a node has made up its mind to do, from what it saw a while ago."""
+    """Each node's next step, which it chose from a possibly outdated observation."""
     founded: int = 0
 
     def look(self, own: str) -> None:
@@ -153,7 +155,7 @@ def test_no_second_cluster_forms_while_any_disk_survives(seed: int) -> None:
         assert len({disk for disk in world.disks.values() if disk is not None}) <= 1
 
     assert world.founded == 1
-    for _ in range(200):  # nobody crashes any more: all come in
+    for _ in range(200):  # without further crashes, all nodes must join
         for own in SEEDS:
             if world.disks[own] is None:
                 world.look(own)
@@ -208,12 +210,12 @@ def bootstrap_step(*statuses: NodeStatus | None, drew: bool = True, answers: boo
 
 
 def test_unresponsive_controller_is_not_regrown_onto_seeds() -> None:
-    """It may have been moved elsewhere since, and all nodes have just started again."""
+    """The controller may have been moved to other nodes, and all nodes may have just restarted."""
     step = bootstrap_step(node("x"), node("y", 1), node("z", 0), answers=False)
 
     assert isinstance(step, Wait) and "is not responding" in step.reason
     assert not isinstance(bootstrap_step(node("x"), node("y"), node("z"), answers=False), Wait), (
-        "born"
+        "a controller that does not exist yet is bootstrapped"
     )
 
 
@@ -221,7 +223,8 @@ def test_bootstrap_groups_are_spread_over_the_seeds() -> None:
     wishes = bootstrap_step(node("x"), node("y"), node("z"))
 
     assert wishes == tuple([GroupSpec(gid, ("x", "y", "z")) for gid in (0, 1, 2)])
-    assert bootstrap_step(node("x", 0), node("y", 1), node("z")) == wishes  # it was cut off there
+    # Resumes an interrupted bootstrap.
+    assert bootstrap_step(node("x", 0), node("y", 1), node("z")) == wishes
 
 
 @pytest.mark.parametrize(
@@ -249,12 +252,14 @@ def test_bootstrap_waits_or_conflicts_on_unclear_seed_state(
 
 
 def test_wiped_first_seed_does_not_bootstrap_second_controller() -> None:
-    """All seeds were just started, so none has heard of a configuration yet."""
+    """All seeds have just started, so none has received a configuration yet."""
     step = bootstrap_step(node("x"), node("y"), node("z"), drew=False)
 
     assert isinstance(step, Conflict) and "the controller is on other nodes" in step.reason
     begun = bootstrap_step(node("x"), node("y", 0), node("z"), drew=False)
-    assert begun == bootstrap_step(node("x"), node("y"), node("z")), "what was begun is finished"
+    assert begun == bootstrap_step(node("x"), node("y"), node("z")), (
+        "an interrupted bootstrap is completed"
+    )
 
 
 def test_peer_and_http_addresses_default_from_client_address() -> None:

@@ -18,7 +18,7 @@ def missing(lines: int) -> bytes:
 
 
 class Hanging:
-    """A file system that hangs until it is let go."""
+    """A file system that hangs until it is released."""
 
     def __init__(self) -> None:
         self.let_go = threading.Event()
@@ -77,7 +77,7 @@ def test_full_pipe_is_written_once_reader_resumes() -> None:
 
     for line in lines:
         writer.put(line)
-    assert not writer.flush(0.05)  # a pipe has room for 64 KiB
+    assert not writer.flush(0.05)  # a pipe holds 64 KiB
 
     got = b""
     while len(got) < sum(map(len, lines)):
@@ -104,7 +104,8 @@ def test_broken_pipe_only_drops_lines() -> None:
 
 @pytest.mark.parametrize("moved", [True, False], ids=["moved away", "deleted"])
 def test_deleted_or_moved_log_file_is_recreated(tmp_path: Path, moved: bool) -> None:
-    """By `logrotate`, or by hand: the node wrote on into a file that nobody saw any more."""
+    """After `logrotate` or an operator removes the file, the node must not keep writing to the old
+    one."""
     path = tmp_path / "node.log"
     writer = LogWriter(FileSink(path, bytes_max=10_000, files=2), missing)
     writer.put(b"before\n")
@@ -123,7 +124,7 @@ def test_deleted_or_moved_log_file_is_recreated(tmp_path: Path, moved: bool) -> 
 
 
 def test_writer_switches_to_file_created_by_logrotate(tmp_path: Path) -> None:
-    """`logrotate` with `create` makes the new file itself, with the rights that it shall have."""
+    """With `create`, `logrotate` creates the new file itself, with the intended permissions."""
     path = tmp_path / "node.log"
     writer = LogWriter(FileSink(path, bytes_max=10_000, files=2), missing)
     path.rename(tmp_path / "node.log-20260131")

@@ -30,10 +30,10 @@ print("went on")
 
 @pytest.mark.parametrize("kind", ["pipe", "socket"])
 def test_full_stderr_does_not_block_the_server(kind: str) -> None:
-    """It has room for some 64 KiB, and nobody reads it."""
+    """The stream buffers about 64 KiB, and nobody reads it."""
     if kind == "pipe":
         reads, writes = os.pipe()
-    else:  # as systemd has it
+    else:  # as under systemd
         reads, writes = (end.detach() for end in socket.socketpair())
     try:
         done = subprocess.run(
@@ -48,7 +48,7 @@ def test_full_stderr_does_not_block_the_server(kind: str) -> None:
 
 
 def test_shared_pipe_stays_blocking_for_other_writers() -> None:
-    """Whoever started the server writes to the same pipe, and would lose lines."""
+    """The parent process writes to the same pipe, and would lose lines if it were nonblocking."""
     reads, writes = os.pipe()
     program = (
         "from shardkv.process.standard_streams import make_streams_nonblocking\n"

@@ -25,7 +25,7 @@ def left(
     outgoing: tuple[str, ...] = (),
     **changed: Any,
 ) -> SurvivingReplica:
-    """Node n2 holds replica 2, and so on."""
+    """Return a surviving replica. Node n2 holds replica 2, and so on."""
     (term, index), replica = last, int(node[1:])
     electorates = [tuple(Voter(int(n[1:]), n) for n in names) for names in (voters, outgoing)]
     one = SurvivingReplica(
@@ -36,7 +36,7 @@ def left(
 
 
 def test_survivor_is_chosen_by_term_before_log_length() -> None:
-    """Raft (extended), section 5.4.1: as a leader is."""
+    """This is Raft's rule for elections (extended paper, section 5.4.1)."""
     found = assess(1, [left("n1", (2, 99)), left("n2", (3, 10))], ["n3"])
 
     assert found.choice is not None and found.choice.node == "n2"
@@ -73,12 +73,14 @@ def test_a_majority_or_a_leader_that_lives_needs_no_recovery() -> None:
     half = ("n2", "n5", "n6")
     for voters, outgoing in ((THREE, half), (half, THREE)):
         both = [left(name, voters=voters, outgoing=outgoing) for name in ("n1", "n2")]
-        assert not assess(1, both, []).alive, "a majority of one half of a joint change"
+        assert not assess(1, both, []).alive, (
+            "a joint configuration needs a majority of both halves"
+        )
 
 
 def test_replacement_learner_does_not_count_toward_quorum() -> None:
-    """n2 lost its disk, and a learner was being filled there when n3 died: of the three voters one
-    is left, and no leader can be."""
+    """n2 lost its disk, and a learner was catching up there when n3 died. Only one of the three
+    voters remains, so no leader can be elected."""
     found = assess(1, [left("n1"), left("n2", (2, 4), replica=5)], ["n3"])
 
     assert not found.alive and not found.safe
@@ -93,7 +95,7 @@ def test_offline_directory_is_assessed_but_never_chosen() -> None:
 
     assert found.choice is not None and found.choice.node == "n1"
     assert found.longer_replica is not None and found.longer_replica.node == "n2"
-    assert not found.safe, "what n2 holds beyond is lost unless it is started"
+    assert not found.safe, "the extra entries of n2 are lost unless it is started"
     assert any("start that node first" in line for line in describe_assessment(found))
 
 
@@ -102,14 +104,15 @@ def test_a_node_whose_directory_was_read_is_not_called_silent() -> None:
 
 
 def test_superseded_replica_can_be_chosen_as_last_survivor() -> None:
-    """The node that was to be born again is lost too."""
+    """The node on which the group was to be recovered is lost too."""
     found = assess(1, [left("n2", stopped=SUPERSEDED)], [])
 
     assert found.choice is not None
 
 
 def test_recovery_from_former_incarnation_is_unsafe() -> None:
-    """All three are there, and every majority of theirs; what was written since is with others."""
+    """All three old replicas survive, and so every majority of them, but later writes are
+    elsewhere."""
     held = [left(name, stopped=SUPERSEDED) for name in THREE]
 
     found = assess(1, held, ["n4"], former=True)
@@ -143,8 +146,8 @@ def test_assessment_lists_kept_uncertain_and_lost_entries() -> None:
 
 
 def test_entries_only_on_offline_node_are_not_reported_as_kept() -> None:
-    """n1 wrote entries 7 to 12 as a leader whom nobody heard; a later one committed others, and n2,
-    which does not run, has those up to 9 in a snapshot."""
+    """n1 wrote entries 7 to 12 as an isolated leader. A later leader committed different entries,
+    and n2, which is offline, has those up to 9 in a snapshot."""
     away = left("n2", (3, 10), boot=0, commit=9)
     lines = describe_assessment(assess(1, [left("n1", (2, 12), commit=6), away], ["n3"]))
 
@@ -160,14 +163,14 @@ def test_assessment_mentions_versions_only_for_data_groups() -> None:
     controller = describe_assessment(assess(0, [left("n1", (2, 10))], ["n2"]))
 
     (line,) = [line for line in certain if line.startswith("versions: ")]
-    assert line.endswith("never reused for another value"), "no entry is kept that may be another's"
+    assert line.endswith("never reused for another value"), "no uncertain entry is kept"
     assert not any(line.startswith("versions") for line in controller)
 
 
 def test_no_survivor_suggests_abandon_or_restore() -> None:
     assert "shardkv ctl abandon 1" in describe_assessment(assess(1, [], ["n1"]))[-1]
     assert "shardkv restore" in describe_assessment(assess(0, [], ["n1"]))[-1], (
-        "0 cannot be given up"
+        "the controller cannot be abandoned"
     )
 
 
@@ -177,7 +180,7 @@ G1, G2, G3 = GroupId(1), GroupId(2), GroupId(3)
 
 
 def history(*owners: tuple[int, ...]) -> list[ShardConfig]:
-    """From configuration 1 on."""
+    """Return configurations with these shard owners, starting at number 1."""
     made = History(len(owners[0]))
     for row in owners:
         made.then(*row, groups=(G1, G2, G3))
@@ -185,7 +188,7 @@ def history(*owners: tuple[int, ...]) -> list[ShardConfig]:
 
 
 def holding(at: int, *shards: tuple[int, str, int]) -> ReplicaStatus:
-    """A group's leader that stands at configuration `at`."""
+    """Return the leader of a group that is at configuration `at`."""
     held = tuple(ShardStatus(shard, phase, other, "") for shard, phase, other in shards)
     return ReplicaStatus(
         0, b"", 1, "leader", "", 1, "n1", 1, 1, 1, 0, (), (), (), config_number=at, shards=held
@@ -202,7 +205,9 @@ def test_abandon_loses_owned_shards_and_keeps_incoming_ones() -> None:
     found = compute_losses(G1, configs, others)
 
     assert found.kept == ((1, G2), (2, G2))
-    assert found.stale == ((1, G2),), "it may have taken that one over, and been written"
+    assert found.stale == ((1, G2),), (
+        "the lost group may have taken over shard 1 and accepted writes"
+    )
     assert (found.owned, found.awaited) == ((0,), ())
 
 
@@ -216,17 +221,18 @@ def test_shard_migrating_from_abandoned_group_is_lost() -> None:
 
 
 def test_shard_reassigned_past_abandoned_group_is_lost() -> None:
-    """2 to 1, then 1 to 3: group 2 still has it whole, and the history has it with 3."""
+    """The shard goes from group 2 to 1, and then to 3. Group 2 still has all its data, but the
+    configurations assign it to group 3."""
     configs = history((2,), (1,), (3,))
 
     found = compute_losses(G1, configs, {G2: holding(2, (0, "leaving", 1)), G3: holding(3)})
 
-    assert found.lost == (0,), "although group 3 does not await it yet"
-    assert found.at_previous_owner == ((0, G2),), "save it first"
+    assert found.lost == (0,), "it is lost, although group 3 does not know that yet"
+    assert found.at_previous_owner == ((0, G2),), "its data can still be saved from group 2"
 
 
 def test_group_that_has_not_started_migration_keeps_its_shards() -> None:
-    """It would give the shard to the lost group, and get it back from there."""
+    """The group would otherwise send the shard to the lost group and then receive it back."""
     configs = history((2, 2), (1, 1), (2, 1), (2, 1))
 
     found = compute_losses(G1, configs, {G2: holding(1, (0, "serving", 0), (1, "serving", 0))})

@@ -38,7 +38,7 @@ OTHER_TWO.then(B, A, B, B)
 
 
 class Node:
-    """What one node knows: pages, and the directory of the newest view that it heard."""
+    """A node's configuration pages, and the directory of the newest view that it has received."""
 
     def __init__(self, *configs: ShardConfig, version: int | None = None) -> None:
         self._configs = {config.number: config for config in configs}
@@ -71,7 +71,8 @@ def ask(survivor: View, **nodes: Node | None) -> MissingHistory:
 
 
 def test_missing_configurations_are_collected_from_any_node() -> None:
-    """One node has heard of the newest, another has a group at the one between, a third nothing."""
+    """One node has the newest configuration, another has a group at the one in between, and a third
+    has none."""
     found = ask(
         View(ONE, Directory(4)), n1=Node(THREE, version=9), n2=Node(ONE, TWO), n3=Node(), n4=None
     )

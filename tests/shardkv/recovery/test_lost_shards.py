@@ -19,12 +19,13 @@ N1, N2, N3, N4 = (ConfigNumber(number) for number in range(1, 5))
 
 
 def stands(number: int, *shards: tuple[int, Phase, int, int, int]) -> ShardStates:
-    """At configuration `number`; each shard: its phase, number, taken, peer."""
+    """Return the shard states at configuration `number`, each as (shard, phase, number, taken,
+    peer)."""
     return ShardStates("n1", A, b"u" * 16, number, tuple(ShardState(*one) for one in shards))
 
 
 def history(*owners: tuple[int, ...]) -> list[ShardConfig]:
-    """From configuration 1 on; the first group to own a shard creates it."""
+    """Return configurations starting at number 1. The first group to own a shard creates it."""
     made = History(len(owners[0]))
     for row in owners:
         made.then(*row)
@@ -77,14 +78,14 @@ def test_arriving_shard_restarts_empty_once_source_dropped_it() -> None:
 
 
 def test_shard_received_by_later_owner_is_not_lost() -> None:
-    """To the group and on to another one, all while the survivor was cut off."""
+    """The shard moved to the group and on to another one while the survivor was partitioned."""
     configs = history((A, B), (A, A), (A, C))
     survivor = stands(1, (0, SERVING, 1, 1, 0))
     gone = stands(3, (1, ABSENT, 2, 1, 0))
 
     assert anew(survivor, configs, B=gone, C=stands(3, (1, SERVING, 3, 3, 0))) == []
     assert anew(survivor, configs, B=gone, C=stands(3, (1, ARRIVING, 3, 0, A))) == [1]
-    assert anew(survivor, configs, B=gone, C=stands(2)) == [1], "it would get what is empty"
+    assert anew(survivor, configs, B=gone, C=stands(2)) == [1], "C would receive an empty shard"
 
 
 def test_returning_shard_is_assessed_by_its_last_migration() -> None:
@@ -93,11 +94,14 @@ def test_returning_shard_is_assessed_by_its_last_migration() -> None:
 
     assert anew(survivor, configs, B=stands(3, (0, LEAVING, 3, 2, A))) == []
     assert anew(survivor, configs, B=stands(3, (0, ABSENT, 3, 2, 0))) == [0]
-    assert anew(survivor, configs, B=stands(2, (0, ARRIVING, 2, 0, A))) == [], "it never left"
+    assert anew(survivor, configs, B=stands(2, (0, ARRIVING, 2, 0, A))) == [], (
+        "the shard never left"
+    )
 
 
 def test_emptied_shard_stays_empty_through_later_migrations() -> None:
-    """It came from B, went on to C, who never got it, and shall come back from C."""
+    """The shard came from B, was assigned to C, which never received it, and is due to return from
+    C."""
     configs = history((A, B), (A, A), (A, C), (A, A))
     survivor = stands(1, (0, SERVING, 1, 1, 0))
     gone = stands(4, (1, ABSENT, 2, 1, 0))
@@ -122,7 +126,7 @@ def test_unresponsive_group_makes_shard_outcome_uncertain() -> None:
     dropped = stands(3, (1, ABSENT, 2, 1, 0))
     assert told(survivor, configs, B=dropped, C=None).unsure == ((ForgottenShard(S1, N2, B), C),)
     in_ = stands(3, (1, SERVING, 3, 3, 0))
-    assert anew(survivor, configs, B=None, C=in_) == [], "whoever has it says so"
+    assert anew(survivor, configs, B=None, C=in_) == [], "the current holder's report is conclusive"
 
 
 def test_shard_from_abandoned_group_restarts_empty() -> None:

@@ -40,8 +40,8 @@ def left(node: str, uuid: bytes, replica: int, *, leads: bool = False) -> Surviv
 
 
 class Nodes:
-    """Each says what it holds of the controller, whose state stands at configuration 1, and that it
-    has heard of configuration `newest`. Whatever else it is told is noted, and refused."""
+    """Nodes that report their controller replica, whose state is at configuration 1, and that they
+    know of configuration `newest`. Any other request is recorded and rejected."""
 
     def __init__(self, *held: SurvivingReplica, newest: int = 1) -> None:
         self.told: list[str] = []
@@ -62,7 +62,7 @@ class Nodes:
 
 
 def test_one_superseded_replica_marks_its_whole_incarnation() -> None:
-    """One that started again has yet to hear it, and one that does not run never says so."""
+    """A restarted replica has not learned it yet, and an offline one never reports it."""
     silenced = left("n1", OLD, 1)._replace(stopped=SUPERSEDED)
     other = left("n2", OLD, 2)
 
@@ -92,8 +92,9 @@ def test_one_superseded_replica_marks_its_whole_incarnation() -> None:
 def test_recovery_is_refused_while_two_incarnations_lead(
     step: Callable[[Recoverer], Any],
 ) -> None:
-    """1. n1 and n2 are lost, and the controller goes on from n3. 2. They come back, and n1 leads
-    the group that was. 3. The operator lets the new one grow over all three: whose is deleted?"""
+    """n1 and n2 are lost, and the controller is recovered from n3. They then return, and n1 leads
+    the old incarnation. If the operator now grows the new one onto all three nodes, it is ambiguous
+    which replicas should be deleted."""
     nodes = Nodes(
         left("n1", OLD, 1, leads=True), left("n2", OLD, 2), left("n3", NEW, 1004, leads=True)
     )
@@ -123,7 +124,8 @@ def test_recovery_is_refused_while_two_incarnations_lead(
 def test_controller_recovery_requires_its_missed_history(
     newest: int, error: str, told: list[str]
 ) -> None:
-    """Once it is born it gives the next number to whatever clients ask for."""
+    """Once recovered, the controller would assign the missed configuration numbers to new
+    changes."""
     nodes = Nodes(left("n1", OLD, 1), newest=newest)
 
     async def main() -> None:
@@ -136,7 +138,7 @@ def test_controller_recovery_requires_its_missed_history(
 
 
 def test_last_group_cannot_be_abandoned() -> None:
-    """Its shards would have nowhere to go: the controller would refuse it."""
+    """Its shards would have no new owner, so the controller would reject the change."""
     controller = Controller()
     controller.ask(Join((group(1),)))
 
@@ -151,7 +153,8 @@ def test_last_group_cannot_be_abandoned() -> None:
 
 
 def test_abandon_is_refused_while_a_stopped_replica_exists() -> None:
-    """It may run once its node is started again; only if not is it the operator's to lose."""
+    """The replica may run again after a node restart. Only if it does not may the operator abandon
+    it."""
     controller = Controller()
     controller.ask(Join((group(1), group(2))))
     view = controller.machine.view

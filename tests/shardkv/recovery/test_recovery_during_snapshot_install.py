@@ -29,7 +29,7 @@ def test_survivor_superseded_during_install_stays_recoverable() -> None:
         await RecoveryService._stop_superseded(service)
         await asyncio.sleep(100)
         assert replica.stop_reason == SUPERSEDED
-        # `_check_unchanged` refuses the rebirth ("look again") as long as this is so.
+        # `_check_unchanged` rejects the recovery for as long as an install is in progress.
         assert not replica.installing
 
     run(main())

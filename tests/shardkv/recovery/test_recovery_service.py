@@ -39,7 +39,7 @@ COMMANDS = [
 
 
 class Held:
-    """A replica, as far as a recovery looks at it."""
+    """The parts of a replica that recovery uses."""
 
     def __init__(self, uuid: GroupUuid, id: int, gid: GroupId = G1) -> None:
         self.gid, self.id = gid, id
@@ -53,11 +53,12 @@ class Held:
 
 
 class World:
-    """One node; the controller answers after a second, from the time on that it answers at all."""
+    """One node, and a controller that takes a second to respond and is down until
+    `answers_from`."""
 
     endpoints = (Address("n2:1"), Address("n3:1"))
     elsewhere: tuple[GroupUuid, int] | None = None
-    """The replica of the controller's group that n3 has; n2 is down."""
+    """The controller replica on n3. Node n2 is down."""
 
     def __init__(self, answers_from: float = 0.0) -> None:
         self.host = SimpleNamespace(node="n1", replicas={G1: Held(OLD, 2)})
@@ -111,7 +112,8 @@ class World:
 def test_request_aborts_if_replica_was_replaced_meanwhile(
     method: str, command: tuple[object, ...]
 ) -> None:
-    """While the controller is asked, the replica may go and another of the group come."""
+    """While the node queries the controller, the replica may be replaced by another of the same
+    group."""
 
     async def main() -> None:
         world = World()
@@ -133,7 +135,7 @@ def test_request_aborts_if_replica_was_replaced_meanwhile(
 
 
 def test_superseded_check_retries_until_controller_responds() -> None:
-    """There may be no more news for a long time."""
+    """The next change event, which would trigger another check, may be a long time away."""
 
     async def main() -> None:
         world = World(answers_from=20.0)
@@ -157,14 +159,15 @@ ELSEWHERE = [
     pytest.param((NEW, 1010), False, id="one that was born beside it"),
     pytest.param((NEW, 2004), True, id="one of a group that was born from it"),
 ]
-"""The replica of a group 0 that another node has, beside 1004; and whether that one is former."""
+"""Pairs of another node's replica of group 0 and whether it supersedes the local replica 1004."""
 
 
 @pytest.mark.parametrize(("elsewhere", "goes"), ELSEWHERE)
 def test_retiring_controller_replica_needs_a_newer_incarnation(
     elsewhere: tuple[GroupUuid, int] | None, goes: bool
 ) -> None:
-    """Whatever an operator's command says: nobody is above the controller who could confirm it."""
+    """An operator's command is not enough, because no authority above the controller can confirm
+    it."""
 
     async def main() -> None:
         world = World()
@@ -190,8 +193,8 @@ def test_retiring_controller_replica_needs_a_newer_incarnation(
 def test_superseded_controller_replica_stops(
     elsewhere: tuple[GroupUuid, int] | None, former: bool, leads: bool
 ) -> None:
-    """The controller went on from n3 while this node was away, or while it led a majority that was
-    only cut off: nobody tells it but whoever it asks."""
+    """The controller was recovered from n3 while this node was down, or while it led a majority
+    that was merely partitioned. The node can find out only by asking its peers."""
 
     async def main() -> None:
         world = World()

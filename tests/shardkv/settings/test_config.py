@@ -165,7 +165,7 @@ def test_invalid_address_is_rejected(text: str) -> None:
 
 
 def test_empty_location_means_off() -> None:
-    """Kubernetes hands in an empty text for it; a node that refused that would not start."""
+    """Kubernetes passes an empty string for it, and a node that rejected that would not start."""
     given = {"SHARDKV_NODE": "n1", "SHARDKV_LOCATION": ""}
     assert load(environment=given).config.location == "off"
 
@@ -187,7 +187,8 @@ def test_election_timeout_below_recommended_ratio_warns(tmp_path: Path) -> None:
 
 
 def test_misspelled_environment_variable_warns() -> None:
-    """Files and flags refuse what they do not know; the environment holds much that is not ours."""
+    """Unknown keys in files and flags are errors, but the environment has many unrelated
+    variables."""
     message = load(
         environment={
             "SHARDKV_NODE": "n1",
@@ -209,13 +210,14 @@ def test_misspelled_environment_variable_warns() -> None:
 
 
 def test_the_chart_knows_every_key() -> None:
-    """And refuses those that it says itself, by values of its own: they would contradict it."""
+    """The chart rejects the settings that it derives from its own values, since they could
+    conflict."""
     schema = json.loads((ROOT / "deploy/helm/shardkv/values.schema.json").read_text())
     its_own = {
         *("node", "client", "peer", "http", "listen_host", "seeds", "insecure_listen", "shards"),
         *("location", "admin_password_file"),
         *("tls_cert", "tls_key", "tls_ca", "tls_client_auth", "log_to", "node_secret_file"),
-        *("log_bytes_max", "log_files"),  # of a file, and a pod's log goes to stderr
+        *("log_bytes_max", "log_files"),  # these apply to files, and a pod logs to stderr
     }
     free = [name for name in table.KEY_BY_NAME if name not in its_own]
 
@@ -223,7 +225,7 @@ def test_the_chart_knows_every_key() -> None:
 
 
 def test_every_limit_holds_on_both_sides(tmp_path: Path) -> None:
-    """For each number of the table: low - 1 and high + 1 refused, low and high read."""
+    """Every numeric setting accepts low and high, and rejects low - 1 and high + 1."""
     for key, row in table.TABLE.items():
         if row.low is None or row.high is None:
             continue
@@ -240,14 +242,14 @@ def test_the_defaults_pass_their_own_checks() -> None:
 
 
 def test_the_example_is_current_and_loads(tmp_path: Path) -> None:
-    """`make config` writes it."""
+    """`make config` regenerates the example."""
     text = (ROOT / "config.example.yaml").read_text()
 
     assert text == sources.example()
     assert load(file=ROOT / "config.example.yaml").config == load(flags={"node": "n1"}).config
     every = "\n".join(line.lstrip("#") for line in text.splitlines() if not line.startswith("# "))
     assert load(file=written(tmp_path, every)).config == load(flags={"node": "n1"}).config
-    assert max(map(len, text.splitlines())) <= 120, "no linter takes a longer line"
+    assert max(map(len, text.splitlines())) <= 120, "linters reject longer lines"
 
 
 def test_rendered_settings_round_trip(tmp_path: Path) -> None:
@@ -291,7 +293,8 @@ def test_ports_at_one_host_must_differ() -> None:
 
 
 def test_inline_private_key_is_accepted_and_redacted(tmp_path: Path) -> None:
-    """As CI systems keep secrets, and in a file of settings as a block of text."""
+    """CI systems store secrets as text, and a settings file can contain the key as a block
+    scalar."""
     key = "-----BEGIN PRIVATE KEY-----\nMIGHAg//Eq\n-----END PRIVATE KEY-----\n"
     file = tmp_path / "node.yaml"
     block = "\n  ".join(key.splitlines())

@@ -37,13 +37,16 @@ def shared(tmp_path: Path) -> Path:
 
 
 def test_shared_example_file_keeps_node_specific_addresses(own: Path, shared: Path) -> None:
-    """It says `node: n1`, and no address: n2 was refused, and n1 stood at 7400."""
+    """The example has `node: n1` and no address, which must not override a node's name or
+    address."""
     flags = own_settings(own, shared, {})
 
     found = sources.load(flags=flags, file=shared).config
     assert (found.node, found.client, found.http) == ("n2", "127.0.0.1:9000", "off")
     assert (found.seeds, found.shards) == (("127.0.0.1:8990", "127.0.0.1:9000"), 8)
-    assert (found.heartbeat_ms, found.heal) == (50, True), "all else is as the shared file has it"
+    assert (found.heartbeat_ms, found.heal) == (50, True), (
+        "other settings come from the shared file"
+    )
 
 
 def test_shared_file_and_environment_override_node_addresses(own: Path, shared: Path) -> None:
@@ -88,7 +91,7 @@ def test_shared_file_sets_the_cluster_shard_count(shared: Path) -> None:
 def test_up_hands_the_file_to_its_nodes(
     tmp_path: Path, shared: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And to whoever starts one of them again."""
+    """The command for restarting a node includes the file too."""
     started: list[list[str]] = []
     monkeypatch.setattr("subprocess.Popen", lambda words, **_: started.append(words))
     place = new_cluster_file(ClusterOptions(data=tmp_path, nodes=1), "").nodes["n1"]
@@ -118,7 +121,8 @@ def test_node_without_own_file_uses_only_shared_settings(shared: Path) -> None:
 
 
 def test_settings_may_come_through_a_pipe(own: Path) -> None:
-    """As by `--config <(...)`. They are looked at twice, and nothing was there the second time."""
+    """`--config <(...)` gives a pipe, which can be read only once, but the settings are needed
+    twice."""
     reading, writing = os.pipe()
     os.write(writing, b"heartbeat_ms: 50")
     os.close(writing)

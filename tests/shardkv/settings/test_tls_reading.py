@@ -37,7 +37,7 @@ def stored(directory: Path, name: str, content: str | bytes) -> Path:
 
 
 def test_inline_pem_text_is_equivalent_to_files(good: TlsFiles) -> None:
-    """As CI systems keep secrets: `SHARDKV_TLS_KEY="$(cat n1.key)"`."""
+    """CI systems store secrets as text: `SHARDKV_TLS_KEY="$(cat n1.key)"`."""
     given = TlsFiles(*(text(source) for source in good))
 
     assert given.read() == good.read()
@@ -70,7 +70,8 @@ def test_one_file_may_hold_certificate_and_key(good: TlsFiles, tmp_path: Path) -
 
 
 def test_ca_bundle_ignores_expiry_of_unused_cas(good: TlsFiles, tmp_path: Path) -> None:
-    """One that expires sooner than the CA in use signs nothing here."""
+    """A CA that expires sooner than the one in use does not matter, because it signed nothing
+    here."""
     other = Authority(tmp_path / "other", "other", days=2)
     several = stored(tmp_path, "ca.crt", text(other.certificate) + text(good.ca))
 

@@ -23,7 +23,7 @@ HELD = [2, 3, 5, 9]
 
 
 class Days(Scrubber):
-    """An inspector of a node that leads the controller and one group."""
+    """The scrubber of a node that leads the controller and one group."""
 
     def __init__(self, heal: bool = True) -> None:
         membership = SimpleNamespace(outgoing=(), learners=())
@@ -38,7 +38,7 @@ class Days(Scrubber):
             host, nothing, Random(1), addresses=dict, shards=lambda _: self.held, heal=heal
         )
         self.wrong: dict[int, dict[str, bytes]] = {}
-        """Of a shard: who has what, where they are not alike. -1 stands for the controller."""
+        """Each node's digest for each divergent shard. Shard -1 stands for the controller."""
         self.looked: dict[tuple[int, tuple[int, ...]], list[float]] = {}
 
     async def _compare(self, gid: Any, replica: object, shards: tuple[int, ...]) -> Comparison:
@@ -58,7 +58,9 @@ def play(story: Callable[[Days], Coroutine[Any, Any, None]], days: Days | None =
         await inspector.close()
         looks = sum(map(len, inspector.looked.values()))
         await asyncio.sleep(2 * ROUND_SECONDS)
-        assert sum(map(len, inspector.looked.values())) == looks, "it was closed"
+        assert sum(map(len, inspector.looked.values())) == looks, (
+            "a closed scrubber must stop comparing"
+        )
 
     run(main(), seed=1)
 
@@ -92,7 +94,8 @@ def test_divergence_is_rechecked_until_repaired(shard: int, named: str) -> None:
         assert named in inspector.warnings[0] and "no majority shows which" in inspector.warnings[0]
         before = len(inspector.looked[key])
         await asyncio.sleep(20 * RECHECK_SECONDS)
-        looks = (len(inspector.looked[key]) - before) / 2  # twice, as it still differs
+        # Each recheck compares twice while the replicas differ.
+        looks = (len(inspector.looked[key]) - before) / 2
         assert 15 <= looks <= 21
         assert len(inspector.warnings) == inspector.found == 1
 
@@ -105,7 +108,7 @@ def test_divergence_is_rechecked_until_repaired(shard: int, named: str) -> None:
 
 
 def test_divergence_is_cleared_on_losing_shard_or_leadership() -> None:
-    """Whoever has it then finds out anew."""
+    """The shard's new leader will detect the divergence again."""
 
     async def story(inspector: Days) -> None:
         for shard in (3, 5):

@@ -58,8 +58,8 @@ SILENT = None
 
 
 def expected(voters: Sequence[str], said: Mapping[str, bytes]) -> tuple[list[str], bytes | None]:
-    """Who differs, and from what. Of silent voters nobody knows what they hold: so one digest is
-    right only if more voters are known to hold it than all the others together."""
+    """Return the divergent nodes and the correct digest. An unresponsive voter's digest is unknown,
+    so a digest is correct only if more voters report it than all other voters combined."""
     for digest in set(said.values()):
         for_it = [node for node in voters if said.get(node) == digest]
         if len(for_it) > len([node for node in voters if node not in for_it]):
@@ -69,7 +69,8 @@ def expected(voters: Sequence[str], said: Mapping[str, bytes]) -> tuple[list[str
 
 @pytest.mark.parametrize("count", [1, 2, 3, 4])
 def test_replica_is_divergent_only_against_a_voter_majority(count: int) -> None:
-    """The last node is a learner, or a voter, too; each is silent, has nothing, or one of two."""
+    """The last node is either a learner or a voter. Each node is unresponsive, has no data, or has
+    one of two digests."""
     for voters in (NODES[:count], NODES[: count - 1]):
         for held in product((SILENT, b"", b"a", b"b"), repeat=count):
             said = {node: d for node, d in zip(NODES, held, strict=False) if d is not SILENT}
@@ -105,7 +106,7 @@ def test_each_shard_is_compared_independently() -> None:
 
 
 class Watched(Scrubber):
-    """An inspector that is handed what it finds."""
+    """A scrubber with scripted comparison results."""
 
     def __init__(self, *found: Comparison, heal: bool = True) -> None:
         nothing: Any = None
@@ -127,7 +128,7 @@ AT_REST: Any = SimpleNamespace(
 
 
 def comparisons() -> Iterator[Comparison]:
-    """All that three voters may say of a shard, and that nothing was compared."""
+    """Yield every result that three voters can report for a shard, and a failed comparison."""
     yield Comparison(group=VOTERS, failure="no leader")
     for held in product((SILENT, b"a", b"b"), repeat=2):
         said = {"n1": b"a"} | {n: d for n, d in zip(("n2", "n3"), held, strict=True) if d}
@@ -164,7 +165,8 @@ def test_replica_is_condemned_only_after_two_unanimous_checks() -> None:
 
 
 def test_no_replica_is_condemned_while_a_voter_is_unresponsive() -> None:
-    """Three agree, so one is known wrong. But the silent one may be lost, and then it is needed."""
+    """Three voters agree, so n2 is known to be wrong. But the unresponsive voter may be lost, and
+    then n2 is needed."""
     five = Group(1, UUID, "n1", (*NODES, "n5"))
 
     async def condemned(*silent: str) -> list[str]:
@@ -183,7 +185,7 @@ def test_no_replica_is_condemned_while_a_voter_is_unresponsive() -> None:
 
 
 def test_divergence_clears_only_when_all_voters_agree() -> None:
-    """Who is silent may be the one that differs."""
+    """An unresponsive voter may be the divergent one."""
 
     async def cases() -> None:
         *_, differ = comparisons()
@@ -201,7 +203,7 @@ def test_divergence_clears_only_when_all_voters_agree() -> None:
 
 @pytest.mark.parametrize("changing", ["outgoing", "learners"])
 def test_scrubbing_is_skipped_during_membership_change(changing: str) -> None:
-    """Who comes is being filled, and is no witness."""
+    """A new member is still catching up, so it cannot be a witness."""
     replica: Any = SimpleNamespace(
         core=SimpleNamespace(
             membership=SimpleNamespace(**{"outgoing": (), "learners": (), changing: ("n4",)})
@@ -212,7 +214,8 @@ def test_scrubbing_is_skipped_during_membership_change(changing: str) -> None:
 
 
 def test_shards_are_scrubbed_round_robin() -> None:
-    """Also those of a group that lost some meanwhile; a group without shards is compared whole."""
+    """The order continues if the group loses shards. A group without shards is compared as a
+    whole."""
     inspector = Watched()
     held = [2, 3, 5, 9]
     inspector._shards = lambda _: held
@@ -233,12 +236,12 @@ def test_shards_are_scrubbed_round_robin() -> None:
 
 @dataclass(frozen=True)
 class Node:
-    """What a replica answers: to the first question, and to each further one. The last answer
-    stays; None is no answer."""
+    """A replica's scripted responses to the first request and to each later one. The last response
+    repeats, and None means no response."""
 
     begins: int | Refused | None = 1
     tells: tuple[VerifyProgress | Refused | None, ...] = ()
-    outcome: str = "held"  # held, another mark, or why it is not compared
+    outcome: str = "held"  # "held", "another" (mark), or the reason why it is not compared
 
 
 def told(state: str, index: int = 5, term: int = 2) -> VerifyProgress:
@@ -264,7 +267,7 @@ REPLICAS = (
 
 
 class Replicas:
-    """A transport to replicas that answer by the book."""
+    """A transport to replicas with scripted responses."""
 
     def __init__(self, nodes: Mapping[str, Node]) -> None:
         self.nodes = nodes
@@ -290,7 +293,8 @@ class Replicas:
 
 
 def test_only_states_at_the_leaders_mark_are_compared() -> None:
-    """Whatever the leader and another replica answer; a third one is fine."""
+    """Try every combination of responses from the leader and a second replica. The third is
+    healthy."""
 
     async def cases() -> None:
         loop = asyncio.get_running_loop()
@@ -342,7 +346,8 @@ def test_leader_with_higher_term_wins() -> None:
 
 
 def test_data_is_dropped_only_after_a_later_entry_commits() -> None:
-    """All that the others may say before the entry at 5 of term 2, and a second after it."""
+    """Try every status that the others can report before the entry at index 5 of term 2, and one
+    second after it."""
     before = (None, status("n1", term=2, commit=4), status("n1", term=2, commit=4, uuid=b"x" * 16))
     after = (None, *[status("n1", term=t, commit=c) for t in (1, 2, 3) for c in (4, 5, 6)])
     marks = (Marked(5, 2), Refused("ABORTED", "it does not lead"), None)
@@ -372,7 +377,8 @@ def test_data_is_dropped_only_after_a_later_entry_commits() -> None:
 
 
 def test_condemn_request_carries_majority_digest_and_witnesses() -> None:
-    """They are asked before its data goes; one that is silent now is no witness."""
+    """The witnesses are queried before the replica's data is deleted. A node that is unresponsive
+    now is not a witness."""
     asked: list[tuple[Address, str, Condemn]] = []
 
     async def call(to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
@@ -393,8 +399,8 @@ def test_condemn_request_carries_majority_digest_and_witnesses() -> None:
 
 
 def test_digest_covers_every_row_regardless_of_slicing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Wherever the work is cut into slices. Any byte that differs gives another digest, also one
-    that goes from a key to its value."""
+    """The slice size must not affect the digest. Any changed byte must change it, even one that
+    moves from a key to its value."""
     one, two = ({b"a": b"12", b"b": b"", b"c": b"3"}, {b"a1": b"2"})
     states = [{}, one, two, one | {b"d": b""}, *[one | {key: b"x"} for key in one]]
     states += [{k: v for k, v in one.items() if k != key} for key in one]
@@ -425,6 +431,6 @@ def test_digest_covers_every_row_of_a_migrating_shard() -> None:
 
     rows = group.rows.map
     named = [key for key in rows if b"before" in key or b"meanwhile" in key + rows[key]]
-    assert len(named) == 3, "two values, and the note that one has changed"
+    assert len(named) == 3, "two values, and the record that one has changed"
     for key in named:
         assert digest({**rows, key: rows[key] + b"x"}) != digest(rows), key

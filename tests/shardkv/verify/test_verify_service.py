@@ -32,7 +32,7 @@ CONTROLLER = GroupId(0)
 
 
 class State:
-    """What a replica holds at entry 9 of term 2."""
+    """A replica's state at entry 9 of term 2."""
 
     def __init__(self, rows: dict[bytes, bytes]) -> None:
         self.meta = SimpleNamespace(last=(9, 2))
@@ -44,7 +44,7 @@ class State:
 
 
 class Replica:
-    """One that leads nothing and applies what the test says."""
+    """A follower that applies entries when the test tells it to."""
 
     def __init__(self) -> None:
         self.gid, self.id = CONTROLLER, 4
@@ -59,7 +59,7 @@ class Replica:
         return lambda: self.waiting.remove(take) if take in self.waiting else None
 
     def apply_mark(self, rows: dict[bytes, bytes]) -> list[State]:
-        """Each that waits gets the state."""
+        """Pass a captured state to each waiting callback."""
         waiting, self.waiting = self.waiting, []
         states = [State(rows) for _ in waiting]
         for take, state in zip(waiting, states, strict=True):
@@ -78,7 +78,7 @@ Story = Callable[[VerifyService, Replica], Coroutine[Any, Any, None]]
 
 
 def play(story: Story, goes_on: Callable[..., Any] | None = None) -> list[GroupId]:
-    """Returns whose data was deleted."""
+    """Run a scenario, and return the groups whose data was deleted."""
     retired: list[GroupId] = []
 
     async def main() -> None:
@@ -121,14 +121,14 @@ def test_digest_is_reported_after_rate_limited_read_completes(
         while (told := await verify.progress(ProgressQuery(ticket))).state != DONE:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
         assert told == (DONE, 9, 2, 1_000, (ShardDigest(*whole),))
-        assert 9.9 < loop.time() - begun < 10.5, "a second for each 100 bytes"
+        assert 9.9 < loop.time() - begun < 10.5, "reading takes one second per 100 bytes"
         assert state.closed == 1
 
     play(story)
 
 
 def test_captured_state_is_released_when_polling_stops(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A comparison that was given up keeps no room, whether it waits, reads or is done."""
+    """An abandoned comparison releases its resources, whether it is waiting, reading or done."""
     monkeypatch.setattr(digests, "SLICE_ROWS", 1)
 
     async def story(verify: VerifyService, replica: Replica) -> None:
@@ -158,7 +158,7 @@ def test_captured_state_is_released_when_polling_stops(monkeypatch: pytest.Monke
 
 
 def test_only_a_replica_that_differs_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
-    """And its data goes when the others go on without it, not before."""
+    """Its data is deleted only after the other replicas have committed without it."""
     answers = [False, False, True]
     asked: list[tuple[dict[str, str], int, bytes, float]] = []
 
@@ -172,14 +172,15 @@ def test_only_a_replica_that_differs_is_stopped(monkeypatch: pytest.MonkeyPatch)
         ticket = (await verify.begin(BEGIN)).ticket
         question = Condemn(ticket, 0, b"right", ("n1", "n2"), ("n1:1", "n2:1"))
         with pytest.raises(Refused):
-            await verify.condemn(question)  # nobody knows yet
+            await verify.condemn(question)  # its digest is not known yet
         replica.apply_mark({b"a": b"1"})
         await asyncio.sleep(1)
         (mine,) = (await verify.progress(ProgressQuery(ticket))).digests
         with pytest.raises(Refused):
             await verify.condemn(question._replace(digest=mine.digest))
         with pytest.raises(Refused):
-            await verify.condemn(question._replace(shard=5, digest=b""))  # it has nothing, too
+            # It has no data for that shard either.
+            await verify.condemn(question._replace(shard=5, digest=b""))
         with pytest.raises(Refused):
             await verify.condemn(question._replace(ticket=ticket + 1))
         assert replica.stop_reason is None and not asked
@@ -189,7 +190,7 @@ def test_only_a_replica_that_differs_is_stopped(monkeypatch: pytest.MonkeyPatch)
         assert replica.stop_reason is not None
         assert replica.stop_reason.startswith(f"{service.DIVERGED_REASON}: n1, n2 agree")
         await asyncio.sleep(2.5 * service.DROP_SECONDS)
-        assert len(asked) == 2, "one at a time"
+        assert len(asked) == 2, "only one check runs at a time"
         await asyncio.sleep(10 * service.DROP_SECONDS)
         assert [one[:3] for one in asked] == [({"n1": "n1:1", "n2": "n2:1"}, 0, UUID)] * 3
 

@@ -27,7 +27,7 @@ def test_mark_coverage_compares_epoch_and_applied_index(
     epoch: int, applied: int, covered: bool
 ) -> None:
     assert Mark(4, 100).is_covered_by(epoch, applied) is covered
-    assert NO_MARK.is_covered_by(epoch, applied), "who has seen nothing may be shown anything"
+    assert NO_MARK.is_covered_by(epoch, applied), "an empty mark accepts any replica state"
 
 
 def test_read_session_marks_are_monotonic() -> None:

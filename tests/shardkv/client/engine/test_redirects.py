@@ -8,7 +8,8 @@ from tests.support.stores import S0, S1, A, B, C, History
 
 
 def config(*owners: int) -> ShardConfig:
-    """The last of a history in which shard 0 had these owners; the others are C's."""
+    """Return the last configuration of a history in which shard 0 had these owners. C owns the
+    other shards."""
     history = History()
     for owner in owners:
         history.then(owner, C, C, C)
@@ -30,7 +31,7 @@ def test_migrating_shard_routes_to_source_until_frozen() -> None:
     assert detours.target_group(now, S0) == A
     assert (
         detours.on_not_ready(now, S0, B, 2, A) is RetryAction.RETRY_NOW
-    )  # one that was on its way to B
+    )  # the reply to a request that was already in flight to B
     detours.reset_hops(S0)
     assert detours.target_group(now, S0) == A
     assert detours.target_group(now, S1) == C
@@ -40,7 +41,8 @@ def test_migrating_shard_routes_to_source_until_frozen() -> None:
 
 
 def test_redirect_loop_between_groups_backs_off() -> None:
-    """From the freeze to the install, where the destination forgot that it asked for the freeze."""
+    """Between freeze and install, the groups point at each other if the destination has forgotten
+    that it requested the freeze."""
     detours, now = Redirects(), config(A, B)
     turns = []
     for _ in range(6):
@@ -55,14 +57,14 @@ def test_unresponsive_group_switches_between_old_and_new_owner() -> None:
     detours, now = Redirects(), config(A, B)
 
     detours.on_group_unresponsive(now, S0, A)
-    assert detours.target_group(now, S0) == B, "that is not who was asked"
+    assert detours.target_group(now, S0) == B, "A was not the current target"
     detours.on_group_unresponsive(now, S0, B)
     assert detours.target_group(now, S0) == A
     detours.on_group_unresponsive(now, S0, A)
     assert detours.target_group(now, S0) == B
 
     detours.on_group_unresponsive(now, S1, C)
-    assert detours.target_group(now, S1) == C, "it has had the shard for long"
+    assert detours.target_group(now, S1) == C, "S1 has no recent previous owner"
 
 
 def test_reply_with_newer_configuration_triggers_refresh() -> None:
@@ -80,14 +82,14 @@ def test_lagging_owner_redirects_to_previous_owner() -> None:
     assert detours.target_group(now, S0) == A
     assert (
         detours.on_wrong_group(now, S0, A, (1,)) is RetryAction.RETRY_NOW
-    )  # nor has that one it: the owner again
+    )  # A does not have the shard either, so try the owner again
     assert detours.target_group(now, S0) == B
     assert detours.on_wrong_group(now, S0, B, (1,)) is RetryAction.BACK_OFF
 
 
 @pytest.mark.parametrize("number", [1, 2])
 def test_owner_is_retried_after_pause_without_other_candidate(number: int) -> None:
-    """It was its own predecessor, or it has the very configuration."""
+    """Either the owner is also the previous owner, or it already has the current configuration."""
     detours = Redirects()
     now = config(B, B) if number == 1 else config(A, B)
 
@@ -113,7 +115,7 @@ def test_clearing_redirects_routes_to_new_owner() -> None:
 
 
 def test_a_chain_of_quick_configurations_is_followed_back() -> None:
-    """The clerk knows that C owns it; C is behind, B waits for A, and A serves."""
+    """The client knows that C owns the shard, but C lags, B waits for A, and A still serves it."""
     detours, now = Redirects(), config(A, B, C)
 
     assert detours.on_wrong_group(now, S0, C, (1,)) is RetryAction.RETRY_NOW
@@ -123,8 +125,8 @@ def test_a_chain_of_quick_configurations_is_followed_back() -> None:
 
 
 def test_lagging_group_redirects_to_owner_in_its_configuration() -> None:
-    """Two configurations later its owner and the one before are the same: A would never be asked,
-    for as long as B copies others first."""
+    """Two configurations later, B is both the owner and the previous owner. Without the redirect,
+    the client would never ask A while B is busy transferring other shards."""
     detours, now = Redirects(), config(A, A, B, B)
 
     assert detours.on_wrong_group(now, S0, B, (2, A)) is RetryAction.RETRY_NOW

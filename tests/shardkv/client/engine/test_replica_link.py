@@ -38,7 +38,7 @@ SERVED = ServedRow(Row(b"v", Version(1)), 4)
 
 
 class Group:
-    """Three replicas; `says` makes each one's answer to a question."""
+    """Three replicas, whose response to each read comes from `says`."""
 
     def __init__(self, says: Callable[[str], Answered]) -> None:
         self.frames: list[tuple[str, ReadFrame]] = []
@@ -101,7 +101,7 @@ def told(says: Callable[[str], Answered], story: Callable[[Group], Awaitable[Non
 
 
 def test_frame_batches_only_reads_with_same_consistency() -> None:
-    """What is said of a frame holds for each of its questions: how old an answer may be."""
+    """A frame's options, such as the maximum age, apply to every read in it."""
 
     async def story(group: Group) -> None:
         kinds = [("spread", None), ("stale", 5.0), ("spread", None), ("stale", 1.0)]
@@ -121,16 +121,17 @@ def test_too_stale_is_raised_after_trying_each_member_twice() -> None:
         with pytest.raises(TooStale) as caught:
             await asyncio.wait_for(group.ask("stale", 1.0), 5.0)
 
-        assert "4" in str(caught.value), "the youngest one's age"
+        assert "4" in str(caught.value), "the error reports the freshest replica's age"
         assert sorted(to for to, _ in group.frames) == sorted(MEMBERS * 2)
-        assert group.rounds_in_vain > 0, "the members may be others by now"
+        assert group.rounds_in_vain > 0, "the membership may have changed and needs a refresh"
 
     told(lambda to: Refusal(ReadFailureReason.TOO_OLD, ages[Address(to)]), story)
 
 
 @pytest.mark.parametrize("knows", ["a", "b", "c", "nobody"])
 def test_stale_read_tries_other_members_if_one_lags(knows: str) -> None:
-    """A stale read does not ask how far the replica has to be; what all say the group says."""
+    """A stale read requires no minimum replica position, so a lagging member's answer counts only
+    if every member gives it."""
 
     async def story(group: Group) -> None:
         answer = await asyncio.wait_for(group.ask("stale", 5.0), 5.0)
@@ -211,13 +212,13 @@ def test_skipped_member_is_used_only_as_last_resort() -> None:
 
         group.dead = ["b", "c"]
         await asyncio.wait_for(group.ask("spread"), 1.0)
-        assert group.frames[-1][0] == "a", "the others are as dead"
+        assert group.frames[-1][0] == "a", "it is tried once the others are dead too"
 
     told(lambda to: SERVED, story)
 
 
 def test_member_is_no_longer_skipped_after_it_responds() -> None:
-    """Of several that were the first to answer again is asked before the others."""
+    """If several members were skipped, the first one to respond again is preferred."""
 
     async def story(group: Group) -> None:
         group.dead = list(MEMBERS)

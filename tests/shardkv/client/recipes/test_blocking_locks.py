@@ -22,7 +22,7 @@ def kv(tmp_path_factory: pytest.TempPathFactory) -> Iterator[shardkv.Store]:
 
 
 def take_away(kv: shardkv.Store, name: str) -> None:
-    """As an operator may."""
+    """Delete the lock's claims, as an operator might."""
     for row in kv.list(f"{{{name}}}/lock/"):
         kv.delete(row.key)
 
@@ -62,7 +62,7 @@ def test_held_lock_supports_every_write_operation(kv: shardkv.Store) -> None:
 
 
 def test_lost_lock_raises_on_next_call_and_on_exit(kv: shardkv.Store) -> None:
-    """At the next call, and at the end."""
+    """`LockLost` is raised by the next call, and again when the block exits."""
     with pytest.raises(LockLost), kv.lock("lost") as held:
         take_away(kv, "lost")
         with pytest.raises(LockLost):
@@ -82,7 +82,7 @@ def test_transact_through_lock_is_fenced(kv: shardkv.Store) -> None:
             runs.append(1)
             total = int(t["transact/n"] or 0) + 1
             if len(runs) == 1:
-                kv.put("transact/n", "5")  # somebody else is faster
+                kv.put("transact/n", "5")  # another client writes first
             t["transact/n"] = str(total)
             return total
 
@@ -115,14 +115,15 @@ def test_file_writes_through_lock_are_fenced(kv: shardkv.Store, content: bytes) 
 
 
 class Late(Exception):
-    """What a program's own handler of SIGALRM raises."""
+    """The exception that an application's SIGALRM handler raises."""
 
 
 @pytest.mark.parametrize("strike", [KeyboardInterrupt, Late])
 def test_lock_is_released_if_signal_interrupts_acquisition(
     kv: shardkv.Store, strike: type[BaseException]
 ) -> None:
-    """The caller has nothing to release it by, and goes on, as in a notebook."""
+    """The caller has no handle with which to release the lock, and may keep running, as in a
+    notebook."""
     asked = []
 
     def interrupted(*arguments: Any, **named: Any) -> Any:
@@ -142,7 +143,8 @@ def test_lock_is_released_if_signal_interrupts_acquisition(
 def test_lock_and_lease_are_released_if_signal_interrupts_exit(
     kv: shardkv.Store, strike: type[BaseException]
 ) -> None:
-    """A call that is given up before the loop has begun it does nothing at all."""
+    """A call that is interrupted before the event loop starts it has no effect, so the release must
+    be repeated."""
     struck = []
 
     def interrupted(*arguments: Any, **named: Any) -> Any:
@@ -170,15 +172,16 @@ def test_an_error_in_the_block_is_not_hidden(kv: shardkv.Store) -> None:
 
 
 def test_self_deadlock_fails_fast(kv: shardkv.Store) -> None:
-    """It waited for ever, without a word."""
+    """A thread that requests a lock that it already holds would otherwise wait forever,
+    silently."""
     with kv.lock("own") as held:
         with pytest.raises(LockTimeout, match="would wait forever"), kv.lock("own"):
             raise AssertionError("it is held")
         with kv.lock("owner"):
-            pass  # another lock
+            pass  # a different lock
         held.release()
         with kv.lock("own"):
-            pass  # it was left early
+            pass  # the outer lock was released early
     with kv.lock("own"):
         pass
 
@@ -186,7 +189,7 @@ def test_self_deadlock_fails_fast(kv: shardkv.Store) -> None:
 def test_lock_released_by_another_thread_is_not_a_self_deadlock(
     kv: shardkv.Store,
 ) -> None:
-    """As FastAPI calls the halves of a dependency, each from any thread of a pool."""
+    """FastAPI runs the two halves of a dependency on arbitrary threads of a pool."""
     with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as other:
         for _ in range(3):
             first, second = kv.lock("pool"), kv.lock("pool")
@@ -202,7 +205,7 @@ def test_lock_released_by_another_thread_is_not_a_self_deadlock(
 def test_self_deadlock_in_generator_warns_then_fails(
     kv: shardkv.Store, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It may be another thread that leaves the block; nobody knows but time."""
+    """Another thread might exit the block, so only a timeout can reveal the deadlock."""
     monkeypatch.setattr(self_deadlock, "WARN_SECONDS", 0.05)
     monkeypatch.setattr(self_deadlock, "REFUSE_SECONDS", 0.1)
 
@@ -215,7 +218,7 @@ def test_self_deadlock_in_generator_warns_then_fails(
         raise AssertionError("it is held")
     assert "may wait forever" in caplog.text
     with locked():
-        pass  # whoever gave up has left no claim
+        pass  # the failed attempt left no claim
 
 
 def test_the_lock_of_another_thread_is_waited_for(kv: shardkv.Store) -> None:

@@ -98,7 +98,7 @@ def test_value_and_file_operations_do_not_mix_on_one_key(kv: shardkv.Store) -> N
 
 
 def test_listed_file_head_cannot_be_written_to_another_key(kv: shardkv.Store) -> None:
-    """It would be a second name for its chunks, and they end with the first."""
+    """The copy would be a second reference to the chunks, which expire with the first reference."""
     with kv.files.open("named once", "wb") as f:
         f.write(LONG)
     (row,) = kv.list("named once", values=True)
@@ -134,7 +134,7 @@ def test_lists_and_watches_show_files_and_not_their_chunks(kv: shardkv.Store) ->
     existing = []
     for change in kv.watch(existing=True):
         existing.append(change.key)
-        if change.key == highest:  # the last one that is there
+        if change.key == highest:  # the last existing key
             break
     assert b"shown" in existing
     assert not [key for key in existing if key.startswith(HIDDEN)]
@@ -167,7 +167,7 @@ def test_failed_upload_keeps_previous_file(kv: shardkv.Store) -> None:
 
 
 class Clean:
-    """The cleaner of an embedded store."""
+    """Controls the file garbage collector of an embedded store."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.cleaners: list[FileGarbageCollector] = []
@@ -187,7 +187,7 @@ class Clean:
             await self.cleaners[0].collect()
 
     async def until_gone(self, kv: Clerk) -> None:
-        """Nothing is left of any file."""
+        """Collect garbage until no chunk or record of any file remains."""
         for _ in range(60):
             await self.rounds()
             if not [row async for row in kv.list(HIDDEN)]:
@@ -249,7 +249,7 @@ def test_writer_crash_at_any_step_leaks_no_chunks(
             with pytest.raises(Died):
                 await put(kv, "f", LONG)
         await clean.rounds(3)
-        assert await get(kv, "f") == OTHER, "the file that was there lost nothing"
+        assert await get(kv, "f") == OTHER, "the existing file must be intact"
         await kv.files.delete("f")
         await clean.until_gone(kv)
 
@@ -302,7 +302,7 @@ def test_replaced_file_stays_readable_until_collected(
                         break
             case _:
                 await kv.files.delete("f")
-        for _ in range(20):  # twice as long as what is replaced is kept without a word
+        for _ in range(20):  # twice the retention of replaced chunks that no reader renews
             await clean.rounds()
             old.seek(0)
             assert await old.read() == LONG
@@ -326,7 +326,7 @@ def test_stalled_writer_is_fenced_and_its_chunks_collected(
         async def stand_still(writer: FileWriter) -> list[bytes]:
             keys = await one_a_group(writer)
             await clean.rounds(2)
-            await writer._set_chunk_ttls(0)  # late, and in vain
+            await writer._set_chunk_ttls(0)  # too late to have any effect
             return keys
 
         monkeypatch.setattr(FileWriter, "_one_chunk_per_group", stand_still)
@@ -367,7 +367,7 @@ def test_writer_resolves_commit_after_lost_reply(
 def test_unresolvable_file_commit_raises_outcome_unknown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The answer is lost, and then the group, too."""
+    """The commit's reply is lost, and then the group becomes unavailable."""
     txn = Clerk.txn
 
     async def story(kv: Clerk) -> None:
@@ -399,7 +399,7 @@ def test_in_flight_renewal_does_not_expire_committed_chunks(
     writers: list[Clerk] = []
 
     async def late(kv: Clerk, keys: Any, ms: int | None, **named: Any) -> Any:
-        """As a frame that waits at its node: it is done even if its sender gives up."""
+        """Like a frame queued at a node, the renewal is applied even if its sender gives up."""
 
         async def on_its_way() -> Any:
             await asyncio.sleep(0.5)
@@ -514,7 +514,7 @@ def test_a_chunk_that_cannot_be_written_fails_the_file(tmp_path: Path) -> None:
 
 
 def test_upload_window_grows_only_if_throughput_improves() -> None:
-    """On a disk that takes a chunk each 10 ms, others wait behind no more than a few."""
+    """If the disk takes 10 ms per chunk, other writes must queue behind only a few chunks."""
     pace = UploadWindow(12)
     rooms = []
     for _ in range(500):
@@ -525,7 +525,7 @@ def test_upload_window_grows_only_if_throughput_improves() -> None:
     for _ in range(500):
         pace.record_latency(0.020)
         rooms.append(pace.size)
-    assert max(rooms) >= 10, "where they are taken side by side"
+    assert max(rooms) >= 10, "the window grows if chunks are written in parallel"
 
 
 def test_failed_file_read_can_be_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -37,7 +37,7 @@ PREFIX = b"p" * DATA_KEY_BYTES
 
 
 class Life:
-    """A row, and when it ends."""
+    """A row and its expiry time."""
 
     def __init__(self, row: Row, ttl: float | None, now: float) -> None:
         self.row, self.ttl = row, ttl
@@ -45,10 +45,10 @@ class Life:
 
 
 class Keys:
-    """What files ask of a clerk, and cleaners of a replica.
+    """The client methods that files use, and the replica methods that garbage collectors use.
 
     Args:
-        failure_rate: How likely a call fails; half of these were done all the same.
+        failure_rate: The probability that a call fails. Most failed writes are applied anyway.
     """
 
     def __init__(self, rng: Random, failure_rate: float) -> None:
@@ -69,7 +69,7 @@ class Keys:
         return life.row
 
     async def on_its_way(self, writes: bool = False) -> bool:
-        """Takes its time. Returns whether the answer will be lost."""
+        """Simulate the request's latency, and return whether its reply will be lost."""
         await asyncio.sleep(self.rng.choice((0.001, 0.01, 0.3)))
         if self.rng.random() >= self.failure_rate:
             return False
@@ -134,7 +134,8 @@ class Keys:
         return done
 
     def expect_one_a_group(self, checked: Sequence[Any], writes: Iterable[Any]) -> None:
-        """Else a backup may have the head, and chunks as they were before they stayed."""
+        """Otherwise a backup could contain the head, but chunks from before they became
+        permanent."""
         for put in writes:
             head = decode_head(put.value)
             chunks = [client.chunk_key(head.id, number) for number in range(head.chunks)]
@@ -148,7 +149,7 @@ class Keys:
         return row
 
     async def near_row_of(self, key: bytes, timeout: float | None) -> Row:
-        """A replica that may not have heard of it yet."""
+        """Read from a replica that may not have the row yet."""
         return ABSENT if self.rng.random() < 0.1 else await self.row_of(key, timeout)
 
     async def set_ttls(
@@ -182,7 +183,7 @@ class Keys:
         due = self.lives[key].due if row.version else None
         return LifeLeft(row.version, None if due is None else int(1000 * (due - self.loop.time())))
 
-    # As a group's replica
+    # The replica interface
 
     def elapsed_ttl(self, shard: int, key: bytes) -> TtlElapsed | None:
         life = self.lives[key] if self.now(key).version and key[-1] % 2 == shard else None
@@ -192,7 +193,7 @@ class Keys:
         return TtlElapsed(int(1000 * life.ttl), int(1000 * (self.loop.time() - begun)))
 
     def server(self) -> Any:
-        """One group with two shards: it has the records whose last digit is even, or odd."""
+        """Return a group with two shards, for the records whose last digit is even and odd."""
 
         def spans(shards: Sequence[int], after: Sequence[bytes | None], _: bytes) -> list[Any]:
             return [(shards[0], after[0])]
@@ -216,18 +217,19 @@ class Keys:
 
 
 class World:
-    """Some programs that use the files of one store."""
+    """Several programs that use the files of one store."""
 
     def __init__(self, seed: int, failure_rate: float) -> None:
         self.rng = Random(f"files/{seed}")
         self.keys = Keys(self.rng, failure_rate)
         self.files = Files(self.keys, lambda: 0, self.rng)  # type: ignore[arg-type]
         self.may_be: dict[bytes, list[set[bytes | None]]] = {name: [{None}] for name in NAMES}
-        """What is there, as far as the programs know; and what was."""
+        """The history of each file's possible contents, as far as the programs know. The last entry
+        is current."""
         self.written = self.seen = 0
 
     async def write(self) -> None:
-        """One writer at a time, so that it is known what is there."""
+        """Write a file. Only one writer runs at a time, so the expected content is known."""
         rng, name = self.rng, self.rng.choice(NAMES)
         data = rng.randbytes(rng.choice((0, 3, 4, 5, 9, 10, 11, 40, 95)))
         mode = rng.choice(("wb", "wb", "wb", "xb"))
@@ -237,7 +239,8 @@ class World:
         self.may_be[name].append(before if known is None else known or before | {data})
 
     async def _written(self, name: bytes, data: bytes, mode: str) -> set[bytes | None] | None:
-        """What is there then; None: what was there; nothing: nobody knows."""
+        """Return the possible contents afterwards: None if unchanged, or an empty set if
+        unknown."""
         rng, known, writer = self.rng, self.may_be[name][-2], None
         try:
             writer = await self.files.open(name, mode)  # type: ignore[call-overload]
@@ -249,7 +252,7 @@ class World:
                 if rng.random() < 0.05:
                     await asyncio.sleep(rng.choice((30, HOUR / 3, HOUR)))
             if (end := rng.random()) < 0.1:
-                writer._drop()  # it dies
+                writer._drop()  # the writer crashes
                 return None
             if end < 0.2:
                 await writer.discard()
@@ -258,7 +261,9 @@ class World:
                 await asyncio.sleep(HOUR)
             version = await writer.close()
         except FileIsThere:
-            assert mode == "xb" and (known != {None} or self.keys.failure_rate), "nothing was there"
+            assert mode == "xb" and (known != {None} or self.keys.failure_rate), (
+                "the file did not exist"
+            )
             return None
         except OutcomeUnknown:
             return set()
@@ -268,7 +273,7 @@ class World:
         finally:
             if writer is not None:
                 await writer.discard()
-        assert mode == "wb" or None in known, "something was there"
+        assert mode == "wb" or None in known, "the file already existed"
         assert version == self.keys.now(name).version
         self.written += 1
         return {data}
@@ -289,14 +294,14 @@ class World:
         self.may_be[name].append({None})
 
     async def read(self) -> None:
-        """Now and then, for up to some hours, while others write."""
+        """Read a file at intervals for up to a few hours, while other programs write."""
         rng, name = self.rng, self.rng.choice(NAMES)
         try:
             since = len(self.may_be[name]) - 1
             reader = await self.files.open(name)
             whole = await reader.read()
         except ShardKVError:
-            return  # nothing is there, or nobody answers
+            return  # the file does not exist, or the store is unavailable
         assert any(whole in known for known in self.may_be[name][since:])
         self.seen += 1
         until = self.keys.loop.time() + rng.choice((0, 0, HOUR, 3 * HOUR))
@@ -312,7 +317,7 @@ class World:
             assert await reader.read(0) == b""
             found = await reader.read(size)
         except ShardKVError as error:
-            assert self.keys.failure_rate, f"somebody reads it: {error}"
+            assert self.keys.failure_rate, f"an open file must stay readable: {error}"
             return
         assert found == (whole[begin:] if size < 0 else whole[begin : begin + size])
 
@@ -323,14 +328,15 @@ class World:
             reading.append(asyncio.ensure_future(self.read()))
             await (self.write() if self.rng.random() < 0.8 else self.delete())
             await asyncio.sleep(self.rng.choice((0, 1, 100)))
-            if self.rng.random() < 0.05:  # another replica leads
+            if self.rng.random() < 0.05:  # the leader changes
                 await cleaner.close()
                 cleaner = FileGarbageCollector(self.keys.server(), self.clerk)
         await asyncio.gather(*reading)
         self.keys.failure_rate = 0.0
         await asyncio.sleep(HOUR)
         await cleaner.close()
-        await asyncio.sleep(48 * HOUR)  # chunks of who died without a record end by themselves
+        # The chunks of a writer that crashed without a record expire by TTL.
+        await asyncio.sleep(48 * HOUR)
         await self.judge()
 
     def clerk(self) -> Any:
@@ -359,7 +365,7 @@ class World:
                     assert record == (name, head.chunks)
             assert found in self.may_be[name][-1], name
         there = {key for key in list(self.keys.lives) if self.keys.now(key).version}
-        assert there == expected, "what nobody can read has ended, and all else is there"
+        assert there == expected, "exactly the reachable keys must remain"
         assert all(self.keys.lives[key].due is None for key in there)
         assert [info.key async for info in self.files.list()] == sorted({*NAMES} & expected)
 
@@ -393,14 +399,14 @@ def test_files_stay_complete_and_leak_no_chunks_under_faults(
 
         run(main(), seed=seed)
         written, seen = written + worlds[0].written, seen + worlds[0].seen
-    assert written > 150 and seen > 150, "else it shows nothing"
+    assert written > 150 and seen > 150, "too few operations succeeded to prove anything"
 
 
 # A writer and a cleaner meet
 
 
 async def written(files: Files, data: bytes) -> int:
-    """The new version; 0: the cleaner was quicker."""
+    """Write a file and return its version, or 0 if the garbage collector won the race."""
     try:
         async with files.open(b"a", "wb") as writer:
             await writer.write(data)
@@ -411,7 +417,8 @@ async def written(files: Files, data: bytes) -> int:
 
 @pytest.mark.parametrize("call", range(1, 8))
 def test_file_commit_racing_any_gc_step_is_safe(call: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its head waits on the way until the cleaner makes this call. Either is too late then."""
+    """The commit of the head is delayed until the collector makes the given call. One of the two
+    must then lose the race."""
     draw(0, monkeypatch)
 
     async def main() -> None:
@@ -478,7 +485,8 @@ def test_clients_are_served_between_slow_searches(monkeypatch: pytest.MonkeyPatc
 
 
 def test_file_gc_spares_slow_writer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It touches its record while it lets chunks stay. Its last step takes most of a minute."""
+    """The writer touches its record while it makes chunks permanent. Its last step takes most of a
+    minute."""
     draw(0, monkeypatch)
     monkeypatch.setattr(client, "TTL_BATCH_KEYS", 1)
     monkeypatch.setattr(file_gc, "SCAN_INTERVAL_SECONDS", 20.0)
@@ -505,7 +513,8 @@ def test_file_gc_spares_slow_writer(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_record_with_huge_chunk_count_does_not_block_file_gc(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Whoever may write one file can make such a record. The other file takes several looks."""
+    """Any user who may write one file can forge such a record. Collecting the other file takes
+    several scans."""
     draw(0, monkeypatch)
     monkeypatch.setattr(file_gc, "CHUNKS_PER_SCAN", 3)
 

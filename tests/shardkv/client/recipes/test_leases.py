@@ -19,7 +19,7 @@ TTL = 20.0
 
 
 def test_key_is_lost_only_if_lease_has_not_rewritten_it() -> None:
-    """It was renewed at version 5, and was not found so."""
+    """A renewal of version 5 has reported that the key is missing at that version."""
     for now, writing in product((None, 4, 5, 6), (0, 1, 2)):
         held = HeldKeys()
         held.record_write(b"other", Version(1))
@@ -44,7 +44,7 @@ def test_lease_tracks_highest_version_of_concurrent_writes() -> None:
 
 
 class Clerk(Keys):
-    """A store of three shards, some of which are silent."""
+    """A store with three shards, some of which may be unresponsive."""
 
     def __init__(self) -> None:
         super().__init__(Random(1), failure_rate=0.0)
@@ -69,7 +69,7 @@ class Clerk(Keys):
 
 
 def test_keys_live_through_outages_shorter_than_their_ttl(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One shard's outage takes nothing from the others, however often it comes."""
+    """An outage of one shard must not affect the keys of the others, however often it recurs."""
     monkeypatch.setattr(leases, "RENEW_KEYS_MAX", 2)
     keys = {b"key %d" % number for number in range(17)}
 

@@ -20,7 +20,7 @@ TTL = 20.0
 
 
 def test_claim_validity_is_measured_from_renewal_send_time() -> None:
-    """Up to three renewals, answered in any order, and it looks at the clock in between."""
+    """Up to three renewals are acknowledged in any order, with validity checks in between."""
     times = (0, 6, 12, 18)
     for sent in product(times, repeat=3):
         for heard in product((6, 12, 17, 18, 24), repeat=3):
@@ -39,7 +39,7 @@ def test_claim_validity_is_measured_from_renewal_send_time() -> None:
                 assert is_lost or tenure.remaining(now) == pytest.approx(last + 18 - now)
                 is_lost = is_lost or now - last >= 18
                 assert tenure.is_lost(now) == is_lost, (sent, heard, now)
-            assert tenure.is_lost(0), "it stays so, whatever a clock says"
+            assert tenure.is_lost(0), "a lost claim stays lost, whatever the clock shows"
 
 
 def test_lost_claim_is_not_revived_by_renewal() -> None:

@@ -66,12 +66,13 @@ def shard_of(key: bytes) -> ShardId:
 
 
 def keys_of(part: Part) -> tuple[set[bytes], set[bytes]]:
-    """Those that it checks, and those that it writes."""
+    """Return the keys that a part checks and the keys that it writes."""
     return {each.key for each in part.checks}, {each.key for each in part.writes}
 
 
 class Shard:
-    """One shard as its log makes it. All that it is asked it does at once, wherever it is."""
+    """A shard's replicated state. It executes every request immediately, in whichever group it
+    is."""
 
     def __init__(self, number: int) -> None:
         self.number = ShardId(number)
@@ -88,7 +89,7 @@ class Shard:
     def judge(self, part: Part, own: TransactionId) -> Answer:
         checks, writes = keys_of(part)
         for other, (_, held) in self.parts.items():
-            checked, written = keys_of(held)  # who only checks a key keeps no other from that
+            checked, written = keys_of(held)  # checks of the same key do not conflict
             if other != own and (writes & (checked | written) or checks & written):
                 return Answer(Code.TAKEN)
         for at, check in enumerate(part.checks):
@@ -102,7 +103,7 @@ class Shard:
         return OK
 
     def is_locked(self, key: bytes) -> bool:
-        """For writing, so that nobody may read it."""
+        """Return whether the key is write-locked, which blocks reads."""
         return any(key in [each.key for each in part.writes] for _, part in self.parts.values())
 
     def write(self, part: Part) -> tuple[int, ...]:
@@ -127,7 +128,7 @@ class World:
         self.saw: Counter[str] = Counter()
         self.steps: list[Done_] = []
 
-    # What shards do
+    # Shard operations
 
     def prepare(self, number: AllocatedId, part: Part) -> Answer:
         shard = self.shards[part.shard]
@@ -136,7 +137,7 @@ class World:
             shard.answers[at] = answer = shard.judge(part, number.id)
             if answer is OK:
                 shard.parts[number.id] = (self.loop.time(), part)
-                # What it will say is known when it is locked.
+                # A part's result is known as soon as its keys are locked.
                 facts: list[int] = []
                 for write in part.writes:
                     facts += [1, 0, 0] if isinstance(write, Addition) else [1]
@@ -162,7 +163,7 @@ class World:
                 home.answers[number.id] = answer
                 return answer
         for other in others:
-            assert number.id in self.shards[other].parts, "X1: committed without its part"
+            assert number.id in self.shards[other].parts, "X1: committed without a prepared part"
         facts = [fact for part in parts for fact in self.shards[part.shard].write(part)]
         if others:
             home.outcomes[number.id] = (self.loop.time(), others)
@@ -182,8 +183,12 @@ class World:
         held = shard.parts.pop(transaction, None)
         truth = self.shards[transaction.home].answers.get(transaction)
         if held is not None:
-            assert not done or (truth is not None and truth.code is Code.OK), "X3: told done"
-            assert done or truth is None or truth.code is not Code.OK, "X3: told not done"
+            assert not done or (truth is not None and truth.code is Code.OK), (
+                "X3: finished as committed, but it was not"
+            )
+            assert done or truth is None or truth.code is not Code.OK, (
+                "X3: finished as aborted, but it was committed"
+            )
             if done:
                 shard.write(held[1])
         return OK
@@ -191,14 +196,14 @@ class World:
     def forget(self, transaction: TransactionId) -> Answer:
         for shard in self.shards:
             held = shard.parts.get(transaction)
-            assert held is None or not held[1].writes, "X5: forgotten before the last part is done"
+            assert held is None or not held[1].writes, "X5: forgotten before its last part finished"
         self.shards[transaction.home].outcomes.pop(transaction, None)
         return OK
 
-    # The way there and back
+    # The network
 
     async def ask(self, act: Callable[[], Answer], seconds: float) -> Answer | None:
-        """Repeat it until an answer comes back."""
+        """Retry a request until a reply arrives. Return None if the time runs out."""
         until = self.loop.time() + seconds
         answer: asyncio.Future[Answer] = self.loop.create_future()
 
@@ -222,10 +227,10 @@ class World:
         slow = not self.calm and self.rng.random() < 0.1
         return self.rng.uniform(0, 0.5 if slow else 0.004)
 
-    # Who else acts
+    # Other actors
 
     async def lead(self) -> None:
-        """What leaders do about parts and outcomes that are left."""
+        """Resolve leftover parts and commit records, as leaders do."""
         while True:
             await asyncio.sleep(0.02)
             patience = 0.2 if self.rng.random() < 0.9 else 0.0  # a clock may be wrong
@@ -241,14 +246,14 @@ class World:
                         self.forget(transaction)
 
     async def look(self, client: "Client") -> None:
-        """Snapshots that lock first: each shows the same sum."""
+        """Take locking snapshots, each of which must show the same total balance."""
         keys = [b"a%d" % account for account in range(ACCOUNTS)]
 
         async def read() -> list[Row]:
             found = []
             for key in keys:
                 shard = self.shards[shard_of(key)]
-                while shard.is_locked(key):  # noqa: ASYNC110 - a clerk asks again and again, too
+                while shard.is_locked(key):  # noqa: ASYNC110 - the real client polls too
                     await asyncio.sleep(0.001)
                 found.append(Row(b"%d" % shard.balances[key], Version(shard.versions[key])))
                 await asyncio.sleep(self.late())
@@ -281,7 +286,9 @@ class World:
                 clock=self.loop.time, deadline=self.loop.time() + 5, rng=self.rng,
             )  # fmt: skip
             if isinstance(await carried_out(still), Done):
-                assert self.saw["snapshot"] > before, "it is done if what was done meanwhile is"
+                assert self.saw["snapshot"] > before, (
+                    "the outer step succeeds only if the nested snapshot did"
+                )
                 self.saw["snapshot while its home is still"] += 1
             is_still = False
 
@@ -292,7 +299,7 @@ class World:
 
 
 class Client:
-    """Carries out what coordinators say."""
+    """Executes the steps that coordinators yield."""
 
     def __init__(self, world: World, name: int) -> None:
         self.world, self.session, self.seq = world, SessionId(name), 0
@@ -421,7 +428,7 @@ async def play(seed: int) -> Counter[str]:
     lists = {key: names for shard in world.shards for key, names in shard.lists.items()}
     known = {step.name for step in world.steps}
     told = {name for names in lists.values() for name in names}
-    # Whoever died was told nothing.
+    # A client that crashed never learned its transaction's outcome.
     world.steps += [
         Done_(name, 0.0, appended=tuple(key for key, names in lists.items() if name in names))
         for name in sorted(told - known)
@@ -456,7 +463,8 @@ def test_transactions_are_atomic_under_message_loss_and_crashes(seeds: range) ->
 
 
 def test_prepare_timeout_before_commit_fails_definitely() -> None:
-    """The error said: the write may have been applied: nothing was done."""
+    """The error must not repeat the prepare's "may have been applied" next to "nothing was
+    done"."""
     now = 0.0
     writes = [BatchWrite(Op.PUT, b"a0", b"x"), BatchWrite(Op.PUT, b"a1", b"x")]
     asking = Coordinator(

@@ -76,7 +76,7 @@ from tests.support.seeds import some
 from tests.support.stores import S2, S3, Group, ok
 
 LOST: Final = Answer(Code.BAD_COMMAND)
-"""What a client takes for the answer of a command whose answer did not come."""
+"""The placeholder for the reply to a command that was not answered."""
 AGAIN: Final = (LOST.code, Code.WRONG_GROUP, Code.NOT_READY, Code.SEQUENCE_OVER_WINDOW)
 Asking = Generator[list[Command], list[Answer], None]
 Told = Generator[list[Command], list[Answer], list[Answer]]
@@ -89,7 +89,7 @@ def shard_of(key: bytes) -> ShardId:
 
 
 class Letter(NamedTuple):
-    """A command on its way to a group, and who waits for its answer."""
+    """A command in flight to a group, and the task that waits for its reply."""
 
     gid: GroupId
     command: Command
@@ -104,7 +104,7 @@ class Reply(NamedTuple):
 
 
 class Task:
-    """Somebody who asks, and then does what follows from the answers."""
+    """A process that sends commands and then acts on the replies."""
 
     def __init__(self, steps: Asking, dies: float) -> None:
         self.steps, self.dies = steps, dies
@@ -114,12 +114,12 @@ class Task:
 
 
 class Fair(World):
-    """The world of the hand-over, with transactions over its groups.
+    """The shard migration model, extended with cross-group transactions.
 
     Args:
         expire: Whether sessions expire.
-        deletes: Whether keys are deleted, too: then the lists say nothing about the order.
-        copies: The share of commands that are done, and come again.
+        deletes: Whether keys are also deleted, in which case the lists do not show the order.
+        copies: The share of commands that are delivered again after they were applied.
     """
 
     def __init__(
@@ -141,7 +141,7 @@ class Fair(World):
         self.conditions = Random(f"{seed}/conditions")
         self.hot = self.rng.sample(KEYS, self.rng.choice((3, 4, len(KEYS))))
 
-    # What the judge asks, and tells
+    # The checker's interface
 
     def fail(self, invariant: str, text: str) -> None:
         raise AssertionError(f"{invariant}: {text}")
@@ -173,7 +173,7 @@ class Fair(World):
         assert write.once is None, "this model sends no idempotency keys"
         return False
 
-    # What groups apply
+    # Applying commands
 
     def check(self, replica: Group, command: Command, overlay: Overlay) -> None:
         match command:
@@ -210,7 +210,7 @@ class Fair(World):
         return found
 
     def mutated(self, replica: Group, command: Mutation, overlay: Overlay) -> None:
-        """A plain write waits for locks, and leaves no trace until then."""
+        """Check that a plain write waits for locks, and has no effect until then."""
         keys = {command.shard: [command.key]}
         before = self.rows(replica, keys, overlay)
         served = self.serves(replica.gid, command.shard)
@@ -236,7 +236,7 @@ class Fair(World):
     # Messages
 
     def deliver(self) -> None:
-        """Some of what is on its way is committed, in one entry of one group."""
+        """Commit some of the in-flight commands as one log entry of one group."""
         rng = self.rng
         ways: list[Letter] = [*self.letters, *[Letter(*proposal) for proposal in self.bag]]
         if not ways:
@@ -264,7 +264,7 @@ class Fair(World):
                 self.replies.append(Reply(letter, answer))
 
     def hear(self) -> None:
-        """An answer comes to whoever waits for it."""
+        """Deliver a reply to the task that waits for it."""
         if not self.replies:
             return
         letter, answer = self.replies.pop(self.rng.randrange(len(self.replies)))
@@ -276,7 +276,7 @@ class Fair(World):
             self.go_on(letter.task, [task.answers[at] for at in range(len(task.asked))])
 
     def lose_patience(self) -> None:
-        """Somebody waits no longer for what is still missing."""
+        """Make one task time out on its outstanding replies."""
         waiting = [name for name, task in self.tasks.items() if task.asked]
         if waiting and (not self.letters or self.rng.random() < 0.3):
             name = self.rng.choice(waiting)
@@ -305,23 +305,25 @@ class Fair(World):
             return
         task.turn += 1
         task.asked, task.answers = asked, {}
-        if not asked:  # it waits a moment
+        if not asked:  # the task pauses briefly
             task.asked = [Raise()]
         for at, command in enumerate(task.asked):
             gid = self.knows(command)
             self.letters.append(Letter(gid, command, name, task.turn, at))
 
     def knows(self, command: Command) -> GroupId:
-        """Where a client sends it: mostly to who serves the shard."""
+        """Choose the group to which a client sends a command, usually the one that serves the
+        shard."""
         shard = getattr(command, "shard", SHARDS[0])
         serving = [gid for gid in GIDS if self.phase(gid, shard) in SERVING_PHASES]
         sure = serving and (self.calm or self.rng.random() < 0.9)
         return serving[0] if sure else self.rng.choice(GIDS)
 
-    # Whoever settles
+    # Transaction resolution
 
     def sweep(self) -> None:
-        """A leader finds a part or an outcome, and sees to it, however young it is."""
+        """Let a leader resolve a prepared part or collect a commit record, regardless of its
+        age."""
         for gid in GIDS:
             if self.groups[gid].committed.machine.level < 3:
                 self.bag.append(Proposal(gid, Raise(3)))
@@ -345,7 +347,7 @@ class Fair(World):
             yield from asked([Forget(id_.home, (id_,))], 2)
 
     def expire(self) -> None:
-        """A leader takes a session for idle."""
+        """Let a leader expire a session as idle."""
         if self.expires and not self.calm and self.first:
             shard, session, _ = self.rng.choice(list(self.first))
             last = max(seq for s, n, seq in self.first if (s, n) == (shard, session))
@@ -353,7 +355,7 @@ class Fair(World):
             gid = self.knows(OpenSession(ShardId(shard)))
             self.bag.append(Proposal(gid, ExpireSessions(ShardId(shard), idle)))
 
-    # The end
+    # The end of a run
 
     def come_to_rest(self) -> None:
         self.calm = True
@@ -390,7 +392,7 @@ class Fair(World):
 
 
 def asked(commands: Sequence[Command], tries: int) -> Told:
-    """The same commands again and again, until each has an answer that says something."""
+    """Retry the commands until each has a conclusive reply, at most `tries` times."""
     told = [LOST] * len(commands)
     for _ in range(tries):
         missing = [at for at, answer in enumerate(told) if answer.code in AGAIN]
@@ -403,7 +405,7 @@ def asked(commands: Sequence[Command], tries: int) -> Told:
 
 
 class Client:
-    """One clerk, which does one thing after the other."""
+    """A client that runs one operation at a time."""
 
     def __init__(self, world: Fair) -> None:
         self.world, self.rng = world, world.rng
@@ -412,7 +414,8 @@ class Client:
         self.open: dict[ShardId, set[int]] = {}
 
     def number(self, shard: ShardId) -> tuple[SessionId, int, int]:
-        """A session has so many numbers open at most: what died beside its client may keep some."""
+        """Allocate a sequence number. The window of open numbers is limited, and a crashed
+        background task may never release its own."""
         if self.open.get(shard) and self.last[shard] - min(self.open[shard]) > SESSION_WINDOW - 2:
             self.open[shard].clear()
         seq = self.last[shard] = self.last.get(shard, 0) + 1
@@ -470,7 +473,7 @@ class Client:
             world.steps[name] = Step(name, began, world.tick(), (key,))
 
     def read(self, keys: Sequence[bytes]) -> Generator[Any, Any, dict[bytes, State] | None]:
-        """One after the other: what is read may never have stood together."""
+        """Read the keys one at a time, so the result may not be a consistent snapshot."""
         world = self.world
         found: dict[bytes, State] = {}
         for key in keys:
@@ -492,12 +495,13 @@ class Client:
         return found
 
     def transact(self, checked: Sequence[bytes], written: Sequence[bytes]) -> Asking:
-        """Read, check that it still stands, and append one element to each list."""
+        """Read some keys, check that they are unchanged, and append one element to each list."""
         world = self.world
         began, element = world.tick(), world.element()
         name = element.decode()[:-1]
         writes = [BatchWrite(*self.value(element, key)) for key in written]
-        if len(writes) > 1 and world.conditions.random() < 0.3:  # refused when others were tried
+        # The last write may fail after the others were tried.
+        if len(writes) > 1 and world.conditions.random() < 0.3:
             at = world.conditions.choice((0, world.state_of(written[-1])[1]))
             writes[-1] = writes[-1]._replace(if_version=at)
         for _ in range(3):
@@ -505,7 +509,8 @@ class Client:
             if seen is None:
                 return
             checks = [Check(CheckKind.VERSION, key, version) for key, (_, version) in seen.items()]
-            world.steps[name] = Step(name, began, appended=tuple(written))  # whoever dies
+            # In case the client crashes.
+            world.steps[name] = Step(name, began, appended=tuple(written))
             told = yield from self.coordinate(checks, writes)
             if isinstance(told, Done):
                 read = tuple([(key, lasting(value)) for key, (value, _) in seen.items()])
@@ -514,12 +519,12 @@ class Client:
             world.saw(f"told {type(told).__name__}")
             if isinstance(told, OutcomeUnknown):
                 return
-            del world.steps[name]  # it was certainly not done: X8 tells if it was
+            del world.steps[name]  # it definitely failed, and X8 detects it if it was applied
 
     def coordinate(
         self, checks: Sequence[Check], writes: Sequence[BatchWrite]
     ) -> Generator[Any, Any, Done | ShardKVError]:
-        """The clerk's own coordinator, which asks this world."""
+        """Run the client's real coordinator against this model."""
         world = self.world
         coordinator = Coordinator(
             split_by_shard(checks, writes, shard_of),
@@ -533,7 +538,7 @@ class Client:
         if self.rng.random() < 0.5:
             yield from self.carry_out(steps, told)
             return told[0]
-        # Its caller goes on as soon as it is told; what is left is done beside.
+        # The caller continues as soon as it has the result, and the rest runs in the background.
         world.begin(self.carry_out(steps, told), 0.02)
         for _ in range(200):
             if told:
@@ -544,7 +549,7 @@ class Client:
     def carry_out(
         self, steps: Generator[Any, Any, None], told: list[Done | ShardKVError]
     ) -> Asking:
-        """What `client/txn/transaction_runner.py` does, in small."""
+        """Execute the steps, as a minimal version of `client/txn/transaction_runner.py`."""
         world = self.world
         answer: Any = None
         while True:
@@ -571,7 +576,8 @@ class Client:
                     (said,) = yield from asked([Commit(*number.id, number.floor, parts, others)], 5)
                     answer = None if said.code in AGAIN else said
                     if said.code is Code.SESSION_EXPIRED:
-                        # It may have been done by a copy that came before, here more than anywhere.
+                        # An earlier duplicate may have been applied, which is especially likely in
+                        # this model.
                         self.forget_session(number.id.home)
                         answer = OutcomeUnknown("the session expired")
                 case QueryOutcome(number):
@@ -614,7 +620,7 @@ class Client:
 
 
 def lasting(value: bytes | None) -> int:
-    """How many elements a list has."""
+    """Return the number of elements in a list."""
     return (value or b"").count(b";")
 
 
@@ -639,7 +645,8 @@ def run(seed: int, events: int = 2500) -> Fair:
         world.begin(client.live(12), 0.002)
     for _ in range(events):
         world.rng.choice(happenings)()
-    world.history.then(*[world.rng.choice(GIDS) for _ in SHARDS], groups=GIDS)  # all are served
+    # Every shard gets an owner.
+    world.history.then(*[world.rng.choice(GIDS) for _ in SHARDS], groups=GIDS)
     world.come_to_rest()
     world.settle()
     world.check_end()
@@ -651,20 +658,21 @@ SEEN = (
     "commit TAKEN", "settle OK", "settle GONE", "finish OK", "forget OK", "installed with changes",
     "read that met a lock", "somebody died", "told CheckFailed", "told OutcomeUnknown",
 )  # fmt: skip
-"""A model that never sees the hard states proves nothing."""
+"""States that the runs must reach. A model that never reaches the hard states proves nothing."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", some([range(10), range(10, 300)]))
 def test_transactions_over_groups_are_done_whole_and_once(seeds: Sequence[int]) -> None:
-    """X1 to X5 and X8, whoever dies and wherever shards go."""
+    """Invariants X1 to X5 and X8 hold under any crashes and shard migrations."""
     seen = seen_in(run(seed) for seed in seeds)
 
     assert [what for what in SEEN if not seen.get(what)] == [], seen
 
 
 def test_commit_rejected_by_a_lock_never_applies_on_retry() -> None:
-    """Its client has let all else go by then, and a copy of it may come at any time."""
+    """By then the client has released its other parts, and a duplicate of the commit may arrive at
+    any time."""
     bank = Bank()
     commit = bank.commit(1)
     assert bank.a.apply(bank.prepare(1)).code is Code.OK
@@ -680,8 +688,8 @@ def test_commit_rejected_by_a_lock_never_applies_on_retry() -> None:
 
 
 def test_replanning_settles_previous_transaction_id_first() -> None:
-    """W3: a shard of a one-group plan has left. It may come back, and then the old commit may be
-    done after all: so nothing else goes out before that can never be."""
+    """W3: a shard of a single-group plan has migrated away. If it returned, the old commit could
+    still be applied, so nothing else may be sent until that is ruled out."""
     writes = [BatchWrite(Op.PUT, key, b"x") for key in (b"0a", b"3a")]
     coordinator = Coordinator(
         split_by_shard((), writes, shard_of), writes, clock=lambda: 0.0, deadline=9.0, rng=Random(1)

@@ -45,7 +45,7 @@ def test_repeatedly_bypassed_caller_goes_next() -> None:
             turns.release(await turns.acquire([b"b"]))
         late = asyncio.ensure_future(turns.acquire([b"b"]))
         await asyncio.sleep(0)
-        assert not late.done(), "though its key is free"
+        assert not late.done(), "it must wait although its key is free"
 
         turns.release(held)
 
@@ -77,7 +77,7 @@ def test_cancellation_racing_with_grant_leaks_no_keys() -> None:
 
 
 def test_cancelled_waiter_releases_its_reserved_keys() -> None:
-    """They stayed kept until somebody else left."""
+    """The keys must be released immediately, not only when another caller finishes."""
 
     async def main() -> None:
         turns = KeyQueues()
@@ -107,8 +107,8 @@ class _Clerk:
 
 
 class _Row(_Clerk):
-    """A store with one key. It answers at full milliseconds, as its callers give up: so each comes
-    to end at the very moment at which another one does."""
+    """A store with one key. Its replies and its callers' timeouts both fall on whole milliseconds,
+    so that they often coincide."""
 
     def __init__(self, rng: Random) -> None:
         super().__init__(rng)
@@ -158,14 +158,14 @@ def test_reported_outcomes_match_writes_under_many_timeouts(seed: int) -> None:
 
         assert told["done"] == int(store.row.value or 0)
         assert told["done"] + told["not done"] == 400
-        assert told["not done"], "or nothing was tried"
+        assert told["not done"], "the test needs some timeouts"
         assert not store.turns.has_holders
 
     run(main(), seed=seed)
 
 
 class _Changing(_Clerk):
-    """A store in which somebody is always faster."""
+    """A store in which another client always writes first."""
 
     async def get_row(self, key: bytes, *, timeout: float) -> Row:
         return Row(b"1", Version(1))
@@ -186,17 +186,17 @@ def test_timeout_waiting_for_more_keys_keeps_other_callers_turn() -> None:
             for key in keys:
                 await t[key]
             t[b"a"] = b"2"
-            keys.append(b"b")  # the next run wants that one, too
+            keys.append(b"b")  # the next attempt needs this key too
 
         asking = asyncio.ensure_future(transact(store, function, 1.0))  # type: ignore[arg-type]
         await asyncio.sleep(0.5)
-        assert len(keys) == 3, "it gave its turn at the first key back"
+        assert len(keys) == 3, "it released its turn for the first key"
         other = await turns.acquire([b"a"])
 
         with pytest.raises(Unavailable):
             await asking
 
-        assert turns.is_contended([b"a"]), "the other one has its turn still"
+        assert turns.is_contended([b"a"]), "the other caller must still have its turn"
         turns.release(other)
         turns.release(held)
 

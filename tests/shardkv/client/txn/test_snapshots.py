@@ -28,7 +28,7 @@ def row(version: int) -> Row:
 
 
 class Group:
-    """Its nodes, which answer by the book; the last answer stays."""
+    """A group whose nodes return scripted replies. The last reply repeats."""
 
     def __init__(self, *replies: Reply | None) -> None:
         self.left = list(replies)
@@ -69,7 +69,7 @@ def answered(*results: Any) -> Reply:
 
 
 def test_snapshot_rows_come_from_a_single_reply() -> None:
-    """Whatever was in one that lacked some."""
+    """All rows of an incomplete reply are discarded."""
     for first in product((row(1), LOCKED), repeat=2):
         whole = LOCKED not in first
 
@@ -107,7 +107,7 @@ def test_snapshot_read_follows_leader_and_needs_a_single_group() -> None:
 
 
 def test_a_key_that_is_read_twice_at_once_has_one_value() -> None:
-    """The one that is checked in the end; whichever answer comes first."""
+    """Both reads return the version that the commit checks, whichever reply arrives first."""
     for pauses in ((1, 2), (2, 1)):
 
         async def main(pauses: tuple[int, int] = pauses) -> None:

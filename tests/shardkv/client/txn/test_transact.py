@@ -70,8 +70,11 @@ def test_many_threads_lose_no_update(kv: shardkv.Store) -> None:
 
 
 def waits_for_its_turn(kv: shardkv.Store, strikes: Callable[[str], BaseException | None]) -> bytes:
-    """A transaction that loses once, and so has to wait for its turn. `strikes` takes what the loop
-    has just been asked for, and may give an error that comes before its answer is heard."""
+    """Run a transaction that conflicts once, and therefore has to wait for its turn.
+
+    `strikes` receives the name of each call to the event loop, and may return an error to raise
+    before the caller sees that call's result.
+    """
     runs: list[bytes] = []
 
     def ask(work: Callable[..., Awaitable[T]], /, *arguments: Any, **named: Any) -> T:
@@ -92,7 +95,7 @@ def waits_for_its_turn(kv: shardkv.Store, strikes: Callable[[str], BaseException
 
 @pytest.mark.parametrize("when", ["wait_for_turn", "try_commit", "release_turn"])
 def test_interrupted_transact_releases_its_keys(kv: shardkv.Store, when: str) -> None:
-    """Ctrl-C between the loop's answer and the caller: its keys stayed taken for good."""
+    """Ctrl-C between the loop's result and the caller must not leave the keys reserved forever."""
     left = [when]
 
     def strikes(work: str) -> BaseException | None:
@@ -205,7 +208,7 @@ def test_snapshot_returns_keys_as_passed(kv: shardkv.Store) -> None:
 
 
 def test_snapshot_larger_than_one_reply_is_complete(kv: shardkv.Store) -> None:
-    """They do not fit into one reply."""
+    """The values are too large for one reply."""
     keys = [f"large {number}" for number in range(5)]
     for key in keys:
         kv.put(key, bytes(1_000_000))
@@ -232,8 +235,8 @@ def test_transact_and_snapshot_work_with_asyncio(tmp_path: Path) -> None:
 
 
 def test_transact_rejects_sync_async_function_mismatch(kv: shardkv.Store, tmp_path: Path) -> None:
-    """An async function did nothing, and its caller heard nothing; a plain one got a TypeError
-    about NoneType."""
+    """Otherwise an async function would silently do nothing, and a plain one would fail with an
+    obscure TypeError about NoneType."""
 
     async def with_await(t: Any) -> None:
         t["kind"] = "async"

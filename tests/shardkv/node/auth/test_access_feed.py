@@ -30,11 +30,11 @@ async def run_inline(work: Callable[[], None]) -> None:
 
 
 async def sign() -> None:
-    """The directory bears it."""
+    """Do nothing in place of writing the directory's format marker."""
 
 
 class Hearing:
-    """A node that hears the controller of a world, and its directory."""
+    """A node that follows a simulated controller, and its data directory."""
 
     def __init__(self, world: ControllerWorld, directory: Path, **options: Any) -> None:
         self.world, self.client = world, world.client()
@@ -77,15 +77,15 @@ def test_permission_changes_propagate_quickly_and_are_persisted(tmp_path: Path) 
         await node.close()
 
         assert (tmp_path / access_file.FILE).stat().st_mode & 0o777 == 0o600
-        again = Hearing(world, tmp_path)  # and the controller is silent
+        again = Hearing(world, tmp_path)  # not started, so it has only its file
         assert await again.authenticator.authenticate(SHOWN) == WEB
 
     run(main())
 
 
 def test_unknown_login_triggers_rate_limited_table_refresh(tmp_path: Path) -> None:
-    """It asks before it refuses; but not for each wrong secret, or guesses would load the
-    controller."""
+    """The node asks the controller before it rejects a login, but not for every wrong secret,
+    because guesses would then overload the controller."""
 
     async def main() -> None:
         world = ControllerWorld(2)
@@ -93,7 +93,7 @@ def test_unknown_login_triggers_rate_limited_table_refresh(tmp_path: Path) -> No
         node = Hearing(world, tmp_path).start()
         first = await world.client().set_access(WITHOUT, expected=0)
         await node.until_received(first.version)
-        await node.feed.close()  # no news any more
+        await node.feed.close()  # the node receives no more change events
 
         await world.client().set_access(WITH, expected=first.version)
         assert await node.authenticator.authenticate(SHOWN) == WEB
@@ -130,7 +130,7 @@ def test_node_without_user_table_rejects_all_logins(
         node = Hearing(world, tmp_path)
 
         assert node.authenticator.has_table is is_known
-        node.access.expect_user_table()  # there were users: the file was lost
+        node.access.expect_user_table()  # the cluster had users, so the file must have been lost
         with pytest.raises(Unavailable, match="not received the user table"):
             await node.authenticator.authenticate(None)
 
@@ -154,7 +154,7 @@ def test_access_file_detects_single_bit_flips(tmp_path: Path) -> None:
 
 
 def test_new_node_is_open_until_first_configuration(tmp_path: Path) -> None:
-    """Until there is a configuration: from then on it may hold keys."""
+    """Once a configuration exists, the node may hold keys."""
 
     async def main() -> None:
         (tmp_path / access_file.FILE).touch()
@@ -195,7 +195,8 @@ def test_cluster_bootstrapped_with_auth_is_never_open(tmp_path: Path) -> None:
 
 
 def test_failed_logins_do_not_make_user_table_stale(tmp_path: Path) -> None:
-    """While the controller is asked because of one, its last sign of life still counts."""
+    """While a failed login triggers a refresh, the last contact with the controller still
+    counts."""
 
     async def main() -> None:
         world = ControllerWorld(8)
@@ -241,7 +242,7 @@ def test_long_partitioned_node_rejects_all_logins(tmp_path: Path) -> None:
 
 
 def test_user_table_version_never_goes_backward(tmp_path: Path) -> None:
-    """The version never falls: who was removed would be a user again."""
+    """An older table would restore a removed user."""
 
     async def main() -> None:
         world = ControllerWorld(6)

@@ -39,7 +39,7 @@ WEB = AuditEvent("web", "10.0.0.7", "http", "PUT /kv/{key}")
 
 
 class Lines(list[dict[str, Any]]):
-    """An audit, and what it has written."""
+    """An audit log and the lines that it has written."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -22,7 +22,7 @@ async def silent() -> None:
 
 
 def test_a_new_user_is_known_at_once() -> None:
-    """The node asks once before it refuses a name that only the controller knows yet."""
+    """Before it rejects an unknown name, the node asks the controller once."""
 
     async def ask() -> None:
         authenticator.replace(UserIndex(2, TABLE))
@@ -86,4 +86,4 @@ def test_anonymous_caller_list_is_bounded_and_expires() -> None:
         nameless.record(monitor._replace(address=f"host-{number}"), 500)
         nameless.record(monitor, 500)
     assert len(nameless.recent(510)) == CALLERS_MAX
-    assert nameless.recent(510)[-1].seconds == 10, "it begins anew after a pause"
+    assert nameless.recent(510)[-1].seconds == 10, "the duration restarts after a pause"

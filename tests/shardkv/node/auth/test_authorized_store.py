@@ -15,10 +15,10 @@ from shardkv.transactions import AtLeast
 from shardkv.types import Put
 
 NOT_OFFERED = {
-    # The doors have others for the same.
+    # The endpoints use other methods for these.
     *("get", "get_many", "put_many", "add", "remaining", "transact"),
-    # For programs that stay connected, and for parts of the clerk itself.
-    *("at_one_node", "set_hint_node"),  # of writes that one node keeps
+    # For long-lived clients, and for the client's own components.
+    *("at_one_node", "set_hint_node"),  # for hinted handoff
     *(
         "view",
         "cache",
@@ -45,16 +45,17 @@ NOT_OFFERED = {
         "start_get",
         "start_get_ttl",
         "start_put",
-    ),  # for the Redis gateway, whose clerks are its users'
+    ),  # for the Redis gateway, which has a client per user
     "read_locked",  # also for the Redis gateway
     *("engine", "engine_for", "remember", "watches_reads"),  # for `CallingThread`
     *("compact", "compacts_with"),  # for an embedded store
     # These use the caller's file system.
     *("import_file", "export_file", "list_for_export"),
-    # The node's own.
+    # Only the node itself calls these.
     *("aclose", "close", "closes_with", "check_cluster"),
 }
-"""Of a clerk. Whoever adds a method decides: a line in `AuthorizedClerk`, or a name here."""
+"""The client methods that restricted users do not get. Every new method must be added either to
+`AuthorizedClerk` or here."""
 
 
 def methods(kind: type) -> set[str]:
@@ -81,7 +82,7 @@ def test_revoked_permission_ends_open_watch() -> None:
 
 
 def test_transaction_with_one_forbidden_key_is_not_sent() -> None:
-    """Neither half of it is done, nor does its check tell what another's key holds."""
+    """No part of it is applied, and its checks cannot reveal the value of a forbidden key."""
     store = AuthorizedClerk(cast(Any, None), KeyPermissions("web", (b"web/",), (b"web/",)))
     for checks, writes in (
         ([AtLeast("billing", 5)], []),

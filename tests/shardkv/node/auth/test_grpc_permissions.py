@@ -77,7 +77,7 @@ class Port:
         return method(asked, metadata=tuple(bearer(one).items()))
 
     async def ask(self, name: str, request: Any, one: Any) -> Any:
-        """The answer, or the first part of it; or the status of a refusal."""
+        """Return the response, the first message of a stream, or the status code of an error."""
         call = self.call(name, request, one)
         try:
             return await (call.read() if hasattr(call, "read") else call)
@@ -98,7 +98,7 @@ async def port(directory: Path, table: Any = TABLE) -> AsyncIterator[Port]:
 
 @pytest.mark.slow
 def test_every_grpc_call_enforces_its_permission(tmp_path: Path) -> None:
-    """What has no rule here fails: somebody has to say who may make it."""
+    """A call without a rule fails this test, so every new call must declare who may make it."""
 
     async def main() -> None:
         async with port(tmp_path) as asked:
@@ -171,7 +171,7 @@ def test_idle_stream_ends_when_its_user_is_removed(tmp_path: Path) -> None:
             watch = asked.call("Watch", READS["Watch"], WRITER)
             assert (await watch.read()).ready
             asked.authenticator.replace(UserIndex(2, TABLE.without_user("writer")))
-            async with asyncio.timeout(30):  # else it stays for ever
+            async with asyncio.timeout(30):  # a stream that is not terminated would wait forever
                 assert await watch.code() is grpc.StatusCode.UNAUTHENTICATED
 
     asyncio.run(main())

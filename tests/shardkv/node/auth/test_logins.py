@@ -30,7 +30,7 @@ WRONG = "wrong horse battery"
 
 
 class Endpoint:
-    """A door in virtual time, where a password takes a fifth of a second."""
+    """An endpoint in virtual time, on which hashing a password takes 0.2 seconds."""
 
     def __init__(self, users: UserIndex = USERS) -> None:
         self.computed = 0
@@ -48,7 +48,7 @@ class Endpoint:
         return work()
 
     async def ask(self, password: str = PASSWORD, address: str = HERE, name: str = "ops") -> str:
-        """Who it is; or why not."""
+        """Log in, and return the user's name or the name of the error."""
         try:
             return (await self.logins.verify_login(name, password, address)).name
         except (WrongLogin, Overloaded) as error:
@@ -61,7 +61,7 @@ def story(play: Callable[[], Awaitable[None]]) -> None:
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Passwords by a function that costs nothing: their number counts here."""
+    """Replace the password hash with a cheap function, since only the number of calls matters."""
 
     def computed(name: str, password: str, salt: bytes) -> Credential:
         assert salt == SALT
@@ -102,7 +102,7 @@ def test_password_guesses_are_throttled_per_source() -> None:
             assert await endpoint.ask(f"{WRONG} {number}") == "WrongLogin"
         computed = endpoint.computed
 
-        # Even the right one is refused, though it is remembered: else a guess would be free.
+        # Even the correct, cached password is rejected. Otherwise guesses would be free.
         assert [await endpoint.ask(some) for some in (WRONG, PASSWORD)] == ["TooManyLogins"] * 2
         assert endpoint.computed == computed
         assert await endpoint.ask(address=THERE) == "ops"

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.retryable
 def test_certificate_reload_ignores_half_rotated_key_pair(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A pair that is half exchanged is not used: it will be whole a moment later."""
+    """A half-replaced pair is not loaded, because the other half will follow shortly."""
     now = 0.0
     authority = Authority(tmp_path / "ca")
     first, second = (authority.sign(name, ("localhost",)) for name in ("first", "second"))
@@ -42,7 +42,8 @@ def test_certificate_reload_ignores_half_rotated_key_pair(
 def test_certificate_reload_works_after_chdir(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It went on with what it had read first, until that had expired."""
+    """With a relative path, the node would otherwise keep its first certificate until it
+    expired."""
     now = 0.0
     first, second = (Authority(tmp_path / name) for name in ("first", "second"))
     copy(TlsFiles(first.certificate), TlsFiles(tmp_path / "ca.crt"), ca=True)
@@ -111,7 +112,7 @@ def test_only_http_port_logs_plain_http_handshake_hint(
 def test_tls_session_is_not_resumed_after_ca_rotation(
     version: ssl.TLSVersion, tmp_path: Path
 ) -> None:
-    """A session that is resumed asks for no certificate: it must end with the CA that it is of."""
+    """A resumed session presents no certificate, so it must not outlive the CA that verified it."""
     now = 0.0
     old, new = Authority(tmp_path / "old"), Authority(tmp_path / "new")
     client = old.sign("client", ("client",))
@@ -134,7 +135,7 @@ def test_tls_session_is_not_resumed_after_ca_rotation(
 def met(
     port: ssl.SSLContext, dials: ssl.SSLContext, had: ssl.SSLSession | None = None
 ) -> ssl.SSLSession | None:
-    """A handshake in memory, and the session that the client may resume from then on."""
+    """Run a handshake in memory, and return the session that the client can resume."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = dials.wrap_bio(back, there, session=had)
     server = port.wrap_bio(there, back, server_side=True)
@@ -150,7 +151,7 @@ def met(
 def test_key_is_reloaded_after_its_permissions_are_fixed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The log says `chmod 600`; whoever does that has changed nothing else of the file."""
+    """The log advises `chmod 600`, which changes nothing about the file except its mode."""
     ca = Authority(tmp_path)
     files = ca.sign("n1", ("n1",))
     now = 0.0
@@ -170,7 +171,8 @@ def test_key_is_reloaded_after_its_permissions_are_fixed(
 
 @pytest.mark.parametrize(("days", "expected"), [(-1, "has expired"), (1, "expires in 1 days")])
 def test_node_warns_of_certificate_expiry(days: int, expected: str, tmp_path: Path) -> None:
-    """Connections that stand outlive it: all is well until nodes dial each other again."""
+    """Established connections outlive the certificate, so the failure shows only when nodes
+    reconnect."""
     files = Authority(tmp_path).sign("n1", ("n1",), days=days)
     node = NodeTls(files, ask_clients=False, known=None, clock=time.monotonic)
 
@@ -180,7 +182,8 @@ def test_node_warns_of_certificate_expiry(days: int, expected: str, tmp_path: Pa
 
 
 def test_expiry_warning_survives_missing_or_mismatched_files(tmp_path: Path) -> None:
-    """Its probes would fail else: one CA is there already, and the certificate is of the other."""
+    """An exception here would fail the node's probes. During a rotation, the new CA may be in place
+    while the certificate is still from the old one."""
     mine = Authority(tmp_path / "a").sign("n1", ("n1",), days=3)
     other = Authority(tmp_path / "b", "other")
     moving = mine._replace(ca=other.certificate)
@@ -199,7 +202,8 @@ def test_expiry_warning_survives_missing_or_mismatched_files(tmp_path: Path) -> 
 def test_reload_keeps_valid_certificate_over_out_of_date_one(
     fault: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A renewal that copied last year's files: who dials this node next would be sent away."""
+    """A renewal may copy last year's files, with which every new connection to the node would
+    fail."""
     now = 0.0
     ca = Authority(tmp_path / "ca")
     used = TlsFiles(ca.certificate, tmp_path / "tls.crt", tmp_path / "tls.key")
@@ -225,7 +229,7 @@ def test_reload_keeps_valid_certificate_over_out_of_date_one(
 
 
 def test_new_ca_takes_effect_immediately(tmp_path: Path) -> None:
-    """Whoever takes the old one away wants its certificates refused, this node's own too."""
+    """An operator who removes the old CA wants its certificates rejected, even this node's own."""
     now = 0.0
     old, new = Authority(tmp_path / "old"), Authority(tmp_path / "new")
     used = TlsFiles(tmp_path / "ca.crt", tmp_path / "tls.crt", tmp_path / "tls.key")
@@ -242,7 +246,7 @@ def test_new_ca_takes_effect_immediately(tmp_path: Path) -> None:
 def test_node_warns_of_addresses_missing_from_certificate(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The node itself is well, and nobody can connect to it."""
+    """The node looks healthy, although nobody can connect to it."""
     addresses = (("client", "kv-1:7400"), ("peer", "10.0.0.1:7401"), ("http", "off"))
     files = Authority(tmp_path).sign("n1", ("kv-1", "IP:10.0.0.2"))
 

@@ -68,8 +68,8 @@ def known(
     answers: bool = True,
     clock: Callable[[], float] | None = None,
 ) -> KnownNodes:
-    """As n1 knows them, which is at 10.0.0.1, and in a group with `members`. It runs for long,
-    unless a clock is given."""
+    """Return the known nodes of n1, which is at 10.0.0.1 and in a group with `members`. Unless a
+    clock is given, n1 has been running for a long time."""
     times = count(step=100)
     found = KnownNodes(
         "n1",
@@ -83,7 +83,7 @@ def known(
 
 
 def test_client_certificate_cannot_impersonate_a_node(tmp_path: Path) -> None:
-    """Its certificate is of the same CA, and names it."""
+    """The client's certificate is from the same CA, but names only the client."""
     nodes = known(tmp_path, [("n2", "10.0.0.2:7401")])
 
     assert "unknown node app:" in str(rejection_reason("app", ["app"], nodes))
@@ -106,7 +106,7 @@ def test_registered_member_and_seed_nodes_are_admitted(tmp_path: Path) -> None:
 
 
 def test_registered_peers_are_remembered_across_restart(tmp_path: Path) -> None:
-    """Its group may need this node's vote before the controller answers again."""
+    """The peer's group may need this node's vote before the controller is available again."""
     known(tmp_path).update_registered([("n3", ("kv-3:7400",))])
 
     assert rejection_reason("n3", ["kv-3"], known(tmp_path, answers=False)) is None
@@ -115,7 +115,8 @@ def test_registered_peers_are_remembered_across_restart(tmp_path: Path) -> None:
 def test_node_certificate_admits_new_peer_if_controller_is_down(
     tmp_path: Path,
 ) -> None:
-    """One certificate for all pods: a member that came while this node was away can be elected."""
+    """If all pods share one certificate, a member that joined while this node was down can be
+    elected."""
     nodes = known(tmp_path, answers=False)
 
     assert rejection_reason("n4", ["10.0.0.1"], nodes) is None
@@ -124,14 +125,15 @@ def test_node_certificate_admits_new_peer_if_controller_is_down(
 
 
 def test_starting_node_asks_unknown_peers_to_retry(tmp_path: Path) -> None:
-    """Its own groups are not loaded yet, or the cluster is being founded: that is no warning."""
+    """The node's groups are not loaded yet, or the cluster is bootstrapping. Neither needs a
+    warning."""
     now = 0.0
     nodes = known(tmp_path, answers=False, clock=lambda: now)
 
     assert rejection_reason("n4", ["n4"], nodes) == MEMBERS_UNKNOWN
     now = STARTUP_GRACE_SECONDS
     assert "add its address to this node's seeds" in str(rejection_reason("n4", ["n4"], nodes))
-    nodes.update_registered([])  # the controller is born at last, and nodes begin to register
+    nodes.update_registered([])  # the controller is bootstrapped, and nodes begin to register
     assert rejection_reason("n4", ["n4"], nodes) == MEMBERS_UNKNOWN
     now += REGISTERING_SECONDS
     assert "add its address to this node's seeds" in str(rejection_reason("n4", ["n4"], nodes))
@@ -154,7 +156,7 @@ def test_node_only_rpcs_on_client_port_reject_clients(tmp_path: Path) -> None:
         (KV, b""),
         (ctrl.WATCH, b""),
         (ctrl.CHANGE, change(ForgetNode(NodeId("n2")))),
-        (ctrl.CHANGE, b"nonsense"),  # the controller says so
+        (ctrl.CHANGE, b"nonsense"),  # the controller rejects this itself
     ):
         assert client(method, body) is None
 
@@ -172,7 +174,7 @@ def test_node_registers_only_itself_at_certified_addresses(tmp_path: Path) -> No
 
 
 def test_name_of_responding_node_cannot_be_taken_over(tmp_path: Path) -> None:
-    """A client whose certificate names its own host could else have the others speak to it."""
+    """Otherwise a client with a certificate for its own host could divert that node's traffic."""
     living: list[str] = ["n2"]
     nodes = known(tmp_path)
     nodes.update_registered([("n2", ("10.0.0.2:7400",))])
@@ -184,4 +186,4 @@ def test_name_of_responding_node_cannot_be_taken_over(tmp_path: Path) -> None:
     other = NodeGuard("n2", ["10.0.0.9"], nodes)
     assert "responding at its registered address (10.0.0.2" in str(other(ctrl.CHANGE, moves))
     living.clear()
-    assert other(ctrl.CHANGE, moves) is None, "it has moved"
+    assert other(ctrl.CHANGE, moves) is None, "an unresponsive node may have moved"

@@ -82,7 +82,8 @@ def test_each_method_that_a_node_serves_has_a_rule(tmp_path: Path) -> None:
 
 
 def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
-    """Of each method with keys: questions that read this key of shard 0, and those that write."""
+    """Return, for each method with keys, a request that reads this key of shard 0 and one that
+    writes it."""
     commit = encode(Commit(0, 9, 1, 1, (Part(0, (), (BatchWrite(Op.PUT, key, b"1"),)),)))
     page = lists.ListFrame(
         gid, 0, False, 0, key, True, 9, 999, (lists.ShardCursor(0, None, NO_MARK),)
@@ -132,7 +133,7 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
 
 
 def test_every_rpc_enforces_its_permission() -> None:
-    """One that has no rule is an operator's."""
+    """A method without a rule requires the operator permission."""
 
     async def story(world: AuthorizedCluster) -> None:
         key, (gid, to) = key_in(0, b"web/"), world.leader_of(0)
@@ -148,7 +149,7 @@ def test_every_rpc_enforces_its_permission() -> None:
                 port.serve(f"stands for {method}", nothing)
             may = set()
             for one in TABLE.users:
-                try:  # in protocol version 1 each refusal is that of the whole call
+                try:  # in protocol version 1, a denial always fails the whole call
                     await world.connections(one, 1).call(to, method, body, timeout=5)
                     may.add(one)
                 except Refused as refused:
@@ -182,7 +183,8 @@ PREFIXES = ("web/", "web/a", "{web/a}", "shared/", "app", "web", "", "{", "other
 
 
 class Step(NamedTuple):
-    """`keys` are read, or listed; or they are checked to have `value`, and `writes` are put."""
+    """An operation that reads or lists `keys`, or checks that they have `value` and puts
+    `writes`."""
 
     kind: str
     keys: tuple[str, ...] = ()
@@ -191,7 +193,7 @@ class Step(NamedTuple):
 
 
 class No(NamedTuple):
-    """A refusal."""
+    """A permission error."""
 
     texts: frozenset[str]
 
@@ -331,7 +333,7 @@ async def by_typed(authenticator: TypedAuthenticator, step: Step) -> object:
 
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_limited_user_matches_model_on_every_endpoint(seed: int, tmp_path: Path) -> None:
-    """Refusals are the same of keys that are there and of those that are not."""
+    """Permission errors must be the same for existing and missing keys."""
 
     async def story(world: World) -> None:
         rng, front = Random(seed), world.fronts[0]
@@ -356,7 +358,7 @@ def test_limited_user_matches_model_on_every_endpoint(seed: int, tmp_path: Path)
                 if isinstance(found, No) and isinstance(expected, No):
                     assert found.texts <= expected.texts, (name, step)
                 elif isinstance(expected, No) and step.kind == "txn" and found is False:
-                    # A check of a key that it may read was untrue before the rest was looked at.
+                    # A check of a readable key failed before the rest was authorized.
                     assert in_the_model(before, step._replace(writes=())) is False, (name, step)
                 else:
                     assert found == expected, (name, step)

@@ -36,7 +36,7 @@ PROTECTED = UserIndex(
 
 
 async def no_refresh() -> None:
-    """The controller knows no more than this node."""
+    """Act as a controller that has no newer user table."""
 
 
 def peer(credential: bytes = b"", *names: str, sender: str = "clerk") -> PeerInfo:
@@ -67,7 +67,7 @@ def test_unrestricted_callers_skip_per_call_checks() -> None:
 
 def test_missing_or_wrong_credentials_are_rejected() -> None:
     node = node_proof(SECRET, CLUSTER, "n2", "n1:7400")
-    stored = digest_of(WEB.secret)  # it opens nothing: planted bug 9
+    stored = digest_of(WEB.secret)  # a stored digest is not a credential (planted bug 9)
 
     asks = "UNAUTHENTICATED: this cluster asks who you are: `shar"
     wrong = "UNAUTHENTICATED: no user has this name and secret"
@@ -75,7 +75,7 @@ def test_missing_or_wrong_credentials_are_rejected() -> None:
         peer(): asks,
         peer(
             node, sender="n3"
-        ): "PERMISSION_DENIED: 'n3' failed to authenticate as a nod",  # another's proof
+        ): "PERMISSION_DENIED: 'n3' failed to authenticate as a nod",  # another node's proof
         peer(node_proof(b"guessed", CLUSTER, "n2", "n1:7400"), sender="n2"): (
             "PERMISSION_DENIED: 'n2' failed to authenticate as a nod"
         ),
@@ -106,7 +106,7 @@ def test_peer_port_admits_only_nodes_once_users_exist() -> None:
 
 @pytest.mark.parametrize("can_back_up", [False, True])
 def test_user_may_call_only_permitted_rpcs(can_back_up: bool) -> None:
-    """What has no rule is refused."""
+    """A method without a rule is denied."""
     table = PROTECTED.table.with_user(user(WEB, writes=(ALL,), can_back_up=can_back_up))
     limited = callers(UserIndex(2, table)).policy_for(peer(WEB.wire_form))
     assert limited is not None
@@ -135,7 +135,7 @@ def test_certificate_authenticates_node_or_user(tmp_path: Path) -> None:
     assert isinstance(authorizer.policy_for(peer(b"", "n2", sender="n2")), NodeGuard)
     limited = authorizer.policy_for(peer(b"", "nightly.example"))
     assert limited is not None and not isinstance(limited, NodeGuard)
-    # A secret decides alone.
+    # If a secret is presented, the certificate is ignored.
     assert "no user has" in refusal(
         lambda: authorizer.policy_for(peer(b"tx", "10.0.0.2", sender="n2"))
     )
