@@ -45,7 +45,6 @@ from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import ShardKVError
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import CredentialVerifier
-from shardkv.node.auth.node_tls import NodeTls, advertised_addresses, tls_files_of
 from shardkv.node.grpc_kv import TypedAuthenticator
 from shardkv.process import logs
 from shardkv.process.cluster_formation import (
@@ -58,7 +57,7 @@ from shardkv.process.cluster_formation import (
     next_for_bootstrap_node,
     next_for_new_node,
 )
-from shardkv.process.node import run_in_thread, transport_as_node
+from shardkv.process.node import load_tls, run_in_thread, transport_as_node
 from shardkv.process.run import loop_factory
 from shardkv.process.run import run as run_node
 from shardkv.process.startup import restore_sigterm
@@ -167,11 +166,7 @@ def with_default_addresses(
             f"{variable('client')} (or --client) is required: the HOST:PORT at which clients "
             "and other nodes reach this node"
         )
-    try:
-        values.address(client)
-    except ValueError as error:
-        raise ConfigError(f"client: {error}") from error
-    host, port = client.rpartition(":")[0], int(client.rpartition(":")[2])
+    host, port = values.split_address(client, "client:")
     for key, offset in PORT_OFFSETS.items():
         if key not in given and variable(key) not in environment:
             given[key] = f"{host}:{port + offset}"
@@ -205,14 +200,7 @@ class _UninitializedNode:
         self._reported_at = float("-inf")
         self._seed_errors: dict[str, str] = {}
         self._cluster_infos: dict[str, discovery.ClusterInfo] = {}  # as reported by each seed
-        files = tls_files_of(self._config)
-        self._node_tls = files and NodeTls(
-            files,
-            ask_clients=self._config.tls_client_auth,
-            known=None,
-            clock=time.monotonic,
-            addresses=advertised_addresses(self._config),
-        )
+        self._node_tls = load_tls(self._config, known=None)
 
     @property
     def _tls(self) -> Tls | None:
@@ -262,7 +250,7 @@ class _UninitializedNode:
         finally:
             await close_http()
             await transport.close()
-        await asyncio.get_running_loop().run_in_executor(None, create_directory)
+        await run_in_thread(create_directory)
 
     def _status(self) -> NodeStatus:
         settings = self._config
@@ -360,8 +348,8 @@ class _UninitializedNode:
         return given or node_directory.secret_from_sibling_node(self._directory, cluster)
 
     def _client_transport(self, cluster: bytes) -> GrpcTransport:
-        shown = node_secret.proof(self._secret(cluster), cluster, self._config.node)
-        return GrpcTransport(cluster, self._config.node, tls=self._tls, credential=shown)
+        credential = node_secret.proof(self._secret(cluster), cluster, self._config.node)
+        return GrpcTransport(cluster, self._config.node, tls=self._tls, credential=credential)
 
     async def _check_join_auth(self, cluster: bytes, address: str) -> None:
         """Raise `ConfigError` if the cluster has users and would not authenticate this node."""
@@ -438,14 +426,9 @@ class _UninitializedNode:
                 transport, address, admin.STATUS, NodeStatus, seconds=SEED_TIMEOUT_SECONDS
             )
         except (RpcError, admin.BadAdmin) as error:
-            needs_secret = self._config.admin_password_file is not None and not self._secret(
-                cluster
-            )
-            hint = (
-                "; with admin_password_file, every node needs node_secret_file"
-                if needs_secret
-                else ""
-            )
+            hint = ""
+            if self._config.admin_password_file is not None and not self._secret(cluster):
+                hint = "; with admin_password_file, every node needs node_secret_file"
             self._report_wait(f"cannot get the cluster status from {address}: {error}{hint}")
             return None
         finally:

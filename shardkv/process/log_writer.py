@@ -123,7 +123,9 @@ class DescriptorSink:
             try:
                 rest = rest[os.write(self._descriptor, rest) :]
             except BlockingIOError:
-                _wait_writable(self._descriptor, POLL_SECONDS)
+                poll = select.poll()
+                poll.register(self._descriptor, select.POLLOUT)
+                poll.poll(POLL_SECONDS * 1000)
 
     def close(self) -> None:
         """Leave the descriptor open, because it is shared."""
@@ -213,10 +215,3 @@ class LazySink:
     def close(self) -> None:
         if self._sink is not None:
             self._sink.close()
-
-
-def _wait_writable(descriptor: int, seconds: float) -> bool:
-    """Wait up to `seconds` for the descriptor to become writable."""
-    poll = select.poll()
-    poll.register(descriptor, select.POLLOUT)
-    return bool(poll.poll(seconds * 1000))

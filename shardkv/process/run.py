@@ -113,36 +113,35 @@ def _run_logged(
 
 
 def _open_log(directory: Path, settings: Settings) -> None:
-    chosen = settings.config
+    config = settings.config
     try:
-        if chosen.log_to == "stderr":
-            logs.to_stream(level=chosen.log_level, form=chosen.log_format)
+        if config.log_to == "stderr":
+            logs.to_stream(level=config.log_level, form=config.log_format)
         else:
             logs.to_file(
                 directory / node_directory.LOG_FILE,
-                level=chosen.log_level,
-                form=chosen.log_format,
-                bytes_max=chosen.log_bytes_max,
-                files=chosen.log_files,
+                level=config.log_level,
+                form=config.log_format,
+                bytes_max=config.log_bytes_max,
+                files=config.log_files,
             )
     except OSError as error:
         raise ConfigError(f"{directory / node_directory.LOG_FILE}: {error.strerror}") from error
-    given = {key: origin for key, origin in settings.origins.items() if origin != "default"}
-    overrides = ", ".join(f"{key} from {origin}" for key, origin in given.items())
+    given = [f"{key} from {by}" for key, by in settings.origins.items() if by != "default"]
     log.info(
         "starting with settings: %s; defaults for the rest",
-        overrides,
+        ", ".join(given),
         extra={"version": __version__},
     )
     for warning in settings.warnings:
         log.warning("%s", warning)
 
 
-def _print_log_path(directory: Path, chosen: NodeConfig) -> None:
+def _print_log_path(directory: Path, config: NodeConfig) -> None:
     """Print the log file's path if standard error is a terminal, which gets no further output."""
-    if chosen.log_to != "stderr" and os.isatty(logs.STANDARD_ERROR):
+    if config.log_to != "stderr" and os.isatty(logs.STANDARD_ERROR):
         log_file = directory / node_directory.LOG_FILE
-        sys.stderr.write(f"starting {chosen.node} at {chosen.client}; logging to {log_file}\n")
+        sys.stderr.write(f"starting {config.node} at {config.client}; logging to {log_file}\n")
 
 
 async def _run_node(

@@ -94,9 +94,9 @@ class NodeProcess(ABC):
         shared: A settings file shared by all nodes.
     """
 
-    def __init__(self, name: str, place: NodeEntry, shared: Path | None) -> None:
-        self.name, self.place = name, place
-        self.command = ["shardkv", "node", "--data", place.data]
+    def __init__(self, name: str, entry: NodeEntry, shared: Path | None) -> None:
+        self.name, self.entry = name, entry
+        self.command = ["shardkv", "node", "--data", entry.data]
         if shared is not None:
             self.command += ["--config", str(shared)]
         self.exit_reported = False
@@ -125,9 +125,9 @@ def _shared_config(shared: Path | None) -> NodeConfig:
 class ExternalProcess(NodeProcess):
     """A node process that was running before `up` started, and that `up` does not stop."""
 
-    def __init__(self, name: str, place: NodeEntry, shared: Path | None, pid: int) -> None:
+    def __init__(self, name: str, entry: NodeEntry, shared: Path | None, pid: int) -> None:
         """Attach to the process, or raise `ProcessLookupError` if it has already exited."""
-        super().__init__(name, place, shared)
+        super().__init__(name, entry, shared)
         self._pid = pid
         self._handle = portable.process_descriptor(pid)
         self._has_ended = False
@@ -142,7 +142,7 @@ class ExternalProcess(NodeProcess):
         # The node locks its directory while it runs. Unlike a probe by signal, the lock is not
         # fooled by a zombie or a reused process ID.
         try:
-            return node_directory.running_pid(Path(self.place.data)) == self._pid
+            return node_directory.running_pid(Path(self.entry.data)) == self._pid
         except DataInUse:  # another process is starting there
             return False
 
@@ -190,21 +190,16 @@ class ChildProcess(NodeProcess):
     def __init__(
         self,
         name: str,
-        place: NodeEntry,
+        entry: NodeEntry,
         shared: Path | None,
         lifeline: int,
         locks: Sequence[int] = (),
     ) -> None:
-        super().__init__(name, place, shared)
+        super().__init__(name, entry, shared)
         self.process = _spawn(self.command, lifeline, locks, subprocess.DEVNULL)
 
-    @property
-    def status(self) -> int | None:
-        """The exit status, the negated signal number if killed, or None while running."""
-        return self.process.poll()
-
     def exit_reason(self) -> str:
-        status = self.status
+        status = self.process.poll()
         if status is None:
             return ""
         return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
@@ -262,7 +257,7 @@ class Launcher:
             if self._redis and status == 0 and not self._stopping.is_set():
                 status = await self._start_gateway()
             if status == 0 and not self._stopping.is_set():
-                first = next(iter(self._processes.values())).place
+                first = next(iter(self._processes.values())).entry
                 scheme = "http" if tls.of_environment(sources.environment()) is None else "https"
                 # Wire format: `shardkv demo`, the Makefile and the benchmarks parse these lines.
                 self._report(f"page {scheme}://{first.http}/")
@@ -285,11 +280,11 @@ class Launcher:
 
     def _start_members(self) -> None:
         """Start the nodes that are not running, except those that appear to be forgotten."""
-        for name, place in self._file.nodes.items():
-            if found := self._find_running(name, place):
+        for name, entry in self._file.nodes.items():
+            if found := self._find_running(name, entry):
                 self._processes[name] = found
             elif name not in self._known.forgotten:
-                self._processes[name] = self._spawn_node(name, place)
+                self._processes[name] = self._spawn_node(name, entry)
         if not self._processes:
             raise ConfigError(
                 f"all the nodes in {self._data / cluster_file.NAME} have been forgotten; start "
@@ -305,16 +300,16 @@ class Launcher:
             return 0
         return max(self._gateway.process.wait(), 1)
 
-    def _spawn_node(self, name: str, place: NodeEntry) -> ChildProcess:
-        return ChildProcess(name, place, self._shared, self._lifeline_read, [self._child_lock])
+    def _spawn_node(self, name: str, entry: NodeEntry) -> ChildProcess:
+        return ChildProcess(name, entry, self._shared, self._lifeline_read, [self._child_lock])
 
-    def _find_running(self, name: str, place: NodeEntry) -> ExternalProcess | None:
+    def _find_running(self, name: str, entry: NodeEntry) -> ExternalProcess | None:
         """Return the process already running in the node's directory, or None."""
-        pid = node_directory.running_pid(Path(place.data))
+        pid = node_directory.running_pid(Path(entry.data))
         if pid is None:
             return None
         try:
-            found = ExternalProcess(name, place, self._shared, pid)
+            found = ExternalProcess(name, entry, self._shared, pid)
         except ProcessLookupError:
             return None
         self._warn(
@@ -336,10 +331,10 @@ class Launcher:
     async def _wait_until_ready(self) -> int:
         """Bring every node to a serving state, and return 0 or a failure status."""
         files = tls.of_environment(sources.environment())
-        secured = files.dialling() if files is not None else None
+        client_tls = files.dialling() if files is not None else None
         cluster = bytes.fromhex(self._file.cluster)
-        shown = node_secret.proof(self._secret(), cluster, "up")
-        transport = GrpcTransport(cluster, "up", tls=secured, credential=shown)
+        credential = node_secret.proof(self._secret(), cluster, "up")
+        transport = GrpcTransport(cluster, "up", tls=client_tls, credential=credential)
         work = asyncio.create_task(self._bring_up_cluster(transport))
         stopped = asyncio.create_task(self._stopping.wait())
         died = asyncio.create_task(self._wait_for_child_exit())
@@ -348,9 +343,7 @@ class Launcher:
             if work.done():
                 work.result()
                 return 0
-            if died.done():
-                return self._report_exit(died.result())
-            return 0
+            return self._report_exit(died.result()) if died.done() else 0
         except (ShardKVError, ShardCtrlerError, RpcError) as error:
             self._warn(f"not ready: {error}")
             return 3
@@ -360,8 +353,8 @@ class Launcher:
 
     def _secret(self) -> bytes:
         """Return the node secret, which this process uses to authenticate during the bootstrap."""
-        place = next(iter(self._processes.values())).place
-        return node_secret.read(Path(place.data), _shared_config(self._shared).node_secret_file)
+        entry = next(iter(self._processes.values())).entry
+        return node_secret.read(Path(entry.data), _shared_config(self._shared).node_secret_file)
 
     async def _wait_for_any(self, *tasks: asyncio.Task[Any]) -> None:
         """Wait for any of the tasks to finish, periodically reporting what is pending."""
@@ -420,7 +413,7 @@ class Launcher:
 
     def _operator(self, transport: GrpcTransport) -> Operator:
         return Operator(
-            transport, {name: one.place.client for name, one in self._processes.items()}
+            transport, {name: one.entry.client for name, one in self._processes.items()}
         )
 
     def _unstarted_nodes_note(self) -> str:
@@ -442,11 +435,11 @@ class Launcher:
         self._wait_reason = "the controller" + self._unstarted_nodes_note()
         registered = (await client.newest(timeout=_remaining_timeout(deadline))).directory.nodes
         for name in held_back:
-            place = self._file.nodes[name]
+            entry = self._file.nodes[name]
             if name in map(str, registered):
-                if node_directory.exists(Path(place.data)):  # Otherwise the node reports that.
-                    check_owner(Path(place.data), name, self._file.cluster)
-                process = self._find_running(name, place) or self._spawn_node(name, place)
+                if node_directory.exists(Path(entry.data)):  # Otherwise the node reports that.
+                    check_owner(Path(entry.data), name, self._file.cluster)
+                process = self._find_running(name, entry) or self._spawn_node(name, entry)
                 self._processes[name] = process
             else:
                 self._warn(
@@ -480,11 +473,11 @@ class Launcher:
         A node rejects clients until then, and would keep rejecting them if the controller lost its
         quorum.
         """
-        for name, place in self._file.nodes.items():
+        for name, entry in self._file.nodes.items():
             self._wait_reason = f"{name} to receive the user table"
-            while access_file.read(Path(place.data)) is None:
+            while access_file.read(Path(entry.data)) is None:
                 if asyncio.get_running_loop().time() > deadline:
-                    raise Unavailable(f"{name} has not received the user table; see {place.log}")
+                    raise Unavailable(f"{name} has not received the user table; see {entry.log}")
                 await asyncio.sleep(0.05)
 
     async def _replicate_restored(
@@ -518,14 +511,14 @@ class Launcher:
                     break  # `_wait_for_child_exit` restarts the node after it exits.
                 node = waiting.pop(0)
                 # Wire format: `shardkv demo` and the benchmarks split this line into words.
-                self._report(f"{node.name} client {node.place.client} pid {status.pid}")
-            if waiting and asyncio.get_running_loop().time() > deadline:
-                raise Unavailable(
-                    f"{waiting[0].name} is not responding; see {waiting[0].place.log}"
-                )
-            if waiting:
-                self._wait_reason = f"{waiting[0].name} to respond"
-                await asyncio.sleep(0.05)
+                self._report(f"{node.name} client {node.entry.client} pid {status.pid}")
+            if not waiting:
+                return
+            node = waiting[0]
+            if asyncio.get_running_loop().time() > deadline:
+                raise Unavailable(f"{node.name} is not responding; see {node.entry.log}")
+            self._wait_reason = f"{node.name} to respond"
+            await asyncio.sleep(0.05)
 
     async def _wait_for_child_exit(self) -> ChildProcess:
         """Wait for a child process to exit and return it.
@@ -539,15 +532,14 @@ class Launcher:
                     continue
                 if isinstance(process, ChildProcess):
                     return process
-                self._processes[name] = self._spawn_node(name, process.place)
+                self._processes[name] = self._spawn_node(name, process.entry)
                 if isinstance(process, ExternalProcess):
                     process.close()
             await asyncio.sleep(0.05)
 
     def _report_exit(self, process: ChildProcess) -> int:
-        self._warn(f"{process.exit_report()}; its log: {process.place.log}")
-        status = process.status or 0
-        return status if status > 0 else 1
+        self._warn(f"{process.exit_report()}; its log: {process.entry.log}")
+        return max(process.process.returncode, 1)
 
     async def _monitor_processes(self) -> None:
         """Report each process that exits, with its restart command, but do not restart it."""
@@ -557,11 +549,7 @@ class Launcher:
                     process.exit_reported = True
                     self._warn(process.exit_report())
             gateway = self._gateway
-            if (
-                gateway is not None
-                and gateway.process.poll() is not None
-                and not gateway.exit_reported
-            ):
+            if gateway and gateway.process.poll() is not None and not gateway.exit_reported:
                 gateway.exit_reported = True
                 self._warn(
                     f"the Redis gateway exited; restart it with: {shlex.join(gateway.command)}"
@@ -627,10 +615,10 @@ def up(
         with location_check.as_data_unusable(plan.data):
             child_lock.wait_for_release(plan.data, STOP_SECONDS, warn)
             file = prepare_cluster(plan)
-        places = file.nodes.values()
+        entries = file.nodes.values()
         tls.check_names(
             tls.of_environment(sources.environment()),
-            [address for place in places for address in (place.client, place.peer)],
+            [address for entry in entries for address in (entry.client, entry.peer)],
         )
         return asyncio.run(Launcher(file, plan.config, report=report, warn=warn, redis=redis).run())
     finally:

@@ -125,7 +125,8 @@ def _by_key(named: Mapping[str, RawValue]) -> dict[str, RawValue]:
     for name, one in named.items():
         key = KEY_BY_NAME[name]
         first = given.setdefault(key, one)
-        if first is not one and not _same_value(TABLE[key], first, one):
+        row = TABLE[key]
+        if first is not one and not _is_same(row, _parse_value(row, first), _parse_value(row, one)):
             raise ConfigError(
                 f"{first.where} and {one.where} give different values for one setting: {key} is "
                 f"the older name of {names_of(key)[0]}. Remove one of them"
@@ -136,10 +137,6 @@ def _by_key(named: Mapping[str, RawValue]) -> dict[str, RawValue]:
 def matches_config(given: RawValue, key: str, config: NodeConfig) -> bool:
     """Return whether `given` is the value that a setting has in `config`. Raises ConfigError."""
     return _is_same(TABLE[key], _parse_value(TABLE[key], given), getattr(config, key))
-
-
-def _same_value(key: Key, first: RawValue, second: RawValue) -> bool:
-    return _is_same(key, _parse_value(key, first), _parse_value(key, second))
 
 
 def _is_same(key: Key, one: Any, other: Any) -> bool:
@@ -230,8 +227,6 @@ def _to_yaml(value: object) -> str:
         return "true" if value else "false"
     if isinstance(value, tuple):
         return json.dumps(value, ensure_ascii=False)
-    if isinstance(value, int):
-        return str(value)
     return f'"{value}"' if ":" in str(value) else str(value)
 
 

@@ -10,7 +10,6 @@ reason.
 import logging
 import ssl
 from collections.abc import Callable, Iterable, Mapping
-from pathlib import Path
 from typing import Final, NamedTuple
 
 from labrpc.grpc.tls import Tls, TlsMaterial
@@ -18,7 +17,6 @@ from shardkv.settings import tls_contexts, tls_reading
 from shardkv.settings.sources import variable
 from shardkv.settings.table import ConfigError, pem_or_off, quote_value
 from shardkv.settings.values import host_of
-from shardkv.util import pem
 from shardkv.util.pem import Source
 from shardkv.util.text import shown
 
@@ -83,7 +81,10 @@ class TlsFiles(NamedTuple):
 
     def _with_absolute_paths(self) -> "TlsFiles":
         """Make the paths absolute, because the process may change directory before a reload."""
-        ca, certificate, key = (None if one is None else _absolute(one) for one in self)
+        ca, certificate, key = (
+            source if (file := tls_reading.file_of(source)) is None else file.absolute()
+            for source in self
+        )
         assert ca is not None
         return TlsFiles(ca, certificate, key)
 
@@ -102,13 +103,6 @@ class TlsFiles(NamedTuple):
             ConfigError: See `read`.
         """
         return tls_contexts.not_after(self.read())
-
-
-def _absolute(source: Source) -> Source:
-    if pem.text_of(source) is not None:
-        return source
-    assert not isinstance(source, pem.Pem | bytes), "PEM text has no path"
-    return Path(source).absolute()
 
 
 def of_environment(environment: Mapping[str, str]) -> TlsFiles | None:
@@ -185,7 +179,7 @@ class CertificateReloader:
 
     def __init__(self, files: TlsFiles, clock: Callable[[], float]) -> None:
         self._files, self._clock = files, clock
-        self._fingerprint = _file_fingerprint(files)
+        self._fingerprint = tuple(map(_fingerprint_of, files))
         self._material = files.read()
         self._checked_at = self._validated_at = clock()
         self.rejection_reason = ""
@@ -199,10 +193,10 @@ class CertificateReloader:
         now = self._clock()
         if now - self._checked_at >= RELOAD_CHECK_SECONDS:
             self._checked_at = now
-            stamp = _file_fingerprint(self._files)
-            again = self.rejection_reason and now - self._validated_at >= REVALIDATE_SECONDS
-            if stamp != self._fingerprint or again:
-                self._fingerprint, self._validated_at = stamp, now
+            fingerprint = tuple(map(_fingerprint_of, self._files))
+            is_due = self.rejection_reason and now - self._validated_at >= REVALIDATE_SECONDS
+            if fingerprint != self._fingerprint or is_due:
+                self._fingerprint, self._validated_at = fingerprint, now
                 self._reload()
         return self._material
 
@@ -244,18 +238,12 @@ class CertificateReloader:
         )
 
 
-def _file_fingerprint(files: TlsFiles) -> tuple[tuple[int, int, int, int] | None, ...]:
+def _fingerprint_of(source: Source | None) -> tuple[int, ...] | None:
     """Return a fingerprint that changes with a file's contents, permissions or symlink target."""
-    found: list[tuple[int, int, int, int] | None] = []
-    for source in files:
-        status = None
-        if source is not None and pem.text_of(source) is None:
-            assert not isinstance(source, pem.Pem | bytes), "PEM text has no path"
-            try:
-                status = Path(source).stat()
-            except OSError:
-                status = None
-        found.append(
-            status and (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
-        )
-    return tuple(found)
+    if (file := tls_reading.file_of(source)) is None:
+        return None
+    try:
+        status = file.stat()
+    except OSError:
+        return None
+    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns

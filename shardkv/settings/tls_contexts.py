@@ -84,8 +84,8 @@ def not_after(material: TlsMaterial) -> float:
     own = _parse_own_certificate(material)
     if not own:
         return min(map(_expiry_of, authorities), default=inf)
-    between = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    between.load_verify_locations(cadata=material.certificate.decode())
+    intermediates = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    intermediates.load_verify_locations(cadata=material.certificate.decode())
     ends, issuer = [_expiry_of(own)], own["issuer"]
     seen: list[Any] = []
     while issuer not in seen:
@@ -93,7 +93,7 @@ def not_after(material: TlsMaterial) -> float:
         signed = [one for one in authorities if one["subject"] == issuer]
         if signed:  # A renewed CA may appear next to its older certificate.
             return min(*ends, max(map(_expiry_of, signed)))
-        for one in between.get_ca_certs():
+        for one in intermediates.get_ca_certs():
             if one["subject"] == issuer:
                 ends.append(_expiry_of(one))
                 issuer = one["issuer"]
@@ -138,11 +138,11 @@ def _parse_own_certificate(material: TlsMaterial) -> dict[str, Any] | None:
 
 def _verify_in_memory(verifier: ssl.SSLContext, material: TlsMaterial) -> dict[str, Any] | None:
     """Return the local certificate as verified by `verifier`, or raise `SSLError`."""
-    shows = server_context(material, ask=False)
+    presenter = server_context(material, ask=False)
     to_verifier, to_presenter = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = (
         verifier.wrap_bio(to_verifier, to_presenter),
-        shows.wrap_bio(to_presenter, to_verifier, server_side=True),
+        presenter.wrap_bio(to_presenter, to_verifier, server_side=True),
     )
     for _ in range(HANDSHAKE_TURNS):
         for end in ends:

@@ -15,11 +15,11 @@ from labrpc.grpc.tls import TlsMaterial
 from shardkv.settings import secret_files
 from shardkv.settings.table import ConfigError
 from shardkv.settings.tls_contexts import load_own_certificate
+from shardkv.settings.values import PATH_CHARACTERS_MAX
 from shardkv.util import pem, text_files
 from shardkv.util.pem import Source
 from shardkv.util.text import one_line
 
-PATH_CHARACTERS_MAX: Final = 4096
 FORBIDDEN_KEY_MODE: Final = S_IRWXO
 """Permission bits that a key file must not have.
 
@@ -45,15 +45,15 @@ def read(ca: Source, certificate: Source | None, key: Source | None) -> TlsMater
     _check_ca(ca, trusted)
     if certificate is None or key is None:
         return TlsMaterial(_join_pem(trusted))
-    shown, secret = _read_source("tls_cert", certificate), _read_source("tls_key", key)
-    if _has_key(shown) and not _has_certificate(shown) and _has_certificate(secret):
+    cert_data, key_data = _read_source("tls_cert", certificate), _read_source("tls_key", key)
+    if _has_key(cert_data) and not _has_certificate(cert_data) and _has_certificate(key_data):
         raise ConfigError(
             f"tls_cert and tls_key are swapped: {place(certificate)} contains the key and "
             f"{place(key)} contains the certificate"
         )
     _check_mode(key)
-    chain = _read_certificates("tls_cert", certificate, shown)
-    material = TlsMaterial(_join_pem(trusted), _join_pem(chain), _extract_key(key, secret))
+    chain = _read_certificates("tls_cert", certificate, cert_data)
+    material = TlsMaterial(_join_pem(trusted), _join_pem(chain), _extract_key(key, key_data))
     _check_pair(material, chain, certificate, key)
     return material
 
@@ -68,6 +68,11 @@ def place(source: Source) -> str:
 def _path(source: Source) -> str | PathLike[str]:
     assert not isinstance(source, pem.Pem | bytes), "PEM text has no path"
     return source
+
+
+def file_of(source: Source | None) -> Path | None:
+    """Return the file of a source, or None if the source is PEM text or absent."""
+    return None if source is None or pem.text_of(source) is not None else Path(_path(source))
 
 
 def _read_source(setting: str, source: Source) -> bytes:
@@ -180,10 +185,8 @@ def _load_error(material: TlsMaterial) -> ssl.SSLError | None:
 
 
 def _check_mode(key: Source) -> None:
-    if pem.text_of(key) is not None:
-        return
-    mode = S_IMODE(Path(_path(key)).stat().st_mode)
-    if mode & FORBIDDEN_KEY_MODE:
+    file = file_of(key)
+    if file is not None and (mode := S_IMODE(file.stat().st_mode)) & FORBIDDEN_KEY_MODE:
         raise ConfigError(
             f"tls_key: {place(key)}: has mode {mode:04o}, which gives other users access; run "
             f"`chmod 600 {place(key)}`"

@@ -102,6 +102,15 @@ def address(text: str) -> str:
     return text
 
 
+def split_address(text: str, label: str) -> tuple[str, int]:
+    """Return the host as written and the port, or raise `ConfigError` prefixed by `label`."""
+    try:
+        host, _, port = address(text).rpartition(":")
+    except ValueError as error:
+        raise ConfigError(f"{label} {error}") from error
+    return host, int(port)
+
+
 def host_of(address: str) -> str:
     """Return the host of `host:port`, without brackets."""
     return address.rpartition(":")[0].removeprefix("[").removesuffix("]")
@@ -200,10 +209,6 @@ def key_prefix(text: str) -> str:
     return text
 
 
-def _word(text: str) -> str:
-    return text
-
-
 INTEGER: Final = ValueType("integer", parse_integer)
 NAME: Final = ValueType("name", name)
 LOCATION_OR_OFF: Final = ValueType("location or off", location_or_off)
@@ -215,7 +220,7 @@ URL_OR_OFF: Final = ValueType("URL or off", url_or_off)
 HOST_OR_OFF: Final = ValueType("host or off", host_or_off)
 PATH_OR_OFF: Final = ValueType("path or off", path_or_off)
 BOOLEAN: Final = ValueType("true or false", parse_boolean)
-WORD: Final = ValueType("word", _word)
+WORD: Final = ValueType("word", str)
 
 
 def did_you_mean(word: str, words: list[str]) -> str:
