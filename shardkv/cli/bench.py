@@ -21,7 +21,14 @@ import click
 
 from shardkv.cli.failures import Exit, Failure, usage_error
 from shardkv.cli.options import single_option
-from shardkv.cli.request import BoundedInt, Request, Seconds, cluster_options, print_json
+from shardkv.cli.request import (
+    BoundedInt,
+    ParsedType,
+    Request,
+    Seconds,
+    cluster_options,
+    print_json,
+)
 from shardkv.errors import ShardKVError, Unavailable
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.settings import sources
@@ -220,19 +227,16 @@ LATE_SECONDS: Final = 60.0
 """How long the client processes may overrun the requested duration before they are killed."""
 
 
-class FractionType(click.ParamType[float]):
+class FractionType(ParsedType[float]):
     """A number from 0 to 1."""
 
     name = "fraction"
 
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> float:
-        text = str(value)
+    def parse(self, text: str) -> float:
         plain = text.replace(".", "", 1)
         share = float(text) if plain.isascii() and plain.isdigit() else -1.0
         if not 0 <= share <= 1:
-            self.fail(f"{text!r} must be a number from 0 to 1, such as 0.95", param, ctx)
+            raise ValueError(f"{text!r} must be a number from 0 to 1, such as 0.95")
         return share
 
 
@@ -331,24 +335,24 @@ def bench(
         if processes == 1:
             measured = _run(_run_in_process(request, load, fills=fills))
         else:
-            measured = _run(_several(request, load, processes, fills=fills))
-        found = BenchSummary.of(measured)
+            measured = _run(_run_in_children(request, load, processes, fills=fills))
+        summary = BenchSummary.of(measured)
         figures.append(
             {
                 "clients": load.clients,
-                **found.as_dict(),
+                **summary.as_dict(),
                 "began": measured.began,
                 "seconds": measured.seconds,
                 "cpu_seconds": measured.cpu_seconds,
             }
         )
         if not request.as_json:
-            click.echo(f"{load.clients:6d} in flight{found.format_row()}")
+            click.echo(f"{load.clients:6d} in flight{summary.format_row()}")
     if request.as_json:
         print_json({"gets": gets, "keys": keys, "bytes": size, "figures": figures})
 
 
-def _run(work: "Coroutine[Any, Any, Measurements]") -> "Measurements":
+def _run(work: Coroutine[Any, Any, Measurements]) -> Measurements:
     """Run a coroutine on the same event loop implementation that nodes use."""
     from shardkv.process.run import loop_factory
 
@@ -360,14 +364,13 @@ def _run(work: "Coroutine[Any, Any, Measurements]") -> "Measurements":
 
 
 async def _run_in_process(
-    request: Request, load: "Workload", *, fills: bool, waits: bool = False
-) -> "Measurements":
+    request: Request, load: Workload, *, fills: bool, waits: bool = False
+) -> Measurements:
     """Generate load from this process.
 
     Processes that share a workload must start together. With `waits`, print `ready` and start only
     after reading a line or EOF from standard input.
     """
-
     rng = Random(SystemRandom().getrandbits(64))
     async with request.store() as store:
         if fills:
@@ -383,9 +386,9 @@ async def _run_in_process(
         return await measure(store, load, rng)
 
 
-async def _several(
-    request: Request, load: "Workload", processes: int, *, fills: bool
-) -> "Measurements":
+async def _run_in_children(
+    request: Request, load: Workload, processes: int, *, fills: bool
+) -> Measurements:
     """Generate load from several child processes that run this command."""
     if fills:
         async with request.store() as store:
@@ -402,13 +405,13 @@ async def _several(
     ]  # fmt: skip
     # Use the environment, not arguments: a TLS key may be given as text, and other users on the
     # machine can see arguments.
-    same_cluster = request.child_env()
+    environment = {**sources.environment(), **request.child_env()}
     children = [
         await asyncio.create_subprocess_exec(
             *command,
             "--clients",
             str(share),
-            env={**sources.environment(), **same_cluster},
+            env=environment,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
         )

@@ -22,8 +22,10 @@ from shardkv.cli.connection import connect_controller
 from shardkv.cli.options import Switch
 from shardkv.cli.request import (
     BoundedInt,
+    ParsedType,
     Request,
     cluster_options,
+    dry_run_option,
     few_copies_option,
     print_json,
     print_progress,
@@ -34,23 +36,17 @@ from shardkv.protocol.admin import leader_of
 from shardkv.util.text import group_name, quoted
 
 
-class _GroupSpecType(click.ParamType[GroupSpec]):
+class _GroupSpecType(ParsedType[GroupSpec]):
     name = "group"
 
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> GroupSpec:
-        if isinstance(value, GroupSpec):
-            return value
+    def parse(self, text: str) -> GroupSpec:
         try:
-            return configuration.parse_group(str(value))
+            return configuration.parse_group(text)
         except ValueError as error:
-            self.fail(f"{quoted(str(value))} {error}", param, ctx)
+            raise ValueError(f"{quoted(text)} {error}") from error
 
 
-_dry_run_option = click.option(
-    "--dry-run", is_flag=True, help="Show which shards would move, without changing anything."
-)
+_dry_run_option = dry_run_option("Show which shards would move")
 
 
 @click.command(
@@ -141,8 +137,7 @@ Examples:
 def move(request: Request, shard: int, gid: int, dry_run: bool) -> None:
     """Assign one shard to a group. A later join, leave or rebalancing may move it again."""
     if dry_run:
-        change = Move(ShardId(shard), GroupId(gid))
-        _preview(request, lambda _: change)
+        _preview(request, lambda _: Move(ShardId(shard), GroupId(gid)))
         return
 
     async def work() -> ConfigNumber:
@@ -261,11 +256,7 @@ Examples:
 @click.option(
     "--group", type=BoundedInt(0, GID_MAX), metavar="GID", help="Apply only to this group."
 )
-@click.option(
-    "--dry-run",
-    is_flag=True,
-    help="Show the resulting replication factors, without changing anything.",
-)
+@dry_run_option("Show the resulting replication factors")
 @cluster_options
 def copies(request: Request, number: int | None, group: int | None, dry_run: bool) -> None:
     """Show or set the replication factor.
@@ -329,7 +320,7 @@ Examples:
 """
 )
 @click.argument("when", required=False, type=Switch(on="auto", off="off"))
-@click.option("--dry-run", is_flag=True, help="Show the resulting mode, without changing anything.")
+@dry_run_option("Show the resulting mode")
 @cluster_options
 def growth(request: Request, when: str | None, dry_run: bool) -> None:
     """Show or set the automatic rebalancing mode.

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from random import SystemRandom
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from labrpc.errors import Refused, RpcError
 from labrpc.grpc.discovery import ClusterInfo
@@ -28,10 +28,12 @@ from shardkv.diagnosis.survey import STATUS_SECONDS, Survey, call_all, survey
 from shardkv.errors import OutcomeUnknown, Unavailable, Unfinished, unavailable
 from shardkv.protocol import admin
 from shardkv.protocol.access import Identity
-from shardkv.protocol.admin import LOAD, NodeLoad, NodeStatus
+from shardkv.protocol.admin import NodeStatus
 from shardkv.settings import sources
 from shardkv.settings.tls import TlsFiles
 from shardkv.settings.values import OFF, ConfigError, is_off
+
+T = TypeVar("T", bound=tuple[Any, ...])
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +129,8 @@ def _fallback_node_secret(login: Login, found: ClusterInfo) -> bytes:
     return node_secret.read(Path(), Path(file))
 
 
-async def _discover(request: Request, addresses: Sequence[str], tls: Tls | None) -> ClusterInfo:
+async def discover_at(request: Request, addresses: Sequence[str], tls: Tls | None) -> ClusterInfo:
+    """Like `discover_cluster`, with addresses and TLS settings that the caller has resolved."""
     try:
         return await find_cluster(
             addresses, timeout=request.timeout, tls=tls, retry=request.retries_connect
@@ -139,7 +142,7 @@ async def _discover(request: Request, addresses: Sequence[str], tls: Tls | None)
 async def discover_cluster(request: Request) -> ClusterInfo:
     """Fetch the cluster information that is available without authentication."""
     files = request.tls()
-    return await _discover(request, request.addresses(), files.dialling() if files else None)
+    return await discover_at(request, request.addresses(), files.dialling() if files else None)
 
 
 @asynccontextmanager
@@ -163,18 +166,18 @@ async def connect_cluster(
     tls = caller.files.dialling() if caller.files is not None else None
     if caller.login is not None:
         caller.login.check(addresses, tls)
-    found = await _discover(request, addresses, tls)
+    found = await discover_at(request, addresses, tls)
     if caller.login is not None and (secret := _fallback_node_secret(caller.login, found)):
         caller = caller._replace(login=None, node_secret=secret)
     if caller.login is not None:
         login = await with_stored_spelling(caller.login, found, tls, addresses, STATUS_SECONDS)
-        shown = await credential_for(login, found, tls)
+        credential = await credential_for(login, found, tls)
     else:
-        shown = node_secret.proof(caller.node_secret, found.cluster, caller.name)
-    transport = GrpcTransport(found.cluster, caller.name, tls=tls, credential=shown)
+        credential = node_secret.proof(caller.node_secret, found.cluster, caller.name)
+    transport = GrpcTransport(found.cluster, caller.name, tls=tls, credential=credential)
     conn = ClusterConnection(transport, addresses, found.cluster)
     try:
-        if shown is not None and caller.login is not None:
+        if credential is not None and caller.login is not None:
             conn = replace(
                 conn, identity=await fetch_identity(transport, addresses, STATUS_SECONDS)
             )
@@ -182,15 +185,13 @@ async def connect_cluster(
     except Unfinished:  # Its message already says what is pending.
         raise
     except (Unavailable, ControllerUnavailable) as error:
-        why = await conn.outage_reason()
-        if not why:
-            raise
-        raise unavailable(why) from error
+        if why := await conn.outage_reason():
+            raise unavailable(why) from error
+        raise
     except (OutcomeUnknown, ChangeUnknown) as error:
-        why = await conn.outage_reason()
-        if not why:
-            raise
-        raise type(error)(f"the change may have been applied: {why}") from error
+        if why := await conn.outage_reason():
+            raise type(error)(f"the change may have been applied: {why}") from error
+        raise
     finally:
         await transport.close()
 
@@ -213,15 +214,17 @@ async def connect_controller(
             await client.close()
 
 
+async def ask_responding(
+    conn: ClusterConnection, found: Survey, method: str, kind: type[T]
+) -> dict[str, T]:
+    """Call every node that responded to a survey, and return the replies by client address."""
+    clients = [status.client for status in found.seen.values() if status is not None]
+    replies = await call_all(conn.transport, clients, method, kind)
+    return {address: reply for address, reply in replies.items() if isinstance(reply, kind)}
+
+
 async def fetch_statuses(
     transport: GrpcTransport, addresses: Sequence[str]
 ) -> dict[str, NodeStatus | RpcError]:
     """Query the status of all addresses concurrently, for at most `STATUS_SECONDS`."""
     return await call_all(transport, addresses, admin.STATUS, NodeStatus)
-
-
-async def fetch_loads(
-    transport: GrpcTransport, addresses: Sequence[str]
-) -> dict[str, NodeLoad | RpcError]:
-    """Query the load counters of all addresses concurrently."""
-    return await call_all(transport, addresses, LOAD, NodeLoad)

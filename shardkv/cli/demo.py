@@ -244,7 +244,7 @@ class Cluster:
         self._nodes: dict[str, int] = {}  # name -> pid
         self._extra_nodes: list[asyncio.subprocess.Process] = []
         self._joined: list[str] = []
-        self._reader: asyncio.Task[None] | None = None
+        self._reader: asyncio.Task[bytes] | None = None  # keeps the output pipe of `up` empty
 
     async def start(self) -> None:
         """Start the nodes that joined earlier, then run `shardkv up` and wait until it is ready."""
@@ -261,7 +261,7 @@ class Cluster:
             async with asyncio.timeout(READY_SECONDS):
                 while line := (await self._up.stdout.readline()).decode().strip():
                     if line == "ready":
-                        self._reader = asyncio.create_task(_drain(self._up.stdout))
+                        self._reader = asyncio.create_task(self._up.stdout.read())
                         return
                     name, *_, pid = line.split()
                     if name != "page":
@@ -329,11 +329,6 @@ class Cluster:
             await self._reader
         self._extra_nodes, self._nodes, self._up = [], {}, None
         return status
-
-
-async def _drain(stream: asyncio.StreamReader) -> None:
-    while await stream.readline():
-        pass
 
 
 async def _shardkv(
@@ -468,7 +463,7 @@ def key_per_shard() -> dict[int, bytes]:
 
 
 class Demo:
-    """The demo scenario. `say` receives one line for each step."""
+    """The demo scenario. `report` receives one line for each step."""
 
     def __init__(self, cluster: Cluster, report: Callable[[str], None]) -> None:
         self._cluster = cluster
@@ -495,8 +490,8 @@ class Demo:
                 )
                 for _ in range(APPENDERS + 1)
             ]
-            secured = files.dialling() if files is not None else None
-            transport = GrpcTransport(bytes.fromhex(file.cluster), "demo", tls=secured)
+            client_tls = files.dialling() if files is not None else None
+            transport = GrpcTransport(bytes.fromhex(file.cluster), "demo", tls=client_tls)
             stack.push_async_callback(transport.close)
             operator = Operator(transport, self._cluster.clients)
             load = Workload(clerks, Files(contents))
@@ -548,7 +543,8 @@ class Demo:
         await self._cluster.grow(NODES)
         config = await self._wait_for_shares(operator, load, NODES)
         await self._ctl("leave", "1")
-        await self._wait_for_migration(operator, load, config + 1)
+        migration = f"the migration to configuration {config + 1} to finish"
+        await self._wait_for_status(migration, partial(has_settled, config + 1), operator, load)
         unavailable = max(unavailable, load.probes.longest(began))
         self._log("group 1 has left and holds no shards")
         await self._wait_for_passes(load)
@@ -561,11 +557,9 @@ class Demo:
 
     async def _kill_leader(self, operator: Operator, load: Workload) -> float:
         """Kill and later restart the leader of group 1, and return the downtime in seconds."""
-
-        async def led() -> tuple[str, ReplicaStatus] | None:  # None during an election
-            return leader_of(1, await operator.observe())
-
-        node, group = await self._wait_until("group 1 to elect a leader", led, load)
+        node, group = await self._wait_for_status(
+            "group 1 to elect a leader", partial(leader_of, 1), operator, load
+        )
         shards = frozenset(shard.shard for shard in group.shards if shard.phase == "serving")
         killed = asyncio.get_running_loop().time()
         self._cluster.kill(node)
@@ -579,11 +573,8 @@ class Demo:
         self._log(f"all shards of group 1 are available again after {outage:.2f} s")
         await self._wait_for_passes(load)
         await self._cluster.restart(node)
-
-        async def is_back() -> bool:
-            return has_caught_up(node, await operator.observe())
-
-        await self._wait_until(f"{node} to catch up", is_back, load)
+        caught_up = partial(has_caught_up, node)
+        await self._wait_for_status(f"{node} to catch up", caught_up, operator, load)
         self._log(f"{node} has restarted and caught up")
         return outage
 
@@ -611,21 +602,25 @@ class Demo:
 
     async def _wait_for_shares(self, operator: Operator, load: Workload, size: int) -> int:
         """Wait until `size` nodes hold even shares, and return the configuration's number."""
-
-        async def even() -> Statuses | None:
-            seen = await operator.observe()
-            return seen if is_even(size, seen) else None
-
-        seen = await self._wait_until(f"{size} nodes to hold even shares", even, load)
+        seen = await self._wait_for_status(
+            f"{size} nodes to hold even shares",
+            lambda seen: seen if is_even(size, seen) else None,
+            operator,
+            load,
+        )
         shares = ", ".join(f"{node} {n}" for node, n in sorted(shards_by_node(seen).items()))
         self._log(f"every node has its share of the {SHARDS} shards' replicas: {shares}")
         return newest_config(seen)
 
-    async def _wait_for_migration(self, operator: Operator, load: Workload, config: int) -> None:
-        async def settled() -> bool:
-            return has_settled(config, await operator.observe())
+    async def _wait_for_status(
+        self, what: str, check: Callable[[Statuses], T | None], operator: Operator, load: Workload
+    ) -> T:
+        """Poll the nodes until `check` returns a truthy result for their statuses."""
 
-        await self._wait_until(f"the migration to configuration {config} to finish", settled, load)
+        async def poll() -> T | None:
+            return check(await operator.observe())
+
+        return await self._wait_until(what, poll, load)
 
     async def _wait_for_passes(self, load: Workload) -> None:
         """Wait until the current pass over the files completes."""

@@ -260,7 +260,7 @@ class Explainer:
             "term": group.term,
             "shards": len(group.shards),
         }
-        lines = [f"led by {leader} in term {group.term}; voters on {_named(group.voters)}"]
+        lines = [f"led by {leader} in term {group.term}; voters on {_names(group.voters)}"]
         if gid:
             lines.append(f"holds {len(group.shards)} shards, in config {group.config_number}")
             if self._config is not None and gid not in self._config.groups and not group.shards:
@@ -269,7 +269,7 @@ class Explainer:
                     f"the group is idle; run `shardkv ctl join {gid}={nodes}` to assign shards "
                     "to it"
                 )
-        if self._is_in_next_step(gid) and self._report:
+        if self._report is not None and _mentions(self._report.step, group_name(gid)):
             lines.append(f"next: {self._report.step}")
         state = "degraded" if problems else "whole"
         return Explanation(target, state, not problems, where, (*lines, *problems))
@@ -277,15 +277,12 @@ class Explainer:
     def _outage(self, gid: int) -> list[str]:
         return [self._outages[gid]] if self._outages.get(gid) else []
 
-    def _is_in_next_step(self, gid: int) -> bool:
-        return self._report is not None and _mentions(self._report.step, group_name(gid))
-
     def _group_problems(self, gid: int, leader: str, group: ReplicaStatus) -> list[str]:
         """Return one line for each problem of a group."""
         lines = []
         if group.outgoing:
             lines.append(
-                f"the voters are changing from {_named(group.outgoing)} to {_named(group.voters)}"
+                f"the voters are changing from {_names(group.outgoing)} to {_names(group.voters)}"
             )
         for member in group.learners:
             arriving = member.replica in group.promote
@@ -346,16 +343,12 @@ class Explainer:
             problems += self._replica_problems(status, member_of)
         else:
             problems.append(self._describe_unresponsive(node))
-        if health is None:
+        if self._report is None:
+            unknown = "the node's health is unknown because the controller has no leader"
+            problems.append("; ".join((unknown, *self._outage(CONTROLLER))))
+        elif health is None:
             problems.append(
-                "; ".join(
-                    (
-                        "the node's health is unknown because the controller has no leader",
-                        *self._outage(CONTROLLER),
-                    )
-                )
-                if self._report is None
-                else "the node is unknown to the controller: it never registered or was forgotten"
+                "the node is unknown to the controller: it never registered or was forgotten"
             )
         else:
             if status is not None and health.health != "alive":
@@ -383,15 +376,15 @@ class Explainer:
     def _members(self, gid: int) -> list[str]:
         """Return a group's nodes according to its leader, or else its most up-to-date replica."""
         found = leader_of(gid, self._seen)
-        descriptions = [
+        replicas = [
             replica
             for status in self._seen.values()
             if status is not None
             for replica in status.replicas
             if replica.gid == gid and not replica.superseded
         ]
-        by = max(descriptions, key=lambda one: (one.membership_at, one.last), default=None)
-        newest = found[1] if found is not None else by
+        latest = max(replicas, key=lambda one: (one.membership_at, one.last), default=None)
+        newest = found[1] if found is not None else latest
         return [m.node for m in (*newest.voters, *newest.learners)] if newest is not None else []
 
     def _replica_problems(self, status: NodeStatus, member_of: list[int]) -> list[str]:
@@ -432,7 +425,7 @@ def _led_gids(status: NodeStatus) -> list[int]:
     return [replica.gid for replica in status.replicas if replica.leads]
 
 
-def _named(members: tuple[MemberStatus, ...]) -> str:
+def _names(members: tuple[MemberStatus, ...]) -> str:
     return ", ".join(member.node for member in members)
 
 
@@ -540,7 +533,7 @@ def explain(request: Request, target: str) -> None:
         async with connect_controller(request, "ctl") as (client, conn):
             survey = await conn.survey()
             report = await fetch_health_report(conn.transport, survey.seen)
-            config: ShardConfig | None = None
+            config: ShardConfig | None
             try:
                 config = (await client.newest(timeout=min(CONFIG_SECONDS, request.timeout))).config
             except ShardCtrlerError:
@@ -588,24 +581,10 @@ def health_json(report: HealthReport) -> Mapping[str, Any]:
     }
 
 
-def format_health(report: HealthReport, node: str) -> str:
-    """Format a node's health, how long it has been unresponsive, and any disk problems."""
-    found = next((one for one in report.nodes if one.node == node), None)
-    if found is None:
-        return ""
-    words = [found.health]
-    if found.silent_ms >= 1000:
-        words.append(f"unresponsive for {found.silent_ms // 1000} s")
-    return ", ".join([*words, *format_disk_problem(report, node)])
-
-
-def format_disk_problem(report: HealthReport, node: str) -> tuple[str, ...]:
+def disk_problems(node: NodeHealth) -> tuple[str, ...]:
     """Return a label for each of a node's disk problems."""
-    found = next((one for one in report.nodes if one.node == node), None)
-    if found is None:
-        return ()
-    full = () if found.has_disk_space else ("disk full",)
-    return full if found.is_disk_fast else (*full, "disk slow")
+    full = () if node.has_disk_space else ("disk full",)
+    return full if node.is_disk_fast else (*full, "disk slow")
 
 
 def plan_lines(report: HealthReport, balance: BalanceReport | None) -> list[str]:
@@ -617,10 +596,9 @@ def plan_lines(report: HealthReport, balance: BalanceReport | None) -> list[str]
         if report.heal:  # Otherwise the plan has already said that everything is disabled.
             lines += [f"  {note}" for note in notes_not_in(balance, (report.step, *report.why))]
     for node in report.nodes:
-        lines.append(
-            f"{node.node} {format_health(report, node.node)}: {node.replicas} replicas, "
-            f"leads {node.leads}"
-        )
+        silence = [f"unresponsive for {node.silent_ms // 1000} s"] if node.silent_ms >= 1000 else []
+        health = ", ".join([node.health, *silence, *disk_problems(node)])
+        lines.append(f"{node.node} {health}: {node.replicas} replicas, leads {node.leads}")
     lines += [f"done: {line}" for line in report.done]
     return lines
 

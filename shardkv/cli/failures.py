@@ -62,7 +62,7 @@ class ErrorReport(NamedTuple):
     status: Exit
     code: str
     message: str
-    hint: str
+    hint: str = ""
 
 
 def report_for(error: BaseException) -> ErrorReport:
@@ -72,49 +72,39 @@ def report_for(error: BaseException) -> ErrorReport:
         case Failure():
             return ErrorReport(error.status, error.code, str(error), error.hint)
         case ConfigError():
-            return ErrorReport(Exit.USAGE, name, str(error), "")
+            return ErrorReport(Exit.USAGE, name, str(error))
         case OutcomeUnknown() | ChangeUnknown() | SessionExpired() | Unknown():
-            return ErrorReport(
-                Exit.UNKNOWN,
-                name,
-                f"outcome unknown: {error}",
-                "read the current state before retrying",
-            )
+            hint = "read the current state before retrying"
+            return ErrorReport(Exit.UNKNOWN, name, f"outcome unknown: {error}", hint)
         case Unfinished():
-            return ErrorReport(Exit.UNKNOWN, Unavailable.__name__, str(error), "")
-        case Unavailable() if error.outage:
-            return ErrorReport(Exit.UNKNOWN, name, f"unavailable: {error}", "")
-        case Unavailable() if error.silent:
+            return ErrorReport(Exit.UNKNOWN, Unavailable.__name__, str(error))
+        case Unavailable() if error.silent and not error.outage:
             hint = "check that the cluster is running and that these are its client ports"
             return ErrorReport(Exit.UNKNOWN, name, f"unavailable: {error}", hint)
         case Unavailable() | RpcError() if not isinstance(error, Refused):
-            return ErrorReport(Exit.UNKNOWN, name, f"unavailable: {error}", "")
+            return ErrorReport(Exit.UNKNOWN, name, f"unavailable: {error}")
         case DataUnusable() | StorageFailed():
-            return ErrorReport(Exit.UNUSABLE, name, str(error), "")
+            return ErrorReport(Exit.UNUSABLE, name, str(error))
         case DataInUse():
-            return ErrorReport(Exit.IN_USE, name, str(error), "")
+            return ErrorReport(Exit.IN_USE, name, str(error))
         case AddressInUse():
-            return ErrorReport(
-                Exit.IN_USE,
-                name,
-                str(error),
-                "stop the process that uses the port, or choose another port",
-            )
+            hint = "stop the process that uses the port, or choose another port"
+            return ErrorReport(Exit.IN_USE, name, str(error), hint)
         case CannotListen():
             hint = "if this is the advertised address, set listen_host to a local address"
             return ErrorReport(Exit.IN_USE, name, str(error), f"{hint}, such as 0.0.0.0")
         case NoSuchConfig():  # A definite answer, even though the configuration may exist later.
-            return ErrorReport(Exit.REFUSED, name, str(error), "")
+            return ErrorReport(Exit.REFUSED, name, str(error))
         case ShardKVError() | ShardCtrlerError() | Refused():
             unavailable = getattr(error, "retriable", False)
-            return ErrorReport(Exit.UNKNOWN if unavailable else Exit.REFUSED, name, str(error), "")
+            return ErrorReport(Exit.UNKNOWN if unavailable else Exit.REFUSED, name, str(error))
         case KeyboardInterrupt():
-            return ErrorReport(Exit.UNKNOWN, "interrupted", "interrupted", "")
+            return ErrorReport(Exit.UNKNOWN, "interrupted", "interrupted")
         case BrokenPipeError():
-            return ErrorReport(Exit.REFUSED, name, "broken pipe: the reader closed the output", "")
+            return ErrorReport(Exit.REFUSED, name, "broken pipe: the reader closed the output")
         case OSError():
             place = f"{shown(str(error.filename))}: " if error.filename else ""
-            return ErrorReport(Exit.REFUSED, name, f"{place}{error.strerror or error}", "")
+            return ErrorReport(Exit.REFUSED, name, f"{place}{error.strerror or error}")
         case _:
             hint = "this is a bug in shardkv; set SHARDKV_TRACEBACK=1 to see the traceback"
             return ErrorReport(Exit.REFUSED, name, f"{name}: {error}", hint)

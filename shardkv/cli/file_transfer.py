@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raft import file_checks
+from raft.host.background import cancel_and_wait
 from shardkv.errors import ValueTooLong
 from shardkv.limits import KEY_BYTES_MAX, KIB, VALUE_BYTES_MAX
 from shardkv.util.output_files import POLL_SECONDS, open_output
@@ -74,19 +75,19 @@ def summarize_skipped(skipped: Sequence[Skipped]) -> list[str]:
     ]
 
 
-def walk(directory: Path, unread: Callable[[OSError], None]) -> Iterator[Path]:
+def walk(directory: Path, on_error: Callable[[OSError], None]) -> Iterator[Path]:
     """Yield all files in a directory tree.
 
     Args:
-        unread: Called for each unreadable directory, and for each link to a directory, which is not
-            followed.
+        on_error: Called for each unreadable directory, and for each link to a directory, which is
+            not followed.
     """
-    for base, below, names in os.walk(directory, onerror=unread):
+    for base, subdirectories, names in os.walk(directory, onerror=on_error):
         for name in names:
             yield Path(base) / name
-        for place in (Path(base) / name for name in below):
+        for place in (Path(base) / name for name in subdirectories):
             if file_checks.is_symlink(place):
-                unread(NothingToWrite(0, "symbolic link to a directory", str(place)))
+                on_error(NothingToWrite(0, "symbolic link to a directory", str(place)))
 
 
 async def run_workers(worker: Callable[[], Coroutine[Any, Any, None]], count: int) -> None:
@@ -95,9 +96,7 @@ async def run_workers(worker: Callable[[], Coroutine[Any, Any, None]], count: in
     try:
         await asyncio.gather(*workers)
     finally:
-        for task in workers:
-            task.cancel()
-        await asyncio.gather(*workers, return_exceptions=True)
+        await cancel_and_wait(*workers)
 
 
 @contextmanager
@@ -129,12 +128,12 @@ async def upload_file(
     path: Path,
     key: bytes,
     seconds: float | None = None,
-    moved: Callable[[int], None] = lambda _: None,
+    advance: Callable[[int], None] = lambda _: None,
 ) -> int:
     """Upload a regular file and return its size. Errors from the store are propagated.
 
     Args:
-        moved: Called with the size of each chunk.
+        advance: Called with the size of each chunk.
 
     Raises:
         NothingToWrite: The path is not a regular file. A pipe might never reach EOF.
@@ -147,7 +146,7 @@ async def upload_file(
         async with files.open(key, "wb", timeout=seconds) as out:
             while piece := await asyncio.to_thread(stream.read, PIECE_BYTES):
                 await out.write(piece)
-                moved(len(piece))
+                advance(len(piece))
             return out.size
 
 
@@ -181,14 +180,14 @@ async def upload_stream(
 
 
 async def download_file(
-    source: "FileReader", to: str | Path, moved: Callable[[int], None] = lambda _: None
+    source: "FileReader", to: str | Path, advance: Callable[[int], None] = lambda _: None
 ) -> None:
     """Download an open file to a path with `output_files.open_output`.
 
     Errors from the store are propagated.
 
     Args:
-        moved: Called with the size of each chunk.
+        advance: Called with the size of each chunk.
 
     Raises:
         OSError: The destination cannot be written.
@@ -197,7 +196,7 @@ async def download_file(
     try:
         while piece := await source.read(PIECE_BYTES):
             await asyncio.to_thread(out.write, piece)
-            moved(len(piece))
+            advance(len(piece))
         await asyncio.to_thread(out.finish)
     except OSError as error:
         error.filename = error.filename or str(to)

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from raft.errors import DataInUse, DataUnusable
-from shardkv.cli.connection import ClusterConnection
-from shardkv.diagnosis.survey import Survey, call_all
+from shardkv.cli.connection import ClusterConnection, ask_responding
+from shardkv.diagnosis.survey import Survey
 from shardkv.errors import Unfinished
 from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
 from shardkv.settings.values import EVERY_KEY
@@ -25,9 +25,8 @@ async def hinted_writes_by_node(
     conn: ClusterConnection, found: Survey
 ) -> dict[str, HintQueueStatus]:
     """Return the hint queue status of each node that reports one."""
-    clients = [status.client for status in found.seen.values() if status is not None]
-    answers = await call_all(conn.transport, clients, HINT_STATUS, HintQueueStatus)
-    return {queue.node: queue for queue in answers.values() if isinstance(queue, HintQueueStatus)}
+    queues = await ask_responding(conn, found, HINT_STATUS, HintQueueStatus)
+    return {queue.node: queue for queue in queues.values()}
 
 
 def prefixes_of(statuses: Iterable[HintQueueStatus]) -> tuple[str, ...]:
@@ -108,11 +107,11 @@ async def pending_on_disk(conn: ClusterConnection, node: str, report: ProgressCa
     from shardkv.datadir import offline  # Imported lazily because it loads LevelDB.
 
     found = await conn.survey()
-    for home in found.locations:
-        if home.node != node or not home.directory:
+    for location in found.locations:
+        if location.node != node or not location.directory:
             continue
         try:
-            left = await asyncio.to_thread(offline.read, Path(home.directory))
+            left = await asyncio.to_thread(offline.read, Path(location.directory))
         except (DataUnusable, DataInUse, offline.NoRoom, OSError):
             break  # The directory is remote or missing; warn below.
         if left.cluster == conn.cluster:
@@ -121,7 +120,7 @@ async def pending_on_disk(conn: ClusterConnection, node: str, report: ProgressCa
             keys = f"{left.hinted_keys:,} key" + "s" * (left.hinted_keys != 1)
             return (
                 f"{node} holds undelivered hinted writes to {keys}, stored on no other disk; "
-                f"run `{home.command}` to deliver them"
+                f"run `{location.command}` to deliver them"
             )
     for line in _unresponsive_warning(node, await hinted_writes_by_node(conn, found)):
         report(line)

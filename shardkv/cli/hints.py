@@ -188,11 +188,6 @@ def for_option(name: str, context: click.Context) -> str | None:
     return None
 
 
-def is_recognized(name: str, context: click.Context) -> bool:
-    """Return whether there is a hint for a long option that the command does not have."""
-    return for_option(name, context) is not None
-
-
 _NOT_TYPOS: Final = frozenset(
     {("nodes", "node"), ("shard", "shards"), ("group", "groups"), ("log-file", "log-files")}
 )

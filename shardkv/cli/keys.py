@@ -18,6 +18,8 @@ from shardkv.cli.options import (
     hinted_handoff_option,
     key_bytes,
     read_options,
+    row_fields,
+    row_line,
     single_option,
     write_options,
 )
@@ -70,23 +72,18 @@ class TtlSeconds(Seconds):
     def __init__(self) -> None:
         super().__init__(TTL_SECONDS_MAX)
 
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> float:
-        seconds = super().convert(value, param, ctx)
+    def parse(self, text: str) -> float:
+        seconds = super().parse(text)
         if seconds < TTL_SECONDS_MIN:
-            self.fail(f"{quoted(str(value))} must be at least {TTL_SECONDS_MIN:g} s", param, ctx)
+            raise ValueError(f"{quoted(text)} must be at least {TTL_SECONDS_MIN:g} s")
         return seconds
 
 
 class Ttl(TtlSeconds):
     """The TTL of a write, or `keep` to preserve the key's current expiry time."""
 
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> Any:
-        is_keep = value is KEEP or str(value).lower() == KEEP.value
-        return KEEP if is_keep else super().convert(value, param, ctx)
+    def parse(self, text: str) -> Any:
+        return KEEP if text.lower() == KEEP.value else super().parse(text)
 
 
 ttl_option = single_option(
@@ -141,16 +138,16 @@ def put(
     """
     name, data = key_bytes(key, escaped=escaped), value_bytes(value)
     if allows_hinted_write(consistency, ttl, if_version, request_id):
-        taken = run_on_store(request, lambda kv: kv.write_or_keep(name, data), write=True)
-        if taken.kept_by:
-            print_result(request, {"kept_by": taken.kept_by}, f"kept on {taken.kept_by}\n")
+        result = run_on_store(request, lambda kv: kv.write_or_keep(name, data), write=True)
+        if result.kept_by:
+            print_result(request, {"kept_by": result.kept_by}, f"kept on {result.kept_by}\n")
         else:
-            _print_version(request, taken.version)
+            _print_version(request, result.version)
         return
-    once = _name_bytes(request_id)
+    idempotency_key = _idempotency_key_bytes(request_id)
     version = run_on_store(
         request,
-        lambda kv: kv.put(name, data, ttl=ttl, if_version=if_version, once=once),
+        lambda kv: kv.put(name, data, ttl=ttl, if_version=if_version, once=idempotency_key),
         write=True,
     )
     _print_version(request, version)
@@ -184,9 +181,9 @@ def append(
     Prints the key's new version. Use `-` to read the value from standard input.
     """
     name, data = key_bytes(key, escaped=escaped), value_bytes(value)
-    once = _name_bytes(request_id)
+    idempotency_key = _idempotency_key_bytes(request_id)
     version = run_on_store(
-        request, lambda kv: kv.append(name, data, ttl=ttl, once=once), write=True
+        request, lambda kv: kv.append(name, data, ttl=ttl, once=idempotency_key), write=True
     )
     _print_version(request, version)
 
@@ -301,8 +298,8 @@ def _print_with_siblings(request: Request, name: bytes, typed: str) -> None:
     if own.value is None and not found.copies:
         raise not_found(name)
     if request.as_json:
-        copies = [_row_fields(copy) | _deletion_field(copy) for copy in found.copies]
-        print_json({"own": _row_fields(own), "copies": copies, "seen": found.seen})
+        copies = [_listed_fields(copy, deletion=copy.is_deletion) for copy in found.copies]
+        print_json({"own": _listed_fields(own), "copies": copies, "seen": found.seen})
         return
     for row in found.copies if own.value is None else (own, *found.copies):
         _print_row(row, as_json=False)
@@ -311,7 +308,7 @@ def _print_with_siblings(request: Request, name: bytes, typed: str) -> None:
         for copy in found.copies:
             if copy.is_deletion:
                 note = "is a delete that conflicted with another write and was not applied"
-                click.echo(f"{shown(copy.key, _SHOWN_MAX)} {note}", err=True)
+                click.echo(f"{shown(copy.key, KEY_BYTES_MAX + VALUE_BYTES_MAX)} {note}", err=True)
         seen = f"--seen {found.seen}"
         words = f"{seen} {typed} VALUE" if name.startswith(b"-") else f"{typed} VALUE {seen}"
         click.echo(f"to resolve the conflict, run: shardkv merge {words}", err=True)
@@ -425,7 +422,7 @@ def delete(
         if allows_hinted_write(consistency, if_version, request_id):
             hint_nodes.add((await kv.write_or_keep(name, None)).kept_by)
         else:
-            await kv.delete(name, if_version=if_version, once=_name_bytes(request_id))
+            await kv.delete(name, if_version=if_version, once=_idempotency_key_bytes(request_id))
 
     run_on_store(request, lambda kv: _delete_each(names, partial(delete_one, kv)), write=True)
     if by := ", ".join(sorted(hint_nodes - {""})):
@@ -510,7 +507,7 @@ async def _delete_each(names: Sequence[bytes], delete: Callable[[bytes], Awaitab
     raise Failure(end.status, message, end.code, end.hint or again)
 
 
-def _name_bytes(name: str | None) -> bytes | None:
+def _idempotency_key_bytes(name: str | None) -> bytes | None:
     return None if name is None else os.fsencode(name)
 
 
@@ -539,9 +536,6 @@ def _stdin_size() -> int:
 
 def _print_version(request: Request, version: int) -> None:
     print_result(request, {"version": version}, f"version {version}\n")
-
-
-_SHOWN_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX
 
 
 @click.command(
@@ -615,7 +609,7 @@ def list_(
             raise click.UsageError("--copies cannot be combined with --values or --consistency")
         keys = run_on_store(request, lambda kv: kv.with_copies(begin))
         for key in [key for key in keys if above is None or key > above][:limit]:
-            print_result(request, {**text_fields("key", key)}, shown(key, _SHOWN_MAX) + "\n")
+            print_result(request, {**text_fields("key", key)}, row_line(key))
         return
 
     async def work() -> int:
@@ -642,24 +636,17 @@ def list_(
         explain_empty("list", prefix, low, high)
 
 
-def _row_fields(row: Listed) -> dict[str, Any]:
-    fields: dict[str, Any] = {**text_fields("key", row.key), "version": row.version}
-    return fields if row.value is None else fields | text_fields("value", row.value)
-
-
-def _deletion_field(sibling: Listed) -> dict[str, bool]:
-    return {"deletion": True} if sibling.is_deletion else {}
+def _listed_fields(row: Listed, **flags: bool) -> dict[str, object]:
+    """Return the JSON fields of a row, followed by those of `flags` that are set."""
+    set_flags = {name: True for name, is_set in flags.items() if is_set}
+    return row_fields(row.key, row.version, row.value) | set_flags
 
 
 def _print_row(row: Listed, as_json: bool) -> None:
     if as_json:
-        fields = _row_fields(row) | ({"is_prefix": True} if row.is_prefix else {})
-        sys.stdout.write(json.dumps(fields, ensure_ascii=True) + "\n")
-        return
-    line = shown(row.key, _SHOWN_MAX)
-    if row.value is not None:
-        line += "\t" + shown(row.value, _SHOWN_MAX)
-    sys.stdout.write(line + "\n")
+        sys.stdout.write(json.dumps(_listed_fields(row, is_prefix=row.is_prefix)) + "\n")
+    else:
+        sys.stdout.write(row_line(row.key, row.value))
 
 
 @click.command(
@@ -684,10 +671,14 @@ def expire(request: Request, key: str, seconds: float | None, escaped: bool) -> 
     Exits with status 1 if KEY does not exist.
     """
     name = key_bytes(key, escaped=escaped)
-    if seconds is None:
-        _show_ttl(request, name)
-    else:
+    if seconds is not None:
         _set_ttl(request, name, seconds)
+        return
+    ttl_info = run_on_store(request, lambda kv: kv.get_ttl(name))
+    if not ttl_info.version:
+        raise not_found(name)
+    left = None if ttl_info.left_ms is None else ttl_info.left_ms / 1000
+    print_result(request, {"ttl": left}, "stays\n" if left is None else f"{left:.1f}\n")
 
 
 @click.command(
@@ -717,11 +708,3 @@ def _set_ttl(request: Request, name: bytes, seconds: float | None) -> None:
     if not run_on_store(request, change, write=True):
         raise not_found(name)
     print_result(request, {"ttl": seconds}, "")
-
-
-def _show_ttl(request: Request, name: bytes) -> None:
-    ttl_info = run_on_store(request, lambda kv: kv.get_ttl(name))
-    if not ttl_info.version:
-        raise not_found(name)
-    left = None if ttl_info.left_ms is None else ttl_info.left_ms / 1000
-    print_result(request, {"ttl": left}, "stays\n" if left is None else f"{left:.1f}\n")

@@ -4,6 +4,7 @@ import asyncio
 import os
 import sys
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -20,7 +21,13 @@ from shardkv.cli.request import (
     print_json,
     run,
 )
-from shardkv.cli.run_command import SignalInterceptor, exit_like_child, no_deadline, run_while
+from shardkv.cli.run_command import (
+    SignalInterceptor,
+    exit_like_child,
+    no_deadline,
+    run_while,
+    with_signals,
+)
 from shardkv.errors import LockLost, LockTimeout, ShardKVError
 from shardkv.limits import KEY_BYTES_MAX, LEASE_SECONDS
 from shardkv.util.text import quoted, shown, text_fields
@@ -32,7 +39,7 @@ if TYPE_CHECKING:
 
 WAIT_SECONDS_MAX: Final = 365 * 24 * 3600.0
 DAY_SECONDS: Final = 24 * 3600.0
-END: Final = 0.15
+KILL_GRACE_FRACTION: Final = 0.15
 """Time from SIGTERM to SIGKILL, as a fraction of the TTL.
 
 No other client can acquire the lock within this time; see `shardkv/client/recipes/lock_queue.py`.
@@ -109,14 +116,16 @@ def lock(
     if name is None:
         run(_list_locks(request))
         return
-    place = key_bytes(name, escaped=escaped)
+    lock_name = key_bytes(name, escaped=escaped)
     if not command:
-        if not run(_show_queue(request, place)):
-            click.echo(f"shardkv lock: {quoted(place)} is not held", err=True)
+        if not run(_show_queue(request, lock_name)):
+            click.echo(f"shardkv lock: {quoted(lock_name)} is not held", err=True)
             raise click.exceptions.Exit(1)
         return
     try:
-        code = run(_run_with_lock(request, place, command, wait, ttl, value))
+        code = run(
+            with_signals(partial(_run_with_lock, request, lock_name, command, wait, ttl, value))
+        )
     except LockTimeout as error:
         if conflict is None or error.holder is None:
             raise
@@ -175,41 +184,36 @@ async def _run_with_lock(
     wait: float | None,
     ttl: float,
     value: str,
+    signals: SignalInterceptor,
 ) -> int:
     """Run the command under the lock, and return its status in the form of `Popen.returncode`.
 
-    If a signal interrupts the wait for the lock, withdraw the claim and return the negated signal
-    number.
+    If a signal interrupts the wait for the lock, the claim is withdrawn.
     """
-    with SignalInterceptor() as signals:
+    async with request.store() as store:
+        lock = store.lock(name, wait=wait, ttl=ttl, value=os.fsencode(value))
+        held = await lock.acquire()
+        signals.queue_signals()  # The lock is held, so signals now go to the command.
+        code = None
         try:
-            async with request.store() as store:
-                lock = store.lock(name, wait=wait, ttl=ttl, value=os.fsencode(value))
-                held = await lock.acquire()
-                signals.queue_signals()  # The lock is held, so signals now go to the command.
-                code = None
-                try:
-                    names = {
-                        LOCK: lock_variable_value(held.claim, held.token),
-                        **request.child_env(),
-                    }
-                    code = await run_while(
-                        lambda: held.sure_until, command, names, signals, grace_seconds=END * ttl
-                    )
-                finally:
-                    # Let a signal interrupt the release if the cluster is unresponsive.
-                    signals.cancel_on_signal()
-                    try:
-                        await lock.end(is_failing=code != 0)
-                    except LockLost:
-                        code = None  # Another holder may have run concurrently.
-                if code is None:
-                    raise LockLost
-                return code
-        except asyncio.CancelledError:
-            if signals.ended_by is None:
-                raise
-            return -signals.ended_by
+            variables = {LOCK: lock_variable_value(held.claim, held.token), **request.child_env()}
+            code = await run_while(
+                lambda: held.sure_until,
+                command,
+                variables,
+                signals,
+                grace_seconds=KILL_GRACE_FRACTION * ttl,
+            )
+        finally:
+            # Let a signal interrupt the release if the cluster is unresponsive.
+            signals.cancel_on_signal()
+            try:
+                await lock.end(is_failing=code != 0)
+            except LockLost:
+                code = None  # Another holder may have run concurrently.
+        if code is None:
+            raise LockLost
+        return code
 
 
 RETRY_SECONDS: Final = 1.0
@@ -248,34 +252,34 @@ def lease(
     Signals sent to `shardkv lease` are forwarded to COMMAND. Exits with the status of COMMAND.
     """
     name = key_bytes(key, escaped=escaped)
-    exit_like_child(run(_run_with_lease(request, name, os.fsencode(value), command, ttl)))
+    work = partial(_run_with_lease, request, name, os.fsencode(value), command, ttl)
+    exit_like_child(run(with_signals(work)))
 
 
 async def _run_with_lease(
-    request: Request, key: bytes, value: bytes, command: Sequence[str], ttl: float
+    request: Request,
+    key: bytes,
+    value: bytes,
+    command: Sequence[str],
+    ttl: float,
+    signals: SignalInterceptor,
 ) -> int:
     """Run the command under a lease, and return its status in the form of `Popen.returncode`."""
-    with SignalInterceptor() as signals:
-        try:
-            async with request.store(writes=True) as store, store.lease(ttl) as lease:
-                await lease.put(key, value)
-                signals.queue_signals()  # Signals now go to the command.
-                restorer = start_background_task(
-                    _restore_on_expiry(store, lease, key, value),
-                    "an expired lease key will not be rewritten",
-                )
-                code = await run_while(
-                    no_deadline, command, request.child_env(), signals, grace_seconds=ttl / 4
-                )
-                # Let a signal interrupt the cleanup if the cluster is unresponsive.
-                signals.cancel_on_signal()
-                await cancel_and_wait(restorer)
-                assert code is not None, "a command without a deadline cannot time out"
-                return code
-        except asyncio.CancelledError:
-            if signals.ended_by is None:
-                raise
-            return -signals.ended_by
+    async with request.store(writes=True) as store, store.lease(ttl) as lease:
+        await lease.put(key, value)
+        signals.queue_signals()  # Signals now go to the command.
+        restorer = start_background_task(
+            _restore_on_expiry(store, lease, key, value),
+            "an expired lease key will not be rewritten",
+        )
+        code = await run_while(
+            no_deadline, command, request.child_env(), signals, grace_seconds=ttl / 4
+        )
+        # Let a signal interrupt the cleanup if the cluster is unresponsive.
+        signals.cancel_on_signal()
+        await cancel_and_wait(restorer)
+        assert code is not None, "a command without a deadline cannot time out"
+        return code
 
 
 async def _restore_on_expiry(store: "Clerk", lease: "Lease", key: bytes, value: bytes) -> None:

@@ -353,7 +353,7 @@ def _command_name(arguments: Sequence[str]) -> str:
 def _report_lost_output(message: str, arguments: Sequence[str]) -> None:
     from shardkv.cli.failures import ErrorReport, Exit
 
-    report = ErrorReport(Exit.REFUSED, "AnswerLost", message, "")
+    report = ErrorReport(Exit.REFUSED, "AnswerLost", message)
     _print_failure(report, _command_name(arguments), arguments)
 
 

@@ -16,11 +16,13 @@ from shardkv.admin.drain import Drain
 from shardkv.admin.replica_moves import title
 from shardkv.cli.connection import connect_cluster, connect_controller
 from shardkv.cli.hinted_writes import wait_for_handoff
-from shardkv.cli.replicas import MOVE_SECONDS, dry_run_option, print_dry_run
+from shardkv.cli.replicas import MOVE_SECONDS, print_dry_run
 from shardkv.cli.request import (
     TIMEOUT_SECONDS,
     Request,
+    cluster_options,
     cluster_options_with_timeout,
+    dry_run_option,
     print_json,
     print_progress,
     run,
@@ -37,8 +39,8 @@ Examples:
 """
 )
 @_nodes_argument
-@dry_run_option
-@cluster_options_with_timeout(TIMEOUT_SECONDS)
+@dry_run_option()
+@cluster_options
 def cordon(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
     """Stop placing new replicas and leaders on each NODE.
 
@@ -56,8 +58,8 @@ Examples:
 """
 )
 @_nodes_argument
-@dry_run_option
-@cluster_options_with_timeout(TIMEOUT_SECONDS)
+@dry_run_option()
+@cluster_options
 def uncordon(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
     """Return each cordoned, draining or drained NODE to service.
 
@@ -76,7 +78,7 @@ Examples:
 """
 )
 @_nodes_argument
-@dry_run_option
+@dry_run_option()
 @cluster_options_with_timeout(MOVE_SECONDS)
 def drain(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
     """Move all replicas off each NODE and keep it empty, so that it can be decommissioned.

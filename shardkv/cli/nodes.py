@@ -37,19 +37,15 @@ from shardkv.cli.request import (
     Seconds,
     display_path,
     run,
-    unreachable_error,
 )
 from shardkv.client_environment import (
-    CLUSTER_FILE_PATHS,
     ENDPOINTS_VARIABLE,
     find_cluster_file,
     parse_endpoints,
 )
-from shardkv.datadir import cluster_file as datadir_cluster_file
-from shardkv.datadir import location_check, node_directory, node_secret
+from shardkv.datadir import cluster_file, location_check, node_directory, node_secret
 from shardkv.datadir.node_directory import SETTINGS_FILE
 from shardkv.datadir.shard_count import agreed_count
-from shardkv.errors import Unavailable
 from shardkv.process.standard_streams import make_streams_nonblocking
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
@@ -64,12 +60,12 @@ OWN_ADDRESSES = ("client", "peer", "http")
 PORT_FLAGS_HINT = "with --client, --peer or --http"
 
 
-def with_settings(*, but: Sequence[str]) -> Callable[[Any], Any]:
-    """Add an option to a command for each setting, except those in `but`."""
+def with_settings(*, excluded: Sequence[str]) -> Callable[[Any], Any]:
+    """Add an option to a command for each setting, except those in `excluded`."""
 
     def decorate(command: Any) -> Any:
         for key, row in reversed(list(table.TABLE.items())):
-            if key not in but:
+            if key not in excluded:
                 default = "" if key in OWN_ADDRESSES else _format_default(row)
                 text = f"{row.help[0].upper()}{row.help[1:]}.{default}"
                 bare: dict[str, Any] = (
@@ -128,7 +124,7 @@ _lifeline_option = click.option(
     "shard count that the file omits, come from DIR/node.yaml. [default: DIR/node.yaml]"
 )
 @_lifeline_option
-@with_settings(but=INIT_ONLY)
+@with_settings(excluded=INIT_ONLY)
 def node(data: Path, file: Path | None, lifeline: int | None, **flags: str | None) -> int:
     """Run one node until SIGINT or SIGTERM.
 
@@ -208,7 +204,7 @@ Example, on each of three machines, with its own name and address:
 @config_option("Configuration file, which nodes can share. [default: DIR/node.yaml]")
 @processes_option
 @_lifeline_option
-@with_settings(but=())
+@with_settings(excluded=())
 def auto(
     data: Path,
     groups: int | None,
@@ -358,7 +354,7 @@ def up(
     shards = check_shareable(file, sources.environment(), given)
     prefixes = given.get("hinted_handoff_prefixes", given.get("keep_writes"))
     with location_check.as_data_unusable(data):
-        is_new = not file_checks.exists(data / datadir_cluster_file.NAME)
+        is_new = not file_checks.exists(data / cluster_file.NAME)
     location_check.check(data, new=is_new)
     make_streams_nonblocking()
     plan = ClusterOptions(
@@ -381,9 +377,7 @@ def up(
 
     def report(line: str) -> None:
         if line == "ready" and not _is_discovered(plan.data):
-            endpoints = ",".join(
-                datadir_cluster_file.read(plan.data / datadir_cluster_file.NAME).endpoints
-            )
+            endpoints = ",".join(cluster_file.read(plan.data / cluster_file.NAME).endpoints)
             click.echo(f"export {ENDPOINTS_VARIABLE}={endpoints}", err=True)
         click.echo(line)
 
@@ -398,15 +392,10 @@ def up(
 def _is_discovered(data: Path) -> bool:
     """Return whether commands run from here find the cluster in `data` without endpoints."""
     try:
-        return find_cluster_file() in discovery_paths(data)
+        file = find_cluster_file()
     except ConfigError:  # The working directory or ./data is inaccessible, so they need endpoints.
         return False
-
-
-def discovery_paths(data: Path) -> tuple[Path, ...]:
-    """Return the paths at which commands run from here would discover the cluster in `data`."""
-    file = data / datadir_cluster_file.NAME
-    return tuple(path for path in CLUSTER_FILE_PATHS if path.absolute() == file)
+    return file is not None and file.absolute() == data / cluster_file.NAME
 
 
 NUMBERED: Final = re.compile(r"n([1-9][0-9]{0,3})", re.ASCII)
@@ -480,13 +469,13 @@ def init(
     endpoints = parse_endpoints(join, "--join")
     request = Request(",".join(endpoints), timeout, as_json=False)
 
-    def placed(known: Mapping[str, str]) -> dict[str, str]:
+    def addresses_for(known: Mapping[str, str]) -> dict[str, str]:
         return _addresses(node, client or default_address(node, known), peer, http)
 
     def secret_of(cluster: bytes) -> bytes:
         return secret or node_directory.secret_from_sibling_node(data, cluster)
 
-    found, addresses = run(_query_cluster(request, settings, placed, secret_of))
+    found, addresses = run(_query_cluster(request, settings, addresses_for, secret_of))
     node_directory.create(
         data.absolute(),
         cluster=found.cluster,
@@ -511,14 +500,11 @@ def _addresses(node: str, client: str | None, peer: str | None, http: str | None
         if number is None:
             raise ConfigError(f"--client is required: {node!r} has no number to derive a port from")
         client = f"{HOST}:{BASE_PORT_DEFAULT + PORT_STEP * (int(number[1]) - 1)}"
-    try:
-        host, _, port = values.address(client).rpartition(":")
-    except ValueError as error:
-        raise ConfigError(f"--client {error}") from error
+    host, port = values.split_address(client, "--client")
     return {
         "client": client,
-        "peer": peer or f"{host}:{int(port) + 1}",
-        "http": http or f"{host}:{int(port) + 2}",
+        "peer": peer or f"{host}:{port + 1}",
+        "http": http or f"{host}:{port + 2}",
     }
 
 
@@ -530,16 +516,16 @@ def default_address(node: str, known: Mapping[str, str]) -> str | None:
     Raises:
         ConfigError: The nodes are on different machines, so there is no default.
     """
-    place = _address_from_number(node, known)
+    derived = _address_from_number(node, known)
     remote = [
         address for address in known.values() if not values.is_loopback(values.host_of(address))
     ]
-    if place is None and remote:
+    if derived is None and remote:
         raise ConfigError(
             "--client is required because the other nodes are on separate machines, such as "
             f"{remote[0]}; pass the HOST:PORT at which they can reach {node}"
         )
-    return place
+    return derived
 
 
 def _address_from_number(node: str, known: Mapping[str, str]) -> str | None:
@@ -564,30 +550,26 @@ def _address_from_number(node: str, known: Mapping[str, str]) -> str | None:
 async def _query_cluster(
     request: Request,
     settings: NodeConfig,
-    placed: Callable[[Mapping[str, str]], dict[str, str]],
+    addresses_for: Callable[[Mapping[str, str]], dict[str, str]],
     secret_of: Callable[[bytes], bytes],
 ) -> tuple[DiscoveredCluster, dict[str, str]]:
     """Query the cluster with the new node's credentials instead of a user login."""
     from labrpc.grpc.transport import GrpcTransport
     from shardkv.admin.auth_setup import check_join_auth
-    from shardkv.cli.connection import fetch_statuses
+    from shardkv.cli.connection import discover_at, fetch_statuses
     from shardkv.cli.hinted_writes import prefixes_of
-    from shardkv.client.discovery import find_cluster
     from shardkv.diagnosis.survey import call_all
 
     node, endpoints, files = settings.node, request.addresses(), request.tls()
     tls = files.dialling() if files is not None else None
-    try:
-        found = await find_cluster(endpoints, timeout=request.timeout, tls=tls, retry=False)
-    except Unavailable as error:
-        raise unreachable_error(endpoints, error) from error
+    found = await discover_at(request, endpoints, tls)
     secret = secret_of(found.cluster)
-    proves = bool(secret) or (settings.tls and settings.tls_client_auth)
-    shown = node_secret.proof(secret, found.cluster, "init")
-    transport = GrpcTransport(found.cluster, "init", tls=tls, credential=shown)
+    can_authenticate = bool(secret) or (settings.tls and settings.tls_client_auth)
+    credential = node_secret.proof(secret, found.cluster, "init")
+    transport = GrpcTransport(found.cluster, "init", tls=tls, credential=credential)
     try:
         await asyncio.gather(
-            *(check_join_auth(transport, to, found, proves=proves) for to in endpoints)
+            *(check_join_auth(transport, to, found, proves=can_authenticate) for to in endpoints)
         )
         seen = await fetch_statuses(transport, endpoints)
         queues = await call_all(transport, endpoints, HINT_STATUS, HintQueueStatus)
@@ -603,7 +585,7 @@ async def _query_cluster(
                 raise refused(
                     f"node {node} is already running at {known[node]}; choose another name"
                 )
-        addresses = placed(known)
+        addresses = addresses_for(known)
         client = addresses["client"]
         displaced = tuple(name for name, at in known.items() if name != node and at == client)
         if displaced:

@@ -1,4 +1,4 @@
-"""Options and argument parsing shared by several commands.
+"""Options, argument parsing and row formats shared by several commands.
 
 Read commands have `--consistency` and `--max-age`. Write commands also accept `--consistency`, for
 compatibility with other stores, but it affects only `put` and `delete` under hinted handoff.
@@ -16,8 +16,9 @@ from labrpc.errors import AddressInUse
 from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.request import Seconds
 from shardkv.consistency import ONE, STALE_SECONDS_MAX
+from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.settings.values import boolean
-from shardkv.util.text import quoted, unescaped
+from shardkv.util.text import quoted, shown, text_fields, unescaped
 
 C = TypeVar("C", bound=Callable[..., Any] | click.Command)
 
@@ -139,8 +140,20 @@ def key_bytes(text: str, *, escaped: bool = False) -> bytes:
         raise click.UsageError(f"--escaped: {quoted(text)} {error}") from error
 
 
+def row_fields(key: bytes, version: int, value: bytes | None) -> dict[str, object]:
+    """Return the JSON fields of a key, its version and its value, if it has one."""
+    fields: dict[str, object] = {**text_fields("key", key), "version": version}
+    return fields if value is None else fields | text_fields("value", value)
+
+
+def row_line(key: bytes, value: bytes | None = None) -> str:
+    """Return a line with an escaped key and, after a tab, its value, if it has one."""
+    cells = (key,) if value is None else (key, value)
+    return "\t".join([shown(cell, KEY_BYTES_MAX + VALUE_BYTES_MAX) for cell in cells]) + "\n"
+
+
 READ_MODES: Final = ("linearizable", "spread", "stale")
-REPLICAS: Final[dict[str, str]] = {"one": "stale", "quorum": "linearizable", "all": "linearizable"}
+DYNAMO_LEVELS: Final = {"one": "stale", "quorum": "linearizable", "all": "linearizable"}
 """Dynamo-style consistency levels, mapped to the read mode with the same guarantee."""
 READS_HELP: Final = (
     "Read consistency. linearizable reads from the leader and sees every acknowledged write. "
@@ -173,7 +186,7 @@ def read_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
     @click.option(
         "--consistency",
-        type=click.Choice((*READ_MODES, *REPLICAS), case_sensitive=False),
+        type=click.Choice((*READ_MODES, *DYNAMO_LEVELS), case_sensitive=False),
         default=READ_MODES[0],
         show_default=True,
         help=READS_HELP,
@@ -186,7 +199,7 @@ def read_options(command: Callable[..., Any]) -> Callable[..., Any]:
     )
     @wraps(command)
     def reading(*args: Any, consistency: str, max_age: float | None, **kwargs: Any) -> Any:
-        chosen = REPLICAS.get(consistency, consistency)
+        chosen = DYNAMO_LEVELS.get(consistency, consistency)
         if max_age is not None and chosen != "stale":
             raise click.UsageError("--max-age requires --consistency stale (or one)")
         options = ReadOptions(consistency=ONE if consistency == ONE else chosen, max_age=max_age)
@@ -195,18 +208,10 @@ def read_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return reading
 
 
-_WRITE_CONSISTENCY: Final = click.Choice(tuple(REPLICAS), case_sensitive=False)
+_WRITE_CONSISTENCY: Final = click.Choice(tuple(DYNAMO_LEVELS), case_sensitive=False)
 hinted_handoff_option: Final = click.option(
     "--consistency", type=_WRITE_CONSISTENCY, help=HINTED_HANDOFF_HELP
 )
-
-
-def write_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add `--consistency` to a write command, which accepts and ignores it."""
-
-    @click.option("--consistency", type=_WRITE_CONSISTENCY, help=WRITES_HELP)
-    @wraps(command)
-    def writing(*args: Any, consistency: str | None, **kwargs: Any) -> Any:
-        return command(*args, **kwargs)
-
-    return writing
+write_options: Final = click.option(
+    "--consistency", type=_WRITE_CONSISTENCY, help=WRITES_HELP, expose_value=False
+)

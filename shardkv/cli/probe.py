@@ -59,18 +59,15 @@ def _address(given: str | None) -> str:
     listen = environment.get(variable("listen_host"), values.OFF)
     if text is not None and values.is_off(text):
         raise ConfigError(f"{variable('http')} is off, but probes require HTTP")
-    try:
-        if text is None and client is not None:
-            host, _, port = values.address(client).rpartition(":")
-            text = f"{host}:{int(port) + HTTP_PORT_OFFSET}"
-        address = values.address(text if text is not None else "127.0.0.1:7402")
-    except ValueError as error:
-        raise ConfigError(f"--http or {variable('http')}: {error}") from error
+    label = f"--http or {variable('http')}:"
+    if text is None and client is not None:
+        host, port = values.split_address(client, label)
+        text = f"{host}:{port + HTTP_PORT_OFFSET}"
+    host, port = values.split_address(text if text is not None else "127.0.0.1:7402", label)
     if given is None and not values.is_off(listen):
-        here = "127.0.0.1" if listen in WILDCARD_HOSTS else listen
-        address = f"[{here}]" if ":" in here else here
-        address += f":{(text or ':7402').rpartition(':')[2]}"
-    return address
+        local = "127.0.0.1" if listen in WILDCARD_HOSTS else listen
+        host = f"[{local}]" if ":" in local else local
+    return f"{host}:{port}"
 
 
 def _http_get(address: str, path: str, timeout: float, *, tls: bool) -> tuple[int, bytes]:

@@ -23,6 +23,7 @@ from shardkv.cli.request import (
     PathType,
     Request,
     cluster_options,
+    dry_run_option,
     print_json,
     print_result,
     run,
@@ -67,7 +68,6 @@ class ReachableCluster(NamedTuple):
     recoverer: Recoverer
     procedure: AbandonProcedure
     nodes: dict[str, str]  # name -> client address
-    cluster: bytes
     view: View | None  # None if the controller is not responding
     offline_replicas: tuple[SurvivingReplica, ...]  # replicas found in the --data-dir directories
 
@@ -94,9 +94,7 @@ class ReachableCluster(NamedTuple):
         return record
 
 
-_dry_run_option = click.option(
-    "--dry-run", is_flag=True, help="Show what would be done, without changing anything."
-)
+_dry_run_option = dry_run_option("Show what would be done")
 _cluster_option = click.option(
     "--cluster",
     metavar="ID",
@@ -139,10 +137,10 @@ def plan(request: Request, gid: int, directories: tuple[Path, ...]) -> None:
     The plan shows which log entries are known to be committed, which would be kept, which
     acknowledged writes may be lost, and which shards would be reset to empty.
     """
-    left = _read_directories(directories)
+    offline_data = _read_directories(directories)
 
     async def work() -> RecoveryPreview:
-        async with _connect(request, left) as conn:
+        async with _connect(request, None, offline_data) as conn:
             return await _build_preview(conn, gid)
 
     planned = run(work())
@@ -190,16 +188,15 @@ def apply(
     Writes that only the lost replicas held are lost permanently, so review `plan` first. The old
     replicas can never rejoin the group. If the command is interrupted, run it again to finish.
     """
-    left = _read_directories(directories)
+    offline_data = _read_directories(directories)
     names = () if nodes is None else tuple(nodes.split(","))
     if dry_run:
-        _print_preview(request, gid, cluster, left, names, although_former)
+        _print_preview(request, gid, cluster, offline_data, names, although_former)
         return
 
     async def work() -> tuple[str, int]:
         deadline = asyncio.get_running_loop().time() + request.timeout
-        async with _connect(request, left) as conn:
-            _check_cluster(cluster, conn.cluster)
+        async with _connect(request, cluster, offline_data) as conn:
             _check_nodes(names, conn.nodes)
             planned = await _build_preview(conn, gid)
             leader = _leader(planned.assessment)
@@ -257,15 +254,14 @@ def _print_preview(
     request: Request,
     gid: int,
     cluster: str,
-    left: "Sequence[DirectoryContents]",
+    offline_data: "Sequence[DirectoryContents]",
     names: Sequence[str],
     although_former: bool,
 ) -> None:
     """Print what `apply` would do, or fail if `apply` would be rejected."""
 
     async def work() -> list[str]:
-        async with _connect(request, left) as conn:
-            _check_cluster(cluster, conn.cluster)
+        async with _connect(request, cluster, offline_data) as conn:
             _check_nodes(names, conn.nodes)
             planned = await _build_preview(conn, gid)
             leader = _leader(planned.assessment)
@@ -322,8 +318,7 @@ def abandon(
 
     async def work() -> tuple[int, Losses | None]:
         deadline = asyncio.get_running_loop().time() + request.timeout
-        async with _connect(request) as conn:
-            _check_cluster(cluster, conn.cluster)
+        async with _connect(request, cluster) as conn:
             number = await conn.procedure.was_abandoned(
                 conn.client, gid, deadline=deadline, lost_too=lost_too
             )
@@ -381,8 +376,7 @@ def retire(request: Request, gid: int, node: str, cluster: str, dry_run: bool) -
     """
 
     async def work() -> bool:
-        async with _connect(request) as conn:
-            _check_cluster(cluster, conn.cluster)
+        async with _connect(request, cluster) as conn:
             return await conn.recoverer.retire(gid, node, dry_run=dry_run)
 
     held = run(work(), write=not dry_run)
@@ -398,20 +392,22 @@ def retire(request: Request, gid: int, node: str, cluster: str, dry_run: bool) -
 
 @asynccontextmanager
 async def _connect(
-    request: Request, left: "Sequence[DirectoryContents]" = ()
+    request: Request, cluster: str | None, offline_data: "Sequence[DirectoryContents]" = ()
 ) -> AsyncIterator[ReachableCluster]:
     """Connect to the cluster and to every node known to the controller or to any endpoint.
 
     Args:
-        left: The contents of the data directories of stopped nodes.
+        cluster: The value of `--cluster`, or None for a command that changes nothing.
+        offline_data: The contents of the data directories of stopped nodes.
 
     Raises:
+        Failure: `cluster` is not this cluster's ID.
         RecoveryRefused: A directory belongs to another cluster. Its replicas would be mistaken for
             replicas of this cluster's groups.
     """
     async with connect_controller(request, "recover") as (client, conn):
         conn.require_operator()
-        for found in left:
+        for found in offline_data:
             if found.cluster != conn.cluster:
                 raise RecoveryRefused(
                     f"{quoted(str(found.directory))} belongs to another cluster "
@@ -428,10 +424,15 @@ async def _connect(
             _report("the controller is not responding")
         if view is not None:
             nodes |= {str(node): found.client for node, found in view.directory.nodes.items()}
+        if cluster not in (None, conn.cluster.hex()):
+            raise refused(
+                "--cluster is not the ID of the cluster at these endpoints; nothing was changed. "
+                "`shardkv status` shows the ID"
+            )
         recoverer = Recoverer(conn.transport, nodes, SystemRandom(), _report)
         procedure = AbandonProcedure(conn.transport, nodes, _report)
-        replicas = tuple(replica for found in left for replica in found.replicas)
-        yield ReachableCluster(client, recoverer, procedure, nodes, conn.cluster, view, replicas)
+        replicas = tuple(replica for found in offline_data for replica in found.replicas)
+        yield ReachableCluster(client, recoverer, procedure, nodes, view, replicas)
 
 
 def _read_directories(directories: Sequence[Path]) -> "list[DirectoryContents]":
@@ -440,14 +441,6 @@ def _read_directories(directories: Sequence[Path]) -> "list[DirectoryContents]":
     from shardkv.datadir.offline import read
 
     return [read(directory) for directory in directories]
-
-
-def _check_cluster(typed: str, cluster: bytes) -> None:
-    if typed != cluster.hex():
-        raise refused(
-            "--cluster is not the ID of the cluster at these endpoints; nothing was changed. "
-            "`shardkv status` shows the ID"
-        )
 
 
 def _check_nodes(names: Sequence[str], known: dict[str, str]) -> None:

@@ -120,8 +120,4 @@ def redis(
 
 
 def _address(flag: str, text: str) -> tuple[str, int]:
-    try:
-        host, _, port = values.address(text).rpartition(":")
-    except ValueError as error:
-        raise ConfigError(f"{flag}: {quoted(text)} {error}") from error
-    return host, int(port)
+    return values.split_address(text, f"{flag}: {quoted(text)}")

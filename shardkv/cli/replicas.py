@@ -20,8 +20,11 @@ from shardkv.cli.hinted_writes import pending_on_disk
 from shardkv.cli.request import (
     TIMEOUT_SECONDS,
     BoundedInt,
+    ParsedType,
     Request,
+    cluster_options,
     cluster_options_with_timeout,
+    dry_run_option,
     few_copies_option,
     print_json,
     print_progress,
@@ -41,11 +44,6 @@ POLL_SECONDS: Final = 0.2
 GID = BoundedInt(0, GID_MAX)
 
 
-dry_run_option = click.option(
-    "--dry-run", is_flag=True, help="Show the steps, without changing anything."
-)
-
-
 class Source(NamedTuple):
     """The replicas to move: all on a node, or only that of one group."""
 
@@ -53,21 +51,15 @@ class Source(NamedTuple):
     gid: int | None  # None for all groups
 
 
-class _SourceType(click.ParamType[Source]):
+class _SourceType(ParsedType[Source]):
     name = "source"
 
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> Source:
-        if isinstance(value, Source):
-            return value
-        gid, colon, node = str(value).rpartition(":")
-        if not colon:
-            return Source(node, None)
+    def parse(self, text: str) -> Source:
+        gid, colon, node = text.rpartition(":")
         try:
-            return Source(node, GID.convert(gid, param, ctx))
-        except click.BadParameter as error:
-            self.fail(f"{quoted(str(value))}: the group {error.message}", param, ctx)
+            return Source(node, GID.parse(gid) if colon else None)
+        except ValueError as error:
+            raise ValueError(f"{quoted(text)}: the group {error}") from error
 
 
 @click.command(
@@ -80,7 +72,7 @@ Examples:
 )
 @click.argument("old", type=_SourceType(), metavar="[GID:]OLD")
 @click.argument("new")
-@dry_run_option
+@dry_run_option()
 @cluster_options_with_timeout(MOVE_SECONDS)
 def replace(request: Request, old: Source, new: str, dry_run: bool) -> None:
     """Move every replica of node OLD, including the controller's, to node NEW.
@@ -134,7 +126,7 @@ Examples:
 )
 @click.argument("gid", type=GID)
 @click.argument("node")
-@dry_run_option
+@dry_run_option()
 @cluster_options_with_timeout(MOVE_SECONDS)
 def add_replica(request: Request, gid: int, node: str, dry_run: bool) -> None:
     """Add a replica on NODE to group GID (0 for the controller).
@@ -156,7 +148,7 @@ Examples:
 )
 @click.argument("gid", type=GID)
 @click.argument("node")
-@dry_run_option
+@dry_run_option()
 @few_copies_option
 @cluster_options_with_timeout(MOVE_SECONDS)
 def remove_replica(request: Request, gid: int, node: str, dry_run: bool, few_copies: bool) -> None:
@@ -180,8 +172,8 @@ Examples:
 )
 @click.argument("gid", type=GID)
 @click.argument("node")
-@dry_run_option
-@cluster_options_with_timeout(TIMEOUT_SECONDS)
+@dry_run_option()
+@cluster_options
 def transfer(request: Request, gid: int, node: str, dry_run: bool) -> None:
     """Transfer the leadership of group GID (0 for the controller) to NODE.
 
@@ -215,8 +207,8 @@ def wait(request: Request) -> None:
         deadline, reported = clock() + request.timeout, ""
         while True:
             try:
-                once = changed(request, timeout=deadline - clock(), retries_connect=False)
-                return await _wait_until_healthy(once, deadline)
+                attempt = changed(request, timeout=deadline - clock(), retries_connect=False)
+                return await _wait_until_healthy(attempt, deadline)
             except Unfinished:
                 raise
             except (Unavailable, ControllerUnavailable) as error:
@@ -229,15 +221,10 @@ def wait(request: Request) -> None:
             await asyncio.sleep(POLL_SECONDS)
 
     fragile = run(work())
-    if request.as_json:
-        print_json({"whole": True, "fragile": list(fragile)})
-    elif fragile:
-        names = ", ".join(map(title, fragile))
-        sys.stdout.write(
-            f"every group is healthy; too few replicas to tolerate a node failure: {names}\n"
-        )
-    else:
-        sys.stdout.write("every group is healthy\n")
+    text = "every group is healthy"
+    if fragile:
+        text += f"; too few replicas to tolerate a node failure: {', '.join(map(title, fragile))}"
+    print_result(request, {"whole": True, "fragile": list(fragile)}, f"{text}\n")
 
 
 async def _wait_until_healthy(request: Request, deadline: float) -> tuple[int, ...]:
@@ -269,7 +256,7 @@ Examples:
 """
 )
 @click.argument("node")
-@dry_run_option
+@dry_run_option()
 @click.option(
     "--discard-hinted-writes",
     "--lose-kept",
@@ -277,7 +264,7 @@ Examples:
     is_flag=True,
     help="Forget NODE even if its directory has hinted writes that were not delivered.",
 )
-@cluster_options_with_timeout(TIMEOUT_SECONDS)
+@cluster_options
 def forget(request: Request, node: str, dry_run: bool, lose_kept: bool) -> None:
     """Unregister NODE, which has been permanently removed.
 
@@ -301,12 +288,9 @@ def forget(request: Request, node: str, dry_run: bool, lose_kept: bool) -> None:
     known = run(work(), write=not dry_run)
     if dry_run:
         print_dry_run(request, [f"forget {node}"] if known else [])
-    elif request.as_json:
-        print_json({"forgotten": node, "was_known": known})
-    elif known:
-        sys.stdout.write(f"forgot {node}\n")
     else:
-        sys.stdout.write(f"nothing to do: no node {quoted(node)} is registered\n")
+        text = f"forgot {node}" if known else f"nothing to do: no node {quoted(node)} is registered"
+        print_result(request, {"forgotten": node, "was_known": known}, f"{text}\n")
 
 
 def _change(request: Request, verb: str, change: MemberChange, dry_run: bool, done: str) -> None:
@@ -324,10 +308,7 @@ def _change(request: Request, verb: str, change: MemberChange, dry_run: bool, do
 
 def print_dry_run(request: Request, lines: Sequence[str]) -> None:
     """Print the steps of a dry run."""
-    if request.as_json:
-        print_json({"steps": list(lines)})
-    else:
-        sys.stdout.write("\n".join(lines or ["nothing to do"]) + "\n")
+    print_result(request, {"steps": list(lines)}, "\n".join(lines or ["nothing to do"]) + "\n")
 
 
 @asynccontextmanager

@@ -12,6 +12,7 @@ import os
 import re
 import shlex
 import sys
+from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -58,8 +59,8 @@ def known_locations(addresses: Sequence[str]) -> tuple["NodeLocation", ...]:
     if file is None:
         return ()
     return tuple(
-        home._replace(directory=display_path(home.directory))
-        for home in locations_in_cluster_file(file).nodes
+        location._replace(directory=display_path(location.directory))
+        for location in locations_in_cluster_file(file).nodes
     )
 
 
@@ -80,13 +81,13 @@ def unreachable_error(addresses: Sequence[str], error: Unavailable) -> Unavailab
     closed = all(why.endswith("Connection refused") for why in error.silent.values())
     if file is None or not closed:  # The cause may be something else, such as a bad certificate.
         return error
-    homes = known_locations(addresses)
+    locations = known_locations(addresses)
     data = Path(next(iter(file.nodes.values())).data).parent
     if _is_up_running(data):  # `up` reports nodes that exit but does not restart them.
-        command = " & ".join(home.command for home in homes)
+        command = " & ".join(location.command for location in locations)
     else:
         command = shlex.join(["shardkv", "up", "--data", display_path(str(data))])
-    return unavailable(describe_no_response(len(homes), command))
+    return unavailable(describe_no_response(len(locations), command))
 
 
 def _is_up_running(data: Path) -> bool:
@@ -94,19 +95,17 @@ def _is_up_running(data: Path) -> bool:
     try:
         with (data / UP_LOCK).open() as lock:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
-    except OSError:
-        return False
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
     return False
 
 
 def display_path(directory: str) -> str:
     """Return a directory as a relative path if it is under the current one, else unchanged."""
-    near = os.path.relpath(directory)
-    if near.startswith(".."):
+    relative = os.path.relpath(directory)
+    if relative.startswith(".."):
         return directory
-    return near if near == "." else f"./{near}"
+    return relative if relative == "." else f"./{relative}"
 
 
 TIMEOUT_SECONDS: Final = 10.0
@@ -151,12 +150,13 @@ class Request:
         from shardkv.client.credentials import TOKEN_FILE
 
         given = zip(TLS_KEYS, self.given_tls, strict=True)
-        more = {env.variable(key): text for key, text in given if text is not None}
+        variables = {env.variable(key): text for key, text in given if text is not None}
         if self.endpoints is not None or ENDPOINTS_VARIABLE not in env.environment():
-            more[ENDPOINTS_VARIABLE] = ",".join(self.addresses())
+            variables[ENDPOINTS_VARIABLE] = ",".join(self.addresses())
         if self.token_file is not None:
-            more[TOKEN_FILE] = str(secret_files.path_of(self.token_file, "--token-file").absolute())
-        return more
+            file = secret_files.path_of(self.token_file, "--token-file")
+            variables[TOKEN_FILE] = str(file.absolute())
+        return variables
 
     @asynccontextmanager
     async def store(self, *, writes: bool = False) -> AsyncIterator["Clerk"]:
@@ -230,17 +230,24 @@ class PathType(click.Path):
 
 
 _SECONDS: Final = re.compile(r"([0-9]+\.?[0-9]*|\.[0-9]+)(ms|s|m|h|d|)", re.ASCII)
-_UNITS: Final = {
-    "": 1.0,
-    "ms": 0.001,
-    "s": 1.0,
-    "m": 60.0,
-    "h": 3_600.0,
-    "d": 86_400.0,
-}
+_UNITS: Final = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
 
 
-class Seconds(click.ParamType[float]):
+class ParsedType(click.ParamType[R]):
+    """A parameter type that parses text. A default that is not text is used as it is."""
+
+    @abstractmethod
+    def parse(self, text: str) -> R:
+        """Return the value of `text`, or raise `ValueError` with the message for the user."""
+
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> R:
+        try:
+            return self.parse(value) if isinstance(value, str) else cast(R, value)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+
+
+class Seconds(ParsedType[float]):
     """A duration in seconds, such as `2.5`, `2.5s`, `500ms`, `5m`, `12h` or `7d`."""
 
     name = "seconds"
@@ -248,26 +255,19 @@ class Seconds(click.ParamType[float]):
     def __init__(self, maximum: float = TIMEOUT_SECONDS_MAX, *, allow_zero: bool = False) -> None:
         self._maximum, self._allow_zero = maximum, allow_zero
 
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> float:
-        if isinstance(value, float):
-            return value
-        text = str(value)
+    def parse(self, text: str) -> float:
         found = _SECONDS.fullmatch(text)
         seconds = float(found[1]) * _UNITS[found[2]] if found else math.nan
         if not 0 <= seconds <= self._maximum or (seconds == 0 and not self._allow_zero):
             lower_bound = "from 0" if self._allow_zero else "above 0"
-            self.fail(
+            raise ValueError(
                 f"{quoted(text)} must be a number of seconds {lower_bound}, at most "
-                f"{self._maximum:.12g}, such as 2.5, or with a unit, such as 500ms, 5m, 12h or 7d",
-                param,
-                ctx,
+                f"{self._maximum:.12g}, such as 2.5, or with a unit, such as 500ms, 5m, 12h or 7d"
             )
         return seconds
 
 
-class BoundedInt(click.ParamType[int]):
+class BoundedInt(ParsedType[int]):
     """A decimal integer within a range."""
 
     name = "number"
@@ -275,17 +275,13 @@ class BoundedInt(click.ParamType[int]):
     def __init__(self, low: int, high: int) -> None:
         self._low, self._high = low, high
 
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> int:
-        if isinstance(value, int):
-            return value
+    def parse(self, text: str) -> int:
         try:
-            number = values.parse_integer(str(value))
+            number = values.parse_integer(text)
         except ValueError as error:
-            self.fail(f"{quoted(str(value))} {error}", param, ctx)
+            raise ValueError(f"{quoted(text)} {error}") from error
         if not self._low <= number <= self._high:
-            self.fail(f"{number} must be from {self._low} to {self._high}", param, ctx)
+            raise ValueError(f"{number} must be from {self._low} to {self._high}")
         return number
 
 
@@ -294,6 +290,11 @@ few_copies_option = click.option(
     is_flag=True,
     help="Allow the group to have fewer than three replicas even if more nodes are available.",
 )
+
+
+def dry_run_option(effect: str = "Show the steps") -> Callable[[Any], Any]:
+    """Add `--dry-run` to a command. `effect` says what the command does instead."""
+    return click.option("--dry-run", is_flag=True, help=f"{effect}, without changing anything.")
 
 
 def cluster_options(command: Callable[..., R]) -> Callable[..., R]:

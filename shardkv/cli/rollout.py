@@ -40,6 +40,7 @@ from shardkv.cli.request import (
     BoundedInt,
     Request,
     cluster_options_with_timeout,
+    dry_run_option,
     print_progress,
     print_result,
     run,
@@ -224,11 +225,7 @@ async def _observe(conn: ClusterConnection) -> Observation:
 
 @click.command("post-rollout", epilog="Example, in a pod: shardkv ctl post-rollout --pods 3")
 @_pods_option
-@click.option(
-    "--dry-run",
-    is_flag=True,
-    help="Check that the nodes can be forgotten, without changing anything.",
-)
+@dry_run_option("Check that the nodes can be forgotten")
 @cluster_options_with_timeout(POST_SECONDS)
 def post_rollout(request: Request, pods: int, dry_run: bool) -> None:
     """Forget the nodes whose pods were removed from the cluster's Kubernetes StatefulSet.
@@ -271,10 +268,9 @@ def post_rollout(request: Request, pods: int, dry_run: bool) -> None:
             await _wait_until_clear(forget_all, "post-rollout", deadline - clock(), 1)
 
     run(work(), write=not dry_run)
-    if dry_run:
-        print_result(request, {"forgotten": []}, "dry run: every removed pod can be forgotten\n")
-        return
     text = f"forgot {', '.join(forgotten)}" if forgotten else "no removed pod is registered"
+    if dry_run:
+        text = "dry run: every removed pod can be forgotten"
     print_result(request, {"forgotten": forgotten}, f"{text}\n")
 
 

@@ -14,7 +14,7 @@ import fcntl
 import os
 import signal
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from math import inf
 from typing import Any, Final
 
@@ -40,18 +40,18 @@ def no_deadline() -> float:
 async def run_while(
     until: Callable[[], float],
     command: Sequence[str],
-    more: Mapping[str, str],
+    variables: Mapping[str, str],
     signals: "SignalInterceptor",
     grace_seconds: float,
-    given: bytes | None = None,
+    stdin: bytes | None = None,
 ) -> int | None:
     """Run a program until it exits or its deadline passes.
 
     Args:
         until: Returns the current deadline, on the clock of `supervisor.now`.
-        more: Additional environment variables.
+        variables: Additional environment variables.
         grace_seconds: Seconds from SIGTERM to SIGKILL.
-        given: The program's standard input, or None to inherit this process's.
+        stdin: The program's standard input, or None to inherit this process's.
 
     Returns:
         The status in the form of `Popen.returncode`, or None if the deadline passed.
@@ -63,8 +63,8 @@ async def run_while(
     try:
         process = await asyncio.create_subprocess_exec(
             *(*program, str(_terminal_job()), f"{grace_seconds:.3f}", *command),
-            stdin=None if given is None else asyncio.subprocess.PIPE,
-            env={**environment(), **more},
+            stdin=None if stdin is None else asyncio.subprocess.PIPE,
+            env={**environment(), **variables},
             pass_fds=(read_end, result_write),
             process_group=0,
         )
@@ -75,7 +75,7 @@ async def run_while(
     finally:
         os.close(read_end)
         os.close(result_write)
-    ended = asyncio.ensure_future(process.communicate(given))
+    ended = asyncio.ensure_future(process.communicate(stdin))
     try:
         await _drive_supervisor(ended, until, write_end, signals)
     finally:
@@ -156,6 +156,17 @@ def exit_like_child(code: int) -> None:
         signal.raise_signal(signal.SIGINT)
     if code:
         raise click.exceptions.Exit(code if code > 0 else 128 - code)
+
+
+async def with_signals(work: Callable[["SignalInterceptor"], Awaitable[int]]) -> int:
+    """Return the status from `work`, or the negated number of the signal that canceled it."""
+    with SignalInterceptor() as signals:
+        try:
+            return await work(signals)
+        except asyncio.CancelledError:
+            if signals.ended_by is None:
+                raise
+            return -signals.ended_by
 
 
 class SignalInterceptor:

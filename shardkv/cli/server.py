@@ -121,9 +121,9 @@ def server(
     if seed_nodes:
         flags["seeds"] = ",".join(parse_endpoints(seed_nodes, "--seed-nodes"))
     given = sources.collect(environment=sources.environment(), file=file)
-    place = own_addresses(address, given)
-    address = place["client"]
-    flags |= place
+    addresses = own_addresses(address, given)
+    address = addresses["client"]
+    flags |= addresses
     # This command's own defaults apply only to settings that no source gives.
     if "seeds" not in flags:
         flags["seeds"] = (given["seeds"].joined if "seeds" in given else "") or address
@@ -151,7 +151,7 @@ def server(
         )
 
     make_streams_nonblocking()
-    at = "" if values.is_off(place["http"]) else f", web UI at http://{place['http']}/"
+    at = "" if values.is_off(addresses["http"]) else f", web UI at http://{addresses['http']}/"
     summary = f"clients at {address}{at}, data and log in {display_path(str(data_dir))}"
     for line in (summary, *notes):
         click.echo(f"{node_id}: {line}", err=True)
@@ -185,10 +185,7 @@ def own_addresses(address: str | None, given: Mapping[str, RawValue]) -> dict[st
     client, where = ADDRESS_DEFAULT if address is None else address, "--address"
     if address is None and "client" in given:
         client, where = given["client"].joined, given["client"].where
-    try:
-        host, _, port = values.address(client).rpartition(":")
-    except ValueError as error:
-        raise ConfigError(f"{where} {error}") from error
+    host, port = values.split_address(client, where)
     if host in WILDCARD_HOSTS:
         raise ConfigError(
             f"{where} {client}: other nodes need a routable host name or address; to listen "
@@ -196,35 +193,35 @@ def own_addresses(address: str | None, given: Mapping[str, RawValue]) -> dict[st
         )
     found = {"client": client}
     for key, offset in PORT_OFFSETS.items():
-        if key not in given and int(port) + offset > PORT_MAX:
+        if key not in given and port + offset > PORT_MAX:
             raise ConfigError(
                 f"{where} {client}: a port above {PORT_MAX - offset} requires "
                 f"{sources.variable(key)} to be set"
             )
-        found[key] = given[key].joined if key in given else f"{host}:{int(port) + offset}"
+        found[key] = given[key].joined if key in given else f"{host}:{port + offset}"
     return found
 
 
-def quorum_notes(copies: int, read: int | None, write: int | None) -> list[str]:
+def quorum_notes(replicas: int, read: int | None, write: int | None) -> list[str]:
     """Return notes on the effective behavior of the given R and W.
 
     Raises:
         ConfigError: R or W exceeds a majority.
     """
-    majority = copies // 2 + 1
+    majority = replicas // 2 + 1
     for flag, quorum in (("--read-quorum", read), ("--write-quorum", write)):
         if quorum is not None and quorum > majority:
             raise ConfigError(
-                f"{flag} {quorum} exceeds the majority: {majority} of {copies} replicas are "
+                f"{flag} {quorum} exceeds the majority: {majority} of {replicas} replicas are "
                 "enough for every read to see every write, and waiting for more would only "
                 "reduce fault tolerance"
             )
     if read == write == 1:
         return [
-            f"each write is stored on {majority} of {copies} replicas; without a quorum, this "
+            f"each write is stored on {majority} of {replicas} replicas; without a quorum, this "
             "node accepts `--consistency one` writes as hinted writes, which are lost if its "
             "disk fails before delivery"
         ]
     if (read or majority) == (write or majority) == majority:
         return []
-    return [f"each write is stored on {majority} of {copies} replicas before it is acknowledged"]
+    return [f"each write is stored on {majority} of {replicas} replicas before it is acknowledged"]

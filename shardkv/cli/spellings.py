@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import click
 
-from shardkv.cli.hints import is_recognized
+from shardkv.cli.hints import for_option
 from shardkv.settings.values import boolean
 
 CONNECTION_OPTIONS: Final = {
@@ -134,7 +134,7 @@ def _with_two_dashes(context: click.Context, options: Mapping[str, click.Option]
         return word
     negated = options.get(f"--{name.removeprefix('-no-')}")
     is_long = f"-{name}" in options or _is_boolean_setting(negated)
-    return f"-{word}" if is_long or is_recognized(f"-{name}", context) else word
+    return f"-{word}" if is_long or for_option(f"-{name}", context) else word
 
 
 def _translate(context: click.Context, options: Mapping[str, click.Option], word: str) -> str:

@@ -24,8 +24,8 @@ from labrpc.errors import Refused
 from shardctrler.node_states import NodeState, states_in
 from shardctrler.types import CONTROLLER
 from shardkv.admin.replication_factor import spare_node_advice, under_replication_warnings
-from shardkv.cli.connection import ClusterConnection, connect_cluster, fetch_loads
-from shardkv.cli.explain import fetch_health_report, format_disk_problem, health_json
+from shardkv.cli.connection import ClusterConnection, ask_responding, connect_cluster
+from shardkv.cli.explain import disk_problems, fetch_health_report, health_json
 from shardkv.cli.failures import Failure, refused
 from shardkv.cli.hinted_writes import hinted_writes_by_node, prefix_mismatches, prefixes_of
 from shardkv.cli.node_health import (
@@ -46,9 +46,10 @@ from shardkv.cli.request import Request, cluster_options, print_json, run
 from shardkv.diagnosis.balance import balance_json, fetch_balance, format_peaks, notes_not_in
 from shardkv.diagnosis.events import ASPECTS, UNIQUE_KINDS
 from shardkv.diagnosis.shard_availability import SERVED, describe_unserved
-from shardkv.diagnosis.survey import Survey, call_all
+from shardkv.diagnosis.survey import Survey
 from shardkv.http.cluster import hinted_writes_json, placement_of, storage_json
 from shardkv.protocol.admin import (
+    LOAD,
     STORAGE,
     BalanceReport,
     HealthReport,
@@ -100,37 +101,30 @@ TEXT_CHARACTERS_MAX: Final = 400
 
 async def show_events(request: Request, *, watch: bool) -> None:
     """Print the event log. With `watch`, follow it until Ctrl-C."""
-    shown: list[dict[str, Any]] = []
+    printed: list[dict[str, Any]] = []
     last: dict[str, int] = {}  # node -> sequence number of its last processed event
     async with connect_cluster(request, "status") as conn:
         while True:
             logs = await _fetch_event_logs(conn)
-            if not logs and not shown:
+            if not logs and not printed:
                 raise refused("the responding nodes run an older version that has no event log")
             fresh = [
                 [event for event in log if event["number"] > last.get(node, 0)]
                 for node, log in logs.items()
             ]
             last |= {node: log[-1]["number"] for node, log in logs.items() if log}
-            unseen = merge_event_logs([shown, *fresh])[len(shown) :]
-            for event in unseen if watch else ():
-                _print_events(request, [event])
-            shown += unseen
+            unseen = merge_event_logs([printed, *fresh])[len(printed) :]
             if not watch:
-                print_json(shown) if request.as_json else _print_events(request, shown)
+                print_json(unseen) if request.as_json else _print_events(request, unseen)
                 return
+            _print_events(request, unseen)
+            printed += unseen
             await asyncio.sleep(WATCH_SECONDS)
 
 
 async def _fetch_event_logs(conn: ClusterConnection) -> dict[str, list[dict[str, Any]]]:
-    found = await conn.survey()
-    clients = [status.client for status in found.seen.values() if status is not None]
-    answers = await call_all(conn.transport, clients, EVENTS, Events)
-    return {
-        address: [json.loads(document) for document in answer.documents]
-        for address, answer in answers.items()
-        if isinstance(answer, Events)
-    }
+    logs = await ask_responding(conn, await conn.survey(), EVENTS, Events)
+    return {address: list(map(json.loads, log.documents)) for address, log in logs.items()}
 
 
 def merge_event_logs(logs: Iterable[Sequence[dict[str, Any]]]) -> list[dict[str, Any]]:
@@ -267,28 +261,26 @@ async def _watch(request: Request) -> list[str]:
 async def _fetch_status_view(conn: ClusterConnection) -> "StatusView":
     """Query the status of all nodes, and read one key from every group."""
     found = await conn.survey()
-    clients = [status.client for status in found.seen.values() if status is not None]
-    kept, balance = await asyncio.gather(
+    hint_queues, balance = await asyncio.gather(
         hinted_writes_by_node(conn, found), fetch_balance(conn.transport, found.seen)
     )
-    report, node_loads, faults, problems, locks, stored = await asyncio.gather(
+    report, node_loads, faults, alarms, locks, stored = await asyncio.gather(
         fetch_health_report(conn.transport, found.seen),
-        fetch_loads(conn.transport, clients),
+        ask_responding(conn, found, LOAD, NodeLoad),
         describe_unserved(conn.transport, found.config, found.seen),
-        call_all(conn.transport, clients, ALARMS, Alarms),
-        call_all(conn.transport, clients, LOCKS, Locks),
-        call_all(conn.transport, clients, STORAGE, NodeStorage),
+        ask_responding(conn, found, ALARMS, Alarms),
+        ask_responding(conn, found, LOCKS, Locks),
+        ask_responding(conn, found, STORAGE, NodeStorage),
     )
-    more = [text for one in problems.values() if isinstance(one, Alarms) for text in one.messages]
     return StatusView(
         found,
         report,
-        [load for load in node_loads.values() if isinstance(load, NodeLoad)],
+        list(node_loads.values()),
         faults=faults,
-        differences=more,
-        locks=[one for one in locks.values() if isinstance(one, Locks)],
-        stored={at: one for at, one in stored.items() if isinstance(one, NodeStorage)},
-        kept=kept,
+        differences=[text for one in alarms.values() for text in one.messages],
+        locks=list(locks.values()),
+        stored=stored,
+        hint_queues=hint_queues,
         balance=balance,
         at=datetime.now().astimezone(),
     )
@@ -305,7 +297,7 @@ class StatusView:
         differences: Divergent replicas and duplicate nodes that the nodes have detected.
         locks: The locks in the groups that each node leads.
         stored: Storage statistics, by client address.
-        kept: Undelivered hinted writes, by node name.
+        hint_queues: Undelivered hinted writes, by node name.
         balance: The controller leader's balance report, or None if there is none.
         at: The current time.
     """
@@ -320,7 +312,7 @@ class StatusView:
         differences: Sequence[str] = (),
         locks: Sequence[Locks] = (),
         stored: Mapping[str, NodeStorage] = MappingProxyType({}),
-        kept: Mapping[str, HintQueueStatus] = MappingProxyType({}),
+        hint_queues: Mapping[str, HintQueueStatus] = MappingProxyType({}),
         balance: BalanceReport | None = None,
         at: datetime,
     ) -> None:
@@ -333,13 +325,13 @@ class StatusView:
         self.outage_reason = found.outage_reason()
         self.nodes = [status for status in found.seen.values() if status is not None]
         at_risk = report.at_risk if report is not None else ()
-        self.kept = kept
-        hint_warnings = [line for queue in kept.values() for line in queue.warnings]
+        self.hint_queues = hint_queues
+        hint_warnings = [line for queue in hint_queues.values() for line in queue.warnings]
         self.warnings = (
             *under_replication_warnings(found.view, self.nodes),
             *at_risk,
             *hint_warnings,
-            *prefix_mismatches(kept),
+            *prefix_mismatches(hint_queues),
         )
         self.spare = spare_node_advice(found.view, self.nodes)
         self.view = found.view
@@ -433,7 +425,7 @@ class StatusView:
                     "peer": node.peer,
                     "http": node.http,
                     **storage_json(self.stored.get(node.client)),
-                    "kept": hinted_writes_json(self.kept.get(node.node)),
+                    "kept": hinted_writes_json(self.hint_queues.get(node.node)),
                 }
                 for node in self.nodes
             ],
@@ -505,26 +497,26 @@ class StatusView:
         cluster = self.nodes[0].cluster.hex() if self.nodes else "unknown"
         served, shards = self._served_counts()
         at = self.at.astimezone(UTC)
-        lines: tuple[str, ...] = (
+        lines = [
             f"cluster {cluster}, configuration {config}, at {at:%Y-%m-%d %H:%M:%SZ}",
             f"{format_health(self.liveness_by_node)}; {served} of {shards} shards served",
             format_requests(self.totals, len(self.liveness_by_node)),
-        )
+        ]
         if self.balance is not None:
-            lines = (*lines, self._balance_line(self.balance))
+            lines.append(self._balance_line(self.balance))
         if (locks := self._lock_counts()) != (0, 0):
             held, waiting = _pluralize(locks[0], "lock"), _pluralize(locks[1], "client")
-            lines = (*lines, f"{held} held, {waiting} waiting")
-        if prefixes := prefixes_of(self.kept.values()):
-            lines = (*lines, f"hinted handoff prefixes: {', '.join(prefixes)}")
+            lines.append(f"{held} held, {waiting} waiting")
+        if prefixes := prefixes_of(self.hint_queues.values()):
+            lines.append(f"hinted handoff prefixes: {', '.join(prefixes)}")
         errors = (self.outage_reason, *self.faults, *self.differences)
-        wrong = [WrappedLine(line, "red") for line in errors if line]
-        wrong += [WrappedLine(line, "yellow") for line in self.warnings]
-        wrong += [WrappedLine(self.spare)] if self.spare else []
+        notices = [WrappedLine(line, "red") for line in errors if line]
+        notices += [WrappedLine(line, "yellow") for line in self.warnings]
+        notices += [WrappedLine(self.spare)] if self.spare else []
         if self.report:
-            wrong += [WrappedLine(f"healing: {line}") for line in self.report.planned_steps]
+            notices += [WrappedLine(f"healing: {line}") for line in self.report.planned_steps]
         return Group(
-            *map(WrappedLine, lines), *wrong, Text(), self._node_table(), self._group_table()
+            *map(WrappedLine, lines), *notices, Text(), self._node_table(), self._group_table()
         )
 
     def _balance_line(self, balance: BalanceReport) -> str:
@@ -546,19 +538,8 @@ class StatusView:
     def _node_table(self) -> Table:
         versions = sorted({node.version for node in self.nodes})
         title = f"nodes, version {versions[0]}" if len(versions) == 1 else "nodes"
-        table = Table(title=title, title_justify="left", box=None, pad_edge=False)
-        for column in (
-            "node",
-            "health",
-            "last seen",
-            "client",
-            "pid",
-            "up",
-            "disk",
-            "hits",
-            "leads",
-        ):
-            table.add_column(column, no_wrap=column not in WRAPPED, overflow="fold")
+        columns = ("node", "health", "last seen", "client", "pid", "up", "disk", "hits", "leads")
+        table = _table(title, columns)
         if len(versions) > 1:
             table.add_column("version", no_wrap=True)
         by_node = {liveness.node: liveness for liveness in self.liveness_by_node}
@@ -592,14 +573,13 @@ class StatusView:
         placement = self.states.get(liveness.node, NodeState.ACTIVE)
         unusual = {NodeState.ACTIVE: "", NodeState.VACATED: "drained (implicit)"}
         service = unusual.get(placement, placement.label)
-        disk = format_disk_problem(self.report, liveness.node) if self.report is not None else ()
+        reported = self.report.nodes if self.report is not None else ()
+        disk = next((disk_problems(one) for one in reported if one.node == liveness.node), ())
         words = Text(liveness.state, style=STYLES[liveness.state])
         return words.append("".join(f", {word}" for word in (state, service, *disk) if word))
 
     def _group_table(self) -> Table:
-        table = Table(title="\ngroups", title_justify="left", box=None, pad_edge=False)
-        for column in ("group", "leader", "term", "config", "applied (lag)", "shards"):
-            table.add_column(column, no_wrap=column not in WRAPPED, overflow="fold")
+        table = _table("\ngroups", ("group", "leader", "term", "config", "applied (lag)", "shards"))
         for gid in self.gids:
             leader = self.leader(gid)
             status = leader[1] if leader is not None else None
@@ -630,6 +610,13 @@ class StatusView:
             if member.node not in running
         ]
         return words
+
+
+def _table(title: str, columns: Sequence[str]) -> Table:
+    table = Table(title=title, title_justify="left", box=None, pad_edge=False)
+    for column in columns:
+        table.add_column(column, no_wrap=column not in WRAPPED, overflow="fold")
+    return table
 
 
 def _format_storage(stored: NodeStorage | None) -> tuple[str, str]:

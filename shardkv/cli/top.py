@@ -1,13 +1,14 @@
 """`shardkv top`: a live view of leaders, throughput, latencies and shard migrations."""
 
 import asyncio
+import itertools
 import os
 import signal
 import sys
 import termios
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from textwrap import wrap
 from typing import Any, Final
@@ -27,7 +28,6 @@ from shardkv.cli.connection import (
     ClusterConnection,
     check_authenticated,
     connect_controller,
-    fetch_loads,
     fetch_statuses,
 )
 from shardkv.cli.explain import fetch_health_report
@@ -35,14 +35,15 @@ from shardkv.cli.failures import Failure
 from shardkv.cli.node_health import ALIVE, DEAD, SUSPECT
 from shardkv.cli.request import Request, Seconds, cluster_options, known_locations, print_json, run
 from shardkv.diagnosis.ask_nodes import fetch_newest_view
+from shardkv.diagnosis.shard_availability import SERVED
+from shardkv.diagnosis.survey import call_all
 from shardkv.healing.cluster_view import Health
 from shardkv.http.cluster import Sample, cluster_document
-from shardkv.protocol.admin import NodeLoad, NodeStatus
+from shardkv.protocol.admin import LOAD, NodeLoad, NodeStatus
 from shardkv.util.text import byte_size
 
 _HEAD_LINES: Final = 4
 _STYLES: Final = {ALIVE: "green", SUSPECT: "yellow", DEAD: "bold red"}
-_SERVED: Final = ("serving", "moving")
 
 
 def render(document: dict[str, Any], *, height: int | None, width: int = 80) -> RenderableType:
@@ -89,7 +90,7 @@ def _header_lines(document: dict[str, Any], moves: Sequence[dict[str, Any]]) -> 
     nodes, groups, rates = document["nodes"], document["groups"], document["rates"]
     states = [liveness_of(node) for node in nodes]
     shards, number = document["shards"], document["config"]["number"]
-    served = sum(any(h["phase"] in _SERVED for h in shard["holders"]) for shard in shards)
+    served = sum(any(h["phase"] in SERVED for h in shard["holders"]) for shard in shards)
     waiting = sum(node["waiting"] or 0 for node in nodes)
     at = datetime.fromisoformat(document["at"]).astimezone(UTC)
     return [
@@ -163,6 +164,7 @@ def _group_table(groups: Sequence[dict[str, Any]], rows: int) -> Table:
         lags = {replica["node"]: replica["lag"] for replica in group["replicas"]}
         members = [*group["voters"], *group["learners"]]
         words = [_format_member(name, group, lags) for name in members or lags]
+        phases = sorted(group["phases"].items(), key=lambda phase: (-phase[1], phase[0]))
         table.add_row(
             "ctl" if group["gid"] == 0 else str(group["gid"]),
             group["leader"] or Text("none", style="bold red"),
@@ -170,14 +172,10 @@ def _group_table(groups: Sequence[dict[str, Any]], rows: int) -> Table:
             f"{group['commit']:,}",
             f"{max(lags.values(), default=0):,}",
             " ".join(words),
-            ", ".join(f"{count} {phase}" for phase, count in _by_count(group["phases"])),
+            ", ".join(f"{count} {phase}" for phase, count in phases),
         )
     _add_overflow_row(table, len(groups), rows)
     return table
-
-
-def _by_count(phases: dict[str, int]) -> list[tuple[str, int]]:
-    return sorted(phases.items(), key=lambda phase: (-phase[1], phase[0]))
 
 
 def _format_member(name: str, group: dict[str, Any], lags: dict[str, int]) -> str:
@@ -279,8 +277,8 @@ def top(request: Request, interval: float, once: bool) -> None:
 
 async def _print_frames(request: Request, interval: float, *, once: bool) -> None:
     """Print one frame or, with JSON and without `once`, a stream of them until Ctrl-C."""
-    async with _snapshot_stream(request, interval) as snapshots:
-        async for document in snapshots:
+    async with connect_controller(request, "top") as (client, conn):
+        async for document in _Poller(client, conn).snapshots(interval):
             if request.as_json:
                 print_json(document)
                 if not once:
@@ -293,13 +291,10 @@ async def _print_frames(request: Request, interval: float, *, once: bool) -> Non
 async def _show_live(request: Request, interval: float) -> None:
     """Show the cluster on the alternate screen, and always restore the screen on exit."""
     console = Console()
-    async with _snapshot_stream(request, interval) as snapshots:
-        with (
-            _handle_quit_keys(),
-            Live(console=console, screen=True, auto_refresh=False) as live,
-        ):
+    async with connect_controller(request, "top") as (client, conn):
+        with _handle_quit_keys(), Live(console=console, screen=True, auto_refresh=False) as live:
             live.update("loading ...", refresh=True)
-            async for document in snapshots:
+            async for document in _Poller(client, conn).snapshots(interval):
                 snapshot = render(document, height=console.height, width=console.width)
                 live.update(snapshot, refresh=True)
 
@@ -339,15 +334,6 @@ def _handle_quit_keys() -> Iterator[None]:
                 termios.tcsetattr(keyboard, termios.TCSANOW, before)
 
 
-@asynccontextmanager
-async def _snapshot_stream(
-    request: Request, interval: float
-) -> AsyncIterator[AsyncIterator[dict[str, Any]]]:
-    """Connect to the cluster and stream its document (`shardkv/http/cluster.py`) every interval."""
-    async with connect_controller(request, "top") as (client, conn):
-        yield _Poller(client, conn).snapshots(interval)
-
-
 class _Poller:
     """Poll all nodes, and remember their addresses and when they last responded."""
 
@@ -359,12 +345,11 @@ class _Poller:
         self._last_seen: dict[str, float] = {}
 
     async def snapshots(self, interval: float) -> AsyncIterator[dict[str, Any]]:
+        """Yield the cluster's document (`shardkv/http/cluster.py`) every interval."""
         before = await self._poll()
-        number = 0
-        while True:
+        for number in itertools.count(1):
             await asyncio.sleep(max(0.0, before.at + interval - time.monotonic()))
             now = await self._poll()
-            number += 1
             yield cluster_document(
                 "shardkv top",
                 self._view,
@@ -381,7 +366,7 @@ class _Poller:
         addresses = list(self._clients.values() or self._connection.addresses)
         seen, node_loads, view = await asyncio.gather(
             fetch_statuses(self._connection.transport, addresses),
-            fetch_loads(self._connection.transport, addresses),
+            call_all(self._connection.transport, addresses, LOAD, NodeLoad),
             self._fetch_view(),
         )
         self._view = view or self._view
@@ -403,11 +388,11 @@ class _Poller:
         self._last_seen |= dict.fromkeys(answered, at)
         names = sorted(self._clients, key=lambda name: (len(name), name))
         known = {name: answered[name][0] if name in answered else None for name in names}
-        figures = {name: answered[name][1] if name in answered else None for name in names}
+        loads = {name: load for name, (_, load) in answered.items() if isinstance(load, NodeLoad)}
         return Sample(
             at,
             known,
-            {name: load if isinstance(load, NodeLoad) else None for name, load in figures.items()},
+            {name: loads.get(name) for name in names},
             dict(self._last_seen),
             await fetch_health_report(self._connection.transport, known),
         )

@@ -7,7 +7,7 @@ output says so.
 
 import sys
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from copy import copy
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -15,7 +15,7 @@ import click
 
 from shardkv.cli.failures import Exit, Failure, report_for
 from shardkv.cli.keys import ttl_option, value_bytes
-from shardkv.cli.options import escaped_option, key_bytes, write_options
+from shardkv.cli.options import escaped_option, key_bytes, row_fields, row_line, write_options
 from shardkv.cli.request import (
     BoundedInt,
     Request,
@@ -33,17 +33,14 @@ from shardkv.errors import (
     SessionExpired,
     ShardKVError,
 )
-from shardkv.limits import INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
+from shardkv.limits import INTEGER_MAX
 from shardkv.transactions import Add, AtLeast, Checked, Done, Value, Version, Written
 from shardkv.types import Append, BatchOperation, Delete, Put
-from shardkv.util.text import quoted, shown, text_fields
+from shardkv.util.text import quoted, text_fields
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
     from shardkv.types import Keep
-
-
-_SHOWN_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX
 
 
 class Number(BoundedInt):
@@ -52,19 +49,16 @@ class Number(BoundedInt):
     def __init__(self) -> None:
         super().__init__(0, INTEGER_MAX)
 
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> int:
-        text = str(value)
-        size = super().convert(text.removeprefix("-"), param, ctx)
+    def parse(self, text: str) -> int:
+        size = super().parse(text.removeprefix("-"))
         return -size if text.startswith("-") else size
 
 
-def _several(name: str, what: tuple[Any, ...], metavar: str, help_: str) -> Callable[..., Any]:
-    """Declare a repeatable option that takes one value for each type in `what`."""
-    kind = what[0] if len(what) == 1 else what
+def _repeatable(name: str, types: tuple[Any, ...], metavar: str, help_: str) -> Callable[..., Any]:
+    """Declare a repeatable option that takes one value for each type in `types`."""
+    kind = types[0] if len(types) == 1 else types
     return click.option(
-        f"--{name}", name.replace("-", "_"), nargs=len(what), multiple=True, metavar=metavar,
+        f"--{name}", name.replace("-", "_"), nargs=len(types), multiple=True, metavar=metavar,
         type=kind, help=help_,
     )  # fmt: skip
 
@@ -80,17 +74,19 @@ Examples:
   shardkv txn --if-there leader            # only checks
 """
 )
-@_several(
+@_repeatable(
     "if-version", (_WORD, BoundedInt(0, INTEGER_MAX)), "KEY N", "Require KEY to be at version N."
 )
-@_several("if-value", (_WORD, _WORD), "KEY VALUE", "Require KEY to have this value.")
-@_several("if-at-least", (_WORD, Number()), "KEY N", "Require KEY to be an integer of at least N.")
-@_several("if-absent", (_WORD,), "KEY", "Require that KEY does not exist.")
-@_several("if-there", (_WORD,), "KEY", "Require that KEY exists.")
-@_several("put", (_WORD, _WORD), "KEY VALUE", "Set KEY to VALUE.")
-@_several("append", (_WORD, _WORD), "KEY VALUE", "Append VALUE to the value of KEY.")
-@_several("add", (_WORD, Number()), "KEY N", "Add N to the integer value of KEY.")
-@_several("delete", (_WORD,), "KEY", "Delete KEY.")
+@_repeatable("if-value", (_WORD, _WORD), "KEY VALUE", "Require KEY to have this value.")
+@_repeatable(
+    "if-at-least", (_WORD, Number()), "KEY N", "Require KEY to be an integer of at least N."
+)
+@_repeatable("if-absent", (_WORD,), "KEY", "Require that KEY does not exist.")
+@_repeatable("if-there", (_WORD,), "KEY", "Require that KEY exists.")
+@_repeatable("put", (_WORD, _WORD), "KEY VALUE", "Set KEY to VALUE.")
+@_repeatable("append", (_WORD, _WORD), "KEY VALUE", "Append VALUE to the value of KEY.")
+@_repeatable("add", (_WORD, Number()), "KEY N", "Add N to the integer value of KEY.")
+@_repeatable("delete", (_WORD,), "KEY", "Delete KEY.")
 @write_options
 @cluster_options
 def txn(request: Request, **given: Any) -> None:
@@ -120,17 +116,9 @@ def txn(request: Request, **given: Any) -> None:
     if [value for _, value in (*given["if_value"], *given["put"], *given["append"])].count("-") > 1:
         raise click.UsageError("only one value can be read from standard input")
     done = _run_transaction(request, checks, changes)
-    rows = [
-        {"op": type(one).__name__.lower(), **text_fields("key", _octets(one)), "version": version}
-        | ({} if number is None else {"number": number})
-        for one, version, number in zip(changes, done.versions, done.numbers, strict=True)
-    ]
-    lines = [
-        f"{type(one).__name__.lower()} {quoted(_octets(one))}"
-        + ("" if number is None else f"  {number}")
-        + (f"  version {version}" if version else "")
-        for one, version, number in zip(changes, done.versions, done.numbers, strict=True)
-    ]
+    results = list(zip(changes, done.versions, done.numbers, strict=True))
+    rows = [_write_fields(*result) for result in results]
+    lines = [_format_write(*result) for result in results]
     text = "".join(f"{line}\n" for line in (lines or ["all checks passed"]))
     print_result(request, {"done": True, "operations": rows}, text)
 
@@ -159,8 +147,8 @@ def _with_key_in_error(
         message = f"{quoted(changes[error.operation].key)}: {Exception.__str__(error)}"
     else:
         return error
-    end = report_for(error)
-    return Failure(end.status, message, end.code, end.hint)
+    report = report_for(error)
+    return Failure(report.status, message, report.code, report.hint)
 
 
 @click.command(
@@ -207,16 +195,22 @@ def snapshot(request: Request, keys: tuple[str, ...], escaped: bool) -> None:
     names = [key_bytes(key, escaped=escaped) for key in keys]
     for key, row in run_on_store(request, lambda kv: kv.snapshot(names)).items():
         if request.as_json:
-            fields: dict[str, Any] = {**text_fields("key", key), "version": row.version}
-            print_json(fields if row.value is None else fields | text_fields("value", row.value))
-            continue
-        value = "" if row.value is None else "\t" + shown(row.value, _SHOWN_MAX)
-        sys.stdout.write(shown(key, _SHOWN_MAX) + value + "\n")
+            print_json(row_fields(key, row.version, row.value))
+        else:
+            sys.stdout.write(row_line(key, row.value))
 
 
-def _octets(write: Written) -> bytes:
+def _write_fields(write: Written, version: int | None, number: int | None = None) -> dict[str, Any]:
+    """Convert a write and its result to JSON. `number` is the sum that an `Add` produced."""
     assert isinstance(write.key, bytes), "keys must already be encoded as bytes"
-    return write.key
+    fields = {"op": type(write).__name__.lower(), **text_fields("key", write.key)}
+    return {**fields, "version": version} | ({} if number is None else {"number": number})
+
+
+def _format_write(write: Written, version: int | None, number: int | None = None) -> str:
+    line = f"{type(write).__name__.lower()} {quoted(write.key)}"
+    line += "" if number is None else f"  {number}"
+    return f"{line}  version {version}" if version else line
 
 
 TAG_HINT: Final = "keys with the same {tag} are in the same shard: {user:7}name, {user:7}mail"
@@ -229,7 +223,7 @@ class ShardBatch(NamedTuple):
     operations: tuple[BatchOperation, ...]
     versions: tuple[int, ...] = ()  # one per operation, on success
     error: ShardKVError | None = None
-    is_all: bool = False
+    is_cross_shard: bool = False
     """Whether this part was atomic with the parts of all other shards."""
 
 
@@ -362,13 +356,13 @@ def _split_by_shard(
     """
     parts: list[ShardBatch] = []
     for shard in dict.fromkeys(shards):
-        places = [at for at, each in enumerate(shards) if each == shard]
-        part = ShardBatch(shard, tuple([operations[at] for at in places]), is_all=True)
+        indexes = [at for at, each in enumerate(shards) if each == shard]
+        part = ShardBatch(shard, tuple([operations[at] for at in indexes]), is_cross_shard=True)
         if isinstance(outcome, Sequence):
-            part = part._replace(versions=tuple([outcome[at] for at in places]))
+            part = part._replace(versions=tuple([outcome[at] for at in indexes]))
         else:
             error = copy(outcome)
-            error.operation = places.index(at) if (at := outcome.operation) in places else None
+            error.operation = indexes.index(at) if (at := outcome.operation) in indexes else None
             part = part._replace(error=error)
         parts.append(part)
     return tuple(parts)
@@ -377,7 +371,7 @@ def _split_by_shard(
 def _as_text(parts: Sequence[ShardBatch]) -> str:
     """Format the outcome of each shard's operations for display."""
     lines = []
-    if len(parts) > 1 and not parts[0].is_all:
+    if len(parts) > 1 and not parts[0].is_cross_shard:
         lines.append(f"not atomic as a whole: the keys span {len(parts)} shards ({TAG_HINT})")
     elif len(parts) > 1:
         lines.append(f"{len(parts)} shards, whole batch: {_outcome(parts[0])}")
@@ -386,26 +380,19 @@ def _as_text(parts: Sequence[ShardBatch]) -> str:
         many = f"{count} operation" + ("s" if count > 1 else "")
         why = "" if part.error is None else f": {_format_error(part)}"
         lines.append(f"shard {part.shard}: {many}, {_outcome(part)}{why}")
-        lines += [f"  {_format_operation(*each)}" for each in _operation_results(part)]
+        lines += [f"  {_format_write(*each)}" for each in _operation_results(part)]
     return "".join(f"{line}\n" for line in lines)
 
 
 def _outcome(part: ShardBatch) -> str:
-    return "applied atomically" if part.error is None else _describe_error(part.error)
+    if part.error is None:
+        return "applied atomically"
+    return "outcome unknown (all or nothing)" if _is_unknown(part.error) else "not applied"
 
 
-def _operation_results(part: ShardBatch) -> list[tuple[str, BatchOperation, int | None]]:
-    """Return each operation with its type and the key's resulting version, if known."""
-    versions = part.versions or (None,) * len(part.operations)
-    return [
-        (type(one).__name__.lower(), one, version)
-        for one, version in zip(part.operations, versions, strict=True)
-    ]
-
-
-def _format_operation(kind: str, operation: BatchOperation, version: int | None) -> str:
-    after = f"  version {version}" if version else ""
-    return f"{kind} {quoted(operation.key)}{after}"
+def _operation_results(part: ShardBatch) -> Iterable[tuple[BatchOperation, int | None]]:
+    """Return each operation with the key's resulting version, if known."""
+    return zip(part.operations, part.versions or (None,) * len(part.operations), strict=True)
 
 
 def _format_error(part: ShardBatch) -> str:
@@ -417,10 +404,6 @@ def _format_error(part: ShardBatch) -> str:
     return f"{quoted(key)}: {Exception.__str__(part.error)}"
 
 
-def _describe_error(error: ShardKVError) -> str:
-    return "outcome unknown (all or nothing)" if _is_unknown(error) else "not applied"
-
-
 def _is_unknown(error: ShardKVError) -> bool:
     return isinstance(error, OutcomeUnknown | SessionExpired)
 
@@ -428,7 +411,7 @@ def _is_unknown(error: ShardKVError) -> bool:
 def _as_json(parts: Sequence[ShardBatch]) -> dict[str, Any]:
     """Convert the outcome to JSON. A shard's `done` is null if its outcome is unknown."""
     return {
-        "atomic": len(parts) == 1 or parts[0].is_all,
+        "atomic": len(parts) == 1 or parts[0].is_cross_shard,
         "done": all(part.error is None for part in parts),
         "shards": [
             {
@@ -436,10 +419,7 @@ def _as_json(parts: Sequence[ShardBatch]) -> dict[str, Any]:
                 "done": None if part.error and _is_unknown(part.error) else part.error is None,
                 "error": None if part.error is None else _format_error(part),
                 "code": None if part.error is None else type(part.error).__name__,
-                "operations": [
-                    {"op": kind, **text_fields("key", _octets(one)), "version": version}
-                    for kind, one, version in _operation_results(part)
-                ],
+                "operations": [_write_fields(*each) for each in _operation_results(part)],
             }
             for part in parts
         ],
@@ -455,13 +435,13 @@ def _raise_if_failed(parts: Sequence[ShardBatch]) -> None:
     ]
     if not failed:
         return
-    end, names_operation, part = max(
+    report, names_operation, part = max(
         failed, key=lambda one: (one[0].status is Exit.UNKNOWN, one[1])
     )
-    message = _format_error(part) if names_operation else end.message
-    if len(parts) > 1 and not part.is_all:
+    message = _format_error(part) if names_operation else report.message
+    if len(parts) > 1 and not part.is_cross_shard:
         message = (
             f"{len(parts) - len(failed)} of {len(parts)} shards succeeded and were not rolled "
             f"back, {len(failed)} failed: {message}"
         )
-    raise Failure(end.status, message, end.code, end.hint)
+    raise Failure(report.status, message, report.code, report.hint)

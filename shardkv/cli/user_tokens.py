@@ -6,11 +6,10 @@ import time
 import click
 
 from shardkv.access.table import StoredSecret, UserIndex
-from shardkv.admin.users import LastUsed, require_user
-from shardkv.cli.connection import connect_controller
+from shardkv.admin.users import LastUsed, UserAdmin, require_user
 from shardkv.cli.failures import Exit, Failure
-from shardkv.cli.request import Request, print_json, run
-from shardkv.cli.users import SENDER, operator_options, print_table, user_admin, utc_text
+from shardkv.cli.request import Request, print_json
+from shardkv.cli.users import operator_options, print_table, query_users, utc_text
 
 
 @click.command(
@@ -31,12 +30,10 @@ def tokens(request: Request, name: str | None) -> None:
     Exits with status 3 if a node does not respond, because a token may have been used there.
     """
 
-    async def work() -> tuple[UserIndex, LastUsed]:
-        async with connect_controller(request, SENDER) as (client, reached):
-            admin = user_admin(client, reached)
-            return await admin.users(), await admin.last_used()
+    async def fetch(admin: UserAdmin) -> tuple[UserIndex, LastUsed]:
+        return await admin.users(), await admin.last_used()
 
-    known, used = run(work())
+    known, used = query_users(request, fetch)
     users = known.table.users if name is None else (require_user(known.table, name),)
     listed = [(user.name, token) for user in users for token in user.tokens]
     now = time.time()

@@ -378,7 +378,7 @@ def token(
     with _token_file(file, new) as write_token:
         write_token()
         done = _change(request, edit)
-    _report(request, done, name, _token_lines(file, expires), of_secrets=True)
+    _report(request, done, name, _token_lines(file, expires), show_credentials=True)
 
 
 @click.command(
@@ -403,7 +403,7 @@ def password(request: Request, name: str, drop: bool) -> None:
         typed = _new_password(name)
     done = _change(request, lambda table: edits.with_password(table, name, typed))
     lines = _log_in(request, done, name, typed) if typed is not None else []
-    _report(request, done, name, lines, of_secrets=True)
+    _report(request, done, name, lines, show_credentials=True)
 
 
 @click.command(epilog="Example: shardkv user remove web")
@@ -419,7 +419,7 @@ def remove(request: Request, name: str) -> None:
 @operator_options
 def list_(request: Request) -> None:
     """List all users with their permissions and authentication methods."""
-    known = _query(request, UserAdmin.users)
+    known = query_users(request, UserAdmin.users)
     if request.as_json:
         print_json({"version": known.version, "users": [*map(_user_details, known.table.users)]})
         return
@@ -458,7 +458,7 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
         table = (await admin.dry_run(closed)).table
         return table, _client_connections(await admin.connected_clients())
 
-    seen, programs = _query(request, preview)
+    seen, programs = query_users(request, preview)
     if closed(seen) != seen:
         click.echo(f"operators: {', '.join(_operators(seen))}", err=True)
         if count := sum(not one.stays_connected for _, one in programs):
@@ -502,12 +502,8 @@ def off(request: Request) -> None:
     done = _change(
         request, lambda table: edits.with_permissions(table, ANYBODY, edits.ALL_PERMISSIONS)
     )
-    _finish(
-        request,
-        done,
-        {"access": "off"},
-        ["access is off: unauthenticated clients have full access"],
-    )
+    line = "access is off: unauthenticated clients have full access"
+    _finish(request, done, {"access": "off"}, [line])
 
 
 @click.command(epilog="Example: shardkv access who")
@@ -524,7 +520,7 @@ def who(request: Request) -> None:
         await admin.users()  # Rejects non-operators with the usual error.
         return await admin.connected_clients()
 
-    answers = _query(request, fetch)
+    answers = query_users(request, fetch)
     programs = _client_connections(answers)
     if request.as_json:
         print_json({"connections": [{"node": at, **_connection_json(one)} for at, one in programs]})
@@ -618,29 +614,29 @@ class _AppliedChange(NamedTuple):
     """Whether the caller was unauthenticated."""
 
 
-def user_admin(client: ControllerClient, conn: ClusterConnection) -> UserAdmin:
+def _user_admin(client: ControllerClient, conn: ClusterConnection) -> UserAdmin:
     return UserAdmin(conn.transport, client, secrets.token_bytes, time.time)
 
 
-def _query(request: Request, act: Callable[[UserAdmin], Awaitable[T]]) -> T:
+def query_users(request: Request, act: Callable[[UserAdmin], Awaitable[T]]) -> T:
     """Connect to the controller, run an action that changes nothing, and disconnect."""
 
     async def work() -> T:
         async with connect_controller(request, SENDER) as (client, conn):
-            return await act(user_admin(client, conn))
+            return await act(_user_admin(client, conn))
 
     return run(work())
 
 
 def _dry_run(request: Request, edit: TableEdit) -> None:
     """Dry-run an edit, so that it fails before the user is prompted for a password."""
-    _query(request, lambda admin: admin.dry_run(edit))
+    query_users(request, lambda admin: admin.dry_run(edit))
 
 
 def _change(request: Request, edit: TableEdit) -> _AppliedChange:
     async def work() -> _AppliedChange:
         async with connect_controller(request, SENDER) as (client, conn):
-            changed = await user_admin(client, conn).change(edit)
+            changed = await _user_admin(client, conn).change(edit)
             is_anybody = conn.identity is not None and conn.identity.name == ANYBODY
             return _AppliedChange(changed, conn.cluster, is_anybody)
 
@@ -653,13 +649,13 @@ def _report(
     name: str,
     more: Sequence[str] = (),
     *,
-    of_secrets: bool = False,
+    show_credentials: bool = False,
 ) -> None:
     known = done.changed.users
     one = edits.require_user(known.table, name)
     first = (
         f"{name} authenticates with {_describe_credentials(one)}"
-        if of_secrets
+        if show_credentials
         else f"{name} may {format_permissions(one)}"
     )
     lines = [first, *more]

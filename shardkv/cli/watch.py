@@ -1,6 +1,5 @@
 """`shardkv watch`: print changes as they happen, or run a command for each."""
 
-import asyncio
 import signal
 import sys
 from collections.abc import Mapping, Sequence
@@ -10,11 +9,17 @@ import click
 
 from shardkv.cli.failures import Failure
 from shardkv.cli.fenced_by_env import for_environment
-from shardkv.cli.options import WrapperCommand, escaped_option, key_bytes
+from shardkv.cli.options import WrapperCommand, escaped_option, key_bytes, row_fields, row_line
 from shardkv.cli.request import BoundedInt, Request, cluster_options, print_json, run
-from shardkv.cli.run_command import SignalInterceptor, exit_like_child, no_deadline, run_while
-from shardkv.limits import INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
-from shardkv.util.text import shown, text_fields
+from shardkv.cli.run_command import (
+    SignalInterceptor,
+    exit_like_child,
+    no_deadline,
+    run_while,
+    with_signals,
+)
+from shardkv.limits import INTEGER_MAX, KEY_BYTES_MAX
+from shardkv.util.text import shown
 
 if TYPE_CHECKING:
     from shardkv.coordination import Change
@@ -23,7 +28,6 @@ if TYPE_CHECKING:
 CHANGE_BATCH_SIZE: Final = 100
 KILL_GRACE_SECONDS: Final = 5.0
 """Grace period between SIGTERM and SIGKILL for the command if `shardkv watch` is killed."""
-_SHOWN_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX
 
 
 @click.command(
@@ -86,17 +90,8 @@ def watch(
                     sys.stdout.flush()  # A pipe's reader gets each change immediately.
         return 0
 
-    async def running() -> int:
-        with SignalInterceptor() as signals:
-            try:
-                return await work(signals)
-            except asyncio.CancelledError:
-                if signals.ended_by is None:
-                    raise
-                return -signals.ended_by
-
     try:
-        status = run(running() if command else work(None))
+        status = run(with_signals(work) if command else work(None))
     except Failure as failure:
         if failure.code != "Interrupted":
             raise
@@ -107,16 +102,10 @@ def watch(
 
 def _print_change(change: "Change", as_json: bool) -> None:
     if as_json:
-        fields: dict[str, object] = {**text_fields("key", change.key), "version": change.version}
-        if change.value is not None:
-            fields |= text_fields("value", change.value)
-        print_json(fields)
-        return
-    key = shown(change.key, _SHOWN_MAX)
-    if change.value is None:
-        sys.stdout.write(f"gone\t{key}\n")
+        print_json(row_fields(change.key, change.version, change.value))
     else:
-        sys.stdout.write(f"put\t{key}\t{shown(change.value, _SHOWN_MAX)}\n")
+        verb = "gone" if change.value is None else "put"
+        sys.stdout.write(f"{verb}\t{row_line(change.key, change.value)}")
 
 
 async def _run_for_change(
@@ -126,13 +115,14 @@ async def _run_for_change(
 
     Returns its exit status, or the negated signal number if a signal should stop the watch.
     """
-    named = {
+    variables = {
+        **cluster,
         "SHARDKV_KEY": for_environment(change.key),
         "SHARDKV_KEY_ESCAPED": shown(change.key, KEY_BYTES_MAX),
         "SHARDKV_VERSION": str(change.version),
     }
     code = await run_while(
-        no_deadline, command, {**cluster, **named}, signals, KILL_GRACE_SECONDS, change.value or b""
+        no_deadline, command, variables, signals, KILL_GRACE_SECONDS, change.value or b""
     )
     signals.cancel_on_signal()
     assert code is not None, "a command without a deadline cannot time out"
