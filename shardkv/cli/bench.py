@@ -400,7 +400,7 @@ async def _run_in_children(
     command = [
         sys.executable, "-P", "-m", "shardkv", "bench", "--raw",
         "--timeout", str(request.timeout),
-        "--seconds", str(load.seconds), "--gets", str(load.gets), "--keys", str(load.keys),
+        "--seconds", str(load.seconds), "--gets", f"{load.gets:f}", "--keys", str(load.keys),
         "--size", str(load.value_bytes), "--prefix", os.fsdecode(load.prefix),
     ]  # fmt: skip
     # Use the environment, not arguments: a TLS key may be given as text, and other users on the

@@ -17,7 +17,7 @@ PATHS: Final = {"live": "/livez", "ready": "/readyz"}
 PROBE_SECONDS: Final = 3.0
 BODY_BYTES_MAX: Final = 64 * 1024
 HTTP_PORT_OFFSET: Final = 2
-WILDCARD_HOSTS: Final = ("0.0.0.0", "::", "[::]")  # noqa: S104 - recognised, not listened at
+WILDCARD_HOSTS: Final = ("0.0.0.0", "::")  # noqa: S104 - recognised, not listened at
 
 
 @click.command(
@@ -56,7 +56,7 @@ def _address(given: str | None) -> str:
     environment = sources.environment()
     text = given if given is not None else environment.get(variable("http"))
     client = environment.get(variable("client"))
-    listen = environment.get(variable("listen_host"), values.OFF)
+    listen = environment.get(variable("listen_host"), values.OFF).strip("[]")
     if text is not None and values.is_off(text):
         raise ConfigError(f"{variable('http')} is off, but probes require HTTP")
     label = f"--http or {variable('http')}:"

@@ -3,7 +3,7 @@
 The first node has the requested settings. If it is `n1`, the others are `n1-2`, `n1-3` and so on,
 each with a sibling directory and with ports 10 higher than the previous node's. They join the
 cluster that the first nodes of all machines bootstrap, and take their share of its load like any
-other node. This process only starts the nodes, forwards signals and restarts nodes that exit.
+other node. This process only starts and stops the nodes, and restarts those that exit.
 """
 
 import os
@@ -14,7 +14,6 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from types import FrameType
 from typing import Final
 
 from shardkv.client.credentials import without_logins
@@ -60,12 +59,13 @@ class NodeSupervisor:
         # The nodes stop when this process exits.
         self._lifeline_read, self._lifeline_write = os.pipe()
         self._stop = threading.Event()
-        self._signal = signal.SIGTERM
 
     def run(self) -> int:
         """Run until a signal arrives or a node fails fatally, and return the exit status."""
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            signal.signal(number, self._on_signal)
+            # Under `nohup`, SIGHUP must stay ignored.
+            if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:
+                signal.signal(number, lambda *_: self._stop.set())
         running = [self._spawn(command) for command in self._commands]
         status = 0
         while not self._stop.wait(0.2):
@@ -82,10 +82,6 @@ class NodeSupervisor:
                     running[at] = self._spawn(self._commands[at])
         return self._stop_all(running) or status
 
-    def _on_signal(self, number: int, _: FrameType | None) -> None:
-        self._signal = signal.Signals(number)
-        self._stop.set()
-
     def _spawn(self, command: Sequence[str]) -> "subprocess.Popen[bytes]":
         program = [sys.executable, "-P", "-m", "shardkv", *command]
         return subprocess.Popen(  # noqa: S603  (our own program, no shell)
@@ -93,13 +89,13 @@ class NodeSupervisor:
             stdin=subprocess.DEVNULL,
             pass_fds=(self._lifeline_read,),
             env=without_logins(sources.environment()),
-            start_new_session=True,  # Only this process receives Ctrl-C, and forwards it.
+            start_new_session=True,  # Only this process receives Ctrl-C.
         )
 
     def _stop_all(self, running: Sequence["subprocess.Popen[bytes]"]) -> int:
         """Stop all nodes, and return 1 if any had to be killed."""
         for process in running:
-            process.send_signal(self._signal)
+            process.terminate()
         until, killed = time.monotonic() + STOP_SECONDS, 0
         for process in running:
             try:

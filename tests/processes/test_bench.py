@@ -11,10 +11,10 @@ from tests.support.processes import run_program, running
 @pytest.mark.release
 def test_bench_reports_its_load_with_one_and_two_processes(tmp_path: Path) -> None:
     with running(tmp_path, groups=1) as cluster:
-        for processes in ("1", "2"):
+        for processes, gets in (("1", "0.5"), ("2", "0.00001")):  # `str` would print 1e-05.
             ended = run_program(
                 "bench", "--endpoints", ",".join(cluster.endpoints), "--clients", "1",
-                "--clients", "8", "--gets", "0.5", "--keys", "100", "--seconds", "0.5",
+                "--clients", "8", "--gets", gets, "--keys", "100", "--seconds", "0.5",
                 "--processes", processes, "--json", seconds=60,
             )  # fmt: skip
 

@@ -316,6 +316,30 @@ def test_auto_supervises_several_nodes_and_restarts_dead_ones(tmp_path: Path) ->
         pods.close()
 
 
+@pytest.mark.release
+@pytest.mark.parametrize("nohup", [False, True])
+def test_sighup_stops_supervised_nodes_cleanly_unless_it_is_ignored(
+    tmp_path: Path, nohup: bool
+) -> None:
+    pods = Pods(tmp_path, 1, SETTINGS | {"SHARDKV_PROCESSES": "2"})
+    inherited = signal.signal(signal.SIGHUP, signal.SIG_IGN if nohup else signal.SIG_DFL)
+    try:
+        supervisor = pods.start("kv-0")
+        pods.wait_ready()
+
+        supervisor.send_signal(signal.SIGHUP)
+
+        if nohup:
+            with pytest.raises(subprocess.TimeoutExpired):
+                supervisor.wait(3)
+            assert pods.probe("kv-0", "live") == 0
+            supervisor.terminate()
+        assert supervisor.wait(30) == 0, "status 1 means that a node had to be killed"
+    finally:
+        signal.signal(signal.SIGHUP, inherited)
+        pods.close()
+
+
 STOPPED_AS_IT_IS_MADE = """
 import os, signal, sys
 from pathlib import Path

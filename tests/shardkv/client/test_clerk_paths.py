@@ -851,7 +851,7 @@ def test_renewal_limits_concurrent_shard_requests(monkeypatch: pytest.MonkeyPatc
             return list(part)
 
         keys = {b"%d" % number: Version(1) for number in range(500)}
-        assert sorted(await clerk._call_per_shard(keys, 5.0, ask)) == sorted(keys)
+        assert sorted(await clerk._call_per_shard(keys, 1, 5.0, ask)) == sorted(keys)
         assert (most, times) == (CONCURRENT_RENEWALS_MAX, {True})
 
     with_clerk(story)
