@@ -23,13 +23,7 @@ from raft.core.codec import encode_membership
 from raft.disk.log_store import LogStore
 from raft.disk.overlay import LazyOverlay, Overlay
 from raft.disk.range_heads import Range, RangeHead, heads
-from raft.disk.records import (
-    FORMAT,
-    corruption_error,
-    group_key,
-    group_of,
-    seal,
-)
+from raft.disk.records import FORMAT, corruption_error, group_key, group_of, seal
 from raft.disk.state_rows import (
     INITIAL_PROGRESS,
     PROGRESS,
@@ -42,14 +36,7 @@ from raft.disk.state_rows import (
 from raft.disk.state_snapshots import Capture, StagedSnapshot
 from raft.errors import DataUnusable
 from raft.ports import Disk, LazyWrite, Reader, SizeEstimator, SupportsLazyRows, Write
-from raft.types import (
-    ZERO,
-    EntryId,
-    GroupId,
-    Index,
-    Membership,
-    SnapshotMeta,
-)
+from raft.types import ZERO, EntryId, GroupId, Index, Membership, SnapshotMeta
 
 GARBAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 """A garbage collection batch ends once the values read to find its keys reach this size."""
@@ -225,12 +212,7 @@ class ReplicaData:
             lo = max(lo, self._garbage_from)
             if lo >= hi:
                 continue
-            keys, size = [], 0
-            for key, value in islice(self._disk.range(lo, hi), rows_max):
-                keys.append(key)
-                size += len(value)
-                if size >= GARBAGE_BYTES_MAX:
-                    break
+            keys, _ = _garbage_batch(self._disk, lo, hi, rows_max)
             if keys:
                 self._disk.write([(key, None) for key in keys])
                 self._garbage_from = keys[-1]
@@ -332,23 +314,27 @@ class OrphanSweep:
             if gid in hosted:
                 self._cursors.pop(gid, None)
                 continue
-            keys, size = [], 0
             lo, hi = self._cursors.get(gid, rows_prefix(gid, 0)), rows_prefix(GroupId(gid + 1), 0)
-            for row, value in islice(self._disk.range(lo, hi), rows_max):
-                keys.append(row)
-                size += len(value)
-                if size >= GARBAGE_BYTES_MAX:
-                    break
-            else:
-                if len(keys) < rows_max:
-                    keys.append(key)
-            if keys[-1] == key:
+            keys, is_last = _garbage_batch(self._disk, lo, hi, rows_max)
+            if is_last:
+                keys.append(key)
                 self._cursors.pop(gid, None)
             else:
                 self._cursors[gid] = keys[-1]
             self._disk.write([(row, None) for row in keys])
             return True
         return False
+
+
+def _garbage_batch(disk: Disk, lo: bytes, hi: bytes, rows_max: int) -> tuple[list[bytes], bool]:
+    """Return the next keys to delete in a range, and whether they are known to be its last."""
+    keys, size = [], 0
+    for key, value in islice(disk.range(lo, hi), rows_max):
+        keys.append(key)
+        size += len(value)
+        if size >= GARBAGE_BYTES_MAX:
+            return keys, False
+    return keys, len(keys) < rows_max
 
 
 def _garbage_ranges(gid: GroupId, alive: Sequence[int]) -> Iterator[tuple[bytes, bytes]]:

@@ -115,7 +115,7 @@ def read_groups(disk: Disk) -> dict[GroupId, GroupLog]:
 
 def read_dropped_ranges(disk: Disk) -> dict[GroupId, DroppedLogRange]:
     """Return the dropped ranges that earlier processes did not finish deleting, in gid order."""
-    tombstones: dict[GroupId, DroppedLogRange] = {}
+    ranges: dict[GroupId, DroppedLogRange] = {}
     for key, raw in disk.range(DROPPED_RANGE, bytes([DROPPED_RANGE[0] + 1])):
         gid = group_of(key)
         end = decode_number(f"log database, group {gid}, dropped range", key, raw)
@@ -123,8 +123,8 @@ def read_dropped_ranges(disk: Disk) -> dict[GroupId, DroppedLogRange]:
         for row, _ in disk.range(group_key(ENTRY, gid), entry_key(gid, Index(end))):
             lo = index_of(row)
             break
-        tombstones[gid] = DroppedLogRange(lo, end)
-    return tombstones
+        ranges[gid] = DroppedLogRange(lo, end)
+    return ranges
 
 
 def read_tombstone(disk: Disk, gid: GroupId) -> ReplicaId:

@@ -238,9 +238,9 @@ class LargeValues:
 
     def discard(self, key: bytes, delete: Delete) -> None:
         """Delete the index row of a key's file, if any, when the key is overwritten or deleted."""
-        held = self.files_by_key.pop(key, None)
-        if held is not None:
-            number, size = held
+        tracked = self.files_by_key.pop(key, None)
+        if tracked is not None:
+            number, size = tracked
             delete(INDEX_PREFIX + _NUMBER.pack(number))
             self._dead.append(number)
             self.dead_bytes += size
@@ -397,9 +397,9 @@ class LargeValues:
             self._sync_files()
         handle = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         self._unsynced.append((handle, _describe_file(file, value)))
-        left = memoryview(value)
-        while left:
-            left = left[os.write(handle, left) :]
+        unwritten = memoryview(value)
+        while unwritten:
+            unwritten = unwritten[os.write(handle, unwritten) :]
 
     def _scan_files(self, needed: set[int]) -> int:
         """Compare the files on disk with the index, and return the highest file number.

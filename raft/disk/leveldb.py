@@ -460,8 +460,8 @@ class LevelDB:
         while LevelDB is busy, submitted batches queue up and every read has to search all of them.
         Fewer and larger batches are better then.
         """
-        few = len(self._buffer.batches) < BATCHES_WAITING
-        if len(self._buffer) > (RANGE_ROWS if few else RANGE_ROWS_BUSY):
+        is_keeping_up = len(self._buffer.batches) < BATCHES_WAITING
+        if len(self._buffer) > (RANGE_ROWS if is_keeping_up else RANGE_ROWS_BUSY):
             self._submit_buffer()
 
     def snapshot(self) -> "LevelDBSnapshot":
@@ -469,12 +469,12 @@ class LevelDB:
         self._reclaimer.snapshots += 1
         view = self._large.open_view()
 
-        def closed() -> None:
+        def on_close() -> None:
             self._reclaimer.snapshots -= 1
             self._large.close_view(view)
 
         return LevelDBSnapshot(
-            self._db.snapshot(), self._buffer.batches, self._fail, closed, self._large
+            self._db.snapshot(), self._buffer.batches, self._fail, on_close, self._large
         )
 
     # Writing
@@ -580,8 +580,8 @@ class LevelDB:
         )
 
     def _write_synced(self, batches: Sequence[Sequence[Write]]) -> None:
-        joined = self._db.write_batch(sync=True)
-        put, delete, large = joined.put, joined.delete, self._large
+        combined = self._db.write_batch(sync=True)
+        put, delete, large = combined.put, combined.delete, self._large
         size, deletes = RECORD_BYTES, 0
         started = perf_counter()
         for batch in batches:
@@ -605,7 +605,7 @@ class LevelDB:
         large.sync()
         self.space.written += size
         self._preallocator.reserve(size)
-        joined.write()
+        combined.write()
         large.mark_durable()
         self.syncs.observe(perf_counter() - started)
 
@@ -616,8 +616,8 @@ class LevelDB:
         for _, future in done:
             resolve_future(future, error)
         if error is not None:
-            gathered, self._queued_syncs = self._queued_syncs, []
-            for _, future in gathered:
+            queued, self._queued_syncs = self._queued_syncs, []
+            for _, future in queued:
                 resolve_future(future, error)
         elif self._queued_syncs:
             self._start_sync()
@@ -638,8 +638,8 @@ class LevelDB:
             )
 
     def _write_unsynced(self, batch: Batch) -> None:
-        joined = self._db.write_batch()
-        put, delete, large = joined.put, joined.delete, self._large
+        combined = self._db.write_batch()
+        put, delete, large = combined.put, combined.delete, self._large
         deletes = 0
         for number, (key, value) in enumerate(batch.items(), 1):
             if value is not None and (
@@ -659,7 +659,7 @@ class LevelDB:
                 sleep(0)
         self._reclaimer.deletes += deletes
         large.sync()
-        joined.write()
+        combined.write()
 
     def _on_batch_written(self, batch: Batch, size: int, error: BaseException | None) -> None:
         """Handle a finished batch. A failed one stays readable, and the next write raises."""

@@ -58,11 +58,11 @@ def allow_info_log_rotation(info_log: Path) -> None:
     mode, LevelDB would continue at its old offset after a truncation and leave a hole.
     """
     with contextlib.suppress(OSError):  # without /proc, the file keeps growing
-        own = info_log.stat()
+        log_stat = info_log.stat()
         for file in Path("/proc/self/fd").iterdir():
             with contextlib.suppress(OSError):  # another thread closed the descriptor
                 number = int(file.name)
-                if os.path.samestat(os.fstat(number), own):
+                if os.path.samestat(os.fstat(number), log_stat):
                     flags = fcntl.fcntl(number, fcntl.F_GETFL)
                     fcntl.fcntl(number, fcntl.F_SETFL, flags | os.O_APPEND)
 
@@ -88,11 +88,11 @@ def lock_file(path: Path) -> int:
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
-        by = describe_lock_holder(fd)
+        holder = describe_lock_holder(fd)
         os.close(fd)
         if not isinstance(error, BlockingIOError):
             raise DataUnusable(f"{path}: cannot be locked: {error_text(error)}") from error
-        raise DataInUse(f"{path.parent}: in use by {by}; stop that process first") from error
+        raise DataInUse(f"{path.parent}: in use by {holder}; stop that process first") from error
     register_lock(fd)
     return fd
 

@@ -64,7 +64,8 @@ class Reclaimer:
         self._runs = DeleteRuns(self.size)
         self._runs_timer: asyncio.TimerHandle | None = None
         self._worker: Worker | None = None
-        self._closing = False
+        self.is_closing = False
+        """Whether `close` was called, after which long jobs should end early."""
         self._reclaiming = False
         self._reclaim_from = 0.0  # the earliest time for the next `reclaim`
         self._reclaimed = 0  # the value of `deletes` when `reclaim` last started
@@ -88,7 +89,7 @@ class Reclaimer:
 
     async def close(self) -> None:
         """Stop starting compactions and wait for the current one."""
-        self._closing = True
+        self.is_closing = True
         if self._runs_timer is not None:
             self._runs_timer.cancel()
         if self._worker is not None:
@@ -108,14 +109,9 @@ class Reclaimer:
         self._writer.submit(lambda: None, lambda _: self._start_compaction(lo, hi))
 
     def _start_compaction(self, lo: bytes, hi: bytes) -> None:
-        if not self._closing:
+        if not self.is_closing:
             compact = partial(self._compact_piece, lo, hi)
             self.compaction_worker().submit(lambda: self._run_guarded(compact), _ignore_result)
-
-    @property
-    def is_closing(self) -> bool:
-        """Whether `close` was called, after which long jobs should end early."""
-        return self._closing
 
     def compaction_worker(self) -> Worker:
         """Return the thread for compactions, which is started on first use."""
@@ -124,7 +120,7 @@ class Reclaimer:
         return self._worker
 
     def _compact_piece(self, lo: bytes, hi: bytes) -> None:
-        if not self._closing:
+        if not self.is_closing:
             self._db.compact_range(start=lo, stop=hi)
 
     def reclaim(self) -> None:
@@ -135,7 +131,7 @@ class Reclaimer:
         could fill the disk, because there is too little free space or an open snapshot would retain
         the old tables.
         """
-        if self._reclaiming or self._closing or perf_counter() < self._reclaim_from:
+        if self._reclaiming or self.is_closing or perf_counter() < self._reclaim_from:
             return
         if not self._can_rewrite():
             return
@@ -152,7 +148,7 @@ class Reclaimer:
             self._reclaim_from = now + (now - started) / RECLAIM_TIME_FRACTION
 
         def begin(_: BaseException | None) -> None:
-            if self._closing:
+            if self.is_closing:
                 self._reclaiming = False
             else:
                 self.compaction_worker().submit(lambda: self._run_guarded(self._compact_all), done)
@@ -165,7 +161,7 @@ class Reclaimer:
 
     def _compact_all(self) -> None:
         for lo, hi in split_range(b"", KEY_MAX, self.size, PIECE_BYTES):
-            if self._closing or not self._can_rewrite():
+            if self.is_closing or not self._can_rewrite():
                 break
             self._db.compact_range(start=lo, stop=hi)
 

@@ -140,7 +140,7 @@ class LevelDBSnapshot:
         self,
         snapshot: "plyvel.Snapshot",
         batches: Sequence[Batch],
-        fail: Callable[[BaseException], NoReturn],
+        fail: OnError,
         on_close: Callable[[], None],
         large: LargeValues,
     ) -> None:

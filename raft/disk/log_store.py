@@ -39,7 +39,6 @@ from raft.disk.group_log import (
 from raft.disk.leveldb_options import LARGE_BYTES
 from raft.disk.promise import (
     Promise,
-    PromiseSlots,
     PromiseWriter,
     ReplicaPromise,
     find_promise,
@@ -223,7 +222,11 @@ class LogStore:
                 (WRITE_NUMBER_KEY, encode_number(WRITE_NUMBER_KEY, number)),
             ]
         )
-        promise_writer = _restore_promise_writer(slots, found, promise.identity, groups, number)
+        promise_writer = PromiseWriter(slots, promise.identity, found, number)
+        promise_writer.restore(
+            ReplicaPromise(gid, groups[gid].record.replica, groups[gid].hard_state)
+            for gid in sorted(groups)
+        )
         await promise_writer.write_now()
         return cls(disk, promise_writer, promise.identity, groups, number, boot)
 
@@ -339,11 +342,11 @@ class LogStore:
         """
         group = self._groups.pop(gid)
         highest = self._dropped[gid] = max(group.record.replica, self.tombstone(gid))
-        key, tombstone = group_key(TOMBSTONE, gid), group_key(DROPPED_RANGE, gid)
+        tombstone_key, range_key = group_key(TOMBSTONE, gid), group_key(DROPPED_RANGE, gid)
         end = group.tail.last.index + 1
         rows: list[Write] = [
-            (key, encode_number(key, highest)),
-            (tombstone, encode_number(tombstone, end)),
+            (tombstone_key, encode_number(tombstone_key, highest)),
+            (range_key, encode_number(range_key, end)),
         ]
         rows += [(group_key(kind, gid), None) for kind in (REPLICA, HARD_STATE, START, TAIL)]
         self._dropped_ranges[gid] = DroppedLogRange(group.swept, end)
@@ -375,7 +378,7 @@ class LogStore:
         """
         lo, end = self._dropped_ranges[gid]
         hi = end if rows_max is None else min(end, lo + rows_max)
-        rows: list[Write] = list(_deletes(gid, lo, hi))
+        rows = _deletes(gid, lo, hi)
         if hi < end:
             self._dropped_ranges[gid] = DroppedLogRange(hi, end)
         else:
@@ -626,11 +629,8 @@ class LogStore:
         ):
             index = index_of(key)
             if index != expected:
-                what = f"log database, group {gid}, entry {expected}"
-                raise corruption_error(
-                    what,
-                    f"the entry is missing (the next one is {index}, and the log ends at {last})",
-                )
+                why = f"the entry is missing (the next one is {index}, and the log ends at {last})"
+                raise entry_error(gid, expected, why)
             entry, chain = decode_entry(gid, index, raw, chain)
             if entry.term < term:
                 raise entry_error(gid, index, "the term decreases")
@@ -638,10 +638,8 @@ class LogStore:
             group.add_sizes((entry,))
             yield entry
         if LogTail(EntryId(Index(expected - 1), term), chain) != group.tail:
-            raise corruption_error(
-                f"log database, group {gid}, entry {expected}",
-                f"the log ends before this entry, but it was written up to index {last}",
-            )
+            why = f"the log ends before this entry, but it was written up to index {last}"
+            raise entry_error(gid, expected, why)
         if term > group.hard_state.term:
             raise corruption_error(
                 f"log database, group {gid}, term and vote",
@@ -765,18 +763,3 @@ def _check_promised_votes(disk: Disk, groups: dict[GroupId, GroupLog], promise: 
                 f"the record has term {stored.term}, vote {stored.vote}, but the promise file has "
                 f"term {promised.term}, vote {promised.vote}",
             )
-
-
-def _restore_promise_writer(
-    slots: Slots,
-    found: PromiseSlots,
-    identity: NodeIdentity,
-    groups: dict[GroupId, GroupLog],
-    write_number: int,
-) -> PromiseWriter:
-    promise_writer = PromiseWriter(slots, identity, found, write_number)
-    promise_writer.restore(
-        ReplicaPromise(gid, groups[gid].record.replica, groups[gid].hard_state)
-        for gid in sorted(groups)
-    )
-    return promise_writer

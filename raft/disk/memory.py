@@ -9,6 +9,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from raft.disk.worker import resolve_future
 from raft.ports import LazyWrite, Write
 
 LEAF_ROWS_MAX: Final = 256
@@ -156,10 +157,5 @@ def _done_soon() -> "asyncio.Future[None]":
     """Return a future that resolves in the next loop iteration, so that other tasks get to run."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[None] = loop.create_future()
-
-    def resolve() -> None:
-        if not future.done():  # its waiter may have been cancelled
-            future.set_result(None)
-
-    loop.call_soon(resolve)
+    loop.call_soon(resolve_future, future, None)
     return future

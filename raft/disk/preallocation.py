@@ -71,17 +71,17 @@ class WalPreallocator:
         except OSError as error:  # The database must still close. A crash leaves the zeros too.
             log.warning("cannot release the preallocated WAL space in %s: %s", self._path, error)
             return
-        own = _descriptor_of(newest) if newest is not None else None
-        if newest is not None and own is not None:
-            os.truncate(newest, os.lseek(own, 0, os.SEEK_CUR))
+        fd = _descriptor_of(newest) if newest is not None else None
+        if newest is not None and fd is not None:
+            os.truncate(newest, os.lseek(fd, 0, os.SEEK_CUR))
 
     def _preallocate(self) -> None:
         newest = newest_wal(self._path)
         if newest is None:
             return
         if self._supported is None:
-            own = _descriptor_of(newest)
-            self._supported = own is not None and not fcntl.fcntl(own, fcntl.F_GETFL) & os.O_APPEND
+            fd = _descriptor_of(newest)
+            self._supported = fd is not None and not fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND
             if not self._supported:
                 log.info("cannot preallocate %s; each fsync will wait for the journal", newest)
                 return

@@ -84,9 +84,9 @@ def open_files_hint(error: BaseException) -> str:
             "damaged. Find the processes that hold the files, then restart this one"
         )
     if number == errno.EMFILE or _EMFILE_TEXT in text:
-        allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         return (
-            f"This process reached its limit of {allowed} open files. Nothing is damaged. "
+            f"This process reached its limit of {limit} open files. Nothing is damaged. "
             "Raise the limit with `ulimit -n` or systemd's LimitNOFILE, then restart it"
         )
     return ""
@@ -155,11 +155,11 @@ def lower_thread_priority() -> None:
     """
     if not _TASKS.is_dir():
         return
-    python = {str(thread.native_id) for thread in threads()}
+    python_ids = {str(thread.native_id) for thread in threads()}
     nice = max(os.getpriority(os.PRIO_PROCESS, 0), BACKGROUND_NICE)
-    names = {_thread_name(task) for task in python | {str(os.getpid())}}
+    names = {_thread_name(task) for task in python_ids | {str(os.getpid())}}
     for task in _TASKS.iterdir():
-        if task.name not in python and _thread_name(task.name) in names:
+        if task.name not in python_ids and _thread_name(task.name) in names:
             with contextlib.suppress(OSError):  # the thread has exited, or permission was denied
                 os.setpriority(os.PRIO_PROCESS, int(task.name), nice)
 

@@ -28,6 +28,7 @@ from zlib import crc32
 import msgpack
 
 from raft.disk.records import CLUSTER_BYTES, NUMBER_MAX, REJOIN_ADVICE, UPGRADE_ADVICE, NodeIdentity
+from raft.disk.worker import resolve_future
 from raft.errors import DataUnusable
 from raft.ports import Slot
 from raft.types import GroupId, HardState, NodeId, ReplicaId, Term
@@ -169,7 +170,7 @@ class PromiseWriter:
         self._slot = found.slot
         # The tickets of the last promise started and of the last durable one.
         self._sequence = found.promise.sequence if found.promise is not None else 0
-        self._written = self._sequence
+        self.written = self._sequence
         self._started_write_number = 0  # the write number in the last promise started
         self._promised_write_number = 0  # the write number in the last durable promise
         self._durable = write_number
@@ -179,11 +180,6 @@ class PromiseWriter:
         self._soon: asyncio.Handle | None = None  # starts a promise without delay
         self._later: asyncio.TimerHandle | None = None  # starts one within `PROMISE_LAG_SECONDS`
         self._needs_another = False  # whether another must follow the one being written
-
-    @property
-    def written(self) -> int:
-        """The ticket of the last durable promise."""
-        return self._written
 
     def on_log_synced(self, write_number: int) -> None:
         """Record that the log is durable up to `write_number`, and schedule a promise for it."""
@@ -213,8 +209,8 @@ class PromiseWriter:
 
     def resolve_when_durable(self, ticket: int, done: "asyncio.Future[None]") -> None:
         """Resolve `done` once promise `ticket` is durable. Waiters are resolved in call order."""
-        if ticket <= self._written:
-            _resolve(done)
+        if ticket <= self.written:
+            resolve_future(done, None)
         else:
             self._waiting.append((ticket, done))
 
@@ -265,20 +261,15 @@ class PromiseWriter:
         self._writing = None
         error = writing.exception()
         if error is None:
-            self._written, self._promised_write_number = self._sequence, self._started_write_number
+            self.written, self._promised_write_number = self._sequence, self._started_write_number
         waiting, self._waiting = self._waiting, []
         for ticket, done in waiting:
             if error is not None:
                 if not done.done():
                     done.set_exception(error)
-            elif ticket <= self._written:
-                _resolve(done)
+            elif ticket <= self.written:
+                resolve_future(done, None)
             else:
                 self._waiting.append((ticket, done))
         if self._needs_another and error is None:
             self._start_write()
-
-
-def _resolve(done: "asyncio.Future[None]") -> None:
-    if not done.done():  # the waiter may have been canceled
-        done.set_result(None)

@@ -358,8 +358,8 @@ def extend_chain(previous: bytes, entry: Entry, version: int | None = None) -> b
     if version is None:
         version = FORMAT if len(data) < LARGE_BYTES else LARGE_ENTRY
     if version == LARGE_ENTRY:
-        whole = _LARGE_LINK.pack(previous, index, term, kind, version, len(data), crc32(data))
-        return blake2b(whole, digest_size=CHAIN_BYTES).digest()
+        link = _LARGE_LINK.pack(previous, index, term, kind, version, len(data), crc32(data))
+        return blake2b(link, digest_size=CHAIN_BYTES).digest()
     chain = blake2b(_LINK.pack(previous, index, term, kind), digest_size=CHAIN_BYTES)
     chain.update(data)
     return chain.digest()

@@ -72,11 +72,12 @@ class Batch:
 class WriteBuffer:
     """The buffered rows, and the frozen batches that are being written to the database."""
 
-    __slots__ = ("_batches", "_rows", "bytes")
+    __slots__ = ("_rows", "batches", "bytes")
 
     def __init__(self) -> None:
         self._rows: dict[bytes, bytes | LazyRow | None] = {}
-        self._batches: tuple[Batch, ...] = ()  # newest first
+        self.batches: tuple[Batch, ...] = ()
+        """The frozen batches, newest first."""
         self.bytes = 0
         """The size of the buffered keys and values."""
 
@@ -87,12 +88,7 @@ class WriteBuffer:
     @property
     def is_empty(self) -> bool:
         """Whether all writes have reached the database."""
-        return not (self._rows or self._batches)
-
-    @property
-    def batches(self) -> tuple[Batch, ...]:
-        """The frozen batches, newest first."""
-        return self._batches
+        return not (self._rows or self.batches)
 
     def put(self, batch: Sequence[LazyWrite]) -> None:
         """Buffer the writes of a batch, in order."""
@@ -116,13 +112,13 @@ class WriteBuffer:
     def get(self, key: bytes) -> bytes | None:
         """Return the latest value, None if the key is deleted, or `MISSING` if it is not held."""
         value = self._rows.get(key, MISSING)
-        if value is MISSING and self._batches:
-            value = find_in_batches(self._batches, key)
+        if value is MISSING and self.batches:
+            value = find_in_batches(self.batches, key)
         return value if type(value) is bytes else materialize(value)
 
     def writes_in(self, lo: bytes, hi: bytes) -> list[Write]:
         """Return a new sorted list of the writes with `lo <= key < hi`."""
-        found = writes_in_batches(self._batches, lo, hi) if self._batches else {}
+        found = writes_in_batches(self.batches, lo, hi) if self.batches else {}
         found.update((key, materialize(row)) for key, row in self._rows.items() if lo <= key < hi)
         return [(key, found[key]) for key in sorted(found)]
 
@@ -131,15 +127,15 @@ class WriteBuffer:
         if not self._rows:
             return None
         batch = Batch(self._rows)
-        self._batches = (batch, *self._batches)
+        self.batches = (batch, *self.batches)
         self._rows = {}
         self.bytes = 0
         return batch
 
     def drop_batch(self, batch: Batch) -> None:
         """Drop the oldest frozen batch, which the database now contains."""
-        assert self._batches[-1] is batch, "batches must be written in order"
-        self._batches = self._batches[:-1]
+        assert self.batches[-1] is batch, "batches must be written in order"
+        self.batches = self.batches[:-1]
 
 
 def materialize(value: bytes | LazyRow | None) -> bytes | None:
