@@ -64,12 +64,12 @@ async def _probe_host(address: Address) -> None:
     except OSError as error:
         raise CannotListen(address, f"{host}: {error.strerror}") from error
     for family, kind, protocol, _, name in found:
-        with socket.socket(family, kind, protocol) as trial:
-            trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        with socket.socket(family, kind, protocol) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if family == socket.AF_INET6:
-                trial.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+                probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
             try:
-                trial.bind(name)
+                probe.bind(name)
             except OSError as error:
                 if error.errno == errno.EADDRINUSE:
                     raise AddressInUse(address) from error
@@ -82,10 +82,10 @@ def _probe_unix(address: Address) -> None:
         raise CannotListen(
             address, f"the socket path must be 1 to {_UNIX_PATH_BYTES_MAX} bytes long"
         )
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as trial:
-        trial.setblocking(False)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+        probe.setblocking(False)
         try:
-            trial.connect(path)
+            probe.connect(path)
         except (FileNotFoundError, ConnectionRefusedError):
             return
         except BlockingIOError as error:  # a listener exists, and its backlog is full

@@ -57,7 +57,8 @@ class PeerChannel:
         self._address = opener.address
         self._queued_bytes_max = queued_bytes_max
         self._frames: deque[bytes] = deque()
-        self._queued_bytes = 0  # the size of `_frames`, and of the frames being written
+        self.queued_bytes = 0
+        """The size of `_frames` and of the frames that are being written to the connection."""
         self._wakeup = asyncio.Event()
         self._drain_waiters: list[asyncio.Future[None]] = []
         self._task: asyncio.Task[None] | None = None
@@ -73,7 +74,7 @@ class PeerChannel:
         """Queue a frame. Return False if it was dropped."""
         if self._task is None and self._may_queue:
             self._task = asyncio.get_running_loop().create_task(self._run())
-        fits = self._queued_bytes + len(frame) <= self._queued_bytes_max
+        fits = self.queued_bytes + len(frame) <= self._queued_bytes_max
         if not self._may_queue or not fits or len(frame) > BODY_BYTES_MAX:
             self.frames_dropped += 1
             return False
@@ -85,18 +86,13 @@ class PeerChannel:
             self.frames_sent += 1
             return True
         self._frames.append(frame)
-        self._queued_bytes += len(frame)
+        self.queued_bytes += len(frame)
         self._wakeup.set()
         return True
 
-    @property
-    def queued_bytes(self) -> int:
-        """Bytes accepted and not yet handed to the connection."""
-        return self._queued_bytes
-
     async def drained(self) -> None:
         """Wait until `queued_bytes` is below half of its limit, or the connection is lost."""
-        if self._queued_bytes < self._queued_bytes_max / 2:
+        if self.queued_bytes < self._queued_bytes_max / 2:
             return
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._drain_waiters.append(waiter)
@@ -202,8 +198,8 @@ class PeerChannel:
                         self.frames_dropped += len(frames)
                         raise
                     self.frames_sent += len(frames)
-                    self._queued_bytes -= size
-                    if self._queued_bytes < self._queued_bytes_max / 2:
+                    self.queued_bytes -= size
+                    if self.queued_bytes < self._queued_bytes_max / 2:
                         self._wake_drain_waiters()
             await ended
         finally:
@@ -224,7 +220,7 @@ class PeerChannel:
         self.connected = self._may_queue = False
         self.frames_dropped += len(self._frames)
         self._frames.clear()
-        self._queued_bytes = 0
+        self.queued_bytes = 0
         self._wake_drain_waiters()
 
     def _wake_drain_waiters(self) -> None:

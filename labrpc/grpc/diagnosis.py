@@ -120,8 +120,8 @@ async def _diagnose_tls(host: str, port: int, tls: Tls) -> str:
 def certificate_problem(error: ssl.SSLCertVerificationError) -> str:
     """Describe a certificate error as the predicate of a sentence, such as `has expired`."""
     message = error.verify_message
-    meanings = (meaning for part, meaning in _CERTIFICATE_PROBLEMS if part in message)
-    return next(meanings, f"is invalid: {message}")
+    problems = (problem for part, problem in _CERTIFICATE_PROBLEMS if part in message)
+    return next(problems, f"is invalid: {message}")
 
 
 class ConnectionDiagnoser:

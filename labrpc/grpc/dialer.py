@@ -221,12 +221,12 @@ class Stream:
                 await self._call.write(head + message)
             return
         except ConnectionResetError:
-            end = self._direct_close_reason
+            close_reason = self._direct_close_reason
         except asyncio.InvalidStateError:
-            end = self._close_reason
+            close_reason = self._close_reason
         except call_errors():
-            end = self._close_reason
-        raise await end()
+            close_reason = self._close_reason
+        raise await close_reason()
 
     def half_close(self) -> None:
         """Half-close a stream that uses gRPC, which makes the peer close it."""
@@ -385,10 +385,7 @@ class StreamOpener:
         """
         if self._direct is None:
             raise NoDirectWay("direct connections are not used with this address")
-        connection = self._connection()
-        self._last_connection = weakref.ref(connection)
-        call: ByteStream = connection.stream_stream(self._kind.method)(wait_for_ready=False)
-        stream = Stream(call, self.address)
+        stream = self._new_stream(wait_for_ready=False)
         try:
             offer = await stream.exchange_hellos(
                 self._kind, self._identity, self._book, direct=True
@@ -416,8 +413,8 @@ class StreamOpener:
 
     def disconnect(self) -> None:
         """Close the connection of the latest stream."""
-        dialled, self._last_connection = self._last_connection, None
-        if dialled is not None and (connection := dialled()) is not None:
+        reference, self._last_connection = self._last_connection, None
+        if reference is not None and (connection := reference()) is not None:
             self._disconnect(connection)
 
     def _after_failure(self, lost: StreamLost) -> None:
@@ -474,12 +471,14 @@ class StreamOpener:
         log.info("no direct connection to %s; falling back to gRPC: %s", self.address, why)
         return stream
 
-    async def _open_stream(self, direct: DirectConnector | None, wait_for_ready: bool) -> Stream:
-        method = self._kind.method
-        connection = self._connection()
+    def _new_stream(self, wait_for_ready: bool) -> Stream:
+        method, connection = self._kind.method, self._connection()
         self._last_connection = weakref.ref(connection)
         call: ByteStream = connection.stream_stream(method)(wait_for_ready=wait_for_ready)
-        stream = Stream(call, self.address)
+        return Stream(call, self.address)
+
+    async def _open_stream(self, direct: DirectConnector | None, wait_for_ready: bool) -> Stream:
+        stream = self._new_stream(wait_for_ready)
         try:
             await stream.handshake(self._kind, self._identity, self._book, direct)
         except BaseException:

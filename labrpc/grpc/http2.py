@@ -197,7 +197,7 @@ class _Http2(asyncio.Protocol):
             (_FRAME_BYTES, _FRAME_BYTES_MAX),
         )
         transport.write(PREFACE)
-        self.send(_SETTINGS, 0, 0, b"".join(_SETTING.pack(*one) for one in settings))
+        self.send(_SETTINGS, 0, 0, b"".join(_SETTING.pack(*setting) for setting in settings))
         self.send(_WINDOW, 0, 0, _NUMBER.pack(WINDOW_BYTES - _INITIAL_WINDOW_BYTES))
         self._ping_timer = self._loop.call_later(KEEPALIVE_SECONDS, self._send_ping)
 
@@ -245,8 +245,8 @@ class _Http2(asyncio.Protocol):
     def sendable_bytes(self, call: Call) -> int:
         return max(0, min(self._window, call.window, self._frame_bytes))
 
-    async def wait_for_window(self, end: "asyncio.Future[Any]") -> None:
-        await asyncio.wait((self._window_updated, end), return_when=asyncio.FIRST_COMPLETED)
+    async def wait_for_window(self, closed: "asyncio.Future[Any]") -> None:
+        await asyncio.wait((self._window_updated, closed), return_when=asyncio.FIRST_COMPLETED)
 
     def send_data(self, call: Call, data: memoryview, flags: int) -> None:
         self._window -= len(data)
@@ -286,8 +286,8 @@ class _Http2(asyncio.Protocol):
             start = 5 if flags & _PRIORITY else 0
             self._on_headers(flags, stream, _strip_padding(flags, frame)[start:])
         elif kind == _CONTINUATION and self._headers is not None:
-            flags_then, stream, before = self._headers
-            self._on_headers(flags_then | flags, stream, before + frame)
+            first_flags, stream, before = self._headers
+            self._on_headers(first_flags | flags, stream, before + frame)
         elif kind == _RESET:
             self._finish_stream(stream, StatusCode.UNAVAILABLE, "the stream was reset")
         elif kind == _SETTINGS and not flags & _ACK:
@@ -306,11 +306,11 @@ class _Http2(asyncio.Protocol):
                     number, StatusCode.UNAVAILABLE, "the server accepts no more streams (GOAWAY)"
                 )
         elif kind == _WINDOW:
-            (more,) = _NUMBER.unpack(frame)
+            (increment,) = _NUMBER.unpack(frame)
             if not stream:
-                self._window += more
+                self._window += increment
             elif stream in self._calls:
-                self._calls[stream].window += more
+                self._calls[stream].window += increment
             self._notify_window()
 
     def _on_data(self, flags: int, stream: int, frame: bytes) -> None:
@@ -333,7 +333,7 @@ class _Http2(asyncio.Protocol):
             self._finish_stream(stream, StatusCode.UNAVAILABLE, why)
         if flags & _END_STREAM:
             code = _CODES.get(headers.get("grpc-status", ""), StatusCode.UNKNOWN)
-            self._finish_stream(stream, code, _unquote_message(headers.get("grpc-message", "")))
+            self._finish_stream(stream, code, unquote(headers.get("grpc-message", "")))
 
     def _on_settings(self, frame: bytes) -> None:
         for key, value in _SETTING.iter_unpack(frame):
@@ -549,13 +549,13 @@ def _decode_headers(block: bytes) -> dict[str, str]:
 
     def text() -> str:
         nonlocal at
-        is_coded = block[at] & 128
+        is_huffman = block[at] & 128
         length = number(7)
         at += length
         if at > len(block):
             raise IndexError("truncated header block")
         raw = block[at - length : at]
-        return (huffman.decode(raw) if is_coded else raw).decode("latin-1")
+        return (huffman.decode(raw) if is_huffman else raw).decode("latin-1")
 
     found = {}
     while at < len(block):
@@ -570,8 +570,3 @@ def _decode_headers(block: bytes) -> dict[str, str]:
             name = text() if not index else ":status" if index in _STATUS else ""
             found[name] = text()
     return found
-
-
-def _unquote_message(text: str) -> str:
-    """Decode a `grpc-message` value, in which non-printable bytes are percent-encoded."""
-    return unquote(text, errors="replace")

@@ -149,14 +149,14 @@ class PortInFlight:
         self.close()
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=grace)
-        left = list(self._tasks)
-        for task in left:
+        unfinished = list(self._tasks)
+        for task in unfinished:
             task.cancel()
-        await asyncio.gather(*left, return_exceptions=True)
+        await asyncio.gather(*unfinished, return_exceptions=True)
 
 
 def internal_error(what: str, error: BaseException) -> Refused:
     """Log an exception with a random ID, and return an error that reveals only that ID."""
-    number = secrets.token_hex(4)
-    log.error("error %s in %s", number, what, exc_info=error)
-    return Refused("INTERNAL", f"internal error; search the server's log for {number}")
+    error_id = secrets.token_hex(4)
+    log.error("error %s in %s", error_id, what, exc_info=error)
+    return Refused("INTERNAL", f"internal error; search the server's log for {error_id}")

@@ -168,7 +168,7 @@ def kv_service(kv_authorizer: KvAuthorizer, in_flight: PortInFlight) -> grpc.Gen
         name: str,
         decode: Callable[[bytes], Request],
         get_method: Callable[[KvHandler], Callable[[Request, float], Awaitable[Message]]],
-    ) -> "grpc.RpcMethodHandler[bytes, bytes]":  # generic only in the type stubs
+    ) -> "tuple[str, grpc.RpcMethodHandler[bytes, bytes]]":  # generic only in the type stubs
         async def handle(raw: bytes, context: Context) -> bytes:
             try:
                 request = decode(raw)
@@ -178,9 +178,9 @@ def kv_service(kv_authorizer: KvAuthorizer, in_flight: PortInFlight) -> grpc.Gen
             timeout = UNARY_SECONDS_MAX if left is None else min(left, UNARY_SECONDS_MAX)
             if timeout <= 0:  # the client has stopped waiting, and this node is overloaded
                 text = "the deadline passed before the request was started; it had no effect"
-                late = Refused("DEADLINE_EXCEEDED", text)
-                late.error_type = "unavailable"
-                await _abort(context, late)
+                expired = Refused("DEADLINE_EXCEEDED", text)
+                expired.error_type = "unavailable"
+                await _abort(context, expired)
             # Use one per call, because gRPC itself limits the calls on a connection.
             usage = ConnectionInFlight()
             try:
@@ -216,13 +216,13 @@ def kv_service(kv_authorizer: KvAuthorizer, in_flight: PortInFlight) -> grpc.Gen
             finally:
                 timer.cancel()
 
-        return grpc.unary_unary_rpc_method_handler(handle)
+        return name, grpc.unary_unary_rpc_method_handler(handle)
 
     def stream(
         name: str,
         decode: Callable[[bytes], Request],
         replies: Callable[[KvHandler], Callable[[Request], AsyncIterator[Message]]],
-    ) -> "grpc.RpcMethodHandler[bytes, bytes]":
+    ) -> "tuple[str, grpc.RpcMethodHandler[bytes, bytes]]":
         async def handle(raw: bytes, context: Context) -> None:
             try:
                 handler = await authorize(name, context)
@@ -236,7 +236,7 @@ def kv_service(kv_authorizer: KvAuthorizer, in_flight: PortInFlight) -> grpc.Gen
             except Exception as error:
                 await _abort(context, error)
 
-        return grpc.unary_stream_rpc_method_handler(handle)
+        return name, grpc.unary_stream_rpc_method_handler(handle)
 
     async def put_file(messages: AsyncIterator[bytes], context: Context) -> bytes:
         async def requests() -> AsyncIterator[kv.PutFileRequest]:
@@ -255,40 +255,32 @@ def kv_service(kv_authorizer: KvAuthorizer, in_flight: PortInFlight) -> grpc.Gen
         except Exception as error:
             await _abort(context, error)
 
-    return grpc.method_handlers_generic_handler(
-        KV_SERVICE,
-        {
-            "Get": method("Get", kv.GetRequest.FromString, lambda h: h.get),
-            "Put": method("Put", kv.PutRequest.FromString, lambda h: h.put),
-            "Append": method("Append", kv.AppendRequest.FromString, lambda h: h.append),
-            "Delete": method("Delete", kv.DeleteRequest.FromString, lambda h: h.delete),
-            "DeleteMany": method(
-                "DeleteMany", kv.DeleteManyRequest.FromString, lambda h: h.delete_many
-            ),
-            "DeleteRange": stream(
-                "DeleteRange", kv.DeleteRangeRequest.FromString, lambda h: h.delete_range
-            ),
-            "Batch": method("Batch", kv.BatchRequest.FromString, lambda h: h.batch),
-            "Transact": method("Transact", kv.TransactRequest.FromString, lambda h: h.transact),
-            "Add": method("Add", kv.AddRequest.FromString, lambda h: h.add),
-            "Snapshot": method("Snapshot", kv.SnapshotRequest.FromString, lambda h: h.snapshot),
-            "List": method("List", kv.ListRequest.FromString, lambda h: h.list),
-            "ListRange": method(
-                "ListRange", kv.ListRangeRequest.FromString, lambda h: h.list_range
-            ),
-            "Count": method("Count", kv.CountRequest.FromString, lambda h: h.count),
-            "Watch": stream("Watch", kv.WatchRequest.FromString, lambda h: h.watch),
-            "Expire": method("Expire", kv.ExpireRequest.FromString, lambda h: h.expire),
-            "Persist": method("Persist", kv.PersistRequest.FromString, lambda h: h.persist),
-            "Remaining": method("Remaining", kv.RemainingRequest.FromString, lambda h: h.remaining),
-            "Renew": method("Renew", kv.RenewRequest.FromString, lambda h: h.renew),
-            "PutFile": grpc.stream_unary_rpc_method_handler(put_file),
-            "GetFile": stream("GetFile", kv.GetFileRequest.FromString, lambda h: h.get_file),
-            "Copies": method("Copies", kv.CopiesRequest.FromString, lambda h: h.copies),
-            "Merge": method("Merge", kv.MergeRequest.FromString, lambda h: h.merge),
-            "Status": method("Status", kv.StatusRequest.FromString, lambda h: h.status),
-        },
-    )
+    handlers = [
+        method("Get", kv.GetRequest.FromString, lambda h: h.get),
+        method("Put", kv.PutRequest.FromString, lambda h: h.put),
+        method("Append", kv.AppendRequest.FromString, lambda h: h.append),
+        method("Delete", kv.DeleteRequest.FromString, lambda h: h.delete),
+        method("DeleteMany", kv.DeleteManyRequest.FromString, lambda h: h.delete_many),
+        stream("DeleteRange", kv.DeleteRangeRequest.FromString, lambda h: h.delete_range),
+        method("Batch", kv.BatchRequest.FromString, lambda h: h.batch),
+        method("Transact", kv.TransactRequest.FromString, lambda h: h.transact),
+        method("Add", kv.AddRequest.FromString, lambda h: h.add),
+        method("Snapshot", kv.SnapshotRequest.FromString, lambda h: h.snapshot),
+        method("List", kv.ListRequest.FromString, lambda h: h.list),
+        method("ListRange", kv.ListRangeRequest.FromString, lambda h: h.list_range),
+        method("Count", kv.CountRequest.FromString, lambda h: h.count),
+        stream("Watch", kv.WatchRequest.FromString, lambda h: h.watch),
+        method("Expire", kv.ExpireRequest.FromString, lambda h: h.expire),
+        method("Persist", kv.PersistRequest.FromString, lambda h: h.persist),
+        method("Remaining", kv.RemainingRequest.FromString, lambda h: h.remaining),
+        method("Renew", kv.RenewRequest.FromString, lambda h: h.renew),
+        ("PutFile", grpc.stream_unary_rpc_method_handler(put_file)),
+        stream("GetFile", kv.GetFileRequest.FromString, lambda h: h.get_file),
+        method("Copies", kv.CopiesRequest.FromString, lambda h: h.copies),
+        method("Merge", kv.MergeRequest.FromString, lambda h: h.merge),
+        method("Status", kv.StatusRequest.FromString, lambda h: h.status),
+    ]
+    return grpc.method_handlers_generic_handler(KV_SERVICE, dict(handlers))
 
 
 @asynccontextmanager
@@ -344,14 +336,10 @@ def _to_status(error: Exception) -> tuple[grpc.StatusCode, str]:
         case DecodeError():
             return grpc.StatusCode.INVALID_ARGUMENT, "malformed request message"
         case Refused():
-            return _status_code(error.code), error.message
+            return getattr(grpc.StatusCode, error.code, grpc.StatusCode.UNKNOWN), error.message
         case Unreachable():
             return grpc.StatusCode.UNAVAILABLE, str(error)
         case Unknown():
             return grpc.StatusCode.DEADLINE_EXCEEDED, f"outcome unknown: {error}"
         case _:
             return grpc.StatusCode.INTERNAL, internal_error(KV_SERVICE, error).message
-
-
-def _status_code(code: str) -> grpc.StatusCode:
-    return getattr(grpc.StatusCode, code, grpc.StatusCode.UNKNOWN)

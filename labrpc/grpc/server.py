@@ -60,7 +60,7 @@ class GrpcServer:
             book: Detects frames that were meant for another node; see `WireServices`.
             close_idle: Whether to close connections that have no stream.
         """
-        self._more_options = options.CLOSE_WHEN_IDLE if close_idle else ()
+        self._idle_options = options.CLOSE_WHEN_IDLE if close_idle else ()
         self.address = address
         self._bind, self._tls, self._direct = bind or address, tls, direct
         self._limits = limits or PortLimits()
@@ -152,7 +152,7 @@ class GrpcServer:
 
         Only typed calls are numerous: peers and Python clients each keep one stream open.
         """
-        settings = (*options.server(self._limits), *self._more_options)
+        settings = (*options.server(self._limits), *self._idle_options)
         limits = self._limits
         calls_max = limits.node_operations_max + limits.connections_max * STREAMS_PER_CONNECTION_MAX
         release = tuple(int(part) for part in grpc.__version__.split(".")[:2])

@@ -15,12 +15,7 @@ from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.authorization import Authorizer, PeerInfo
 from labrpc.grpc.direct import LARGE_BYTES, DirectPort
-from labrpc.grpc.handshake import (
-    CREDENTIAL_BYTES_MAX,
-    PROTOCOL_VERSION,
-    Identity,
-    Violation,
-)
+from labrpc.grpc.handshake import CREDENTIAL_BYTES_MAX, PROTOCOL_VERSION, Identity, Violation
 from labrpc.grpc.in_flight import PortInFlight, internal_error
 from labrpc.grpc.large_fields import FRAMES, only_field
 from labrpc.grpc.server_stream import (
@@ -75,7 +70,7 @@ class WireServices:
         self._readers: list[asyncio.Task[None]] = []
         self._feed_checks: dict[asyncio.Task[None], Callable[[], None]] = {}  # by reader
         self._feed_senders: list[str] = []  # one name for each open stream of frames
-        self._refusals: dict[str, None] = {}  # rejection reasons that were already logged
+        self._refusals: set[str] = set()  # rejection reasons that were already logged
         self._peers: dict[object, tuple[PeerInfo, float]] = {}
         """The peers that have a call stream open, each with the loop time when it connected."""
         self.direct: DirectPort | None = None
@@ -186,8 +181,8 @@ class WireServices:
         """Respond to a peer's handshake, and yield the direct or gRPC path for its messages."""
         hello = self._identity.hello(peer.sender)
         hello.address = self.address
-        offer, wanted = None, peer.direct and self._is_own_port(peer.target)
-        if wanted and self.direct is not None and self.direct.has_capacity:
+        offer, wants_direct = None, peer.direct and self._is_own_port(peer.target)
+        if wants_direct and self.direct is not None and self.direct.has_capacity:
             offer = self.direct.offer()
             hello.direct_port, hello.direct_key = offer.number, offer.key
         try:
@@ -295,7 +290,7 @@ class WireServices:
             return
         if len(self._refusals) >= LOGGED_REFUSALS_MAX:
             self._refusals.clear()
-        self._refusals[reason] = None
+        self._refusals.add(reason)
         log.warning("rejected %s: %s", peer, reason)
 
     async def _read_until_closed(

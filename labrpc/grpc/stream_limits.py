@@ -73,7 +73,7 @@ class StreamSlots:
     async def _evict_additional(self) -> None:
         """Evict additional streams until another client fits. Their calls are retried."""
         while self._in_flight.client_utilization >= 1:
-            slot = next((one for one in self._additional if one.reader is not None), None)
+            slot = next((each for each in self._additional if each.reader is not None), None)
             if slot is None or slot.reader is None:
                 return
             del self._additional[slot]

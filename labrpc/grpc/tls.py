@@ -83,11 +83,11 @@ def open_port(server: "grpc.aio.Server", address: Address, tls: Tls | None) -> i
     def renewed() -> grpc.ServerCertificateConfiguration | None:
         """Return new certificates, or None if unchanged. gRPC's thread calls this per handshake."""
         nonlocal presented
-        now = tls.current()
-        if now is presented:
+        current = tls.current()
+        if current is presented:
             return None
-        presented = now
-        return _server_config(now, tls.require_client_cert)
+        presented = current
+        return _server_config(current, tls.require_client_cert)
 
     credentials = grpc.dynamic_ssl_server_credentials(
         _server_config(presented, tls.require_client_cert),

@@ -57,8 +57,8 @@ class ProcessEnded(asyncio.CancelledError):
 class _Volume:
     """The contents of one map: the durable rows, and a journal of later batches."""
 
-    def __init__(self) -> None:
-        self.base: dict[bytes, bytes] = {}
+    def __init__(self, rows: Mapping[bytes, bytes]) -> None:
+        self.base = dict(rows)
         self.journal: list[_JournalEntry] = []
         self.corrupted: dict[bytes, None] = {}  # rows with an invalid checksum
 
@@ -140,7 +140,7 @@ class SimDrive:
     def disk(self, name: str) -> "SimDisk":
         """Open the map `name`. The previous process's handle must be closed or crashed."""
         assert name not in self._disks, f"the map {name!r} is already open"
-        volume = self._volumes.setdefault(name, _Volume())
+        volume = self._volumes.setdefault(name, _Volume({}))
         # Unflushed rows are lost with the process that wrote them, even without a crash.
         volume.base, volume.journal = volume.image(), []
         opened = self._disks[name] = SimDisk(self, name, volume)
@@ -170,8 +170,8 @@ class SimDrive:
             record = slot.invalidate()
             if record is not None:
                 old = self._records.get(name, b"")
-                left = self._records[name] = self._tear(old, record)
-                self.torn_records += left not in (old, record)
+                surviving = self._records[name] = self._tear(old, record)
+                self.torn_records += surviving not in (old, record)
         self._disks, self._slots = {}, {}
 
     def end_process(self) -> None:
@@ -209,8 +209,8 @@ class SimDrive:
         for disk in self._disks.values():
             disk.make_readable()
         waiting, self._stalled = self._stalled, None
-        for end, context in waiting or ():
-            asyncio.get_running_loop().call_soon(end, context=context)
+        for callback, context in waiting or ():
+            asyncio.get_running_loop().call_soon(callback, context=context)
 
     # Silent corruption while the node is down
 
@@ -227,17 +227,13 @@ class SimDrive:
         """Flip one bit of a record. Return False if the drive does not have the record yet."""
         if name not in self._records:
             return False
-        record = bytearray(self._records[name])
-        bit = self._rng.randrange(len(record) * 8)
-        record[bit // 8] ^= 1 << bit % 8
-        self._records[name] = bytes(record)
+        self._records[name] = self._flip_random_bit(self._records[name])
         return True
 
     def roll_back(self, name: str, image: "DriveImage") -> None:
         """Roll back one map to an old image, leaving the rest of the drive unchanged."""
         assert name not in self._disks, "crash the node before its disk is changed"
-        volume = self._volumes[name] = _Volume()
-        volume.base = dict(image.volumes.get(name, {}))
+        self._volumes[name] = _Volume(image.volumes.get(name, {}))
 
     def flip_bit(self, name: str, key: bytes | None = None) -> bytes:
         """Flip one bit in the value of `key`, or of a random row, and return the row's key."""
@@ -245,13 +241,11 @@ class SimDrive:
         rows = volume.image()
         if key is None:
             key = self._rng.choice(sorted(key for key, value in rows.items() if value))
-        damaged = bytearray(rows[key])
-        bit = self._rng.randrange(len(damaged) * 8)
-        damaged[bit // 8] ^= 1 << bit % 8
-        volume.journal.append(_JournalEntry([(key, bytes(damaged))], durable=True))
+        batch = [(key, self._flip_random_bit(rows[key]))]
+        volume.journal.append(_JournalEntry(batch, durable=True))
         volume.fold()
         if name in self._disks:
-            self._disks[name].put_visible([(key, bytes(damaged))])
+            self._disks[name].put_visible(batch)
         return key
 
     def image(self) -> "DriveImage":
@@ -262,10 +256,7 @@ class SimDrive:
     def restore(self, image: "DriveImage") -> None:
         """Roll the drive back to an old image. Its process must have stopped."""
         assert not self._disks and not self._slots, "crash the node before its drive is rolled back"
-        self._volumes = {}
-        for name, rows in image.volumes.items():
-            self._volumes[name] = _Volume()
-            self._volumes[name].base = dict(rows)
+        self._volumes = {name: _Volume(rows) for name, rows in image.volumes.items()}
         self._records = dict(image.records)
 
     def durable(self, name: str) -> Mapping[bytes, bytes]:
@@ -332,11 +323,6 @@ class SimDrive:
         self._stalled.append((callback, copy_context()))
         return True
 
-    @property
-    def has_failure_handler(self) -> bool:
-        """Whether failures go to `on_failure`, so that a callback does not need to raise them."""
-        return self.on_failure is not None
-
     def notify_durable(self, name: str, batch: Sequence[Write]) -> None:
         for watcher in self._watchers:
             watcher(name, batch)
@@ -364,6 +350,12 @@ class SimDrive:
             item.durable = True
             self.notify_durable(name, item.batch)
         volume.base, volume.journal = volume.image(), []
+
+    def _flip_random_bit(self, data: bytes) -> bytes:
+        damaged = bytearray(data)
+        bit = self._rng.randrange(len(damaged) * 8)
+        damaged[bit // 8] ^= 1 << bit % 8
+        return bytes(damaged)
 
     def _tear(self, old: bytes, new: bytes) -> bytes:
         draw = self._rng.random()
@@ -520,7 +512,7 @@ class SimDisk:
             rows = [row for batch, _ in self._in_flight for row in batch]
             self._drive.admit(self._name, rows)
         except DiskFailed:
-            if self._drive.has_failure_handler:
+            if self._drive.on_failure is not None:
                 return
             raise
         done, self._in_flight = self._in_flight, []
@@ -596,7 +588,7 @@ class SimSlot:
         try:
             self._drive.admit(self._name, [(b"", record)])
         except DiskFailed:
-            if self._drive.has_failure_handler:
+            if self._drive.on_failure is not None:
                 return
             raise
         self._waiting.pop(0)

@@ -24,6 +24,7 @@ In addition, each hop takes 0.5 to 1.5 ms, so that the virtual clock advances.
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from contextvars import ContextVar
+from dataclasses import dataclass
 from inspect import isawaitable
 from random import Random
 from typing import Final, NamedTuple
@@ -206,10 +207,10 @@ class LabNetwork:
         if self.call_faults is None:
             self._loop.call_later(delay, running.dispatch, method, body)
             return future
-        (first, *again), running.response_delay = self.call_faults(end.name, method)
+        (first, *duplicates), running.response_delay = self.call_faults(end.name, method)
         self._loop.call_later(delay + first, self._arrive, running, method, body)
-        for late in again:
-            self._loop.call_later(delay + late, self._arrive_duplicate, server_name, method, body)
+        for extra in duplicates:
+            self._loop.call_later(delay + extra, self._arrive_duplicate, server_name, method, body)
         return future
 
     def _arrive(self, call: "_RunningCall", method: str, body: bytes) -> None:
@@ -248,9 +249,9 @@ class LabNetwork:
         elif call.response_delay > 0:
             self._loop.call_later(call.response_delay, self._deliver, call.future, response)
         elif call.long_reordering and self._rng.randrange(900) < REORDERED_IN_900:
-            inner = self._rng.randrange(REORDERED_DELAYS_MS)
-            late = (REORDERED_MS_MIN + self._rng.randrange(1 + inner)) / 1000
-            self._loop.call_later(late, self._deliver, call.future, response)
+            spread_ms = self._rng.randrange(REORDERED_DELAYS_MS)
+            delay = (REORDERED_MS_MIN + self._rng.randrange(1 + spread_ms)) / 1000
+            self._loop.call_later(delay, self._deliver, call.future, response)
         else:
             self._loop.call_later(self._hop_delay(), self._deliver_unless_dead, call, response)
 
@@ -286,24 +287,20 @@ class LabNetwork:
             _resolve(call.future, None)
 
 
+@dataclass(eq=False, repr=False)
 class _RunningCall:
     """A call that has passed the initial reachability check."""
 
-    def __init__(
-        self,
-        network: LabNetwork,
-        end: Hashable,
-        server_name: Hashable,
-        server: LabServer,
-        reliable: bool,
-        long_reordering: bool,
-        future: "asyncio.Future[bytes | None]",
-    ) -> None:
-        self.network, self.end, self.server_name, self.server = network, end, server_name, server
-        self.reliable, self.long_reordering, self.future = reliable, long_reordering, future
-        self.started_at = 0.0
-        self.response_delay = 0.0
-        self.method = ""
+    network: LabNetwork
+    end: Hashable
+    server_name: Hashable
+    server: LabServer
+    reliable: bool
+    long_reordering: bool
+    future: "asyncio.Future[bytes | None]"
+    started_at: float = 0.0
+    response_delay: float = 0.0
+    method: str = ""
 
     def dispatch(self, method: str, body: bytes) -> None:
         self.method = method

@@ -170,8 +170,8 @@ class VirtualLoop(base_events.BaseEventLoop):
     ) -> asyncio.TimerHandle:
         rate = self._rates.get(PROCESS.get(), 1.0)
         # Never fire before `when` by the caller's clock, despite rounding errors.
-        true = when if rate == 1.0 else when / rate + RESOLUTION_SECONDS
-        return VirtualLoop.call_at(self, true, *call, context=context)
+        true_when = when if rate == 1.0 else when / rate + RESOLUTION_SECONDS
+        return VirtualLoop.call_at(self, true_when, *call, context=context)
 
     def _skewed_call_later(
         self, delay: float, *call: Any, context: Context | None = None
@@ -410,9 +410,11 @@ class VirtualLoop(base_events.BaseEventLoop):
             gathered.add_done_callback(lambda _: self.stop())
             while not gathered.done():  # an unhandled failure also stops the loop
                 self.run_forever()
-            for task, end in zip(rest, gathered.result(), strict=True):
-                if isinstance(end, Exception):
-                    self.failures.append((f"{task.get_name()} failed while being canceled", end))
+            for task, outcome in zip(rest, gathered.result(), strict=True):
+                if isinstance(outcome, Exception):
+                    self.failures.append(
+                        (f"{task.get_name()} failed while being canceled", outcome)
+                    )
         self.call_soon(self.stop)
         self.run_forever()  # run the callbacks that the last tasks scheduled
 
@@ -430,7 +432,7 @@ def run(main: Coroutine[Any, Any, T], *, seed: Seed | None = None) -> T:
         Unhandled: A task or callback raised an exception that nothing handled.
     """
     gc.freeze()  # so that the final collection scans only the objects from this run
-    usual = gc.get_threshold()
+    thresholds = gc.get_threshold()
     gc.set_threshold(*GC_THRESHOLDS)
     loop = VirtualLoop()
     try:
@@ -448,7 +450,7 @@ def run(main: Coroutine[Any, Any, T], *, seed: Seed | None = None) -> T:
     finally:
         loop.close()
         gc.collect()  # free what the timers referred to; the next run would freeze it
-        gc.set_threshold(*usual)
+        gc.set_threshold(*thresholds)
         gc.unfreeze()
 
 

@@ -17,6 +17,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from contextvars import copy_context
 from dataclasses import dataclass, field, replace
+from itertools import permutations, product
 from random import Random
 from typing import Final
 
@@ -113,7 +114,7 @@ class _Link:
         "own_faults",
         "rng",
         "stalled",
-    )  # fmt: skip
+    )
 
     def __init__(self, rng: Random, faults: Faults) -> None:
         self.rng, self._random = rng, rng.random
@@ -205,11 +206,11 @@ class SimNetwork:
             rejects: Whether new connections are rejected in the meantime, as by a proxy that is
                 down. Each process then gets a false report that the other one is down.
         """
-        for here, there in ((one, other), (other, one)):
-            if (process := self._processes.get(here)) is not None:
-                process.reset(there)
+        for address, peer in ((one, other), (other, one)):
+            if (process := self._processes.get(address)) is not None:
+                process.reset(peer)
                 if rejects:
-                    process.probe(there, after=0.0)
+                    process.probe(peer, after=0.0)
 
     def set_faults(
         self, faults: Faults, source: Address | None = None, target: Address | None = None
@@ -229,29 +230,26 @@ class SimNetwork:
 
     def cut(self, source: Address, target: Address) -> None:
         """Drop all later messages in one direction. Messages already in flight still arrive."""
-        self._set_link_state(source, target, self.link(source, target), False)
+        self._set_link_state(source, target, is_up=False)
 
     def reconnect(self, source: Address, target: Address) -> None:
-        self._set_link_state(source, target, self.link(source, target), True)
+        self._set_link_state(source, target, is_up=True)
 
-    def _set_link_state(self, source: Address, target: Address, link: "_Link", open_: bool) -> None:
-        link.cut = not open_
-        if open_:
+    def _set_link_state(self, source: Address, target: Address, *, is_up: bool) -> None:
+        link = self.link(source, target)
+        link.cut = not is_up
+        if is_up:
             stalled, link.stalled = link.stalled, []
             for send in stalled:
                 send()
         if self.on_link is not None:
-            self.on_link(source, target, open_)
+            self.on_link(source, target, is_up)
 
     def partition(self, *sides: Iterable[Address]) -> None:
         """Cut both directions between every pair of sides. Links within a side are unchanged."""
-        groups = [list(side) for side in sides]
-        for here, group in enumerate(groups):
-            for there, other in enumerate(groups):
-                if here != there:
-                    for source in group:
-                        for target in other:
-                            self.cut(source, target)
+        for sources, targets in permutations([list(side) for side in sides], 2):
+            for source, target in product(sources, targets):
+                self.cut(source, target)
 
     def isolate(self, address: Address, others: Iterable[Address]) -> None:
         """Cut the links between one process and `others` in both directions."""
@@ -261,7 +259,7 @@ class SimNetwork:
         """Repair every cut link, and reset every link to the default faults."""
         for (source, target), link in self._links.items():
             if link.cut:
-                self._set_link_state(source, target, link, True)
+                self.reconnect(source, target)
             link.own_faults = False
             link.set_faults(self._faults)
 
@@ -273,10 +271,9 @@ class SimNetwork:
     def replay(self, to: Address, frame: bytes) -> None:
         """Deliver a recorded frame again, to the process that now runs at `to`."""
         process = self._processes.get(to)
-        if process is not None:
+        if process is not None and process.frame_handler is not None:
             loop = asyncio.get_running_loop()
-            if process.frame_handler is not None:
-                loop.call_soon(process.frame_handler, frame, context=process.context)
+            loop.call_soon(process.frame_handler, frame, context=process.context)
 
     # Methods for the transports
 
@@ -461,10 +458,7 @@ class SimTransport:
             return
         task = asyncio.get_running_loop().create_task(self._run_handler(call, handler))
         self._handler_tasks[task] = None
-        task.add_done_callback(self._on_handler_done)
-
-    def _on_handler_done(self, task: "asyncio.Task[None]") -> None:
-        self._handler_tasks.pop(task, None)
+        task.add_done_callback(self._handler_tasks.pop)
 
     async def _run_handler(self, call: "_Call", handler: CallHandler) -> None:
         outcome: bytes | RpcError
@@ -516,8 +510,7 @@ class _Call:
             back = network.link(self.to, self.caller.address)
             delay += back.delay()
             if not back.should_drop():
-                reason = f"nothing is listening at {self.to}"
-                error = Unreachable(reason)
+                error = Unreachable(f"nothing is listening at {self.to}")
                 self.loop.call_later(delay, self.fail, error, context=self.caller.context)
             return
         self._server = server
@@ -583,23 +576,18 @@ class SimChannel:
         self._source, self._to = source, to
         self._loop = asyncio.get_running_loop()
         self._link = source.network.link(source.address, to)
-        self._queued_bytes = 0
+        self.queued_bytes = 0  # accepted but not yet transmitted
         self._free_at = 0.0  # when the queued frames will have been transmitted
-        self._last_arrival = 0.0
+        self.last_arrival = 0.0  # the event loop time at which the last frame in flight arrives
         self._refuses_until = 0.0  # the time of the next connection attempt
         self._epoch = 0  # connection counter, which identifies frames of a broken connection
         self._waiting: list[asyncio.Future[None]] = []
-
-    @property
-    def queued_bytes(self) -> int:
-        """The number of bytes accepted but not yet transmitted."""
-        return self._queued_bytes
 
     def send(self, frame: bytes) -> bool:
         """Queue a frame. Return False if it was dropped."""
         now = self._loop.time()
         source, faults = self._source, self._link.faults
-        size, queued = len(frame), self._queued_bytes
+        size, queued = len(frame), self.queued_bytes
         if (
             not source.alive
             or now < self._refuses_until
@@ -619,22 +607,17 @@ class SimChannel:
             # In the common case the queue is empty and has no waiters, so no timer is needed.
             self._depart(frame, target, self._free_at)
         else:
-            self._queued_bytes += size
+            self.queued_bytes += size
             departs = self._free_at
             self._loop.call_at(departs, self._on_transmitted, frame, target, departs, self._epoch)
         return True
 
     async def drained(self) -> None:
         """Wait until `queued_bytes` is below half of its limit, or the connection is lost."""
-        while self._source.alive and self._queued_bytes * 2 >= CHANNEL_QUEUED_BYTES_MAX:
+        while self._source.alive and self.queued_bytes * 2 >= CHANNEL_QUEUED_BYTES_MAX:
             future: asyncio.Future[None] = self._loop.create_future()
             self._waiting.append(future)
             await future
-
-    @property
-    def last_arrival(self) -> float:
-        """The event loop time at which the last frame in flight arrives."""
-        return self._last_arrival
 
     def reset(self) -> None:
         """Break the connection, and drop frames until it has been reestablished."""
@@ -644,7 +627,7 @@ class SimChannel:
     def on_disconnected(self) -> None:
         """Discard the queue and wake its waiters, because the connection broke."""
         self._epoch += 1
-        self._queued_bytes = 0
+        self.queued_bytes = 0
         self._free_at = 0.0
         self._wake()
 
@@ -652,13 +635,10 @@ class SimChannel:
         self, frame: bytes, target: SimTransport | None, departs: float, epoch: int
     ) -> None:
         if epoch == self._epoch:
-            self._dequeue(len(frame))
+            self.queued_bytes -= len(frame)
+            if self._waiting and self.queued_bytes * 2 < CHANNEL_QUEUED_BYTES_MAX:
+                self._wake()
             self._depart(frame, target, departs)
-
-    def _dequeue(self, size: int) -> None:
-        self._queued_bytes -= size
-        if self._waiting and self._queued_bytes * 2 < CHANNEL_QUEUED_BYTES_MAX:
-            self._wake()
 
     def _wake(self) -> None:
         waiting, self._waiting = self._waiting, []
@@ -679,10 +659,10 @@ class SimChannel:
         if link.has_faults:
             self._inject_faults(frame, target, arrives)
             return
-        if arrives < self._last_arrival:
-            arrives = self._last_arrival
+        if arrives < self.last_arrival:
+            arrives = self.last_arrival
         else:
-            self._last_arrival = arrives
+            self.last_arrival = arrives
         context = None if target is None else target.context
         self._loop.call_at(arrives, self._arrive, frame, target, context=context)
 
@@ -700,11 +680,11 @@ class SimChannel:
             delayed = arrives + rng.uniform(0, faults.reordering_seconds_max)
             self._loop.call_at(delayed, self._arrive, frame, target, context=context)
         else:
-            arrives = self._last_arrival = max(arrives, self._last_arrival)
+            arrives = self.last_arrival = max(arrives, self.last_arrival)
             self._loop.call_at(arrives, self._arrive, frame, target, context=context)
         if faults.duplication > 0 and rng.random() < faults.duplication:
-            again = arrives + rng.uniform(0, faults.reordering_seconds_max)
-            self._loop.call_at(again, self._arrive, frame, target, context=context)
+            duplicate_at = arrives + rng.uniform(0, faults.reordering_seconds_max)
+            self._loop.call_at(duplicate_at, self._arrive, frame, target, context=context)
 
     def _arrive(self, frame: bytes, target: SimTransport | None) -> None:
         if target is not None and target.alive:
@@ -726,8 +706,8 @@ def _corrupt(frame: bytes, rng: Random) -> bytes:
     if rng.random() < 0.5:
         damaged[at] ^= 1 << rng.randrange(8)
     else:
-        for place in range(at, min(at + rng.randint(1, GARBAGE_BYTES_MAX), len(damaged))):
-            damaged[place] ^= rng.randrange(1, 256)
+        for offset in range(at, min(at + rng.randint(1, GARBAGE_BYTES_MAX), len(damaged))):
+            damaged[offset] ^= rng.randrange(1, 256)
     return bytes(damaged)
 
 

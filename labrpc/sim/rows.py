@@ -135,11 +135,7 @@ class UnreadableRows(SortedRows):
                 self._corrupted.pop(key, None)
 
     def snapshot(self) -> "SortedRows":
-        view = object.__new__(UnreadableRows)
-        view._rows, view._keys, view.size = self._rows, self._keys, self.size
-        view._shared = self._shared = True
-        view._corrupted, view._fail = self._corrupted, self._fail
-        return view
+        return UnreadableRows(super().snapshot(), self._corrupted, self._fail)
 
     @property
     def fails_all_reads(self) -> bool:
