@@ -33,7 +33,8 @@ def find_cluster_file() -> Path | None:
     """Return the cluster file of `shardkv up` in ./data or the current directory, if any.
 
     Raises:
-        ConfigError: A place cannot be checked. Skipping it could select a different cluster.
+        ConfigError: A candidate path cannot be checked. Skipping it could select a different
+            cluster.
     """
     try:
         return next((file for file in CLUSTER_FILE_PATHS if file_checks.exists(file)), None)
@@ -61,7 +62,7 @@ def local_node_addresses() -> tuple[str, ...]:
     patterns = [f"{directory}/{sources.SETTINGS_FILE}" for directory in LOCAL_NODE_GLOBS]
     files = {file for pattern in patterns for file in Path().glob(pattern)}
     found = (sources.read_file(file).get("client") for file in sorted(files))
-    return tuple(dict.fromkeys(str(one.text) for one in found if one is not None))
+    return tuple(dict.fromkeys(str(setting.text) for setting in found if setting is not None))
 
 
 def parse_endpoints(text: str, source: str) -> tuple[str, ...]:
@@ -95,8 +96,8 @@ def find_endpoints(argument: str) -> tuple[str, ...]:
         return read_cluster_file(file).endpoints
     if seeds := env.environment().get(SEEDS_VARIABLE):
         return parse_endpoints(seeds, SEEDS_VARIABLE)
-    if here := local_node_addresses():
-        return here
+    if local := local_node_addresses():
+        return local
     raise ConfigError(
         f"no cluster found: pass {argument}, set {ENDPOINTS_VARIABLE}, or run from the "
         f"directory that contains {DEFAULT_FILE} (created by `shardkv up`)"

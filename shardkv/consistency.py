@@ -74,7 +74,7 @@ def reading(consistency: Consistency | str, max_age: float | None = None) -> Rea
     try:
         chosen = REPLICAS.get(str(consistency)) or Consistency(consistency)
     except ValueError:
-        names = ", ".join((*(one.value for one in Consistency), *REPLICAS))
+        names = ", ".join((*(level.value for level in Consistency), *REPLICAS))
         raise InvalidArgument(
             f"consistency must be one of {names}, not {consistency!r:.40}"
         ) from None

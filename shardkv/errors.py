@@ -464,11 +464,11 @@ def unavailable(outage: str) -> Unavailable:
     return error
 
 
-def no_node_reachable_error(troubles: Mapping[str, str]) -> Unavailable:
+def no_node_reachable_error(failures: Mapping[str, str]) -> Unavailable:
     """Return the error for when no endpoint is reachable, given the reason for each address."""
-    reasons = "; ".join(f"{address}: {failure}" for address, failure in troubles.items())
+    reasons = "; ".join(f"{address}: {failure}" for address, failure in failures.items())
     error = Unavailable(f"no node is reachable: {reasons}")
-    error.silent = dict(troubles)
+    error.silent = dict(failures)
     return error
 
 
@@ -673,10 +673,10 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
     """
     code, facts = answer
     if code in OF_AN_OPERATION and len(facts) > 1:
-        alone = error_of(Answer(code, facts[:1]), shard=shard, group=group)
-        assert alone is not None
-        alone.operation = facts[1]
-        return alone
+        error = error_of(Answer(code, facts[:1]), shard=shard, group=group)
+        assert error is not None
+        error.operation = facts[1]
+        return error
     match code:
         case Code.OK:
             return None

@@ -36,19 +36,19 @@ from shardkv.client import credentials
 from shardkv.client.clerk import TIMEOUT_SECONDS
 from shardkv.client.loop_thread import LoopThread
 from shardkv.client.recipes.files import FileInfo
+from shardkv.client_environment import TLS_KEYS, find_tls
 from shardkv.errors import Closed, KeyTooLong, NotAllowed, VersionMismatch
 from shardkv.file_errors import NoSuchFile, NotAFile
 from shardkv.limits import KEY_BYTES_MAX, MIB
-from shardkv.settings.sources import environment, variable
-from shardkv.settings.tls import TlsFiles, from_texts
+from shardkv.settings.sources import environment
+from shardkv.settings.tls import TlsFiles
 from shardkv.util.output_files import open_output
 
 VARIABLE: Final = "SHARDKV_ENDPOINTS"
 ENDPOINTS: Final = "127.0.0.1:7400"
 """The default if neither `endpoints` nor `SHARDKV_ENDPOINTS` is set."""
-TLS_KEYS: Final = ("tls_ca", "tls_cert", "tls_key")
 LOGIN_KEYS: Final = ("token", "user", "password", "clear_login")
-NO_NAMES: Final = (b"", b".", b"..")
+INVALID_NAMES: Final = (b"", b".", b"..")
 FSSPEC_OPTIONS: Final = frozenset(
     {"use_listings_cache", "listings_expiry_time", "max_paths", "asynchronous", "loop"}
 )
@@ -72,29 +72,29 @@ class _SharedStore:
         # Reentrant because the garbage collector may close a file while the lock is held.
         self._lock = threading.RLock()
         self._kv: shardkv.Store | None = None
-        self._uses = 0
-        self._closes = False
+        self._users = 0
+        self._close_requested = False
 
     def acquire(self) -> shardkv.Store:
-        """Return the store, opening it if necessary. Each call must be paired with `end`."""
+        """Return the store, opening it if necessary. Each call must be paired with `release`."""
         with self._lock:
             if self._kv is None:
-                self._kv, self._closes = self._opening(), False
-            self._uses += 1
+                self._kv, self._close_requested = self._opening(), False
+            self._users += 1
             return self._kv
 
     def release(self) -> None:
         with self._lock:
-            self._uses -= 1
+            self._users -= 1
             self._close_unless_used()
 
     def close(self) -> None:
         with self._lock:
-            self._closes = True
+            self._close_requested = True
             self._close_unless_used()
 
     def _close_unless_used(self) -> None:
-        if self._closes and not self._uses and self._kv is not None:
+        if self._close_requested and not self._users and self._kv is not None:
             kv, self._kv = self._kv, None
             kv.close()
 
@@ -161,26 +161,20 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         super().__init__(**options)
         self._timeout = timeout
         self._closed = False
-        texts = dict(zip(TLS_KEYS, (tls_ca, tls_cert, tls_key), strict=True))
+        tls_paths = tls_ca, tls_cert, tls_key
         if path is not None:
-            if endpoints is not None or tls is not None or any(texts.values()):
+            if endpoints is not None or tls is not None or any(tls_paths):
                 raise TypeError(
                     "path= opens an embedded store and cannot be combined with endpoints or "
                     "TLS options"
                 )
-            place = Path(path).resolve()
-            key: object = (os.getpid(), place)
-            opening = lambda: shardkv.open(place)  # noqa: E731
+            directory = Path(path).resolve()
+            key: object = (os.getpid(), directory)
+            opening = lambda: shardkv.open(directory)  # noqa: E731
         else:
-            given = environment()
-            if tls is None:
-                texts = {
-                    name: given.get(variable(name)) if text is None else text
-                    for name, text in texts.items()
-                }
-                tls = from_texts(texts, str) if any(texts.values()) else None
+            tls = tls or find_tls(str, tls_paths)
             login, nodes = credentials.login_from_arguments(
-                endpoints or given.get(VARIABLE, ENDPOINTS),
+                endpoints or environment().get(VARIABLE, ENDPOINTS),
                 token,
                 user,
                 password,
@@ -196,31 +190,31 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
     @property
     def storage_options(self) -> dict[str, Any]:
         """The options, without secrets, from which fsspec rebuilds a serialized file system."""
-        return self._options_kept
+        return self._safe_options
 
     @storage_options.setter
     def storage_options(self, given: dict[str, Any]) -> None:
-        kept = {name: option for name, option in given.items() if name not in ("user", "password")}
-        if isinstance(kept.get("token"), str):
-            del kept["token"]
-        if "endpoints" in kept:
-            kept["endpoints"] = credentials.split_login(kept["endpoints"])[1]
-        self._options_kept = kept
+        safe = {name: option for name, option in given.items() if name not in ("user", "password")}
+        if isinstance(safe.get("token"), str):
+            del safe["token"]
+        if "endpoints" in safe:
+            safe["endpoints"] = credentials.split_login(safe["endpoints"])[1]
+        self._safe_options = safe
 
     @property
     def storage_args(self) -> tuple[Any, ...]:
-        return self._args_kept
+        return self._safe_args
 
     @storage_args.setter
     def storage_args(self, given: tuple[Any, ...]) -> None:
-        self._args_kept = tuple(credentials.split_login(each)[1] for each in given)
+        self._safe_args = tuple(credentials.split_login(each)[1] for each in given)
 
     def close(self) -> None:
         """Close the store. This file system cannot be used afterwards."""
         self._closed = True
-        for token, one in list(self._cache.items()):
+        for token, cached in list(self._cache.items()):
             # Otherwise fsspec would return it to the next caller with the same options.
-            if one is self:
+            if cached is self:
                 self._cache.pop(token, None)
         self._store.close()
 
@@ -290,12 +284,12 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
             for info in kv.files.list(start, after=after, timeout=self._timeout):
                 name, slash, _ = info.key[len(start) :].partition(b"/")
                 if slash:
-                    if name not in NO_NAMES:
+                    if name not in INVALID_NAMES:
                         yield _directory_entry(os.fsdecode(start + name))
                     # Skip to the greatest key that the subdirectory can contain.
                     after = (start + name + b"/").ljust(KEY_BYTES_MAX, b"\xff")
                     break
-                elif name not in NO_NAMES:
+                elif name not in INVALID_NAMES:
                     yield _file_entry(info)
             else:
                 return
@@ -364,16 +358,16 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         Raises:
             FileExistsError: Several files would have the same destination.
         """
-        is_one = isinstance(path, str)
-        is_pattern = is_one and has_magic(path) and not self.exists(path)
+        is_single = isinstance(path, str)
+        is_pattern = is_single and has_magic(path) and not self.exists(path)
         paths = self.expand_path(path, recursive=recursive, maxdepth=maxdepth)
-        if is_one and (not recursive or maxdepth is not None):
+        if is_single and (not recursive or maxdepth is not None):
             paths = [each for each in paths if not self.isdir(each)]
         if not paths:
             return [], []
         inside = len(paths) == 1 if is_pattern else into and not trailing_sep(path)
         sources = [f"/{each}" for each in paths]
-        targets = other_paths(sources, target, inside, not is_one)
+        targets = other_paths(sources, target, inside, not is_single)
         return paths, _check_distinct_targets(paths, targets, self.isdir)
 
     def copy(
@@ -397,10 +391,10 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
             if target in after and target != name:
                 after[name].add(target)
         try:
-            place = {name: at for at, name in enumerate(TopologicalSorter(after).static_order())}
+            order = {name: at for at, name in enumerate(TopologicalSorter(after).static_order())}
         except CycleError:
             raise ValueError("cannot copy or move files onto each other in a cycle") from None
-        pairs = sorted(zip(names, targets, strict=True), key=lambda pair: place[pair[0]])
+        pairs = sorted(zip(names, targets, strict=True), key=lambda pair: order[pair[0]])
         path1, path2 = [name for name, _ in pairs], [target for _, target in pairs]
         on_error = on_error or ("ignore" if recursive else "raise")
         super().copy(path1, path2, on_error=on_error, **kwargs)
@@ -540,8 +534,8 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         file = super().open(path, mode, block_size, cache_options, **kwargs)
         if kind is None:
             return file
-        packed = compr[kind](file, mode=mode[0])
-        return packed if "r" in mode else _CompressedWriter(packed, file)
+        wrapped = compr[kind](file, mode=mode[0])
+        return wrapped if "r" in mode else _CompressedWriter(wrapped, file)
 
     def _open(
         self,
@@ -598,8 +592,8 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
             if self._reader is not None:
                 kwargs["size"] = self._reader.size
                 self._details = _file_entry(self._reader.info)
-            writes = "wb" if mode == "xb" else mode  # Older fsspec versions do not support "xb".
-            super().__init__(fs, path, writes, block_size, autocommit, **kwargs)
+            base_mode = "wb" if mode == "xb" else mode  # Older fsspec versions do not support "xb".
+            super().__init__(fs, path, base_mode, block_size, autocommit, **kwargs)
         except BaseException:
             self.discard()
             raise
@@ -685,15 +679,14 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
             end()
 
     def _release_store(self) -> None:
-        """Release the shared store."""
         if self._shared_store is None:
             return
-        uses, self._shared_store = self._shared_store, None
+        store, self._shared_store = self._shared_store, None
         if self._reader is not None:
             self._reader.close()
         if self._writer is not None:
             self._writer.discard()  # This has no effect if the writer is closed.
-        uses.release()
+        store.release()
 
 
 def _open_for_append(files: Any, key: bytes, timeout: float | None) -> Any:
@@ -720,27 +713,27 @@ def _open_for_append(files: Any, key: bytes, timeout: float | None) -> Any:
 class _CompressedWriter(io.BufferedIOBase):
     """A compressing writer that also closes the underlying file, which most compressors do not."""
 
-    def __init__(self, packed: Any, file: File) -> None:
+    def __init__(self, compressor: Any, file: File) -> None:
         super().__init__()
-        self._packed = packed
+        self._compressor = compressor
         self._file = file
 
     def writable(self) -> bool:
         return True
 
     def write(self, data: Any) -> int:
-        size: int = self._packed.write(data)
+        size: int = self._compressor.write(data)
         return size
 
     def tell(self) -> int:
-        place: int = self._packed.tell()
-        return place
+        position: int = self._compressor.tell()
+        return position
 
     def close(self) -> None:
         if self.closed:
             return
         try:
-            self._packed.close()
+            self._compressor.close()
         except BaseException:
             self._file.discard()
             raise
@@ -760,12 +753,12 @@ def _check_distinct_targets(
     """
     if len(paths) != len(targets):
         raise ValueError(f"cannot copy {len(paths)} files to {len(targets)} destinations")
-    doubled = {target for target, count in Counter(targets).items() if count > 1}
+    shared = {target for target, count in Counter(targets).items() if count > 1}
     taken: dict[str, str] = {}
-    for path, target in zip(paths, targets, strict=True) if doubled else ():
-        if target in doubled and not is_directory(path) and taken.setdefault(target, path) != path:
-            words = f"{taken[target]!r} and {path!r} have the same destination"
-            raise FileExistsError(errno.EEXIST, words, target)
+    for path, target in zip(paths, targets, strict=True) if shared else ():
+        if target in shared and not is_directory(path) and taken.setdefault(target, path) != path:
+            message = f"{taken[target]!r} and {path!r} have the same destination"
+            raise FileExistsError(errno.EEXIST, message, target)
     return targets
 
 

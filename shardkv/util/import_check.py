@@ -11,7 +11,7 @@ raises an error that explains how to install it.
 import sys
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final
 
 PACKAGES: Final = ("raft", "labrpc", "shardctrler")
 SERVER: Final = "node"
@@ -28,7 +28,7 @@ def check_packages_not_shadowed(packages: tuple[str, ...] = PACKAGES) -> None:
             continue
         if spec is None or not (here / name).is_dir():
             continue
-        paths = [Path(place).resolve() for place in spec.submodule_search_locations or ()]
+        paths = [Path(path).resolve() for path in spec.submodule_search_locations or ()]
         if here / name not in paths:
             raise ImportError(
                 f"{spec.origin} shadows the package {name!r}, which shardkv needs; rename it, "
@@ -46,15 +46,11 @@ class MissingServerFinder:
 
     def find_spec(self, name: str, path: object, target: object = None) -> None:
         if path is not None and name.partition(".")[0] in {"shardkv", *PACKAGES}:
-            _raise_missing_server(name)
-
-
-def _raise_missing_server(name: str) -> NoReturn:
-    raise ModuleNotFoundError(
-        f"{name!r} is not part of the installed distribution `shardkv-client`; to run a store, "
-        "install `shardkv` from the same URL, without `#subdirectory=client`",
-        name=name,
-    )
+            raise ModuleNotFoundError(
+                f"{name!r} is not part of the installed distribution `shardkv-client`; to run a "
+                "store, install `shardkv` from the same URL, without `#subdirectory=client`",
+                name=name,
+            )
 
 
 def install_missing_server_hint() -> None:

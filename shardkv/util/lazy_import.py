@@ -61,15 +61,11 @@ def _before_fork() -> None:
             _gate.acquire()
 
 
-def _after_fork_in_parent() -> None:
-    _gate.release()
-
-
 def _after_fork_in_child() -> None:
     _importing[:] = [thread for thread in _importing if thread == threading.get_ident()]
     _gate.release()
 
 
 os.register_at_fork(
-    before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child
+    before=_before_fork, after_in_parent=_gate.release, after_in_child=_after_fork_in_child
 )

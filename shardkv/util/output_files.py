@@ -99,8 +99,8 @@ def descriptor_of(path: str | os.PathLike[str]) -> int | None:
         return 1
     target = _resolve_links(Path(path))
     found = _OPEN_FILES.fullmatch(str(target.parent))
-    ours = found is not None and (found[1] is None or int(found[1]) == os.getpid())
-    return int(target.name) if ours and target.name.isdigit() else None
+    is_own = found is not None and (found[1] is None or int(found[1]) == os.getpid())
+    return int(target.name) if is_own and target.name.isdigit() else None
 
 
 def is_stream(path: str | os.PathLike[str]) -> bool:
@@ -179,25 +179,25 @@ class _Stream(Output):
         handle = self._target if isinstance(self._target, int) else self._open_target(self._target)
         with self._lock:
             self._handle = handle
-        plain = stat.S_ISREG(os.fstat(handle).st_mode)
+        is_regular = stat.S_ISREG(os.fstat(handle).st_mode)
         # A writable pipe has space for PIPE_BUF bytes. A larger write could block.
-        self._piece_bytes = BUFFER_BYTES if plain else select.PIPE_BUF
+        self._piece_bytes = BUFFER_BYTES if is_regular else select.PIPE_BUF
         return handle
 
     def _open_target(self, target: Path) -> int:
-        kind = target.stat().st_mode
-        if stat.S_ISSOCK(kind):
+        mode = target.stat().st_mode
+        if stat.S_ISSOCK(mode):
             with socket.socket(socket.AF_UNIX) as connected:
                 connected.connect(str(target))
                 return connected.detach()
         flags = os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
-        if stat.S_ISREG(kind):  # another process has it open and keeps writing to it
+        if stat.S_ISREG(mode):  # another process has it open and keeps writing to it
             flags |= os.O_APPEND
         while True:
             try:
                 return os.open(target, flags)
             except OSError as error:
-                if error.errno != errno.ENXIO or not stat.S_ISFIFO(kind):
+                if error.errno != errno.ENXIO or not stat.S_ISFIFO(mode):
                     raise
             self._raise_if_discarded()  # the pipe has no reader yet
             time.sleep(POLL_SECONDS)

@@ -28,9 +28,9 @@ class SingleFlight(Generic[K, V]):
         while (waiters := self._waiters.get(key)) is not None:
             future: asyncio.Future[tuple[V] | None] = self._loop.create_future()
             waiters.append(future)
-            answer = await future
-            if answer is not None:
-                return answer[0]
+            shared = await future
+            if shared is not None:
+                return shared[0]
         waiters = self._waiters[key] = []
         outcome: tuple[V] | Exception | None = None
         try:

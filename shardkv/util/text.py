@@ -24,9 +24,8 @@ def shown(value: str | bytes, characters_max: int = SHOWN_CHARACTERS_MAX) -> str
     log viewer could interpret (such as ESC and right-to-left overrides), become escapes like `\\n`,
     `\\x1b` or `\\u202e`.
     """
-    head = value[: characters_max + 1]
-    if isinstance(head, bytes):
-        head = value[: 4 * (characters_max + 1)]
+    width = 4 if isinstance(value, bytes) else 1  # a UTF-8 character has at most 4 bytes
+    head = value[: width * (characters_max + 1)]
     text = head.decode("utf-8", "surrogateescape") if isinstance(head, bytes) else head
     cut = len(text) > characters_max or len(head) < len(value)
     return "".join(_escape_if_needed(c) for c in text[:characters_max]) + ("..." if cut else "")
@@ -68,21 +67,21 @@ def unescaped(text: str) -> bytes:
         ValueError: A backslash does not start one of the escapes that `shown` produces.
     """
 
-    def meant(escape: re.Match[str]) -> str:
-        word = escape[0]
-        if word in _UNESCAPES:
-            return _UNESCAPES[word]
-        if word == "\\":
+    def unescape(escape: re.Match[str]) -> str:
+        sequence = escape[0]
+        if sequence in _UNESCAPES:
+            return _UNESCAPES[sequence]
+        if sequence == "\\":
             raise ValueError(
                 "contains an invalid escape sequence; write a literal backslash as \\\\"
             )
-        code = int(word[2:], 16)
+        code = int(sequence[2:], 16)
         # below 0x80, the byte and the character are the same
-        is_byte = word[1] == "x" and code >= 0x80
+        is_byte = sequence[1] == "x" and code >= 0x80
         return chr(code + 0xDC00 if is_byte else code)
 
     try:
-        return _ESCAPE.sub(meant, text).encode("utf-8", "surrogateescape")
+        return _ESCAPE.sub(unescape, text).encode("utf-8", "surrogateescape")
     except UnicodeEncodeError as error:
         raise ValueError("contains an escape sequence that is not a valid character") from error
 
